@@ -29,8 +29,8 @@ from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundTasks
-from rusd.statemachine.apply_auth import PARSE, Authority
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.apply_auth import AUTH_PARSERS, AuthApplier
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.address import network
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, UnaryMethod
@@ -38,15 +38,15 @@ from rusd.wire.service import Call, Caller, UnaryMethod
 _SERVICE: Final = "/etcdserverpb.Auth/"
 
 _DIRECTLY_PROPOSED_METHODS: Final = {
-    "AuthEnable": Kind.AUTH_ENABLE,
-    "AuthDisable": Kind.AUTH_DISABLE,
-    "UserDelete": Kind.USER_DELETE,
-    "UserGrantRole": Kind.USER_GRANT_ROLE,
-    "UserRevokeRole": Kind.USER_REVOKE_ROLE,
-    "RoleAdd": Kind.ROLE_ADD,
-    "RoleDelete": Kind.ROLE_DELETE,
-    "RoleGrantPermission": Kind.ROLE_GRANT_PERMISSION,
-    "RoleRevokePermission": Kind.ROLE_REVOKE_PERMISSION,
+    "AuthEnable": RequestKind.AUTH_ENABLE,
+    "AuthDisable": RequestKind.AUTH_DISABLE,
+    "UserDelete": RequestKind.USER_DELETE,
+    "UserGrantRole": RequestKind.USER_GRANT_ROLE,
+    "UserRevokeRole": RequestKind.USER_REVOKE_ROLE,
+    "RoleAdd": RequestKind.ROLE_ADD,
+    "RoleDelete": RequestKind.ROLE_DELETE,
+    "RoleGrantPermission": RequestKind.ROLE_GRANT_PERMISSION,
+    "RoleRevokePermission": RequestKind.ROLE_REVOKE_PERMISSION,
 }
 """Methods whose requests are proposed unmodified."""
 
@@ -69,7 +69,7 @@ class AuthService:
         proposer: Proposer,
         keyspace: Keyspace,
         reads: ReadIndexBatcher,
-        auth_applier: Authority,
+        auth_applier: AuthApplier,
         hasher: PasswordHasher,
         headers: ResponseHeaderCache,
         log: Logger,
@@ -104,11 +104,11 @@ class AuthService:
             ),
         ]
 
-    def _proposing_handler(self, kind: Kind) -> Callable[[list[Call]], None]:
+    def _proposing_handler(self, kind: RequestKind) -> Callable[[list[Call]], None]:
         """Returns a handler that proposes each request unmodified."""
 
         def handle(calls: list[Call]) -> None:
-            for connection, stream, message, request in parse_calls(calls, PARSE[kind]):
+            for connection, stream, message, request in parse_calls(calls, AUTH_PARSERS[kind]):
                 self._pipeline.propose(kind, message, request, connection, stream)
 
         return handle
@@ -213,7 +213,7 @@ class AuthService:
             await self._check_may_set_password(caller, request.password)
             request.hashedPassword = (await self._hasher.hash(request.password)).decode()
         request.password = ""
-        self._propose(Kind.USER_ADD, request, caller, tag)
+        self._propose(RequestKind.USER_ADD, request, caller, tag)
 
     async def _user_change_password(
         self, caller: Caller, tag: int, request: rpc.AuthUserChangePasswordRequest
@@ -230,7 +230,7 @@ class AuthService:
             else:
                 request.hashedPassword = (await self._hasher.hash(request.password)).decode()
         request.password = ""
-        self._propose(Kind.USER_CHANGE_PASSWORD, request, caller, tag)
+        self._propose(RequestKind.USER_CHANGE_PASSWORD, request, caller, tag)
 
     async def _check_may_set_password(self, caller: Caller, password: str) -> None:
         """Raises unless the password is short enough and the caller is root, before bcrypt runs."""
@@ -240,7 +240,7 @@ class AuthService:
 
     def _propose(
         self,
-        kind: Kind,
+        kind: RequestKind,
         request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest,
         caller: Caller,
         tag: int,
@@ -271,7 +271,7 @@ class AuthService:
         secret = new_secret()
         login = TokenRecord(name, secret_digest(secret), sha256(hashed).digest())
         responder = _LoginResponder(caller, secret)
-        self._pipeline.propose(Kind.AUTHENTICATE, login.encode(), login, responder, tag)
+        self._pipeline.propose(RequestKind.AUTHENTICATE, login.encode(), login, responder, tag)
 
     def _login_source(self, caller: Caller, name: str) -> LoginSource:
         remote = getattr(caller, "remote", "")

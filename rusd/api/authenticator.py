@@ -11,8 +11,8 @@ from rusd.auth.errors import AuthError, InvalidAuthTokenError
 from rusd.auth.simple_tokens import TokenAheadError
 from rusd.auth.store import AuthIdentity
 from rusd.node.replica import Replica
-from rusd.statemachine.apply_auth import Authority
-from rusd.statemachine.authorizer import Rights
+from rusd.statemachine.apply_auth import AuthApplier
+from rusd.statemachine.authorizer import Authorizer
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, Named, RequestHead, ServerStream
 
@@ -94,8 +94,8 @@ class Authenticator:
 
     def __init__(
         self,
-        authorizer: Rights,
-        auth_applier: Authority,
+        authorizer: Authorizer,
+        auth_applier: AuthApplier,
         replica: Replica,
         requeue: Callable[[str, Call], None],
     ) -> None:

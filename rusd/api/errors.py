@@ -10,7 +10,7 @@ from rusd.mvcc import errors as mvcc
 from rusd.node import errors as node
 from rusd.statemachine import membership
 from rusd.statemachine.alarms import CorruptError, DiskFullError, NoSpaceError
-from rusd.statemachine.apply import DefectError
+from rusd.statemachine.apply import InternalError
 from rusd.statemachine.lessor import LeaseExistsError, NoSuchLeaseError
 from rusd.wire.grpc import Code, Status
 
@@ -155,7 +155,7 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
     node.ReadTimeoutError: TIMEOUT,
     node.NoLeaderError: NO_LEADER,
     node.InternalReadError: INTERNAL,
-    DefectError: INTERNAL,
+    InternalError: INTERNAL,
     node.StoppedError: STOPPED,
     node.FeatureNotEnabledError: NOT_FINALIZED,
     node.DivergedError: DIVERGED,

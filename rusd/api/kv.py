@@ -47,7 +47,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.apply import parse_put
 from rusd.statemachine.authorizer import READ
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, Client, ServerStream, StreamMethod, UnaryMethod
 
@@ -116,7 +116,7 @@ class KVService:
             if error is None and len(message) > max_request_bytes:
                 error = errors.REQUEST_TOO_LARGE
             if error is None:
-                propose(Kind.PUT, message, request, connection, stream)
+                propose(RequestKind.PUT, message, request, connection, stream)
             else:
                 connection.fail(stream, error)
         self._pipeline.flush()
@@ -202,7 +202,7 @@ class KVService:
         except DecodeError:
             return
         if check_range(request) is None:
-            self._authorizer.range(identity, request)
+            self._authorizer.check_range(identity, request)
 
     def _serve_general_range(self, connection: Client, stream: int, message: bytes) -> None:
         try:
@@ -247,7 +247,7 @@ class KVService:
 
     def _authorize_range_stream(self, stream: ServerStream, request: RangeRequest) -> None:
         if self._auth_store.enabled:
-            self._authorizer.range(self._authenticator.identify_stream(stream), request)
+            self._authorizer.check_range(self._authenticator.identify_stream(stream), request)
 
     def delete_range(self, calls: list[Call]) -> None:
         """Validates and proposes DeleteRange calls."""
@@ -258,7 +258,9 @@ class KVService:
             if error is None and len(message) > self._max_request_bytes:
                 error = errors.REQUEST_TOO_LARGE
             if error is None:
-                self._pipeline.propose(Kind.DELETE_RANGE, message, request, connection, stream)
+                self._pipeline.propose(
+                    RequestKind.DELETE_RANGE, message, request, connection, stream
+                )
             else:
                 connection.fail(stream, error)
 
@@ -286,7 +288,7 @@ class KVService:
                 connection.fail(stream, error)
             elif isinstance(plan, TxnPlan) and plan.read_only:
                 if has_large_compares(self._keyspace, plan):
-                    propose(Kind.TXN, message, plan, connection, stream)
+                    propose(RequestKind.TXN, message, plan, connection, stream)
                 elif plan.serializable or self._replica.is_only_voter:
                     self._read_only_txn(connection, stream, plan)
                 else:
@@ -294,7 +296,7 @@ class KVService:
             elif len(message) > max_request_bytes:
                 connection.fail(stream, errors.REQUEST_TOO_LARGE)
             else:
-                propose(Kind.TXN, message, plan, connection, stream)
+                propose(RequestKind.TXN, message, plan, connection, stream)
         self._pipeline.flush()
 
     def _on_txn_read_index(
@@ -308,7 +310,7 @@ class KVService:
     def _read_only_txn(self, connection: Client, stream: int, plan: TxnPlan) -> None:
         if self._auth_store.enabled:
             try:
-                self._authorizer.txn(identity_of(connection), plan)
+                self._authorizer.check_txn(identity_of(connection), plan)
             except AuthError as error:
                 connection.fail(stream, errors.status_of(error))
                 return
@@ -325,7 +327,7 @@ class KVService:
             caller: Caller = connection
             if request.physical:
                 caller = _PhysicalCompactionWaiter(connection, self._compactor)
-            self._pipeline.propose(Kind.COMPACT, message, request, caller, stream)
+            self._pipeline.propose(RequestKind.COMPACT, message, request, caller, stream)
 
 
 def _is_serializable(message: bytes) -> bool:

@@ -30,8 +30,8 @@ from rusd.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from rusd.statemachine.entry import Kind
-from rusd.statemachine.lessor import MAX_TTL, Lessor, NoSuchLeaseError
+from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.lessor import MAX_TTL_S, Lessor, NoSuchLeaseError
 from rusd.wire.grpc import Status
 from rusd.wire.service import Call, Client, ServerStream, StreamMethod, UnaryMethod
 
@@ -99,7 +99,7 @@ class LeaseService:
         for connection, stream, message, request in parse_calls(
             calls, LeaseGrantRequest.FromString
         ):
-            if request.TTL > MAX_TTL:
+            if request.TTL > MAX_TTL_S:
                 connection.fail(stream, errors.LEASE_TTL_TOO_LARGE)
                 continue
             # Every member must grant the same lease, so ID and TTL are fixed before proposing.
@@ -107,7 +107,7 @@ class LeaseService:
             if not request.ID or ttl != request.TTL:
                 request.ID, request.TTL = request.ID or self._unused_lease_id(), ttl
                 message = request.SerializeToString()
-            self._pipeline.propose(Kind.LEASE_GRANT, message, request, connection, stream)
+            self._pipeline.propose(RequestKind.LEASE_GRANT, message, request, connection, stream)
 
     def _unused_lease_id(self) -> int:
         while (lease := _random_bits(63)) == 0 or lease in self.lessor:
@@ -119,7 +119,7 @@ class LeaseService:
         for connection, stream, message, request in parse_calls(
             calls, LeaseRevokeRequest.FromString
         ):
-            self._pipeline.propose(Kind.LEASE_REVOKE, message, request, connection, stream)
+            self._pipeline.propose(RequestKind.LEASE_REVOKE, message, request, connection, stream)
 
     def time_to_live(self, calls: list[Call]) -> None:
         """Serves LeaseTimeToLive calls with the remaining TTL according to the leader."""
@@ -156,7 +156,7 @@ class LeaseService:
         """Calls `respond` if the caller may read all attached keys, and otherwise fails
         the call.
         """
-        check = self.authorizer.shown(identity_of(connection), keys)
+        check = self.authorizer.check_lease_read(identity_of(connection), keys)
         run_incremental_read(check, connection, stream, respond, self._keyspace.on_corruption)
 
     def list_leases(self, calls: list[Call]) -> None:
@@ -277,7 +277,7 @@ class KeepAliveStream:
         if not self._auth_store.enabled:
             return
         try:
-            self._authorizer.user(self._user.identity())
+            self._authorizer.check_user(self._user.identity())
         except PermissionDeniedError:
             self.finish(errors.PERMISSION_DENIED)
         except AuthError:
@@ -310,7 +310,7 @@ class KeepAliveStream:
         except NoSuchLeaseError:
             self._send_response(lease, 0)
             return
-        if found.logged_in_full:
+        if found.is_full_ttl_logged:
             self._send_response(lease, found.ttl)
         else:
             self._pending_renewals += 1
@@ -319,7 +319,7 @@ class KeepAliveStream:
     def _may_renew(self, lease: int) -> bool:
         """Returns whether the stream's user may renew a lease, and ends the stream if not."""
         try:
-            self._authorizer.lease(self._user.identity(), lease)
+            self._authorizer.check_lease_write(self._user.identity(), lease)
         except AuthError as error:
             self.finish(errors.status_of(error))
             return False

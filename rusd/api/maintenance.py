@@ -25,8 +25,8 @@ from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.tasks import BackgroundTasks
-from rusd.statemachine.alarms import Alarms
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.alarms import AlarmStore
+from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
 from rusd.wire.grpc import Code, Status
@@ -45,7 +45,7 @@ class MaintenanceService:
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,
-        alarms: Alarms,
+        alarms: AlarmStore,
         engine: Engine,
         compactor: Compactor,
         defragmentation: Defragmenter,
@@ -100,7 +100,7 @@ class MaintenanceService:
             raftIndex=raw.commit,
             raftTerm=raw.term,
             raftAppliedIndex=self._keyspace.consistent_index.position,
-            errors=[*problems, *self._alarms.texts(replica.local_alarms)],
+            errors=[*problems, *self._alarms.status_errors(replica.local_alarms)],
             dbSizeInUse=self._engine.size_in_use(),
             isLearner=self._membership.is_learner,
             storageVersion=rusd.CLUSTER_VERSION,
@@ -118,7 +118,7 @@ class MaintenanceService:
         """Encodes an AlarmResponse body with the active alarms of one type, or of all types for
         NONE.
         """
-        return self._alarms.listing(kind, self._replica.local_alarms)
+        return self._alarms.encode_response(kind, self._replica.local_alarms)
 
     def alarm(self, calls: list[Call]) -> None:
         """Handles Alarm calls: lists alarms from local state, and proposes activation or
@@ -128,7 +128,7 @@ class MaintenanceService:
             if request.action == rpc.AlarmRequest.GET:
                 connection.reply(stream, self._header() + self.encode_alarms(request.alarm))
             else:
-                self._pipeline.propose(Kind.ALARM, message, request, connection, stream)
+                self._pipeline.propose(RequestKind.ALARM, message, request, connection, stream)
 
     def downgrade(self, calls: list[Call]) -> None:
         """Rejects Downgrade calls. For rusd's rollback, see `rusd.membership.upgrade_finalizer`."""

@@ -4,7 +4,7 @@ from enum import Enum, auto
 from typing import Final
 
 from rusd.auth.store import AuthIdentity
-from rusd.statemachine.authorizer import Rights
+from rusd.statemachine.authorizer import Authorizer
 
 
 class AccessLevel(Enum):
@@ -102,12 +102,12 @@ def access_level_of(path: str) -> AccessLevel:
 
 
 def check_access_level(
-    authorizer: Rights, access_level: AccessLevel, identity: AuthIdentity | None
+    authorizer: Authorizer, access_level: AccessLevel, identity: AuthIdentity | None
 ) -> None:
     """Raises an `AuthError` if the access level requires a user or root, and the caller is
     not one.
     """
     if access_level in (AccessLevel.ANY_USER, AccessLevel.DELEGATED):
-        authorizer.user(identity)
+        authorizer.check_user(identity)
     elif access_level is AccessLevel.ROOT:
-        authorizer.admin(identity)
+        authorizer.check_admin(identity)

@@ -25,11 +25,11 @@ from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.raft.message import HardState
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.syscalls import private_files
-from rusd.statemachine.alarms import Alarms
+from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.epochs import epoch_row, initial_epoch
 from rusd.statemachine.feature_level import level_row
 from rusd.statemachine.lessor import Lessor
-from rusd.statemachine.membership import Rows
+from rusd.statemachine.membership import RowChanges
 from rusd.storage import datadir
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import claim
@@ -205,16 +205,16 @@ def _lease_rows(lessor: Lessor) -> Iterator[tuple[bytes, bytes | None]]:
     return ((lessor.row_name(lease), lessor.row(lease)) for lease in lessor.ids())
 
 
-def _alarm_rows(backup: BackupReader) -> Rows:
+def _alarm_rows(backup: BackupReader) -> RowChanges:
     alarms = list(backup.alarms())
     if not alarms:
         return []
-    return [(Alarms.ROW, AlarmResponse(alarms=alarms).SerializeToString())]
+    return [(AlarmStore.ROW, AlarmResponse(alarms=alarms).SerializeToString())]
 
 
-def _auth_rows(backup: BackupReader) -> Rows:
+def _auth_rows(backup: BackupReader) -> RowChanges:
     auth = backup.auth()
-    auth_rows: Rows = [(USER_PREFIX + name, user) for name, user in backup.users()]
+    auth_rows: RowChanges = [(USER_PREFIX + name, user) for name, user in backup.users()]
     auth_rows += [(ROLE_PREFIX + name, role) for name, role in backup.roles()]
     if auth.get(schema.AUTH_ENABLED) == b"\x01":
         auth_rows.append((AUTH_ENABLED_ROW, b"\x01"))

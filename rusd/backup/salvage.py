@@ -58,7 +58,7 @@ from rusd.mvcc.metadata import (
 )
 from rusd.mvcc.read_view import decode_kv
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL, release_for_level
-from rusd.statemachine.feature_level import Level
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import CLUSTER_ROW, Membership
 from rusd.storage.datadir import current
@@ -197,7 +197,7 @@ class _SalvagedDatabase:
         self._has_lost_metadata = any(
             map(self._state.is_unverified, (REVISION_ROW, COMPACTED_ROW, PHYSICALLY_COMPACTED_ROW))
         )
-        level = Level(get(tables.state, Level.ROW)).number
+        level = FeatureLevel(get(tables.state, FeatureLevel.ROW)).number
         if level > MAX_FEATURE_LEVEL:
             raise OSError(
                 f"the data has feature level {level}, which needs {release_for_level(level)}"

@@ -10,7 +10,7 @@ from rusd.mvcc.metadata import read_consistent_index
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from rusd.raft.message import Entry, EntryKind
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.entry import Kind, decode
+from rusd.statemachine.entry import RequestKind, decode
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.wal import ReadableLog, read_past_corruption
@@ -94,7 +94,7 @@ def _apply_entries(
             return "they do not continue the tables"
         if entry.kind != EntryKind.NORMAL:  # a restore replaces the membership and the epochs
             is_only_voter &= entry.kind != EntryKind.CONF_CHANGE
-            applier.finish(entry.term, index)
+            applier.finish_entry(entry.term, index)
             continue
         if any(_reads_lost_value(each, keyspace, lost) for each in _operations(entry)):
             return "the first one depends on a lost value"
@@ -131,11 +131,11 @@ def _reads_lost_value(
 def _operations(entry: Entry) -> Iterator[_Operation]:
     """Yields an entry's writes and comparisons, from both branches of each transaction."""
     for kind, message in decode(entry.data) if entry.kind == EntryKind.NORMAL else ():
-        if kind == Kind.PUT:
+        if kind == RequestKind.PUT:
             yield PutRequest.FromString(message)
-        elif kind == Kind.DELETE_RANGE:
+        elif kind == RequestKind.DELETE_RANGE:
             yield DeleteRangeRequest.FromString(message)
-        elif kind == Kind.TXN:
+        elif kind == RequestKind.TXN:
             yield from _txn_operations(TxnRequest.FromString(message))
 
 

@@ -17,7 +17,7 @@ from rusd.mvcc.metadata import StoreMetadata, read_store_metadata
 from rusd.mvcc.tombstone_blocks import scan_events
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmResponse, Member
-from rusd.statemachine.alarms import Alarms
+from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import tables_of
@@ -118,12 +118,12 @@ def leases_from_rows(lease_rows: Iterable[tuple[bytes, bytes]]) -> Iterator[Leas
     lessor = Lessor(lambda: 0.0)
     lessor.load(lease_rows)
     for lease in sorted(lessor, key=lambda lease: lease.id % 2**64):
-        remaining = lease.remaining if lease.remaining < lease.ttl else 0
+        remaining = lease.remaining_ttl if lease.remaining_ttl < lease.ttl else 0
         yield Lease(ID=lease.id, TTL=lease.ttl, RemainingTTL=remaining)
 
 
 def _alarm_bucket(state: Rdict) -> BucketItems:
-    stored = AlarmResponse.FromString(Alarms(state.get(Alarms.ROW)).row())
+    stored = AlarmResponse.FromString(AlarmStore(state.get(AlarmStore.ROW)).row())
     return sorted((alarm.SerializeToString(), b"") for alarm in stored.alarms)
 
 

@@ -22,7 +22,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.tasks import BackgroundTasks
-from rusd.statemachine.feature_level import Level
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import Membership
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod
@@ -41,7 +41,7 @@ class ClusterStatusService:
         peers: PeerTransport,
         headers: ResponseHeaderCache,
         finalizer: UpgradeFinalizer,
-        level: Level,
+        level: FeatureLevel,
         remediations: RemediationLog,
         diagnostics: Sequence[FindingSource],
         backup: SnapshotService,

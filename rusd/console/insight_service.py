@@ -32,7 +32,7 @@ from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.ranges import KeyRange, key_range, prefix_range
 from rusd.statemachine.authorizer import READ
-from rusd.statemachine.revision_authors import writer_of
+from rusd.statemachine.revision_authors import author_of
 from rusd.wire.service import Call, Client, UnaryMethod
 
 _SERVICE_PATH: Final = "/rusd.Insight/"
@@ -293,7 +293,7 @@ class InsightService:
             if index % _AUTHOR_LOOKUPS_PER_YIELD == _AUTHOR_LOOKUPS_PER_YIELD - 1:
                 yield
             revision = event.kv.mod_revision
-            user = writer_of(keyspace.backend.state, revision) if shows_users else ""
+            user = author_of(keyspace.backend.state, revision) if shows_users else ""
             created = event.kv.create_revision
             if request.keys_only:
                 event.kv.ClearField("value")

@@ -14,7 +14,7 @@ from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CompactionRequest
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 
 _HOUR_S: Final = 3600.0
 _REVISION_MODE_INTERVAL_S: Final = 300.0
@@ -152,7 +152,9 @@ class AutoCompactor:
         request = CompactionRequest(revision=target)
         proposal = ProposalWaiter()
         proposal.failure.add_done_callback(partial(self._on_proposal_done, now, target))
-        self._proposer.propose(Kind.COMPACT, request.SerializeToString(), request, proposal, 0)
+        self._proposer.propose(
+            RequestKind.COMPACT, request.SerializeToString(), request, proposal, 0
+        )
 
     def _on_proposal_done(
         self, now: float, revision: int, failure: "asyncio.Future[object]"

@@ -136,7 +136,7 @@ class CorruptionChecker:
         """Compares the hashes up to `revision` (0: the current one), and raises the CORRUPT alarm
         on a mismatch. Returns whether any peer could be compared.
         """
-        if not self._replica.is_ready_leader or self._membership.is_alone:
+        if not self._replica.is_ready_leader or self._membership.is_single_member:
             return False
         own = await self._local_hash(revision)
         hashes = await self._peer_hashes(own)

@@ -11,7 +11,7 @@ from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
-from rusd.statemachine.alarms import Alarms
+from rusd.statemachine.alarms import AlarmStore
 
 DEFAULT_QUOTA_BYTES: Final = 2 << 30
 """etcd's default for `--quota-backend-bytes`."""
@@ -36,7 +36,7 @@ class QuotaMonitor:
         proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,
-        alarms: Alarms,
+        alarms: AlarmStore,
         db_size: Callable[[], int],
         quota_bytes: int,
         log: Logger,

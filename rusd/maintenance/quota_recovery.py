@@ -23,7 +23,7 @@ from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.alarms import Alarms
+from rusd.statemachine.alarms import AlarmStore
 from rusd.storage.engine import SMALL
 
 _POLL_INTERVAL_S: Final = 0.5
@@ -40,7 +40,7 @@ class QuotaRecovery:
         quota: QuotaMonitor,
         proposer: Proposer,
         replica: Replica,
-        alarms: Alarms,
+        alarms: AlarmStore,
         raft_transport: RaftTransport,
         defragmenter: Defragmenter,
         auto_compactor: AutoCompactor | None,
@@ -140,7 +140,7 @@ class QuotaRecovery:
         if self._quota.has_raised_alarm and self._has_own_alarm():
             self._clear_alarm(self._replica.id, "the database is below its quota again")
             return
-        for member, alarm in self._alarms.raised():
+        for member, alarm in self._alarms.active():
             is_down = self._raft_transport.is_unreachable_for(member, _MEMBER_DOWN_TIMEOUT_S)
             if alarm == NOSPACE and is_down and self._replica.is_ready_leader:
                 self._clear_alarm(member, "that member is down, and the leader is below its quota")
@@ -156,7 +156,7 @@ class QuotaRecovery:
         self._clear_proposal.add_done_callback(log_cleared)
 
     def _has_own_alarm(self) -> bool:
-        return (self._replica.id, NOSPACE) in self._alarms.raised()
+        return (self._replica.id, NOSPACE) in self._alarms.active()
 
     def _compact(self) -> None:
         """Compacts as far as the retention permits, or warns once that auto-compaction is off."""

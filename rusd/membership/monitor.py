@@ -184,7 +184,7 @@ class HistoryMonitor:
         }
         return (
             bool(self._last_contact_at or self._current_superseded())
-            or (not self._has_leader and not self._membership.is_alone)
+            or (not self._has_leader and not self._membership.is_single_member)
             or self._replica.divergence is not None
             or bool(self._replica.raw.diverged)
             or self._replica.raw.position().incarnation != self._compared_incarnation

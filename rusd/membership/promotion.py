@@ -12,8 +12,8 @@ from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.alarms import Alarms
-from rusd.statemachine.ids import Origin
+from rusd.statemachine.alarms import AlarmStore
+from rusd.statemachine.ids import LearnerOrigin
 from rusd.statemachine.membership import Membership
 
 _POLL_INTERVAL_S: Final = 0.5
@@ -27,12 +27,12 @@ def next_promotions(membership: Membership, is_ready: Callable[[Member], bool]) 
     tolerates no more failures than one voter less, and has more members that can fail.
     """
     origins = [(learner, membership.origin(learner)) for learner in membership.learners]
-    replacing = [learner for learner, origin in origins if origin is Origin.REPLACES]
+    replacing = [learner for learner, origin in origins if origin is LearnerOrigin.REPLACES]
     if ready := [learner for learner in replacing if is_ready(learner)]:
         return ready[:1]
     vacant = sum(not member.isLearner for member in membership.vacant.values())
     needed = 2 if (len(membership.voters) + len(replacing) + vacant) % 2 else 1
-    joining = [each for each, origin in origins if origin is Origin.JOINS and is_ready(each)]
+    joining = [each for each, origin in origins if origin is LearnerOrigin.JOINS and is_ready(each)]
     return joining[:needed] if len(joining) >= needed else []
 
 
@@ -46,7 +46,7 @@ class LearnerPromoter:
         membership_changer: MembershipChanger,
         proposer: Proposer,
         membership: Membership,
-        alarms: Alarms,
+        alarms: AlarmStore,
         replica: Replica,
         peers: PeerTransport,
         remediation_log: RemediationLog,
@@ -74,7 +74,7 @@ class LearnerPromoter:
             self._replica.is_ready_leader or self._peers.supported_level(self._replica.leader) == 1
         ):
             return
-        for member, alarm in self._alarms.raised():
+        for member, alarm in self._alarms.active():
             if member in self._membership.removed:
                 self._proposer.clear_alarm(alarm, member)
         if self._promotion_task is None or self._promotion_task.done():

@@ -9,7 +9,7 @@ from rusd.node.proposal import ProposalWaiter
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.membership import Membership
 
 _RETRY_DELAY_S: Final = 0.1
@@ -42,7 +42,7 @@ async def publish_member_attributes(
                     proposal.failure.add_done_callback(lambda _: changed.set())
                     wanted = Member(ID=membership.local_id, name=name, clientURLs=urls)
                     message = wanted.SerializeToString()
-                    if not proposer.propose(Kind.MEMBER, message, wanted, proposal, 0):
+                    if not proposer.propose(RequestKind.MEMBER, message, wanted, proposal, 0):
                         await asyncio.sleep(_RETRY_DELAY_S)
                         continue
             await changed.wait()

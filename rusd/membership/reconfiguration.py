@@ -20,10 +20,10 @@ from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
-from rusd.statemachine.ids import Origin, generated_id, member_id
+from rusd.statemachine.ids import LearnerOrigin, generated_id, member_id
 from rusd.statemachine.membership import (
-    Action,
     LastVoterError,
+    MemberAction,
     MemberChange,
     MemberNotFoundError,
     Membership,
@@ -124,7 +124,7 @@ class MembershipChanger:
             self._check_addition()
         member = Member(ID=self._unused_member_id(urls), peerURLs=urls, isLearner=is_learner)
         members = await self._propose_change(
-            Action.ADD_LEARNER if is_learner else Action.ADD, member
+            MemberAction.ADD_LEARNER if is_learner else MemberAction.ADD, member
         )
         return member, members
 
@@ -133,7 +133,7 @@ class MembershipChanger:
         if self._strict:
             self._check_removal(id_)
         try:
-            return await self._propose_change(Action.REMOVE, Member(ID=id_))
+            return await self._propose_change(MemberAction.REMOVE, Member(ID=id_))
         except LastVoterError:
             raise errors.NotEnoughStartedError from None
 
@@ -144,12 +144,16 @@ class MembershipChanger:
         urls, membership = _normalize_urls(peer_urls), self._membership
         if self._strict:
             self._check_addition()
-        joining = [each for each in membership.learners if membership.origin(each) == Origin.JOINS]
+        joining = [
+            each for each in membership.learners if membership.origin(each) == LearnerOrigin.JOINS
+        ]
         if len(joining) >= _MAX_JOINING_LEARNERS:
             await self._evict_dead_learner(joining)
-        member = Member(ID=self._generate_id(urls, Origin.JOINS), peerURLs=urls, isLearner=True)
+        member = Member(
+            ID=self._generate_id(urls, LearnerOrigin.JOINS), peerURLs=urls, isLearner=True
+        )
         learner_limit = len(membership.learners) + 1
-        return member, await self._propose_change(Action.ADD_LEARNER, member, learner_limit)
+        return member, await self._propose_change(MemberAction.ADD_LEARNER, member, learner_limit)
 
     async def _evict_dead_learner(self, joining: Sequence[Member]) -> None:
         """Removes a joining learner that stays unreachable, or raises TooManyLearnersError.
@@ -164,7 +168,7 @@ class MembershipChanger:
         }
         for id_, since in self._unreachable_since.items():
             if now - since >= _DEAD_LEARNER_TIMEOUT_S:
-                await self._propose_change(Action.REMOVE, Member(ID=id_))
+                await self._propose_change(MemberAction.REMOVE, Member(ID=id_))
                 return
         raise TooManyLearnersError
 
@@ -191,15 +195,15 @@ class MembershipChanger:
         from there.
         """
         membership, urls = self._membership, list(lost.peerURLs)
-        origin = membership.origin(lost) if lost.isLearner else Origin.REPLACES
+        origin = membership.origin(lost) if lost.isLearner else LearnerOrigin.REPLACES
         if lost.ID in membership.members:
             row = Member(ID=lost.ID, peerURLs=urls, isLearner=lost.isLearner)
-            await self._propose_change(Action.REMOVE, row)
+            await self._propose_change(MemberAction.REMOVE, row)
         id_ = self._unused_member_id(urls) if origin is None else self._generate_id(urls, origin)
         # It was a member before, so --max-learners does not count it.
         learner_limit = len(membership.learners) + 1
         return await self._propose_change(
-            Action.ADD_LEARNER, Member(ID=id_, peerURLs=urls, isLearner=True), learner_limit
+            MemberAction.ADD_LEARNER, Member(ID=id_, peerURLs=urls, isLearner=True), learner_limit
         )
 
     async def update(self, id_: int, peer_urls: Sequence[str]) -> list[Member]:
@@ -211,7 +215,7 @@ class MembershipChanger:
             if id_ not in self._membership.members:
                 raise MemberNotFoundError from None
             raise
-        return await self._propose_change(Action.UPDATE, Member(ID=id_, peerURLs=urls))
+        return await self._propose_change(MemberAction.UPDATE, Member(ID=id_, peerURLs=urls))
 
     async def promote(self, id_: int) -> list[Member]:
         """Promotes a learner to a voter. The request is forwarded to the leader, and retried if the
@@ -233,7 +237,7 @@ class MembershipChanger:
             raise errors.LearnerNotReadyError
         if self._strict and not _has_started_quorum([*self._voters(), Member(name="promoted")]):
             raise errors.NotEnoughStartedError
-        members = await self._propose_change(Action.PROMOTE, Member(ID=id_))
+        members = await self._propose_change(MemberAction.PROMOTE, Member(ID=id_))
         self.promotion_count += 1
         return members
 
@@ -247,7 +251,7 @@ class MembershipChanger:
         return list(MemberListResponse.FromString(response).members)
 
     async def _propose_change(
-        self, action: Action, member: Member, max_learners: int = 0
+        self, action: MemberAction, member: Member, max_learners: int = 0
     ) -> list[Member]:
         change = MemberChange(action, member, max_learners or self._max_learners)
         try:
@@ -257,7 +261,7 @@ class MembershipChanger:
         except TimeoutError:
             raise errors.TimedOutError from None
 
-    def _generate_id(self, urls: Sequence[str], origin: Origin) -> int:
+    def _generate_id(self, urls: Sequence[str], origin: LearnerOrigin) -> int:
         return generated_id(urls, origin, self._random.getrandbits(32))
 
     def _unused_member_id(self, urls: Iterable[str]) -> int:

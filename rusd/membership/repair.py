@@ -29,7 +29,7 @@ from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.ids import Origin
+from rusd.statemachine.ids import LearnerOrigin
 from rusd.statemachine.membership import Membership
 from rusd.storage.quarantine import blocking_aside
 
@@ -145,7 +145,7 @@ class CorruptionRepair:
             return "the leader's own data is not verified"
         if membership.members[member].isLearner:
             return ""
-        if any(membership.origin(each) is Origin.REPLACES for each in membership.learners):
+        if any(membership.origin(each) is LearnerOrigin.REPLACES for each in membership.learners):
             return "another member is being replaced"
         others = [voter.ID for voter in membership.voters if member != voter.ID]
         if 2 * sum(map(self._membership_changer.is_healthy, others)) <= len(others):

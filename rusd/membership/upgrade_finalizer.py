@@ -23,8 +23,8 @@ from rusd.peers.transport import PeerTransport
 from rusd.runtime.feature_levels import release_for_level
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.entry import Kind
-from rusd.statemachine.feature_level import Level
+from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import Membership
 from rusd.storage.format_version import raise_format
 
@@ -49,7 +49,7 @@ class UpgradeFinalizer:
         proposer: Proposer,
         replica: Replica,
         membership: Membership,
-        level: Level,
+        level: FeatureLevel,
         peers: PeerTransport,
         run_blocking: Callable[[Callable[[], None]], "asyncio.Future[None]"],
         log: Logger,
@@ -165,7 +165,7 @@ class UpgradeFinalizer:
         if self._other_member_ids() != others:
             raise FinalizationError("the membership changed during finalization; try again")
         proposal = ProposalWaiter()
-        self._proposer.propose(Kind.LEVEL, body, level, proposal, 0)
+        self._proposer.propose(RequestKind.LEVEL, body, level, proposal, 0)
         status = await proposal.failure
         if status is not None:
             raise FinalizationError(f"the proposal to raise the feature level failed: {status}")

@@ -20,8 +20,8 @@ from rusd.raft.message import Entry, EntryKind
 from rusd.raft.raw_node import RawNode
 from rusd.runtime.histogram import REQUEST_LATENCY_BUCKETS_S, Histogram, exponential_buckets
 from rusd.runtime.log import Logger
-from rusd.statemachine.apply import Applier, DefectError, Work
-from rusd.statemachine.entry import EntryRequest, Kind
+from rusd.statemachine.apply import Applier, ApplyContext, InternalError
+from rusd.statemachine.entry import EntryRequest, RequestKind
 from rusd.statemachine.epochs import epoch_row
 from rusd.statemachine.membership import MemberChange
 from rusd.wire.grpc import Status
@@ -88,9 +88,9 @@ class EntryApplier:
                 callback()
         batch = self._pending.current_batch
         if batch is None:
-            context = self._applier.work(entry.term, entry.index, data)
+            context = self._applier.decode_entry(entry.term, entry.index, data)
         else:
-            context = Work(entry.term, entry.index, batch.requests, data)
+            context = ApplyContext(entry.term, entry.index, batch.requests, data)
         steps = self._applier.apply(context)
         try:
             next(steps)
@@ -99,11 +99,13 @@ class EntryApplier:
             return None
         return self._remaining_steps(steps, context, started_at)
 
-    def _remaining_steps(self, steps: Steps[None], context: Work, started_at: float) -> Steps[None]:
+    def _remaining_steps(
+        self, steps: Steps[None], context: ApplyContext, started_at: float
+    ) -> Steps[None]:
         yield from steps
         self._finish_entry(context, started_at)
 
-    def _finish_entry(self, context: Work, started_at: float) -> None:
+    def _finish_entry(self, context: ApplyContext, started_at: float) -> None:
         """Responds to the requests of an applied entry, calls `after_entry` and records latency."""
         applied_at = self._now()
         batch = self._pending.end_entry()
@@ -119,7 +121,7 @@ class EntryApplier:
         if apply_s > limits.slow_apply_s or applied_at - batch.arrived_at > limits.slow_request_s:
             self._log_slow_batch(batch.requests, started_at - batch.arrived_at, apply_s)
 
-    def _respond(self, context: Work) -> None:
+    def _respond(self, context: ApplyContext) -> None:
         headers = self._headers
         for caller, tag, revision, body in context.results:
             try:
@@ -134,14 +136,14 @@ class EntryApplier:
 
     def _report_response_error(self, caller: Any, tag: int, error: Exception) -> None:
         """Fails a call whose response could not be built or sent. Its request has been applied."""
-        self._applier.on_defect(error, Kind.BATCH, b"")
+        self._applier.on_internal_error(error, RequestKind.BATCH, b"")
         with suppress(Exception):
-            caller.fail(tag, self._status_of(DefectError()))
+            caller.fail(tag, self._status_of(InternalError()))
 
     def _apply_conf_change(self, entry: Entry) -> None:
         """Applies a configuration change. One that the membership rejects changes nothing."""
         change = ConfChange.decode(entry.data)
-        decoded = MemberChange.of(change)
+        decoded = MemberChange.from_conf_change(change)
         origin = sequence = 0
         rejection: Exception | None = None
         if decoded is not None:
@@ -149,7 +151,7 @@ class EntryApplier:
             rejection = self._applier.change_members(member_change)
         conf_state = self._raw.apply_conf_change(None if rejection else change)
         self._applier.set_conf_state(conf_state)
-        self._applier.finish(entry.term, entry.index, entry.data)
+        self._applier.finish_entry(entry.term, entry.index, entry.data)
         self._on_conf_change()
         waiter = self._pending.conf_changes.pop(sequence, None) if origin == self._raw.id else None
         if waiter is not None and not waiter.done.done():
@@ -184,4 +186,4 @@ class EntryApplier:
 
 def _describe(request: EntryRequest) -> str:
     key = getattr(request.parsed, "key", b"")
-    return f"{Kind(request.kind).name.lower()} key:{key!r} size:{len(request.message)}"
+    return f"{RequestKind(request.kind).name.lower()} key:{key!r} size:{len(request.message)}"

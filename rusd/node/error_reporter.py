@@ -17,8 +17,8 @@ from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.pb.fields import is_repeated
 from rusd.pb.rpc_pb2 import TxnRequest
 from rusd.runtime.log import Logger
-from rusd.statemachine.apply import PARSE
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.apply import PARSERS
+from rusd.statemachine.entry import RequestKind
 from rusd.storage.errors import DamagedLogError
 
 CORRUPTION_ADVICE: Final = (
@@ -112,7 +112,7 @@ class InternalErrorReporter:
             self._log.error(
                 "internal error: a request failed and changed nothing; please report this bug",
                 error=f"{type(error).__name__}: {error}",
-                request=f"{Kind(kind).name} {_summarize_request(kind, message)}"[
+                request=f"{RequestKind(kind).name} {_summarize_request(kind, message)}"[
                     :_MAX_SUMMARY_CHARS
                 ],
                 size=len(message),
@@ -122,9 +122,9 @@ class InternalErrorReporter:
 
 def _summarize_request(kind: int, message: bytes) -> str:
     """Returns a summary of a request that shows keys, but only the sizes of other strings."""
-    if kind == Kind.TXN:
+    if kind == RequestKind.TXN:
         return _format_message(TxnRequest.FromString(message))
-    parsed = PARSE[kind](message) if kind in PARSE else None
+    parsed = PARSERS[kind](message) if kind in PARSERS else None
     return _format_message(parsed) if isinstance(parsed, Message) else ""
 
 

@@ -19,7 +19,7 @@ from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import Lease, Lessor
 from rusd.statemachine.membership import Membership
 
@@ -112,7 +112,7 @@ class LeaseExpirer:
         """Restarts all leases, because a new leader cannot know which ones its predecessor
         renewed.
         """
-        self._lessor.extend(0 if self._membership.is_alone else self._failover_grace_s)
+        self._lessor.restart_all(0 if self._membership.is_single_member else self._failover_grace_s)
 
     def _schedule(self, delay: float) -> None:
         self._next_tick_at = self._now() + delay
@@ -125,12 +125,14 @@ class LeaseExpirer:
             if outage_s > EXPIRY_CHECK_INTERVAL_S:
                 self._lessor.defer_expiry(outage_s)
             # Expire leases even during an outage: on a starved machine every tick is late.
-            for expiry in self._lessor.expired(_MAX_EXPIRY_CHECKS_PER_TICK):
-                self._proposer.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
+            for expiry in self._lessor.collect_expired(_MAX_EXPIRY_CHECKS_PER_TICK):
+                self._proposer.propose(
+                    RequestKind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0
+                )
             if not is_blocked:
                 self._scan_for_checkpoints()
         self._blocked_since = min(self._next_tick_at, self._blocked_since) if is_blocked else inf
-        is_behind = self._replica.is_ready_leader and self._lessor.behind()
+        is_behind = self._replica.is_ready_leader and self._lessor.has_due_leases()
         self._schedule(_BACKLOG_CHECK_INTERVAL_S if is_behind else EXPIRY_CHECK_INTERVAL_S)
 
     def _is_blocked(self) -> bool:
@@ -152,7 +154,7 @@ class LeaseExpirer:
             if lease in lessor
         ]
         if scanned:
-            self._checkpoint(lease for lease in scanned if lessor.worth_a_checkpoint(lease))
+            self._checkpoint(lease for lease in scanned if lessor.needs_checkpoint(lease))
         elif self._next_scan_at <= (now := self._now()):
             self._scan, self._next_scan_at = iter(lessor.ids()), now + _CHECKPOINT_SCAN_INTERVAL_S
 
@@ -160,7 +162,7 @@ class LeaseExpirer:
         reduced = (
             (lease, remaining_ttl)
             for lease in leases
-            if (remaining_ttl := self._lessor.reduction(lease))
+            if (remaining_ttl := self._lessor.checkpoint_ttl(lease))
         )
         while batch := list(islice(reduced, _MAX_CHECKPOINTS_PER_REQUEST)):
             checkpoints = [
@@ -169,12 +171,12 @@ class LeaseExpirer:
             ]
             if self._propose_checkpoints(checkpoints, MEMBER_CALLER, 0):
                 for lease, _ in batch:
-                    lease.reductions += 1
+                    lease.pending_checkpoints += 1
 
     def _propose_checkpoints(
         self, checkpoints: list[LeaseCheckpoint], caller: Any, tag: int
     ) -> bool:
         request = LeaseCheckpointRequest(checkpoints=checkpoints)
         return self._proposer.propose(
-            Kind.LEASE_CHECKPOINT, request.SerializeToString(), request, caller, tag
+            RequestKind.LEASE_CHECKPOINT, request.SerializeToString(), request, caller, tag
         )

@@ -168,7 +168,7 @@ class LeaseRenewer:
                 except NoSuchLeaseError:
                     renewed[lease] = 0
                     continue
-                if found.logged_in_full:
+                if found.is_full_ttl_logged:
                     renewed[lease] = found.ttl
                 else:
                     waiters.append(ProposalWaiter())
@@ -216,7 +216,7 @@ def time_to_live(lessor: Lessor, request: LeaseTimeToLiveRequest) -> LeaseTimeTo
         return _unknown_lease_response(request.ID)
     return LeaseTimeToLiveResponse(
         ID=lease.id,
-        TTL=max(0, int(lessor.left(lease))),
+        TTL=max(0, int(lessor.seconds_left(lease))),
         grantedTTL=lease.ttl,
         keys=lease.keys if request.keys else (),
     )

@@ -87,7 +87,7 @@ class LogTruncator:
             return
         marks.append((applied, appended))
         kept_bytes, kept_marks = (
-            (0, 1) if self._membership.is_alone else (CATCH_UP_ENTRY_BYTES, _RETAINED_MARKS)
+            (0, 1) if self._membership.is_single_member else (CATCH_UP_ENTRY_BYTES, _RETAINED_MARKS)
         )
         compact_index = 0
         needed = self._needed_index()
@@ -110,7 +110,7 @@ class LogTruncator:
             self._log.error("failed to flush the keyspace", error=error)
             return
         kept = flushed + 1
-        if not self._membership.is_alone:
+        if not self._membership.is_single_member:
             # Keep what is in memory, so that followers can catch up even after this member
             # restarts.
             kept = min(kept, self._replica.raw.first_index)

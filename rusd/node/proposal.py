@@ -3,13 +3,13 @@
 import asyncio
 from typing import Final
 
-from rusd.statemachine.entry import MEMBER
+from rusd.statemachine.entry import MEMBER_IDENTITY
 
 
 class _IgnoringCaller:
     """A caller that acts as the member itself and ignores the outcome of its requests."""
 
-    identity: Final = MEMBER
+    identity: Final = MEMBER_IDENTITY
 
     def reply(self, _tag: int, _message: bytes, /) -> None:
         pass
@@ -25,7 +25,7 @@ MEMBER_CALLER: Final = _IgnoringCaller()
 class ProposalWaiter:
     """The caller of one of the member's own requests, whose outcome can be awaited."""
 
-    identity: Final = MEMBER
+    identity: Final = MEMBER_IDENTITY
 
     def __init__(self) -> None:
         self.failure: asyncio.Future[object] = asyncio.get_running_loop().create_future()

@@ -33,9 +33,16 @@ from rusd.raft.confchange import ConfChangeError
 from rusd.raft.message import Entry, EntryKind, ProposalDroppedError
 from rusd.runtime.histogram import BATCH_SIZE_BUCKETS, Histogram
 from rusd.runtime.log import Logger
-from rusd.statemachine.apply import without_frames
-from rusd.statemachine.entry import MEMBER, EntryRequest, Kind, batch_of, encode, encode_identity
-from rusd.statemachine.feature_level import Level
+from rusd.statemachine.apply import strip_traceback
+from rusd.statemachine.entry import (
+    MEMBER_IDENTITY,
+    EntryRequest,
+    RequestKind,
+    encode,
+    encode_identity,
+    read_batch_header,
+)
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import MemberChange, Membership
 from rusd.wire.grpc import Status
 
@@ -80,7 +87,7 @@ class Proposer:
         pending: PendingProposals,
         connections: RaftTransport,
         auth: AuthStore,
-        level: Level,
+        level: FeatureLevel,
         membership: Membership,
         applied_term: int,
         status_of: Callable[[Exception], Status],
@@ -161,7 +168,7 @@ class Proposer:
     def raise_alarm(self, alarm: AlarmType, member: int) -> None:
         """Proposes activating an alarm for `member`. All members enforce it once it is applied."""
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member, alarm=alarm)
-        self.propose(Kind.ALARM, request.SerializeToString(), request, MEMBER_CALLER, 0)
+        self.propose(RequestKind.ALARM, request.SerializeToString(), request, MEMBER_CALLER, 0)
 
     def clear_alarm(self, alarm: AlarmType, member: int) -> "asyncio.Future[object]":
         """Proposes deactivating an alarm. The future resolves to None, or to the status of the
@@ -169,7 +176,7 @@ class Proposer:
         """
         request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=alarm)
         proposal = ProposalWaiter()
-        self.propose(Kind.ALARM, request.SerializeToString(), request, proposal, 0)
+        self.propose(RequestKind.ALARM, request.SerializeToString(), request, proposal, 0)
         return proposal.failure
 
     def _reject(self, caller: Any, tag: int, error: Exception) -> bool:
@@ -200,7 +207,7 @@ class Proposer:
             raise self._closed_error
         self._sequence += 1
         done: asyncio.Future[None] = self._loop.create_future()
-        waiter = PendingConfChange(change.conf_change(self._replica.id, self._sequence), done)
+        waiter = PendingConfChange(change.to_conf_change(self._replica.id, self._sequence), done)
         self._pending.conf_changes[self._sequence] = waiter
         self._idle.clear()
         self._propose_conf_change(waiter)
@@ -234,7 +241,7 @@ class Proposer:
             return
         except ConfChangeError as error:
             if not waiter.done.done():
-                waiter.done.set_exception(without_frames(error))
+                waiter.done.set_exception(strip_traceback(error))
         waiter.is_proposed = True
         replica.run()
 
@@ -288,7 +295,7 @@ class Proposer:
 
     def _propose_next_batch(self) -> bool:
         """Passes a batch to the Raft core if one is due, and returns whether it did."""
-        if self._level.later_kinds:
+        if self._level.disabled_kinds:
             self._reject_disabled_kinds()
         if not self._queue:
             return False
@@ -359,7 +366,7 @@ class Proposer:
 
     def _reject_disabled_kinds(self) -> None:
         """Rejects the queued requests that the cluster's feature level does not allow yet."""
-        disabled = self._level.later_kinds
+        disabled = self._level.disabled_kinds
         for request in self._filter_queue([each.kind not in disabled for each in self._queue]):
             self._reject(request.caller, request.tag, FeatureNotEnabledError())
 
@@ -396,7 +403,7 @@ class Proposer:
         if entry.kind == EntryKind.CONF_CHANGE:
             return False
         # The data of an EPOCH entry is random, and must not be mistaken for a batch header.
-        origin, sequence = batch_of(entry.data if entry.kind == EntryKind.NORMAL else b"")
+        origin, sequence = read_batch_header(entry.data if entry.kind == EntryKind.NORMAL else b"")
         self._pending.begin_entry(sequence if origin == self._replica.id else None)
         return self._propose_next_batch()
 
@@ -511,7 +518,7 @@ def _with_identities(batch: list[EntryRequest]) -> list[EntryRequest]:
     last.
     """
     identified: list[EntryRequest] = []
-    last: AuthIdentity | None = MEMBER
+    last: AuthIdentity | None = MEMBER_IDENTITY
     last_message = b""
     for request in batch:
         # A request accepted before auth was enabled carries no identity: treat it as anonymous.
@@ -520,7 +527,9 @@ def _with_identities(batch: list[EntryRequest]) -> list[EntryRequest]:
             last, message = identity, encode_identity(identity)
             if message != last_message:
                 last_message = message
-                identified.append(EntryRequest(Kind.IDENTITY, message, identity, MEMBER_CALLER))
+                identified.append(
+                    EntryRequest(RequestKind.IDENTITY, message, identity, MEMBER_CALLER)
+                )
         identified.append(request)
     return identified
 
@@ -529,18 +538,18 @@ def _is_leader_only(request: EntryRequest) -> bool:
     """Returns whether a request depends on the leader's clock, so that only that leader may propose
     it.
     """
-    return request.kind == Kind.LEASE_EXPIRE or _is_periodic_checkpoint(request)
+    return request.kind == RequestKind.LEASE_EXPIRE or _is_periodic_checkpoint(request)
 
 
 def _may_be_requeued(request: EntryRequest) -> bool:
     """Returns whether a request may be proposed to a new leader. IDENTITY records are rebuilt per
     batch.
     """
-    return request.kind != Kind.IDENTITY and not _is_leader_only(request)
+    return request.kind != RequestKind.IDENTITY and not _is_leader_only(request)
 
 
 def _is_periodic_checkpoint(request: EntryRequest) -> bool:
     """Returns whether a request is a periodic lease checkpoint, rather than one that a renewal
     awaits.
     """
-    return request.kind == Kind.LEASE_CHECKPOINT and request.caller is MEMBER_CALLER
+    return request.kind == RequestKind.LEASE_CHECKPOINT and request.caller is MEMBER_CALLER

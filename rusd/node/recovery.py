@@ -22,7 +22,7 @@ from rusd.statemachine.apply import Applier
 from rusd.statemachine.epochs import EMPTY_EPOCH, epoch_row, load_epochs
 from rusd.statemachine.feature_level import level_row
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
-from rusd.statemachine.membership import Action, MemberChange, Membership, MembershipError
+from rusd.statemachine.membership import MemberAction, MemberChange, Membership, MembershipError
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 
@@ -93,7 +93,7 @@ def recover(
     if force_new_cluster:
         _force_new_cluster(wal, applier, random.randbytes(EPOCH_ID_BYTES), log)
     raft_state = _load_raft_state(wal, applier)
-    lessor.extend(0)
+    lessor.restart_all(0)
     _log_recovery(applier, raft_state, log)
     return RecoveredState(applier, raft_state)
 
@@ -184,7 +184,7 @@ def _load_raft_state(wal: Wal, applier: Applier) -> InitialState:
             load_epochs(applier.keyspace.backend.state),
         ),
         HardState(state.term, state.vote, commit),
-        tuple(_load_entries(wal, position, applier.membership.is_alone)),
+        tuple(_load_entries(wal, position, applier.membership.is_single_member)),
     )
 
 
@@ -233,9 +233,9 @@ def _force_new_cluster(wal: Wal, applier: Applier, incarnation: bytes, log: Logg
         raise BootstrapError("the member has been permanently removed from the cluster")
     changes = [LEAVE_JOINT] if is_joint(final_membership.conf_state) else []
     if final_membership.members[local].isLearner:
-        changes.append(_forced_change(Action.PROMOTE, local))
+        changes.append(_forced_change(MemberAction.PROMOTE, local))
     changes += [
-        _forced_change(Action.REMOVE, other)
+        _forced_change(MemberAction.REMOVE, other)
         for other in sorted(final_membership.members)
         if other != local
     ]
@@ -257,7 +257,7 @@ def _force_new_cluster(wal: Wal, applier: Applier, incarnation: bytes, log: Logg
 
 def _simulate_conf_change(membership: Membership, change: ConfChange) -> None:
     """Applies a configuration change to `membership` in memory only, skipping an invalid one."""
-    decoded = MemberChange.of(change)
+    decoded = MemberChange.from_conf_change(change)
     if decoded is not None:
         try:
             membership.apply(decoded[2])
@@ -266,8 +266,8 @@ def _simulate_conf_change(membership: Membership, change: ConfChange) -> None:
     membership.conf_state = apply_change(membership.conf_state, change)
 
 
-def _forced_change(action: Action, member: int) -> ConfChange:
-    return MemberChange(action, Member(ID=member)).conf_change(0, 0)
+def _forced_change(action: MemberAction, member: int) -> ConfChange:
+    return MemberChange(action, Member(ID=member)).to_conf_change(0, 0)
 
 
 def _log_recovery(applier: Applier, raft_state: InitialState, log: Logger) -> None:

@@ -53,8 +53,8 @@ from rusd.raft.message import (
 from rusd.raft.raw_node import RawNode
 from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
-from rusd.statemachine.alarms import Raised
-from rusd.statemachine.entry import batch_of
+from rusd.statemachine.alarms import ActiveAlarm
+from rusd.statemachine.entry import read_batch_header
 from rusd.storage.errors import NoRoomError
 from rusd.storage.wal import Wal
 
@@ -229,7 +229,7 @@ class Replica:
         return self.raw.divergence
 
     @property
-    def local_alarms(self) -> list[Raised]:
+    def local_alarms(self) -> list[ActiveAlarm]:
         """The local alarms, which only this member's clients see.
 
         They are not replicated, because that would stop writes on the healthy members too.
@@ -491,7 +491,7 @@ class Replica:
         messages = ready.messages
         if not messages or not all(map(_is_commit_only, messages)):
             return messages
-        proposers = {batch_of(entry.data)[0] for entry in ready.committed}
+        proposers = {read_batch_header(entry.data)[0] for entry in ready.committed}
         if any(entry.kind != EntryKind.NORMAL for entry in ready.committed):
             return messages
         if not self._delayed_commits:

@@ -255,7 +255,7 @@ class Member:
         self.keyspace, self.lessor = keyspace, lessor = applier.keyspace, applier.lessor
         self.membership = membership = applier.membership
         self.alarms, self.feature_level = applier.alarms, applier.level
-        self.auth_applier, self.authorizer = applier.authority, applier.rights
+        self.auth_applier, self.authorizer = applier.auth_applier, applier.authorizer
         self.corruption_reporter = CorruptionReporter(log, environment.now)
         keyspace.subscribe_to_corruption(self.corruption_reporter.report)
         self.background_executor = environment.create_executor(2, "background")

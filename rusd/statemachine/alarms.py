@@ -13,7 +13,7 @@ from rusd.pb.rpc_pb2 import (
     AlarmType,
 )
 
-_KINDS: Final = (NOSPACE, CORRUPT)
+_ALARM_TYPES: Final = (NOSPACE, CORRUPT)
 
 
 class AlarmError(Exception):
@@ -34,81 +34,81 @@ class CorruptError(AlarmError):
     """The CORRUPT alarm is active: requests that change keys or leases are rejected."""
 
 
-Raised = tuple[int, AlarmType]
+ActiveAlarm = tuple[int, AlarmType]
 """An active alarm: the ID of the affected member, and the alarm type."""
 
 
-class Alarms:
+class AlarmStore:
     """The cluster's active alarms, oldest first."""
 
     ROW: Final = b"alarms"
 
     def __init__(self, row: bytes | None) -> None:
-        self.refusal: type[AlarmError] | None = None
+        self.rejection_error: type[AlarmError] | None = None
         """The error for requests that an active alarm forbids; None if no alarm is active."""
         self.reload(row)
 
     def reload(self, row: bytes | None) -> None:
         """Replaces the alarms with those in a state table row, for example after a snapshot."""
         stored = AlarmResponse.FromString(row or b"")
-        self._raised = [(alarm.memberID, alarm.alarm) for alarm in stored.alarms]
-        self._decide()
+        self._active = [(alarm.memberID, alarm.alarm) for alarm in stored.alarms]
+        self._update_rejection_error()
 
     def __contains__(self, alarm: int) -> bool:
-        return any(kind == alarm for _, kind in self._raised)
+        return any(kind == alarm for _, kind in self._active)
 
     def __len__(self) -> int:
-        return len(self._raised)
+        return len(self._active)
 
-    def listing(self, alarm: int = NONE, local: Collection[Raised] = ()) -> bytes:
+    def encode_response(self, alarm: int = NONE, local: Collection[ActiveAlarm] = ()) -> bytes:
         """Returns a serialized AlarmResponse with the alarms of one type, or of all types for NONE.
 
         `local` adds alarms that only this member knows of.
         """
-        return self._response(
-            [raised for raised in self.raised(local) if alarm in (NONE, raised[1])]
+        return self._build_response(
+            [active for active in self.active(local) if alarm in (NONE, active[1])]
         ).SerializeToString()
 
     def row(self) -> bytes:
         """Returns the value of the state table row that stores the alarms."""
-        return self._response(self._raised).SerializeToString()
+        return self._build_response(self._active).SerializeToString()
 
     def apply(self, request: AlarmRequest) -> bytes:
         """Activates or deactivates an alarm. Returns a serialized AlarmResponse without its
         header.
         """
         alarm = (request.memberID, request.alarm)
-        raised = alarm in self._raised
-        if request.action == AlarmRequest.ACTIVATE and request.alarm in _KINDS:
-            if not raised:
-                self._raised.append(alarm)
-        elif request.action == AlarmRequest.DEACTIVATE and raised:
-            self._raised.remove(alarm)
+        is_active = alarm in self._active
+        if request.action == AlarmRequest.ACTIVATE and request.alarm in _ALARM_TYPES:
+            if not is_active:
+                self._active.append(alarm)
+        elif request.action == AlarmRequest.DEACTIVATE and is_active:
+            self._active.remove(alarm)
         else:
             return b""
-        self._decide()
-        return self._response([alarm]).SerializeToString()
+        self._update_rejection_error()
+        return self._build_response([alarm]).SerializeToString()
 
-    def texts(self, local: Collection[Raised] = ()) -> list[str]:
+    def status_errors(self, local: Collection[ActiveAlarm] = ()) -> list[str]:
         """Returns the replicated and `local` alarms as etcd formats them in
         `StatusResponse.errors`.
         """
         return [
             (f"memberID:{member} " if member else "") + f"alarm:{AlarmType.Name(kind)} "
-            for member, kind in self.raised(local)
+            for member, kind in self.active(local)
         ]
 
-    def raised(self, local: Collection[Raised] = ()) -> list[Raised]:
+    def active(self, local: Collection[ActiveAlarm] = ()) -> list[ActiveAlarm]:
         """Returns the replicated alarms, followed by those in `local` that are not among them."""
-        return [*self._raised, *(each for each in local if each not in self._raised)]
+        return [*self._active, *(each for each in local if each not in self._active)]
 
-    def _decide(self) -> None:
-        self.refusal = (
+    def _update_rejection_error(self) -> None:
+        self.rejection_error = (
             CorruptError if CORRUPT in self else NoSpaceError if NOSPACE in self else None
         )
 
     @staticmethod
-    def _response(alarms: list[Raised]) -> AlarmResponse:
+    def _build_response(alarms: list[ActiveAlarm]) -> AlarmResponse:
         return AlarmResponse(
             alarms=[AlarmMember(memberID=member, alarm=kind) for member, kind in alarms]
         )

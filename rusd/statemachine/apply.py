@@ -54,28 +54,34 @@ from rusd.pb.rpc_pb2 import (
 from rusd.raft.message import ConfState
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
 from rusd.statemachine import apply_auth
-from rusd.statemachine.alarms import AlarmError, Alarms, CorruptError
-from rusd.statemachine.apply_auth import ADMIN_KINDS, Authority
-from rusd.statemachine.archive import ArchiveRows, Update
-from rusd.statemachine.authorizer import Rights
-from rusd.statemachine.entry import MEMBER, EntryRequest, Kind, decode, decode_identity
-from rusd.statemachine.feature_level import Level, level_row
-from rusd.statemachine.lessor import Expiry, Lease, LeaseError, Lessor
-from rusd.statemachine.membership import MemberChange, Membership, MembershipError, Rows
-from rusd.statemachine.revision_authors import Writers
+from rusd.statemachine.alarms import AlarmError, AlarmStore, CorruptError
+from rusd.statemachine.apply_auth import ADMIN_KINDS, AuthApplier
+from rusd.statemachine.archive import ArchiveRows, ArchiveUpdate
+from rusd.statemachine.authorizer import Authorizer
+from rusd.statemachine.entry import (
+    MEMBER_IDENTITY,
+    EntryRequest,
+    RequestKind,
+    decode,
+    decode_identity,
+)
+from rusd.statemachine.feature_level import FeatureLevel, level_row
+from rusd.statemachine.lessor import Lease, LeaseError, LeaseExpireRequest, Lessor
+from rusd.statemachine.membership import MemberChange, Membership, MembershipError, RowChanges
+from rusd.statemachine.revision_authors import RevisionAuthors
 
-REFUSALS: Final = (KeyspaceError, LeaseError, AlarmError, AuthError)
+REQUEST_ERRORS: Final = (KeyspaceError, LeaseError, AlarmError, AuthError)
 """The expected errors of applying a request. Only that request fails."""
 
 
-class DefectError(Exception):
+class InternalError(Exception):
     """A request failed because of a bug in rusd, and changed nothing."""
 
 
 ErrorT = TypeVar("ErrorT", bound=Exception)
 
 
-def without_frames(error: ErrorT) -> ErrorT:
+def strip_traceback(error: ErrorT) -> ErrorT:
     """Strips the traceback and context from an error that will be stored, and returns it.
 
     The traceback's frames reference the whole entry and the list that holds the error. Only the
@@ -85,7 +91,7 @@ def without_frames(error: ErrorT) -> ErrorT:
     return error.with_traceback(None)
 
 
-class Work:
+class ApplyContext:
     """An entry that is being applied, with the results of its requests so far."""
 
     __slots__ = ("data", "done", "failures", "position", "requests", "results", "term")
@@ -117,30 +123,30 @@ def parse_txn(message: bytes) -> ParsedTxn:
     return parse_fast_path_txn(message) or TxnPlan(TxnRequest.FromString(message))
 
 
-PARSE: Final[dict[int, Callable[[bytes], Any]]] = {
-    Kind.PUT: parse_put,
-    Kind.DELETE_RANGE: rpc_pb2.DeleteRangeRequest.FromString,
-    Kind.TXN: parse_txn,
-    Kind.COMPACT: rpc_pb2.CompactionRequest.FromString,
-    Kind.LEASE_GRANT: rpc_pb2.LeaseGrantRequest.FromString,
-    Kind.LEASE_REVOKE: rpc_pb2.LeaseRevokeRequest.FromString,
-    Kind.LEASE_CHECKPOINT: rpc_pb2.LeaseCheckpointRequest.FromString,
-    Kind.ALARM: rpc_pb2.AlarmRequest.FromString,
-    Kind.MEMBER: rpc_pb2.Member.FromString,
-    Kind.LEASE_EXPIRE: Expiry.decode,
-    Kind.DOWNGRADE: rpc_pb2.DowngradeInfo.FromString,
-    Kind.IDENTITY: decode_identity,
-    Kind.LEVEL: ord,
-    Kind.ARCHIVE: Update.decode,
-    **apply_auth.PARSE,
+PARSERS: Final[dict[int, Callable[[bytes], Any]]] = {
+    RequestKind.PUT: parse_put,
+    RequestKind.DELETE_RANGE: rpc_pb2.DeleteRangeRequest.FromString,
+    RequestKind.TXN: parse_txn,
+    RequestKind.COMPACT: rpc_pb2.CompactionRequest.FromString,
+    RequestKind.LEASE_GRANT: rpc_pb2.LeaseGrantRequest.FromString,
+    RequestKind.LEASE_REVOKE: rpc_pb2.LeaseRevokeRequest.FromString,
+    RequestKind.LEASE_CHECKPOINT: rpc_pb2.LeaseCheckpointRequest.FromString,
+    RequestKind.ALARM: rpc_pb2.AlarmRequest.FromString,
+    RequestKind.MEMBER: rpc_pb2.Member.FromString,
+    RequestKind.LEASE_EXPIRE: LeaseExpireRequest.decode,
+    RequestKind.DOWNGRADE: rpc_pb2.DowngradeInfo.FromString,
+    RequestKind.IDENTITY: decode_identity,
+    RequestKind.LEVEL: ord,
+    RequestKind.ARCHIVE: ArchiveUpdate.decode,
+    **apply_auth.AUTH_PARSERS,
 }
 """The parser for the message of each request kind."""
 
 
-Handler = Callable[[Any], WriteResult]
+RequestHandler = Callable[[Any], WriteResult]
 """Applies a parsed request. Returns the revision for the response header, and the response body."""
 
-OnDefect = Callable[[Exception, int, bytes], None]
+InternalErrorCallback = Callable[[Exception, int, bytes], None]
 """Called with an internal error, and the kind and message of the request that caused it."""
 
 
@@ -148,187 +154,193 @@ class Applier:
     """A member's state machine: applies entries to keys, leases, membership, alarms and users."""
 
     def __init__(
-        self, keyspace: Keyspace, lessor: Lessor, membership: Membership, on_defect: OnDefect
+        self,
+        keyspace: Keyspace,
+        lessor: Lessor,
+        membership: Membership,
+        on_internal_error: InternalErrorCallback,
     ) -> None:
         # Final because other components keep references: a snapshot is installed in place.
         self.keyspace: Final = keyspace
         self.lessor: Final = lessor
         self.membership: Final = membership
-        self.on_defect = on_defect
+        self.on_internal_error = on_internal_error
         store = AuthStore.load(keyspace.backend.state)
-        self.alarms: Final = Alarms(keyspace.backend.state.get(Alarms.ROW))
-        self.authority: Final = Authority(store, keyspace)
-        self.level: Final = Level(keyspace.backend.state.get(Level.ROW))
-        self.rights: Final = Rights(store, lessor)
-        self.writers = Writers(keyspace)
+        self.alarms: Final = AlarmStore(keyspace.backend.state.get(AlarmStore.ROW))
+        self.auth_applier: Final = AuthApplier(store, keyspace)
+        self.level: Final = FeatureLevel(keyspace.backend.state.get(FeatureLevel.ROW))
+        self.authorizer: Final = Authorizer(store, lessor)
+        self.revision_authors = RevisionAuthors(keyspace)
         self.archive: Final = ArchiveRows(keyspace)
-        self.commits = Histogram(DISK_LATENCY_BUCKETS_S)
+        self.commit_durations = Histogram(DISK_LATENCY_BUCKETS_S)
         """Seconds taken to write each entry's changes to the backend."""
-        self.caller: AuthIdentity | None = None
+        self.current_identity: AuthIdentity | None = None
         """The identity of the requests being applied, as recorded in the entry. None is
         anonymous.
         """
-        self.defects = 0
+        self.internal_errors = 0
         """The number of requests that failed with an InternalError."""
         self.on_compact: list[Callable[[], None]] = []
         """Called after each compaction request, to start the physical compaction."""
-        self.handlers: dict[int, Handler] = {
-            Kind.PUT: partial(txn.put, keyspace),
-            Kind.DELETE_RANGE: partial(incremental_txn.delete_range, keyspace),
-            Kind.TXN: self._txn,
-            Kind.COMPACT: self._compact,
-            Kind.LEASE_GRANT: self._lease_grant,
-            Kind.LEASE_REVOKE: self._lease_revoke,
-            Kind.LEASE_CHECKPOINT: self._lease_checkpoint,
-            Kind.ALARM: self._alarm,
-            Kind.MEMBER: self._member,
-            Kind.LEASE_EXPIRE: self._lease_expire,
-            Kind.IDENTITY: self._identity,
-            Kind.DOWNGRADE: self._downgrade,
-            Kind.LEVEL: self._raise_level,
-            Kind.ARCHIVE: self._update_archive,
-            **self.authority.handlers,
-            Kind.AUTH_ENABLE: partial(self._switch_auth, Kind.AUTH_ENABLE),
-            Kind.AUTH_DISABLE: partial(self._switch_auth, Kind.AUTH_DISABLE),
+        self.handlers: dict[int, RequestHandler] = {
+            RequestKind.PUT: partial(txn.put, keyspace),
+            RequestKind.DELETE_RANGE: partial(incremental_txn.delete_range, keyspace),
+            RequestKind.TXN: self._txn,
+            RequestKind.COMPACT: self._compact,
+            RequestKind.LEASE_GRANT: self._lease_grant,
+            RequestKind.LEASE_REVOKE: self._lease_revoke,
+            RequestKind.LEASE_CHECKPOINT: self._lease_checkpoint,
+            RequestKind.ALARM: self._alarm,
+            RequestKind.MEMBER: self._publish_member,
+            RequestKind.LEASE_EXPIRE: self._lease_expire,
+            RequestKind.IDENTITY: self._set_identity,
+            RequestKind.DOWNGRADE: self._downgrade,
+            RequestKind.LEVEL: self._raise_level,
+            RequestKind.ARCHIVE: self._update_archive,
+            **self.auth_applier.handlers,
+            RequestKind.AUTH_ENABLE: partial(self._switch_auth, RequestKind.AUTH_ENABLE),
+            RequestKind.AUTH_DISABLE: partial(self._switch_auth, RequestKind.AUTH_DISABLE),
         }
-        self._unguarded = self.handlers.copy()
-        self._checked = self._with_checks()
-        self._guard()
+        self._plain_handlers = self.handlers.copy()
+        self._auth_handlers = self._build_auth_handlers()
+        self._select_handlers()
 
-    def take(self, keyspace: Keyspace, lessor: Lessor) -> None:
+    def restore_snapshot(self, keyspace: Keyspace, lessor: Lessor) -> None:
         """Replaces the state in place with a snapshot's keyspace and leases.
 
         Afterwards, `keyspace` holds this member's previous state.
         """
         self.keyspace.swap_state(keyspace)
-        self.lessor.take(lessor)
-        self.authority.tokens.clear()
-        self.writers.reload()
+        self.lessor.replace_with(lessor)
+        self.auth_applier.tokens.clear()
+        self.revision_authors.reload()
         self._reload()
-        self._announce()
+        self._notify_auth_change()
 
     def _reload(self) -> None:
         """Reloads everything except keys and leases from the state table."""
         state = self.keyspace.backend.state
         self.membership.reload(state)
-        self.authority.store.reload(state)
-        self.rights.forget()
-        self.alarms.reload(state.get(Alarms.ROW))
-        self.level.reload(state.get(Level.ROW))
+        self.auth_applier.store.reload(state)
+        self.authorizer.clear_cache()
+        self.alarms.reload(state.get(AlarmStore.ROW))
+        self.level.reload(state.get(FeatureLevel.ROW))
         self.archive.reload()
-        self._guard()
+        self._select_handlers()
 
     def replay(self, term: int, position: int, data: bytes) -> None:
         """Applies the entry at log index `position` and discards its results, for example in
         recovery.
         """
-        work = self.work(term, position, data)
-        for _ in self.apply(work):
+        context = self.decode_entry(term, position, data)
+        for _ in self.apply(context):
             pass
 
-    def work(self, term: int, position: int, data: bytes) -> Work:
+    def decode_entry(self, term: int, position: int, data: bytes) -> ApplyContext:
         """Decodes an entry that another member proposed, or that this one proposed before a
         restart.
         """
         requests = [
-            EntryRequest(kind, message, PARSE[kind](message)) for kind, message in decode(data)
+            EntryRequest(kind, message, PARSERS[kind](message)) for kind, message in decode(data)
         ]
-        return Work(term, position, requests, data, self.keyspace.consistent_index.requests)
+        return ApplyContext(term, position, requests, data, self.keyspace.consistent_index.requests)
 
-    def apply(self, work: Work) -> Steps[None]:
+    def apply(self, context: ApplyContext) -> Steps[None]:
         """Applies an entry. This generator yields only during a large request, which is rare."""
-        requests = work.requests
-        if work.done:
-            self._identify(requests[: work.done])
-        while (long := self._carry_out(work)) is not None:
-            number = work.done
+        requests = context.requests
+        if context.done:
+            self._restore_identity(requests[: context.done])
+        while (large_request := self._apply_requests(context)) is not None:
+            number = context.done
             # Write the earlier requests first, so that the large one can read the backend and can
             # be undone on its own.
-            self._write(work.position, number)
+            self._write_partial_entry(context.position, number)
             caller, tag = requests[number].caller, requests[number].tag
             try:
-                revision, body = yield from long
-            except REFUSALS as error:
-                work.failures.append((caller, tag, without_frames(error)))
+                revision, body = yield from large_request
+            except REQUEST_ERRORS as error:
+                context.failures.append((caller, tag, strip_traceback(error)))
             except Exception as error:
-                if _is_local(error):
+                if _is_local_error(error):
                     raise
                 self.keyspace.rollback()
                 discard_staged_tombstones(self.keyspace.content)
-                work.failures.append((caller, tag, self._undo(work, number, error)))
+                context.failures.append((caller, tag, self._undo_request(context, number, error)))
             else:
-                work.results.append((caller, tag, revision, body))
-            work.done = number + 1
-            self._write(work.position, number + 1)
-        self.finish(work.term, work.position, work.data)
+                context.results.append((caller, tag, revision, body))
+            context.done = number + 1
+            self._write_partial_entry(context.position, number + 1)
+        self.finish_entry(context.term, context.position, context.data)
 
-    def _carry_out(self, work: Work) -> Steps[WriteResult] | None:
+    def _apply_requests(self, context: ApplyContext) -> Steps[WriteResult] | None:
         """Applies requests until the entry ends or one is large. Returns that one's steps,
         or None.
         """
-        handlers, results, failures = self.handlers, work.results, work.failures
-        number = work.done - 1
-        for request in islice(work.requests, work.done, None):
+        handlers, results, failures = self.handlers, context.results, context.failures
+        number = context.done - 1
+        for request in islice(context.requests, context.done, None):
             number += 1
             caller, tag = request.caller, request.tag
             try:
                 revision, body = handlers[request.kind](request.parsed)
-            except REFUSALS as error:
-                failures.append((caller, tag, without_frames(error)))
-            except IncrementalApplyRequiredError as long:
-                work.done = number
-                return long.steps
+            except REQUEST_ERRORS as error:
+                failures.append((caller, tag, strip_traceback(error)))
+            except IncrementalApplyRequiredError as large_request:
+                context.done = number
+                return large_request.steps
             except Exception as error:
-                failures.append((caller, tag, self._undo(work, number, error)))
+                failures.append((caller, tag, self._undo_request(context, number, error)))
             else:
                 results.append((caller, tag, revision, body))
-        work.done = number + 1
+        context.done = number + 1
         return None
 
-    def _undo(self, work: Work, number: int, error: Exception) -> Exception:
+    def _undo_request(self, context: ApplyContext, number: int, error: Exception) -> Exception:
         """Undoes a failed request and returns the error for its caller. Re-raises a local error.
 
         Undoing discards all unwritten changes, so the earlier requests of the entry are applied
         again.
         """
-        if _is_local(error):
+        if _is_local_error(error):
             raise error
-        requests = work.requests
+        requests = context.requests
         self.keyspace.rollback()
-        self.writers.reload()
+        self.revision_authors.reload()
         done = self.keyspace.consistent_index.requests
-        if not _KEYS_ALONE.issuperset(request.kind for request in requests[done : number + 1]):
+        if not _KEYSPACE_ONLY_KINDS.issuperset(
+            request.kind for request in requests[done : number + 1]
+        ):
             self._reload()
-        self._identify(requests[:done])
+        self._restore_identity(requests[:done])
         for request in requests[done:number]:
-            with suppress(*REFUSALS):
+            with suppress(*REQUEST_ERRORS):
                 self.handlers[request.kind](request.parsed)
         # The requests after a failed IDENTITY still belong to its user, not to the previous one.
-        self._identify(requests[number : number + 1])
+        self._restore_identity(requests[number : number + 1])
         # Write now, so that another failure in this entry does not apply these requests again.
-        self._write(work.position, number + 1)
+        self._write_partial_entry(context.position, number + 1)
         if isinstance(error, ResponseTooLargeError):
-            return without_frames(error)
-        self._count(error, requests[number].kind, requests[number].message)
-        return DefectError()
+            return strip_traceback(error)
+        self._report_internal_error(error, requests[number].kind, requests[number].message)
+        return InternalError()
 
-    def _count(self, error: Exception, kind: int, message: bytes) -> None:
-        self.defects += 1
-        self.on_defect(error, kind, message)
+    def _report_internal_error(self, error: Exception, kind: int, message: bytes) -> None:
+        self.internal_errors += 1
+        self.on_internal_error(error, kind, message)
 
-    def _identify(self, requests: Iterable[EntryRequest]) -> None:
+    def _restore_identity(self, requests: Iterable[EntryRequest]) -> None:
         """Sets `current_identity` from the IDENTITY records among requests that are being
         skipped.
         """
         for request in requests:
-            if request.kind == Kind.IDENTITY:
-                self.caller = request.parsed
+            if request.kind == RequestKind.IDENTITY:
+                self.current_identity = request.parsed
 
-    def _write(self, position: int, requests: int) -> None:
-        self.at(position, requests)
+    def _write_partial_entry(self, position: int, requests: int) -> None:
+        self.set_partial_progress(position, requests)
         self.keyspace.write()
 
-    def at(self, position: int, requests: int) -> None:
+    def set_partial_progress(self, position: int, requests: int) -> None:
         """Records that all entries before `position` are applied, and `requests` requests of that
         entry.
         """
@@ -336,34 +348,34 @@ class Applier:
             self.keyspace.consistent_index.term, position - 1, requests
         )
 
-    def finish(self, term: int, position: int, data: bytes = b"") -> None:
+    def finish_entry(self, term: int, position: int, data: bytes = b"") -> None:
         """Records the entry at `position` as applied, and writes all its changes to the backend."""
         journal = self.keyspace.journal
         if journal is not None:
             batch = self.keyspace.content.pending.batch
             journal.mark_entry(batch, position, self.keyspace.revision, data)
         self.keyspace.content.consistent_index = ConsistentIndex(term, position)
-        began = monotonic()
+        started_at = monotonic()
         self.keyspace.write()
-        self.commits.observe(monotonic() - began)
-        self.caller = None
-        if self.rights.store.has_unnotified_changes:
-            self._announce()
+        self.commit_durations.observe(monotonic() - started_at)
+        self.current_identity = None
+        if self.authorizer.store.has_unnotified_changes:
+            self._notify_auth_change()
 
-    def _announce(self) -> None:
+    def _notify_auth_change(self) -> None:
         """Notifies this member's services that users or permissions have changed."""
         try:
-            self.rights.store.notify_listeners()
+            self.authorizer.store.notify_listeners()
         except Exception as error:
-            self.on_defect(error, Kind.BATCH, b"")
+            self.on_internal_error(error, RequestKind.BATCH, b"")
 
-    def _identity(self, identity: AuthIdentity | None) -> WriteResult:
-        self.caller = identity
+    def _set_identity(self, identity: AuthIdentity | None) -> WriteResult:
+        self.current_identity = identity
         return self.keyspace.revision, b""
 
-    def _noted_identity(self, identity: AuthIdentity | None) -> WriteResult:
-        self.writers.note("" if identity is None else identity.user)
-        return self._identity(identity)
+    def _set_identity_and_author(self, identity: AuthIdentity | None) -> WriteResult:
+        self.revision_authors.record("" if identity is None else identity.user)
+        return self._set_identity(identity)
 
     def _txn(self, request: ParsedTxn) -> WriteResult:
         if isinstance(request, TxnPlan):
@@ -377,9 +389,9 @@ class Applier:
         if request.revision > keyspace.revision:
             raise FutureRevisionError
         keyspace.compact(request.revision)
-        self.writers.shorten()
-        for follow_up in self.on_compact:
-            follow_up()
+        self.revision_authors.prune()
+        for callback in self.on_compact:
+            callback()
         return keyspace.revision, b""
 
     def _lease_grant(self, request: LeaseGrantRequest) -> WriteResult:
@@ -389,20 +401,20 @@ class Applier:
         return self.keyspace.revision, response.SerializeToString()
 
     def _lease_revoke(self, request: LeaseRevokeRequest) -> WriteResult:
-        return self._end_lease(self.lessor.get(request.ID))
+        return self._delete_lease(self.lessor.get(request.ID))
 
-    def _lease_expire(self, expiry: Expiry) -> WriteResult:
-        lease = self.lessor.due(expiry)
-        self.lessor.expiries += 1
-        return self._end_lease(lease)
+    def _lease_expire(self, expiry: LeaseExpireRequest) -> WriteResult:
+        lease = self.lessor.get_expired(expiry)
+        self.lessor.expired_count += 1
+        return self._delete_lease(lease)
 
-    def _end_lease(self, lease: Lease) -> WriteResult:
+    def _delete_lease(self, lease: Lease) -> WriteResult:
         if (
             lease.keys
             and len(lease.keys) + len(self.keyspace.content.pending.changed_keys)
             > INCREMENTAL_THRESHOLD_KEYS
         ):
-            raise IncrementalApplyRequiredError(self._end_large_lease(lease))
+            raise IncrementalApplyRequiredError(self._delete_large_lease(lease))
         keys = sorted(lease.keys)
         self.lessor.revoke(lease.id)
         for key in keys:
@@ -410,7 +422,7 @@ class Applier:
         self._store_lease(lease.id)
         return self.keyspace.end_txn(), b""
 
-    def _end_large_lease(self, lease: Lease) -> Steps[WriteResult]:
+    def _delete_large_lease(self, lease: Lease) -> Steps[WriteResult]:
         keys = yield from sort_live_keys(self.keyspace.content, lease.keys)
         deletion = yield from stage_tombstones(self.keyspace.content, keys, 0)
         self.lessor.revoke(lease.id)
@@ -429,8 +441,8 @@ class Applier:
 
     def _alarm(self, request: AlarmRequest) -> WriteResult:
         raised = self.alarms.apply(request)
-        self.keyspace.set_state(Alarms.ROW, self.alarms.row())
-        self._guard()
+        self.keyspace.set_state(AlarmStore.ROW, self.alarms.row())
+        self._select_handlers()
         return self.keyspace.revision, raised
 
     def _downgrade(self, info: DowngradeInfo) -> WriteResult:
@@ -446,62 +458,65 @@ class Applier:
             self.level.set(number)
         return self.keyspace.revision, b""
 
-    def _update_archive(self, update: Update) -> WriteResult:
+    def _update_archive(self, update: ArchiveUpdate) -> WriteResult:
         self.archive.apply(update)
         return self.keyspace.revision, b""
 
     def _switch_auth(self, kind: int, request: Any) -> WriteResult:
-        result = self.authority.handlers[kind](request)
-        self._guard()
-        if kind == Kind.AUTH_DISABLE:
-            self.writers.note("")
+        result = self.auth_applier.handlers[kind](request)
+        self._select_handlers()
+        if kind == RequestKind.AUTH_DISABLE:
+            self.revision_authors.record("")
         return result
 
-    def _with_checks(self) -> dict[int, Handler]:
+    def _build_auth_handlers(self) -> dict[int, RequestHandler]:
         """Returns the handlers used while auth is enabled, which check permissions and record
         authors.
 
         A member's own compactions and alarms are allowed. Logins, and requests that only members
         propose, need no permission.
         """
-        rights = self.rights
+        authorizer = self.authorizer
 
         def revoke(caller: AuthIdentity | None, request: LeaseRevokeRequest) -> None:
-            rights.lease(caller, request.ID)
+            authorizer.check_lease_write(caller, request.ID)
 
         def user(caller: AuthIdentity | None, _: Any) -> None:
-            rights.user(caller)
+            authorizer.check_user(caller)
 
         def admin(caller: AuthIdentity | None, _: Any) -> None:
-            if caller is not MEMBER:
-                rights.admin(caller)
+            if caller is not MEMBER_IDENTITY:
+                authorizer.check_admin(caller)
 
         checks: dict[int, Callable[[AuthIdentity | None, Any], None]] = {
-            Kind.PUT: rights.put,
-            Kind.DELETE_RANGE: rights.delete_range,
-            Kind.TXN: rights.txn,
-            Kind.COMPACT: admin,
-            Kind.LEASE_GRANT: user,
-            Kind.LEASE_REVOKE: revoke,
-            Kind.ALARM: admin,
-            Kind.DOWNGRADE: admin,
+            RequestKind.PUT: authorizer.check_put,
+            RequestKind.DELETE_RANGE: authorizer.check_delete_range,
+            RequestKind.TXN: authorizer.check_txn,
+            RequestKind.COMPACT: admin,
+            RequestKind.LEASE_GRANT: user,
+            RequestKind.LEASE_REVOKE: revoke,
+            RequestKind.ALARM: admin,
+            RequestKind.DOWNGRADE: admin,
             **dict.fromkeys(ADMIN_KINDS, admin),
         }
         checked = {
-            kind: self._after(check, self._unguarded[kind]) for kind, check in checks.items()
+            kind: self._with_check(check, self._plain_handlers[kind])
+            for kind, check in checks.items()
         }
-        return {Kind.IDENTITY: self._noted_identity, **checked}
+        return {RequestKind.IDENTITY: self._set_identity_and_author, **checked}
 
-    def _after(self, check: Callable[[AuthIdentity | None, Any], None], handle: Handler) -> Handler:
+    def _with_check(
+        self, check: Callable[[AuthIdentity | None, Any], None], handle: RequestHandler
+    ) -> RequestHandler:
         """Wraps `handle` so that `check` runs first, with the current identity."""
 
         def checked(request: Any) -> WriteResult:
-            check(self.caller, request)
+            check(self.current_identity, request)
             return handle(request)
 
         return checked
 
-    def _guard(self) -> None:
+    def _select_handlers(self) -> None:
         """Selects the request handlers for the current auth and alarm state.
 
         While auth is enabled they check permissions, and while an alarm is active they reject the
@@ -511,71 +526,77 @@ class Applier:
         As in etcd since 3.6, a forbidden request gets the alarm's error even if its caller lacks
         permission. All other requests keep their permission check.
         """
-        self.handlers.update(self._unguarded)
-        if self.rights.store.enabled:
-            self.handlers.update(self._checked)
-        refusal = self.alarms.refusal
-        if refusal is None:
+        self.handlers.update(self._plain_handlers)
+        if self.authorizer.store.enabled:
+            self.handlers.update(self._auth_handlers)
+        rejection = self.alarms.rejection_error
+        if rejection is None:
             return
 
         def refuse(_: Any) -> WriteResult:
-            raise refusal
+            raise rejection
 
-        if refusal is CorruptError:
-            for kind in _CHANGES:
+        if rejection is CorruptError:
+            for kind in _MUTATING_KINDS:
                 self.handlers[kind] = refuse
         else:
-            self.handlers[Kind.PUT] = self.handlers[Kind.LEASE_GRANT] = refuse
-            allowed = self.handlers[Kind.TXN]
-            self.handlers[Kind.TXN] = lambda plan: refuse(plan) if plan.puts else allowed(plan)
+            self.handlers[RequestKind.PUT] = self.handlers[RequestKind.LEASE_GRANT] = refuse
+            allowed = self.handlers[RequestKind.TXN]
+            self.handlers[RequestKind.TXN] = lambda plan: (
+                refuse(plan) if plan.puts else allowed(plan)
+            )
 
-    def change_members(self, change: MemberChange) -> MembershipError | DefectError | None:
+    def change_members(self, change: MemberChange) -> MembershipError | InternalError | None:
         """Applies a membership change. Returns the error if it is invalid or hits a bug; otherwise
         None.
         """
         try:
-            self._store(self.membership.apply(change))
-        except MembershipError as refusal:
-            return without_frames(refusal)
+            self._store_rows(self.membership.apply(change))
+        except MembershipError as rejection:
+            return strip_traceback(rejection)
         except Exception as error:
-            if _is_local(error):
+            if _is_local_error(error):
                 raise
             self.keyspace.rollback()
             self._reload()
-            self._count(error, Kind.MEMBER, change.member.SerializeToString())
-            return DefectError()
+            self._report_internal_error(
+                error, RequestKind.MEMBER, change.member.SerializeToString()
+            )
+            return InternalError()
         return None
 
     def set_conf_state(self, conf_state: ConfState) -> None:
         """Stores the current Raft configuration."""
-        self._store(self.membership.set_conf_state(conf_state))
+        self._store_rows(self.membership.set_conf_state(conf_state))
 
-    def _store(self, rows: Rows) -> None:
+    def _store_rows(self, rows: RowChanges) -> None:
         for name, row in rows:
             self.keyspace.set_state(name, row)
 
-    def _member(self, request: Member) -> WriteResult:
-        self._store(self.membership.publish(request))
+    def _publish_member(self, request: Member) -> WriteResult:
+        self._store_rows(self.membership.publish(request))
         return self.keyspace.revision, b""
 
 
-def _is_local(error: Exception) -> bool:
+def _is_local_error(error: Exception) -> bool:
     """Returns whether an error may be specific to this member. RocksDB raises plain Exceptions."""
     return (
         isinstance(error, (MemoryError, OSError, CorruptBackendError)) or type(error) is Exception
     )
 
 
-_CHANGES: Final = (
-    Kind.PUT,
-    Kind.DELETE_RANGE,
-    Kind.TXN,
-    Kind.COMPACT,
-    Kind.LEASE_GRANT,
-    Kind.LEASE_REVOKE,
-    Kind.LEASE_EXPIRE,
+_MUTATING_KINDS: Final = (
+    RequestKind.PUT,
+    RequestKind.DELETE_RANGE,
+    RequestKind.TXN,
+    RequestKind.COMPACT,
+    RequestKind.LEASE_GRANT,
+    RequestKind.LEASE_REVOKE,
+    RequestKind.LEASE_EXPIRE,
 )
 """The requests that change keys or leases, which the CORRUPT alarm forbids."""
 
-_KEYS_ALONE: Final = frozenset((*_CHANGES, Kind.LEASE_CHECKPOINT, Kind.IDENTITY))
+_KEYSPACE_ONLY_KINDS: Final = frozenset(
+    (*_MUTATING_KINDS, RequestKind.LEASE_CHECKPOINT, RequestKind.IDENTITY)
+)
 """The requests that change nothing other than keys and leases."""

@@ -13,29 +13,29 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.txn import WriteResult
 from rusd.pb import rpc_pb2
 from rusd.pb import rpc_pb2 as rpc
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 
-PARSE: Final[dict[int, Callable[[bytes], Any]]] = {
-    Kind.AUTH_ENABLE: rpc_pb2.AuthEnableRequest.FromString,
-    Kind.AUTH_DISABLE: rpc_pb2.AuthDisableRequest.FromString,
-    Kind.AUTHENTICATE: TokenRecord.decode,
-    Kind.USER_ADD: rpc_pb2.AuthUserAddRequest.FromString,
-    Kind.USER_DELETE: rpc_pb2.AuthUserDeleteRequest.FromString,
-    Kind.USER_CHANGE_PASSWORD: rpc_pb2.AuthUserChangePasswordRequest.FromString,
-    Kind.USER_GRANT_ROLE: rpc_pb2.AuthUserGrantRoleRequest.FromString,
-    Kind.USER_REVOKE_ROLE: rpc_pb2.AuthUserRevokeRoleRequest.FromString,
-    Kind.ROLE_ADD: rpc_pb2.AuthRoleAddRequest.FromString,
-    Kind.ROLE_DELETE: rpc_pb2.AuthRoleDeleteRequest.FromString,
-    Kind.ROLE_GRANT_PERMISSION: rpc_pb2.AuthRoleGrantPermissionRequest.FromString,
-    Kind.ROLE_REVOKE_PERMISSION: rpc_pb2.AuthRoleRevokePermissionRequest.FromString,
+AUTH_PARSERS: Final[dict[int, Callable[[bytes], Any]]] = {
+    RequestKind.AUTH_ENABLE: rpc_pb2.AuthEnableRequest.FromString,
+    RequestKind.AUTH_DISABLE: rpc_pb2.AuthDisableRequest.FromString,
+    RequestKind.AUTHENTICATE: TokenRecord.decode,
+    RequestKind.USER_ADD: rpc_pb2.AuthUserAddRequest.FromString,
+    RequestKind.USER_DELETE: rpc_pb2.AuthUserDeleteRequest.FromString,
+    RequestKind.USER_CHANGE_PASSWORD: rpc_pb2.AuthUserChangePasswordRequest.FromString,
+    RequestKind.USER_GRANT_ROLE: rpc_pb2.AuthUserGrantRoleRequest.FromString,
+    RequestKind.USER_REVOKE_ROLE: rpc_pb2.AuthUserRevokeRoleRequest.FromString,
+    RequestKind.ROLE_ADD: rpc_pb2.AuthRoleAddRequest.FromString,
+    RequestKind.ROLE_DELETE: rpc_pb2.AuthRoleDeleteRequest.FromString,
+    RequestKind.ROLE_GRANT_PERMISSION: rpc_pb2.AuthRoleGrantPermissionRequest.FromString,
+    RequestKind.ROLE_REVOKE_PERMISSION: rpc_pb2.AuthRoleRevokePermissionRequest.FromString,
 }
 """The parser for the message of each kind of auth request."""
 
-ADMIN_KINDS: Final = frozenset(PARSE) - {Kind.AUTHENTICATE}
+ADMIN_KINDS: Final = frozenset(AUTH_PARSERS) - {RequestKind.AUTHENTICATE}
 """The requests that require the root role while auth is enabled."""
 
 
-class Authority:
+class AuthApplier:
     """Applies auth requests to this member's auth store and token provider."""
 
     def __init__(self, store: AuthStore, keyspace: Keyspace) -> None:
@@ -44,18 +44,18 @@ class Authority:
         """The token provider. It accepts no token until `activate_tokens` is called."""
         self._keyspace = keyspace
         self.handlers: dict[int, Callable[[Any], WriteResult]] = {
-            Kind.AUTH_ENABLE: self._enable,
-            Kind.AUTH_DISABLE: self._disable,
-            Kind.AUTHENTICATE: self._authenticate,
-            Kind.USER_ADD: self._user_add,
-            Kind.USER_DELETE: self._user_delete,
-            Kind.USER_CHANGE_PASSWORD: self._user_change_password,
-            Kind.USER_GRANT_ROLE: self._user_grant_role,
-            Kind.USER_REVOKE_ROLE: self._user_revoke_role,
-            Kind.ROLE_ADD: self._role_add,
-            Kind.ROLE_DELETE: self._role_delete,
-            Kind.ROLE_GRANT_PERMISSION: self._role_grant_permission,
-            Kind.ROLE_REVOKE_PERMISSION: self._role_revoke_permission,
+            RequestKind.AUTH_ENABLE: self._enable,
+            RequestKind.AUTH_DISABLE: self._disable,
+            RequestKind.AUTHENTICATE: self._authenticate,
+            RequestKind.USER_ADD: self._user_add,
+            RequestKind.USER_DELETE: self._user_delete,
+            RequestKind.USER_CHANGE_PASSWORD: self._user_change_password,
+            RequestKind.USER_GRANT_ROLE: self._user_grant_role,
+            RequestKind.USER_REVOKE_ROLE: self._user_revoke_role,
+            RequestKind.ROLE_ADD: self._role_add,
+            RequestKind.ROLE_DELETE: self._role_delete,
+            RequestKind.ROLE_GRANT_PERMISSION: self._role_grant_permission,
+            RequestKind.ROLE_REVOKE_PERMISSION: self._role_revoke_permission,
         }
 
     def activate_tokens(self, tokens: TokenProvider) -> None:
@@ -67,11 +67,11 @@ class Authority:
         self.tokens = tokens
 
     def _enable(self, _: Any) -> WriteResult:
-        return self._store(self.store.enable())
+        return self._store_rows(self.store.enable())
 
     def _disable(self, _: Any) -> WriteResult:
         self.tokens.clear()
-        return self._store(self.store.disable())
+        return self._store_rows(self.store.disable())
 
     def _authenticate(self, login: TokenRecord) -> WriteResult:
         """Registers a login. The response lacks the token's secret part, which the serving member
@@ -89,42 +89,42 @@ class Authority:
 
     def _user_add(self, request: rpc.AuthUserAddRequest) -> WriteResult:
         hashed = request.hashedPassword.encode()
-        return self._store(self.store.add_user(request.name, hashed, request.options))
+        return self._store_rows(self.store.add_user(request.name, hashed, request.options))
 
     def _user_delete(self, request: rpc.AuthUserDeleteRequest) -> WriteResult:
         rows = self.store.delete_user(request.name)
         self.tokens.revoke_user(request.name)
-        return self._store(rows)
+        return self._store_rows(rows)
 
     def _user_change_password(self, request: rpc.AuthUserChangePasswordRequest) -> WriteResult:
         before, hashed = self.store.find_user(request.name), request.hashedPassword.encode()
         rows = self.store.change_password(request.name, hashed)
         if before is not None and before.password != hashed:
             self.tokens.revoke_user(request.name)
-        return self._store(rows)
+        return self._store_rows(rows)
 
     def _user_grant_role(self, request: rpc.AuthUserGrantRoleRequest) -> WriteResult:
-        return self._store(self.store.grant_role(request.user, request.role))
+        return self._store_rows(self.store.grant_role(request.user, request.role))
 
     def _user_revoke_role(self, request: rpc.AuthUserRevokeRoleRequest) -> WriteResult:
-        return self._store(self.store.revoke_role(request.name, request.role))
+        return self._store_rows(self.store.revoke_role(request.name, request.role))
 
     def _role_add(self, request: rpc.AuthRoleAddRequest) -> WriteResult:
-        return self._store(self.store.add_role(request.name))
+        return self._store_rows(self.store.add_role(request.name))
 
     def _role_delete(self, request: rpc.AuthRoleDeleteRequest) -> WriteResult:
-        return self._store(self.store.delete_role(request.role))
+        return self._store_rows(self.store.delete_role(request.role))
 
     def _role_grant_permission(self, request: rpc.AuthRoleGrantPermissionRequest) -> WriteResult:
         if not request.HasField("perm"):
             raise PermissionNotGivenError
-        return self._store(self.store.grant_permission(request.name, request.perm))
+        return self._store_rows(self.store.grant_permission(request.name, request.perm))
 
     def _role_revoke_permission(self, request: rpc.AuthRoleRevokePermissionRequest) -> WriteResult:
         rows = self.store.revoke_permission(request.role, request.key, request.range_end)
-        return self._store(rows)
+        return self._store_rows(rows)
 
-    def _store(self, rows: RowWrites) -> WriteResult:
+    def _store_rows(self, rows: RowWrites) -> WriteResult:
         """Writes changed auth rows to the state table, and returns an empty response."""
         for name, row in rows:
             self._keyspace.set_state(name, row)

@@ -13,10 +13,10 @@ from rusd.mvcc.keyspace import Keyspace
 SETTINGS_ROW: Final = b"archive/settings"
 """Exists while the cluster has an archive."""
 TIMELINE_ROW: Final = b"archive/timeline"
-_ROWS: Final = (SETTINGS_ROW, TIMELINE_ROW)
+_ROW_NAMES: Final = (SETTINGS_ROW, TIMELINE_ROW)
 
 
-class Update(NamedTuple):
+class ArchiveUpdate(NamedTuple):
     """A compare-and-swap on an archive state row. An empty value stands for an absent row."""
 
     name: bytes
@@ -25,14 +25,14 @@ class Update(NamedTuple):
 
     def encode(self) -> bytes:
         """Returns the message of an ARCHIVE request."""
-        head = bytes((_ROWS.index(self.name),)) + len(self.expected).to_bytes(4, "big")
+        head = bytes((_ROW_NAMES.index(self.name),)) + len(self.expected).to_bytes(4, "big")
         return head + self.expected + self.value
 
     @classmethod
-    def decode(cls, message: bytes) -> "Update":
+    def decode(cls, message: bytes) -> "ArchiveUpdate":
         """Parses the message of an ARCHIVE request."""
         end = 5 + int.from_bytes(message[1:5], "big")
-        return cls(_ROWS[message[0]], message[5:end], message[end:])
+        return cls(_ROW_NAMES[message[0]], message[5:end], message[end:])
 
 
 class ArchiveRows:
@@ -54,13 +54,13 @@ class ArchiveRows:
         """Reads the rows from the state table. Raises CorruptBackendError."""
         keyspace = self._keyspace
         state = keyspace.backend.state
-        self.values = {name: get(state, name) or b"" for name in _ROWS}
+        self.values = {name: get(state, name) or b"" for name in _ROW_NAMES}
         keyspace.journal = None
         if self.values[SETTINGS_ROW]:
             keyspace.journal = Journal(mark_at(state, keyspace.consistent_index.position))
         self._notify()
 
-    def apply(self, update: Update) -> None:
+    def apply(self, update: ArchiveUpdate) -> None:
         """Sets a row, unless it has changed since the update was proposed."""
         if self.values[update.name] != update.expected:
             return

@@ -10,16 +10,16 @@ from rusd.mvcc.txn import DELETE_RANGE, PUT, PlainPut, RequiredPermission, permi
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from rusd.statemachine.lessor import Lease, Lessor
 
-_SLICE: Final = 2000
+_KEYS_PER_STEP: Final = 2000
 """The number of keys checked in one step, which takes about 2 ms."""
 
-_MOST_WRITABLE: Final = 10_000
+_MAX_CACHED_LEASE_CHECKS: Final = 10_000
 """The maximum number of (lease, user) pairs whose successful write check is cached."""
 
 READ, WRITE = AccessType.READ, AccessType.WRITE
 
 
-class Span(Protocol):
+class HasKeyRange(Protocol):
     """A message with a key range: RangeRequest, DeleteRangeRequest, Compare or
     WatchCreateRequest.
     """
@@ -30,7 +30,7 @@ class Span(Protocol):
     def range_end(self) -> bytes: ...
 
 
-class Rights:
+class Authorizer:
     """Checks requests against the applied users and roles. Each check raises AuthError on failure.
 
     An identity of None is an anonymous caller.
@@ -38,10 +38,10 @@ class Rights:
 
     def __init__(self, store: AuthStore, lessor: Lessor) -> None:
         self.store, self._lessor = store, lessor
-        self._writable: dict[tuple[int, int, str], _Writable] = {}
+        self._lease_checks: dict[tuple[int, int, str], _LeaseWriteCheck] = {}
         """Cached checks, keyed by lease ID, the log index of its grant, and user name."""
 
-    def user(self, identity: AuthIdentity | None) -> None:
+    def check_user(self, identity: AuthIdentity | None) -> None:
         """Requires an authenticated user.
 
         As in etcd, a token from an older auth revision is accepted, but its user must still exist.
@@ -51,28 +51,30 @@ class Rights:
         if self.store.find_user(identity.user) is None:
             raise PermissionDeniedError
 
-    def admin(self, identity: AuthIdentity | None) -> None:
+    def check_admin(self, identity: AuthIdentity | None) -> None:
         """Requires a user with the root role."""
         self.store.check_admin(identity)
 
-    def range(self, identity: AuthIdentity | None, request: Span) -> None:
+    def check_range(self, identity: AuthIdentity | None, request: HasKeyRange) -> None:
         """Requires read permission on the whole key range."""
         self.store.check(identity, READ, request.key, request.range_end)
 
-    def put(self, identity: AuthIdentity | None, request: PutRequest | PlainPut) -> None:
+    def check_put(self, identity: AuthIdentity | None, request: PutRequest | PlainPut) -> None:
         """Requires write permission on the key and on its lease's keys, and read permission for
         `prev_kv`.
         """
         if isinstance(request, PlainPut):
             self.store.check(identity, WRITE, request.key, b"")
         else:
-            self._have(identity, permissions_for_op(PUT, request))
+            self._check_permissions(identity, permissions_for_op(PUT, request))
 
-    def delete_range(self, identity: AuthIdentity | None, request: DeleteRangeRequest) -> None:
+    def check_delete_range(
+        self, identity: AuthIdentity | None, request: DeleteRangeRequest
+    ) -> None:
         """Requires write permission on the range, and read permission if `prev_kv` is set."""
-        self._have(identity, permissions_for_op(DELETE_RANGE, request))
+        self._check_permissions(identity, permissions_for_op(DELETE_RANGE, request))
 
-    def txn(self, identity: AuthIdentity | None, request: ParsedTxn) -> None:
+    def check_txn(self, identity: AuthIdentity | None, request: ParsedTxn) -> None:
         """Requires the permissions for every comparison and operation of a transaction.
 
         As in etcd, an empty transaction needs no permission, but its token must have the current
@@ -81,9 +83,11 @@ class Rights:
         needs = request.required_permissions()
         if not needs and identity is not None and identity.revision < self.store.revision:
             raise AuthOldRevisionError
-        self._have(identity, needs)
+        self._check_permissions(identity, needs)
 
-    def _have(self, identity: AuthIdentity | None, needs: list[RequiredPermission]) -> None:
+    def _check_permissions(
+        self, identity: AuthIdentity | None, needs: list[RequiredPermission]
+    ) -> None:
         """Checks each required permission. Attaching a key to a lease requires write permission on
         all of that lease's keys.
         """
@@ -91,26 +95,26 @@ class Rights:
         for writes, key, end, lease in needs:
             check(identity, WRITE if writes else READ, key, end)
             if lease:
-                self._attach(identity, lease, key)
+                self._check_attach(identity, lease, key)
 
-    def forget(self) -> None:
+    def clear_cache(self) -> None:
         """Drops all cached checks, because the leases may have been replaced, for example by a
         snapshot.
         """
-        self._writable.clear()
+        self._lease_checks.clear()
 
     # Leases.
 
-    def lease(self, identity: AuthIdentity | None, lease: int) -> None:
+    def check_lease_write(self, identity: AuthIdentity | None, lease: int) -> None:
         """Requires write permission on all of a lease's keys, in order to revoke or renew it.
 
         As in etcd, root may do anything with leases, even with a token from an older auth revision.
         """
-        self.user(identity)
+        self.check_user(identity)
         if lease in self._lessor and not self.store.is_root(identity):
-            self._write_all(identity, self._lessor.get(lease))
+            self._check_lease_keys(identity, self._lessor.get(lease))
 
-    def shown(
+    def check_lease_read(
         self, identity: AuthIdentity | None, keys: Iterable[Iterable[bytes]]
     ) -> Generator[None, None, None]:
         """Requires read permission on the keys of the leases to be listed, given as one iterable
@@ -119,67 +123,70 @@ class Rights:
         It is a generator that yields after every `_KEYS_PER_STEP` keys, and checks nothing unless
         iterated.
         """
-        self.user(identity)
+        self.check_user(identity)
         if self.store.is_root(identity):
             return
-        check, left = self.store.check, _SLICE
-        for of_one in keys:
-            left -= 1
-            for key in of_one:
+        check, budget = self.store.check, _KEYS_PER_STEP
+        for lease_keys in keys:
+            budget -= 1
+            for key in lease_keys:
                 check(identity, READ, key, b"")
-                left -= 1
-                if left <= 0:
-                    left = _SLICE
+                budget -= 1
+                if budget <= 0:
+                    budget = _KEYS_PER_STEP
                     yield
 
-    def _attach(self, identity: AuthIdentity | None, lease: int, key: bytes) -> None:
+    def _check_attach(self, identity: AuthIdentity | None, lease: int, key: bytes) -> None:
         """Checks that the user may attach `key`, which it may write, to the lease."""
         if lease in self._lessor:
-            found = self._lessor.get(lease)
-            known = self._write_all(identity, found)
-            if key not in found.keys:
-                known.coming.add(key)
+            live_lease = self._lessor.get(lease)
+            cached = self._check_lease_keys(identity, live_lease)
+            if key not in live_lease.keys:
+                cached.pending_keys.add(key)
 
-    def _write_all(self, identity: AuthIdentity | None, lease: Lease) -> "_Writable":
+    def _check_lease_keys(self, identity: AuthIdentity | None, lease: Lease) -> "_LeaseWriteCheck":
         """Requires write permission on all of a lease's keys, and caches a success.
 
         Without the cache, every key added to a large lease would cost a check of all its keys.
         """
-        name = (lease.id, lease.granted, identity.user if identity is not None else "")
-        known = self._writable.get(name)
+        cache_key = (lease.id, lease.grant_index, identity.user if identity is not None else "")
+        cached = self._lease_checks.get(cache_key)
         revision = self.store.revision
         # The cached check is valid for the current auth revision only, not for older tokens.
-        is_old = identity is None or identity.revision < revision
-        if known is None or is_old or not known.holds(lease, revision):
+        is_stale_token = identity is None or identity.revision < revision
+        if cached is None or is_stale_token or not cached.is_valid(lease, revision):
             check = self.store.check
             for key in lease.keys:
                 check(identity, WRITE, key, b"")
-            if len(self._writable) >= _MOST_WRITABLE:
-                self._writable.clear()
-            known = self._writable[name] = _Writable(revision, lease.attached)
-        return known
+            if len(self._lease_checks) >= _MAX_CACHED_LEASE_CHECKS:
+                self._lease_checks.clear()
+            cached = self._lease_checks[cache_key] = _LeaseWriteCheck(revision, lease.attach_count)
+        return cached
 
 
-class _Writable:
+class _LeaseWriteCheck:
     """A cached result: one user may write all keys of one lease."""
 
-    __slots__ = ("attached", "coming", "revision")
+    __slots__ = ("attach_count", "auth_revision", "pending_keys")
 
     def __init__(self, revision: int, attached: int) -> None:
-        self.revision, self.attached = revision, attached
-        self.coming: set[bytes] = set()
+        self.auth_revision, self.attach_count = revision, attached
+        self.pending_keys: set[bytes] = set()
         """Keys that the user may write and has since requested to attach. Some of those requests
         may have failed, and other users may have attached other keys in the meantime.
         """
 
-    def holds(self, lease: Lease, revision: int) -> bool:
+    def is_valid(self, lease: Lease, revision: int) -> bool:
         """Returns whether the result is still valid: no key was attached since, or only
         `pending_keys`.
         """
-        if self.revision != revision:
+        if self.auth_revision != revision:
             return False
-        if self.attached + len(self.coming) != lease.attached or not self.coming <= lease.keys:
-            return self.attached == lease.attached
-        self.attached = lease.attached
-        self.coming.clear()
+        if (
+            self.attach_count + len(self.pending_keys) != lease.attach_count
+            or not self.pending_keys <= lease.keys
+        ):
+            return self.attach_count == lease.attach_count
+        self.attach_count = lease.attach_count
+        self.pending_keys.clear()
         return True

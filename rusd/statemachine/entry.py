@@ -7,17 +7,17 @@ from typing import Any, Final
 
 from rusd.auth.store import AuthIdentity
 
-_REQUEST: Final = struct.Struct("<BI")
-_BATCH: Final = struct.Struct("<BIQQ")
-_BATCH_SIZE: Final = 16
-_REVISION: Final = struct.Struct("<Q")
-_OF_NOBODY, _OF_MEMBER, _OF_USER = b"\x00", b"\x01", b"\x02"
+_REQUEST_HEADER: Final = struct.Struct("<BI")
+_BATCH_HEADER: Final = struct.Struct("<BIQQ")
+_BATCH_PAYLOAD_BYTES: Final = 16
+_REVISION_STRUCT: Final = struct.Struct("<Q")
+_ANONYMOUS_TAG, _MEMBER_TAG, _USER_TAG = b"\x00", b"\x01", b"\x02"
 
-MEMBER: Final = AuthIdentity("", -1)
+MEMBER_IDENTITY: Final = AuthIdentity("", -1)
 """The identity of a member's own requests, such as automatic compactions. No user has its name."""
 
 
-class Kind(IntEnum):
+class RequestKind(IntEnum):
     """The type of a request in a log entry. The values are stored, so they must never change."""
 
     BATCH = 0
@@ -86,25 +86,27 @@ class EntryRequest:
         """Identifies the request to its caller, for example by its HTTP/2 stream ID."""
 
 
-_KINDS: Final = [bytes((kind,)) for kind in range(256)]
+_ENCODED_KINDS: Final = [bytes((kind,)) for kind in range(256)]
 
 
 def encode(requests: list[EntryRequest], origin: int, sequence: int) -> bytes:
     """Returns the entry data for a batch that the member `origin` proposes as number `sequence`."""
-    parts: list[bytes] = [_BATCH.pack(Kind.BATCH, _BATCH_SIZE, origin, sequence)]
+    parts: list[bytes] = [
+        _BATCH_HEADER.pack(RequestKind.BATCH, _BATCH_PAYLOAD_BYTES, origin, sequence)
+    ]
     for request in requests:
         message = request.message
-        parts += (_KINDS[request.kind], len(message).to_bytes(4, "little"), message)
+        parts += (_ENCODED_KINDS[request.kind], len(message).to_bytes(4, "little"), message)
     return b"".join(parts)
 
 
-def batch_of(data: bytes) -> tuple[int, int]:
+def read_batch_header(data: bytes) -> tuple[int, int]:
     """Returns the proposing member's ID and sequence number from entry data; (0, 0) without a
     header.
     """
-    if len(data) < _BATCH.size or data[0] != Kind.BATCH:
+    if len(data) < _BATCH_HEADER.size or data[0] != RequestKind.BATCH:
         return 0, 0
-    _, _, origin, sequence = _BATCH.unpack_from(data)
+    _, _, origin, sequence = _BATCH_HEADER.unpack_from(data)
     return origin, sequence
 
 
@@ -112,33 +114,33 @@ def decode(data: bytes) -> Iterator[tuple[int, bytes]]:
     """Yields the kind and message of each request in entry data. Raises ValueError if it is
     truncated.
     """
-    position = 0
-    while position < len(data):
-        start = position + _REQUEST.size
-        kind, size = _REQUEST.unpack_from(data, position) if start <= len(data) else (0, 0)
+    offset = 0
+    while offset < len(data):
+        start = offset + _REQUEST_HEADER.size
+        kind, size = _REQUEST_HEADER.unpack_from(data, offset) if start <= len(data) else (0, 0)
         if start + size > len(data):
-            raise ValueError(f"a log entry ends within a request at byte {position}")
-        if kind != Kind.BATCH:
+            raise ValueError(f"a log entry ends within a request at byte {offset}")
+        if kind != RequestKind.BATCH:
             yield kind, data[start : start + size]
-        position = start + size
+        offset = start + size
 
 
 def encode_identity(identity: AuthIdentity | None) -> bytes:
     """Returns the message of an IDENTITY request. None is the anonymous caller."""
     if identity is None:
-        return _OF_NOBODY
-    if identity is MEMBER:
-        return _OF_MEMBER
-    return _OF_USER + _REVISION.pack(identity.revision) + identity.user.encode()
+        return _ANONYMOUS_TAG
+    if identity is MEMBER_IDENTITY:
+        return _MEMBER_TAG
+    return _USER_TAG + _REVISION_STRUCT.pack(identity.revision) + identity.user.encode()
 
 
 def decode_identity(message: bytes) -> AuthIdentity | None:
     """Parses an IDENTITY message. It returns `MEMBER_IDENTITY` itself, so callers may compare with
     `is`.
     """
-    if message == _OF_NOBODY:
+    if message == _ANONYMOUS_TAG:
         return None
-    if message == _OF_MEMBER:
-        return MEMBER
-    (revision,) = _REVISION.unpack_from(message, 1)
-    return AuthIdentity(message[1 + _REVISION.size :].decode(), revision)
+    if message == _MEMBER_TAG:
+        return MEMBER_IDENTITY
+    (revision,) = _REVISION_STRUCT.unpack_from(message, 1)
+    return AuthIdentity(message[1 + _REVISION_STRUCT.size :].decode(), revision)

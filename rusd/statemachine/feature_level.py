@@ -4,10 +4,10 @@ from collections.abc import Callable
 from typing import Final
 
 from rusd.runtime import feature_levels
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 
 
-class Level:
+class FeatureLevel:
     """The cluster's current feature level, and the request kinds that it does not allow yet."""
 
     ROW: Final = b"level"
@@ -26,12 +26,12 @@ class Level:
     def set(self, number: int) -> None:
         """Sets the level in memory and calls `on_change`. The caller stores the row."""
         self.number = number
-        self.later_kinds = frozenset(
-            Kind[name] for name in feature_levels.features_above_level(number, "entry")
+        self.disabled_kinds = frozenset(
+            RequestKind[name] for name in feature_levels.features_above_level(number, "entry")
         )
         """The request kinds that need a higher level, and so must not be proposed yet."""
-        for follow_up in self.on_change:
-            follow_up()
+        for callback in self.on_change:
+            callback()
 
     def has(self, name: str) -> bool:
         """Returns whether the feature `name`, a key of `feature_levels.FEATURE_MIN_LEVELS`, is enabled at this
@@ -42,4 +42,4 @@ class Level:
 
 def level_row(number: int) -> tuple[bytes, bytes]:
     """Returns the name and value of the state row for the level `number`."""
-    return Level.ROW, bytes((number,))
+    return FeatureLevel.ROW, bytes((number,))

@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from enum import StrEnum
 
 
-class Origin(StrEnum):
+class LearnerOrigin(StrEnum):
     """How a learner that is promoted automatically was added.
 
     The origin is encoded in the learner's ID (see `generated_id`), so it reaches all members, even
@@ -29,7 +29,7 @@ def member_id(peer_urls: Iterable[str], cluster_token: str, added_at: int | None
     return int.from_bytes(hashlib.sha1(text.encode()).digest()[:8], "big")
 
 
-def generated_id(peer_urls: Iterable[str], origin: Origin, random_bits: int) -> int:
+def generated_id(peer_urls: Iterable[str], origin: LearnerOrigin, random_bits: int) -> int:
     """Returns the ID of a learner of that origin: 32 random bits, and 32 bits that prove it.
 
     The ID must not follow from the URLs. Two histories would give it to different members, and an
@@ -38,10 +38,10 @@ def generated_id(peer_urls: Iterable[str], origin: Origin, random_bits: int) -> 
     return random_bits << 32 | member_id(peer_urls, origin, random_bits) >> 32
 
 
-def origin_of(id_: int, peer_urls: Iterable[str]) -> Origin | None:
+def origin_of(id_: int, peer_urls: Iterable[str]) -> LearnerOrigin | None:
     """Returns the origin of a learner; None if an operator has added it."""
     urls = tuple(peer_urls)
-    for origin in Origin:
+    for origin in LearnerOrigin:
         if id_ == generated_id(urls, origin, id_ >> 32):
             return origin
     return None

@@ -17,10 +17,10 @@ from typing import Any, Final, NamedTuple
 
 from rusd.runtime.histogram import Histogram, exponential_buckets
 
-_TTLS: Final = exponential_buckets(1, 2, 24)
-_ROW: Final = Struct(">qqQ")
-_EXPIRY: Final = Struct(">qQ")
-MAX_TTL: Final = 9_000_000_000
+_TTL_BUCKETS_S: Final = exponential_buckets(1, 2, 24)
+_ROW_STRUCT: Final = Struct(">qqQ")
+_EXPIRY_STRUCT: Final = Struct(">qQ")
+MAX_TTL_S: Final = 9_000_000_000
 """The maximum TTL of a lease in seconds, as in etcd."""
 MAX_OUTAGE_GRACE_S: Final = 2.0
 """The maximum time after an outage in which leases that expired during it may still be renewed."""
@@ -40,21 +40,21 @@ class NoSuchLeaseError(LeaseError):
     """No lease with this ID exists, or it has expired."""
 
 
-class Expiry(NamedTuple):
+class LeaseExpireRequest(NamedTuple):
     """A request to revoke an expired lease. It does not affect a later lease with the same ID."""
 
     lease: int
-    granted: int
+    grant_index: int
     """The log index of the entry that granted the lease."""
 
     def encode(self) -> bytes:
         """Returns the message of a LEASE_EXPIRE request."""
-        return _EXPIRY.pack(*self)
+        return _EXPIRY_STRUCT.pack(*self)
 
     @classmethod
-    def decode(cls, message: bytes) -> "Expiry":
+    def decode(cls, message: bytes) -> "LeaseExpireRequest":
         """Parses the message of a LEASE_EXPIRE request."""
-        return cls._make(_EXPIRY.unpack(message))
+        return cls._make(_EXPIRY_STRUCT.unpack(message))
 
 
 @dataclass(slots=True)
@@ -64,26 +64,26 @@ class Lease:
     id: int
     ttl: int
     """The granted TTL in seconds."""
-    granted: int
+    grant_index: int
     """The log index of the entry that granted the lease."""
-    remaining: int
+    remaining_ttl: int
     """The remaining TTL in seconds at the last checkpoint; `ttl` without one, or after a
     renewal.
     """
-    expires: float
+    expires_at: float
     """When the lease expires, on the lessor's clock."""
-    queued: float = 0.0
+    next_check_at: float = 0.0
     """When the lessor next checks the lease: the time of its valid item in
     `Lessor._expiry_heap`.
     """
-    reductions: int = 0
+    pending_checkpoints: int = 0
     """The number of checkpoints below the full TTL that this member has proposed and not yet
     applied.
     """
     keys: set[bytes] = field(default_factory=set)
-    attached: int = 0
+    attach_count: int = 0
     """The number of times that a key was added to `keys`."""
-    inherited: int = 0
+    inherited_ttl: int = 0
     """The value of `remaining_ttl` when this member became the leader; 0 if the lease was granted
     or renewed since.
     """
@@ -93,9 +93,9 @@ class Lease:
     """
 
     @property
-    def logged_in_full(self) -> bool:
+    def is_full_ttl_logged(self) -> bool:
         """Whether the log guarantees the full TTL, in which case a renewal needs no log entry."""
-        return self.remaining == self.ttl and not self.reductions
+        return self.remaining_ttl == self.ttl and not self.pending_checkpoints
 
 
 class Lessor:
@@ -108,16 +108,16 @@ class Lessor:
         self._outages: list[tuple[float, float]] = []
         """(start, end of the grace period) of each recent outage; see `defer_expiry`."""
         self._leases: dict[int, Lease] = {}
-        self._undo: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
+        self._undo_log: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         """For each change since `commit`, a function that reverts it and its arguments."""
-        self._queue: list[tuple[float, int]] = []
+        self._expiry_heap: list[tuple[float, int]] = []
         """A heap of (check time, lease ID). A renewal does not update it: the check finds the new
         expiry time and requeues the lease. An item is valid only if its time equals
         `Lease.next_check_at`.
         """
-        self.ttls = Histogram(_TTLS)
+        self.granted_ttls = Histogram(_TTL_BUCKETS_S)
         """The TTLs of the granted leases, in seconds."""
-        self.renewed = self.revoked = self.expiries = 0
+        self.renewed_count = self.revoked_count = self.expired_count = 0
         """Counters of renewed, revoked and expired leases. An expired lease also counts as
         revoked.
         """
@@ -151,23 +151,23 @@ class Lessor:
         """
         if lease in self._leases:
             raise LeaseExistsError
-        self.ttls.observe(ttl)
-        self._undo.append((self._leases.pop, (lease, None)))
+        self.granted_ttls.observe(ttl)
+        self._undo_log.append((self._leases.pop, (lease, None)))
         self._add(lease, ttl, ttl, position)
 
     def revoke(self, lease: int) -> None:
         """Removes a lease; the caller must delete its keys. Raises NoSuchLeaseError."""
-        self._undo.append((self._restore, (self.get(lease),)))
+        self._undo_log.append((self._restore, (self.get(lease),)))
         del self._leases[lease]
-        self.revoked += 1
+        self.revoked_count += 1
 
-    def due(self, expiry: Expiry) -> Lease:
+    def get_expired(self, expiry: LeaseExpireRequest) -> Lease:
         """Returns the lease that an expiry request refers to.
 
         Raises NoSuchLeaseError if it is gone, even if its ID was granted again.
         """
         lease = self.get(expiry.lease)
-        if lease.granted != expiry.granted:
+        if lease.grant_index != expiry.grant_index:
             raise NoSuchLeaseError
         return lease
 
@@ -177,50 +177,52 @@ class Lessor:
         """
         found = self._leases.get(lease)
         if found is not None:
-            self._undo.append((self._set, (found, found.remaining, found.reductions)))
-            found.remaining = remaining or found.ttl
-            if remaining and found.reductions:
-                found.reductions -= 1
+            self._undo_log.append(
+                (self._restore_checkpoint, (found, found.remaining_ttl, found.pending_checkpoints))
+            )
+            found.remaining_ttl = remaining or found.ttl
+            if remaining and found.pending_checkpoints:
+                found.pending_checkpoints -= 1
 
     def attach(self, lease: int, key: bytes) -> None:
         """Attaches a key to a lease, which must exist."""
         found = self._leases[lease]
         if key not in found.keys:
-            self._undo.append((found.keys.discard, (key,)))
+            self._undo_log.append((found.keys.discard, (key,)))
             found.keys.add(key)
-            found.attached += 1
+            found.attach_count += 1
 
     def detach(self, lease: int, key: bytes) -> None:
         """Detaches a key from a lease, if it is attached."""
         found = self._leases.get(lease)
         if found is not None and key in found.keys:
-            self._undo.append((found.keys.add, (key,)))
+            self._undo_log.append((found.keys.add, (key,)))
             found.keys.discard(key)
 
     def detach_all(self, lease: int, keys: list[bytes]) -> None:
         """Detaches many keys from one lease with a single undo record."""
         found = self._leases.get(lease)
         if found is not None:
-            self._undo.append((found.keys.update, (keys,)))
+            self._undo_log.append((found.keys.update, (keys,)))
             found.keys.difference_update(keys)
 
     def commit(self) -> None:
         """Marks the changes so far as written to the backend, so that `rollback` keeps them."""
-        self._undo.clear()
+        self._undo_log.clear()
 
     def rollback(self) -> None:
         """Reverts the replicated changes made since `commit`."""
-        steps, self._undo = self._undo[::-1], []
+        steps, self._undo_log = self._undo_log[::-1], []
         for function, arguments in steps:
             function(*arguments)
 
     def _restore(self, lease: Lease) -> None:
         self._leases[lease.id] = lease
-        self._enqueue(lease, lease.expires)
+        self._enqueue(lease, lease.expires_at)
 
     @staticmethod
-    def _set(lease: Lease, remaining: int, reductions: int) -> None:
-        lease.remaining, lease.reductions = remaining, reductions
+    def _restore_checkpoint(lease: Lease, remaining: int, reductions: int) -> None:
+        lease.remaining_ttl, lease.pending_checkpoints = remaining, reductions
 
     # Persistence in the state table.
 
@@ -232,7 +234,11 @@ class Lessor:
     def row(self, lease: int) -> bytes | None:
         """Returns the value of a lease's state row, or None if the lease does not exist."""
         found = self._leases.get(lease)
-        return None if found is None else _ROW.pack(found.ttl, found.remaining, found.granted)
+        return (
+            None
+            if found is None
+            else _ROW_STRUCT.pack(found.ttl, found.remaining_ttl, found.grant_index)
+        )
 
     def load(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
         """Loads leases from their state rows. Each starts with its last checkpointed
@@ -240,20 +246,20 @@ class Lessor:
         """
         for name, row in rows:
             lease = int.from_bytes(name[len(ROW_PREFIX) :], "big", signed=True)
-            self._add(lease, *_ROW.unpack(row))
+            self._add(lease, *_ROW_STRUCT.unpack(row))
 
-    def take(self, other: "Lessor") -> None:
+    def replace_with(self, other: "Lessor") -> None:
         """Replaces all leases with those of `other`. A lease that both have does not expire any
         earlier.
         """
         known, self._leases = self._leases, other._leases
         now = self._now()
         for lease in self._leases.values():
-            lease.expires = now + lease.remaining
+            lease.expires_at = now + lease.remaining_ttl
             before = known.get(lease.id)
-            if before is not None and before.granted == lease.granted:
-                lease.expires = max(lease.expires, before.expires)
-        self._rebuild()
+            if before is not None and before.grant_index == lease.grant_index:
+                lease.expires_at = max(lease.expires_at, before.expires_at)
+        self._rebuild_heap()
 
     # Expiry, on this member's clock.
 
@@ -264,12 +270,12 @@ class Lessor:
         """
         found = self.get(lease)
         now = self._now()
-        if found.expires <= now and self._deadline(found) <= now:
+        if found.expires_at <= now and self._deadline(found) <= now:
             raise NoSuchLeaseError
-        # A renewal never makes the expiry earlier: after `extend` it may be more than a TTL away.
-        found.expires = max(found.expires, now + found.ttl)
-        found.inherited = 0
-        self.renewed += 1
+        # A renewal never makes the expiry earlier: after `restart_all` it may be more than a TTL away.
+        found.expires_at = max(found.expires_at, now + found.ttl)
+        found.inherited_ttl = 0
+        self.renewed_count += 1
         return found
 
     def defer_expiry(self, outage_s: float) -> None:
@@ -286,52 +292,52 @@ class Lessor:
 
     def _deadline(self, lease: Lease) -> float:
         """Returns the time at which a lease expires, including its grace period, if any."""
-        deadline = lease.expires
+        deadline = lease.expires_at
         if not lease.is_expired:
             for start, end in self._outages:
-                if start <= lease.expires:
+                if start <= lease.expires_at:
                     deadline = max(deadline, end)
-        return min(deadline, lease.expires + MAX_DEFERRAL_S)
+        return min(deadline, lease.expires_at + MAX_DEFERRAL_S)
 
-    def left(self, lease: Lease) -> float:
+    def seconds_left(self, lease: Lease) -> float:
         """Returns the seconds until a lease expires; negative if it has expired."""
-        return lease.expires - self._now()
+        return lease.expires_at - self._now()
 
-    def expired(self, limit: int) -> list[Expiry]:
+    def collect_expired(self, limit: int) -> list[LeaseExpireRequest]:
         """Checks up to `limit` due leases, and returns an expiry request for each that has expired.
 
         A lease that is not revoked is returned again after `_EXPIRY_RETRY_S`.
         """
         now = self._now()
-        queue = self._queue
-        found: list[Expiry] = []
+        queue = self._expiry_heap
+        found: list[LeaseExpireRequest] = []
         while queue and queue[0][0] <= now and limit:
             limit -= 1
             due, lease = heappop(queue)
             live = self._leases.get(lease)
-            if live is None or live.queued != due:
+            if live is None or live.next_check_at != due:
                 continue
             deadline = self._deadline(live)
             if deadline > now:
                 self._enqueue(live, deadline)
             else:
                 live.is_expired = True
-                self._enqueue(live, now + _AGAIN)
-                found.append(Expiry(lease, live.granted))
+                self._enqueue(live, now + _EXPIRY_RETRY_S)
+                found.append(LeaseExpireRequest(lease, live.grant_index))
         return found
 
-    def behind(self) -> bool:
+    def has_due_leases(self) -> bool:
         """Returns whether `collect_expired` has more leases to check right now."""
-        return bool(self._queue) and self._queue[0][0] <= self._now()
+        return bool(self._expiry_heap) and self._expiry_heap[0][0] <= self._now()
 
-    def reduction(self, lease: Lease) -> int:
+    def checkpoint_ttl(self, lease: Lease) -> int:
         """Returns a lease's remaining seconds if they are below its last checkpoint;
         otherwise 0.
         """
-        left = max(1, ceil(self.left(lease)))
-        return left if left < lease.remaining else 0
+        seconds_left = max(1, ceil(self.seconds_left(lease)))
+        return seconds_left if seconds_left < lease.remaining_ttl else 0
 
-    def worth_a_checkpoint(self, lease: Lease) -> bool:
+    def needs_checkpoint(self, lease: Lease) -> bool:
         """Returns whether enough of a lease's checkpointed TTL has elapsed to justify a new
         checkpoint.
 
@@ -340,47 +346,49 @@ class Lessor:
         1, 2, 4, ... seconds without a renewal. Otherwise frequent failovers or restarts would
         restart its TTL forever.
         """
-        left = self.left(lease)
-        lost = lease.remaining - left
-        much = lost >= _LEAST_LOSS and (lost >= left or lost >= _LARGE_LOSS)
-        if lease.inherited and lost >= max(1, lease.inherited - lease.remaining):
-            much = True
-        return much and left > 0 and not lease.reductions
+        seconds_left = self.seconds_left(lease)
+        elapsed = lease.remaining_ttl - seconds_left
+        is_due = elapsed >= _MIN_CHECKPOINT_INTERVAL_S and (
+            elapsed >= seconds_left or elapsed >= _MAX_CHECKPOINT_INTERVAL_S
+        )
+        if lease.inherited_ttl and elapsed >= max(1, lease.inherited_ttl - lease.remaining_ttl):
+            is_due = True
+        return is_due and seconds_left > 0 and not lease.pending_checkpoints
 
-    def extend(self, seconds: float) -> None:
+    def restart_all(self, seconds: float) -> None:
         """Restarts every lease with its checkpointed TTL plus `seconds`, like etcd's `Promote`.
 
         After a restart or an election, this member cannot know which leases were renewed.
         """
         now = self._now()
         for lease in self._leases.values():
-            lease.expires = now + lease.remaining + seconds
-            lease.reductions = 0
-            lease.inherited, lease.is_expired = lease.remaining, False
-        self._rebuild()
+            lease.expires_at = now + lease.remaining_ttl + seconds
+            lease.pending_checkpoints = 0
+            lease.inherited_ttl, lease.is_expired = lease.remaining_ttl, False
+        self._rebuild_heap()
 
-    def _add(self, lease: int, ttl: int, remaining: int, granted: int) -> None:
-        added = Lease(lease, ttl, granted, remaining, self._now() + remaining)
+    def _add(self, lease: int, ttl: int, remaining: int, grant_index: int) -> None:
+        added = Lease(lease, ttl, grant_index, remaining, self._now() + remaining)
         self._leases[lease] = added
-        self._enqueue(added, added.expires)
+        self._enqueue(added, added.expires_at)
         # Otherwise the heap items of leases that were revoked early would accumulate.
-        if len(self._queue) > 2 * len(self._leases) + _LEAST_QUEUE:
-            self._rebuild()
+        if len(self._expiry_heap) > 2 * len(self._leases) + _HEAP_SLACK_ITEMS:
+            self._rebuild_heap()
 
     def _enqueue(self, lease: Lease, due: float) -> None:
-        lease.queued = due
-        heappush(self._queue, (due, lease.id))
+        lease.next_check_at = due
+        heappush(self._expiry_heap, (due, lease.id))
 
-    def _rebuild(self) -> None:
+    def _rebuild_heap(self) -> None:
         for lease in self._leases.values():
-            lease.queued = lease.expires
-        self._queue = [(lease.expires, lease.id) for lease in self._leases.values()]
-        heapify(self._queue)
+            lease.next_check_at = lease.expires_at
+        self._expiry_heap = [(lease.expires_at, lease.id) for lease in self._leases.values()]
+        heapify(self._expiry_heap)
 
 
-_AGAIN: Final = 1.0
-_LEAST_LOSS: Final = 5.0
-_LARGE_LOSS: Final = 300.0
-_LEAST_QUEUE: Final = 64
+_EXPIRY_RETRY_S: Final = 1.0
+_MIN_CHECKPOINT_INTERVAL_S: Final = 5.0
+_MAX_CHECKPOINT_INTERVAL_S: Final = 300.0
+_HEAP_SLACK_ITEMS: Final = 64
 """The number of stale heap items that are always tolerated before the heap is rebuilt."""
 ROW_PREFIX: Final = b"lease/"

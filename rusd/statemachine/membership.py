@@ -16,19 +16,19 @@ from rusd.mvcc.backend import scan_prefix
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import ConfChange, ConfChangeKind, ConfChangeSingle
 from rusd.raft.message import ConfState
-from rusd.statemachine.ids import Origin, origin_of
+from rusd.statemachine.ids import LearnerOrigin, origin_of
 
 CLUSTER_ROW: Final = b"cluster"
 _CONF_STATE_ROW: Final = b"conf_state"
-_MEMBER: Final = b"member/"
-_REMOVED: Final = b"removed/"
-_ID: Final = struct.Struct(">Q")
-_CLUSTER: Final = struct.Struct(">QQ")
-_CONF_STATE: Final = struct.Struct("<?HHHH")
-_CHANGE: Final = struct.Struct("<BI")
-_ORIGIN: Final = struct.Struct("<QQ")
+_MEMBER_ROW_PREFIX: Final = b"member/"
+_REMOVED_ROW_PREFIX: Final = b"removed/"
+_ID_STRUCT: Final = struct.Struct(">Q")
+_CLUSTER_STRUCT: Final = struct.Struct(">QQ")
+_CONF_STATE_STRUCT: Final = struct.Struct("<?HHHH")
+_CHANGE_STRUCT: Final = struct.Struct("<BI")
+_ORIGIN_STRUCT: Final = struct.Struct("<QQ")
 
-Rows = list[tuple[bytes, bytes | None]]
+RowChanges = list[tuple[bytes, bytes | None]]
 """Changes to the state table as (name, value) pairs. A value of None deletes the row."""
 
 
@@ -60,7 +60,7 @@ class LastVoterError(MembershipError):
     """Removing the member would leave the cluster without a voter."""
 
 
-class Action(IntEnum):
+class MemberAction(IntEnum):
     """The type of a membership change. The values are stored in the log, so they must never
     change.
     """
@@ -73,46 +73,46 @@ class Action(IntEnum):
     REMOVE = 5
 
 
-_KINDS: Final = {
-    Action.ADD: ConfChangeKind.ADD_VOTER,
-    Action.ADD_LEARNER: ConfChangeKind.ADD_LEARNER,
-    Action.PROMOTE: ConfChangeKind.ADD_VOTER,
-    Action.REMOVE: ConfChangeKind.REMOVE,
+_CONF_CHANGE_KINDS: Final = {
+    MemberAction.ADD: ConfChangeKind.ADD_VOTER,
+    MemberAction.ADD_LEARNER: ConfChangeKind.ADD_LEARNER,
+    MemberAction.PROMOTE: ConfChangeKind.ADD_VOTER,
+    MemberAction.REMOVE: ConfChangeKind.REMOVE,
 }
 
 
 class MemberChange(NamedTuple):
     """A change to one member. Only the fields of `member` that the action needs are used."""
 
-    action: Action
+    action: MemberAction
     member: Member
     max_learners: int = 1
     """The proposing member's --max-learners. It is in the entry so that all members
     decide alike.
     """
 
-    def conf_change(self, origin: int, sequence: int) -> ConfChange:
+    def to_conf_change(self, origin: int, sequence: int) -> ConfChange:
         """Returns the Raft ConfChange, tagged with the proposing member's ID and its sequence
         number.
         """
-        kind = _KINDS.get(self.action)
+        kind = _CONF_CHANGE_KINDS.get(self.action)
         changes = () if kind is None else (ConfChangeSingle(kind, self.member.ID),)
-        return ConfChange(changes, context=_ORIGIN.pack(origin, sequence) + self.encode())
+        return ConfChange(changes, context=_ORIGIN_STRUCT.pack(origin, sequence) + self.encode())
 
     @classmethod
-    def of(cls, change: ConfChange) -> "tuple[int, int, MemberChange] | None":
+    def from_conf_change(cls, change: ConfChange) -> "tuple[int, int, MemberChange] | None":
         """Returns the origin, sequence number and change in a ConfChange; None if Raft itself made
         it.
         """
         context = change.context
         if not context:
             return None
-        origin, sequence = _ORIGIN.unpack_from(context)
-        return origin, sequence, cls.decode(context[_ORIGIN.size :])
+        origin, sequence = _ORIGIN_STRUCT.unpack_from(context)
+        return origin, sequence, cls.decode(context[_ORIGIN_STRUCT.size :])
 
     def encode(self) -> bytes:
         """Serializes the action, the learner limit and the member."""
-        return _CHANGE.pack(self.action, self.max_learners) + self.member.SerializeToString(
+        return _CHANGE_STRUCT.pack(self.action, self.max_learners) + self.member.SerializeToString(
             deterministic=True
         )
 
@@ -120,11 +120,11 @@ class MemberChange(NamedTuple):
     def decode(cls, data: bytes) -> "MemberChange":
         """Parses the output of `encode`. Raises ValueError or DecodeError if it is malformed."""
         try:
-            action, max_learners = _CHANGE.unpack_from(data)
+            action, max_learners = _CHANGE_STRUCT.unpack_from(data)
         except struct.error:
             raise ValueError("the membership change is truncated") from None
-        member = Member.FromString(data[_CHANGE.size :])
-        return cls(Action(action), member, max_learners)
+        member = Member.FromString(data[_CHANGE_STRUCT.size :])
+        return cls(MemberAction(action), member, max_learners)
 
 
 @dataclass(slots=True)
@@ -150,20 +150,20 @@ class Membership:
         stored: bytes | None = state.get(CLUSTER_ROW)
         if stored is None:
             return None
-        membership = cls(*_CLUSTER.unpack(stored))
+        membership = cls(*_CLUSTER_STRUCT.unpack(stored))
         membership.reload(state)
         return membership
 
     def reload(self, state: Rdict) -> None:
         """Replaces the members and the Raft configuration with those in the state table."""
         self.members.clear()
-        for _, row in scan_prefix(state, _MEMBER):
+        for _, row in scan_prefix(state, _MEMBER_ROW_PREFIX):
             member = Member.FromString(row)
             self.members[member.ID] = member
         self.removed.clear()
         self.vacant.clear()
-        for name, row in scan_prefix(state, _REMOVED):
-            (id_,) = _ID.unpack_from(name, -8)
+        for name, row in scan_prefix(state, _REMOVED_ROW_PREFIX):
+            (id_,) = _ID_STRUCT.unpack_from(name, -8)
             self.removed.add(id_)
             if row:
                 self.vacant[id_] = Member.FromString(row)
@@ -173,12 +173,12 @@ class Membership:
             ConfState(voters=(self.local_id,)) if stored is None else decode_conf_state(stored)
         )
 
-    def rows(self) -> Rows:
+    def rows(self) -> RowChanges:
         """Returns the state rows that store this membership, to initialize a new member."""
         return [
             self.cluster_row(),
             *(_member_row(member) for member in self.members.values()),
-            *((_REMOVED + _ID.pack(member), b"") for member in self.removed),
+            *((_REMOVED_ROW_PREFIX + _ID_STRUCT.pack(member), b"") for member in self.removed),
             self.conf_state_row(),
         ]
 
@@ -188,7 +188,7 @@ class Membership:
         It is the only row that differs between members, so it replaces the sender's row in a
         received snapshot before installation.
         """
-        return CLUSTER_ROW, _CLUSTER.pack(self.cluster_id, self.local_id)
+        return CLUSTER_ROW, _CLUSTER_STRUCT.pack(self.cluster_id, self.local_id)
 
     def conf_state_row(self) -> tuple[bytes, bytes]:
         """Returns the name and value of the row that stores the Raft configuration."""
@@ -200,7 +200,7 @@ class Membership:
         return self.local_id in self.removed
 
     @property
-    def is_alone(self) -> bool:
+    def is_single_member(self) -> bool:
         """Whether the cluster has exactly one member."""
         return len(self.members) == 1
 
@@ -220,7 +220,7 @@ class Membership:
     def learners(self) -> list[Member]:
         return [member for member in self.members.values() if member.isLearner]
 
-    def origin(self, learner: Member) -> Origin | None:
+    def origin(self, learner: Member) -> LearnerOrigin | None:
         """Returns how an automatically promoted learner was added; None if an operator added it."""
         return origin_of(learner.ID, learner.peerURLs)
 
@@ -229,21 +229,21 @@ class Membership:
         action, member = change.action, change.member
         if member.ID in self.removed:
             raise MemberNotFoundError
-        known = self.members.get(member.ID)
-        if action in (Action.ADD, Action.ADD_LEARNER):
-            if known is not None:
+        existing = self.members.get(member.ID)
+        if action in (MemberAction.ADD, MemberAction.ADD_LEARNER):
+            if existing is not None:
                 raise MemberExistsError
             self._check_peer_urls(member)
-            if action == Action.ADD_LEARNER and len(self.learners) >= change.max_learners:
+            if action == MemberAction.ADD_LEARNER and len(self.learners) >= change.max_learners:
                 raise TooManyLearnersError
             return
-        if known is None:
+        if existing is None:
             raise MemberNotFoundError
-        if action == Action.PROMOTE and not known.isLearner:
+        if action == MemberAction.PROMOTE and not existing.isLearner:
             raise NotLearnerError
-        if action == Action.UPDATE:
+        if action == MemberAction.UPDATE:
             self._check_peer_urls(member)
-        if action == Action.REMOVE and [voter.ID for voter in self.voters] == [member.ID]:
+        if action == MemberAction.REMOVE and [voter.ID for voter in self.voters] == [member.ID]:
             raise LastVoterError
 
     def _check_peer_urls(self, member: Member) -> None:
@@ -252,55 +252,58 @@ class Membership:
             if other.ID != member.ID and not urls.isdisjoint(other.peerURLs):
                 raise PeerUrlsExistError
 
-    def apply(self, change: MemberChange) -> Rows:
+    def apply(self, change: MemberChange) -> RowChanges:
         """Applies a change and returns the rows to store. Raises MembershipError if it is
         invalid.
         """
         self.check(change)
         action, id_ = change.action, change.member.ID
-        if action == Action.REMOVE:
+        if action == MemberAction.REMOVE:
             del self.members[id_]
             self.removed.add(id_)
             row = b""
             if change.member.peerURLs:  # it will be replaced
                 self.vacant[id_] = change.member
                 row = change.member.SerializeToString(deterministic=True)
-            return [(_MEMBER + _ID.pack(id_), None), (_REMOVED + _ID.pack(id_), row)]
+            return [
+                (_MEMBER_ROW_PREFIX + _ID_STRUCT.pack(id_), None),
+                (_REMOVED_ROW_PREFIX + _ID_STRUCT.pack(id_), row),
+            ]
         member = Member()
         member.CopyFrom(self.members.get(id_, change.member))
-        if action == Action.UPDATE:
+        if action == MemberAction.UPDATE:
             member.peerURLs[:] = change.member.peerURLs
         else:
-            member.isLearner = action == Action.ADD_LEARNER
-        return [*self._put(member), *self._occupy(member)]
+            member.isLearner = action == MemberAction.ADD_LEARNER
+        return [*self._store_member(member), *self._fill_vacancies(member)]
 
-    def _occupy(self, member: Member) -> Rows:
+    def _fill_vacancies(self, member: Member) -> RowChanges:
         """Clears the vacancies whose peer URLs `member` now uses, and returns the rows to store."""
         urls = set(member.peerURLs)
-        ended = [id_ for id_, lost in self.vacant.items() if not urls.isdisjoint(lost.peerURLs)]
-        for id_ in ended:
+        filled = [id_ for id_, lost in self.vacant.items() if not urls.isdisjoint(lost.peerURLs)]
+        for id_ in filled:
             del self.vacant[id_]
-        return [(_REMOVED + _ID.pack(id_), b"") for id_ in ended]
+        return [(_REMOVED_ROW_PREFIX + _ID_STRUCT.pack(id_), b"") for id_ in filled]
 
-    def publish(self, published: Member) -> Rows:
+    def publish(self, published: Member) -> RowChanges:
         """Updates a member's published name and client URLs, if it exists. Returns the rows to
         store.
         """
-        known = self.members.get(published.ID)
-        if known is None:
+        existing = self.members.get(published.ID)
+        if existing is None:
             return []
         member = Member()
-        member.CopyFrom(known)
+        member.CopyFrom(existing)
         member.name = published.name
         member.clientURLs[:] = published.clientURLs
-        return self._put(member)
+        return self._store_member(member)
 
-    def set_conf_state(self, conf_state: ConfState) -> Rows:
+    def set_conf_state(self, conf_state: ConfState) -> RowChanges:
         """Sets the Raft configuration and returns the rows to store."""
         self.conf_state = conf_state
         return [self.conf_state_row()]
 
-    def _put(self, member: Member) -> Rows:
+    def _store_member(self, member: Member) -> RowChanges:
         self.members[member.ID] = member
         return [_member_row(member)]
 
@@ -310,8 +313,8 @@ def encode_conf_state(conf_state: ConfState) -> bytes:
     IDs.
     """
     *parts, auto_leave = conf_state
-    return _CONF_STATE.pack(auto_leave, *map(len, parts)) + b"".join(
-        _ID.pack(member) for part in parts for member in part
+    return _CONF_STATE_STRUCT.pack(auto_leave, *map(len, parts)) + b"".join(
+        _ID_STRUCT.pack(member) for part in parts for member in part
     )
 
 
@@ -319,13 +322,13 @@ def decode_conf_state(data: bytes) -> ConfState:
     """Parses the output of `encode_conf_state`. Raises struct.error or ValueError if it is
     malformed.
     """
-    auto_leave, *counts = _CONF_STATE.unpack_from(data)
-    ids = iter([member for (member,) in _ID.iter_unpack(data[_CONF_STATE.size :])])
-    voters, learners, outgoing, learners_next = (_take(ids, count) for count in counts)
+    auto_leave, *counts = _CONF_STATE_STRUCT.unpack_from(data)
+    ids = iter([member for (member,) in _ID_STRUCT.iter_unpack(data[_CONF_STATE_STRUCT.size :])])
+    voters, learners, outgoing, learners_next = (_take_ids(ids, count) for count in counts)
     return ConfState(voters, learners, outgoing, learners_next, auto_leave)
 
 
-def _take(ids: Iterator[int], count: int) -> tuple[int, ...]:
+def _take_ids(ids: Iterator[int], count: int) -> tuple[int, ...]:
     taken = tuple(islice(ids, count))
     if len(taken) < count:
         raise ValueError("the Raft configuration is truncated")
@@ -333,4 +336,6 @@ def _take(ids: Iterator[int], count: int) -> tuple[int, ...]:
 
 
 def _member_row(member: Member) -> tuple[bytes, bytes]:
-    return _MEMBER + _ID.pack(member.ID), member.SerializeToString(deterministic=True)
+    return _MEMBER_ROW_PREFIX + _ID_STRUCT.pack(member.ID), member.SerializeToString(
+        deterministic=True
+    )

@@ -8,7 +8,7 @@ from typing import Final
 
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Entry, EntryKind
-from rusd.statemachine.membership import Action, MemberChange
+from rusd.statemachine.membership import MemberAction, MemberChange
 from rusd.storage.datadir import wal_directory
 from rusd.storage.wal import Wal
 from tests.cluster.calls import ask, status
@@ -86,7 +86,7 @@ def test_the_last_member_learns_that_the_leader_was_killed_after_it_had_removed_
         leader.kill()
         logs = [Wal(wal_directory(member.data_dir, "")) for member in (leader, other)]
         term, index = logs[0].hard_state.term, logs[0].last_index + 1
-        change = MemberChange(Action.REMOVE, removed).conf_change(origin=0, sequence=0)
+        change = MemberChange(MemberAction.REMOVE, removed).to_conf_change(origin=0, sequence=0)
         logs[0].append([Entry(term, index, change.encode(), EntryKind.CONF_CHANGE)])
         logs[1].append(list(logs[0].entries(after=logs[1].last_index)))
         state = logs[0].hard_state._replace(commit=index)

@@ -25,7 +25,7 @@ from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.epochs import EPOCH_PREFIX
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import LoopbackStream, Origin
@@ -135,8 +135,8 @@ class Served:
         member.entry_applier.after_entry.unsubscribe(member.quota_monitor.check)
         # Time passes only in `advance_clock`.
         member.lease_expirer.stop()
-        applier.authority.activate_tokens(
-            SimpleTokens(applier.rights.store, lambda: replica.applied_index, member.clock)
+        applier.auth_applier.activate_tokens(
+            SimpleTokens(applier.authorizer.store, lambda: replica.applied_index, member.clock)
         )
         self._server = called_inside(services, log)
         self.look()
@@ -147,7 +147,7 @@ class Served:
         world.revision = applier.keyspace.revision
         world.compacted = applier.keyspace.compacted_revision
         world.members = sorted(applier.membership.members)
-        world.auth = applier.rights.store.enabled
+        world.auth = applier.authorizer.store.enabled
         raised = AlarmResponse.FromString(applier.alarms.row()).alarms
         world.alarms = [(alarm.memberID, alarm.alarm) for alarm in raised]
 
@@ -212,8 +212,10 @@ class Served:
         member = self.member
         member.clock.now += seconds
         member.lease_expirer.stop()
-        for expiry in member.lessor.expired(1000):
-            member.proposer.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
+        for expiry in member.lessor.collect_expired(1000):
+            member.proposer.propose(
+                RequestKind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0
+            )
         await member.proposer.wait_idle()
 
     async def rest(self) -> None:
@@ -326,13 +328,13 @@ async def compare_others(served: Served, directory: Path) -> None:
 def _state(member: Running) -> dict[str, Any]:
     """Returns the state that must be equal on members that applied the same entries."""
     keyspace, applier = member.keyspace, member.applier
-    store = applier.rights.store
+    store = applier.authorizer.store
     return {
         "revisions": (keyspace.revision, keyspace.compacted_revision),
         "HashKV": finished(hash_history(keyspace, 0)),
         "keys": [(key, keyspace.content.meta(key)) for key in sorted(keyspace.content.index)],
         "leases": sorted(
-            (lease.id, lease.ttl, lease.granted, lease.remaining, sorted(lease.keys))
+            (lease.id, lease.ttl, lease.grant_index, lease.remaining_ttl, sorted(lease.keys))
             for lease in member.lessor
         ),
         "alarms": applier.alarms.row(),

@@ -99,7 +99,7 @@ def test_calls_without_rights_leave_others_their_turn(tmp_path: Path) -> None:
 
 async def _token(steps: Steps) -> str:
     applied = steps.member.replica.applied_index
-    steps.member.applier.authority.tokens.add(
+    steps.member.applier.auth_applier.tokens.add(
         TokenRecord("nobody", secret_digest("letters"), b""), applied
     )
     return f"letters.{applied}"

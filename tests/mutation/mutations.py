@@ -277,7 +277,7 @@ MUTATIONS: Final = {
     ),
     "promotes-operators-learner": Mutation(
         "membership/promotion.py",
-        "origin is Origin.JOINS and is_ready(each)",
+        "origin is LearnerOrigin.JOINS and is_ready(each)",
         "is_ready(each)",
         ("tests/unit/membership/test_promotion.py",),
     ),
@@ -437,7 +437,7 @@ MUTATIONS: Final = {
     ),
     "repairs-two-at-once": Mutation(
         "membership/repair.py",
-        "if any(membership.origin(each) is Origin.REPLACES for each in membership.learners):",
+        "if any(membership.origin(each) is LearnerOrigin.REPLACES for each in membership.learners):",
         "if False:",
         ("tests/unit/membership/test_repair.py",),
     ),
@@ -825,7 +825,7 @@ MUTATIONS: Final = {
     ),
     "early-renewal": Mutation(
         "node/lease_renewal.py",
-        "if found.logged_in_full:",
+        "if found.is_full_ttl_logged:",
         "if True:",
         ("tests/unit/node/test_lease_renewal.py",),
     ),

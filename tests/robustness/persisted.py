@@ -13,8 +13,8 @@ from typing import Any
 
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Entry, EntryKind
-from rusd.statemachine.entry import Kind, decode
-from rusd.statemachine.lessor import Expiry
+from rusd.statemachine.entry import RequestKind, decode
+from rusd.statemachine.lessor import LeaseExpireRequest
 from rusd.storage.wal import Wal
 
 _Json = dict[str, Any]
@@ -54,28 +54,31 @@ def requests(entries: Iterable[Entry]) -> Iterator[_Json]:
 
 def _request(kind: int, message: bytes) -> Iterator[_Json]:
     match kind:
-        case Kind.PUT:
+        case RequestKind.PUT:
             yield _txn([], [_put(rpc.PutRequest.FromString(message))], [])
-        case Kind.DELETE_RANGE:
+        case RequestKind.DELETE_RANGE:
             yield _txn([], [_delete(rpc.DeleteRangeRequest.FromString(message))], [])
-        case Kind.TXN:
+        case RequestKind.TXN:
             txn = rpc.TxnRequest.FromString(message)
             yield _txn(
                 [_condition(compare) for compare in txn.compare],
                 [_operation(operation) for operation in txn.success],
                 [_operation(operation) for operation in txn.failure],
             )
-        case Kind.COMPACT:
+        case RequestKind.COMPACT:
             revision = rpc.CompactionRequest.FromString(message).revision
             yield {"Type": "compact", "Compact": {"Revision": revision}}
-        case Kind.LEASE_GRANT:
+        case RequestKind.LEASE_GRANT:
             lease = rpc.LeaseGrantRequest.FromString(message).ID
             yield {"Type": "leaseGrant", "LeaseGrant": {"LeaseID": lease}}
-        case Kind.LEASE_REVOKE:
+        case RequestKind.LEASE_REVOKE:
             lease = rpc.LeaseRevokeRequest.FromString(message).ID
             yield {"Type": "leaseRevoke", "LeaseRevoke": {"LeaseID": lease}}
-        case Kind.LEASE_EXPIRE:
-            yield {"Type": "leaseRevoke", "LeaseRevoke": {"LeaseID": Expiry.decode(message).lease}}
+        case RequestKind.LEASE_EXPIRE:
+            yield {
+                "Type": "leaseRevoke",
+                "LeaseRevoke": {"LeaseID": LeaseExpireRequest.decode(message).lease},
+            }
 
 
 def _txn(conditions: list[_Json], success: list[_Json], failure: list[_Json]) -> _Json:

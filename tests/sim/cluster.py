@@ -927,7 +927,7 @@ def _size(engine: Engine) -> int:
 
 
 def _rights(member: Member) -> str:
-    store = member.applier.rights.store
+    store = member.applier.authorizer.store
     users = {user: store.roles_of(user) for user in store.users()}
     roles = {role: store.permissions(role) for role in store.roles()}
     return f"{store.enabled} {store.revision} {users} {roles}"

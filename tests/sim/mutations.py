@@ -72,20 +72,20 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "renew-before-the-log-promises-it": Mutation(
         LeaseRenewer._serve_renew,
-        "if found.logged_in_full:",
+        "if found.is_full_ttl_logged:",
         "if True:",
         "failover-after-lease-checkpoints",
     ),
     "lead-without-giving-leases-time": Mutation(
         LeaseExpirer._restart_leases,
-        "self._lessor.extend(",
+        "self._lessor.restart_all(",
         "abs(",
         "failover-after-lease-checkpoints",
     ),
     "let-leases-run-out-early-after-a-renewal": Mutation(
         Lessor.renew,
-        "max(found.expires, now + found.ttl)",
-        "found.expires",
+        "max(found.expires_at, now + found.ttl)",
+        "found.expires_at",
         "failover-after-lease-checkpoints",
     ),
     "live-watchers-miss-what-came-meanwhile": Mutation(
@@ -108,8 +108,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "keep-the-leases-of-before-a-snapshot": Mutation(
         SnapshotReceiver._swap,
-        "self._applier.take(prepared.keyspace, prepared.lessor)",
-        "self._applier.take(prepared.keyspace, self._applier.lessor)",
+        "self._applier.restore_snapshot(prepared.keyspace, prepared.lessor)",
+        "self._applier.restore_snapshot(prepared.keyspace, self._applier.lessor)",
         "watches-and-leases-across-snapshots",
     ),
     "finalize-an-upgrade-that-can-be-undone": Mutation(
@@ -151,7 +151,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "defer-lease-expiry-without-bound": Mutation(
         Lessor.defer_expiry,
         "now = self._now()",
-        "now = self._now()\n    for lease in self: lease.expires += outage_s + 0.2",
+        "now = self._now()\n    for lease in self: lease.expires_at += outage_s + 0.2",
         "starved-leader",
     ),
 }

@@ -43,7 +43,7 @@ class Applied:
 
 def state_of(applier: Applier) -> State:
     """Returns a member's state from its memory, also in the middle of an entry."""
-    keyspace, auth = applier.keyspace, applier.authority.store
+    keyspace, auth = applier.keyspace, applier.auth_applier.store
     items = {key: keyspace.get(key) or b"" for key in list(keyspace.live_keys(b"", None))}
     return State(
         {key: Event.FromString(item).kv for key, item in items.items()},
@@ -91,7 +91,7 @@ class Truth:
     @contextmanager
     def recording(self) -> Iterator[None]:
         """Records what members apply within the block. Needs the interpreted modules."""
-        initialize, end, finish = Applier.__init__, Keyspace.end_txn, Applier.finish
+        initialize, end, finish = Applier.__init__, Keyspace.end_txn, Applier.finish_entry
 
         def initialized(applier: Applier, keyspace: Keyspace, *more: Any) -> None:
             initialize(applier, keyspace, *more)
@@ -115,7 +115,7 @@ class Truth:
         with (
             patch.object(Applier, "__init__", initialized),
             patch.object(Keyspace, "end_txn", ended),
-            patch.object(Applier, "finish", finished),
+            patch.object(Applier, "finish_entry", finished),
         ):
             yield
 

@@ -51,9 +51,9 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine import apply
 from rusd.statemachine.alarms import NoSpaceError
-from rusd.statemachine.apply import Applier, DefectError, Handler
-from rusd.statemachine.entry import EntryRequest, Kind, encode, encode_identity
-from rusd.statemachine.lessor import ROW_PREFIX, Expiry, Lessor
+from rusd.statemachine.apply import Applier, InternalError, RequestHandler
+from rusd.statemachine.entry import EntryRequest, RequestKind, encode, encode_identity
+from rusd.statemachine.lessor import ROW_PREFIX, LeaseExpireRequest, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
 from tests.unit.mvcc.keyspace_harness import fresh_directory
@@ -108,7 +108,7 @@ class StateMachine:
         errors.
         """
         batch = [EntryRequest(kind, message) for kind, message in requests]
-        work = self.applier.work(1, position, encode(batch, 1, position))
+        work = self.applier.decode_entry(1, position, encode(batch, 1, position))
         if defect is not None:
             kind, defective = work.requests[-2].kind, work.requests[-2].parsed
             handle = self.applier.handlers[kind]
@@ -117,13 +117,13 @@ class StateMachine:
             )
         for _ in self.applier.apply(work):
             pass
-        self.applier._guard()  # restores the original handler
+        self.applier._select_handlers()  # restores the original handler
         return [error for _, _, error in work.failures]
 
     def memory(self) -> dict[str, Any]:
         """Returns the in-memory state, without the tables."""
         applier = self.applier
-        keyspace, store = applier.keyspace, applier.authority.store
+        keyspace, store = applier.keyspace, applier.auth_applier.store
         return {
             "revision": (keyspace.revision, keyspace.compacted_revision),
             "index": {key: keyspace.content.meta(key) for key in keyspace.content.index},
@@ -133,7 +133,7 @@ class StateMachine:
                 (revision, list(made)) for revision, made in keyspace.undelivered_txns
             ],
             "leases": {
-                lease.id: (lease.ttl, lease.remaining, lease.granted, set(lease.keys))
+                lease.id: (lease.ttl, lease.remaining_ttl, lease.grant_index, set(lease.keys))
                 for lease in applier.lessor
             },
             "auth": (store.enabled, store.revision, dict(store._users), dict(store._roles)),
@@ -171,7 +171,7 @@ class Defect:
     def __init__(self, line: int) -> None:
         self.left, self.met = line, False
 
-    def meet(self, handle: Handler, request: Any) -> WriteResult:
+    def meet(self, handle: RequestHandler, request: Any) -> WriteResult:
         sys.settrace(self._trace)
         try:
             return handle(request)
@@ -215,14 +215,14 @@ def script(lessor: Lessor) -> Iterator[tuple[int, bytes]]:
         return PutRequest(key=key, value=b"v" * len(key), **more)
 
     for number in range(5):
-        yield Kind.PUT, put(b"k%d" % number).SerializeToString()
+        yield RequestKind.PUT, put(b"k%d" % number).SerializeToString()
     for lease in (7, 8, 9):
-        yield Kind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=60).SerializeToString()
+        yield RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=60).SerializeToString()
     for number in range(3, 9):
-        yield Kind.PUT, put(b"k%d" % number, lease=7 + number % 3).SerializeToString()
-    yield Kind.PUT, put(b"k3", prev_kv=True, ignore_lease=True).SerializeToString()
+        yield RequestKind.PUT, put(b"k%d" % number, lease=7 + number % 3).SerializeToString()
+    yield RequestKind.PUT, put(b"k3", prev_kv=True, ignore_lease=True).SerializeToString()
     checkpoint = LeaseCheckpointRequest(checkpoints=[LeaseCheckpoint(ID=8, remaining_TTL=9)])
-    yield Kind.LEASE_CHECKPOINT, checkpoint.SerializeToString()
+    yield RequestKind.LEASE_CHECKPOINT, checkpoint.SerializeToString()
     nested = TxnRequest(success=[op(request_put=put(b"n", lease=9))])
     writes = TxnRequest(
         compare=[Compare(key=b"k1", target=Compare.VERSION, version=1)],
@@ -234,34 +234,40 @@ def script(lessor: Lessor) -> Iterator[tuple[int, bytes]]:
             op(request_range=RangeRequest(key=b"k", range_end=b"l", revision=4)),
         ],
     )
-    yield Kind.TXN, writes.SerializeToString()
+    yield RequestKind.TXN, writes.SerializeToString()
     guarded = TxnRequest(
         compare=[Compare(key=b"new", target=Compare.MOD, mod_revision=0)],
         success=[op(request_put=put(b"new"))],
     )
-    yield Kind.TXN, guarded.SerializeToString()
-    yield Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=7).SerializeToString()
-    yield Kind.LEASE_EXPIRE, Expiry(8, lessor.get(8).granted).encode()
-    yield Kind.COMPACT, CompactionRequest(revision=5).SerializeToString()
-    yield Kind.MEMBER, Member(ID=1, name="a", clientURLs=["http://a"]).SerializeToString()
-    yield Kind.DOWNGRADE, DowngradeInfo(enabled=True, targetVersion="3.6.0").SerializeToString()
-    yield Kind.LEVEL, b"\x03"
-    yield Kind.ROLE_ADD, AuthRoleAddRequest(name="root").SerializeToString()
+    yield RequestKind.TXN, guarded.SerializeToString()
+    yield RequestKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7).SerializeToString()
+    yield RequestKind.LEASE_EXPIRE, LeaseExpireRequest(8, lessor.get(8).grant_index).encode()
+    yield RequestKind.COMPACT, CompactionRequest(revision=5).SerializeToString()
+    yield RequestKind.MEMBER, Member(ID=1, name="a", clientURLs=["http://a"]).SerializeToString()
+    yield (
+        RequestKind.DOWNGRADE,
+        DowngradeInfo(enabled=True, targetVersion="3.6.0").SerializeToString(),
+    )
+    yield RequestKind.LEVEL, b"\x03"
+    yield RequestKind.ROLE_ADD, AuthRoleAddRequest(name="root").SerializeToString()
     for user in ("root", "alice"):
         added = AuthUserAddRequest(name=user, hashedPassword="x")
-        yield Kind.USER_ADD, added.SerializeToString()
+        yield RequestKind.USER_ADD, added.SerializeToString()
         granted = AuthUserGrantRoleRequest(user=user, role="root")
-        yield Kind.USER_GRANT_ROLE, granted.SerializeToString()
+        yield RequestKind.USER_GRANT_ROLE, granted.SerializeToString()
     permission = Permission(key=b"a", range_end=b"z", permType=Permission.READWRITE)
-    yield Kind.ROLE_ADD, AuthRoleAddRequest(name="r").SerializeToString()
+    yield RequestKind.ROLE_ADD, AuthRoleAddRequest(name="r").SerializeToString()
     right = AuthRoleGrantPermissionRequest(name="r", perm=permission)
-    yield Kind.ROLE_GRANT_PERMISSION, right.SerializeToString()
-    yield Kind.AUTH_ENABLE, AuthEnableRequest().SerializeToString()
-    yield Kind.PUT, put(b"k").SerializeToString()
-    yield Kind.USER_DELETE, AuthUserDeleteRequest(name="alice").SerializeToString()
+    yield RequestKind.ROLE_GRANT_PERMISSION, right.SerializeToString()
+    yield RequestKind.AUTH_ENABLE, AuthEnableRequest().SerializeToString()
+    yield RequestKind.PUT, put(b"k").SerializeToString()
+    yield RequestKind.USER_DELETE, AuthUserDeleteRequest(name="alice").SerializeToString()
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=NOSPACE)
-    yield Kind.ALARM, alarm.SerializeToString()
-    yield Kind.DELETE_RANGE, DeleteRangeRequest(key=b"a", range_end=b"\0").SerializeToString()
+    yield RequestKind.ALARM, alarm.SerializeToString()
+    yield (
+        RequestKind.DELETE_RANGE,
+        DeleteRangeRequest(key=b"a", range_end=b"\0").SerializeToString(),
+    )
 
 
 @pytest.fixture
@@ -279,9 +285,10 @@ def test_a_request_that_meets_a_defect_at_any_line_changes_nothing_on_any_member
     monkeypatch.setattr(apply, "INCREMENTAL_THRESHOLD_KEYS", large)
     monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 2)
     first, second, other = members = [StateMachine(directory / name) for name in "abc"]
-    identity = Kind.IDENTITY, encode_identity(AuthIdentity("root", 99))
+    identity = RequestKind.IDENTITY, encode_identity(AuthIdentity("root", 99))
     before, after = (
-        (Kind.PUT, PutRequest(key=key, value=b"1").SerializeToString()) for key in (b"b", b"a")
+        (RequestKind.PUT, PutRequest(key=key, value=b"1").SerializeToString())
+        for key in (b"b", b"a")
     )
     position = 1
     for request in script(other.applier.lessor):
@@ -297,10 +304,10 @@ def test_a_request_that_meets_a_defect_at_any_line_changes_nothing_on_any_member
                 refusals = member.apply(position, entry, defect)
                 # The other requests are rejected once an alarm is active.
                 own = [type(each) for each in refusals if type(each) is not NoSpaceError]
-                assert own == [DefectError] * defect.met
+                assert own == [InternalError] * defect.met
             met = defects[0].met
             other.apply(position, [each for each in entry if each is not request or not met])
-            where = Kind(request[0]).name, line
+            where = RequestKind(request[0]).name, line
             assert first.memory() == second.memory() == other.memory(), where
             if neighbours or not met:
                 assert first.tables() == second.tables() == other.tables(), where

@@ -19,7 +19,7 @@ from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.services import Services
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from rusd.wire.limits import Limits
 from rusd.wire.server import Server
@@ -134,7 +134,7 @@ class Running(Member):
         return self.proposer.propose(kind, message, request, caller, tag)
 
     def put(self, caller: Recorder, tag: int, key: bytes = b"k", value: bytes = b"v") -> bool:
-        return self.submit(Kind.PUT, PutRequest(key=key, value=value), caller, tag)
+        return self.submit(RequestKind.PUT, PutRequest(key=key, value=value), caller, tag)
 
     async def renew(self, lease: int) -> int | Exception:
         """Renews a lease. Returns its TTL in seconds, 0 if it has expired, or the error."""

@@ -28,7 +28,7 @@ from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.transport import PeerTransport
 from rusd.raft.message import NO_MEMBER, Message
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.storage.wal import Wal
 from rusd.wire.grpc import Status
 from tests.members import free_ports
@@ -145,7 +145,7 @@ class Member(Running):
 
     async def write(self, key: bytes) -> None:
         """Puts a key, and waits for the acknowledgement."""
-        revision(await self.propose(Kind.PUT, PutRequest(key=key)))
+        revision(await self.propose(RequestKind.PUT, PutRequest(key=key)))
 
     def tick(self, count: int = 1) -> None:
         for _ in range(count):
@@ -154,7 +154,7 @@ class Member(Running):
 
     async def grant(self, lease: int, ttl: int) -> None:
         assert isinstance(
-            await self.propose(Kind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=ttl)), bytes
+            await self.propose(RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=ttl)), bytes
         )
 
 

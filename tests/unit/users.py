@@ -16,8 +16,8 @@ from rusd.pb.rpc_pb2 import (
     AuthUserDeleteRequest,
     AuthUserGrantRoleRequest,
 )
-from rusd.statemachine.apply import PARSE
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.apply import PARSERS
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from tests.unit.running import Recorder, Running
 
@@ -57,41 +57,46 @@ class Users:
     """Manages a member's users, and proposes requests on their behalf."""
 
     def __init__(self, member: Running) -> None:
-        self.member, self.store = member, member.applier.rights.store
+        self.member, self.store = member, member.applier.authorizer.store
 
     async def set_up(self) -> None:
         """Creates the users and roles, and enables authentication."""
         for user, permissions in RIGHTS.items():
             await self.add(user)
-            await self._do(Kind.ROLE_ADD, AuthRoleAddRequest(name=user))
+            await self._do(RequestKind.ROLE_ADD, AuthRoleAddRequest(name=user))
             for each in permissions:
                 await self.grant(user, *each)
-            await self._do(Kind.USER_GRANT_ROLE, AuthUserGrantRoleRequest(user=user, role=user))
+            await self._do(
+                RequestKind.USER_GRANT_ROLE, AuthUserGrantRoleRequest(user=user, role=user)
+            )
         await self.add("root")
-        await self._do(Kind.USER_GRANT_ROLE, AuthUserGrantRoleRequest(user="root", role="root"))
+        await self._do(
+            RequestKind.USER_GRANT_ROLE, AuthUserGrantRoleRequest(user="root", role="root")
+        )
         await self.enable()
 
     async def enable(self) -> None:
-        await self._do(Kind.AUTH_ENABLE, AuthEnableRequest())
+        await self._do(RequestKind.AUTH_ENABLE, AuthEnableRequest())
 
     async def disable(self) -> None:
-        await self._do(Kind.AUTH_DISABLE, AuthDisableRequest())
+        await self._do(RequestKind.AUTH_DISABLE, AuthDisableRequest())
 
     async def add(self, user: str) -> None:
-        await self._do(Kind.USER_ADD, AuthUserAddRequest(name=user, hashedPassword="none"))
+        await self._do(RequestKind.USER_ADD, AuthUserAddRequest(name=user, hashedPassword="none"))
 
     async def delete(self, user: str) -> None:
-        await self._do(Kind.USER_DELETE, AuthUserDeleteRequest(name=user))
+        await self._do(RequestKind.USER_DELETE, AuthUserDeleteRequest(name=user))
 
     async def grant(self, role: str, kind: Permission.Type, key: bytes, end: bytes = b"") -> None:
         permission = Permission(permType=kind, key=key, range_end=end)
         await self._do(
-            Kind.ROLE_GRANT_PERMISSION, AuthRoleGrantPermissionRequest(name=role, perm=permission)
+            RequestKind.ROLE_GRANT_PERMISSION,
+            AuthRoleGrantPermissionRequest(name=role, perm=permission),
         )
 
     async def revoke(self, role: str, key: bytes, end: bytes = b"") -> None:
         request = AuthRoleRevokePermissionRequest(role=role, key=key, range_end=end)
-        await self._do(Kind.ROLE_REVOKE_PERMISSION, request)
+        await self._do(RequestKind.ROLE_REVOKE_PERMISSION, request)
 
     def identity(self, user: str | None) -> AuthIdentity | None:
         return None if user is None else self.store.identity(user)
@@ -109,7 +114,7 @@ class Users:
         """Proposes a request with tag 1, and returns the client that will get the response."""
         caller = Calling(identity)
         message = request.SerializeToString()
-        self.member.proposer.propose(kind, message, PARSE[kind](message), caller, 1)
+        self.member.proposer.propose(kind, message, PARSERS[kind](message), caller, 1)
         return caller
 
     async def _do(self, kind: int, request: Any) -> None:

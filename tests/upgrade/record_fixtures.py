@@ -32,7 +32,7 @@ from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.confchange import ConfChange
 from rusd.raft.message import EntryKind
-from rusd.statemachine.entry import Kind, decode
+from rusd.statemachine.entry import RequestKind, decode
 from rusd.statemachine.membership import MemberChange
 from rusd.storage.datadir import wal_directory
 from rusd.storage.wal import Wal
@@ -214,8 +214,10 @@ def kinds(data: Path) -> Iterator[str]:
         for entry in log.entries(0):
             yield f"raft entry {EntryKind(entry.kind).name}"
             if entry.kind == EntryKind.NORMAL:
-                yield from (f"entry {Kind(kind).name}" for kind, _ in decode(entry.data))
-            elif (change := MemberChange.of(ConfChange.decode(entry.data))) is not None:
+                yield from (f"entry {RequestKind(kind).name}" for kind, _ in decode(entry.data))
+            elif (
+                change := MemberChange.from_conf_change(ConfChange.decode(entry.data))
+            ) is not None:
                 yield f"change {change[2].action.name}"
     finally:
         log.close()

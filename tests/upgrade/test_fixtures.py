@@ -23,7 +23,7 @@ from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind
 from rusd.runtime.feature_levels import RELEASE_BY_LEVEL as LEVELS
-from rusd.statemachine.feature_level import Level, level_row
+from rusd.statemachine.feature_level import FeatureLevel, level_row
 from rusd.statemachine.membership import Membership
 from rusd.storage.datadir import current
 from rusd.storage.engine import tables_of
@@ -101,7 +101,7 @@ def test_the_log_gives_the_same_rows_again(
     with tables_of(current(kept / "member")) as tables:
         wanted, swept = content(tables), tables.state.get(_SWEPT)
         membership = Membership.load(tables.state)
-        if tables.state.get(Level.ROW) is None:  # as 0.1.0 leaves it
+        if tables.state.get(FeatureLevel.ROW) is None:  # as 0.1.0 leaves it
             wanted.add(("state", *level_row(1)))
     assert membership is not None
     local = membership.members[membership.local_id]

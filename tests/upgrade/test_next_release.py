@@ -38,20 +38,20 @@ CHANGES: Final = {
             ("rusd/statemachine/entry.py", "    LEVEL = 25\n", "    LEVEL = 25\n    TAG = 26\n"),
             (
                 "rusd/statemachine/apply.py",
-                "    Kind.LEVEL: ord,\n",
-                "    Kind.LEVEL: ord, Kind.TAG: bytes,\n",
+                "    RequestKind.LEVEL: ord,\n",
+                "    RequestKind.LEVEL: ord, RequestKind.TAG: bytes,\n",
             ),
             (
                 "rusd/statemachine/apply.py",
-                "            Kind.LEVEL: self._raise_level,\n",
-                "            Kind.LEVEL: self._raise_level,\n"
-                "            Kind.TAG: lambda tag: (keyspace.revision, tag),\n",
+                "            RequestKind.LEVEL: self._raise_level,\n",
+                "            RequestKind.LEVEL: self._raise_level,\n"
+                "            RequestKind.TAG: lambda tag: (keyspace.revision, tag),\n",
             ),
             (
                 "rusd/node/lease_expiry.py",
                 "        self._scan_for_checkpoints()\n",
                 "        self._scan_for_checkpoints()\n"
-                "        self._proposer.propose(Kind.TAG, b'x', b'x', MEMBER_CALLER, 0)\n",
+                "        self._proposer.propose(RequestKind.TAG, b'x', b'x', MEMBER_CALLER, 0)\n",
             ),
         ),
         "entry TAG",

@@ -22,17 +22,17 @@ from rusd.node.snapshot.protocol import RefusalCode, SnapshotFrame
 from rusd.pb import auth_pb2, kv_pb2, peer_pb2, rpc_pb2
 from rusd.peers.protocol import ConnectionType, FrameKind, PeerMethod, RejectReason
 from rusd.raft.message import EntryKind, MessageKind
-from rusd.statemachine.alarms import Alarms
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.alarms import AlarmStore
+from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.epochs import EPOCH_PREFIX
-from rusd.statemachine.feature_level import Level
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import ROW_PREFIX
-from rusd.statemachine.membership import CLUSTER_ROW, Action
+from rusd.statemachine.membership import CLUSTER_ROW, MemberAction
 
 NUMBERED: Final = {
-    "entry": Kind,
+    "entry": RequestKind,
     "raft entry": EntryKind,
-    "change": Action,
+    "change": MemberAction,
     "message": MessageKind,
     "call": PeerMethod,
     "purpose": ConnectionType,
@@ -78,8 +78,8 @@ ROWS: Final = (
         b"conf_state",
         b"member/",
         b"removed/",
-        Level.ROW,
-        Alarms.ROW,
+        FeatureLevel.ROW,
+        AlarmStore.ROW,
         b"downgrade",
         b"archive/",
         JOURNAL_PREFIX,

@@ -14,7 +14,7 @@ from rusd.node.error_reporter import CorruptionReporter
 from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
-from rusd.statemachine.alarms import Alarms
+from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.membership import Membership
 from rusd.wire.grpc import Code
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
@@ -36,7 +36,7 @@ class HealthChecks:
         self,
         keyspace: Keyspace,
         membership: Membership,
-        alarms: Alarms,
+        alarms: AlarmStore,
         replica: Replica,
         reads: ReadIndexBatcher,
         corruption_reporter: CorruptionReporter,

@@ -31,7 +31,7 @@ from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.runtime.version_guard import VersionMismatchError, import_same_version
-from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, Update
+from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, ArchiveUpdate
 from rusd.storage.objectstore.connect import INSTALL_HINT, check_settings
 from rusd.storage.objectstore.interface import StoreError
 
@@ -272,7 +272,7 @@ class Archiver:
         agreed = agreed_settings(current, known, is_complete)
         if agreed != current:
             await self._context.update_row(
-                Update(SETTINGS_ROW, expected, agreed.SerializeToString())
+                ArchiveUpdate(SETTINGS_ROW, expected, agreed.SerializeToString())
             )
             self._log.info(
                 "changed the cluster's archive settings",

@@ -19,9 +19,9 @@ from rusd.node.proposer import Proposer
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
-from rusd.statemachine.archive import ArchiveRows, Update
-from rusd.statemachine.entry import Kind
-from rusd.statemachine.feature_level import Level
+from rusd.statemachine.archive import ArchiveRows, ArchiveUpdate
+from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
@@ -51,7 +51,7 @@ class ArchiveContext:
     lessor: Lessor
     membership: Membership
     auth_store: AuthStore
-    level: Level
+    level: FeatureLevel
     rows: ArchiveRows
     """The archive's replicated state."""
     engine: Engine
@@ -75,10 +75,10 @@ class ArchiveContext:
         """Runs blocking work on a thread."""
         return asyncio.get_running_loop().run_in_executor(self.threads, work)
 
-    async def update_row(self, update: Update) -> None:
+    async def update_row(self, update: ArchiveUpdate) -> None:
         """Commits a change of the archive's replicated state. Raises ArchiveError."""
         proposal = ProposalWaiter()
-        self.pipeline.propose(Kind.ARCHIVE, update.encode(), update, proposal, 0)
+        self.pipeline.propose(RequestKind.ARCHIVE, update.encode(), update, proposal, 0)
         await proposal.failure
         if self.rows.values[update.name] != update.value:
             raise ArchiveError("the cluster did not commit the archive's settings")

@@ -54,7 +54,7 @@ from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember
 from rusd.statemachine.archive import TIMELINE_ROW
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
-from rusd.statemachine.revision_authors import ROWS as WRITER_PREFIX
+from rusd.statemachine.revision_authors import AUTHOR_ROW_PREFIX as WRITER_PREFIX
 from rusd.storage.objectstore.interface import StoreError, Writer
 
 TIME_RESOLUTION_MS: Final = 2000

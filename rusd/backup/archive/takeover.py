@@ -15,7 +15,7 @@ from rusd.backup.archive.errors import ArchiveError
 from rusd.backup.archive.layout import list_archive, list_recent, list_segments, new_timeline_name
 from rusd.backup.archive.writer import position_of
 from rusd.pb import archive_pb2 as pb
-from rusd.statemachine.archive import TIMELINE_ROW, Update
+from rusd.statemachine.archive import TIMELINE_ROW, ArchiveUpdate
 from rusd.storage.objectstore.interface import Store
 
 
@@ -140,7 +140,7 @@ async def _start_timeline(
         parent=parent,
     )
     expected = context.rows.values[TIMELINE_ROW]
-    await context.update_row(Update(TIMELINE_ROW, expected, new.SerializeToString()))
+    await context.update_row(ArchiveUpdate(TIMELINE_ROW, expected, new.SerializeToString()))
     if old.name:
         text = f"started a new timeline in the archive, because {reason}"
         context.events.record("archive-timeline", text, timeline=new.name, parent=old.name)

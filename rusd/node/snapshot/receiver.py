@@ -235,7 +235,7 @@ class SnapshotReceiver:
         """
         previous_revision = self._keyspace.revision
         self._engine.exchange(prepared.engine)
-        self._applier.take(prepared.keyspace, prepared.lessor)
+        self._applier.restore_snapshot(prepared.keyspace, prepared.lessor)
         # After the exchange `prepared` holds the old database.
         self._schedule_removal(prepared, prepared.engine.path)
         for callback in self.on_swap:

@@ -23,7 +23,7 @@ from rusd.raft.message import Snapshot
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import release_for_level
 from rusd.statemachine.epochs import load_epochs
-from rusd.statemachine.feature_level import Level
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.storage.datadir import KEYSPACE, make_current, sync_directory
 from rusd.storage.engine import Engine, destroy
@@ -174,7 +174,7 @@ class StagingDir:
         This must happen before the installation, so that an older version never opens the newer
         data.
         """
-        level = Level(engine.tables.state.get(Level.ROW)).number
+        level = FeatureLevel(engine.tables.state.get(FeatureLevel.ROW)).number
         if level > self._max_feature_level:
             raise SnapshotError(f"its feature level {level} needs {release_for_level(level)}")
         raise_format(self.directory.parent.parent, level)

@@ -96,7 +96,7 @@ def disk_families(
         histogram(
             "etcd_disk_backend_commit_duration_seconds",
             "Latency of committing the changes of an applied entry to the backend.",
-            lambda: applier.commits,
+            lambda: applier.commit_durations,
         ),
         histogram(
             "etcd_disk_backend_defrag_duration_seconds",

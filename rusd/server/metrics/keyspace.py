@@ -102,27 +102,27 @@ def _lease_families(lessor: Lessor) -> list[MetricFamily]:
         counter(
             "etcd_debugging_lease_granted_total",
             "Total number of leases granted.",
-            lambda: sum(lessor.ttls.counts),
+            lambda: sum(lessor.granted_ttls.counts),
         ),
         counter(
             "etcd_debugging_lease_revoked_total",
             "Total number of leases revoked, including expired ones.",
-            lambda: lessor.revoked,
+            lambda: lessor.revoked_count,
         ),
         counter(
             "etcd_debugging_lease_renewed_total",
             "Total number of leases renewed by this member as the leader.",
-            lambda: lessor.renewed,
+            lambda: lessor.renewed_count,
         ),
         counter(
             "etcd_debugging_server_lease_expired_total",
             "Total number of expired leases.",
-            lambda: lessor.expiries,
+            lambda: lessor.expired_count,
         ),
         histogram(
             "etcd_debugging_lease_ttl_total",
             "TTLs of granted leases, in seconds.",
-            lambda: lessor.ttls,
+            lambda: lessor.granted_ttls,
         ),
         gauge("rusd_leases", "Number of active leases.", lambda: len(lessor)),
     ]

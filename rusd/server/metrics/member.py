@@ -16,9 +16,9 @@ from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmType
 from rusd.server.metrics.family import MetricFamily, counter, gauge, histogram
-from rusd.statemachine.alarms import Alarms
+from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.feature_level import Level
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import Membership
 
 _FEATURE_GATE_STAGE: Final = "ALPHA"
@@ -31,8 +31,8 @@ def member_families(
     replica: Replica,
     applier: Applier,
     membership: Membership,
-    alarms: Alarms,
-    level: Level,
+    alarms: AlarmStore,
+    level: FeatureLevel,
     reads: ReadIndexBatcher,
     membership_changer: MembershipChanger,
     remediation_log: RemediationLog,
@@ -90,7 +90,7 @@ def member_families(
             "1 for each active alarm, by member and alarm type.",
             lambda: {
                 (f"{member:x}", AlarmType.Name(kind)): 1
-                for member, kind in alarms.raised(replica.local_alarms)
+                for member, kind in alarms.active(replica.local_alarms)
             },
             ("server_id", "alarm_type"),
         ),
@@ -121,7 +121,7 @@ def member_families(
     ]
 
 
-def _identity_families(replica: Replica, level: Level) -> list[MetricFamily]:
+def _identity_families(replica: Replica, level: FeatureLevel) -> list[MetricFamily]:
     return [
         gauge(
             "etcd_server_id",
@@ -212,7 +212,7 @@ def _proposal_families(
         counter(
             "rusd_defective_requests_total",
             "Total number of requests rolled back because of an internal error. See the log.",
-            lambda: applier.defects,
+            lambda: applier.internal_errors,
         ),
         counter(
             "rusd_applied_entry_bytes_total",

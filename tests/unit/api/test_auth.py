@@ -45,7 +45,7 @@ class Service:
 
     def __init__(self, member: Running) -> None:
         self.member, self.passwords = member, member.services.password_hasher
-        self.authority = member.applier.authority
+        self.authority = member.applier.auth_applier
         self.store = self.authority.store
         self.authority.activate_tokens(
             SimpleTokens(self.store, lambda: member.replica.applied_index, member.clock)

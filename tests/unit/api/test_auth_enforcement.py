@@ -23,7 +23,7 @@ from rusd.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from rusd.wire.service import Call, RequestHead, StreamHandler
 from tests.unit.api.fakes import RecordedStream
@@ -84,14 +84,16 @@ class Scene:
 
     async def set_up(self) -> None:
         for lease in (FREE, OF_A, OF_Z):
-            await self.member.propose(Kind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=1000))
+            await self.member.propose(
+                RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=1000)
+            )
         await self.put(b"a", OF_A)
         await self.put(b"z", OF_Z)
         await self.users.set_up()
 
     async def put(self, key: bytes, lease: int = 0) -> None:
         request = PutRequest(key=key, value=b"secret", lease=lease)
-        answer = await self.users.ask("root", Kind.PUT, request)
+        answer = await self.users.ask("root", RequestKind.PUT, request)
         assert isinstance(answer, bytes)
 
     async def ask(
@@ -168,7 +170,7 @@ async def test_a_read_is_judged_when_it_is_answered(tmp_path: Path) -> None:
         request = RangeRequest(key=b"a")
         assert isinstance(await scene.ask(scene.kv.range, "both", request), bytes)
         tokens = Fixed(scene.users.store.identity("both"))
-        scene.member.applier.authority.activate_tokens(tokens)
+        scene.member.applier.auth_applier.activate_tokens(tokens)
         caller = Connection(None, None, b"token")
         scene.kv.range([caller.call(request.SerializeToString())])
         assert isinstance(await caller.answer(), bytes)
@@ -227,8 +229,8 @@ async def test_nothing_is_seen_of_what_is_written_after_a_right_has_gone(tmp_pat
         users, root = scene.users, scene.users.identity("root")
         request = AuthUserRevokeRoleRequest(name="both", role="both")
         callers = [
-            users.propose(root, Kind.PUT, PutRequest(key=b"a")),
-            users.propose(root, Kind.USER_REVOKE_ROLE, request),
+            users.propose(root, RequestKind.PUT, PutRequest(key=b"a")),
+            users.propose(root, RequestKind.USER_REVOKE_ROLE, request),
         ]
         for caller in callers:
             assert isinstance(await caller.answer(), bytes)
@@ -285,7 +287,7 @@ async def test_streams_outlive_their_token_but_a_watch_not_its_users_password(
     """
     async with acting(tmp_path) as scene:
         member, now = scene.member, 0.0
-        replica, authority = member.replica, member.applier.authority
+        replica, authority = member.replica, member.applier.auth_applier
         tokens = SimpleTokens(authority.store, lambda: replica.applied_index, lambda: now, 300)
         authority.activate_tokens(tokens)
         tokens.add(TokenRecord("both", secret_digest("letters"), b""), replica.applied_index)
@@ -302,7 +304,9 @@ async def test_streams_outlive_their_token_but_a_watch_not_its_users_password(
         assert not scene.watch(client, key=b"a").canceled
         assert scene.keep_alive(alive, OF_A) == [1000]
         request = AuthUserChangePasswordRequest(name="both", hashedPassword="another")
-        assert isinstance(await scene.users.ask("root", Kind.USER_CHANGE_PASSWORD, request), bytes)
+        assert isinstance(
+            await scene.users.ask("root", RequestKind.USER_CHANGE_PASSWORD, request), bytes
+        )
         assert client.ended == [errors.LOGIN_EXPIRED], "Go's client logs in again and resumes"
         assert not client.sent
         assert scene.keep_alive(alive, OF_A) == [1000], "no lock is lost"

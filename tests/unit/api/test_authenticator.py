@@ -12,7 +12,7 @@ from rusd.api.method_permissions import ACCESS_LEVELS, AccessLevel
 from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, secret_digest
 from rusd.auth.store import AuthIdentity
 from rusd.pb.rpc_pb2 import PutRequest
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from rusd.wire.service import (
     RequestHead,
@@ -40,7 +40,7 @@ class Scene(Gated):
     def __init__(self, member: Running) -> None:
         super().__init__(member)
         self.member, self.users, self.clock = member, Users(member), Clock()
-        replica, authority = member.replica, member.applier.authority
+        replica, authority = member.replica, member.applier.auth_applier
         self.tokens = SimpleTokens(authority.store, lambda: replica.applied_index, self.clock, TTL)
         authority.activate_tokens(self.tokens)
 
@@ -168,7 +168,7 @@ async def test_a_call_waits_for_a_token_that_another_member_has_just_given(tmp_p
         assert not waiting[0].answers
         scene.tokens.add(TokenRecord("both", secret_digest("letters"), b""), index)
         while scene.member.replica.applied_index < index:
-            await scene.users.ask("root", Kind.PUT, PutRequest(key=b"k"))
+            await scene.users.ask("root", RequestKind.PUT, PutRequest(key=b"k"))
         for each in waiting:
             assert await each.answer(0) == b"both"
         assert await other.answer(0) == errors.INVALID_AUTH_TOKEN

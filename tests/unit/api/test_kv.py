@@ -22,7 +22,7 @@ from rusd.pb.rpc_pb2 import (
     TxnResponse,
 )
 from rusd.raft.message import MessageKind
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from tests.unit.api.fakes import RecordedStream
 from tests.unit.running import Recorder, Running, call, running, until
@@ -174,7 +174,7 @@ async def test_a_range_stream_is_the_range_at_the_clients_pace(
 
 async def lagging(trio: Trio, value: bytes) -> Member:
     """Returns a follower that has not applied an acknowledged put."""
-    await trio[2].propose(Kind.PUT, PutRequest(key=b"lags", value=b"old"))
+    await trio[2].propose(RequestKind.PUT, PutRequest(key=b"lags", value=b"old"))
     trio[2].hold_up()
     caller = Recorder()
     trio[1].put(caller, 1, b"lags", value)

@@ -17,7 +17,7 @@ from rusd.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     PutRequest,
 )
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from tests.unit.api.fakes import RecordedStream
 from tests.unit.running import CLUSTER_ID, MEMBER_ID, Recorder, Running, running, until
 from tests.unit.trio import Trio, three
@@ -63,7 +63,7 @@ async def test_a_renewal_that_waits_for_the_log_is_told_what_became_of_the_lease
         member.lease_expirer.stop()  # checkpoints
         stream, handler = keep_alive(member)
         handler.message(ask(7))
-        member.submit(Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=7))
+        member.submit(RequestKind.LEASE_REVOKE, LeaseRevokeRequest(ID=7))
         assert [told(each) for each in await stream.messages(1)] == [(7, 0)]
         await member.proposer.stop()
         handler.message(ask(8))
@@ -110,7 +110,7 @@ async def test_a_follower_shows_all_that_was_acknowledged_and_what_the_leader_kn
     keys = {b"%01000d" % number for number in range(1200)}  # more than fit in a call
     caller = Recorder()
     for tag, key in enumerate(keys):
-        trio[1].submit(Kind.PUT, PutRequest(key=key, lease=3), caller, tag)
+        trio[1].submit(RequestKind.PUT, PutRequest(key=key, lease=3), caller, tag)
     await caller.answer(len(keys) - 1)
     trio[1].clock.now += 30
     trio[3].clock.now += 70
@@ -151,4 +151,4 @@ async def test_a_stream_to_a_follower_renews_with_the_leader(trio: Trio) -> None
     answers = map(LeaseKeepAliveResponse.FromString, await stream.messages(3))
     assert sorted((each.ID, each.TTL) for each in answers) == [(1, 100), (1, 100), (999, 0)]
     assert stream.ended == [None]
-    assert trio[1].lessor.left(trio[1].lessor.get(1)) == 100
+    assert trio[1].lessor.seconds_left(trio[1].lessor.get(1)) == 100

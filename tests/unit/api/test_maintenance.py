@@ -23,7 +23,7 @@ from rusd.pb.rpc_pb2 import (
     StatusRequest,
     StatusResponse,
 )
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.storage.engine import Engine
 from rusd.wire.grpc import Code, Status
 from tests.unit.running import CLUSTER_ID, MEMBER_ID, Recorder, Running, call, running
@@ -49,7 +49,7 @@ class Service:
 
     async def put(self, *keys: bytes) -> None:
         for key in keys:
-            await self.member.propose(Kind.PUT, PutRequest(key=key, value=b"v" * 100))
+            await self.member.propose(RequestKind.PUT, PutRequest(key=key, value=b"v" * 100))
 
 
 @asynccontextmanager
@@ -88,12 +88,12 @@ async def test_a_compaction_changes_no_hash_of_a_revision_and_holds_none_up(tmp_
     """Hash, by contrast, covers all stored revisions and so waits for physical compaction."""
     async with serving(tmp_path) as service:
         for _ in range(1990):
-            service.member.submit(Kind.PUT, PutRequest(key=b"k"))
-        await service.member.propose(Kind.DELETE_RANGE, DeleteRangeRequest(key=b"k"))
+            service.member.submit(RequestKind.PUT, PutRequest(key=b"k"))
+        await service.member.propose(RequestKind.DELETE_RANGE, DeleteRangeRequest(key=b"k"))
         deleted = service.member.keyspace.revision
         await service.put(b"k")
         before = [await service.hash_kv(at) for at in (deleted, deleted + 1)]
-        await service.member.propose(Kind.COMPACT, CompactionRequest(revision=deleted))
+        await service.member.propose(RequestKind.COMPACT, CompactionRequest(revision=deleted))
         keyspace = service.member.keyspace
         during = [await service.hash_kv(at) for at in (deleted, deleted + 1)]
         assert keyspace.physically_compacted_revision < deleted, (

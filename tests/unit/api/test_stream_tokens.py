@@ -14,7 +14,7 @@ from rusd.auth.jwt_tokens import JwtTokens
 from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, secret_digest
 from rusd.node.errors import ReadTimeoutError
 from rusd.pb.rpc_pb2 import AuthUserGrantRoleRequest, WatchRequest, WatchResponse
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.service import StreamHandler, StreamMethod
 from tests.unit.api.fakes import RecordedStream
 from tests.unit.api.interceptor_harness import SNAPSHOT, WATCH, Gated
@@ -33,7 +33,7 @@ def _open(member: Running, path: str, token: bytes) -> tuple[RecordedStream, Str
 
 
 def _use_simple_tokens(member: Running) -> None:
-    replica, authority = member.replica, member.applier.authority
+    replica, authority = member.replica, member.applier.auth_applier
     authority.activate_tokens(
         SimpleTokens(authority.store, lambda: replica.applied_index, monotonic)
     )
@@ -57,9 +57,9 @@ async def _lagging(
             await users.enable()
         await users.add("new")
         await users.ask(
-            "root", Kind.USER_GRANT_ROLE, AuthUserGrantRoleRequest(user="new", role="root")
+            "root", RequestKind.USER_GRANT_ROLE, AuthUserGrantRoleRequest(user="new", role="root")
         )
-        authority = trio[3].applier.authority
+        authority = trio[3].applier.auth_applier
         if jwt:
             key = directory / "key"
             key.write_text(secrets.token_hex())

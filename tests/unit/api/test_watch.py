@@ -20,7 +20,7 @@ from rusd.pb.rpc_pb2 import (
     WatchRequest,
     WatchResponse,
 )
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from tests.unit.api.fakes import RecordedStream
 from tests.unit.running import CLUSTER_ID, MEMBER_ID, Running, running
 
@@ -46,7 +46,7 @@ class Scene:
         self.stream.message(WatchRequest(**fields).SerializeToString())
 
     async def put(self, key: bytes, value: bytes = b"v") -> None:
-        await self.member.propose(Kind.PUT, PutRequest(key=key, value=value))
+        await self.member.propose(RequestKind.PUT, PutRequest(key=key, value=value))
 
     async def responses(self, count: int) -> list[WatchResponse]:
         """Waits for exactly `count` responses since the last call, and returns them."""

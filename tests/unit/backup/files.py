@@ -32,7 +32,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
@@ -61,11 +61,11 @@ def fill(site: Site, chance: random.Random, steps: int = 150) -> None:
         match chance.randrange(8):
             case 0:
                 request = DeleteRangeRequest(key=chance.choice(keys))
-                site.apply((Kind.DELETE_RANGE, request.SerializeToString()))
+                site.apply((RequestKind.DELETE_RANGE, request.SerializeToString()))
             case 1:
                 puts = {each.key: each for each in (put() for _ in range(4))}
                 ops = [RequestOp(request_put=each) for each in puts.values()]
-                site.apply((Kind.TXN, TxnRequest(success=ops).SerializeToString()))
+                site.apply((RequestKind.TXN, TxnRequest(success=ops).SerializeToString()))
             case 2 if step < 60:
                 site.grant(chance.randrange(-(1 << 63), 1 << 63), chance.randrange(1, 9000))
             case 3 if (
@@ -75,17 +75,17 @@ def fill(site: Site, chance: random.Random, steps: int = 150) -> None:
                     max(1, keyspace.compacted_revision + 1), keyspace.revision + 1
                 )
                 request_ = CompactionRequest(revision=revision)
-                site.apply((Kind.COMPACT, request_.SerializeToString()))
+                site.apply((RequestKind.COMPACT, request_.SerializeToString()))
                 if chance.randrange(2):
                     swept(keyspace)
             case _:
-                site.apply((Kind.PUT, put().SerializeToString()))
+                site.apply((RequestKind.PUT, put().SerializeToString()))
     for lease in site.applier.lessor.ids()[:2]:
         checkpoint = LeaseCheckpoint(ID=lease, remaining_TTL=1)
         request_2 = LeaseCheckpointRequest(checkpoints=[checkpoint])
-        site.apply((Kind.LEASE_CHECKPOINT, request_2.SerializeToString()))
+        site.apply((RequestKind.LEASE_CHECKPOINT, request_2.SerializeToString()))
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=9, alarm=NOSPACE)
-    site.apply((Kind.ALARM, alarm.SerializeToString()))
+    site.apply((RequestKind.ALARM, alarm.SerializeToString()))
 
 
 def swept(keyspace: Keyspace) -> None:
@@ -140,7 +140,7 @@ def content(applier: Applier) -> tuple[object, ...]:
         for revision in range(max(1, keyspace.compacted_revision), keyspace.revision + 1)
     ]
     leases = {
-        lease.id: (lease.ttl, lease.remaining, sorted(lease.keys)) for lease in applier.lessor
+        lease.id: (lease.ttl, lease.remaining_ttl, sorted(lease.keys)) for lease in applier.lessor
     }
     marks = (keyspace.revision, keyspace.compacted_revision, keyspace.physically_compacted_revision)
     return ranges, leases, applier.alarms.row(), marks, finished(hash_history(keyspace, 0))

@@ -27,7 +27,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.auth_pb2 import User
 from rusd.raft.message import Entry, HardState
 from rusd.runtime.log import Logger
-from rusd.statemachine.entry import EntryRequest, Kind, encode
+from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.storage.datadir import current, lock_directory
 from rusd.storage.engine import Engine
@@ -125,8 +125,10 @@ def _build(data: Path, *, has_auth: bool = False) -> Source:
             wal.write([entry], HardState(1, 0, entry.index))
             applier.replay(1, entry.index, data)
 
-        apply(Kind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=LEASE, TTL=100))
-        apply(Kind.PUT, *(rpc.PutRequest(key=b"bulk%04d" % number) for number in range(1100)))
+        apply(RequestKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=LEASE, TTL=100))
+        apply(
+            RequestKind.PUT, *(rpc.PutRequest(key=b"bulk%04d" % number) for number in range(1100))
+        )
         for generation in range(4):
             for _ in range(60):
                 key = b"key%02d" % random.randrange(70)
@@ -135,15 +137,17 @@ def _build(data: Path, *, has_auth: bool = False) -> Source:
                     random.choice((0, LEASE)),
                 )
                 if random.random() < 0.25:
-                    apply(Kind.DELETE_RANGE, rpc.DeleteRangeRequest(key=key))
+                    apply(RequestKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=key))
                 else:
-                    apply(Kind.PUT, rpc.PutRequest(key=key, value=value, lease=lease))
+                    apply(RequestKind.PUT, rpc.PutRequest(key=key, value=value, lease=lease))
             if generation == 0:
                 engine.compact()
             elif generation == 2:
-                apply(Kind.COMPACT, rpc.CompactionRequest(revision=keyspace.revision - 30))
+                apply(RequestKind.COMPACT, rpc.CompactionRequest(revision=keyspace.revision - 30))
                 list(compact_physically(keyspace))
-                apply(Kind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"bulk", range_end=b"bull"))
+                apply(
+                    RequestKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"bulk", range_end=b"bull")
+                )
             engine.flush()
         if has_auth:
             keyspace.set_state(USER_PREFIX + b"root", User(name=b"root").SerializeToString())
@@ -159,7 +163,7 @@ def source(tmp_path: Path) -> Source:
 
 
 def _put(key: bytes, value: bytes) -> tuple[int, Message]:
-    return Kind.PUT, rpc.PutRequest(key=key, value=value)
+    return RequestKind.PUT, rpc.PutRequest(key=key, value=value)
 
 
 def _named(report: SalvageReport, keys: Items) -> set[bytes]:
@@ -229,7 +233,7 @@ def test_salvage_applies_no_entry_that_depends_on_a_lost_value(source: Source) -
     is_empty = rpc.Compare(key=compared, target=rpc.Compare.VALUE, value=b"")
     write = rpc.RequestOp(request_put=rpc.PutRequest(key=b"wrong"))
     txn = rpc.TxnRequest(compare=[is_empty], success=[write])
-    source.log(_put(overwritten, b"recovered"), (Kind.TXN, txn))
+    source.log(_put(overwritten, b"recovered"), (RequestKind.TXN, txn))
     report, items = source.salvage()
     assert b"recovered" in (items[overwritten] or b"")
     assert b"wrong" not in items

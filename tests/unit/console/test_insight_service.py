@@ -13,7 +13,7 @@ from rusd.console.key_search import search_keys
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.ranges import prefix_end
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.dispatcher import Turn
 from rusd.wire.grpc import Status
 from tests.unit.running import Recorder, Running, call, called_inside, running
@@ -28,7 +28,7 @@ async def test_each_user_sees_what_it_may_read(tmp_path: Path) -> None:
         users = Users(member)
         await users.set_up()
         for key in (b"a", b"pq", b"z"):
-            await users.ask("root", Kind.PUT, PutRequest(key=key, value=key))
+            await users.ask("root", RequestKind.PUT, PutRequest(key=key, value=key))
         insight = member.services.insight
 
         async def seen(user: str | None, method: Any, request: Any) -> bool:

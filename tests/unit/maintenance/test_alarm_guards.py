@@ -16,7 +16,7 @@ from rusd.pb.rpc_pb2 import (
     RangeRequest,
     RangeResponse,
 )
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from tests.unit.maintenance.test_quota_recovery import QUOTA, overwritten
 from tests.unit.running import MEMBER_ID, Running, running, until
 from tests.unit.trio import joined, stop, three
@@ -35,8 +35,8 @@ async def alarms_after_polls(member: Running) -> set[tuple[int, int]]:
     for _ in range(3):
         # The member's timers are in this event loop, so those that are due earlier fire first.
         await asyncio.sleep(2 * POLL_S)
-        await member.propose(Kind.ALARM, AlarmRequest(action=AlarmRequest.GET))
-    return set(member.applier.alarms.raised())
+        await member.propose(RequestKind.ALARM, AlarmRequest(action=AlarmRequest.GET))
+    return set(member.applier.alarms.active())
 
 
 async def activate(member: Running, member_id: int, alarm: int) -> None:

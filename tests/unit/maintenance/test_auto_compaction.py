@@ -10,7 +10,7 @@ from rusd.maintenance.auto_compaction import (
     RevisionPolicy,
 )
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from tests.unit.running import running, until
 from tests.unit.users import Users
 
@@ -83,7 +83,7 @@ async def test_what_is_due_is_proposed_unless_a_client_has_compacted_further(
         compaction = AutoCompactor(
             policy, member.proposer, member.replica, member.keyspace, member.log
         )
-        member.submit(Kind.COMPACT, CompactionRequest(revision=18))
+        member.submit(RequestKind.COMPACT, CompactionRequest(revision=18))
         compaction.compact_if_due(0.0)
         await until(lambda: member.keyspace.compacted_revision == 18, "the client's compaction")
         await member.proposer.wait_idle()

@@ -5,7 +5,7 @@ from typing import Any
 
 from rusd.mvcc.backend import Backend
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from tests.unit.running import running, until
 
 
@@ -13,8 +13,8 @@ async def test_a_sweep_that_cannot_write_stops_the_member(tmp_path: Path, monkey
     async with running(tmp_path) as member:
         member.applier.on_compact.clear()
         for _ in range(3):
-            await member.propose(Kind.PUT, PutRequest(key=b"k"))
-        await member.propose(Kind.COMPACT, CompactionRequest(revision=3))
+            await member.propose(RequestKind.PUT, PutRequest(key=b"k"))
+        await member.propose(RequestKind.COMPACT, CompactionRequest(revision=3))
         failure = OSError("no space left on device")
 
         def fail(*_: object) -> None:

@@ -17,7 +17,7 @@ from rusd.mvcc.backend import scan
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmResponse, CompactionRequest
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import CorruptError
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from tests.unit.running import Recorder, until
 from tests.unit.runtime.log.log_files import events
 from tests.unit.trio import Member, Trio, three
@@ -42,13 +42,13 @@ def spoil(member: Member) -> None:
 
 def alarms(member: Member) -> list[tuple[int, int]]:
     found: list[AlarmMember] = list(
-        AlarmResponse.FromString(member.applier.alarms.listing(CORRUPT)).alarms
+        AlarmResponse.FromString(member.applier.alarms.encode_response(CORRUPT)).alarms
     )
     return [(each.memberID, each.alarm) for each in found]
 
 
 async def compact(trio: Trio, revision: int) -> None:
-    trio[1].submit(Kind.COMPACT, CompactionRequest(revision=revision))
+    trio[1].submit(RequestKind.COMPACT, CompactionRequest(revision=revision))
     await until(
         lambda: all(m.keyspace.physically_compacted_revision == revision for m in trio),
         "all have compacted",
@@ -75,7 +75,7 @@ async def test_who_differs_from_the_others_is_named_the_leader_too(
         await checks[1].check_before_serving()
         await checks[0].check_current_revision()
         await until(lambda: all(alarms(m) == [(spoiled, CORRUPT)] for m in trio), "the alarm")
-        assert all(member.applier.alarms.refusal is CorruptError for member in trio)
+        assert all(member.applier.alarms.rejection_error is CorruptError for member in trio)
         trio.cut_off(spoiled)
         await checks[spoiled - 1].check_before_serving()  # passes, because no peer is reachable
 

@@ -4,10 +4,10 @@ import pytest
 
 from rusd.membership.promotion import next_promotions
 from rusd.pb.rpc_pb2 import Member
-from rusd.statemachine.ids import Origin, generated_id
+from rusd.statemachine.ids import LearnerOrigin, generated_id
 from rusd.statemachine.membership import Membership
 
-_ORIGINS = {"j": Origin.JOINS, "r": Origin.REPLACES}
+_ORIGINS = {"j": LearnerOrigin.JOINS, "r": LearnerOrigin.REPLACES}
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest
 from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.protocol import PeerMethod
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.membership import TooManyLearnersError
 from tests.unit.running import Recorder, until
 from tests.unit.trio import Trio, joined, stop, three
@@ -38,7 +38,7 @@ async def test_a_member_whose_disk_was_emptied_comes_back_by_itself(tmp_path: Pa
 
         assert await rejection(trio, 3) == pb.MEMBER_CONNECTED
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=3, alarm=CORRUPT)
-        await leader.propose(Kind.ALARM, alarm)
+        await leader.propose(RequestKind.ALARM, alarm)
         await stop(trio.members.pop(3))
         await until(lambda: not trio[2].raft_transport.is_reachable(3), "its exit is noticed")
         assert await rejection(trio, 3) == pb.TOKEN_MISMATCH
@@ -52,7 +52,7 @@ async def test_a_member_whose_disk_was_emptied_comes_back_by_itself(tmp_path: Pa
         assert set(leader.raw_node.conf_state.voters) == {1, 2, back.id}
         assert leader.membership.removed == {3}
         assert not leader.membership.vacant
-        assert not leader.applier.alarms.raised()
+        assert not leader.applier.alarms.active()
 
 
 async def test_the_alarms_of_a_removed_member_end(tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ async def test_the_alarms_of_a_removed_member_end(tmp_path: Path) -> None:
         await leader.membership_changer.remove(3)
         alarms = leader.applier.alarms
         await until(
-            lambda: alarms.raised() == [(2, NOSPACE)], "only a current member's alarm remains"
+            lambda: alarms.active() == [(2, NOSPACE)], "only a current member's alarm remains"
         )
 
 

@@ -20,7 +20,7 @@ from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.node.errors import BootstrapError
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.runtime.log import Logger
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.storage.quarantine import put_aside
 from tests.members import free_ports
 from tests.unit.running import running, until
@@ -51,8 +51,8 @@ async def test_corrupt_data_is_identified_by_whatever_is_readable(
     tmp_path: Path, lost: str
 ) -> None:
     async with running(tmp_path / "data") as member:
-        await member.propose(Kind.PUT, PutRequest(key=b"k"))
-        await member.propose(Kind.PUT, PutRequest(key=b"k"))
+        await member.propose(RequestKind.PUT, PutRequest(key=b"k"))
+        await member.propose(RequestKind.PUT, PutRequest(key=b"k"))
         config, expected = member.config, member.raw_node.position()
     assert expected.incarnation
     patterns = {
@@ -80,7 +80,7 @@ async def test_log_supplies_the_commits_after_an_outdated_summary(tmp_path: Path
     """A replacement must cover the durable commit index, not only what the tables have."""
     async with running(tmp_path / "data") as member:
         for _ in range(3):
-            await member.propose(Kind.PUT, PutRequest(key=b"k"))
+            await member.propose(RequestKind.PUT, PutRequest(key=b"k"))
         expected = replace(member.raw_node.position(), index=member.wal.hard_state.commit)
         config = member.config._replace(data_dir=str(member.crash_copy(tmp_path / "copy")))
     assert (
@@ -96,7 +96,7 @@ async def test_wal_of_another_database_is_refused(
     configs = []
     for name in "ab":
         async with running(tmp_path / name, f"--wal-dir={tmp_path / name}.wal") as member:
-            await member.propose(Kind.PUT, PutRequest(key=name.encode()))
+            await member.propose(RequestKind.PUT, PutRequest(key=name.encode()))
             configs.append(member.config)
     assert inspect_data_dir(configs[0], RestartRequest(), 0).disk is DataDirState.ACTIVE
     with pytest.raises(BootstrapError, match="belongs to another database"):

@@ -77,7 +77,7 @@ class Opened:
         other.keyspace.write()
         self.engine.exchange(other.engine)
         self.keyspace.swap_state(other.keyspace)
-        self.leases.take(other.leases)
+        self.leases.replace_with(other.leases)
         other.close()
 
     def close(self) -> None:

@@ -8,8 +8,8 @@ from rusd.mvcc import journal
 from rusd.mvcc.journal import JournalMark, StateChange, mark_at, read_journal
 from rusd.node.proposal import ProposalWaiter
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
-from rusd.statemachine.archive import SETTINGS_ROW, Update
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.archive import SETTINGS_ROW, ArchiveUpdate
+from rusd.statemachine.entry import RequestKind
 from tests.unit.running import Running, running
 
 _SETTINGS = b"\x28\x01"
@@ -18,8 +18,8 @@ _SETTINGS = b"\x28\x01"
 
 async def update_settings(member: Running, expected: bytes, value: bytes) -> int:
     """Updates the archive settings, and returns the index of the log entry."""
-    update, proposal = Update(SETTINGS_ROW, expected, value), ProposalWaiter()
-    member.proposer.propose(Kind.ARCHIVE, update.encode(), update, proposal, 0)
+    update, proposal = ArchiveUpdate(SETTINGS_ROW, expected, value), ProposalWaiter()
+    member.proposer.propose(RequestKind.ARCHIVE, update.encode(), update, proposal, 0)
     assert await proposal.failure is None
     return member.keyspace.consistent_index.position
 

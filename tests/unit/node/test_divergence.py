@@ -10,7 +10,7 @@ from rusd.node.errors import DivergedError
 from rusd.pb.health_pb2 import HealthCheckResponse
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, PutRequest, RangeRequest, StatusRequest
 from rusd.raft.message import Divergence
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from tests.unit.api.fakes import RecordedStream
 from tests.unit.api.interceptor_harness import PUT, RANGE, SERVED, STATUS, WATCH, WITHOUT, Gated
 from tests.unit.api.test_full_disk import get
@@ -47,7 +47,7 @@ async def check_refuses(member: Member) -> None:
     report why.
     """
     assert isinstance(await member.read(), DivergedError)
-    assert await member.propose(Kind.PUT, PutRequest(key=b"k")) == errors.DIVERGED
+    assert await member.propose(RequestKind.PUT, PutRequest(key=b"k")) == errors.DIVERGED
     gated = Gated(member)
     assert await gated.call(RANGE, READ, WITHOUT) == [errors.DIVERGED]
     assert await gated.call(PUT, b"", WITHOUT) == [errors.DIVERGED]

@@ -8,7 +8,7 @@ from rusd.api import errors
 from rusd.node.lease_expiry import EXPIRY_CHECK_INTERVAL_S
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import MAX_DEFERRAL_S, Lease
 from tests.unit.running import Recorder, Running, running, until
 from tests.unit.trio import Disk
@@ -16,9 +16,9 @@ from tests.unit.trio import Disk
 
 async def granted(member: Running, lease: int, ttl: int, *keys: bytes) -> Lease:
     """Grants a lease, attaches `keys` to it, and returns it."""
-    await member.propose(Kind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=ttl))
+    await member.propose(RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=ttl))
     for key in keys:
-        await member.propose(Kind.PUT, PutRequest(key=key, value=b"v", lease=lease))
+        await member.propose(RequestKind.PUT, PutRequest(key=key, value=b"v", lease=lease))
     return member.lessor.get(lease)
 
 
@@ -26,11 +26,11 @@ async def test_an_expiry_does_not_hit_a_later_lease_of_the_same_id(tmp_path: Pat
     async with running(tmp_path) as member:
         await granted(member, 1, 10)
         member.clock.now += 10
-        (expiry,) = member.lessor.expired(10)
+        (expiry,) = member.lessor.collect_expired(10)
         # A client's revocation and new grant are in the log before the expiry.
-        member.submit(Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=1))
-        member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=1, TTL=10))
-        member.proposer.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
+        member.submit(RequestKind.LEASE_REVOKE, LeaseRevokeRequest(ID=1))
+        member.submit(RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=1, TTL=10))
+        member.proposer.propose(RequestKind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
         await member.proposer.wait_idle()
         assert 1 in member.lessor
     async with running(tmp_path) as member:
@@ -45,9 +45,9 @@ async def test_an_orderly_end_keeps_what_each_lease_has_left(tmp_path: Path) -> 
         await granted(member, 2, 100)
     async with running(tmp_path) as member:
         one, two = member.lessor.get(1), member.lessor.get(2)
-        assert (one.ttl, member.lessor.left(one), one.keys) == (100, 70, {b"a"})
-        assert (two.ttl, member.lessor.left(two)) == (100, 100)
-        assert not one.logged_in_full
+        assert (one.ttl, member.lessor.seconds_left(one), one.keys) == (100, 70, {b"a"})
+        assert (two.ttl, member.lessor.seconds_left(two)) == (100, 100)
+        assert not one.is_full_ttl_logged
 
 
 async def test_a_checkpoint_that_waits_for_long_does_not_keep_renewals_out(tmp_path: Path) -> None:
@@ -66,7 +66,7 @@ async def test_a_checkpoint_that_waits_for_long_does_not_keep_renewals_out(tmp_p
             await asyncio.sleep(0.01)
         member.clock.now += 60
         leases._checkpoint([lease])
-        assert not lease.logged_in_full
+        assert not lease.is_full_ttl_logged
         pipeline._check_timeouts()
         patience = pipeline.limits
         pipeline.limits = patience._replace(request_timeout_s=0.0)
@@ -75,11 +75,11 @@ async def test_a_checkpoint_that_waits_for_long_does_not_keep_renewals_out(tmp_p
         pipeline.limits = patience
         assert [caller.answers[tag] for tag in range(2)] == [errors.TIMEOUT] * 2
         disk.go_on()
-        await until(lambda: lease.remaining == 40, "the checkpoint")
+        await until(lambda: lease.remaining_ttl == 40, "the checkpoint")
         renewal = Recorder()
         leases.restore_full_ttl(member.lessor.renew(1), renewal)
         await renewal.answer(1)
-        await until(lambda: lease.logged_in_full, "the renewal counts")
+        await until(lambda: lease.is_full_ttl_logged, "the renewal counts")
 
 
 async def test_stop_of_an_overloaded_pipeline_marks_nothing(tmp_path: Path) -> None:
@@ -88,7 +88,7 @@ async def test_stop_of_an_overloaded_pipeline_marks_nothing(tmp_path: Path) -> N
         member.clock.now += 60
         await member.proposer.stop()
         member.lease_expirer.stop()
-        assert lease.logged_in_full
+        assert lease.is_full_ttl_logged
 
 
 def stall(member: Running, seconds: float) -> None:
@@ -104,7 +104,7 @@ async def test_lease_expires_while_leader_stalls_repeatedly(tmp_path: Path) -> N
         member.clock.now += 1.9
         for _ in range(10):
             stall(member, 3 * EXPIRY_CHECK_INTERVAL_S)
-            await member.propose(Kind.PUT, PutRequest(key=b"served"))
+            await member.propose(RequestKind.PUT, PutRequest(key=b"served"))
             if 1 not in member.lessor:
                 break
         assert member.keyspace.get(b"lock") is None
@@ -154,7 +154,7 @@ async def test_expiry_deletes_only_that_leases_keys_in_one_revision(tmp_path: Pa
 async def test_expiry_revokes_more_leases_than_one_tick_handles(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         for lease in range(1, 3001):
-            member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=10))
+            member.submit(RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=10))
         await member.proposer.wait_idle()
         assert len(member.lessor) == 3000
         member.clock.now += 10 + MAX_DEFERRAL_S
@@ -169,9 +169,9 @@ async def test_abandoned_lease_expires_despite_frequent_crashes(tmp_path: Path) 
     for remaining in (3, 1):
         async with running(directory) as member:
             lease = member.lessor.get(1)
-            assert member.lessor.left(lease) == remaining + 2
+            assert member.lessor.seconds_left(lease) == remaining + 2
             member.clock.now += 2
-            await until(lambda: lease.remaining == remaining, "the checkpoint")  # noqa: B023
+            await until(lambda: lease.remaining_ttl == remaining, "the checkpoint")  # noqa: B023
             directory = member.crash_copy(tmp_path / str(remaining))
     async with running(directory) as member:
         member.clock.now += 4

@@ -13,7 +13,7 @@ ELECTION_TIMEOUT_S = 1.0
 
 
 def left(member: Member, lease: int) -> float:
-    return member.lessor.left(member.lessor.get(lease))
+    return member.lessor.seconds_left(member.lessor.get(lease))
 
 
 async def test_renewal_through_follower_restarts_ttl_at_leader(trio: Trio) -> None:
@@ -82,7 +82,7 @@ async def test_renewal_of_checkpointed_lease_survives_failover(tmp_path: Path) -
         trio[1].lease_expirer.start()
         await trio[1].grant(5, 100)
         trio[1].clock.now += 60
-        await until(lambda: trio[1].lessor.get(5).remaining == 40, "the checkpoint")
+        await until(lambda: trio[1].lessor.get(5).remaining_ttl == 40, "the checkpoint")
         await trio.level()
         trio.lose(MessageKind.APPEND, 2, 3)
         renewal, index = asyncio.ensure_future(trio[1].renew(5)), trio[1].raw_node.last_index
@@ -109,7 +109,7 @@ async def test_abandoned_lease_expires_despite_frequent_failovers(tmp_path: Path
             leader = await trio.elect(id_)
             leader.clock.now += ELECTION_TIMEOUT_S + 2
             lease = leader.lessor.get(6)
-            await until(lambda: lease.remaining == remaining, "the checkpoint")  # noqa: B023
+            await until(lambda: lease.remaining_ttl == remaining, "the checkpoint")  # noqa: B023
         await trio.level()
         leader = await trio.elect(1)
         leader.clock.now += ELECTION_TIMEOUT_S + 2

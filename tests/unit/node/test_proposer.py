@@ -27,8 +27,8 @@ from rusd.pb.rpc_pb2 import (
     TxnResponse,
 )
 from rusd.statemachine import apply
-from rusd.statemachine.entry import Kind, decode
-from rusd.statemachine.membership import Action, LastVoterError, MemberChange
+from rusd.statemachine.entry import RequestKind, decode
+from rusd.statemachine.membership import LastVoterError, MemberAction, MemberChange
 from rusd.wire.grpc import Status
 from tests.unit.gc_cycles import uncollected
 from tests.unit.running import MEMBER_ID, SECONDS, Recorder, Running, running, until
@@ -91,7 +91,7 @@ async def test_who_waits_for_too_long_is_told(tmp_path: Path) -> None:
         assert [await caller.answer(tag) for tag in range(2)] == [errors.TIMEOUT] * 2
         member.proposer.limits = limits
         disk.go_on()
-        assert isinstance(await member.propose(Kind.PUT, PutRequest(key=b"later")), bytes)
+        assert isinstance(await member.propose(RequestKind.PUT, PutRequest(key=b"later")), bytes)
         assert {b"k", b"later"} <= set(member.keyspace.live_keys(b"", None))
 
 
@@ -120,22 +120,25 @@ async def test_a_queue_that_never_gets_empty_is_not_late(
 async def test_what_failed_leaves_nothing_to_the_garbage_collector(tmp_path: Path) -> None:
     """An error's traceback would keep the entry and all its requests alive."""
     async with running(tmp_path) as member:
-        await member.propose(Kind.PUT, PutRequest(key=b"a"))
+        await member.propose(RequestKind.PUT, PutRequest(key=b"a"))
         caller = Recorder()
         with uncollected() as found:
             for tag, (kind, request) in enumerate(
                 (
-                    (Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=5)),
-                    (Kind.PUT, PutRequest(key=b"b", lease=5)),
-                    (Kind.PUT, CompactionRequest(revision=1)),  # no key field: an internal error
-                    (Kind.COMPACT, CompactionRequest(revision=99)),
+                    (RequestKind.LEASE_REVOKE, LeaseRevokeRequest(ID=5)),
+                    (RequestKind.PUT, PutRequest(key=b"b", lease=5)),
+                    (
+                        RequestKind.PUT,
+                        CompactionRequest(revision=1),
+                    ),  # no key field: an internal error
+                    (RequestKind.COMPACT, CompactionRequest(revision=99)),
                 )
             ):
                 member.submit(kind, request, caller, tag)
             await caller.answer(3)
             with pytest.raises(LastVoterError):
                 await member.proposer.propose_member_change(
-                    MemberChange(Action.REMOVE, Member(ID=MEMBER_ID))
+                    MemberChange(MemberAction.REMOVE, Member(ID=MEMBER_ID))
                 )
             assert len(caller.answers) == 4
             caller.answers.clear()
@@ -165,7 +168,7 @@ async def test_a_snapshot_in_place_of_a_long_entry_leaves_no_caller_without_an_a
         caller = Recorder()
         await member.ask_all(*(PutRequest(key=b"%d" % number) for number in range(100)))
         everything = DeleteRangeRequest(key=b"\0", range_end=b"\0")
-        member.submit(Kind.DELETE_RANGE, everything, caller, 1)
+        member.submit(RequestKind.DELETE_RANGE, everything, caller, 1)
         async with asyncio.timeout(SECONDS):
             while not member.proposer._pending.is_applying:
                 await asyncio.sleep(0)
@@ -181,7 +184,7 @@ async def test_an_error_of_this_member_alone_stops_it(tmp_path: Path) -> None:
         raise MemoryError
 
     async with running(tmp_path) as member:
-        member.applier.handlers[Kind.PUT] = fail  # type: ignore[assignment]
+        member.applier.handlers[RequestKind.PUT] = fail  # type: ignore[assignment]
         caller = Recorder()
         member.put(caller, 1)
         with pytest.raises(MemoryError):
@@ -216,16 +219,16 @@ async def test_an_answer_that_is_too_large_undoes_its_transaction(
         assert too_large == errors.RESPONSE_TOO_LARGE
         assert b"t2" in member.keyspace.content.index
         assert b"t3" not in member.keyspace.content.index
-        assert not member.applier.defects
+        assert not member.applier.internal_errors
 
 
 async def test_rejected_request_does_not_fail_its_batch(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         caller = Recorder()
-        member.submit(Kind.PUT, PutRequest(key=b"x", ignore_value=True), caller, 1)
-        member.submit(Kind.PUT, PutRequest(key=b"x", lease=99), caller, 2)
+        member.submit(RequestKind.PUT, PutRequest(key=b"x", ignore_value=True), caller, 1)
+        member.submit(RequestKind.PUT, PutRequest(key=b"x", lease=99), caller, 2)
         for tag in (3, 4):
-            member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=5, TTL=60), caller, tag)
+            member.submit(RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=5, TTL=60), caller, tag)
         member.put(caller, 5)
         await member.proposer.wait_idle()
         assert revision(caller.answers[5]) == 2
@@ -245,7 +248,9 @@ async def test_historical_read_sees_earlier_writes_of_its_batch(tmp_path: Path) 
         reads = [RequestOp(request_range=RangeRequest(key=b"k", revision=at)) for at in (2, 3, 0)]
         put = RequestOp(request_put=PutRequest(key=b"k", value=b"newest"))
         request = TxnRequest(success=[put, *reads])
-        member.proposer.propose(Kind.TXN, request.SerializeToString(), TxnPlan(request), caller, 3)
+        member.proposer.propose(
+            RequestKind.TXN, request.SerializeToString(), TxnPlan(request), caller, 3
+        )
         answer = await caller.answer(3)
         assert isinstance(answer, bytes)
         responses = TxnResponse.FromString(answer).responses[1:]
@@ -270,7 +275,7 @@ async def test_replay_resumes_in_the_middle_of_a_flushed_batch(tmp_path: Path) -
         request = TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"other")), read])
         member.put(Recorder(), 1)
         member.proposer.propose(
-            Kind.TXN, request.SerializeToString(), TxnPlan(request), MEMBER_CALLER, 0
+            RequestKind.TXN, request.SerializeToString(), TxnPlan(request), MEMBER_CALLER, 0
         )
         member.put(Recorder(), 2)
         await member.proposer.wait_idle()

@@ -18,10 +18,10 @@ from rusd.raft.confchange import ConfChange
 from rusd.raft.message import ConfState, Entry, EntryKind, HardState, Snapshot
 from rusd.runtime.log import NULL_LOGGER
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.entry import EntryRequest, Kind, encode
+from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.epochs import EMPTY_EPOCH
 from rusd.statemachine.lessor import Lessor
-from rusd.statemachine.membership import Action, MemberChange
+from rusd.statemachine.membership import MemberAction, MemberChange
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.unit.crash_injection import crashes
@@ -85,12 +85,12 @@ def directory(tmp_path: Path) -> Directory:
 def put(index: int, term: int = 2) -> Entry:
     request = PutRequest(key=b"%d" % index, value=b"v")
     return Entry(
-        term, index, encode([EntryRequest(Kind.PUT, request.SerializeToString())], 2, index)
+        term, index, encode([EntryRequest(RequestKind.PUT, request.SerializeToString())], 2, index)
     )
 
 
-def change(index: int, action: Action, changed: Member, term: int = 2) -> Entry:
-    data = MemberChange(action, changed).conf_change(1, index).encode()
+def change(index: int, action: MemberAction, changed: Member, term: int = 2) -> Entry:
+    data = MemberChange(action, changed).to_conf_change(1, index).encode()
     return Entry(term, index, data, EntryKind.CONF_CHANGE)
 
 
@@ -101,7 +101,7 @@ def apply(applier: Applier, entries: tuple[Entry, ...]) -> None:
         if entry.kind != EntryKind.CONF_CHANGE:
             applier.replay(entry.term, entry.index, b"" if entry.kind else entry.data)
             continue
-        of_members = MemberChange.of(ConfChange.decode(entry.data))
+        of_members = MemberChange.from_conf_change(ConfChange.decode(entry.data))
         assert of_members is not None
         assert applier.change_members(of_members[2]) is None
         applier.set_conf_state(
@@ -110,7 +110,7 @@ def apply(applier: Applier, entries: tuple[Entry, ...]) -> None:
                 tuple(sorted(each.ID for each in membership.learners)),
             )
         )
-        applier.finish(entry.term, entry.index)
+        applier.finish_entry(entry.term, entry.index)
 
 
 FIRST_STATE = HardState(1, 0, 1)
@@ -206,8 +206,8 @@ def test_force_new_cluster_leaves_one_member_with_all_of_its_log(directory: Dire
         pass
     tail = [
         put(2),
-        change(3, Action.REMOVE, Member(ID=3)),
-        change(4, Action.ADD_LEARNER, member(5)),
+        change(3, MemberAction.REMOVE, Member(ID=3)),
+        change(4, MemberAction.ADD_LEARNER, member(5)),
         put(5),
     ]
     directory.append(tail, HardState(2, 1, 3))
@@ -260,7 +260,7 @@ def test_a_member_that_is_forced_without_its_log_has_the_keys_of_its_tables(
 def test_a_member_that_was_removed_cannot_be_forced(directory: Directory) -> None:
     with directory.recovered(FOUNDER):
         pass
-    directory.append([change(2, Action.REMOVE, Member(ID=2))], HardState(2, 1, 2))
+    directory.append([change(2, MemberAction.REMOVE, Member(ID=2))], HardState(2, 1, 2))
     removed = pytest.raises(BootstrapError, match="permanently removed")
     with removed, directory.recovered(force_new_cluster=True):
         pass
@@ -322,7 +322,7 @@ def test_recovery_counts_applied_entries_as_committed(
     with directory.recovered() as (applier, persisted):
         apply(applier, persisted.entries[:1])
         if is_partly_applied:
-            applier.at(3, 1)
+            applier.set_partial_progress(3, 1)
             applier.keyspace.write()
     with directory.recovered() as (_, persisted):
         assert persisted.snapshot.index == 2

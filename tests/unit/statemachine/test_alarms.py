@@ -19,15 +19,15 @@ from rusd.pb.rpc_pb2 import (
     LeaseGrantRequest,
     PutRequest,
 )
-from rusd.statemachine.alarms import Alarms, CorruptError, NoSpaceError
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.alarms import AlarmStore, CorruptError, NoSpaceError
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from tests.unit.running import MEMBER_ID, running
 
 ACTIVATE, DEACTIVATE = AlarmRequest.ACTIVATE, AlarmRequest.DEACTIVATE
 
 
-def apply(alarms: Alarms, action: int, member: int, alarm: int) -> list[tuple[int, int]]:
+def apply(alarms: AlarmStore, action: int, member: int, alarm: int) -> list[tuple[int, int]]:
     """Applies an alarm request, and returns the alarms in its response."""
     request = AlarmRequest()
     request.ParseFromString(bytes((8, action, 16, member, 24, alarm)))
@@ -35,15 +35,15 @@ def apply(alarms: Alarms, action: int, member: int, alarm: int) -> list[tuple[in
     return [(each.memberID, each.alarm) for each in response.alarms]
 
 
-def listed(alarms: Alarms, alarm: int = 0) -> list[tuple[int, int]]:
+def listed(alarms: AlarmStore, alarm: int = 0) -> list[tuple[int, int]]:
     """Returns the alarms that a GET request lists."""
-    response = AlarmResponse.FromString(alarms.listing(alarm))
+    response = AlarmResponse.FromString(alarms.encode_response(alarm))
     return [(each.memberID, each.alarm) for each in response.alarms]
 
 
 def test_passes_over_what_it_does_not_know() -> None:
     """Etcd panics on these requests, and again after every restart."""
-    alarms = Alarms(None)
+    alarms = AlarmStore(None)
     assert apply(alarms, ACTIVATE, 5, 7) == []
     assert apply(alarms, 9, 5, NOSPACE) == []
     assert len(alarms) == 0
@@ -51,20 +51,20 @@ def test_passes_over_what_it_does_not_know() -> None:
 
 def test_one_alarm_of_a_kind_is_enough_to_refuse() -> None:
     """Etcd accepts writes again as soon as any one alarm is cleared."""
-    alarms = Alarms(None)
-    assert alarms.refusal is None
+    alarms = AlarmStore(None)
+    assert alarms.rejection_error is None
     apply(alarms, ACTIVATE, 1, NOSPACE)
     apply(alarms, ACTIVATE, 2, NOSPACE)
     apply(alarms, ACTIVATE, 1, CORRUPT)
-    assert alarms.refusal is CorruptError
-    again = Alarms(alarms.row())
-    assert (again.refusal, listed(again)) == (CorruptError, listed(alarms))
+    assert alarms.rejection_error is CorruptError
+    again = AlarmStore(alarms.row())
+    assert (again.rejection_error, listed(again)) == (CorruptError, listed(alarms))
     apply(alarms, DEACTIVATE, 1, CORRUPT)
-    assert alarms.refusal is NoSpaceError
+    assert alarms.rejection_error is NoSpaceError
     apply(alarms, DEACTIVATE, 1, NOSPACE)
-    assert alarms.refusal is NoSpaceError
+    assert alarms.rejection_error is NoSpaceError
     apply(alarms, DEACTIVATE, 2, NOSPACE)
-    assert alarms.refusal is None
+    assert alarms.rejection_error is None
 
 
 def alarm(action: "AlarmRequest.AlarmAction", kind: int) -> AlarmRequest:
@@ -91,7 +91,7 @@ async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_w
         alarms = member.applier.alarms
 
         async def put(size: int = 1 << 20) -> bytes | Status:
-            answer = await member.propose(Kind.PUT, PutRequest(key=b"k", value=bytes(size)))
+            answer = await member.propose(RequestKind.PUT, PutRequest(key=b"k", value=bytes(size)))
             await member.proposer.wait_idle()
             return answer
 
@@ -101,16 +101,19 @@ async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_w
         await put()
         assert listed(alarms) == [(MEMBER_ID, NOSPACE)]
         assert await put(1) == errors.NO_SPACE
-        assert await member.propose(Kind.LEASE_GRANT, LeaseGrantRequest(TTL=9)) == errors.NO_SPACE
-        await member.propose(Kind.ALARM, alarm(DEACTIVATE, NOSPACE))
-        await member.propose(Kind.DELETE_RANGE, DeleteRangeRequest(key=b"k"))
-        await member.propose(Kind.COMPACT, CompactionRequest(revision=2))
+        assert (
+            await member.propose(RequestKind.LEASE_GRANT, LeaseGrantRequest(TTL=9))
+            == errors.NO_SPACE
+        )
+        await member.propose(RequestKind.ALARM, alarm(DEACTIVATE, NOSPACE))
+        await member.propose(RequestKind.DELETE_RANGE, DeleteRangeRequest(key=b"k"))
+        await member.propose(RequestKind.COMPACT, CompactionRequest(revision=2))
         await member.proposer.wait_idle()
         assert len(alarms) == 0
         await put(1)
         assert listed(alarms) == [(MEMBER_ID, NOSPACE)]
         size = 900
-        await member.propose(Kind.ALARM, alarm(DEACTIVATE, NOSPACE))
+        await member.propose(RequestKind.ALARM, alarm(DEACTIVATE, NOSPACE))
         assert isinstance(await put(), bytes)
         assert len(alarms) == 0
 
@@ -122,7 +125,9 @@ async def test_a_small_quota_is_held_to(tmp_path: Path, most: int) -> None:
     """
     async with running(tmp_path, f"--quota-backend-bytes={most}") as member:
         value, taken = Random(1).randbytes(4096), 0
-        while isinstance(await member.propose(Kind.PUT, PutRequest(key=b"k", value=value)), bytes):
+        while isinstance(
+            await member.propose(RequestKind.PUT, PutRequest(key=b"k", value=value)), bytes
+        ):
             taken += 1
             await member.proposer.wait_idle()
         assert 0.5 * most < taken * len(value) < 1.1 * most

@@ -22,7 +22,7 @@ from rusd.pb.rpc_pb2 import (
     AuthUserDeleteRequest,
     AuthUserRevokeRoleRequest,
 )
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from tests.unit.running import Recorder, Running, running
 from tests.unit.trio import Trio
@@ -33,7 +33,7 @@ LETTERS = "AbcdefghIjklmnoP"
 
 def serve(member: Running) -> TokenProvider:
     """Activates simple tokens on a member, and returns the token provider."""
-    authority, replica = member.applier.authority, member.replica
+    authority, replica = member.applier.auth_applier, member.replica
     authority.activate_tokens(
         SimpleTokens(authority.store, lambda: replica.applied_index, member.clock)
     )
@@ -46,7 +46,7 @@ async def log_in(member: Running, user: str, password: str = "none") -> str | St
     """
     login = TokenRecord(user, secret_digest(LETTERS), sha256(password.encode()).digest())
     caller = Recorder()
-    member.proposer.propose(Kind.AUTHENTICATE, login.encode(), login, caller, 1)
+    member.proposer.propose(RequestKind.AUTHENTICATE, login.encode(), login, caller, 1)
     answer = await caller.answer()
     if isinstance(answer, Status):
         return answer
@@ -67,7 +67,7 @@ async def test_a_login_by_a_password_that_is_no_longer_the_users_fails(tmp_path:
         assert await log_in(member, "unknown") == errors.AUTH_FAILED
         assert await log_in(member, "both", "another") == errors.AUTH_FAILED
         # An auth change that leaves the password alone does not affect a login.
-        await users.ask("root", Kind.ROLE_ADD, AuthRoleAddRequest(name="more"))
+        await users.ask("root", RequestKind.ROLE_ADD, AuthRoleAddRequest(name="more"))
         await logged_in(member, "both")
 
 
@@ -80,13 +80,13 @@ async def test_which_changes_end_a_users_tokens(tmp_path: Path) -> None:
         of_root = AuthUserChangePasswordRequest(name="root")
         no_role = AuthUserRevokeRoleRequest(name="both", role="both")
         for kind, request, user, ends in (
-            (Kind.USER_CHANGE_PASSWORD, same, "both", False),
-            (Kind.USER_CHANGE_PASSWORD, of_root, "both", False),
-            (Kind.USER_REVOKE_ROLE, no_role, "both", False),
-            (Kind.ROLE_DELETE, AuthRoleDeleteRequest(role="both"), "both", False),
-            (Kind.USER_CHANGE_PASSWORD, other, "both", True),
-            (Kind.USER_DELETE, AuthUserDeleteRequest(name="reader"), "reader", True),
-            (Kind.AUTH_DISABLE, AuthDisableRequest(), "writer", True),
+            (RequestKind.USER_CHANGE_PASSWORD, same, "both", False),
+            (RequestKind.USER_CHANGE_PASSWORD, of_root, "both", False),
+            (RequestKind.USER_REVOKE_ROLE, no_role, "both", False),
+            (RequestKind.ROLE_DELETE, AuthRoleDeleteRequest(role="both"), "both", False),
+            (RequestKind.USER_CHANGE_PASSWORD, other, "both", True),
+            (RequestKind.USER_DELETE, AuthUserDeleteRequest(name="reader"), "reader", True),
+            (RequestKind.AUTH_DISABLE, AuthDisableRequest(), "writer", True),
         ):
             token = await logged_in(member, user)
             assert knows(tokens, token)
@@ -101,7 +101,7 @@ async def test_a_restart_makes_no_old_token_live_anew(tmp_path: Path) -> None:
         token = await logged_in(member, "both")
         killed = member.crash_copy(tmp_path / "b")
     async with running(killed) as member:
-        assert member.applier.authority.store.enabled
+        assert member.applier.auth_applier.store.enabled
         assert not knows(serve(member), token)
 
 
@@ -113,8 +113,8 @@ async def test_a_snapshot_brings_users_and_ends_all_tokens(tmp_path: Path) -> No
         token = await logged_in(member, "both")
         await Users(sender).delete("both")
         await member.proposer.wait_idle()
-        member.applier.take(sender.keyspace, sender.lessor)
-        assert member.applier.authority.store.users() == ["nobody", "reader", "root", "writer"]
+        member.applier.restore_snapshot(sender.keyspace, sender.lessor)
+        assert member.applier.auth_applier.store.users() == ["nobody", "reader", "root", "writer"]
         assert not knows(tokens, token)
 
 

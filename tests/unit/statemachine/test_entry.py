@@ -6,18 +6,20 @@ from hypothesis import strategies as st
 
 from rusd.auth.store import AuthIdentity
 from rusd.statemachine.entry import (
-    MEMBER,
+    MEMBER_IDENTITY,
     EntryRequest,
-    Kind,
-    batch_of,
+    RequestKind,
     decode,
     decode_identity,
     encode,
     encode_identity,
+    read_batch_header,
 )
 
 requests = st.lists(
-    st.tuples(st.sampled_from(sorted(set(Kind) - {Kind.BATCH})), st.binary(max_size=300)),
+    st.tuples(
+        st.sampled_from(sorted(set(RequestKind) - {RequestKind.BATCH})), st.binary(max_size=300)
+    ),
     max_size=9,
 )
 
@@ -47,7 +49,7 @@ def test_data_that_is_not_whole_is_refused(
 
 
 def test_the_numbers_on_disk_do_not_change() -> None:
-    assert [(kind.name, kind.value) for kind in Kind] == [
+    assert [(kind.name, kind.value) for kind in RequestKind] == [
         ("BATCH", 0),
         ("PUT", 1),
         ("DELETE_RANGE", 2),
@@ -77,23 +79,29 @@ def test_the_numbers_on_disk_do_not_change() -> None:
         ("ARCHIVE", 26),
     ]
     origin, sequence = b"\x01" + bytes(7), b"\x02" + bytes(7)
-    assert encode([EntryRequest(Kind.PUT, b"ab")], 1, 2) == (
+    assert encode([EntryRequest(RequestKind.PUT, b"ab")], 1, 2) == (
         b"\x00\x10\x00\x00\x00" + origin + sequence + b"\x01\x02\x00\x00\x00ab"
     )
 
 
 def test_an_entry_says_whose_batch_it_is() -> None:
-    assert batch_of(encode([EntryRequest(Kind.PUT, b"ab")], 2**64 - 1, 2**63)) == (2**64 - 1, 2**63)
-    assert batch_of(b"") == (0, 0)
-    assert batch_of(b"\x01\x02\x00\x00\x00ab" + bytes(30)) == (0, 0), (
+    assert read_batch_header(encode([EntryRequest(RequestKind.PUT, b"ab")], 2**64 - 1, 2**63)) == (
+        2**64 - 1,
+        2**63,
+    )
+    assert read_batch_header(b"") == (0, 0)
+    assert read_batch_header(b"\x01\x02\x00\x00\x00ab" + bytes(30)) == (0, 0), (
         "an entry without a batch header"
     )
 
 
-@given(st.builds(AuthIdentity, st.text(), st.integers(0, 2**63)) | st.sampled_from([None, MEMBER]))
+@given(
+    st.builds(AuthIdentity, st.text(), st.integers(0, 2**63))
+    | st.sampled_from([None, MEMBER_IDENTITY])
+)
 def test_an_identity_comes_back_and_no_user_becomes_the_member(
     identity: AuthIdentity | None,
 ) -> None:
     found = decode_identity(encode_identity(identity))
     assert found == identity
-    assert (found is MEMBER) == (identity is MEMBER)
+    assert (found is MEMBER_IDENTITY) == (identity is MEMBER_IDENTITY)

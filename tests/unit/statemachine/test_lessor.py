@@ -10,8 +10,8 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 from rusd.statemachine.lessor import (
     MAX_DEFERRAL_S,
     MAX_OUTAGE_GRACE_S,
-    Expiry,
     LeaseExistsError,
+    LeaseExpireRequest,
     Lessor,
     NoSuchLeaseError,
 )
@@ -28,14 +28,14 @@ def test_looks_at_no_more_than_it_may() -> None:
         lessor.renew(lease)
     clock.now += 5
     looks = 0
-    named: list[Expiry] = []
-    while lessor.behind():
-        found = lessor.expired(30)
+    named: list[LeaseExpireRequest] = []
+    while lessor.has_due_leases():
+        found = lessor.collect_expired(30)
         assert len(found) <= 30
         named += found
         looks += 1
     assert looks == 4
-    assert sorted(named) == [Expiry(lease, lease) for lease in range(51, 101)]
+    assert sorted(named) == [LeaseExpireRequest(lease, lease) for lease in range(51, 101)]
 
 
 @pytest.mark.parametrize(
@@ -59,7 +59,7 @@ def test_a_checkpoint_is_worth_it_when_half_is_lost_or_five_minutes(
     lessor = Lessor(clock)
     lessor.grant(1, ttl, 1)
     clock.now += waited
-    assert lessor.worth_a_checkpoint(lessor.get(1)) is worth
+    assert lessor.needs_checkpoint(lessor.get(1)) is worth
 
 
 def test_a_checkpoint_never_promises_less_than_is_left() -> None:
@@ -67,23 +67,23 @@ def test_a_checkpoint_never_promises_less_than_is_left() -> None:
     lessor = Lessor(clock)
     lessor.grant(1, 60, 1)
     lease = lessor.get(1)
-    assert lessor.reduction(lease) == 0
+    assert lessor.checkpoint_ttl(lease) == 0
     clock.now += 30.4
-    assert lessor.reduction(lease) == 30
-    assert lessor.reduction(lease) >= lessor.left(lease)
+    assert lessor.checkpoint_ttl(lease) == 30
+    assert lessor.checkpoint_ttl(lease) >= lessor.seconds_left(lease)
     lessor.checkpoint(1, 30)
-    assert lessor.reduction(lease) == 0
+    assert lessor.checkpoint_ttl(lease) == 0
     clock.now += 1000
-    assert lessor.reduction(lease) == 1  # 0 would stand for the full TTL
+    assert lessor.checkpoint_ttl(lease) == 1  # 0 would stand for the full TTL
 
 
 def test_the_log_promises_the_full_ttl_only_when_no_reduction_is_on_its_way() -> None:
     lessor = Lessor(Clock())
     lessor.grant(1, 60, 1)
     lease = lessor.get(1)
-    assert lease.logged_in_full
-    lease.reductions += 1  # proposed
-    assert not lease.logged_in_full
+    assert lease.is_full_ttl_logged
+    lease.pending_checkpoints += 1  # proposed
+    assert not lease.is_full_ttl_logged
     lessor.checkpoint(1, 0)  # an earlier renewal's checkpoint
     assert not lease.logged_in_full
     lessor.checkpoint(1, 30)
@@ -97,7 +97,7 @@ def test_leases_that_were_revoked_leave_nothing() -> None:
     for lease in range(1, 1001):
         lessor.grant(lease, 600, lease)
         lessor.revoke(lease)
-    assert len(lessor._queue) < 200
+    assert len(lessor._expiry_heap) < 200
 
 
 def _with_lease(ttl: int) -> tuple[Clock, Lessor]:
@@ -114,16 +114,16 @@ def test_lease_that_runs_out_in_outage_gets_grace_period(outage_s: float, grace_
     clock.now += 2 + outage_s
     lessor.defer_expiry(outage_s)
     clock.now += grace_s - 0.25
-    assert lessor.expired(10) == []
+    assert lessor.collect_expired(10) == []
     lessor.renew(2)
     clock.now += 0.25
-    assert lessor.expired(10) == [Expiry(1, 1)]
+    assert lessor.collect_expired(10) == [LeaseExpireRequest(1, 1)]
 
 
 def test_repeated_outages_do_not_add_up() -> None:
     clock, lessor = _with_lease(3)
     granted_at = clock.now
-    while not lessor.expired(10):
+    while not lessor.collect_expired(10):
         clock.now += 0.5
         lessor.defer_expiry(0.4)
         assert clock.now - granted_at <= 3.5
@@ -145,7 +145,7 @@ def test_endless_outage_defers_expiry_only_up_to_the_bound() -> None:
     for _ in range(100):
         clock.now += 0.5
         lessor.defer_expiry(clock.now - granted_at)
-        if lessor.expired(10):
+        if lessor.collect_expired(10):
             break
     assert clock.now - granted_at == 3 + MAX_DEFERRAL_S
 
@@ -153,7 +153,7 @@ def test_endless_outage_defers_expiry_only_up_to_the_bound() -> None:
 def test_outage_does_not_revive_lease_whose_revocation_was_proposed() -> None:
     clock, lessor = _with_lease(3)
     clock.now += 3
-    assert lessor.expired(10) == [Expiry(1, 1)]
+    assert lessor.collect_expired(10) == [LeaseExpireRequest(1, 1)]
     lessor.defer_expiry(1)
     with pytest.raises(NoSuchLeaseError):
         lessor.renew(1)
@@ -162,17 +162,17 @@ def test_outage_does_not_revive_lease_whose_revocation_was_proposed() -> None:
 def test_inherited_lease_is_checkpointed_at_doubling_intervals_until_renewed() -> None:
     clock, lessor = _with_lease(1000)
     lease, checkpointed_at = lessor.get(1), []
-    lessor.extend(0)
+    lessor.restart_all(0)
     for second in range(1, 21):
         clock.now += 1
-        if lessor.worth_a_checkpoint(lease):
-            lessor.checkpoint(1, lessor.reduction(lease))
+        if lessor.needs_checkpoint(lease):
+            lessor.checkpoint(1, lessor.checkpoint_ttl(lease))
             checkpointed_at.append(second)
     assert checkpointed_at == [1, 2, 4, 8, 16]
     lessor.renew(1)
     lessor.checkpoint(1, 0)
     clock.now += 20
-    assert not lessor.worth_a_checkpoint(lease)
+    assert not lessor.needs_checkpoint(lease)
 
 
 RETRY_S = 1.0
@@ -224,14 +224,14 @@ class LessorModel(RuleBasedStateMachine):
     @rule(lease=IDS, older=st.booleans())
     def expire(self, lease: int, older: bool) -> None:
         known = self.model.get(lease)
-        expiry = Expiry(lease, known.granted - older if known else 1)
-        assert Expiry.decode(expiry.encode()) == expiry
+        expiry = LeaseExpireRequest(lease, known.granted - older if known else 1)
+        assert LeaseExpireRequest.decode(expiry.encode()) == expiry
         if known and not older:
-            assert self.lessor.due(expiry).keys == self.model.pop(lease).keys
+            assert self.lessor.get_expired(expiry).keys == self.model.pop(lease).keys
             self.lessor.revoke(lease)
         else:
             with pytest.raises(NoSuchLeaseError):
-                self.lessor.due(expiry)
+                self.lessor.get_expired(expiry)
 
     @rule(lease=IDS)
     def renew(self, lease: int) -> None:
@@ -267,10 +267,10 @@ class LessorModel(RuleBasedStateMachine):
     def collect_expired(self, limit: int) -> None:
         """Exactly the expired leases are returned, and none twice within a second."""
         expired = []
-        while self.lessor.behind():
-            expired += self.lessor.expired(limit)
+        while self.lessor.has_due_leases():
+            expired += self.lessor.collect_expired(limit)
         due = [
-            Expiry(lease, known.granted)
+            LeaseExpireRequest(lease, known.granted)
             for lease, known in self.model.items()
             if known.expires <= self.clock.now and known.retry_at <= self.clock.now
         ]
@@ -292,7 +292,7 @@ class LessorModel(RuleBasedStateMachine):
         self.lessor = Lessor(self.clock)
         self.lessor.load(rows)
         self.clock.now += 5.0  # the log is replayed meanwhile
-        self.lessor.extend(more)
+        self.lessor.restart_all(more)
         for lease, known in self.model.items():
             known.expires = self.clock.now + known.remaining + more
             known.retry_at = 0.0
@@ -318,7 +318,7 @@ class LessorModel(RuleBasedStateMachine):
                 taken.attach(lease, key)
             known.expires = max(known.expires, self.clock.now + known.remaining)
             known.retry_at = 0.0
-        self.lessor.take(taken)
+        self.lessor.replace_with(taken)
 
     @invariant()
     def agrees(self) -> None:
@@ -327,13 +327,13 @@ class LessorModel(RuleBasedStateMachine):
         for lease in self.lessor:
             known = self.model[lease.id]
             assert lease.id in self.lessor
-            assert (lease.ttl, lease.remaining, lease.granted, lease.keys) == (
+            assert (lease.ttl, lease.remaining_ttl, lease.grant_index, lease.keys) == (
                 known.ttl,
                 known.remaining,
                 known.granted,
                 known.keys,
             )
-            assert self.lessor.left(lease) == pytest.approx(known.expires - self.clock.now)
+            assert self.lessor.seconds_left(lease) == pytest.approx(known.expires - self.clock.now)
 
 
 LessorModel.TestCase.settings = settings(stateful_step_count=60)
@@ -345,4 +345,4 @@ def test_revoked_leases_do_not_accumulate_in_expiry_queue() -> None:
     for position in range(10_000):
         lessor.grant(7, 1_000_000, position)
         lessor.revoke(7)
-    assert len(lessor._queue) < 200
+    assert len(lessor._expiry_heap) < 200

@@ -8,8 +8,8 @@ from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import ConfChange, ConfChangeKind, ConfChangeSingle
 from rusd.raft.message import ConfState
 from rusd.statemachine.membership import (
-    Action,
     LastVoterError,
+    MemberAction,
     MemberChange,
     MemberExistsError,
     MemberNotFoundError,
@@ -43,17 +43,17 @@ def three() -> Membership:
 @pytest.mark.parametrize(
     ("change", "error"),
     [
-        (MemberChange(Action.ADD, member(1, url="http://new:1")), MemberExistsError),
-        (MemberChange(Action.ADD, member(4, url="http://m1:2380")), PeerUrlsExistError),
-        (MemberChange(Action.ADD, member(9)), MemberNotFoundError),
-        (MemberChange(Action.ADD_LEARNER, member(9)), MemberNotFoundError),
-        (MemberChange(Action.ADD_LEARNER, member(4), 0), TooManyLearnersError),
-        (MemberChange(Action.PROMOTE, Member(ID=1)), NotLearnerError),
-        (MemberChange(Action.PROMOTE, Member(ID=4)), MemberNotFoundError),
-        (MemberChange(Action.UPDATE, member(4)), MemberNotFoundError),
-        (MemberChange(Action.UPDATE, member(1, url="http://m2:2380")), PeerUrlsExistError),
-        (MemberChange(Action.REMOVE, Member(ID=4)), MemberNotFoundError),
-        (MemberChange(Action.REMOVE, Member(ID=9)), MemberNotFoundError),
+        (MemberChange(MemberAction.ADD, member(1, url="http://new:1")), MemberExistsError),
+        (MemberChange(MemberAction.ADD, member(4, url="http://m1:2380")), PeerUrlsExistError),
+        (MemberChange(MemberAction.ADD, member(9)), MemberNotFoundError),
+        (MemberChange(MemberAction.ADD_LEARNER, member(9)), MemberNotFoundError),
+        (MemberChange(MemberAction.ADD_LEARNER, member(4), 0), TooManyLearnersError),
+        (MemberChange(MemberAction.PROMOTE, Member(ID=1)), NotLearnerError),
+        (MemberChange(MemberAction.PROMOTE, Member(ID=4)), MemberNotFoundError),
+        (MemberChange(MemberAction.UPDATE, member(4)), MemberNotFoundError),
+        (MemberChange(MemberAction.UPDATE, member(1, url="http://m2:2380")), PeerUrlsExistError),
+        (MemberChange(MemberAction.REMOVE, Member(ID=4)), MemberNotFoundError),
+        (MemberChange(MemberAction.REMOVE, Member(ID=9)), MemberNotFoundError),
     ],
 )
 def test_a_refused_change_changes_nothing(
@@ -69,32 +69,34 @@ def test_a_refused_change_changes_nothing(
 
 def test_the_last_voter_stays_and_the_last_but_one_goes() -> None:
     membership = Membership(77, 1, {1: member(1), 2: member(2)})
-    membership.apply(MemberChange(Action.ADD_LEARNER, member(3)))
-    membership.apply(MemberChange(Action.REMOVE, Member(ID=1)))
+    membership.apply(MemberChange(MemberAction.ADD_LEARNER, member(3)))
+    membership.apply(MemberChange(MemberAction.REMOVE, Member(ID=1)))
     assert membership.is_removed
     with pytest.raises(LastVoterError):
-        membership.apply(MemberChange(Action.REMOVE, Member(ID=2)))
-    membership.apply(MemberChange(Action.PROMOTE, Member(ID=3)))
-    membership.apply(MemberChange(Action.REMOVE, Member(ID=2)))
+        membership.apply(MemberChange(MemberAction.REMOVE, Member(ID=2)))
+    membership.apply(MemberChange(MemberAction.PROMOTE, Member(ID=3)))
+    membership.apply(MemberChange(MemberAction.REMOVE, Member(ID=2)))
     assert membership.members == {3: member(3)}
 
 
 @pytest.mark.parametrize(
     ("action", "changes_"),
     [
-        (Action.ADD, (ConfChangeSingle(ConfChangeKind.ADD_VOTER, 4),)),
-        (Action.ADD_LEARNER, (ConfChangeSingle(ConfChangeKind.ADD_LEARNER, 4),)),
-        (Action.PROMOTE, (ConfChangeSingle(ConfChangeKind.ADD_VOTER, 4),)),
-        (Action.REMOVE, (ConfChangeSingle(ConfChangeKind.REMOVE, 4),)),
-        (Action.UPDATE, ()),
+        (MemberAction.ADD, (ConfChangeSingle(ConfChangeKind.ADD_VOTER, 4),)),
+        (MemberAction.ADD_LEARNER, (ConfChangeSingle(ConfChangeKind.ADD_LEARNER, 4),)),
+        (MemberAction.PROMOTE, (ConfChangeSingle(ConfChangeKind.ADD_VOTER, 4),)),
+        (MemberAction.REMOVE, (ConfChangeSingle(ConfChangeKind.REMOVE, 4),)),
+        (MemberAction.UPDATE, ()),
     ],
 )
-def test_what_an_action_is_to_raft(action: Action, changes_: tuple[ConfChangeSingle, ...]) -> None:
+def test_what_an_action_is_to_raft(
+    action: MemberAction, changes_: tuple[ConfChangeSingle, ...]
+) -> None:
     change = MemberChange(action, member(4))
-    proposed = ConfChange.decode(change.conf_change(7, 99).encode())
+    proposed = ConfChange.decode(change.to_conf_change(7, 99).encode())
     assert proposed.changes == changes_
-    assert MemberChange.of(proposed) == (7, 99, change)
-    assert MemberChange.of(ConfChange()) is None
+    assert MemberChange.from_conf_change(proposed) == (7, 99, change)
+    assert MemberChange.from_conf_change(ConfChange()) is None
 
 
 ids = st.lists(st.integers(1, 2**64 - 1), max_size=5).map(tuple)
@@ -109,7 +111,7 @@ def test_a_configuration_is_stored_as_it_is(conf_state: ConfState) -> None:
             decode_conf_state(stored[:-8])
 
 
-actions = st.sampled_from(Action)
+actions = st.sampled_from(MemberAction)
 
 
 changes = st.builds(

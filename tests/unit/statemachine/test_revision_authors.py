@@ -7,9 +7,9 @@ import pytest
 from rusd.api import errors
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
-from rusd.statemachine.entry import Kind
-from rusd.statemachine.lessor import Expiry
-from rusd.statemachine.revision_authors import KEPT, Writers, writer_of
+from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.lessor import LeaseExpireRequest
+from rusd.statemachine.revision_authors import RETAINED_AUTHOR_REVISIONS, RevisionAuthors, author_of
 from tests.unit.mvcc.keyspace_harness import Opened
 from tests.unit.running import Running, running
 from tests.unit.users import Users
@@ -20,31 +20,31 @@ PUT = PutRequest(key=b"a", value=b"1")
 def known(member: Running, first: int) -> list[str]:
     """Returns the authors of all revisions from `first` on."""
     state = member.engine.tables.state
-    return [writer_of(state, each) for each in range(first, member.keyspace.revision + 1)]
+    return [author_of(state, each) for each in range(first, member.keyspace.revision + 1)]
 
 
 async def test_the_writer_of_each_revision_is_known_while_auth_is_on(tmp_path: Path) -> None:
     async with running(tmp_path / "first") as member:
         users = Users(member)
-        await users.ask(None, Kind.PUT, PUT)
+        await users.ask(None, RequestKind.PUT, PUT)
         first = member.keyspace.revision
         await users.set_up()
-        await users.ask("root", Kind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60))
+        await users.ask("root", RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60))
         # Rejected requests create no revision, so they record no author.
         for user in ("root", "both", "both", "nobody", None, "both", "root"):
-            await users.ask(user, Kind.PUT, PUT)
+            await users.ask(user, RequestKind.PUT, PUT)
         together = [
-            users.propose(users.identity(user), Kind.PUT, PutRequest(key=b"a", lease=7))
+            users.propose(users.identity(user), RequestKind.PUT, PutRequest(key=b"a", lease=7))
             for user in ("root", "nobody", "both", "both", "writer")
         ]
         for caller in together:
             await caller.answer()
-        expiry = Expiry(7, member.applier.lessor.get(7).granted)
-        member.proposer.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
+        expiry = LeaseExpireRequest(7, member.applier.lessor.get(7).grant_index)
+        member.proposer.propose(RequestKind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
         await users.disable()
-        await users.ask("root", Kind.PUT, PUT)
+        await users.ask("root", RequestKind.PUT, PUT)
         await users.enable()
-        await users.ask("root", Kind.PUT, PUT)
+        await users.ask("root", RequestKind.PUT, PUT)
         expected = ["", "root", "both", "both", "both", "root"]
         expected += ["root", "both", "both", "writer", "", "", "root"]
         assert known(member, first) == expected
@@ -60,12 +60,12 @@ async def test_a_defect_while_noting_lends_nobody_the_rights_of_another(
         users = Users(member)
         await users.set_up()
 
-        def note(_: Writers, user: str) -> None:
+        def note(_: RevisionAuthors, user: str) -> None:
             assert user != "nobody"
 
-        monkeypatch.setattr(Writers, "note", note)
+        monkeypatch.setattr(RevisionAuthors, "record", note)
         callers = [
-            users.propose(users.identity(user), Kind.PUT, PUT) for user in ("root", "nobody")
+            users.propose(users.identity(user), RequestKind.PUT, PUT) for user in ("root", "nobody")
         ]
         answers = [await caller.answer() for caller in callers]
         assert isinstance(answers[0], bytes)
@@ -75,15 +75,15 @@ async def test_a_defect_while_noting_lends_nobody_the_rights_of_another(
 def test_compaction_leaves_the_writers_of_the_last_million_revisions(tmp_path: Path) -> None:
     opened = Opened(tmp_path)
     keyspace = opened.keyspace
-    writers = Writers(keyspace)
+    writers = RevisionAuthors(keyspace)
     for revision, user in ((10, "a"), (20, "b"), (30, "c")):
         keyspace.content.revision = revision - 1
-        writers.note(user)
-    for compacted, first in ((5, "a"), (KEPT + 25, "")):
+        writers.record(user)
+    for compacted, first in ((5, "a"), (RETAINED_AUTHOR_REVISIONS + 25, "")):
         keyspace.compact(compacted)
         keyspace.write()
-        writers.shorten()
+        writers.prune()
         keyspace.write()
-        found = [writer_of(keyspace.backend.state, each) for each in (9, 10, 20, 29, 30, 99)]
+        found = [author_of(keyspace.backend.state, each) for each in (9, 10, 20, 29, 30, 99)]
         assert found == ["", first, "b", "b", "c", "c"]
     opened.close()

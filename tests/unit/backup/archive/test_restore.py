@@ -7,7 +7,7 @@ import pytest
 
 from rusd.backup.archive import writer
 from rusd.pb import rpc_pb2 as rpc
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from tests.sim.state_oracle import State, state_of
 from tests.unit.backup.archive.harness import Archive, findings_of, new_key
 from tests.unit.running import Running, running, until
@@ -97,8 +97,8 @@ async def test_leases_and_users_are_ordered_with_the_keys(
 async def test_rows_after_the_revision_in_the_same_entry_are_left_out(archive: Archive) -> None:
     async with archive.member("data") as member:
         revision = await archive.put(member, b"before") + 1
-        member.submit(Kind.PUT, rpc.PutRequest(key=b"k"))
-        await member.propose(Kind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=1000))
+        member.submit(RequestKind.PUT, rpc.PutRequest(key=b"k"))
+        await member.propose(RequestKind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=1000))
         index = member.keyspace.consistent_index.position
     assert not archive.state(f"--at={revision}").leases
     assert archive.state(f"--at-index={index}").leases == {7: 1000}

@@ -13,7 +13,7 @@ from rusd.pb.rpc_pb2 import (
     LeaseRevokeRequest,
     PutRequest,
 )
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from rusd.wire.service import UnaryMethod
 from tests.unit.api.test_auth import Service
@@ -36,20 +36,20 @@ async def changed(users: Users, archive: Archive) -> int:
     Returns the last revision before the revocation.
     """
     member, root = users.member, Calling(users.identity("root"))
-    await users.ask("root", Kind.LEASE_GRANT, LeaseGrantRequest(ID=LEASE, TTL=1000))
+    await users.ask("root", RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=LEASE, TTL=1000))
     await archive.caught_up(member)
     await member.ask(AuthUserAddRequest(name="ann", password=BEFORE), root)
     for key in (b"a", b"pq", b"z"):
-        await users.ask("root", Kind.PUT, PutRequest(key=key, value=key, lease=LEASE))
+        await users.ask("root", RequestKind.PUT, PutRequest(key=key, value=key, lease=LEASE))
     then = member.keyspace.revision
-    await users.ask("root", Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=LEASE))
+    await users.ask("root", RequestKind.LEASE_REVOKE, LeaseRevokeRequest(ID=LEASE))
     await archive.caught_up(member)
     root = Calling(users.identity("root"))
     await member.ask(AuthUserChangePasswordRequest(name="ann", password=AFTER), root)
     await users.delete("both")
     await users.revoke("reader", b"p", b"q")
     for _ in range(3):
-        await users.ask("root", Kind.PUT, PutRequest(key=b"a", value=b"new"))
+        await users.ask("root", RequestKind.PUT, PutRequest(key=b"a", value=b"new"))
     await archive.caught_up(member)
     return then
 
@@ -65,7 +65,7 @@ async def test_a_restored_cluster_has_the_users_of_its_moment(archive: Archive) 
         ([], AFTER, {"ann", "root", *RIGHTS} - {"both"}),
     ):
         async with running(archive.root / archive.restore(*moment)) as member:
-            store = member.applier.rights.store
+            store = member.applier.authorizer.store
             assert store.enabled
             assert set(store.users()) == names
             assert (LEASE in member.lessor) is bool(moment)

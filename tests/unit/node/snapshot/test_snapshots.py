@@ -23,7 +23,7 @@ from rusd.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from rusd.raft.message import Entry, Snapshot
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
-from rusd.statemachine.entry import Kind
+from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
@@ -235,7 +235,7 @@ async def test_a_checkpoint_never_stands_for_half_an_entry(
     async with pair(tmp_path) as (sender, receiver):
         sender.fill(5)
         whole, applier = sender.position, sender.applier
-        applier.at(whole + 1, 2)
+        applier.set_partial_progress(whole + 1, 2)
         applier.keyspace.write()
         checkpoint, made = Engine.checkpoint, 0
 
@@ -244,7 +244,7 @@ async def test_a_checkpoint_never_stands_for_half_an_entry(
             checkpoint(engine, path)
             made += 1
             if made == 2:
-                applier.finish(1, whole + 1)
+                applier.finish_entry(1, whole + 1)
 
         monkeypatch.setattr(Engine, "checkpoint", and_on)
         staged = await transferred(sender, receiver)
@@ -360,11 +360,11 @@ async def test_the_applier_does_as_the_alarms_of_the_snapshot_say(tmp_path: Path
     """Alarms from before the snapshot no longer reject requests."""
     async with pair(tmp_path) as (sender, receiver):
         raised = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=SENDER, alarm=NOSPACE)
-        receiver.apply((Kind.ALARM, raised.SerializeToString()))
-        handler = receiver.applier.handlers[Kind.PUT]
+        receiver.apply((RequestKind.ALARM, raised.SerializeToString()))
+        handler = receiver.applier.handlers[RequestKind.PUT]
         sender.fill(3)
         await installed(sender, receiver)
-        assert receiver.applier.handlers[Kind.PUT] is not handler
+        assert receiver.applier.handlers[RequestKind.PUT] is not handler
         receiver.fill(1, first=3)
         assert len(receiver.applier.keyspace.content) == 4
 
@@ -374,11 +374,11 @@ async def test_snapshot_install_keeps_remaining_time_of_known_lease(tmp_path: Pa
         sender.grant(7, 100)
         await installed(sender, receiver)
         lessor = receiver.applier.lessor
-        lessor.extend(50)
+        lessor.restart_all(50)
         receiver.clock.now += 20
         sender.grant(8, 10)
         await installed(sender, receiver)
-        assert [lessor.left(lessor.get(lease)) for lease in (7, 8)] == [130, 10]
+        assert [lessor.seconds_left(lessor.get(lease)) for lease in (7, 8)] == [130, 10]
         await until(lambda: len(receiver.folders()) == 2, "the old keyspaces are deleted")
 
 

@@ -17,7 +17,7 @@ from rusd.pb.rpc_pb2 import LeaseGrantRequest, Member, PutRequest
 from rusd.raft.message import Entry, Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.entry import EntryRequest, Kind, encode
+from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
@@ -60,11 +60,11 @@ class Site:
 
     def put(self, key: bytes, value: bytes, lease: int = 0) -> None:
         request = PutRequest(key=key, value=value, lease=lease)
-        self.apply((Kind.PUT, request.SerializeToString()))
+        self.apply((RequestKind.PUT, request.SerializeToString()))
 
     def grant(self, lease: int, ttl: int) -> None:
         request = LeaseGrantRequest(ID=lease, TTL=ttl)
-        self.apply((Kind.LEASE_GRANT, request.SerializeToString()))
+        self.apply((RequestKind.LEASE_GRANT, request.SerializeToString()))
 
     def fill(self, count: int, value_bytes: int = 2000, first: int = 0) -> None:
         for number in range(first, first + count):
