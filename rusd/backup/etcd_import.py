@@ -18,7 +18,7 @@ from rusd.backup.restore import RevisionBump, populate_member_dir
 from rusd.backup.schema import SchemaError
 from rusd.runtime.log import Logger
 from rusd.storage.datadir import lock_directory, sync_directory, wal_directory
-from rusd.storage.format_version import EtcdDataError, claim
+from rusd.storage.format_version import EtcdDataError, ensure_format
 
 _RENAMED_SNAP_DIR: Final = "snap.etcd"
 
@@ -65,7 +65,7 @@ def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
             )
         snap.rename(renamed_snap)
         sync_directory(renamed_snap.parent)
-    claim(data)
+    ensure_format(data)
     undo = ("rm", str(data / "FORMAT")), ("mv", str(renamed_snap), str(snap))
     log.info(
         "converted an etcd data directory; `undo` rolls back to etcd, discarding later writes",

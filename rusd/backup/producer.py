@@ -17,7 +17,7 @@ from threading import Lock
 from typing import IO, Final, TypeVar
 
 from rusd.runtime.version_guard import worker_command
-from rusd.storage.datadir import checkpoint_folder
+from rusd.storage.datadir import temporary_checkpoint_dir
 from rusd.storage.engine import Engine
 
 T = TypeVar("T")
@@ -68,7 +68,9 @@ class OpenBackup:
         with self._lock:
             if self._stopped:
                 return
-            directory = self._cleanup.enter_context(checkpoint_folder(self._engine.path.parent))
+            directory = self._cleanup.enter_context(
+                temporary_checkpoint_dir(self._engine.path.parent)
+            )
             try:
                 directory.mkdir(mode=0o700)
                 checkpoint = directory / "tables"

@@ -32,7 +32,7 @@ from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import RowChanges
 from rusd.storage import datadir
 from rusd.storage.engine import Engine
-from rusd.storage.format_version import claim
+from rusd.storage.format_version import ensure_format
 from rusd.storage.wal import Wal
 
 
@@ -87,7 +87,7 @@ def restore(
         require_empty_directory(wal_dir, "wal-dir")
     try:
         datadir.make_directory(temporary)
-        claim(temporary)
+        ensure_format(temporary)
         metadata = populate_member_dir(
             temporary / "member", wal_dir, backup, identity, bump, advance
         )
@@ -116,7 +116,7 @@ def _create_initial_wal(path: Path) -> None:
     wal = Wal(path)
     try:
         wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))
-        wal.note_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
+        wal.record_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
     finally:
         wal.close()
 
@@ -134,7 +134,7 @@ def populate_member_dir(
     `wal_dir` must not contain a WAL of rusd. Returns the restored store's metadata. Raises
     BboltError, SchemaError and OSError.
     """
-    directory = member / f"{datadir.KEYSPACE}-{secrets.token_hex(4)}"
+    directory = member / f"{datadir.KEYSPACE_DIR_PREFIX}-{secrets.token_hex(4)}"
     lessor, sst_dir = _restored_lessor(backup), directory.with_name(f"{directory.name}-sorted")
     datadir.make_directory(sst_dir)
     builder = SstBuilder(sst_dir, lessor)
@@ -144,7 +144,7 @@ def populate_member_dir(
     try:
         for table in (EVENTS_TABLE, LATEST_TABLE, HISTORY_TABLE):
             for path in builder.files(table):
-                engine.take(table, path)
+                engine.ingest(table, path)
         sst_dir.rmdir()
         metadata, batch = _restored_metadata(backup, last_revision, bump), new_batch()
         content = (
@@ -167,7 +167,7 @@ def populate_member_dir(
         engine.flush()
     finally:
         engine.close()
-    datadir.make_current(directory)
+    datadir.set_current_database(directory)
     _create_initial_wal(wal_dir)
     return metadata
 

@@ -61,11 +61,11 @@ from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL, release_for_level
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import CLUSTER_ROW, Membership
-from rusd.storage.datadir import current
+from rusd.storage.datadir import current_database
 from rusd.storage.engine import Engine
-from rusd.storage.manifest import STATE, LiveFile, live_files
-from rusd.storage.salvage import TableReader, describe_file
-from rusd.storage.wal_dir import last_log
+from rusd.storage.manifest import STATE_COLUMN_FAMILY, LiveFile, live_files
+from rusd.storage.salvage import SalvageReader, describe_file
+from rusd.storage.wal_dir import last_wal_directory
 
 ProgressBarFactory = Callable[[str, int], AbstractContextManager[ProgressCallback]]
 """Starts a progress bar with a label and a total in bytes, and yields its progress callback."""
@@ -106,7 +106,7 @@ def salvage(
     Raises:
         OSError: A member uses `data`, it has no database, or the snapshot cannot be written.
     """
-    database = current(data / "member")
+    database = current_database(data / "member")
     if not database.is_dir():
         raise OSError(f"{data} is not a data directory of rusd: {database} does not exist")
     if target.resolve().is_relative_to(data.resolve()):
@@ -119,7 +119,7 @@ def salvage(
                 salvaged = _SalvagedDatabase(database, files, engine.tables, report, advance)
             salvaged.repair()
             report.losses += replay_wal(
-                last_log(data, wal),
+                last_wal_directory(data, wal),
                 engine.tables,
                 salvaged.lost_values,
                 report.corruption,
@@ -129,7 +129,7 @@ def salvage(
             salvaged.finish()
             checkpoint = Path(temporary, "checkpoint")
             engine.checkpoint(checkpoint)
-            engine.interrupt()  # RocksDB would keep compacting the temporary database
+            engine.cancel_background_work()  # RocksDB would keep compacting the temporary database
         _write_snapshot(checkpoint, target, progress)
     return report
 
@@ -187,8 +187,8 @@ class _SalvagedDatabase:
         self._unverified_latest: dict[bytes, bytes] = {}
         """The META of each unverified row of `latest`. These rows are not copied."""
         self._state, self._latest, self._events, self._history = readers = [
-            TableReader(database, [file for file in files if file.table == table])
-            for table in (STATE, LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
+            SalvageReader(database, [file for file in files if file.table == table])
+            for table in (STATE_COLUMN_FAMILY, LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
         ]
         families = None, tables.latest_family, tables.events_family, tables.history_family
         for reader, family in zip(readers, families, strict=True):
@@ -204,7 +204,7 @@ class _SalvagedDatabase:
             )
 
     def _rows_to_copy(
-        self, reader: TableReader, advance: ProgressCallback
+        self, reader: SalvageReader, advance: ProgressCallback
     ) -> Iterator[tuple[bytes, bytes]]:
         for key, value, is_verified in reader.rows(advance):
             if value is not None and reader is self._latest and not is_verified:

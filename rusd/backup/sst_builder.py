@@ -27,7 +27,7 @@ from rusd.mvcc.encoding import (
 )
 from rusd.runtime import syscalls
 from rusd.statemachine.lessor import Lessor
-from rusd.storage.engine import SortedFile
+from rusd.storage.engine import SstWriter
 
 _RUN_BYTES: Final = 64 << 20
 _RECORD_OVERHEAD_BYTES: Final = 200
@@ -104,16 +104,16 @@ def _write_run(run: list[RecordChunk], leases: Lessor, path: Path) -> None:
     """Writes one SST file per column family for a run: `path`, with the family's name as suffix."""
     latest: RowsByKey = {}
     history: RowsByKey = {}
-    events: SortedFile | None = None
+    events: SstWriter | None = None
     for chunk in run:
         if rows := _convert_chunk(chunk, leases, latest, history):
-            events = events or SortedFile(path.with_suffix(f".{EVENTS_TABLE}"))
+            events = events or SstWriter(path.with_suffix(f".{EVENTS_TABLE}"))
             events.write(rows)
     if events is not None:
         events.finish()
     for name, table in ((LATEST_TABLE, latest), (HISTORY_TABLE, history)):
         if table:
-            file = SortedFile(path.with_suffix(f".{name}"))
+            file = SstWriter(path.with_suffix(f".{name}"))
             # Comparing keys is three times as fast as comparing whole items.
             file.write(sorted(table.items(), key=itemgetter(0)))
             file.finish()

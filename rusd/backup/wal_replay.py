@@ -13,7 +13,7 @@ from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import RequestKind, decode
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import Membership
-from rusd.storage.wal import ReadableLog, read_past_corruption
+from rusd.storage.wal import ReadableWal, read_past_corruption
 
 _Operation = PutRequest | DeleteRangeRequest | Compare
 
@@ -76,7 +76,7 @@ def quote_key(key: bytes) -> str:
 
 
 def _apply_entries(
-    log: ReadableLog, commit: int, tables: Backend, lost: Mapping[bytes, bytes]
+    log: ReadableWal, commit: int, tables: Backend, lost: Mapping[bytes, bytes]
 ) -> str:
     """Applies entries in order, and returns why the next one was not applied."""
     lessor, membership = Lessor(lambda: 0.0), Membership.load(tables.state)

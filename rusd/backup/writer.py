@@ -20,7 +20,7 @@ from rusd.pb.rpc_pb2 import AlarmResponse, Member
 from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import Membership
-from rusd.storage.engine import tables_of
+from rusd.storage.engine import open_read_only
 from rusd.storage.manifest import live_files
 
 
@@ -35,7 +35,7 @@ def export(checkpoint: Path, target: BinaryIO, on_size: Callable[[int], object])
     CorruptBackendError if data that the snapshot needs is corrupt, ExportError and OSError.
     """
     live_files(checkpoint)  # with a corrupt MANIFEST, RocksDB may silently open an older state
-    with tables_of(checkpoint) as tables:
+    with open_read_only(checkpoint) as tables:
         membership = Membership.load(tables.state)
         if membership is None:
             raise ExportError("the checkpoint has no cluster membership")

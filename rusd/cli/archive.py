@@ -349,10 +349,10 @@ def _export_snapshot(data: Path, output: Path) -> None:
     """Writes a data directory as a backup file with a checksum."""
     from rusd.backup.writer import export
     from rusd.runtime.syscalls import private_files
-    from rusd.storage.datadir import current
+    from rusd.storage.datadir import current_database
 
     with private_files(), output.open("xb") as file:
-        export(current(data / "member"), file, int)
+        export(current_database(data / "member"), file, int)
     digest = sha256()
     with output.open("rb+") as file:
         while chunk := file.read(1 << 20):

@@ -39,7 +39,7 @@ class Defragmenter:
         """Aborts the defragmentation in progress. Call it only after all writes are flushed."""
         self.is_stopped = True
         if self._running is not None:
-            self._engine.interrupt()
+            self._engine.cancel_background_work()
 
     def start(self) -> "asyncio.Future[None]":
         """Starts a defragmentation unless one is in progress, and returns its future.

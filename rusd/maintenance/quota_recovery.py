@@ -24,7 +24,7 @@ from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.alarms import AlarmStore
-from rusd.storage.engine import SMALL
+from rusd.storage.engine import SMALL_DATABASE_BYTES
 
 _POLL_INTERVAL_S: Final = 0.5
 """Interval between checks of the NOSPACE alarms."""
@@ -86,7 +86,7 @@ class QuotaRecovery:
         size, defragmenter = self._quota.db_size(), self._defragmenter
         self._needs_defrag = True
         if self._is_defrag_queued or not (
-            size < SMALL or size > NEAR_QUOTA_FRACTION * self._quota.quota_bytes
+            size < SMALL_DATABASE_BYTES or size > NEAR_QUOTA_FRACTION * self._quota.quota_bytes
         ):
             return
         self._needs_defrag = False

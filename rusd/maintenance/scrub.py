@@ -10,7 +10,7 @@ from rusd.mvcc.backend import CorruptBackendError
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.runtime.log import Logger
-from rusd.storage.datadir import checkpoint_folder
+from rusd.storage.datadir import temporary_checkpoint_dir
 from rusd.storage.engine import Engine
 from rusd.storage.verification import verify_database
 
@@ -162,7 +162,7 @@ class Scrubber:
 
     def _verify(self, database: Path) -> Exception | None:
         """Runs one pass. Returns its error without a traceback, which would keep files open."""
-        with checkpoint_folder(database.parent) as checkpoint:
+        with temporary_checkpoint_dir(database.parent) as checkpoint:
             try:
                 self._engine.checkpoint(checkpoint)
                 self._slice_started_at = self._environment.thread_time()

@@ -23,10 +23,10 @@ from rusd.runtime.log import Logger
 from rusd.statemachine.epochs import EMPTY_EPOCH, load_epochs
 from rusd.statemachine.membership import Membership
 from rusd.storage import quarantine
-from rusd.storage.datadir import current, replace_file, wal_directory
-from rusd.storage.engine import has_database, state_table
+from rusd.storage.datadir import current_database, replace_file, wal_directory
+from rusd.storage.engine import has_database, open_state_table
 from rusd.storage.wal import is_unused, read_intact
-from rusd.storage.wal_dir import is_foreign_log
+from rusd.storage.wal_dir import is_foreign_wal
 
 
 class DataDirState(Enum):
@@ -148,19 +148,23 @@ def inspect_data_dir(config: Config, restart: RestartRequest, now: float) -> Loc
     if disk is not DataDirState.CORRUPT:
         return LocalState(disk, summary or DataSummary())
     # Without tables only the log is left to move, as after a crash during a quarantine.
-    blocking = quarantine.blocking_aside(data_dir, now) if (data_dir / "member").exists() else None
+    blocking = (
+        quarantine.blocking_quarantine_dir(data_dir, now)
+        if (data_dir / "member").exists()
+        else None
+    )
     return LocalState(disk, summary or _summary_of_corrupt(config), error, blocking)
 
 
 def _check_wal_dir(data_dir: Path, wal: str) -> None:
-    if not wal or not has_database(current(data_dir / "member")):
+    if not wal or not has_database(current_database(data_dir / "member")):
         return
     inner = wal_directory(data_dir, "")
     # A restore without --wal-dir writes a WAL of its own, which must be the one that is used.
     is_restored_elsewhere = (
         not is_unused(inner) and not _has_voted_or_logged(inner) and _has_voted_or_logged(Path(wal))
     )
-    if is_restored_elsewhere or is_foreign_log(data_dir, wal):
+    if is_restored_elsewhere or is_foreign_wal(data_dir, wal):
         raise BootstrapError(
             f"the WAL in {wal} belongs to another database than the one in {data_dir}; both were left "
             "untouched. Check that the right volumes are mounted. To restore a snapshot, move both "
@@ -187,7 +191,9 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
                 f"there is a log in {log}, and no database in {data_dir}",
             )
         return (
-            DataDirState.QUARANTINED if quarantine.was_put_aside(data_dir) else DataDirState.EMPTY,
+            DataDirState.QUARANTINED
+            if quarantine.has_quarantined_data(data_dir)
+            else DataDirState.EMPTY,
             None,
             "",
         )
@@ -202,10 +208,10 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
 
 def _read_database_summary(data_dir: Path) -> DataSummary | None:
     """Returns the summary of the applied state; None if there is none. Raises OSError."""
-    directory = current(data_dir / "member")
+    directory = current_database(data_dir / "member")
     if not has_database(directory):
         return None
-    with state_table(directory) as state:
+    with open_state_table(directory) as state:
         try:
             membership, marks, epochs = (
                 Membership.load(state),

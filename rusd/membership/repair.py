@@ -31,7 +31,7 @@ from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.ids import LearnerOrigin
 from rusd.statemachine.membership import Membership
-from rusd.storage.quarantine import blocking_aside
+from rusd.storage.quarantine import blocking_quarantine_dir
 
 _POLL_INTERVAL_S: Final = 1.0
 _REPLACE_TIMEOUT_S: Final = 20.0
@@ -99,7 +99,7 @@ class CorruptionRepair:
         if not replica.raw.position().epoch:
             return "the upgrade from 0.1.0 is not finalized"
         if (
-            blocking := blocking_aside(Path(config.data_dir), self._environment.time())
+            blocking := blocking_quarantine_dir(Path(config.data_dir), self._environment.time())
         ) is not None:
             return f"data was quarantined here before; check the disk, then move {blocking} away"
         try:

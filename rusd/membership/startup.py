@@ -304,7 +304,9 @@ class StartupProcedure:
 
     def _quarantine(self) -> None:
         config = self._config
-        path = quarantine.put_aside(Path(config.data_dir), config.wal_dir, self._environment.time())
+        path = quarantine.move_to_quarantine(
+            Path(config.data_dir), config.wal_dir, self._environment.time()
+        )
         self._log.warn(
             "moved the data directory to quarantine; rejoining the cluster as a learner",
             path=str(path),

@@ -12,7 +12,7 @@ from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposer import Proposer
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
-from rusd.storage.quarantine import keep_divergence
+from rusd.storage.quarantine import write_divergence
 
 _ADVICE_ON_LOSS: Final = (
     "With --auto-rejoin, and once an upgrade from 0.1.0 is finalized, the member is replaced "
@@ -44,7 +44,7 @@ def report_divergence(
         proposer.fail_all(DivergedError)
         reads.fail_all(DivergedError)
         try:
-            keep_divergence(data, divergence)
+            write_divergence(data, divergence)
         except OSError as error:
             log.warn("failed to record the divergence; a restart will forget it", error=error)
     else:

@@ -20,7 +20,7 @@ from rusd.peers.transport import PeerTransport
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.objectstore.connect import open_store
-from rusd.storage.objectstore.interface import Store
+from rusd.storage.objectstore.interface import ObjectStore
 
 _RANDOM: Final = SystemRandom()
 _THREAD_WAKEUP_S: Final = 0.0002
@@ -92,7 +92,7 @@ class Environment:
     """Puts an item into a queue and yields the CPU, so that the waiting thread takes it
     immediately.
     """
-    open_object_store: Callable[[str, float, bool], Store] = open_store
+    open_object_store: Callable[[str, float, bool], ObjectStore] = open_store
     """Opens the object store at a URL, for the archive."""
     max_feature_level: int = MAX_FEATURE_LEVEL
     """The highest feature level that this member's version supports."""

@@ -19,7 +19,7 @@ from rusd.pb.rpc_pb2 import TxnRequest
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import PARSERS
 from rusd.statemachine.entry import RequestKind
-from rusd.storage.errors import DamagedLogError
+from rusd.storage.errors import CorruptWalError
 
 CORRUPTION_ADVICE: Final = (
     "replace this member unless it is repaired automatically: see docs/corruption.md"
@@ -41,7 +41,7 @@ _MAX_SUMMARY_CHARS: Final = 2000
 
 def is_corruption(error: Exception) -> bool:
     """Returns whether an error indicates corrupt data, which a restart does not fix."""
-    kinds = CorruptBackendError, DamagedLogError, CorruptDataDirError
+    kinds = CorruptBackendError, CorruptWalError, CorruptDataDirError
     # rocksdict has no exception classes. A BootstrapError only quotes an earlier error.
     is_rocksdb_corruption = "Corruption" in str(error) and not isinstance(error, BootstrapError)
     return isinstance(error, kinds) or is_rocksdb_corruption

@@ -63,12 +63,12 @@ def recover(
     `identity` and `level` are used only on the first start. Raises CorruptDataDirError if the
     backend and WAL are inconsistent, and BootstrapError if `force_new_cluster` is impossible.
     """
-    if wal.torn is not None:
+    if wal.torn_tail is not None:
         log.warn(
             "dropped a torn record at the end of the WAL; it was never acknowledged",
-            path=str(wal.torn.path),
-            offset=wal.torn.offset,
-            size=wal.torn.size,
+            path=str(wal.torn_tail.path),
+            offset=wal.torn_tail.offset,
+            size=wal.torn_tail.size,
         )
     state = engine.tables.state
     lessor.load(scan_prefix(state, ROW_PREFIX))
@@ -110,7 +110,7 @@ def _initialize_member(
             BOOTSTRAP_SNAPSHOT.term, BOOTSTRAP_SNAPSHOT.index
         )
         wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))
-        wal.note_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
+        wal.record_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
         keyspace.set_state(*level_row(level))
         if level >= FEATURE_MIN_LEVELS["row epoch/"]:
             keyspace.set_state(*epoch_row(EMPTY_EPOCH))

@@ -55,7 +55,7 @@ from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import ActiveAlarm
 from rusd.statemachine.entry import read_batch_header
-from rusd.storage.errors import NoRoomError
+from rusd.storage.errors import WalDiskFullError
 from rusd.storage.wal import Wal
 
 _MAX_INLINE_SYNC_BYTES: Final = 8 << 10  # about 30 requests
@@ -160,7 +160,7 @@ class Replica:
         disables that. With several voters a commit need not wait for this disk, so the loop never
         does.
         """
-        self.disk_full_error: NoRoomError | None = None
+        self.disk_full_error: WalDiskFullError | None = None
         """The error while the WAL waits for disk space; otherwise None."""
         self.on_disk_full_change: list[Callable[[], None]] = []
         """Called when the WAL starts or stops waiting for disk space."""
@@ -382,7 +382,7 @@ class Replica:
             for callback in self.on_failure:
                 callback(error)
 
-    def _set_disk_full_error(self, error: NoRoomError | None) -> None:
+    def _set_disk_full_error(self, error: WalDiskFullError | None) -> None:
         self.disk_full_error = error
         for callback in self.on_disk_full_change:
             callback()

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from queue import Empty, SimpleQueue
 
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
-from rusd.storage.errors import NoRoomError
+from rusd.storage.errors import WalDiskFullError
 from rusd.storage.wal import Wal
 
 WalJob = Callable[[Wal], None]
@@ -28,7 +28,7 @@ class WalWriter:
         loop: AbstractEventLoop,
         on_failure: Callable[[Exception], None],
         after_sync: Callable[[], None] = lambda: None,
-        on_disk_full: Callable[[NoRoomError | None], None] = lambda _: None,
+        on_disk_full: Callable[[WalDiskFullError | None], None] = lambda _: None,
         environment: Environment = REAL_ENVIRONMENT,
     ) -> None:
         """All callbacks run on the event loop.
@@ -132,13 +132,13 @@ class WalWriter:
                 self._loop.call_soon_threadsafe(self._complete_jobs, done)
                 done = []
 
-    def _sync(self) -> NoRoomError | None:
+    def _sync(self) -> WalDiskFullError | None:
         """Fsyncs the WAL. If the disk is full, returns the error so that the caller can retry
         later.
         """
         try:
             self._wal.sync()
-        except NoRoomError as error:
+        except WalDiskFullError as error:
             return error
         return None
 

@@ -93,11 +93,11 @@ from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundJob
 from rusd.statemachine.lessor import Lessor
 from rusd.storage import quarantine
-from rusd.storage.datadir import keep_private, lock_directory, replace_file
-from rusd.storage.engine import SMALL, Engine
-from rusd.storage.format_version import claim, set_format
+from rusd.storage.datadir import lock_directory, replace_file, restrict_permissions
+from rusd.storage.engine import SMALL_DATABASE_BYTES, Engine
+from rusd.storage.format_version import ensure_format, set_format
 from rusd.storage.wal import Wal
-from rusd.storage.wal_dir import find_log, pair_log
+from rusd.storage.wal_dir import pair_wal_with_database, resolve_wal_directory
 from rusd.wire.grpc import Status
 
 if TYPE_CHECKING:
@@ -147,15 +147,15 @@ class Member:
         `limits` defaults to the values of the flags. `hooks` are used while it waits for peers, and
         `restart` says why the previous run in this process was closed.
 
-        Raises OSError, DamagedLogError, CorruptDataDirError, BootstrapError, ConfigError or
+        Raises OSError, CorruptWalError, CorruptDataDirError, BootstrapError, ConfigError or
         RestartError, after closing whatever it has opened.
         """
         data_dir, restart = Path(config.data_dir), restart or RestartRequest()
         keyring = load_keyring(config)  # before anything is created or joined
         with ExitStack() as opened:
             opened.callback(os.close, lock_directory(data_dir))
-            keep_private(data_dir, log)
-            older_format = claim(data_dir, environment.max_feature_level)
+            restrict_permissions(data_dir, log)
+            older_format = ensure_format(data_dir, environment.max_feature_level)
             if older_format is not None:
                 log.info("opened a data directory of an older format", format=older_format)
             forced_marker = data_dir / _FORCED_MARKER_FILE
@@ -178,14 +178,16 @@ class Member:
             ).run()
             force = force and identity is None
             if force or restart.resume or identity is not None:
-                quarantine.forget_divergence(data_dir)
+                quarantine.clear_divergence(data_dir)
             if identity is not None and identity.is_joining:
                 set_format(data_dir, 1)  # until a snapshot tells the cluster's feature level
-            engine = Engine(data_dir / "member", is_small=0 < config.quota_backend_bytes < SMALL)
+            engine = Engine(
+                data_dir / "member", is_small=0 < config.quota_backend_bytes < SMALL_DATABASE_BYTES
+            )
             opened.callback(engine.close)
             write_wal = environment.write if config.unsafe_no_fsync else environment.write_synced
             remover = environment.create_executor(1, "log-remover")
-            wal_dir = find_log(data_dir, config.wal_dir)
+            wal_dir = resolve_wal_directory(data_dir, config.wal_dir)
             wal = Wal(wal_dir, write_wal, remover, environment.disk_space)
             opened.callback(wal.close)
             if not config.force_new_cluster:
@@ -207,7 +209,7 @@ class Member:
                 level=environment.max_feature_level,
                 random=environment.random,
             )
-            pair_log(data_dir, config.wal_dir)
+            pair_wal_with_database(data_dir, config.wal_dir)
             if config.force_new_cluster:
                 replace_file(forced_marker, "")
             limits = limits or _proposal_limits(config)
@@ -270,7 +272,7 @@ class Member:
 
         # Raft and the peer connections.
         data_dir = Path(config.data_dir)
-        persisted = replace(recovered.raft_state, divergence=quarantine.kept_divergence(data_dir))
+        persisted = replace(recovered.raft_state, divergence=quarantine.read_divergence(data_dir))
         self.raw_node = raw = RawNode(self._raft_config(), persisted)
         self.headers = headers = ResponseHeaderCache(
             membership.cluster_id, membership.local_id, raw.term
@@ -447,7 +449,7 @@ class Member:
             replica,
             self.keyspace,
             self.alarms,
-            self.engine.size_of_present,
+            self.engine.live_size,
             config.quota_backend_bytes,
             self._log,
         )
@@ -544,7 +546,7 @@ class Member:
             partial(member_checks.check_history, self.raw_node, membership),
             partial(member_checks.check_checksums, self.corruption_reporter),
             partial(member_checks.check_quarantine, config),
-            partial(member_checks.check_disk, config, self.wal.syncs),
+            partial(member_checks.check_disk, config, self.wal.fsync_seconds),
             partial(member_checks.check_quota, self.quota_monitor),
             partial(
                 member_checks.check_compaction, config, self.keyspace, self.revision_times, now

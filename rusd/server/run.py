@@ -31,8 +31,8 @@ from rusd.runtime.syscalls import private_files
 from rusd.server.listeners import Listeners, StartupListeners, create_tracer, listen_for_peers
 from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.preload import preload, preload_for_flags
-from rusd.storage.errors import DamagedLogError
-from rusd.storage.format_version import is_etcds
+from rusd.storage.errors import CorruptWalError
+from rusd.storage.format_version import is_etcd_data_dir
 from rusd.tls.errors import TlsError
 from rusd.tls.listeners import open_tls
 from rusd.wire.fd_budget import raise_limit
@@ -59,7 +59,7 @@ def run(config: Config, on_ready: Callable[[], None] = lambda: None) -> int:
         preload_for_flags(config)
         with private_files():  # not the log, which monitoring may read as another user
             data_dir = Path(config.data_dir)
-            if is_etcds(data_dir):
+            if is_etcd_data_dir(data_dir):
                 from rusd.backup.etcd_import import (
                     convert_etcd_data_dir,  # here, because few starts need it
                 )
@@ -74,7 +74,7 @@ def run(config: Config, on_ready: Callable[[], None] = lambda: None) -> int:
                     gc.collect()
             return outcome
     except (
-        DamagedLogError,
+        CorruptWalError,
         CorruptDataDirError,
         BootstrapError,
         HashMismatchWithPeersError,

@@ -33,44 +33,44 @@ from typing import Final
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
 
-KEYSPACE: Final = "keyspace"
-_CHECKPOINT: Final = "checkpoint"
-_POINTER: Final = "CURRENT"
-_OTHERS: Final = 0o077
+KEYSPACE_DIR_PREFIX: Final = "keyspace"
+_CHECKPOINT_DIR_PREFIX: Final = "checkpoint"
+_CURRENT_FILE: Final = "CURRENT"
+_NON_OWNER_PERMISSIONS: Final = 0o077
 """The permission bits of the group and of other users."""
 
 
-def current(member: Path) -> Path:
+def current_database(member: Path) -> Path:
     """Returns the directory of the active database in the member directory `member`.
 
     Raises OSError if `CURRENT` names a directory that does not exist.
     """
-    pointer = member / _POINTER
+    pointer = member / _CURRENT_FILE
     if not pointer.exists():
-        return member / KEYSPACE
+        return member / KEYSPACE_DIR_PREFIX
     name = pointer.read_text(encoding="utf-8").strip()
-    folder = member / name
-    if not name.startswith(KEYSPACE) or "/" in name or not folder.is_dir():
+    directory = member / name
+    if not name.startswith(KEYSPACE_DIR_PREFIX) or "/" in name or not directory.is_dir():
         raise OSError(f"{pointer} names {name!r} as the database, but it does not exist")
-    return folder
+    return directory
 
 
-def make_current(folder: Path) -> None:
+def set_current_database(directory: Path) -> None:
     """Atomically and durably makes `directory` the active database.
 
     The caller must have synced the files in it. Raises OSError.
     """
-    member = folder.parent
-    sync_directory(folder)
+    member = directory.parent
+    sync_directory(directory)
     # The directory entry must be durable before `CURRENT` refers to it.
     sync_directory(member)
-    replace_file(member / _POINTER, f"{folder.name}\n")
+    replace_file(member / _CURRENT_FILE, f"{directory.name}\n")
 
 
 @contextmanager
-def checkpoint_folder(member: Path) -> Iterator[Path]:
+def temporary_checkpoint_dir(member: Path) -> Iterator[Path]:
     """Yields an unused path for a checkpoint in the member directory, and deletes it on exit."""
-    path = member / f"{_CHECKPOINT}-{secrets.token_hex(8)}"
+    path = member / f"{_CHECKPOINT_DIR_PREFIX}-{secrets.token_hex(8)}"
     try:
         yield path
     finally:
@@ -79,12 +79,12 @@ def checkpoint_folder(member: Path) -> Iterator[Path]:
 
 def remove_leftovers(member: Path) -> list[Path]:
     """Deletes the inactive databases and checkpoints that a crash left, and returns their paths."""
-    kept = current(member)
+    active = current_database(member)
     leftovers = [
         path
-        for pattern in (KEYSPACE + "*", _CHECKPOINT + "*")
+        for pattern in (KEYSPACE_DIR_PREFIX + "*", _CHECKPOINT_DIR_PREFIX + "*")
         for path in sorted(member.glob(pattern))
-        if path != kept
+        if path != active
     ]
     for path in leftovers:
         shutil.rmtree(path)
@@ -107,14 +107,14 @@ def lock_directory(data: Path) -> int:
     return lock
 
 
-def keep_private(data: Path, log: Logger) -> None:
+def restrict_permissions(data: Path, log: Logger) -> None:
     """Removes group and world permissions from the member's files, which a copy may have added.
 
     The mode of the data directory itself is left to the operator. As in etcd, a permissive one
     causes a warning.
     """
     mode = data.stat().st_mode
-    if mode & _OTHERS:
+    if mode & _NON_OWNER_PERMISSIONS:
         log.warn(
             "check file permission",
             error=f'directory "{data}" exist, but the permission is "{stat.filemode(mode)}". The '
@@ -124,8 +124,8 @@ def keep_private(data: Path, log: Logger) -> None:
     for path in (*data.glob("member"), *data.glob("member/**/*")):
         with suppress(OSError):  # another user's file, or a dangling symbolic link
             mode = stat.S_IMODE(path.stat().st_mode)
-            if mode & _OTHERS:
-                path.chmod(mode & ~_OTHERS)
+            if mode & _NON_OWNER_PERMISSIONS:
+                path.chmod(mode & ~_NON_OWNER_PERMISSIONS)
 
 
 def make_directory(path: Path) -> None:
@@ -143,12 +143,12 @@ def make_directory(path: Path) -> None:
 
 def replace_file(path: Path, text: str) -> None:
     """Atomically and durably replaces a file's contents. A crash leaves the old or the new text."""
-    unfinished = path.with_name(f"{path.name}.next")
-    with unfinished.open("w", encoding="utf-8") as file:
+    temporary = path.with_name(f"{path.name}.next")
+    with temporary.open("w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
         syscalls.sync(file.fileno())
-    unfinished.rename(path)
+    temporary.rename(path)
     sync_directory(path.parent)
 
 

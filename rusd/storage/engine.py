@@ -32,60 +32,60 @@ from rocksdict import (
 )
 
 from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, Backend
-from rusd.storage.datadir import checkpoint_folder, current, make_directory
+from rusd.storage.datadir import current_database, make_directory, temporary_checkpoint_dir
 from rusd.wire.fd_budget import database_files
 
 _MIB: Final = 1 << 20
-_BLOCK_CACHE: Final = 32 * _MIB
-_FILE: Final = 4 * _MIB
+_BLOCK_CACHE_BYTES: Final = 32 * _MIB
+_SST_FILE_BYTES: Final = 4 * _MIB
 """The size of memtables and of SST files.
 
 RocksDB syncs a file when it is complete, and a WAL fsync queues behind that: for 45 ms with 32 MiB
 files, on a disk that writes 780 MB/s.
 """
-_NEW_FILES: Final = 8
+_L0_COMPACTION_TRIGGER: Final = 8
 """The number of level-0 files that triggers a compaction into level 1."""
-_MOST_NEW_FILES: Final = 120
+_MAX_L0_SLOWDOWN_TRIGGER: Final = 120
 """RocksDB delays writes, and with them the event loop, at this number of level-0 files.
 
 A million puts create 85. A scan opens all of them, so the trigger is at most a quarter of the limit
 on open files.
 """
-_FEWEST_NEW_FILES: Final = 40
+_MIN_L0_SLOWDOWN_TRIGGER: Final = 40
 """The lower bound of the slowdown trigger, for processes that may open few files."""
-_FIRST_LEVEL: Final = 64 * _MIB
+_L1_TARGET_BYTES: Final = 64 * _MIB
 """The target size of level 1: twice the size of the level-0 files that are compacted at once."""
-_FINE_BLOCK: Final = 16 << 10
+_SMALL_ARENA_BLOCK_BYTES: Final = 16 << 10
 """The allocation unit of memtables in small databases, so that their size is known precisely.
 
 Other databases allocate 1 MiB at a time, because the process does not return small freed blocks to
 the operating system.
 """
-_REWRITE_DELAY: Final = 24 * 3600
+_BOTTOMMOST_COMPACTION_DELAY_S: Final = 24 * 3600
 """How long RocksDB waits before it compacts a file of the last level again.
 
 When a snapshot is released, RocksDB rewrites those files in case they have rows that only the
 snapshot could see. Without a delay, a startup or a scan caused all new data to be written twice.
 Within a day, compactions remove most of it (decision 0059).
 """
-SMALL: Final = 64 * _MIB
+SMALL_DATABASE_BYTES: Final = 64 * _MIB
 """The size below which a database counts as small.
 
 With a quota below this, a few MiB matter, so the database size is measured more precisely. With a
 database below this, the member defragments after each compaction.
 """
-_LAST: Final = b"\xff" * 16
+_KEY_AFTER_STATE_ROWS: Final = b"\xff" * 16
 """A key that sorts after all rows of the state table."""
-_POINTER: Final = "CURRENT"
+_CURRENT_FILE: Final = "CURRENT"
 """RocksDB's file with the name of the current MANIFEST."""
-_ERRORS: Final = "rocksdb.background-errors"
+_BACKGROUND_ERRORS_PROPERTY: Final = "rocksdb.background-errors"
 
 
 class Engine:
     """The open RocksDB database of one member. Methods raise OSError with RocksDB's message."""
 
     def __init__(
-        self, directory: Path, folder: Path | None = None, *, is_small: bool = False
+        self, member_dir: Path, database_dir: Path | None = None, *, is_small: bool = False
     ) -> None:
         """Opens or creates a database.
 
@@ -95,25 +95,26 @@ class Engine:
             is_small: Makes `size` precise to a few KiB instead of a few MiB.
         """
         self.is_small = is_small
-        self.path = current(directory) if folder is None else folder
-        make_directory(directory)
+        self.path = current_database(member_dir) if database_dir is None else database_dir
+        make_directory(member_dir)
         make_directory(self.path)
-        cache = Cache(_BLOCK_CACHE)
-        block = _FINE_BLOCK if is_small else 0
-        options = _options(cache, block)
+        cache = Cache(_BLOCK_CACHE_BYTES)
+        arena_block_bytes = _SMALL_ARENA_BLOCK_BYTES if is_small else 0
+        options = _column_family_options(cache, arena_block_bytes)
         options.create_if_missing(True)
         options.create_missing_column_families(True)
         # After a crash, all column families must be at the same applied index.
         options.set_atomic_flush(True)
         options.set_max_background_jobs(2)
-        options.set_env(_modest_threads())
+        options.set_env(_low_io_priority_env())
         options.set_bytes_per_sync(_MIB)
         options.set_keep_log_file_num(2)
         options.set_max_log_file_size(8 * _MIB)
         options.set_stats_dump_period_sec(0)
         options.set_max_open_files(database_files())
         families = {
-            name: _options(cache, block) for name in (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
+            name: _column_family_options(cache, arena_block_bytes)
+            for name in (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
         }
         # New history rows are short and spread over the whole key range. Leveled compaction would
         # merge each MiB of them with 64 MiB, which cost more CPU time than the rest of a put.
@@ -121,14 +122,14 @@ class Engine:
         # Overwriting keys in order creates level-0 files that do not overlap. RocksDB compacts each
         # of them separately with a whole level-1 file, so level-1 files are kept small.
         families[LATEST_TABLE].set_target_file_size_base(_MIB)
-        with _told(f"the database in {self.path} cannot be opened"):
+        with _as_os_error(f"the database in {self.path} cannot be opened"):
             self._db = Rdict(str(self.path), options, families)
             self.tables = Backend.from_db(self._db)
-            self._delay_rewrites(_REWRITE_DELAY)
-        self._overcome: dict[Path, int | None] = {}
+            self._set_bottommost_delay(_BOTTOMMOST_COMPACTION_DELAY_S)
+        self._errors_at_last_flush: dict[Path, int | None] = {}
         """For each database, its background error count at the last flush that succeeded anyway."""
-        self._beside_others = CompactOptions()
-        self._beside_others.set_exclusive_manual_compaction(False)
+        self._non_exclusive_compaction = CompactOptions()
+        self._non_exclusive_compaction.set_exclusive_manual_compaction(False)
 
     def flush(self) -> None:
         """Atomically writes the memtables of all column families to disk. Blocks, releasing the
@@ -139,27 +140,29 @@ class Engine:
         # `Rdict.flush` flushes only one column family. A checkpoint flushes all, but holds the GIL.
         # So compact an empty range: RocksDB first flushes all families (`atomic_flush`).
         db, path = self._db, self.path
-        errors = db.property_int_value(_ERRORS)
-        db.compact_range(_LAST, None, self._beside_others)
+        errors = db.property_int_value(_BACKGROUND_ERRORS_PROPERTY)
+        db.compact_range(_KEY_AFTER_STATE_ROWS, None, self._non_exclusive_compaction)
         # `compact_range` reports no errors. After a new one, it may have flushed nothing.
-        if db.property_int_value(_ERRORS) != self._overcome.get(path, 0):
+        if db.property_int_value(_BACKGROUND_ERRORS_PROPERTY) != self._errors_at_last_flush.get(
+            path, 0
+        ):
             self._flush_by_checkpoint(db, path)
-            self._overcome[path] = errors
+            self._errors_at_last_flush[path] = errors
 
-    def take(self, table: str, path: Path) -> None:
+    def ingest(self, table: str, path: Path) -> None:
         """Moves a file from `SstWriter` into a column family, overwriting rows with equal keys.
 
         Raises OSError.
         """
         options = IngestExternalFileOptions()
         options.set_move_files(True)
-        with _told(f"{path} cannot be ingested into the database"):
+        with _as_os_error(f"{path} cannot be ingested into the database"):
             self._db.get_column_family(table).ingest_external_file([str(path)], options)
 
     def _flush_by_checkpoint(self, db: Rdict, path: Path) -> None:
         """Flushes by creating a checkpoint, which reports errors but holds the GIL."""
         failure = f"the database in {path} could not be flushed"
-        with checkpoint_folder(path.parent) as checkpoint, _told(failure):
+        with temporary_checkpoint_dir(path.parent) as checkpoint, _as_os_error(failure):
             Checkpoint(db).create_checkpoint(str(checkpoint))
 
     def compact(self) -> None:
@@ -170,25 +173,27 @@ class Engine:
         """
         # Where space matters, rows that a read has pinned must not stay for a day. A database that
         # is still small is defragmented automatically, and keeps the delay for when it has grown.
-        if self._delay and (self.is_small or self.size() > SMALL):
+        if self._bottommost_delay_s and (self.is_small or self.size() > SMALL_DATABASE_BYTES):
             with suppress(Exception):  # a full disk must not prevent the defragmentation
-                self._delay_rewrites(0)
+                self._set_bottommost_delay(0)
         db, path = self._db, self.path
-        errors = db.property_int_value(_ERRORS)
-        for table in self._all():
+        errors = db.property_int_value(_BACKGROUND_ERRORS_PROPERTY)
+        for table in self._column_families():
             table.compact_range(None, None)
-        if db.property_int_value(_ERRORS) != errors:  # `compact_range` reports no error
+        if (
+            db.property_int_value(_BACKGROUND_ERRORS_PROPERTY) != errors
+        ):  # `compact_range` reports no error
             raise OSError(
                 f"the database in {path} could not be defragmented: check the free disk space, "
                 "and see the file LOG in that directory for the cause"
             )
 
-    def _delay_rewrites(self, seconds: int) -> None:
+    def _set_bottommost_delay(self, seconds: int) -> None:
         for table in (self.tables.latest, self.tables.events):
             table.set_options({"bottommost_file_compaction_delay": str(seconds)})
-        self._delay = seconds
+        self._bottommost_delay_s = seconds
 
-    def interrupt(self) -> None:
+    def cancel_background_work(self) -> None:
         """Cancels RocksDB's background work, including a running `compact`. Call it before
         `close`.
         """
@@ -201,35 +206,38 @@ class Engine:
         OSError.
         """
         self.flush()
-        with _told(f"cannot create a checkpoint of the database in {self.path}"):
+        with _as_os_error(f"cannot create a checkpoint of the database in {self.path}"):
             path.mkdir(mode=0o700)
             try:
-                _link(Path(self._db.path()), path)
+                _link_checkpoint(Path(self._db.path()), path)
             except OSError:
                 # Without hard links, fall back to RocksDB's checkpoint. It copies the files, but
                 # holds the GIL until all I/O is done.
                 shutil.rmtree(path)
                 Checkpoint(self._db).create_checkpoint(str(path))
 
-    def exchange(self, other: "Engine") -> None:
+    def swap_database(self, other: "Engine") -> None:
         """Swaps databases with another engine. In-flight reads finish on the old database."""
         self._db, other._db = other._db, self._db
         self.path, other.path = other.path, self.path
         self.tables, other.tables = other.tables, self.tables
-        self._delay, other._delay = other._delay, self._delay
+        self._bottommost_delay_s, other._bottommost_delay_s = (
+            other._bottommost_delay_s,
+            self._bottommost_delay_s,
+        )
 
     def size(self) -> int:
         """Returns the total size of all SST files and memtables, in bytes."""
-        return self._sum("rocksdb.total-sst-files-size") + self._sum(
+        return self._sum_property("rocksdb.total-sst-files-size") + self._sum_property(
             "rocksdb.cur-size-all-mem-tables"
         )
 
-    def size_of_present(self) -> int:
+    def live_size(self) -> int:
         """Returns the size in bytes that counts against the quota.
 
         Unlike `size`, it excludes files that a defragmentation has replaced or is still writing.
         """
-        return self._sum("rocksdb.live-sst-files-size") + self._sum(
+        return self._sum_property("rocksdb.live-sst-files-size") + self._sum_property(
             "rocksdb.cur-size-all-mem-tables"
         )
 
@@ -237,10 +245,10 @@ class Engine:
         """Returns an estimate of the size after a defragmentation, in bytes."""
         return min(
             self.size(),
-            self._sum("rocksdb.estimate-live-data-size")
+            self._sum_property("rocksdb.estimate-live-data-size")
             # RocksDB's estimate omits level-0 files whose key range overlaps that of newer ones.
-            + sum(map(_new_files, self._all()))
-            + self._sum("rocksdb.cur-size-all-mem-tables"),
+            + sum(map(_level0_bytes, self._column_families()))
+            + self._sum_property("rocksdb.cur-size-all-mem-tables"),
         )
 
     def close(self) -> None:
@@ -255,26 +263,26 @@ class Engine:
             self.flush()
         except OSError:
             self._db.cancel_all_background(wait=True)
-        for table in self._all():
+        for table in self._column_families():
             with suppress(Exception):  # the table is closed even if that flush fails
                 table.close()
 
-    def _sum(self, name: str) -> int:
-        return sum(table.property_int_value(name) or 0 for table in self._all())
+    def _sum_property(self, name: str) -> int:
+        return sum(table.property_int_value(name) or 0 for table in self._column_families())
 
-    def _all(self) -> tuple[Rdict, ...]:
+    def _column_families(self) -> tuple[Rdict, ...]:
         tables = self.tables
         return tables.state, tables.latest, tables.events, tables.history
 
 
-def _new_files(table: Rdict) -> int:
+def _level0_bytes(table: Rdict) -> int:
     """Returns the size of a column family's level-0 files in bytes, rounded to a MiB."""
     lines = (table.property_value("rocksdb.levelstats") or "").splitlines()
     sizes = {level: int(size) for level, _, size in (line.split() for line in lines[2:] if line)}
     return sizes.get("0", 0) * _MIB
 
 
-def _link(database: Path, copy: Path) -> None:
+def _link_checkpoint(database: Path, copy: Path) -> None:
     """Hard-links the SST files of an open database into `copy`, and copies its MANIFEST.
 
     RocksDB appends to the MANIFEST after it completes a file and before it deletes one. So if the
@@ -283,19 +291,19 @@ def _link(database: Path, copy: Path) -> None:
     """
     linked = set[str]()
     while True:
-        manifest, size = _manifest(database)
+        manifest, size = _current_manifest(database)
         for name in {file.name for file in database.glob("*.sst")} - linked:
             with suppress(FileNotFoundError):
                 os.link(database / name, copy / name)
                 linked.add(name)
-        if _manifest(database) == (manifest, size):
+        if _current_manifest(database) == (manifest, size):
             break
     with (database / manifest).open("rb") as source:
         (copy / manifest).write_bytes(source.read(size))
-    (copy / _POINTER).write_text(f"{manifest}\n")
+    (copy / _CURRENT_FILE).write_text(f"{manifest}\n")
 
 
-def prune(copy: Path, state: Rdict) -> None:
+def prune_checkpoint(copy: Path, state: Rdict) -> None:
     """Deletes the SST files of a checkpoint that its MANIFEST does not list.
 
     `state` is the checkpoint's state table, from `open_state_table`.
@@ -306,17 +314,17 @@ def prune(copy: Path, state: Rdict) -> None:
             file.unlink()
 
 
-def _manifest(folder: Path) -> tuple[str, int]:
+def _current_manifest(directory: Path) -> tuple[str, int]:
     """Returns the file name and the size of a database's current MANIFEST."""
     missing = None
-    while (name := (folder / _POINTER).read_text(errors="replace").strip()) != missing:
+    while (name := (directory / _CURRENT_FILE).read_text(errors="replace").strip()) != missing:
         with suppress(FileNotFoundError):  # RocksDB has switched to a new MANIFEST
-            return name, (folder / name).stat().st_size
+            return name, (directory / name).stat().st_size
         missing = name
-    raise OSError(f"{folder / _POINTER} names {name!r}, which does not exist")
+    raise OSError(f"{directory / _CURRENT_FILE} names {name!r}, which does not exist")
 
 
-class SortedFile:
+class SstWriter:
     """Writes one or more rows, in key order, to an SST file for `Engine.ingest`.
 
     Ingestion spares RocksDB from logging, buffering and sorting the rows. Methods raise OSError
@@ -324,9 +332,9 @@ class SortedFile:
     """
 
     def __init__(self, path: Path) -> None:
-        self._failure = f"{path} cannot be written"
-        self._writer = SstFileWriter(_options(Cache(0)))
-        with _told(self._failure):
+        self._error_prefix = f"{path} cannot be written"
+        self._writer = SstFileWriter(_column_family_options(Cache(0)))
+        with _as_os_error(self._error_prefix):
             self._writer.open(str(path))
 
     def write(self, rows: list[tuple[bytes, bytes | None]]) -> None:
@@ -334,7 +342,7 @@ class SortedFile:
         deletion.
         """
         writer = self._writer
-        with _told(self._failure):
+        with _as_os_error(self._error_prefix):
             for key, value in rows:
                 if value is None:
                     del writer[key]
@@ -343,45 +351,45 @@ class SortedFile:
 
     def finish(self) -> None:
         """Completes the file and syncs it."""
-        with _told(self._failure):
+        with _as_os_error(self._error_prefix):
             self._writer.finish()
 
 
 @contextmanager
-def _told(failure: str) -> Iterator[None]:
+def _as_os_error(prefix: str) -> Iterator[None]:
     """Converts any error of rocksdict, which has no exception classes, into an OSError."""
     try:
         yield
     except Exception as error:
-        raise OSError(f"{failure}: {error}") from error
+        raise OSError(f"{prefix}: {error}") from error
 
 
 @contextmanager
-def state_table(path: Path) -> Iterator[Rdict]:
+def open_state_table(path: Path) -> Iterator[Rdict]:
     """Opens the state table of a checkpoint, or of another idle database, read-only.
 
     Opening holds the GIL for 20 us per file. Raises OSError.
     """
-    options = _reading()
+    options = _base_options()
     options.set_max_open_files(16)  # by default, RocksDB opens all files immediately
-    with _opened_to_read(path, options) as db:
+    with _open_db_read_only(path, options) as db:
         yield db
 
 
 @contextmanager
-def tables_of(path: Path) -> Iterator[Backend]:
+def open_read_only(path: Path) -> Iterator[Backend]:
     """Opens all column families of a checkpoint, or of another idle database, read-only.
 
     Raises OSError.
     """
-    with _opened_to_read(path, _reading()) as db:
+    with _open_db_read_only(path, _base_options()) as db:
         yield Backend.from_db(db)
 
 
 @contextmanager
-def _opened_to_read(path: Path, options: Options) -> Iterator[Rdict]:
-    families = dict.fromkeys((LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE), _reading())
-    with _told(f"the database in {path} cannot be opened"):
+def _open_db_read_only(path: Path, options: Options) -> Iterator[Rdict]:
+    families = dict.fromkeys((LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE), _base_options())
+    with _as_os_error(f"the database in {path} cannot be opened"):
         db = Rdict(str(path), options, families, AccessType.read_only())
     try:
         yield db
@@ -391,10 +399,10 @@ def _opened_to_read(path: Path, options: Options) -> Iterator[Rdict]:
 
 def has_database(path: Path) -> bool:
     """Returns whether RocksDB has created a database in a directory."""
-    return (path / _POINTER).exists()
+    return (path / _CURRENT_FILE).exists()
 
 
-def destroy(path: Path) -> bool:
+def destroy_database(path: Path) -> bool:
     """Deletes a database unless it is open in this process. Returns whether it is gone."""
     try:
         Rdict.destroy(str(path))
@@ -403,7 +411,7 @@ def destroy(path: Path) -> bool:
     return True
 
 
-def _modest_threads() -> Env:
+def _low_io_priority_env() -> Env:
     """Returns an environment whose background threads yield I/O priority to WAL fsyncs.
 
     Their CPU priority is not lowered, because writes eventually wait for them (decision 0060).
@@ -414,7 +422,7 @@ def _modest_threads() -> Env:
     return env
 
 
-def _reading() -> Options:
+def _base_options() -> Options:
     options = Options(raw_mode=True)
     # Use the kernel's readahead for scans. With a cold cache it is up to twice as fast as RocksDB's
     # own, and point reads are not affected.
@@ -422,22 +430,24 @@ def _reading() -> Options:
     return options
 
 
-def _options(cache: Cache, block: int = 0) -> Options:
+def _column_family_options(cache: Cache, arena_block_bytes: int = 0) -> Options:
     """Returns a column family's options. Memtables allocate `arena_block_bytes` at a time; 0
     selects RocksDB's default.
     """
-    options = _reading()
-    options.set_write_buffer_size(_FILE)
-    options.set_arena_block_size(block)
+    options = _base_options()
+    options.set_write_buffer_size(_SST_FILE_BYTES)
+    options.set_arena_block_size(arena_block_bytes)
     options.set_max_write_buffer_number(16)
-    options.set_target_file_size_base(_FILE)
+    options.set_target_file_size_base(_SST_FILE_BYTES)
     options.set_target_file_size_multiplier(2)  # per level, so that a large database has few files
-    options.set_max_bytes_for_level_base(_FIRST_LEVEL)
-    options.set_level_zero_file_num_compaction_trigger(_NEW_FILES)
-    options.set_max_compaction_bytes(25 * _FILE)  # RocksDB's default for this file size
-    most = max(_FEWEST_NEW_FILES, min(database_files() // 4, _MOST_NEW_FILES))
-    options.set_level_zero_slowdown_writes_trigger(most)
-    options.set_level_zero_stop_writes_trigger(2 * most)
+    options.set_max_bytes_for_level_base(_L1_TARGET_BYTES)
+    options.set_level_zero_file_num_compaction_trigger(_L0_COMPACTION_TRIGGER)
+    options.set_max_compaction_bytes(25 * _SST_FILE_BYTES)  # RocksDB's default for this file size
+    slowdown_trigger = max(
+        _MIN_L0_SLOWDOWN_TRIGGER, min(database_files() // 4, _MAX_L0_SLOWDOWN_TRIGGER)
+    )
+    options.set_level_zero_slowdown_writes_trigger(slowdown_trigger)
+    options.set_level_zero_stop_writes_trigger(2 * slowdown_trigger)
     options.set_compression_type(DBCompressionType.lz4())
     blocks = BlockBasedOptions()
     blocks.set_block_cache(cache)

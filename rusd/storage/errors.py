@@ -3,16 +3,16 @@
 from pathlib import Path
 
 
-class NoRoomError(OSError):
+class WalDiskFullError(OSError):
     """The disk has too little free space for a new WAL segment.
 
     Nothing was written and the pending frame is kept, so it is safe to call `Wal.sync` again.
     """
 
 
-class DamagedLogError(Exception):
+class CorruptWalError(Exception):
     """The WAL is corrupt in a way that a torn write at its tail does not explain."""
 
-    def __init__(self, path: Path, offset: int, what: str) -> None:
-        super().__init__(f"the WAL is corrupt: {what} in {path} at byte {offset}")
+    def __init__(self, path: Path, offset: int, reason: str) -> None:
+        super().__init__(f"the WAL is corrupt: {reason} in {path} at byte {offset}")
         self.path, self.offset = path, offset

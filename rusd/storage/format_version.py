@@ -19,9 +19,9 @@ import rusd
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.datadir import replace_file
 
-_FIRST: Final = 2
+_FORMAT_OF_LEVEL_1: Final = 2
 """The format of feature level 1, which is that of rusd 0.1.0."""
-_FILE: Final = "FORMAT"
+_FORMAT_FILE: Final = "FORMAT"
 
 
 class EtcdDataError(OSError):
@@ -35,7 +35,7 @@ class EtcdDataError(OSError):
         )
 
 
-def claim(data: Path, level: int = MAX_FEATURE_LEVEL) -> int | None:
+def ensure_format(data: Path, level: int = MAX_FEATURE_LEVEL) -> int | None:
     """Checks that a rusd with feature level `level` can read `data`, and initializes its format.
 
     A new directory gets the format of `level`, and one that predates 0.1.0 gets that of 0.1.0. The
@@ -48,14 +48,14 @@ def claim(data: Path, level: int = MAX_FEATURE_LEVEL) -> int | None:
         OSError: A newer rusd wrote the directory, or etcd did (`rusd.backup.etcd_import` must
             convert it first). Nothing was changed.
     """
-    found = _found(data)
+    found = _read_format(data)
     if found is None:
         set_format(data, level)
-    elif found < _FIRST:
+    elif found < _FORMAT_OF_LEVEL_1:
         set_format(data, 1)
         return found
     elif found > _format_of(level):
-        made_by = _made_by(data) or "a newer rusd"
+        made_by = _read_program(data) or "a newer rusd"
         raise OSError(
             f"the data directory {data} has format {found}, made by {made_by}; "
             f"this is rusd {rusd.__version__}, which reads up to format {_format_of(level)}"
@@ -66,38 +66,40 @@ def claim(data: Path, level: int = MAX_FEATURE_LEVEL) -> int | None:
 def set_format(data: Path, level: int) -> None:
     """Durably sets a data directory's format to that of a feature level."""
     text = f"format {_format_of(level)}\nprogram rusd {rusd.__version__}\n"
-    replace_file(data / _FILE, text)
+    replace_file(data / _FORMAT_FILE, text)
 
 
 def raise_format(data: Path, level: int) -> None:
     """Like `set_format`, but does nothing if the directory's format is already as high."""
-    if (_found(data) or 0) < _format_of(level):
+    if (_read_format(data) or 0) < _format_of(level):
         set_format(data, level)
 
 
-def is_etcds(data: Path) -> bool:
+def is_etcd_data_dir(data: Path) -> bool:
     """Returns whether `data` is a data directory of etcd. Costs one `stat` for one of rusd."""
-    return (data / "member" / "snap" / "db").exists() and not (data / _FILE).exists()
+    return (data / "member" / "snap" / "db").exists() and not (data / _FORMAT_FILE).exists()
 
 
 def _format_of(level: int) -> int:
-    return _FIRST - 1 + level
+    return _FORMAT_OF_LEVEL_1 - 1 + level
 
 
-def _found(data: Path) -> int | None:
+def _read_format(data: Path) -> int | None:
     """Returns a data directory's format, or None for a new one. Raises OSError."""
     try:
-        text = (data / _FILE).read_text(encoding="utf-8", errors="replace")
+        text = (data / _FORMAT_FILE).read_text(encoding="utf-8", errors="replace")
     except FileNotFoundError:
-        if is_etcds(data):
+        if is_etcd_data_dir(data):
             raise EtcdDataError(data, "it was not converted") from None
         return 0 if (data / "member").exists() else None
     matched = re.match(r"format ([0-9]{1,9})\n", text)
     if matched is None:
-        raise OSError(f"{data / _FILE} is corrupt: it has no valid format version")
+        raise OSError(f"{data / _FORMAT_FILE} is corrupt: it has no valid format version")
     return int(matched[1])
 
 
-def _made_by(data: Path) -> str:
-    matched = re.search(r"^program (.{1,100})$", (data / _FILE).read_text(errors="replace"), re.M)
+def _read_program(data: Path) -> str:
+    matched = re.search(
+        r"^program (.{1,100})$", (data / _FORMAT_FILE).read_text(errors="replace"), re.M
+    )
     return matched[1] if matched else ""

@@ -18,15 +18,15 @@ import google_crc32c
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.encoding import varint_at
 
-STATE: Final = "default"
+STATE_COLUMN_FAMILY: Final = "default"
 """RocksDB's name for the column family of the state table."""
 KEY_SUFFIX_BYTES: Final = 8
 """RocksDB appends the row's type (1) and sequence number (7) to each key."""
 
 _BLOCK_BYTES: Final = 32 << 10
-_HEADER: Final = struct.Struct("<IHB")
+_FRAGMENT_HEADER: Final = struct.Struct("<IHB")
 """The header of a record fragment: masked CRC-32C of type and data, data length, type."""
-_FULL, _LAST = 1, 4
+_FULL_FRAGMENT, _LAST_FRAGMENT = 1, 4
 _CRC_MASK_DELTA: Final = 0xA282EAD8
 _END_OF_FILE_FIELDS: Final = 1
 
@@ -45,7 +45,7 @@ class _Tag(IntEnum):
 
 _NUMBER_TAGS: Final = frozenset((2, 3, 4, 9, 10, 203))
 """Tags of fields that hold one varint and are ignored here, such as the next file number."""
-_IGNORABLE: Final = 1 << 13
+_IGNORABLE_TAG_BIT: Final = 1 << 13
 """Set in the tags of fields with a length prefix that older readers may skip."""
 
 
@@ -98,37 +98,43 @@ class _FileSet:
     def __init__(self) -> None:
         self.live: dict[int, LiveFile] = {}
         self.has_records = False
-        self._tables = {0: STATE}
+        self._tables = {0: STATE_COLUMN_FAMILY}
         self._pending: list[tuple[int, LiveFile | None]] = []
         """Changes of an atomic group, which take effect only with its last record."""
 
     def apply(self, record: bytes) -> None:
-        fields, family, remaining, name = _Fields(record), 0, 0, None
+        fields, family, remaining, name = _FieldReader(record), 0, 0, None
         added: list[tuple[int, int, int, bytes, bytes, int, int]] = []
         while fields.position < len(record):
-            tag = fields.number()
+            tag = fields.read_varint()
             if tag == _Tag.NEW_FILE:
-                level, number, size = fields.number(), fields.number(), fields.number()
-                first, last = (fields.string()[:-KEY_SUFFIX_BYTES] for _ in range(2))
-                added.append((number, level, size, first, last, fields.number(), fields.number()))
-                while fields.number() != _END_OF_FILE_FIELDS:
-                    fields.string()
+                level, number, size = (
+                    fields.read_varint(),
+                    fields.read_varint(),
+                    fields.read_varint(),
+                )
+                first, last = (fields.read_bytes()[:-KEY_SUFFIX_BYTES] for _ in range(2))
+                added.append(
+                    (number, level, size, first, last, fields.read_varint(), fields.read_varint())
+                )
+                while fields.read_varint() != _END_OF_FILE_FIELDS:
+                    fields.read_bytes()
             elif tag == _Tag.DELETED_FILE:
-                fields.number()  # its level
-                self._pending.append((fields.number(), None))
+                fields.read_varint()  # its level
+                self._pending.append((fields.read_varint(), None))
             elif tag == _Tag.FAMILY:
-                family = fields.number()
+                family = fields.read_varint()
             elif tag == _Tag.FAMILY_ADD:
-                name = fields.string().decode()
+                name = fields.read_bytes().decode()
             elif tag == _Tag.ATOMIC_GROUP:
-                remaining = fields.number()
+                remaining = fields.read_varint()
             elif tag == _Tag.COMPACT_CURSOR:
-                fields.number()
-                fields.string()
+                fields.read_varint()
+                fields.read_bytes()
             elif tag in _NUMBER_TAGS:
-                fields.number()
-            elif tag == _Tag.COMPARATOR or tag & _IGNORABLE:
-                fields.string()
+                fields.read_varint()
+            elif tag == _Tag.COMPARATOR or tag & _IGNORABLE_TAG_BIT:
+                fields.read_bytes()
             else:
                 raise OSError(f"the MANIFEST has a field with the unsupported tag {tag}")
         if name is not None:
@@ -149,18 +155,18 @@ class _FileSet:
         self.has_records = True
 
 
-class _Fields:
+class _FieldReader:
     """A cursor over the varints and length-prefixed strings of one record."""
 
     def __init__(self, record: bytes) -> None:
         self._record, self.position = record, 0
 
-    def number(self) -> int:
+    def read_varint(self) -> int:
         number, self.position = varint_at(self._record, self.position, 10)
         return number
 
-    def string(self) -> bytes:
-        size = self.number()
+    def read_bytes(self) -> bytes:
+        size = self.read_varint()
         self.position += size
         return self._record[self.position - size : self.position]
 
@@ -171,25 +177,27 @@ def _records(path: Path) -> Iterator[bytes]:
     with path.open("rb") as file:
         while block := file.read(_BLOCK_BYTES):
             position = 0
-            while position + _HEADER.size <= len(block):
-                checksum, size, kind = _HEADER.unpack_from(block, position)
-                end = position + _HEADER.size + size
-                checked = block[position + _HEADER.size - 1 : end]
-                if len(block) < end <= _BLOCK_BYTES and not _has_prefix_with(checksum, checked):
+            while position + _FRAGMENT_HEADER.size <= len(block):
+                checksum, size, kind = _FRAGMENT_HEADER.unpack_from(block, position)
+                end = position + _FRAGMENT_HEADER.size + size
+                checked = block[position + _FRAGMENT_HEADER.size - 1 : end]
+                if len(block) < end <= _BLOCK_BYTES and not _has_prefix_with_checksum(
+                    checksum, checked
+                ):
                     return
-                if end > len(block) or _masked(google_crc32c.value(checked)) != checksum:
+                if end > len(block) or _mask_crc(google_crc32c.value(checked)) != checksum:
                     offset = file.tell() - len(block) + position
                     raise CorruptBackendError(
                         f"Corruption: record checksum mismatch in {path} offset {offset}"
                     )
                 fragments.append(checked[1:])
-                if kind in (_FULL, _LAST):
+                if kind in (_FULL_FRAGMENT, _LAST_FRAGMENT):
                     yield b"".join(fragments)
                     fragments.clear()
                 position = end
 
 
-def _has_prefix_with(checksum: int, data: bytes) -> bool:
+def _has_prefix_with_checksum(checksum: int, data: bytes) -> bool:
     """Returns whether a prefix of `data` has the checksum.
 
     If so, a fragment that seems truncated is in fact complete, and its length field is corrupt.
@@ -197,10 +205,10 @@ def _has_prefix_with(checksum: int, data: bytes) -> bool:
     crc = 0
     for position in range(len(data)):
         crc = google_crc32c.extend(crc, data[position : position + 1])
-        if _masked(crc) == checksum:
+        if _mask_crc(crc) == checksum:
             return True
     return False
 
 
-def _masked(crc: int) -> int:
+def _mask_crc(crc: int) -> int:
     return ((crc >> 15 | crc << 17) + _CRC_MASK_DELTA) & 0xFFFFFFFF

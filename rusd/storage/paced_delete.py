@@ -12,9 +12,9 @@ from typing import Final
 
 from rusd.storage.datadir import sync_directory
 
-_STEP: Final = 2 << 20
+_STEP_BYTES: Final = 2 << 20
 """The amount freed per step. It takes 1 ms, whereas 64 MiB at once take 35 ms."""
-_MOST_REST: Final = 0.01
+_MAX_PAUSE_S: Final = 0.01
 """The longest pause between steps: during a disk stall, the deletion may have become urgent."""
 
 
@@ -33,22 +33,22 @@ def remove_in_steps(path: Path, is_urgent: Callable[[], bool]) -> None:
         # A crash must not leave a truncated file under its name.
         sync_directory(path.parent)
         if descriptor is not None:
-            _free(descriptor, is_urgent)
+            _truncate_in_steps(descriptor, is_urgent)
     finally:
         if descriptor is not None:
             os.close(descriptor)
 
 
-def _free(descriptor: int, is_urgent: Callable[[], bool]) -> None:
+def _truncate_in_steps(descriptor: int, is_urgent: Callable[[], bool]) -> None:
     status = os.fstat(descriptor)
     if status.st_nlink:  # the file has another hard link, for example from `cp -l`
         return
-    for size in range(status.st_size - _STEP, 0, -_STEP):
+    for size in range(status.st_size - _STEP_BYTES, 0, -_STEP_BYTES):
         if is_urgent():
             return
-        began = monotonic()
+        started_at = monotonic()
         try:
             os.ftruncate(descriptor, size)
         except OSError:  # this can fail on a full disk; closing the file also frees it
             return
-        sleep(min(monotonic() - began, _MOST_REST))
+        sleep(min(monotonic() - started_at, _MAX_PAUSE_S))

@@ -28,28 +28,28 @@ from xxhash import xxh3_64, xxh3_64_intdigest
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.encoding import varint, varint_at
 
-RANGE_DELETIONS: Final = b"rocksdb.range_del"
-PROPERTIES: Final = b"rocksdb.properties"
+RANGE_DELETIONS_BLOCK: Final = b"rocksdb.range_del"
+PROPERTIES_BLOCK: Final = b"rocksdb.properties"
 
 _FOOTER: Final = struct.Struct("<B40sIQ")
 _XXH3, _FORMAT_VERSION, _MAGIC = 4, 5, 0x88E241B785F4CFF7
-_TRAILER: Final = struct.Struct("<BI")
+_BLOCK_TRAILER: Final = struct.Struct("<BI")
 _UNCOMPRESSED, _LZ4 = 0, 4
 _COMPRESSION_TYPE: Final = re.compile(b"[\0\4]")
 _TYPE_MULTIPLIER: Final = 0x6B9083D9
 """RocksDB mixes the compression type into the checksum with this factor."""
-_READ_BYTES: Final = 1 << 20
+_READAHEAD_BYTES: Final = 1 << 20
 """The read size. Each read releases the GIL, and a busy event loop is slow to return it."""
 
 
-class Handle(NamedTuple):
+class SstBlockHandle(NamedTuple):
     """The position of a block's contents in its file."""
 
     offset: int
     size: int
 
 
-class TableFile:
+class SstFile:
     """An open table file. All methods raise CorruptBackendError for corrupt contents, or OSError."""
 
     def __init__(self, path: Path, descriptor: int) -> None:
@@ -57,7 +57,7 @@ class TableFile:
         self.size = os.fstat(descriptor).st_size
         self._buffer, self._buffer_offset = memoryview(b""), 0
 
-    def footer(self) -> tuple[Handle, Handle]:
+    def footer(self) -> tuple[SstBlockHandle, SstBlockHandle]:
         """Returns the handles of the metaindex block and of the index block."""
         offset = max(0, self.size - _FOOTER.size)
         checksum_type, handles, version, magic = _FOOTER.unpack(self._read(offset, _FOOTER.size))
@@ -65,18 +65,18 @@ class TableFile:
             metaindex, position = _handle_at(handles, 0)
             index, _ = _handle_at(handles, position)
         except IndexError:
-            raise self._corrupt("invalid footer", offset) from None
+            raise self._corruption_error("invalid footer", offset) from None
         is_exact = handles == b"".join(map(varint, (*metaindex, *index))).ljust(len(handles), b"\0")
         if (checksum_type, version, magic) != (_XXH3, _FORMAT_VERSION, _MAGIC) or not is_exact:
-            raise self._corrupt("invalid footer", offset)
+            raise self._corruption_error("invalid footer", offset)
         return metaindex, index
 
-    def meta_blocks(self) -> dict[bytes, Handle]:
+    def meta_blocks(self) -> dict[bytes, SstBlockHandle]:
         """Returns the handles of the meta blocks, by name."""
         metaindex = self.block(self.footer()[0])
-        return {name: _handle_at(value, 0)[0] for name, value in entries(metaindex)}
+        return {name: _handle_at(value, 0)[0] for name, value in block_entries(metaindex)}
 
-    def data_blocks(self) -> Iterator[tuple[bytes, Handle]]:
+    def data_blocks(self) -> Iterator[tuple[bytes, SstBlockHandle]]:
         """Yields each data block's index key, which is not less than its last key, and handle."""
         index = self.block(self.footer()[1])
         position, end = 0, _entries_end(index)
@@ -87,7 +87,7 @@ class TableFile:
             handle, position = _handle_at(index, position + length)
             yield key, handle
 
-    def find_block(self, offset: int, limit_bytes: int) -> Handle | None:
+    def find_block(self, offset: int, limit_bytes: int) -> SstBlockHandle | None:
         """Finds the block at `offset` without the index, by trying each end against the checksum.
 
         Returns None if no intact block of up to `limit_bytes` starts there.
@@ -96,23 +96,25 @@ class TableFile:
         while size < min(limit_bytes, self.size - offset):
             size = min(max(4 * size, 16 << 10), self.size - offset)
             data, digest, hashed = self._read(offset, size), xxh3_64(), 0
-            for match in _COMPRESSION_TYPE.finditer(data, 1, max(0, size - _TRAILER.size + 1)):
+            for match in _COMPRESSION_TYPE.finditer(
+                data, 1, max(0, size - _BLOCK_TRAILER.size + 1)
+            ):
                 digest.update(data[hashed : match.start()])
                 hashed = match.start()
-                if _matches(digest.intdigest(), data, hashed):
-                    return Handle(offset, hashed)
+                if _checksum_matches(digest.intdigest(), data, hashed):
+                    return SstBlockHandle(offset, hashed)
         return None
 
-    def verified(self, handle: Handle) -> memoryview:
+    def read_verified(self, handle: SstBlockHandle) -> memoryview:
         """Returns a block as it is stored, with its trailer, after verifying its checksum."""
-        stored = self._read(handle.offset, handle.size + _TRAILER.size)
-        if not _matches(xxh3_64_intdigest(stored[: handle.size]), stored, handle.size):
-            raise self._corrupt("block checksum mismatch", handle.offset)
+        stored = self._read(handle.offset, handle.size + _BLOCK_TRAILER.size)
+        if not _checksum_matches(xxh3_64_intdigest(stored[: handle.size]), stored, handle.size):
+            raise self._corruption_error("block checksum mismatch", handle.offset)
         return stored
 
-    def block(self, handle: Handle) -> bytes:
+    def block(self, handle: SstBlockHandle) -> bytes:
         """Returns a block's contents, verified and decompressed."""
-        stored = self.verified(handle)
+        stored = self.read_verified(handle)
         contents, compression = bytes(stored[: handle.size]), stored[handle.size]
         if compression not in (_UNCOMPRESSED, _LZ4):
             raise OSError(f"{self.path} uses the unsupported compression type {compression}")
@@ -122,13 +124,16 @@ class TableFile:
         start = offset - self._buffer_offset
         if start < 0 or start + size > len(self._buffer):
             if offset + size > self.size:
-                raise self._corrupt("block beyond the end of the file", offset)
+                raise self._corruption_error("block beyond the end of the file", offset)
             self._buffer = memoryview(self._read_ahead(offset, size))
             self._buffer_offset, start = offset, 0
         return self._buffer[start : start + size]
 
     def _read_ahead(self, offset: int, size: int) -> bytes:
-        for attempt in (max(size, _READ_BYTES), size):  # the bad sector may be in a later block
+        for attempt in (
+            max(size, _READAHEAD_BYTES),
+            size,
+        ):  # the bad sector may be in a later block
             try:
                 data = os.pread(self._descriptor, attempt, offset)
             except OSError as error:
@@ -137,26 +142,26 @@ class TableFile:
             else:
                 if len(data) >= size:
                     return data
-        raise self._corrupt("unreadable sector", offset)
+        raise self._corruption_error("unreadable sector", offset)
 
-    def _corrupt(self, reason: str, offset: int) -> CorruptBackendError:
+    def _corruption_error(self, reason: str, offset: int) -> CorruptBackendError:
         return CorruptBackendError(f"Corruption: {reason} in {self.path} offset {offset}")
 
 
 @contextmanager
-def open_table(path: Path) -> Iterator[TableFile]:
+def open_sst(path: Path) -> Iterator[SstFile]:
     """Opens a table file. Raises CorruptBackendError if it is missing, and OSError."""
     try:
         descriptor = os.open(path, os.O_RDONLY)
     except FileNotFoundError:
         raise CorruptBackendError(f"Corruption: the table file {path} is missing") from None
     try:
-        yield TableFile(path, descriptor)
+        yield SstFile(path, descriptor)
     finally:
         os.close(descriptor)
 
 
-def entries(block: bytes) -> Iterator[tuple[bytes, bytes]]:
+def block_entries(block: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yields the keys and values in the contents of any block but an index or a filter."""
     key, position, end = b"", 0, _entries_end(block)
     while position < end:
@@ -176,14 +181,14 @@ def _entries_end(block: bytes) -> int:
     return len(block) - 4 * (int.from_bytes(block[-4:], "little") + 1)
 
 
-def _handle_at(data: bytes, position: int) -> tuple[Handle, int]:
+def _handle_at(data: bytes, position: int) -> tuple[SstBlockHandle, int]:
     offset, position = varint_at(data, position)
     size, position = varint_at(data, position)
-    return Handle(offset, size), position
+    return SstBlockHandle(offset, size), position
 
 
-def _matches(digest: int, data: memoryview, trailer_offset: int) -> bool:
-    compression, checksum = _TRAILER.unpack_from(data, trailer_offset)
+def _checksum_matches(digest: int, data: memoryview, trailer_offset: int) -> bool:
+    compression, checksum = _BLOCK_TRAILER.unpack_from(data, trailer_offset)
     return bool((digest ^ compression * _TYPE_MULTIPLIER) & 0xFFFFFFFF == checksum)
 
 

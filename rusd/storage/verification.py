@@ -6,7 +6,7 @@ from pathlib import Path
 
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.storage.manifest import live_files
-from rusd.storage.sst import open_table
+from rusd.storage.sst import open_sst
 
 
 def verify_database(database: Path, pace: Callable[[], None] = lambda: None) -> None:
@@ -21,12 +21,12 @@ def verify_database(database: Path, pace: Callable[[], None] = lambda: None) -> 
         OSError: Verification failed for another reason, which says nothing about the data.
     """
     for file in live_files(database, pace):
-        with open_table(database / file.name) as table:
+        with open_sst(database / file.name) as table:
             if table.size != file.size:
                 raise CorruptBackendError(
                     f"Corruption: {table.path} has {table.size} bytes instead of {file.size}"
                 )
             data_blocks = (handle for _, handle in table.data_blocks())
             for handle in chain(table.meta_blocks().values(), data_blocks):
-                table.verified(handle)
+                table.read_verified(handle)
                 pace()

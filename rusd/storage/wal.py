@@ -47,33 +47,33 @@ from rusd.raft.message import Entry, HardState
 from rusd.runtime import syscalls
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
 from rusd.storage.datadir import make_directory, sync_directory
-from rusd.storage.errors import DamagedLogError, NoRoomError
+from rusd.storage.errors import CorruptWalError, WalDiskFullError
 from rusd.storage.paced_delete import remove_in_steps
 
-Put = Callable[[int, bytes, int], None]
+PositionalWriter = Callable[[int, bytes, int], None]
 """Writes to a file. The arguments are the file descriptor, the data and the offset."""
 
 SEGMENT_BYTES = 64 << 20  # not Final: the simulation lowers it, also where it is compiled
-_UNFINISHED: Final = "next"
+_NEXT_SEGMENT_NAME: Final = "next"
 """The temporary name of a new segment until its first frame is durable."""
-_KEPT_FREE, _KEPT_PART = 192 << 20, 8
+_RESERVED_BYTES, _RESERVED_DISK_DIVISOR = 192 << 20, 8
 """Free space that must remain after a new segment is allocated: 192 MiB, or an eighth of the disk
 if that is less. The backend needs it to apply the segment's entries.
 """
 _MAGIC: Final = b"RWL1"
-_FRAME: Final = struct.Struct("<4sIII")
-_LENGTH: Final = struct.Struct("<I")
-_RECORD: Final = struct.Struct("<BI")
-_ENTRY: Final = struct.Struct("<QQ")
-_MARKED_ENTRY: Final = struct.Struct("<BQQ")
+_FRAME_HEADER: Final = struct.Struct("<4sIII")
+_FRAME_LENGTH: Final = struct.Struct("<I")
+_RECORD_HEADER: Final = struct.Struct("<BI")
+_ENTRY_HEADER: Final = struct.Struct("<QQ")
+_TYPED_ENTRY_HEADER: Final = struct.Struct("<BQQ")
 _HARD_STATE: Final = struct.Struct("<QQQ")
-_MARK: Final = struct.Struct("<QQ")
-_KIND_ENTRY, _KIND_HARD_STATE, _KIND_MARKED_ENTRY, _KIND_SNAPSHOT, _KIND_BEGINNING = 1, 2, 3, 4, 5
-_SECTOR: Final = 512
-_MAX_FRAME: Final = 1 << 30
-_FULL_FRAME: Final = 64 << 20
+_SNAPSHOT_RECORD: Final = struct.Struct("<QQ")
+_KIND_ENTRY, _KIND_HARD_STATE, _KIND_TYPED_ENTRY, _KIND_SNAPSHOT, _KIND_RESET = 1, 2, 3, 4, 5
+_SECTOR_BYTES: Final = 512
+_MAX_FRAME_BYTES: Final = 1 << 30
+_AUTO_SYNC_BYTES: Final = 64 << 20
 """A pending frame larger than this is written without waiting for a call of `sync`."""
-_SHORT_FRAME, _ZEROED = 8 << 10, 64 << 10
+_SMALL_FRAME_BYTES, _ZERO_FILL_EXTENT_BYTES = 8 << 10, 64 << 10
 """A small frame that enters a new 64 KiB extent is padded with zeros to the extent's end.
 
 The first write to a block that is only preallocated costs a commit of the file system's journal,
@@ -82,7 +82,7 @@ which waits for other files (decision 0003). The padding pays that cost once for
 
 
 @dataclass(frozen=True, slots=True)
-class Mark:
+class SnapshotRecord:
     """The position of a snapshot in the Raft log: index and term of the last entry that it
     covers.
     """
@@ -106,8 +106,8 @@ class _Segment:
 
     sequence: int
     path: Path
-    first: int
-    last: int
+    first_index: int
+    last_index: int
 
 
 class Wal:
@@ -120,7 +120,7 @@ class Wal:
     def __init__(
         self,
         directory: Path,
-        put: Put = syscalls.write_synced,
+        write_frame: PositionalWriter = syscalls.write_synced,
         remover: Executor | None = None,
         disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space,
     ) -> None:
@@ -138,41 +138,41 @@ class Wal:
             OSError: A file could not be read or written.
         """
         self.directory = directory
-        self._put, self._disk_space = put, disk_space
+        self._write_frame, self._disk_space = write_frame, disk_space
         make_directory(directory)
-        self.torn: TornTail | None = None
+        self.torn_tail: TornTail | None = None
         self.hard_state = HardState()
         self.first_index = 0
         """The lowest index in the WAL: 0 if it is empty, and the snapshot's index + 1 after a
         reset.
         """
         self.last_index = 0
-        self.snapshot = Mark()
+        self.snapshot = SnapshotRecord()
         """The last snapshot that was recorded, whether or not it was then installed."""
-        self.syncs = Histogram(DISK_LATENCY_BUCKETS_S)
+        self.fsync_seconds = Histogram(DISK_LATENCY_BUCKETS_S)
         """Latency of writing and syncing a frame, in seconds."""
-        self.written = 0
+        self.bytes_written = 0
         """Total size of the frames written since the WAL was opened."""
         self._failed = False
         self._remover = remover or ThreadPoolExecutor(1, "log-remover")
         self._removal: Future[None] | None = None
-        self._awaits_removal = False
+        self._is_removal_urgent = False
         self._segments = [
             _Segment(int(path.stem.split("-")[0]), path, int(path.stem.split("-")[1]), 0)
             for path in sorted(directory.glob("*.log"))
         ]
         self._fd = -1
         self._offset = 0
-        self._waiting: list[bytes] = []
-        self._waiting_bytes = 0
-        self._lowest = self._last = 0
+        self._pending_records: list[bytes] = []
+        self._pending_bytes = 0
+        self._pending_first_index = self._pending_last_index = 0
         """The lowest and the last index in the pending frame; 0 if it has no entries."""
-        self._waiting_state: HardState | None = None
-        self._check()
+        self._pending_hard_state: HardState | None = None
+        self._scan_segments()
         if not self._segments:
-            self._start_segment(1, self._open_next())
+            self._start_segment(1, self._allocate_segment())
         else:
-            self._reopen()
+            self._reopen_last_segment()
 
     def entries(self, after: int) -> Iterator[Entry]:
         """Yields the synced entries whose index is greater than `after`, in order.
@@ -180,16 +180,16 @@ class Wal:
         Do not append to the WAL while iterating. Raises CorruptWalError and OSError.
         """
         for position, segment in enumerate(self._segments):
-            if segment.last <= after:
+            if segment.last_index <= after:
                 continue
             replaced_from = min(
-                (later.first for later in self._segments[position + 1 :]), default=0
+                (later.first_index for later in self._segments[position + 1 :]), default=0
             )
             kept: dict[int, Entry] = {}
-            for _, records in _frames(segment.path, self._on_bad_frame(position)):
+            for _, records in _frames(segment.path, self._bad_frame_handler(position)):
                 for kind, body in records:
-                    if kind in (_KIND_ENTRY, _KIND_MARKED_ENTRY):
-                        entry = _entry(kind, body)
+                    if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
+                        entry = _decode_entry(kind, body)
                         if entry.index in kept:
                             for index in range(entry.index, max(kept) + 1):
                                 kept.pop(index, None)
@@ -205,24 +205,30 @@ class Wal:
 
     def write(self, entries: Sequence[Entry], hard_state: HardState | None = None) -> None:
         """Adds entries and a hard state to the pending frame. They are not durable until `sync`."""
-        parts = self._waiting
+        parts = self._pending_records
         for entry in entries:
             data = entry.data
             if entry.kind:
-                head = _MARKED_ENTRY.pack(entry.kind, entry.term, entry.index)
-                parts += (_RECORD.pack(_KIND_MARKED_ENTRY, len(head) + len(data)), head, data)
+                header = _TYPED_ENTRY_HEADER.pack(entry.kind, entry.term, entry.index)
+                parts += (
+                    _RECORD_HEADER.pack(_KIND_TYPED_ENTRY, len(header) + len(data)),
+                    header,
+                    data,
+                )
             else:
-                head = _ENTRY.pack(entry.term, entry.index)
-                parts += (_RECORD.pack(_KIND_ENTRY, len(head) + len(data)), head, data)
-            self._waiting_bytes += len(data)
+                header = _ENTRY_HEADER.pack(entry.term, entry.index)
+                parts += (_RECORD_HEADER.pack(_KIND_ENTRY, len(header) + len(data)), header, data)
+            self._pending_bytes += len(data)
         if entries:
-            self._lowest = min(self._lowest or entries[0].index, entries[0].index)
-            self._last = entries[-1].index
+            self._pending_first_index = min(
+                self._pending_first_index or entries[0].index, entries[0].index
+            )
+            self._pending_last_index = entries[-1].index
         if hard_state is not None:
-            self._waiting_state = hard_state
+            self._pending_hard_state = hard_state
             parts += _hard_state_record(hard_state)
-        if self._waiting_bytes > _FULL_FRAME:
-            with suppress(NoRoomError):  # the frame stays pending until the next sync
+        if self._pending_bytes > _AUTO_SYNC_BYTES:
+            with suppress(WalDiskFullError):  # the frame stays pending until the next sync
                 self.sync()
 
     def sync(self) -> None:
@@ -234,40 +240,40 @@ class Wal:
         """
         if self._failed:
             raise OSError("the WAL rejects writes after an earlier I/O error: restart the member")
-        if not self._waiting:
+        if not self._pending_records:
             return
-        frame = _frame(self._waiting)
+        frame = _encode_frame(self._pending_records)
         try:
-            first = self._lowest or self.last_index + 1
+            first = self._pending_first_index or self.last_index + 1
             # A segment's name states its lowest index, so a lower index needs a new segment.
-            if self._offset + len(frame) > SEGMENT_BYTES or first < self._segments[-1].first:
-                self._roll(first)
-            began = monotonic()
-            self._put(self._fd, _with_zeros(frame, self._offset), self._offset)
-            self.syncs.observe(monotonic() - began)
-        except NoRoomError:
+            if self._offset + len(frame) > SEGMENT_BYTES or first < self._segments[-1].first_index:
+                self._roll_segment(first)
+            started_at = monotonic()
+            self._write_frame(self._fd, _with_zero_fill(frame, self._offset), self._offset)
+            self.fsync_seconds.observe(monotonic() - started_at)
+        except WalDiskFullError:
             raise
         except OSError:
             self._failed = True
             raise
         self._offset += len(frame)
-        self.written += len(frame)
-        if self._last:
-            self.first_index = self.first_index or self._lowest
-            self.last_index = self._segments[-1].last = self._last
-        self.hard_state = self._waiting_state or self.hard_state
-        self._waiting, self._waiting_bytes, self._waiting_state = [], 0, None
-        self._lowest = self._last = 0
+        self.bytes_written += len(frame)
+        if self._pending_last_index:
+            self.first_index = self.first_index or self._pending_first_index
+            self.last_index = self._segments[-1].last_index = self._pending_last_index
+        self.hard_state = self._pending_hard_state or self.hard_state
+        self._pending_records, self._pending_bytes, self._pending_hard_state = [], 0, None
+        self._pending_first_index = self._pending_last_index = 0
 
-    def note_snapshot(self, index: int, term: int) -> None:
+    def record_snapshot(self, index: int, term: int) -> None:
         """Durably records that a snapshot is about to be installed.
 
         After a crash, the record lets `reconcile` tell an interrupted installation, which leaves
         the state machine ahead of the WAL, from lost entries.
         """
-        self._waiting += _mark_record(_KIND_SNAPSHOT, Mark(index, term))
+        self._pending_records += _snapshot_record(_KIND_SNAPSHOT, SnapshotRecord(index, term))
         self.sync()
-        self.snapshot = Mark(index, term)
+        self.snapshot = SnapshotRecord(index, term)
 
     def reset(self, index: int, term: int) -> None:
         """Drops all entries and restarts the WAL after the snapshot at `index` and `term`.
@@ -276,11 +282,11 @@ class Wal:
         kept. Raises OSError.
         """
         self.sync()
-        self.snapshot = Mark(index, term)
+        self.snapshot = SnapshotRecord(index, term)
         try:
-            self._end_segment()
-            self._start_segment(index + 1, self._open_next(), begins=True)
-            self._drop(len(self._segments) - 1)
+            self._close_segment()
+            self._start_segment(index + 1, self._allocate_segment(), is_reset=True)
+            self._drop_oldest(len(self._segments) - 1)
             self._finish_removal()
         except OSError:
             self._failed = True
@@ -308,13 +314,13 @@ class Wal:
         The last segment is always kept. The backend must have been flushed up to `index - 1`. If
         the deletion fails, the next call that waits for it, or `close`, raises the error.
         """
-        number = 0
-        while number < len(self._segments) - 1 and self._segments[number].last < index:
-            number += 1
-        self._drop(number)
+        count = 0
+        while count < len(self._segments) - 1 and self._segments[count].last_index < index:
+            count += 1
+        self._drop_oldest(count)
 
     @property
-    def segments(self) -> int:
+    def segment_count(self) -> int:
         """The number of segment files."""
         return len(self._segments)
 
@@ -330,80 +336,80 @@ class Wal:
         """Makes a background deletion run at full speed, waits for it, and raises its error."""
         if self._removal is not None:
             removal, self._removal = self._removal, None
-            self._awaits_removal = True
+            self._is_removal_urgent = True
             removal.result()
 
-    def _drop(self, number: int) -> None:
+    def _drop_oldest(self, count: int) -> None:
         """Starts deleting the oldest `count` segments."""
-        if number:
+        if count:
             self._finish_removal()
-            paths = [segment.path for segment in self._segments[:number]]
-            self._awaits_removal = False
-            self._removal = self._remover.submit(self._remove, paths)
-            del self._segments[:number]
-            self.first_index = self._segments[0].first
+            paths = [segment.path for segment in self._segments[:count]]
+            self._is_removal_urgent = False
+            self._removal = self._remover.submit(self._delete_files, paths)
+            del self._segments[:count]
+            self.first_index = self._segments[0].first_index
 
-    def _remove(self, paths: list[Path]) -> None:
+    def _delete_files(self, paths: list[Path]) -> None:
         """Deletes segment files, oldest first, so that a crash leaves no gap."""
         for path in paths:
-            remove_in_steps(path, lambda: self._awaits_removal)
+            remove_in_steps(path, lambda: self._is_removal_urgent)
 
-    def _roll(self, first: int) -> None:
+    def _roll_segment(self, first: int) -> None:
         """Closes the current segment and starts a new one, whose lowest index is `first`."""
         # Allocate first, so that a full disk leaves the current segment unchanged.
-        descriptor = self._make_room()
-        self._end_segment()
+        descriptor = self._allocate_segment_with_reserve()
+        self._close_segment()
         self._start_segment(first, descriptor)
 
-    def _make_room(self) -> int:
+    def _allocate_segment_with_reserve(self) -> int:
         """Like `_allocate_segment`, but raises WalDiskFullError unless enough space remains for the
         backend.
         """
-        free, size = self._disk_space(self.directory)
-        kept = min(_KEPT_FREE, size // _KEPT_PART)
-        if free < SEGMENT_BYTES + kept:
+        free, disk_size = self._disk_space(self.directory)
+        reserved = min(_RESERVED_BYTES, disk_size // _RESERVED_DISK_DIVISOR)
+        if free < SEGMENT_BYTES + reserved:
             if self._removal is not None:
                 self._finish_removal()
-                return self._make_room()
-            raise NoRoomError(
+                return self._allocate_segment_with_reserve()
+            raise WalDiskFullError(
                 errno.ENOSPC,
                 f"{os.strerror(errno.ENOSPC)}: {free >> 20} MiB are free, but a new WAL segment"
-                f" requires {SEGMENT_BYTES + kept >> 20} MiB of free space",
+                f" requires {SEGMENT_BYTES + reserved >> 20} MiB of free space",
                 str(self.directory),
             )
-        return self._open_next()
+        return self._allocate_segment()
 
-    def _open_next(self) -> int:
+    def _allocate_segment(self) -> int:
         """Preallocates a segment under its temporary name, and returns its file descriptor."""
-        unfinished = self.directory / _UNFINISHED
-        descriptor = os.open(unfinished, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600)
+        temporary = self.directory / _NEXT_SEGMENT_NAME
+        descriptor = os.open(temporary, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600)
         try:
             syscalls.allocate(descriptor, SEGMENT_BYTES)
         except OSError as error:
             os.close(descriptor)
-            unfinished.unlink()
+            temporary.unlink()
             if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                raise NoRoomError(error.errno, error.strerror, str(self.directory)) from error
+                raise WalDiskFullError(error.errno, error.strerror, str(self.directory)) from error
             raise
         return descriptor
 
-    def _end_segment(self) -> None:
+    def _close_segment(self) -> None:
         """Truncates the current segment after its last frame, and closes it."""
         os.ftruncate(self._fd, self._offset)
         os.close(self._fd)
         self._fd = -1
 
-    def _start_segment(self, first: int, descriptor: int, begins: bool = False) -> None:
+    def _start_segment(self, first: int, descriptor: int, is_reset: bool = False) -> None:
         """Makes a preallocated file the current segment: syncs its first frame, then renames it."""
         sequence = self._segments[-1].sequence + 1 if self._segments else 1
         path = self.directory / f"{sequence:016d}-{first:020d}.log"
         self._fd, self._offset = descriptor, 0
-        self._write_beginning(begins)
-        (self.directory / _UNFINISHED).rename(path)
+        self._write_first_frame(is_reset)
+        (self.directory / _NEXT_SEGMENT_NAME).rename(path)
         sync_directory(self.directory)
         self._segments.append(_Segment(sequence, path, first, first - 1))
 
-    def _reopen(self) -> None:
+    def _reopen_last_segment(self) -> None:
         """Opens the last segment for appending."""
         self._fd = os.open(self._segments[-1].path, os.O_WRONLY)
         # Any data after the last valid frame is a torn frame. Replace it with zeros.
@@ -412,72 +418,74 @@ class Wal:
         if self._offset:
             syscalls.sync(self._fd)
         else:
-            self._write_beginning()
+            self._write_first_frame()
 
-    def _write_beginning(self, begins: bool = False) -> None:
+    def _write_first_frame(self, is_reset: bool = False) -> None:
         """Writes a segment's first frame, which repeats the hard state and the snapshot record.
 
         Earlier segments can then be deleted. With `is_reset`, the frame also invalidates them.
         """
         records = [*_hard_state_record(self.hard_state)]
         if self.snapshot.index:
-            records += _mark_record(_KIND_BEGINNING if begins else _KIND_SNAPSHOT, self.snapshot)
-        frame = _frame(records)
+            records += _snapshot_record(_KIND_RESET if is_reset else _KIND_SNAPSHOT, self.snapshot)
+        frame = _encode_frame(records)
         syscalls.write(self._fd, frame, self._offset)
         self._offset = len(frame)
         syscalls.sync(self._fd)
 
-    def _check(self) -> None:
+    def _scan_segments(self) -> None:
         """Reads all frames to recover the index range and the hard state. Raises
         CorruptWalError.
         """
-        begins_at = 0
-        damage: DamagedLogError | None = None
+        reset_position = 0
+        corruption: CorruptWalError | None = None
         for position, segment in enumerate(self._segments):
-            segment.last = segment.first - 1
+            segment.last_index = segment.first_index - 1
             self._offset = 0
-            for end, records in _frames(segment.path, self._on_bad_frame(position)):
+            for end, records in _frames(segment.path, self._bad_frame_handler(position)):
                 self._offset = end
                 for kind, body in records:
-                    if kind in (_KIND_ENTRY, _KIND_MARKED_ENTRY):
-                        segment.last = _entry(kind, body[: _MARKED_ENTRY.size]).index
+                    if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
+                        segment.last_index = _decode_entry(
+                            kind, body[: _TYPED_ENTRY_HEADER.size]
+                        ).index
                     elif kind == _KIND_HARD_STATE:
                         self.hard_state = HardState(*_HARD_STATE.unpack(body))
                     else:
-                        self.snapshot = Mark(*_MARK.unpack(body))
-                        if kind == _KIND_BEGINNING:
-                            begins_at = position
+                        self.snapshot = SnapshotRecord(*_SNAPSHOT_RECORD.unpack(body))
+                        if kind == _KIND_RESET:
+                            reset_position = position
             expected = self.last_index + 1
-            if begins_at == position:
-                damage = None
-            elif segment.first > expected:
-                damage = DamagedLogError(segment.path, 0, f"entry {expected} is missing")
-            self.last_index = max(segment.last, segment.first - 1)
-        if damage is not None:
-            raise damage
+            if reset_position == position:
+                corruption = None
+            elif segment.first_index > expected:
+                corruption = CorruptWalError(segment.path, 0, f"entry {expected} is missing")
+            self.last_index = max(segment.last_index, segment.first_index - 1)
+        if corruption is not None:
+            raise corruption
         if self._segments:
-            self._drop(begins_at)
+            self._drop_oldest(reset_position)
             self._finish_removal()
-            self.first_index = self._segments[0].first if self.last_index else 0
+            self.first_index = self._segments[0].first_index if self.last_index else 0
 
-    def _on_bad_frame(self, position: int) -> "Callable[[bytes, int], None]":
+    def _bad_frame_handler(self, position: int) -> "Callable[[bytes, int], None]":
         """Returns a callback for `_frames` that records a torn tail or raises CorruptWalError."""
         segment = self._segments[position]
         is_last = position == len(self._segments) - 1
 
-        def judge(data: bytes, offset: int) -> None:
+        def handle(data: bytes, offset: int) -> None:
             written = len(data.rstrip(b"\0"))
             if written <= offset:
                 return
             if not is_last or not _is_torn(data, offset):
-                raise DamagedLogError(segment.path, offset, "a frame fails its checksum")
-            self.torn = TornTail(segment.path, offset, written - offset)
+                raise CorruptWalError(segment.path, offset, "a frame fails its checksum")
+            self.torn_tail = TornTail(segment.path, offset, written - offset)
 
-        return judge
+        return handle
 
 
 @dataclass(slots=True)
-class ReadableLog:
+class ReadableWal:
     """The readable contents of a WAL that may have corrupt frames."""
 
     entries: dict[int, Entry]
@@ -490,15 +498,15 @@ class ReadableLog:
     """Whether entries after `last_index` may be lost."""
 
 
-def read_past_corruption(directory: Path, first: int) -> ReadableLog:
+def read_past_corruption(directory: Path, first: int) -> ReadableWal:
     """Reads the entries from index `first` on, skipping corrupt frames. Changes nothing."""
-    log = ReadableLog({}, [])
+    log = ReadableWal({}, [])
     entries, commit = log.entries, 0
     for records in _intact_frames(directory, log.errors):
         log.has_corrupt_tail = log.has_corrupt_tail or records is None
         for kind, body in records or ():
-            if kind in (_KIND_ENTRY, _KIND_MARKED_ENTRY):
-                entry = _entry(kind, body)
+            if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
+                entry = _decode_entry(kind, body)
                 while entries and next(reversed(entries)) >= entry.index:
                     entries.popitem()
                 if log.has_corrupt_tail:
@@ -512,9 +520,9 @@ def read_past_corruption(directory: Path, first: int) -> ReadableLog:
                 log.last_index, log.has_corrupt_tail = entry.index, False
             elif kind == _KIND_HARD_STATE:
                 commit = _HARD_STATE.unpack(body)[2]
-            elif kind == _KIND_BEGINNING:
+            elif kind == _KIND_RESET:
                 entries.clear()
-                log.last_index, log.has_corrupt_tail = _MARK.unpack(body)[0], False
+                log.last_index, log.has_corrupt_tail = _SNAPSHOT_RECORD.unpack(body)[0], False
         if not log.has_corrupt_tail:
             # A commit index past the end is that of a snapshot, which replaces these entries.
             log.commit = commit if commit <= log.last_index else log.commit
@@ -529,23 +537,25 @@ def _intact_frames(directory: Path, errors: list[str]) -> Iterator[list[tuple[in
         if number and sequences[number] != sequences[number - 1] + 1:
             errors.append(f"the WAL segment before {path} is missing")
             yield None
-        data, offset = _contents(path), 0
+        data, offset = _read_segment(path), 0
         written = len(data.rstrip(b"\0"))
         while 0 <= offset < written:
             end = _frame_end(data, offset)
             if end is not None:
-                yield _records(data, offset, end)
+                yield _decode_records(data, offset, end)
                 offset = end
                 continue
             if path == paths[-1] and _is_torn(data, offset):
                 return
-            errors.append(str(DamagedLogError(path, offset, "a frame fails its checksum")))
+            errors.append(str(CorruptWalError(path, offset, "a frame fails its checksum")))
             yield None
             # Values may look like frames: skip the whole frame if its length is intact.
-            header = data[offset : offset + _FRAME.size].ljust(_FRAME.size)
-            _, _, length, length_crc = _FRAME.unpack(header)
-            is_intact = zlib.crc32(_LENGTH.pack(length)) == length_crc
-            offset = offset + _FRAME.size + length if is_intact else data.find(_MAGIC, offset + 1)
+            header = data[offset : offset + _FRAME_HEADER.size].ljust(_FRAME_HEADER.size)
+            _, _, length, length_crc = _FRAME_HEADER.unpack(header)
+            is_intact = zlib.crc32(_FRAME_LENGTH.pack(length)) == length_crc
+            offset = (
+                offset + _FRAME_HEADER.size + length if is_intact else data.find(_MAGIC, offset + 1)
+            )
 
 
 def is_unused(directory: Path) -> bool:
@@ -563,50 +573,55 @@ def read_intact(directory: Path) -> Iterator[tuple[list[Entry], HardState]]:
     Raises OSError.
     """
     for path in sorted(directory.glob("*.log")):
-        data = _contents(path)
+        data = _read_segment(path)
         offset = data.find(_MAGIC)
         while offset >= 0:
             end = _frame_end(data, offset)
             if end is not None:
                 entries, state = list[Entry](), HardState()
-                for kind, body in _records(data, offset, end):
-                    if kind in (_KIND_ENTRY, _KIND_MARKED_ENTRY):
-                        entries.append(_entry(kind, body))
+                for kind, body in _decode_records(data, offset, end):
+                    if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
+                        entries.append(_decode_entry(kind, body))
                     elif kind == _KIND_HARD_STATE:
                         state = HardState(*_HARD_STATE.unpack(body))
                 yield entries, state
             offset = data.find(_MAGIC, end or offset + 1)
 
 
-def _frame(records: list[bytes]) -> bytes:
+def _encode_frame(records: list[bytes]) -> bytes:
     body = b"".join(records)
-    length = _LENGTH.pack(len(body))
+    length = _FRAME_LENGTH.pack(len(body))
     crc = zlib.crc32(length)
-    return _FRAME.pack(_MAGIC, zlib.crc32(body, crc), len(body), crc) + body
+    return _FRAME_HEADER.pack(_MAGIC, zlib.crc32(body, crc), len(body), crc) + body
 
 
-def _with_zeros(frame: bytes, offset: int) -> bytes:
+def _with_zero_fill(frame: bytes, offset: int) -> bytes:
     """Returns the frame to write at `offset`, with any padding: see `_ZERO_FILL_EXTENT_BYTES`."""
     end = offset + len(frame)
-    if len(frame) > _SHORT_FRAME or (offset - 1) // _ZEROED == (end - 1) // _ZEROED:
+    if (
+        len(frame) > _SMALL_FRAME_BYTES
+        or (offset - 1) // _ZERO_FILL_EXTENT_BYTES == (end - 1) // _ZERO_FILL_EXTENT_BYTES
+    ):
         return frame
-    return frame + bytes(min(-end % _ZEROED, max(0, SEGMENT_BYTES - end)))
+    return frame + bytes(min(-end % _ZERO_FILL_EXTENT_BYTES, max(0, SEGMENT_BYTES - end)))
 
 
 def _hard_state_record(state: HardState) -> tuple[bytes, bytes]:
-    return _RECORD.pack(_KIND_HARD_STATE, _HARD_STATE.size), _HARD_STATE.pack(*state)
+    return _RECORD_HEADER.pack(_KIND_HARD_STATE, _HARD_STATE.size), _HARD_STATE.pack(*state)
 
 
-def _mark_record(kind: int, mark: Mark) -> tuple[bytes, bytes]:
-    return _RECORD.pack(kind, _MARK.size), _MARK.pack(mark.index, mark.term)
+def _snapshot_record(kind: int, snapshot: SnapshotRecord) -> tuple[bytes, bytes]:
+    return _RECORD_HEADER.pack(kind, _SNAPSHOT_RECORD.size), _SNAPSHOT_RECORD.pack(
+        snapshot.index, snapshot.term
+    )
 
 
-def _entry(kind: int, body: bytes) -> Entry:
+def _decode_entry(kind: int, body: bytes) -> Entry:
     if kind == _KIND_ENTRY:
-        term, index = _ENTRY.unpack_from(body)
-        return Entry(term, index, body[_ENTRY.size :])
-    mark, term, index = _MARKED_ENTRY.unpack_from(body)
-    return Entry(term, index, body[_MARKED_ENTRY.size :], mark)
+        term, index = _ENTRY_HEADER.unpack_from(body)
+        return Entry(term, index, body[_ENTRY_HEADER.size :])
+    entry_kind, term, index = _TYPED_ENTRY_HEADER.unpack_from(body)
+    return Entry(term, index, body[_TYPED_ENTRY_HEADER.size :], entry_kind)
 
 
 def _frames(
@@ -617,30 +632,30 @@ def _frames(
     At the first invalid frame, calls `on_bad_frame` with the segment's data and the offset, and
     stops.
     """
-    data = _contents(path)
+    data = _read_segment(path)
     offset = 0
     while offset < len(data):
         end = _frame_end(data, offset)
         if end is None:
             on_bad_frame(data, offset)
             return
-        yield end, _records(data, offset, end)
+        yield end, _decode_records(data, offset, end)
         offset = end
 
 
-def _records(data: bytes, offset: int, end: int) -> list[tuple[int, bytes]]:
+def _decode_records(data: bytes, offset: int, end: int) -> list[tuple[int, bytes]]:
     """Returns kind and body of each record in the intact frame from `offset` to `end`."""
     records = []
-    position = offset + _FRAME.size
+    position = offset + _FRAME_HEADER.size
     while position < end:
-        kind, size = _RECORD.unpack_from(data, position)
-        position += _RECORD.size
+        kind, size = _RECORD_HEADER.unpack_from(data, position)
+        position += _RECORD_HEADER.size
         records.append((kind, data[position : position + size]))
         position += size
     return records
 
 
-def _contents(path: Path) -> bytes:
+def _read_segment(path: Path) -> bytes:
     """Returns a segment's bytes, without the preallocated tail that was never written."""
     with path.open("rb") as file:
         fd, end = file.fileno(), 0
@@ -653,13 +668,13 @@ def _contents(path: Path) -> bytes:
 
 def _frame_end(data: bytes, offset: int) -> int | None:
     """Returns the end offset of the frame at `offset`, or None if it is incomplete or invalid."""
-    if offset + _FRAME.size > len(data):
+    if offset + _FRAME_HEADER.size > len(data):
         return None
-    magic, crc, length, length_crc = _FRAME.unpack_from(data, offset)
-    packed = _LENGTH.pack(length)
-    if magic != _MAGIC or zlib.crc32(packed) != length_crc or length > _MAX_FRAME:
+    magic, crc, length, length_crc = _FRAME_HEADER.unpack_from(data, offset)
+    packed = _FRAME_LENGTH.pack(length)
+    if magic != _MAGIC or zlib.crc32(packed) != length_crc or length > _MAX_FRAME_BYTES:
         return None
-    start = offset + _FRAME.size
+    start = offset + _FRAME_HEADER.size
     records = data[start : start + length]
     if len(records) != length or zlib.crc32(records, zlib.crc32(packed)) != crc:
         return None
@@ -672,11 +687,11 @@ def _is_torn(data: bytes, offset: int) -> bool:
     That requires that no valid frame follows it, and that one of its sectors is missing or all
     zeros.
     """
-    if len(data[offset:].rstrip(b"\0")) < _FRAME.size:
+    if len(data[offset:].rstrip(b"\0")) < _FRAME_HEADER.size:
         return True
-    end = search = offset + _FRAME.size
-    magic, _, length, length_crc = _FRAME.unpack_from(data, offset)
-    if magic == _MAGIC and zlib.crc32(_LENGTH.pack(length)) == length_crc:
+    end = search = offset + _FRAME_HEADER.size
+    magic, _, length, length_crc = _FRAME_HEADER.unpack_from(data, offset)
+    if magic == _MAGIC and zlib.crc32(_FRAME_LENGTH.pack(length)) == length_crc:
         end += length
         # Data within the frame may look like a frame: the search begins after it.
         search = end
@@ -686,6 +701,6 @@ def _is_torn(data: bytes, offset: int) -> bool:
             return False
         following = data.find(_MAGIC, following + 1)
     return end > len(data) or any(
-        not data[max(offset, sector) : sector + _SECTOR].strip(b"\0")
-        for sector in range(offset - offset % _SECTOR, end, _SECTOR)
+        not data[max(offset, sector) : sector + _SECTOR_BYTES].strip(b"\0")
+        for sector in range(offset - offset % _SECTOR_BYTES, end, _SECTOR_BYTES)
     )

@@ -7,7 +7,7 @@ from typing import Final
 from rusd.storage.datadir import replace_file, sync_directory, wal_directory
 from rusd.storage.wal import is_unused
 
-_NOTE: Final = "LOG"
+_WAL_PATH_FILE: Final = "LOG"
 """The file in the data directory that records --wal-dir as of the last start, if it was
 ever set.
 """
@@ -15,7 +15,7 @@ WAL_ID_FILE: Final = "WAL-ID"
 """The file that pairs a separate WAL directory with its database: both hold the same random ID."""
 
 
-def last_log(data: Path, wal: str) -> Path:
+def last_wal_directory(data: Path, wal: str) -> Path:
     """Returns the WAL directory of a data directory or a quarantine directory. Changes nothing.
 
     `wal` is the value of --wal-dir; if it is empty, that of the member's last start is used.
@@ -24,35 +24,39 @@ def last_log(data: Path, wal: str) -> Path:
     is_quarantine = data.name.startswith("aside-")
     if not wal and (data / "member" / "wal").exists() and is_quarantine:
         return wal_directory(data, "")
-    note = (data.parent if is_quarantine else data) / _NOTE
-    if not wal and note.exists():
-        wal = note.read_text(encoding="utf-8").rstrip("\n")
-    folder = wal_directory(data, wal)
+    path_file = (data.parent if is_quarantine else data) / _WAL_PATH_FILE
+    if not wal and path_file.exists():
+        wal = path_file.read_text(encoding="utf-8").rstrip("\n")
+    directory = wal_directory(data, wal)
     # The files of a separate WAL directory are quarantined in a subdirectory of it.
-    return folder / data.name if wal and is_quarantine and folder.name != data.name else folder
+    return (
+        directory / data.name
+        if wal and is_quarantine and directory.name != data.name
+        else directory
+    )
 
 
-def find_log(data: Path, wal: str) -> Path:
+def resolve_wal_directory(data: Path, wal: str) -> Path:
     """Returns the WAL directory to use at startup, and records a change of --wal-dir (`wal`).
 
     Raises OSError if --wal-dir was changed but the WAL files were not moved.
     """
-    folder, note = wal_directory(data, wal).absolute(), data / _NOTE
-    last = note.read_text(encoding="utf-8").rstrip("\n") if note.exists() else ""
-    before = wal_directory(data, last).absolute()
-    if folder != before:
-        if is_unused(folder) and not is_unused(before):
-            for path in folder.glob("*.log"):  # rusd 0.1.0 created an empty WAL there
+    directory, path_file = wal_directory(data, wal).absolute(), data / _WAL_PATH_FILE
+    previous_flag = path_file.read_text(encoding="utf-8").rstrip("\n") if path_file.exists() else ""
+    previous = wal_directory(data, previous_flag).absolute()
+    if directory != previous:
+        if is_unused(directory) and not is_unused(previous):
+            for path in directory.glob("*.log"):  # rusd 0.1.0 created an empty WAL there
                 path.unlink()
             raise OSError(
-                f"the member's WAL is still in {before}: move its files to {folder}, "
+                f"the member's WAL is still in {previous}: move its files to {directory}, "
                 "or restore the previous --wal-dir"
             )
-        replace_file(note, f"{folder}\n" if wal else "")
-    return folder
+        replace_file(path_file, f"{directory}\n" if wal else "")
+    return directory
 
 
-def is_foreign_log(data: Path, wal: str) -> bool:
+def is_foreign_wal(data: Path, wal: str) -> bool:
     """Returns whether the WAL in --wal-dir was written for another database. Raises OSError.
 
     Entries do not identify their database, so replaying them would silently merge two histories. A
@@ -63,7 +67,7 @@ def is_foreign_log(data: Path, wal: str) -> bool:
     return _read_id(Path(wal)) not in ("", _read_id(data / "member"))
 
 
-def pair_log(data: Path, wal: str) -> None:
+def pair_wal_with_database(data: Path, wal: str) -> None:
     """Marks --wal-dir, if it is set, as the WAL of the database in `data`. Raises OSError."""
     if not wal or _read_id(data / "member") == _read_id(Path(wal)) != "":
         return

@@ -10,7 +10,7 @@ from rusd.maintenance.diagnostics import DoctorCheck
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Divergence
 from rusd.storage.engine import Engine
-from rusd.storage.quarantine import keep_divergence
+from rusd.storage.quarantine import write_divergence
 from tests.cluster.calls import ask, status
 from tests.cluster.guards import rusd
 from tests.members import Cluster, Member, running, running_cluster, rusd_command, wait_for
@@ -65,7 +65,7 @@ def test_doctor_reports_through_failed_diverged_and_leaderless_members(tmp_path:
             *("problem", "problem", "not checked", "not checked")
         ]
 
-        keep_divergence(first.data_dir, Divergence(ids[0], ids[1], revision, is_loss=True))
+        write_divergence(first.data_dir, Divergence(ids[0], ids[1], revision, is_loss=True))
         first.launch()
         wait_for(lambda: doctor(first)[0]["endpoints"] == "ok", 30, "the diverged member's report")
         _, findings = doctor(first)

@@ -28,12 +28,17 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from rusd.storage.objectstore.calls import Timeouts
+from rusd.storage.objectstore.calls import StoreTimeouts
 from rusd.storage.objectstore.connect import open_store
-from rusd.storage.objectstore.interface import AlreadyExistsError, NotFoundError, Store, StoreError
+from rusd.storage.objectstore.interface import (
+    ObjectExistsError,
+    ObjectNotFoundError,
+    ObjectStore,
+    StoreError,
+)
 from rusd.storage.objectstore.location import parse_url
 from rusd.storage.objectstore.s3 import S3Store
-from rusd.storage.objectstore.s3_http import Request as S3Request
+from rusd.storage.objectstore.s3_http import BucketRequest as S3Request
 from rusd.storage.objectstore.s3_http import S3Http
 from tests.certificates import Certificates
 from tests.cluster.object_stores import ObjectStore, object_store
@@ -48,20 +53,20 @@ _LARGE: Final = random.Random(0).randbytes(9 << 20)
 _AZURE_KEY: Final = b"not-a-secret"
 _SLOW_DOWN: Final = error(503, "SlowDown")
 
-Opener = Callable[..., Store]
+Opener = Callable[..., ObjectStore]
 
 
-def read(store: Store, name: str) -> bytes:
+def read(store: ObjectStore, name: str) -> bytes:
     with store.reader(name) as reader:
         return reader.read(1 << 30)
 
 
-def write(store: Store, name: str, data: bytes) -> None:
+def write(store: ObjectStore, name: str, data: bytes) -> None:
     with store.writer(name) as writer:
         writer.write(data)
 
 
-def names(store: Store, prefix: str = "", start_after: str = "") -> list[str]:
+def names(store: ObjectStore, prefix: str = "", start_after: str = "") -> list[str]:
     return sorted(each.name for each in store.scan(prefix, start_after))
 
 
@@ -74,13 +79,15 @@ def is_completion(request: Request) -> bool:
 
 
 def s3_client(bucket: str = "backups") -> S3Http:
-    return S3Http(bucket, Timeouts(0, stall_s=_RETRY_S), lambda: None)
+    return S3Http(bucket, StoreTimeouts(0, stall_s=_RETRY_S), lambda: None)
 
 
 def has_upload(key: str) -> bool:
     """Whether the bucket has an unfinished multipart upload. MinIO lists only by exact key."""
     request = S3Request("GET", query={"uploads": "", "prefix": key})
-    return s3_client().document(request, "ListMultipartUploadsResult")[0].find("Upload") is not None
+    return (
+        s3_client().request_xml(request, "ListMultipartUploadsResult")[0].find("Upload") is not None
+    )
 
 
 def use_azure(proxy: StoreProxy, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -161,8 +168,8 @@ def proxy(minio: ObjectStore, monkeypatch: pytest.MonkeyPatch) -> Iterator[Store
 def s3(proxy: StoreProxy, prefix: str) -> Iterator[Opener]:  # noqa: ARG001
     """Opens the test's prefix through the proxy."""
 
-    def opened(retry_s: float = _RETRY_S, stall_s: float = _RETRY_S) -> Store:
-        store = S3Store(parse_url(f"s3://backups/{prefix}"), Timeouts(retry_s, stall_s))
+    def opened(retry_s: float = _RETRY_S, stall_s: float = _RETRY_S) -> ObjectStore:
+        store = S3Store(parse_url(f"s3://backups/{prefix}"), StoreTimeouts(retry_s, stall_s))
         return stores.enter_context(closing(store))
 
     with ExitStack() as stores:
@@ -220,14 +227,14 @@ def url(
 
 
 @pytest.fixture
-def store(url: str) -> Iterator[Store]:
+def store(url: str) -> Iterator[ObjectStore]:
     with closing(open_store(url, _RETRY_S)) as store:
         yield store
 
 
 class TestConformance:
     @pytest.mark.parametrize("data", [b"", b"content"])
-    def test_created_object_is_listed_and_read(self, store: Store, data: bytes) -> None:
+    def test_created_object_is_listed_and_read(self, store: ObjectStore, data: bytes) -> None:
         name = "a/b c+d%20é&=.x"
         assert names(store) == []
         store.create(name, data)
@@ -238,9 +245,9 @@ class TestConformance:
         store.delete([name])
         assert names(store) == []
 
-    def test_only_one_of_concurrent_creators_wins(self, store: Store) -> None:
+    def test_only_one_of_concurrent_creators_wins(self, store: ObjectStore) -> None:
         def create(data: bytes) -> bytes:
-            with suppress(AlreadyExistsError):
+            with suppress(ObjectExistsError):
                 store.create("a/one", data)
                 return data
             return b""
@@ -249,7 +256,7 @@ class TestConformance:
             winners = b"".join(pool.map(create, (b"1", b"2", b"3", b"4")))
         assert winners == read(store, "a/one")
 
-    def test_scan_filters_by_directory_and_start(self, store: Store) -> None:
+    def test_scan_filters_by_directory_and_start(self, store: ObjectStore) -> None:
         for name in ("a/1", "a/2", "a/3/x", "a-b/1", "ab/1", "b"):
             store.create(name, b".")
         assert names(store, "a/") == ["a/1", "a/2", "a/3/x"]
@@ -258,7 +265,7 @@ class TestConformance:
         assert names(store, "none/") == []
 
     @pytest.mark.parametrize("size", [0, 100, len(_LARGE)])
-    def test_streamed_object_appears_when_complete(self, store: Store, size: int) -> None:
+    def test_streamed_object_appears_when_complete(self, store: ObjectStore, size: int) -> None:
         with store.writer("a/base") as writer:
             assert writer.write(_LARGE[:size]) == size
             assert names(store) == []
@@ -268,24 +275,24 @@ class TestConformance:
             assert reader.read(len(_LARGE)) == _LARGE[7:size]
             assert reader.read(1) == b""
 
-    def test_failed_writer_leaves_nothing(self, store: Store) -> None:
+    def test_failed_writer_leaves_nothing(self, store: ObjectStore) -> None:
         with suppress(KeyError), store.writer("a/base") as writer:
             writer.write(_LARGE)
             raise KeyError
         assert names(store) == []
 
-    def test_version_changes_with_the_content(self, store: Store) -> None:
+    def test_version_changes_with_the_content(self, store: ObjectStore) -> None:
         store.create("a", b"1")
         before = store.stat("a").version
         write(store, "a", b"22")
         assert store.stat("a").version != before
 
-    def test_missing_object_is_not_found(self, store: Store) -> None:
+    def test_missing_object_is_not_found(self, store: ObjectStore) -> None:
         store.delete([])
         store.delete(["a/none"])
-        with pytest.raises(NotFoundError):
+        with pytest.raises(ObjectNotFoundError):
             store.stat("a/none")
-        with pytest.raises(NotFoundError):
+        with pytest.raises(ObjectNotFoundError):
             read(store, "a/none")
 
     def test_missing_bucket_is_not_mistaken_for_missing_objects(self, url: str) -> None:
@@ -298,13 +305,13 @@ class TestConformance:
             ):
                 with pytest.raises(StoreError, match="URL") as raised:
                     call()
-                assert not isinstance(raised.value, NotFoundError)
+                assert not isinstance(raised.value, ObjectNotFoundError)
 
-    def test_name_cannot_leave_the_store(self, store: Store) -> None:
+    def test_name_cannot_leave_the_store(self, store: ObjectStore) -> None:
         with pytest.raises(StoreError, match="not a valid object name"):
             store.create("../outside", b"")
 
-    def test_calls_fail_after_close(self, store: Store) -> None:
+    def test_calls_fail_after_close(self, store: ObjectStore) -> None:
         store.close()
         with pytest.raises(StoreError, match="closed"):
             names(store)
@@ -361,7 +368,7 @@ def test_connections_are_reused(s3: Opener, proxy: StoreProxy) -> None:
 
 def test_create_with_a_lost_response_reports_the_object(s3: Opener, proxy: StoreProxy) -> None:
     proxy.rule = first(1, proxy.lose_response, lambda request: request.method == "PUT")
-    with pytest.raises(AlreadyExistsError):
+    with pytest.raises(ObjectExistsError):
         s3().create("a", b"1")
     assert read(s3(), "a") == b"1"
 
@@ -544,7 +551,7 @@ def test_store_that_rejects_or_ignores_conditions(
     store = s3()
     store.create("a", b"1")
     proxy.rule = lambda request: response if "if-none-match" in request.headers else None
-    with pytest.raises(AlreadyExistsError):
+    with pytest.raises(ObjectExistsError):
         store.create("a", b"2")
     store.create("b", b"2")
     assert response.status == 200 or read(store, "b") == b"2"
@@ -553,7 +560,7 @@ def test_store_that_rejects_or_ignores_conditions(
 def test_condition_catches_what_the_existence_check_misses(s3: Opener, proxy: StoreProxy) -> None:
     s3().create("a", b"1")
     proxy.rule = lambda request: Response(404) if request.method == "HEAD" else None
-    with pytest.raises(AlreadyExistsError):
+    with pytest.raises(ObjectExistsError):
         s3().create("a", b"2")
 
 

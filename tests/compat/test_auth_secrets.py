@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from rusd.storage.engine import tables_of
+from rusd.storage.engine import open_read_only
 from tests.compat.client import Client
 from tests.compat.gateway import ask
 from tests.conftest import StartMember
@@ -65,7 +65,7 @@ def _stored(folder: Path) -> Iterator[tuple[str, bytes]]:
         if path.is_file():
             yield str(path), path.read_bytes()
     for database in {path.parent for path in folder.rglob("CURRENT")}:
-        with tables_of(database) as tables:
+        with open_read_only(database) as tables:
             for table in (tables.state, tables.latest, tables.events, tables.history):
                 for key, value in table.items():
                     assert isinstance(key, bytes)

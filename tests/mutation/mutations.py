@@ -134,7 +134,7 @@ MUTATIONS: Final = {
     ),
     "quarantine-forgotten": Mutation(
         "membership/local.py",
-        "DataDirState.QUARANTINED if quarantine.was_put_aside(data_dir) else DataDirState.EMPTY",
+        "DataDirState.QUARANTINED if quarantine.has_quarantined_data(data_dir) else DataDirState.EMPTY",
         "DataDirState.EMPTY",
         ("tests/unit/membership/test_startup.py",),
     ),
@@ -338,7 +338,7 @@ MUTATIONS: Final = {
     ),
     "foreign-wal-is-replayed": Mutation(
         "membership/local.py",
-        " or is_foreign_log(data_dir, wal):",
+        " or is_foreign_wal(data_dir, wal):",
         ":",
         ("tests/unit/membership/test_startup.py",),
     ),
@@ -443,13 +443,13 @@ MUTATIONS: Final = {
     ),
     "quarantine-unbounded": Mutation(
         "storage/quarantine.py",
-        "asides[0] if len(asides) >= _MOST else None",
+        "quarantine_dirs[0] if len(quarantine_dirs) >= _MAX_QUARANTINE_DIRS else None",
         "None",
         ("tests/unit/storage/test_quarantine.py",),
     ),
     "quarantine-deletes": Mutation(
         "storage/quarantine.py",
-        '(data / "member").rename(aside / "member")',
+        '(data / "member").rename(quarantine_dir / "member")',
         'shutil.rmtree(data / "member")',
         (
             f"{_STARTUP_SLOW}::test_quarantine_keeps_the_corrupt_data_and_is_not_repeated_on_the_same_day",
@@ -457,7 +457,7 @@ MUTATIONS: Final = {
     ),
     "divergence-forgotten": Mutation(
         "node/divergence.py",
-        "            keep_divergence(data, divergence)\n",
+        "            write_divergence(data, divergence)\n",
         "            pass\n",
         (
             "tests/unit/node/test_divergence.py::test_member_with_an_old_copy_of_its_disk_serves_no_clients",

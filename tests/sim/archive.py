@@ -15,12 +15,12 @@ from rusd.backup.archive.errors import GapError, TargetError
 from rusd.backup.archive.query_worker import ArchivedRange
 from rusd.backup.archive.restore import RecoveryTarget
 from rusd.storage.objectstore.interface import (
-    AlreadyExistsError,
-    NotFoundError,
+    ByteReader,
+    ByteWriter,
+    ObjectExistsError,
     ObjectInfo,
-    Reader,
+    ObjectNotFoundError,
     StoreError,
-    Writer,
 )
 from tests.sim.violation import require
 
@@ -97,10 +97,10 @@ class ObjectStore:
     def create(self, name: str, data: bytes) -> None:
         raise AssertionError(f"the checker writes {len(data)} bytes to {name}")
 
-    def writer(self, name: str) -> AbstractContextManager[Writer]:
+    def writer(self, name: str) -> AbstractContextManager[ByteWriter]:
         raise AssertionError(f"the checker writes to {name}")
 
-    def reader(self, name: str) -> AbstractContextManager[Reader]:
+    def reader(self, name: str) -> AbstractContextManager[ByteReader]:
         return nullcontext(io.BytesIO(self._get(name).content))
 
     def delete(self, names: Sequence[str]) -> None:
@@ -112,7 +112,7 @@ class ObjectStore:
 
     def _get(self, name: str) -> StoredObject:
         if name not in self.objects:
-            raise NotFoundError(f"{name} does not exist")
+            raise ObjectNotFoundError(f"{name} does not exist")
         return self.objects[name]
 
 
@@ -159,15 +159,15 @@ class StoreConnection:
 
     def create(self, name: str, data: bytes) -> None:
         if not self._put(name, data, self._store.is_conditional):
-            raise AlreadyExistsError(f"{name} exists")
+            raise ObjectExistsError(f"{name} exists")
 
     @contextmanager
-    def writer(self, name: str) -> Iterator[Writer]:
+    def writer(self, name: str) -> Iterator[ByteWriter]:
         content = io.BytesIO()
         yield content
         self._put(name, content.getvalue(), is_conditional=False)
 
-    def reader(self, name: str) -> AbstractContextManager[Reader]:
+    def reader(self, name: str) -> AbstractContextManager[ByteReader]:
         self._request()
         return self._store.reader(name)
 

@@ -37,7 +37,7 @@ from rusd.server.member import Member
 from rusd.statemachine import apply
 from rusd.storage import engine, wal
 from rusd.storage.engine import Engine
-from rusd.storage.format_version import claim
+from rusd.storage.format_version import ensure_format
 from rusd.wire.grpc import Status
 from tests.files import copy_at_one_moment
 from tests.sim.archive import FAST_ARCHIVE, URL, judge
@@ -276,7 +276,7 @@ class Cluster:
             one_clock(lambda: world.current),
             patch.object(Engine, "size", _size),
             # Do not lower the priority of RocksDB's threads: the whole simulation waits for them.
-            patch.object(engine, "_modest_threads", Env),
+            patch.object(engine, "_low_io_priority_env", Env),
             patch.object(OpenBackup, "start", self._begin_slowly),
             ExitStack() as limits,
         ):
@@ -778,7 +778,7 @@ class Cluster:
     def _change_release(self, member: SimulatedMember, level: int, seconds: float) -> None:
         self._end(member)
         try:
-            claim(member.directory, level)
+            ensure_format(member.directory, level)
         except OSError:
             level = MAX_FEATURE_LEVEL
         self.trace(member, "now supports feature level", level)

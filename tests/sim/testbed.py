@@ -48,7 +48,7 @@ _LIMITS: Final = (
     (log_truncation, "_MARK_INTERVAL_ENTRIES", 3),
     (log_truncation, "_RETAINED_MARKS", 1),
     (log_truncation, "_RETAINED_MARKS_DURING_SNAPSHOT", 10),
-    (engine, "_modest_threads", Env),
+    (engine, "_low_io_priority_env", Env),
     (Engine, "size", lambda _: 0),
     (ProcessPool, "start", lambda _, work: work()),  # a worker of a process pool cannot fork
 )
@@ -133,7 +133,7 @@ class Site:
     @contextmanager
     def running(self) -> Iterator[None]:
         """Provides the directories and the patches that members need in simulated time."""
-        put_aside = divergence.put_aside
+        put_aside = divergence.move_to_quarantine
 
         def quarantine(data: Path, wal_dir: str, now: float) -> Path:
             directory = put_aside(data, wal_dir, now)
@@ -149,7 +149,7 @@ class Site:
             )
             self._folder = Path(stack.enter_context(folder))
             stack.enter_context(one_clock(lambda: self.world.current))
-            for owner, name, value in (*_LIMITS, (divergence, "put_aside", quarantine)):
+            for owner, name, value in (*_LIMITS, (divergence, "move_to_quarantine", quarantine)):
                 stack.enter_context(patch.object(owner, name, value))
             try:
                 yield

@@ -56,7 +56,7 @@ class Disk:
     def __init__(self, wal: Wal) -> None:
         self._gate, self.waiting = threading.Event(), threading.Event()
         self._gate.set()
-        self._wal_put, wal._put = wal._put, cast(Any, self._put)
+        self._wal_put, wal._write_frame = wal._write_frame, cast(Any, self._put)
 
     def _put(self, descriptor: int, data: bytes, offset: int) -> None:
         self.waiting.set()

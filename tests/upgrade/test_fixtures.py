@@ -25,8 +25,8 @@ from rusd.peers.protocol import FrameKind
 from rusd.runtime.feature_levels import RELEASE_BY_LEVEL as LEVELS
 from rusd.statemachine.feature_level import FeatureLevel, level_row
 from rusd.statemachine.membership import Membership
-from rusd.storage.datadir import current
-from rusd.storage.engine import tables_of
+from rusd.storage.datadir import current_database
+from rusd.storage.engine import open_read_only
 from tests.compat.backup_versions import check, restore, start
 from tests.members import Member, rusd_command
 from tests.unit.running import running, until
@@ -98,7 +98,7 @@ def test_the_log_gives_the_same_rows_again(
     )
     kept = data_of(release, tmp_path)
     level = level_of(release)
-    with tables_of(current(kept / "member")) as tables:
+    with open_read_only(current_database(kept / "member")) as tables:
         wanted, swept = content(tables), tables.state.get(_SWEPT)
         membership = Membership.load(tables.state)
         if tables.state.get(FeatureLevel.ROW) is None:  # as 0.1.0 leaves it

@@ -14,7 +14,7 @@ from rusd.backup.archive.spool import UploadSpool
 from rusd.backup.archive.writer import SegmentWriter
 from rusd.backup.producer import BackupProducer, OpenBackup
 from rusd.pb import archive_pb2 as pb
-from rusd.storage.objectstore.interface import AlreadyExistsError, Store, Writer
+from rusd.storage.objectstore.interface import ByteWriter, ObjectExistsError, ObjectStore
 
 
 async def take_base_backup(
@@ -55,7 +55,7 @@ async def take_base_backup(
     return manifest
 
 
-def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: Store) -> None:
+def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: ObjectStore) -> None:
     """Uploads the data and reads it back, then completes `manifest` and uploads it."""
     name_parts = manifest.timeline, manifest.base.first_sequence, manifest.sequence
     name, source = base_data_name(*name_parts, bool(key.id)), _ChecksumAppendingReader(backup)
@@ -72,7 +72,7 @@ def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: Sto
     except InvalidObjectError:
         store.delete([name])
         raise
-    with suppress(AlreadyExistsError):  # a retry, or a forgery that the next check finds
+    with suppress(ObjectExistsError):  # a retry, or a forgery that the next check finds
         store.create(manifest_name(*name_parts), seal(manifest, key)[1])
 
 
@@ -96,7 +96,7 @@ class _ChecksumAppendingReader:
 
 
 class _HashingWriter:
-    def __init__(self, target: Writer) -> None:
+    def __init__(self, target: ByteWriter) -> None:
         self._target, self.size, self.digest = target, 0, sha256()
 
     def write(self, data: bytes, /) -> int:

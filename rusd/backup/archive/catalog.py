@@ -13,11 +13,11 @@ from rusd.backup.archive.envelope import Segment, copy_content, read_manifest, r
 from rusd.backup.archive.errors import ArchiveKeyError, GapError, InvalidObjectError, TargetError
 from rusd.backup.archive.layout import ArchiveObject, TimelineListing, list_archive, list_segments
 from rusd.pb.archive_pb2 import Content, Header
-from rusd.storage.objectstore.interface import NotFoundError, Store
+from rusd.storage.objectstore.interface import ObjectNotFoundError, ObjectStore
 
 DOWNLOAD_CONCURRENCY: Final = 8
 """The number of parallel downloads, which hide the store's latency."""
-OBJECT_ERRORS: Final = (InvalidObjectError, ArchiveKeyError, NotFoundError)
+OBJECT_ERRORS: Final = (InvalidObjectError, ArchiveKeyError, ObjectNotFoundError)
 """Errors that make a single object unusable. Other StoreErrors say nothing about the archive."""
 _MAX_TAIL_OBJECTS: Final = 16
 """How many invalid objects at the end of a timeline are skipped to find a valid one."""
@@ -36,7 +36,7 @@ def describe_end(header: Header) -> str:
 
 def describe_error(listed: ArchiveObject, error: Exception) -> str:
     """Returns why an object is unusable, for messages."""
-    is_missing = isinstance(error, NotFoundError)
+    is_missing = isinstance(error, ObjectNotFoundError)
     return f"{listed.info.name} {'is missing' if is_missing else f'is rejected: {error}'}"
 
 
@@ -50,7 +50,7 @@ class FetchedSegments:
 
 
 def fetch_segments(
-    store: Store,
+    store: ObjectStore,
     keyring: Keyring,
     timeline: str,
     listed: ArchiveObject,
@@ -67,7 +67,7 @@ def fetch_segments(
     return FetchedSegments(segments)
 
 
-def find_tail(store: Store, keyring: Keyring, listing: TimelineListing) -> Segment | None:
+def find_tail(store: ObjectStore, keyring: Keyring, listing: TimelineListing) -> Segment | None:
     """Returns a timeline's last valid segment; None if there is none. Raises StoreError."""
     newest = sorted(listing.segments, key=lambda each: (-each.last, each.first))
     for listed in newest[:_MAX_TAIL_OBJECTS]:
@@ -77,7 +77,7 @@ def find_tail(store: Store, keyring: Keyring, listing: TimelineListing) -> Segme
 
 
 def follow_chain(
-    store: Store,
+    store: ObjectStore,
     listing: TimelineListing,
     base: Header,
     fetch: Callable[[ArchiveObject], FetchedSegments],
@@ -167,7 +167,7 @@ class BaseBackupSet:
 
 
 def read_base(
-    store: Store, keyring: Keyring, listing: TimelineListing, listed: ArchiveObject
+    store: ObjectStore, keyring: Keyring, listing: TimelineListing, listed: ArchiveObject
 ) -> BaseBackup:
     """Reads the manifest `listed`, but not the data. Raises StoreError and `OBJECT_ERRORS`."""
     manifest = read_manifest(store, listing.timeline, listed, keyring)
@@ -177,7 +177,7 @@ def read_base(
     return BaseBackup(manifest, listed, data)
 
 
-def verify_data(store: Store, name: str, content: Content) -> None:
+def verify_data(store: ObjectStore, name: str, content: Content) -> None:
     """Verifies the size and SHA-256 of a base backup's data. Raises StoreError and
     `OBJECT_ERRORS`.
     """
@@ -185,7 +185,7 @@ def verify_data(store: Store, name: str, content: Content) -> None:
         copy_content(source, content, None)
 
 
-def read_bases(store: Store, keyring: Keyring, listing: TimelineListing) -> BaseBackupSet:
+def read_bases(store: ObjectStore, keyring: Keyring, listing: TimelineListing) -> BaseBackupSet:
     """Reads all manifests of a timeline. Raises StoreError."""
     bases = BaseBackupSet()
     for listed in listing.manifests:
@@ -213,7 +213,7 @@ class StoredTimeline:
 class Catalog:
     """The timelines of an archive, as of one listing of the store."""
 
-    def __init__(self, store: Store, keyring: Keyring) -> None:
+    def __init__(self, store: ObjectStore, keyring: Keyring) -> None:
         """Lists the archive. Raises StoreError and ArchiveError."""
         self.store, self.keyring = store, keyring
         self.timelines = {name: self._describe(each) for name, each in list_archive(store).items()}

@@ -20,7 +20,7 @@ from rusd.backup.archive.envelope import Segment
 from rusd.backup.archive.errors import GapError
 from rusd.backup.archive.layout import ArchiveObject, TimelineListing, list_recent
 from rusd.pb.archive_pb2 import Header
-from rusd.storage.objectstore.interface import Store
+from rusd.storage.objectstore.interface import ObjectStore
 
 T = TypeVar("T")
 
@@ -73,7 +73,7 @@ class ChainChecker:
         self._base: _CachedVerification[BaseBackup] | None = None
         self._is_base_due = False
 
-    def check(self, store: Store) -> ChainCheckResult:
+    def check(self, store: ObjectStore) -> ChainCheckResult:
         """Returns the timeline's newest restorable point. Blocks.
 
         Raises StoreError and ArchiveError if the store cannot be read.
@@ -117,7 +117,7 @@ class ChainChecker:
     def _scrub_base(self) -> None:
         self._is_base_due = True
 
-    def _verify_base(self, store: Store, listing: TimelineListing) -> BaseBackup:
+    def _verify_base(self, store: ObjectStore, listing: TimelineListing) -> BaseBackup:
         base = read_base(store, self._keyring, listing, listing.manifests[-1])
         data, known = base.data.info, self._base
         key = data, base.manifest.content.sha256
@@ -131,7 +131,7 @@ class ChainChecker:
         )
         return base
 
-    def _fetch(self, store: Store, base: Header, listed: ArchiveObject) -> FetchedSegments:
+    def _fetch(self, store: ObjectStore, base: Header, listed: ArchiveObject) -> FetchedSegments:
         # `follow_chain` must see where the base backup's first and last segments start and end.
         starts = {base.base.first_sequence, base.sequence + 1}
         starts = {each for each in starts if listed.first < each <= listed.last}

@@ -16,7 +16,7 @@ import pyrage
 import zstandard
 
 from rusd.backup.archive.errors import ArchiveKeyError, InvalidObjectError
-from rusd.storage.objectstore.interface import Reader, Writer
+from rusd.storage.objectstore.interface import ByteReader, ByteWriter
 
 CHUNK_BYTES: Final = 1 << 20
 _BASE_ZSTD_LEVEL: Final = 3
@@ -144,7 +144,7 @@ def decompress(frames: bytes, size: int) -> bytes:
     return data
 
 
-def encode_stream(source: Reader, target: Writer, key: ArchiveKey) -> None:
+def encode_stream(source: ByteReader, target: ByteWriter, key: ArchiveKey) -> None:
     """Compresses and encrypts a base backup. Raises what `source` and `target` raise."""
     compressor = zstandard.ZstdCompressor(_BASE_ZSTD_LEVEL, write_checksum=True)
     compressed = compressor.stream_reader(cast(IO[bytes], source))
@@ -156,7 +156,7 @@ def encode_stream(source: Reader, target: Writer, key: ArchiveKey) -> None:
         pyrage.encrypt_io(reader, writer, [key.identity.to_public()])
 
 
-def decode_stream(source: Reader, target: Writer, key: ArchiveKey, size: int) -> None:
+def decode_stream(source: ByteReader, target: ByteWriter, key: ArchiveKey, size: int) -> None:
     """Decrypts and decompresses a base backup, which must have exactly `size` bytes.
 
     Raises InvalidObjectError, and what `source` and `target` raise.
@@ -220,7 +220,7 @@ class _ErrorCapturingStream:
 
 
 class _LimitedWriter:
-    def __init__(self, target: Writer, size: int) -> None:
+    def __init__(self, target: ByteWriter, size: int) -> None:
         self._target, self.remaining = target, size
 
     def write(self, data: bytes) -> int:

@@ -25,7 +25,7 @@ from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
-from rusd.storage.objectstore.interface import Store, StoreError
+from rusd.storage.objectstore.interface import ObjectStore, StoreError
 
 T = TypeVar("T")
 
@@ -90,10 +90,10 @@ class StoreClient:
     def __init__(self, context: ArchiveContext, url: str, may_create: bool) -> None:
         """`may_create` says whether to create the directory of a `file://` URL."""
         self._context, self.url, self._may_create = context, url, may_create
-        self._store: Store | None = None
+        self._store: ObjectStore | None = None
         self._opening = asyncio.Lock()
 
-    async def run(self, work: Callable[[Store], T]) -> T:
+    async def run(self, work: Callable[[ObjectStore], T]) -> T:
         """Calls `work` with the store on a thread. Raises StoreError, and what `work` raises."""
         context = self._context
         try:
@@ -105,7 +105,7 @@ class StoreClient:
             context.counters.failures += 1
             raise
 
-    def _open(self) -> Store:
+    def _open(self) -> ObjectStore:
         return self._context.environment.open_object_store(
             self.url, _STORE_RETRY_TIMEOUT_S, self._may_create
         )

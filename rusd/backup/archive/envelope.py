@@ -21,7 +21,7 @@ from rusd.backup.archive.codec import CHUNK_BYTES, ArchiveKey, Keyring
 from rusd.backup.archive.errors import ArchiveKeyError, InvalidObjectError
 from rusd.backup.archive.layout import ARCHIVE_FORMAT, ArchiveObject
 from rusd.pb.archive_pb2 import Content, Header
-from rusd.storage.objectstore.interface import Reader, Store, Writer
+from rusd.storage.objectstore.interface import ByteReader, ByteWriter, ObjectStore
 
 MAX_PAYLOAD_BYTES: Final = 128 << 20
 """Limits a segment's payload, compressed or not."""
@@ -75,7 +75,7 @@ def seal(header: Header, key: ArchiveKey, content: bytes = b"") -> tuple[Segment
 
 
 def read_segments(
-    source: Reader,
+    source: ByteReader,
     timeline: str,
     listed: ArchiveObject,
     keyring: Keyring,
@@ -100,7 +100,9 @@ def read_segments(
         yield (previous := segment)
 
 
-def read_manifest(store: Store, timeline: str, listed: ArchiveObject, keyring: Keyring) -> Header:
+def read_manifest(
+    store: ObjectStore, timeline: str, listed: ArchiveObject, keyring: Keyring
+) -> Header:
     """Returns a base backup's manifest. Raises InvalidObjectError, ArchiveKeyError, StoreError."""
     with store.reader(listed.info.name) as source:
         header, _ = _read_header(source, keyring)
@@ -110,7 +112,7 @@ def read_manifest(store: Store, timeline: str, listed: ArchiveObject, keyring: K
     return header
 
 
-def copy_content(source: Reader, content: Content, target: Writer | None) -> None:
+def copy_content(source: ByteReader, content: Content, target: ByteWriter | None) -> None:
     """Copies content to `target`, or only verifies it. Raises InvalidObjectError and StoreError."""
     digest, remaining = sha256(), content.size
     while remaining:
@@ -123,7 +125,7 @@ def copy_content(source: Reader, content: Content, target: Writer | None) -> Non
         raise InvalidObjectError("its checksum does not match")
 
 
-def _read_header(source: Reader, keyring: Keyring) -> tuple[Header, bytes]:
+def _read_header(source: ByteReader, keyring: Keyring) -> tuple[Header, bytes]:
     magic, size = _ENVELOPE_PREFIX.unpack(_read_exactly(source, _ENVELOPE_PREFIX.size))
     if magic != _MAGIC or size > _MAX_HEADER_BYTES:
         raise InvalidObjectError("it is not an archive object")
@@ -146,7 +148,7 @@ def _read_header(source: Reader, keyring: Keyring) -> tuple[Header, bytes]:
     return header, sha256(encoded).digest()
 
 
-def _read_exactly(source: Reader, size: int) -> bytes:
+def _read_exactly(source: ByteReader, size: int) -> bytes:
     data = source.read(size)
     if len(data) != size:
         raise InvalidObjectError("it is truncated")

@@ -17,7 +17,7 @@ from time import gmtime, strftime
 from typing import Final
 
 from rusd.backup.archive.errors import ListingLimitError
-from rusd.storage.objectstore.interface import UNREADABLE, ObjectInfo, Store
+from rusd.storage.objectstore.interface import UNREADABLE_VERSION, ObjectInfo, ObjectStore
 
 ARCHIVE_FORMAT: Final = 1
 MAX_SEGMENTS_PER_OBJECT: Final = 1024
@@ -119,26 +119,26 @@ class TimelineListing:
         return next((each for each in self.base_data[at : at + 2] if each.info.name == name), None)
 
 
-def list_archive(store: Store) -> dict[str, TimelineListing]:
+def list_archive(store: ObjectStore) -> dict[str, TimelineListing]:
     """Lists all timelines, sorted by name. Raises StoreError and ArchiveError."""
     return dict(sorted(_group_by_timeline(store.scan()).items()))
 
 
-def list_segments(store: Store, timeline: str, first: int = 1) -> list[ArchiveObject]:
+def list_segments(store: ObjectStore, timeline: str, first: int = 1) -> list[ArchiveObject]:
     """Lists the objects with segments from `first` on. Raises StoreError and ArchiveError."""
     prefix = f"{timeline}/changes/"
     found = _group_by_timeline(store.scan(prefix, f"{prefix}v{ARCHIVE_FORMAT}-{first:019}"))
     return found[timeline].segments if timeline in found else []
 
 
-def list_bases(store: Store, timeline: str) -> TimelineListing:
+def list_bases(store: ObjectStore, timeline: str) -> TimelineListing:
     """Lists a timeline's base backups only. Raises StoreError and ArchiveError."""
     return _group_by_timeline(store.scan(f"{timeline}/bases/")).get(timeline) or TimelineListing(
         timeline
     )
 
 
-def list_recent(store: Store, timeline: str) -> TimelineListing:
+def list_recent(store: ObjectStore, timeline: str) -> TimelineListing:
     """Lists a timeline's base backups, and the segments that the newest one needs or that follow.
 
     Raises StoreError and ArchiveError.
@@ -172,7 +172,9 @@ def _add_to_listing(listings: dict[str, TimelineListing], info: ObjectInfo) -> b
     def listing(timeline: str) -> TimelineListing:
         return listings.get(timeline) or listings.setdefault(timeline, TimelineListing(timeline))
 
-    if info.version == UNREADABLE and (directory := _DIRECTORY_PATTERN.fullmatch(info.name)):
+    if info.version == UNREADABLE_VERSION and (
+        directory := _DIRECTORY_PATTERN.fullmatch(info.name)
+    ):
         listing(directory[1]).unreadable_directory = info.name
         return True
     versioned = _VERSIONED_NAME_PATTERN.fullmatch(info.name)

@@ -37,7 +37,7 @@ from rusd.backup.producer import BackupError
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.pb import archive_pb2 as pb
 from rusd.runtime.version_guard import worker_command
-from rusd.storage.objectstore.interface import ObjectInfo, Store, StoreError
+from rusd.storage.objectstore.interface import ObjectInfo, ObjectStore, StoreError
 
 _CUT_INTERVAL_S: Final = 1.0
 _FIRST_HEARTBEAT_S, _HEARTBEAT_INTERVAL_S = 2.0, 60.0
@@ -381,14 +381,16 @@ class ArchiveSession:
             self._context.log.info("deleted old objects of the archive", objects=deleted)
         await asyncio.sleep(max(_CUT_INTERVAL_S, min(_RETENTION_INTERVAL_S, keep or inf)))
 
-    def _list_timelines(self, store: Store) -> tuple[list[str], TimelineListing]:
+    def _list_timelines(self, store: ObjectStore) -> tuple[list[str], TimelineListing]:
         """Returns the other candidate timelines, and this one's objects."""
         catalog, name = Catalog(store, self._all_keys), self._timeline.name
         own = catalog.timelines.get(name)
         other_candidates = [each.name for each in catalog.candidates() if each.name != name]
         return other_candidates, TimelineListing(name) if own is None else own.listing
 
-    def _trim(self, listing: TimelineListing, cutoff: float, store: Store) -> tuple[float, int]:
+    def _trim(
+        self, listing: TimelineListing, cutoff: float, store: ObjectStore
+    ) -> tuple[float, int]:
         """Deletes expired objects and merges segments.
 
         Returns the Unix time of the oldest remaining point, and the number of deleted objects.
@@ -403,13 +405,13 @@ class ArchiveSession:
         merged = merge_segments(store, self._keyring, listing, partial(self._delete, store))
         return min(kept, default=0) / 1000, len(expired) + merged
 
-    def _delete(self, store: Store, names: list[str]) -> None:
+    def _delete(self, store: ObjectStore, names: list[str]) -> None:
         # Canceling a task does not stop its thread, and the timeline may now be another cluster's.
         if self._is_stopped:
             raise ArchiveError("this member no longer writes the timeline")
         store.delete(names)
 
-    def _has_intact_data(self, store: Store, base: BaseBackup) -> bool:
+    def _has_intact_data(self, store: ObjectStore, base: BaseBackup) -> bool:
         if base.data.info not in self._corrupt_bases:
             try:
                 verify_data(store, base.data.info.name, base.manifest.content)
@@ -418,7 +420,7 @@ class ArchiveSession:
         return base.data.info not in self._corrupt_bases
 
 
-def has_base_backup(timeline: str, store: Store) -> bool:
+def has_base_backup(timeline: str, store: ObjectStore) -> bool:
     """Returns whether the store lists a base backup of a timeline.
 
     Blocks. Raises StoreError and ArchiveError.

@@ -43,7 +43,7 @@ from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.ranges import key_range
 from rusd.storage.objectstore.connect import open_store
-from rusd.storage.objectstore.interface import Store
+from rusd.storage.objectstore.interface import ObjectStore
 
 _MAX_HISTORY_BYTES: Final = 512 << 20
 """Limits the keys and values of a query, with all their revisions: they are held in memory."""
@@ -154,7 +154,7 @@ class ArchivedRange:
             target.usable_bases([self._histories[0].chain.base])
         )
 
-    def is_current(self, store: Store, target: RecoveryTarget) -> bool:
+    def is_current(self, store: ObjectStore, target: RecoveryTarget) -> bool:
         """Returns whether the archive has nothing newer that a target needs. Raises StoreError."""
         if target.is_reached(self._histories[-1].chain.end):
             return True
@@ -232,7 +232,7 @@ def _lineage_bases(
 class QueryServer:
     """Serves historical queries from the archive, one at a time."""
 
-    def __init__(self, store: Store, keyring: Keyring, timeline: str) -> None:
+    def __init__(self, store: ObjectStore, keyring: Keyring, timeline: str) -> None:
         """`timeline` is the cluster's current one."""
         self._store, self._keyring, self._timeline = store, keyring, timeline
         self._cached: ArchivedRange | None = None

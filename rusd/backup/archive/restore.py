@@ -55,7 +55,7 @@ from rusd.pb.rpc_pb2 import AlarmMember
 from rusd.statemachine.archive import TIMELINE_ROW
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.revision_authors import AUTHOR_ROW_PREFIX as WRITER_PREFIX
-from rusd.storage.objectstore.interface import StoreError, Writer
+from rusd.storage.objectstore.interface import ByteWriter, StoreError
 
 TIME_RESOLUTION_MS: Final = 2000
 """A restore to a time has no later change, and every change that is at least this much older."""
@@ -231,7 +231,7 @@ class BackupChain:
         if reached < manifest.sequence:
             raise GapError(self.gap)
 
-    def _save(self, segment: Segment, file: Writer, offset: int) -> tuple[int, int, int]:
+    def _save(self, segment: Segment, file: ByteWriter, offset: int) -> tuple[int, int, int]:
         frames = self._key.decrypt(segment.content)
         file.write(frames)
         return offset, len(frames), segment.header.content.raw_size
@@ -384,7 +384,7 @@ class BackupChain:
 
 
 class _ReportingWriter:
-    def __init__(self, target: Writer, advance: ProgressCallback) -> None:
+    def __init__(self, target: ByteWriter, advance: ProgressCallback) -> None:
         self._target, self._advance = target, advance
 
     def write(self, data: bytes, /) -> int:

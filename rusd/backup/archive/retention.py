@@ -14,7 +14,7 @@ from rusd.backup.archive.catalog import OBJECT_ERRORS, BaseBackup, fetch_segment
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.envelope import read_segments
 from rusd.backup.archive.layout import ArchiveObject, TimelineListing, segments_name
-from rusd.storage.objectstore.interface import AlreadyExistsError, Store
+from rusd.storage.objectstore.interface import ObjectExistsError, ObjectStore
 
 _MAX_SEGMENTS_PER_MERGE: Final = 256
 _MAX_MERGED_BYTES: Final = 16 << 20
@@ -45,7 +45,10 @@ def expired_objects(
 
 
 def merge_segments(
-    store: Store, keyring: Keyring, listing: TimelineListing, delete: Callable[[list[str]], None]
+    store: ObjectStore,
+    keyring: Keyring,
+    listing: TimelineListing,
+    delete: Callable[[list[str]], None],
 ) -> int:
     """Replaces runs of small objects by one each. Returns how many it has passed to `delete`.
 
@@ -94,7 +97,7 @@ def _full_groups(singles: Sequence[ArchiveObject]) -> Iterator[list[ArchiveObjec
 
 
 def _merge(
-    store: Store, keyring: Keyring, timeline: str, group: list[ArchiveObject]
+    store: ObjectStore, keyring: Keyring, timeline: str, group: list[ArchiveObject]
 ) -> ArchiveObject | None:
     """Writes the concatenation of `group`. Returns None if that would not be a valid object."""
     first, last = group[0].first, group[-1].last
@@ -113,6 +116,6 @@ def _merge(
     except OBJECT_ERRORS:
         return None
     name = segments_name(timeline, first, last)
-    with suppress(AlreadyExistsError):
+    with suppress(ObjectExistsError):
         store.create(name, content.getvalue())
     return ArchiveObject(first, last, store.stat(name))

@@ -15,7 +15,7 @@ from rusd.backup.archive.context import ArchiveContext, StoreClient
 from rusd.backup.archive.envelope import Segment
 from rusd.backup.archive.errors import ConflictError
 from rusd.backup.archive.layout import segments_name
-from rusd.storage.objectstore.interface import AlreadyExistsError, Store, StoreError
+from rusd.storage.objectstore.interface import ObjectExistsError, ObjectStore, StoreError
 
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.5, 8.0
 
@@ -102,7 +102,7 @@ class UploadSpool:
             file.write(stored)
         return Path(path)
 
-    def _upload(self, upload: Upload, store: Store) -> None:
+    def _upload(self, upload: Upload, store: ObjectStore) -> None:
         header, now = upload.segment.header, self._context.environment.now
         name = segments_name(header.timeline, header.sequence, header.sequence)
         stored = upload.stored.read_bytes() if isinstance(upload.stored, Path) else upload.stored
@@ -110,7 +110,7 @@ class UploadSpool:
         upload.first_sent_at = first_sent = upload.first_sent_at or sent
         try:
             store.create(name, stored)
-        except AlreadyExistsError:
+        except ObjectExistsError:
             # It is this writer's own object if only the response to an earlier attempt was lost.
             with store.reader(name) as existing:
                 if existing.read(len(stored)) != stored:

@@ -16,7 +16,7 @@ from rusd.backup.archive.layout import list_archive, list_recent, list_segments,
 from rusd.backup.archive.writer import position_of
 from rusd.pb import archive_pb2 as pb
 from rusd.statemachine.archive import TIMELINE_ROW, ArchiveUpdate
-from rusd.storage.objectstore.interface import Store
+from rusd.storage.objectstore.interface import ObjectStore
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class TimelineEnd:
         return self.last_sequence == (0 if self.tail is None else self.tail.header.sequence)
 
 
-def read_timeline_end(keyring: Keyring, timeline: pb.Timeline, store: Store) -> TimelineEnd:
+def read_timeline_end(keyring: Keyring, timeline: pb.Timeline, store: ObjectStore) -> TimelineEnd:
     """Finds the end of a timeline. Blocks. Raises StoreError and ArchiveError."""
     key = keyring.find(timeline.key_id) if timeline.key_id else PLAINTEXT
     if not timeline.name or key is None:
@@ -105,7 +105,7 @@ async def take_over(
     return await _start_timeline(context, settings, timeline, shared, reason), TimelineEnd()
 
 
-def _reject_plaintext(settings: pb.Settings, store: Store) -> None:
+def _reject_plaintext(settings: pb.Settings, store: ObjectStore) -> None:
     """Raises ArchiveError if a timeline without a key would be added to an encrypted archive.
 
     It lists the store in any case, so that no timeline is started in one that cannot be read.

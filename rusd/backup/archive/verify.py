@@ -37,8 +37,8 @@ from rusd.mvcc.ranges import run_to_completion
 from rusd.node.identity import bootstrap_identity
 from rusd.pb.archive_pb2 import Digest, Summary
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
-from rusd.storage.datadir import current
-from rusd.storage.engine import tables_of
+from rusd.storage.datadir import current_database
+from rusd.storage.engine import open_read_only
 from rusd.storage.objectstore.connect import open_store
 
 RESTORE_RETRY_TIMEOUT_S: Final = 120.0
@@ -122,7 +122,7 @@ def _restore(
             RevisionBump(min_revision=point.revision),
             advance,
         )
-    with tables_of(current(data / "member")) as tables:
+    with open_read_only(current_database(data / "member")) as tables:
         lessor = Lessor(lambda: 0.0)
         lessor.load(scan_prefix(tables.state, ROW_PREFIX))
         keyspace, auth = Keyspace(tables, lessor), AuthStore.load(tables.state)

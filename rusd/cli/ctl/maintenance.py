@@ -85,13 +85,13 @@ def _defragment_directory(data: Path) -> None:
     """
     from rusd.storage.datadir import lock_directory
     from rusd.storage.engine import Engine
-    from rusd.storage.format_version import claim
+    from rusd.storage.format_version import ensure_format
 
     if not (data / "member").is_dir():
         raise CommandError(f"{data} is not the data directory of a member")
     try:
         with open(lock_directory(data)):  # closing the file unlocks the directory
-            claim(data)
+            ensure_format(data)
             engine = Engine(data / "member")
             try:
                 before = engine.size()

@@ -234,7 +234,7 @@ class SnapshotReceiver:
         database.
         """
         previous_revision = self._keyspace.revision
-        self._engine.exchange(prepared.engine)
+        self._engine.swap_database(prepared.engine)
         self._applier.restore_snapshot(prepared.keyspace, prepared.lessor)
         # After the exchange `prepared` holds the old database.
         self._schedule_removal(prepared, prepared.engine.path)

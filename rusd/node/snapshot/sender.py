@@ -30,8 +30,8 @@ from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.membership import Membership
-from rusd.storage.datadir import checkpoint_folder
-from rusd.storage.engine import Engine, prune, state_table
+from rusd.storage.datadir import temporary_checkpoint_dir
+from rusd.storage.engine import Engine, open_state_table, prune_checkpoint
 from rusd.storage.verification import verify_database
 
 T = TypeVar("T")
@@ -211,13 +211,13 @@ class SnapshotSender:
         """Creates a checkpoint at an entry boundary. Blocks; raises SnapshotError or OSError."""
         for _ in range(_MAX_CHECKPOINT_ATTEMPTS):
             with ExitStack() as cleanup:
-                path = cleanup.enter_context(checkpoint_folder(self._engine.path.parent))
+                path = cleanup.enter_context(temporary_checkpoint_dir(self._engine.path.parent))
                 self._engine.checkpoint(path)
                 try:
-                    with state_table(path) as state:
+                    with open_state_table(path) as state:
                         applied, membership = read_consistent_index(state), Membership.load(state)
                         epochs = load_epochs(state)
-                        prune(path, state)
+                        prune_checkpoint(path, state)
                 except Exception as error:  # rocksdict has no error classes
                     raise _checkpoint_error(path, str(error)) from None
                 files = sorted(

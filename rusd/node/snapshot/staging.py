@@ -25,8 +25,8 @@ from rusd.runtime.feature_levels import release_for_level
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
-from rusd.storage.datadir import KEYSPACE, make_current, sync_directory
-from rusd.storage.engine import Engine, destroy
+from rusd.storage.datadir import KEYSPACE_DIR_PREFIX, set_current_database, sync_directory
+from rusd.storage.engine import Engine, destroy_database
 from rusd.storage.format_version import raise_format
 from rusd.storage.verification import verify_database
 from rusd.storage.wal import Wal
@@ -50,7 +50,9 @@ class StagingDir:
         """`member` is the `member` directory within the data directory."""
         self.thread = environment.create_executor(1, "snapshot")
         self._max_feature_level = environment.max_feature_level
-        self.directory = member / f"{KEYSPACE}-{index:x}-{environment.random.getrandbits(32):08x}"
+        self.directory = (
+            member / f"{KEYSPACE_DIR_PREFIX}-{index:x}-{environment.random.getrandbits(32):08x}"
+        )
         self._disk_space = environment.disk_space
         self._files: list[FileInfo] = []
         self._complete_files: dict[FileInfo, int] = {}
@@ -232,8 +234,8 @@ class StagedSnapshot:
         index, term = self.snapshot.index, self.snapshot.term
         # The order matters. After a crash in between, the keyspace is ahead of the WAL, and only
         # the snapshot record tells `Wal.reconcile` that this is not corruption.
-        wal.note_snapshot(index, term)
-        make_current(self._directory)
+        wal.record_snapshot(index, term)
+        set_current_database(self._directory)
         wal.reset(index, term)
 
 
@@ -246,7 +248,7 @@ def _sync_and_close(descriptor: int) -> None:
 
 def remove_database(directory: Path) -> bool:
     """Deletes a database and its directory. Returns False if a reader still keeps it open."""
-    if not destroy(directory):
+    if not destroy_database(directory):
         return False
     shutil.rmtree(directory, ignore_errors=True)
     return True

@@ -85,14 +85,14 @@ def disk_families(
         histogram(
             "etcd_disk_wal_fsync_duration_seconds",
             "Latency of writing a batch of records to the WAL, including fsync.",
-            lambda: wal.syncs,
+            lambda: wal.fsync_seconds,
         ),
         gauge(
             "etcd_disk_wal_write_bytes_total",
             "Total bytes written to the WAL.",
-            lambda: wal.written,
+            lambda: wal.bytes_written,
         ),
-        gauge("rusd_log_segments", "Number of WAL segment files.", lambda: wal.segments),
+        gauge("rusd_log_segments", "Number of WAL segment files.", lambda: wal.segment_count),
         histogram(
             "etcd_disk_backend_commit_duration_seconds",
             "Latency of committing the changes of an applied entry to the backend.",

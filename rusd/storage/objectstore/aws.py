@@ -15,14 +15,14 @@ from botocore import exceptions
 from botocore.credentials import Credentials, ReadOnlyCredentials
 from botocore.session import Session
 
-from rusd.storage.objectstore.calls import TransientError
+from rusd.storage.objectstore.calls import TransientStoreError
 from rusd.storage.objectstore.interface import StoreError
 from rusd.storage.objectstore.location import check_endpoint
 
-REGION: Final = re.compile(r"[\w-]{1,63}", re.ASCII)
-_KEY_ID: Final = re.compile(r"[!-+\--~]+")
+REGION_PATTERN: Final = re.compile(r"[\w-]{1,63}", re.ASCII)
+_KEY_ID_PATTERN: Final = re.compile(r"[!-+\--~]+")
 """A valid access key ID: printable ASCII, except the space and the comma that delimit it."""
-_TOKEN: Final = re.compile(r"[!-~]*")
+_TOKEN_PATTERN: Final = re.compile(r"[!-~]*")
 _SETTINGS_ERRORS: Final = (
     exceptions.ConfigNotFound,
     exceptions.ConfigParseError,
@@ -59,20 +59,20 @@ def load_settings() -> AwsSettings:
         raise StoreError(f"{error}; check AWS_PROFILE and the files in ~/.aws") from None
     services = session.full_config.get("services", {}).get(profile.get("services"), {})
 
-    source, endpoint = _first(
+    source, endpoint = _first_setting(
         ("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL"), "endpoint_url", services.get("s3"), profile
     )
     if endpoint:
         check_endpoint(source, endpoint)
-    source, region = _first(("AWS_REGION", "AWS_DEFAULT_REGION"), "region", profile)
-    if region and not REGION.fullmatch(region):
+    source, region = _first_setting(("AWS_REGION", "AWS_DEFAULT_REGION"), "region", profile)
+    if region and not REGION_PATTERN.fullmatch(region):
         raise StoreError(f"{source} must be the name of a region, such as eu-west-1")
-    source, style = _first((), "addressing_style", profile.get("s3"))
+    source, style = _first_setting((), "addressing_style", profile.get("s3"))
     if style not in ("", "auto", "path", "virtual"):
         raise StoreError(f"{source} must be auto, path or virtual")
-    source, ca_bundle = _first(("AWS_CA_BUNDLE",), "ca_bundle", profile)
+    source, ca_bundle = _first_setting(("AWS_CA_BUNDLE",), "ca_bundle", profile)
     if not ca_bundle:
-        source, ca_bundle = _first(("SSL_CERT_FILE",), "")
+        source, ca_bundle = _first_setting(("SSL_CERT_FILE",), "")
     if ca_bundle:
         try:
             ssl.create_default_context(cafile=ca_bundle)
@@ -84,7 +84,7 @@ def load_settings() -> AwsSettings:
     return AwsSettings(endpoint.rstrip("/"), region or "us-east-1", style or "auto", ca_bundle)
 
 
-def _first(variables: tuple[str, ...], key: str, *sections: Any) -> tuple[str, str]:
+def _first_setting(variables: tuple[str, ...], key: str, *sections: Any) -> tuple[str, str]:
     """Returns the name and value of the first variable or profile setting that is not blank."""
     found = [(name, os.environ.get(name, "")) for name in variables]
     found += [
@@ -99,25 +99,25 @@ def _check_credential_sources(profile: dict[str, Any]) -> None:
     names = ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_SESSION_TOKEN")
     key_id, secret, token = (os.environ.get(name, "") for name in names)
     if key_id or secret:
-        _validated("the environment", key_id, secret, token)
+        _validated_credentials("the environment", key_id, secret, token)
         return
     key_id, secret, token = (str(profile.get(name.lower(), "")) for name in names)
     if key_id or secret:
-        _validated("the AWS profile", key_id, secret, token)
+        _validated_credentials("the AWS profile", key_id, secret, token)
     if path := os.environ.get("AWS_WEB_IDENTITY_TOKEN_FILE"):
         if not os.access(path, os.R_OK):
             raise StoreError("AWS_WEB_IDENTITY_TOKEN_FILE must name a readable file")
-        if not _first(("AWS_ROLE_ARN",), "role_arn", profile)[1]:
+        if not _first_setting(("AWS_ROLE_ARN",), "role_arn", profile)[1]:
             raise StoreError("AWS_WEB_IDENTITY_TOKEN_FILE needs AWS_ROLE_ARN")
 
 
-def _validated(source: str, *values: str | None) -> Credentials:
+def _validated_credentials(source: str, *values: str | None) -> Credentials:
     """Strips the whitespace that `echo SECRET | base64` adds, and rejects what cannot be sent."""
     key_id, secret, token = ((value or "").strip() for value in values)
     for name, is_valid in (
-        ("AWS_ACCESS_KEY_ID", _KEY_ID.fullmatch(key_id)),
+        ("AWS_ACCESS_KEY_ID", _KEY_ID_PATTERN.fullmatch(key_id)),
         ("AWS_SECRET_ACCESS_KEY", secret and secret.isprintable()),
-        ("AWS_SESSION_TOKEN", _TOKEN.fullmatch(token)),
+        ("AWS_SESSION_TOKEN", _TOKEN_PATTERN.fullmatch(token)),
     ):
         if not is_valid:
             raise StoreError(f"{name} in {source} is missing or contains invalid characters")
@@ -142,12 +142,12 @@ class CredentialChain:
             code = re.sub(r"\W", "", str(error.response.get("Error", {}).get("Code")))[:64]
             status = error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 500)
             is_transient = status >= 500 or code in ("Throttling", "IDPCommunicationError")
-            raise (TransientError if is_transient else StoreError)(
+            raise (TransientStoreError if is_transient else StoreError)(
                 f"cannot get AWS credentials: {error.operation_name} failed with {code};"
                 " check the role and its trust policy"
             ) from None
         except Exception as error:  # providers raise many types, whose texts can quote secrets
-            raise TransientError(
+            raise TransientStoreError(
                 f"cannot get AWS credentials ({type(error).__name__}); check that"
                 " `aws sts get-caller-identity` works in the same environment"
             ) from None
@@ -156,9 +156,11 @@ class CredentialChain:
                 "no AWS credentials were found; set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY,"
                 " or AWS_PROFILE, or give this machine or pod a role"
             )
-        return _validated("the credentials", current.access_key, current.secret_key, current.token)
+        return _validated_credentials(
+            "the credentials", current.access_key, current.secret_key, current.token
+        )
 
-    def forget(self) -> None:
+    def invalidate(self) -> None:
         """Discards the cached credentials, so that `get` notices a rotated credentials file."""
         self._source = None
 

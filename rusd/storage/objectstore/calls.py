@@ -17,12 +17,12 @@ _FIRST_BACKOFF_S: Final = 0.1
 _MAX_BACKOFF_S: Final = 5.0
 
 
-class TransientError(StoreError):
+class TransientStoreError(StoreError):
     """A failure that may not recur if the request is repeated."""
 
 
 @dataclass(frozen=True, slots=True)
-class Timeouts:
+class StoreTimeouts:
     """The time limits of a remote store, in seconds. A transfer that makes progress has
     no limit.
     """
@@ -47,7 +47,7 @@ class Timeouts:
         return self.stall_s + sent_bytes / 62_500
 
 
-class Calls:
+class CallRunner:
     """Runs blocking calls on daemon threads, so that they can be abandoned.
 
     A DNS lookup or a system call on a hung NFS mount cannot be interrupted. It can only be
@@ -72,14 +72,14 @@ class Calls:
     def run(self, call: Callable[[], _T]) -> _T:
         """Runs `call` on a thread, and returns its result or raises its exception."""
         self.check_open()
-        result = start(call)
+        result = start_daemon_call(call)
         wait((result, self._closed), return_when=FIRST_COMPLETED)
         if not result.done():
             self.check_open()
         return result.result()
 
     def retry(self, call: Callable[[], _T], retry_s: float) -> _T:
-        """Like `run`, but retries after a TransientError, with exponential backoff and jitter.
+        """Like `run`, but retries after a TransientStoreError, with exponential backoff and jitter.
 
         It stops retrying `retry_s` seconds after the first error.
         """
@@ -87,7 +87,7 @@ class Calls:
         while True:
             try:
                 return self.run(call)
-            except TransientError:
+            except TransientStoreError:
                 now = time.monotonic()
                 deadline = now + retry_s if deadline is None else deadline
                 if now >= deadline:
@@ -97,12 +97,12 @@ class Calls:
 
     def clean_up(self, call: Callable[[], object]) -> None:
         """Runs `call` and ignores its errors. After `close`, waits for it only briefly."""
-        result: Future[Any] = start(call)
+        result: Future[Any] = start_daemon_call(call)
         wait((result, self._closed), return_when=FIRST_COMPLETED)
         wait((result,), _CLEANUP_GRACE_S)
 
 
-def start(call: Callable[[], _T]) -> Future[_T]:
+def start_daemon_call(call: Callable[[], _T]) -> Future[_T]:
     """Starts `call` on a daemon thread."""
     result: Future[_T] = Future()
 

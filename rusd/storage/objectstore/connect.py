@@ -4,14 +4,14 @@ from pathlib import Path
 from typing import Final
 
 from rusd.runtime.version_guard import VersionMismatchError, import_same_version
-from rusd.storage.objectstore.calls import Timeouts
-from rusd.storage.objectstore.interface import Store, StoreError
+from rusd.storage.objectstore.calls import StoreTimeouts
+from rusd.storage.objectstore.interface import ObjectStore, StoreError
 from rusd.storage.objectstore.location import parse_url
 
 INSTALL_HINT: Final = "pip install botocore obstore pyrage zstandard"
 
 
-def open_store(url: str, retry_s: float, create: bool = False) -> Store:
+def open_store(url: str, retry_s: float, create: bool = False) -> ObjectStore:
     """Returns the store at `url`, which is not contacted before its first operation.
 
     `retry_s` is for how many seconds an operation's transient errors are retried. With `create`,
@@ -29,10 +29,10 @@ def open_store(url: str, retry_s: float, create: bool = False) -> Store:
         if location.scheme == "s3":
             from rusd.storage.objectstore.s3 import S3Store
 
-            return S3Store(location, Timeouts(retry_s))
+            return S3Store(location, StoreTimeouts(retry_s))
         from rusd.storage.objectstore.gcs_azure import GcsAzureStore
 
-        return GcsAzureStore(location, Timeouts(retry_s))
+        return GcsAzureStore(location, StoreTimeouts(retry_s))
     except VersionMismatchError as error:
         raise StoreError(str(error)) from None
     except ImportError as error:

@@ -20,15 +20,15 @@ from typing import Final, TypeVar
 
 from rusd.runtime import syscalls
 from rusd.storage.datadir import make_directory
-from rusd.storage.objectstore.calls import Calls
+from rusd.storage.objectstore.calls import CallRunner
 from rusd.storage.objectstore.interface import (
-    UNREADABLE,
-    AlreadyExistsError,
-    NotFoundError,
+    UNREADABLE_VERSION,
+    ByteReader,
+    ByteWriter,
+    ObjectExistsError,
     ObjectInfo,
-    Reader,
+    ObjectNotFoundError,
     StoreError,
-    Writer,
 )
 from rusd.storage.objectstore.location import check_name, is_valid_name
 from rusd.storage.objectstore.streams import CHUNK_BYTES, ChunkReader, ChunkWriter
@@ -38,12 +38,18 @@ _T = TypeVar("_T")
 _TEMPORARY_PREFIX: Final = ".rusd-tmp-"
 _STALE_AFTER_S: Final = 3600
 """A temporary file that has not been written for this long was left by a killed process."""
-_SCAN_BATCH: Final = 1000
+_SCAN_BATCH_SIZE: Final = 1000
 _MAX_DEPTH: Final = 16
 _PUBLISH_ATTEMPTS: Final = 8
-_ABSENT: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
-_NO_HARD_LINKS: Final = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
-_ADVICE: Final = {
+_ABSENT_ERRNOS: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+_NO_HARD_LINK_ERRNOS: Final = (
+    errno.EPERM,
+    errno.ENOTSUP,
+    errno.EOPNOTSUPP,
+    errno.ENOSYS,
+    errno.EMLINK,
+)
+_ADVICE_BY_ERRNO: Final = {
     errno.EROFS: "; under systemd, add the directory to ReadWritePaths=",
     errno.EACCES: "; check the owner and mode of the directory and its files",
     errno.ENOSPC: "; free some space, or shorten the retention period",
@@ -56,17 +62,17 @@ class DirectoryStore:
     def __init__(self, root: Path, create: bool) -> None:
         self._root = root
         self._may_create_root = create
-        self._calls = Calls()
+        self._calls = CallRunner()
 
     def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
         objects = self._scan(check_name(prefix[:-1]) if prefix else "", start_after)
-        while batch := self._run("list", prefix, lambda: list(islice(objects, _SCAN_BATCH))):
+        while batch := self._run("list", prefix, lambda: list(islice(objects, _SCAN_BATCH_SIZE))):
             yield from batch
 
     def stat(self, name: str) -> ObjectInfo:
         def run() -> ObjectInfo:
-            with self._existing(name) as (_, _, status):
-                return _info(name, status)
+            with self._locate_object(name) as (_, _, status):
+                return _object_info(name, status)
 
         return self._run("read", name, run)
 
@@ -75,12 +81,12 @@ class DirectoryStore:
             with ExitStack() as cleanup:
                 file, temporary = self._open_temporary(cleanup)
                 file.write(data)
-                self._publish(file, temporary, name, _link)
+                self._publish(file, temporary, name, _move_if_absent)
 
         self._run("write", check_name(name), run)
 
     @contextmanager
-    def writer(self, name: str) -> Iterator[Writer]:
+    def writer(self, name: str) -> Iterator[ByteWriter]:
         def run(call: Callable[[], _T]) -> _T:
             return self._run("write", check_name(name), call)
 
@@ -93,9 +99,9 @@ class DirectoryStore:
             run(lambda: self._publish(file, temporary, name, _rename))
 
     @contextmanager
-    def reader(self, name: str) -> Iterator[Reader]:
+    def reader(self, name: str) -> Iterator[ByteReader]:
         def open_file() -> io.FileIO:
-            with self._existing(name) as (directory, leaf, _):
+            with self._locate_object(name) as (directory, leaf, _):
                 # O_NONBLOCK, because the file may have been replaced by a FIFO meanwhile.
                 flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
                 return cleanup.enter_context(io.FileIO(os.open(leaf, flags, dir_fd=directory)))
@@ -119,7 +125,7 @@ class DirectoryStore:
         try:
             return self._calls.run(call)
         except OSError as error:
-            advice = _ADVICE.get(error.errno or 0, "")
+            advice = _ADVICE_BY_ERRNO.get(error.errno or 0, "")
             raise StoreError(
                 f"cannot {action} {self._root / name}: {error.strerror}{advice}"
             ) from None
@@ -169,20 +175,20 @@ class DirectoryStore:
         try:
             yield
         except OSError as error:
-            if error.errno not in _ABSENT:
+            if error.errno not in _ABSENT_ERRNOS:
                 raise
             os.close(self._open_root())
 
     @contextmanager
-    def _existing(self, name: str) -> Iterator[tuple[int, str, os.stat_result]]:
-        """Yields an object's directory, its name there, and its status. Raises NotFoundError."""
+    def _locate_object(self, name: str) -> Iterator[tuple[int, str, os.stat_result]]:
+        """Yields an object's directory, its name there, and its status. Raises ObjectNotFoundError."""
         parent, _, leaf = check_name(name).rpartition("/")
         with self._ignoring_absence(), self._directory(parent) as directory:
             status = os.lstat(leaf, dir_fd=directory)
             if stat.S_ISREG(status.st_mode):
                 yield directory, leaf, status
                 return
-        raise NotFoundError(f"{self._root / name} does not exist")
+        raise ObjectNotFoundError(f"{self._root / name} does not exist")
 
     def _scan(self, top: str, start_after: str) -> Iterator[ObjectInfo]:
         paths = [top]
@@ -195,7 +201,7 @@ class DirectoryStore:
                 # and skipping a directory would silently shorten its history.
                 if top or not path:
                     raise
-                yield ObjectInfo(f"{path}/", 0, 0.0, UNREADABLE)
+                yield ObjectInfo(f"{path}/", 0, 0.0, UNREADABLE_VERSION)
 
     def _scan_directory(
         self, path: str, start_after: str, subdirectories: list[str]
@@ -215,7 +221,7 @@ class DirectoryStore:
                         subdirectories.append(name)
                 elif name > start_after and entry.is_file(follow_symlinks=False):
                     with suppress(FileNotFoundError):
-                        yield _info(name, entry.stat(follow_symlinks=False))
+                        yield _object_info(name, entry.stat(follow_symlinks=False))
 
     def _open_temporary(self, cleanup: ExitStack) -> tuple[io.BufferedWriter, Path]:
         os.close(self._open_root())
@@ -252,7 +258,7 @@ class DirectoryStore:
                         syscalls.sync(directory)
                 return
             except FileExistsError:
-                raise AlreadyExistsError(f"{self._root / name} already exists") from None
+                raise ObjectExistsError(f"{self._root / name} already exists") from None
             except FileNotFoundError:  # `delete` has just removed the empty directory
                 if attempt == _PUBLISH_ATTEMPTS:
                     raise
@@ -270,7 +276,7 @@ class DirectoryStore:
                     os.rmdir(leaf, dir_fd=directory)
 
 
-def _info(name: str, status: os.stat_result) -> ObjectInfo:
+def _object_info(name: str, status: os.stat_result) -> ObjectInfo:
     # Programs can restore mtime, but not ctime. Device and inode numbers can differ between the
     # clients of a network file system.
     version = f"{status.st_size:x}-{status.st_mtime_ns:x}-{status.st_ctime_ns:x}"
@@ -281,12 +287,12 @@ def _rename(temporary: Path, directory: int, leaf: str) -> None:
     os.rename(temporary, leaf, dst_dir_fd=directory)
 
 
-def _link(temporary: Path, directory: int, leaf: str) -> None:
+def _move_if_absent(temporary: Path, directory: int, leaf: str) -> None:
     """Moves a file unless the name is taken. Raises FileExistsError."""
     try:
         os.link(temporary, leaf, dst_dir_fd=directory)
     except OSError as error:
-        if error.errno not in _NO_HARD_LINKS:
+        if error.errno not in _NO_HARD_LINK_ERRNOS:
             raise
     else:
         temporary.unlink()

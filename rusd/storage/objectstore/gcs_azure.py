@@ -13,16 +13,26 @@ import obstore
 from obstore import exceptions
 from obstore.store import AzureStore, GCSStore
 
-from rusd.storage.objectstore.calls import Calls, Timeouts, TransientError, start
-from rusd.storage.objectstore.interface import (
-    AlreadyExistsError,
-    NotFoundError,
-    ObjectInfo,
-    Reader,
-    StoreError,
-    Writer,
+from rusd.storage.objectstore.calls import (
+    CallRunner,
+    StoreTimeouts,
+    TransientStoreError,
+    start_daemon_call,
 )
-from rusd.storage.objectstore.location import Location, check_endpoint, check_name, is_valid_name
+from rusd.storage.objectstore.interface import (
+    ByteReader,
+    ByteWriter,
+    ObjectExistsError,
+    ObjectInfo,
+    ObjectNotFoundError,
+    StoreError,
+)
+from rusd.storage.objectstore.location import (
+    StoreLocation,
+    check_endpoint,
+    check_name,
+    is_valid_name,
+)
 from rusd.storage.objectstore.redaction import redact
 from rusd.storage.objectstore.streams import CHUNK_BYTES, ChunkWriter, Download, resuming_reader
 
@@ -33,32 +43,32 @@ _T = TypeVar("_T")
 
 _PART_BYTES: Final = 16 << 20
 """The multipart chunk size. Objects can have 156 GiB on GCS (10,000 parts), 781 GiB on Azure."""
-_LIST_BATCH: Final = 1000
-_DELETE_BATCH: Final = 256
-_POLL_S: Final = 0.1
+_LIST_BATCH_SIZE: Final = 1000
+_DELETE_BATCH_SIZE: Final = 256
+_POLL_INTERVAL_S: Final = 0.1
 _VARIABLE_PREFIX: Final = {"gs": "GOOGLE_", "az": "AZURE_"}
 _ENDPOINT_VARIABLE: Final = re.compile(
     r"AZURE_(STORAGE_)?(ENDPOINT|AUTHORITY_HOST)|GOOGLE_BASE_URL"
 )
 _CREDENTIAL_VARIABLE: Final = re.compile(r".*_(KEY|TOKEN|SECRET|ID)")
-_STATUS: Final = re.compile(r"status code: (\d{3})")
-_CODE: Final = re.compile(r"<Code>([A-Za-z]{1,64})</Code>")
+_HTTP_STATUS_PATTERN: Final = re.compile(r"status code: (\d{3})")
+_ERROR_CODE_PATTERN: Final = re.compile(r"<Code>([A-Za-z]{1,64})</Code>")
 
 
 class GcsAzureStore:
     """A `Store` below a prefix of a bucket or container. Raises StoreError for bad settings."""
 
-    def __init__(self, location: Location, timeouts: Timeouts) -> None:
+    def __init__(self, location: StoreLocation, timeouts: StoreTimeouts) -> None:
         self._location, self._timeouts = location, timeouts
-        self._calls = Calls()
+        self._calls = CallRunner()
         self._secrets = _check_environment(location.scheme)
         # obstore cannot observe an upload's progress, so each request that sends data gets as much
         # time as a part needs on a slow link.
         upload_s = timeouts.response_s(_PART_BYTES)
-        self._downloads = self._client(timeouts.stall_s, retry_s=0)
-        self._puts = self._client(timeouts.response_s(4 * CHUNK_BYTES), retry_s=0)
+        self._download_client = self._create_client(timeouts.stall_s, retry_s=0)
+        self._put_client = self._create_client(timeouts.response_s(4 * CHUNK_BYTES), retry_s=0)
         # Only obstore can retry a single part. It counts from the start of the first attempt.
-        self._uploads = self._client(upload_s, upload_s + timeouts.stream_retry_s)
+        self._upload_client = self._create_client(upload_s, upload_s + timeouts.stream_retry_s)
 
     def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
         batches: Iterator[Sequence[ObjectMeta]] | None = None
@@ -76,26 +86,26 @@ class GcsAzureStore:
                 name = entry["path"].removeprefix(self._location.path)
                 if name > start_after and is_valid_name(name):
                     last = name
-                    yield _info(name, entry)
+                    yield _object_info(name, entry)
 
     def stat(self, name: str) -> ObjectInfo:
         def head() -> ObjectInfo:
             with self._mapping_absence(name):
-                return _info(name, obstore.head(self._downloads, self._key(name)))
+                return _object_info(name, obstore.head(self._download_client, self._key(name)))
 
         return self._retry(name, head)
 
     def create(self, name: str, data: bytes) -> None:
         key = self._key(name)
-        self._retry(name, lambda: obstore.put(self._puts, key, data, mode="create"))
+        self._retry(name, lambda: obstore.put(self._put_client, key, data, mode="create"))
 
     @contextmanager
-    def writer(self, name: str) -> Iterator[Writer]:
+    def writer(self, name: str) -> Iterator[ByteWriter]:
         def source() -> Iterator[bytes]:
             while True:
                 self._calls.check_open()
                 with suppress(queue.Empty):
-                    if not (chunk := chunks.get(timeout=_POLL_S)):
+                    if not (chunk := chunks.get(timeout=_POLL_INTERVAL_S)):
                         return
                     yield chunk
                 if is_aborted:
@@ -103,19 +113,21 @@ class GcsAzureStore:
 
         def upload() -> None:
             with self._mapping_errors(name):
-                obstore.put(self._uploads, key, source(), chunk_size=_PART_BYTES, max_concurrency=1)
+                obstore.put(
+                    self._upload_client, key, source(), chunk_size=_PART_BYTES, max_concurrency=1
+                )
 
         def send(chunk: bytes) -> None:
             while not result.done():
                 self._calls.check_open()
                 with suppress(queue.Full):
-                    return chunks.put(chunk, timeout=_POLL_S)
+                    return chunks.put(chunk, timeout=_POLL_INTERVAL_S)
             return result.result()
 
         key, is_aborted = self._key(name), False
         chunks: queue.Queue[bytes] = queue.Queue(1)
         self._calls.check_open()
-        result = start(upload)
+        result = start_daemon_call(upload)
         try:
             writer = ChunkWriter(send, CHUNK_BYTES)
             yield writer
@@ -128,20 +140,20 @@ class GcsAzureStore:
             self._calls.clean_up(result.result)
             raise
 
-    def reader(self, name: str) -> AbstractContextManager[Reader]:
+    def reader(self, name: str) -> AbstractContextManager[ByteReader]:
         return resuming_reader(name, partial(self._download, name), self._calls, self._timeouts)
 
     def delete(self, names: Sequence[str]) -> None:
         def delete_batch(keys: list[str]) -> None:
             with self._mapping_errors(""):
-                obstore.delete(self._downloads, keys)
+                obstore.delete(self._download_client, keys)
 
         def delete_one(name: str) -> None:
-            with suppress(NotFoundError), self._mapping_absence(name):
-                obstore.delete(self._downloads, self._key(name))
+            with suppress(ObjectNotFoundError), self._mapping_absence(name):
+                obstore.delete(self._download_client, self._key(name))
 
-        for first in range(0, len(names), _DELETE_BATCH):
-            batch = names[first : first + _DELETE_BATCH]
+        for first in range(0, len(names), _DELETE_BATCH_SIZE):
+            batch = names[first : first + _DELETE_BATCH_SIZE]
             keys = [self._key(name) for name in batch]
             try:
                 self._calls.run(partial(delete_batch, keys))
@@ -152,7 +164,7 @@ class GcsAzureStore:
     def close(self) -> None:
         self._calls.close()
 
-    def _client(self, stall_s: float, retry_s: float) -> AzureStore | GCSStore:
+    def _create_client(self, stall_s: float, retry_s: float) -> AzureStore | GCSStore:
         options: dict[str, Any] = {
             "client_options": {
                 "allow_http": True,  # only an endpoint that the user has configured lacks TLS
@@ -182,7 +194,9 @@ class GcsAzureStore:
         path = self._location.path
         offset = path + start_after if start_after else None
         return iter(
-            obstore.list(self._downloads, path + prefix, offset=offset, chunk_size=_LIST_BATCH)
+            obstore.list(
+                self._download_client, path + prefix, offset=offset, chunk_size=_LIST_BATCH_SIZE
+            )
         )
 
     def _download(self, name: str, offset: int) -> Download:
@@ -192,8 +206,8 @@ class GcsAzureStore:
 
         options: Any = {"range": {"offset": offset}} if offset else {}
         with self._mapping_errors(name), self._mapping_absence(name):
-            result = obstore.get(self._downloads, self._key(name), options=options)
-        info = _info(name, result.meta)
+            result = obstore.get(self._download_client, self._key(name), options=options)
+        info = _object_info(name, result.meta)
         return Download(info.version, info.size, chunks())
 
     def _retry(self, name: str, call: Callable[[], _T]) -> _T:
@@ -209,7 +223,7 @@ class GcsAzureStore:
             yield
         except (FileNotFoundError, exceptions.NotFoundError):
             next(self._list(name + "/", ""), None)  # fails if it is the bucket that is missing
-            raise NotFoundError(f"{self._location}/{name} does not exist") from None
+            raise ObjectNotFoundError(f"{self._location}/{name} does not exist") from None
 
     @contextmanager
     def _mapping_errors(self, name: str) -> Iterator[None]:
@@ -222,18 +236,20 @@ class GcsAzureStore:
         except (StoreError, GeneratorExit):
             raise
         except (exceptions.AlreadyExistsError, exceptions.PreconditionError):
-            raise AlreadyExistsError(f"{self._location}/{name} already exists") from None
+            raise ObjectExistsError(f"{self._location}/{name} already exists") from None
         except BaseException as error:  # a Rust panic is not an Exception
             raise _store_error(f"a request for {self._location}/{name} failed", error) from None
 
 
 def _store_error(context: str, error: BaseException) -> StoreError:
     text = str(error)
-    if match := _STATUS.search(text):
-        status, code = int(match[1]), _CODE.search(text)
+    if match := _HTTP_STATUS_PATTERN.search(text):
+        status, code = int(match[1]), _ERROR_CODE_PATTERN.search(text)
         context += f": HTTP {status} {code[1] if code else ''}".rstrip()
         if status in (408, 429) or status >= 500:
-            return TransientError(f"{context}; the store is overloaded or failing, try again later")
+            return TransientStoreError(
+                f"{context}; the store is overloaded or failing, try again later"
+            )
         if status == 404:
             return StoreError(f"{context}; create the bucket or container, or correct the URL")
         return StoreError(f"{context}; check the credentials and their permissions")
@@ -242,7 +258,7 @@ def _store_error(context: str, error: BaseException) -> StoreError:
     if "EmptySegment" in text or "BadSegment" in text:
         return StoreError(f"{context}: remove the objects with `//` or `..` in their names")
     if isinstance(error, exceptions.GenericError | OSError):
-        return TransientError(
+        return TransientStoreError(
             f"{context} without a valid response; check the endpoint, the network, and that"
             " credentials are configured"
         )
@@ -266,6 +282,6 @@ def _check_environment(scheme: str) -> list[str]:
     return secrets
 
 
-def _info(name: str, entry: "ObjectMeta") -> ObjectInfo:
+def _object_info(name: str, entry: "ObjectMeta") -> ObjectInfo:
     modified = entry["last_modified"].timestamp() // 1
     return ObjectInfo(name, entry["size"], modified, (entry["e_tag"] or "").strip('"'))

@@ -8,7 +8,7 @@ from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-UNREADABLE: Final = "unreadable"
+UNREADABLE_VERSION: Final = "unreadable"
 """The `version` with which a scan of the whole store reports a directory that it may not read."""
 
 
@@ -16,17 +16,17 @@ class StoreError(Exception):
     """An object store operation has failed. The message says why and contains no credential."""
 
 
-class NotFoundError(StoreError):
+class ObjectNotFoundError(StoreError):
     """The object does not exist."""
 
 
-class AlreadyExistsError(StoreError):
+class ObjectExistsError(StoreError):
     """An object with that name exists, so it was not created."""
 
 
 @dataclass(frozen=True, slots=True)
 class ObjectInfo:
-    """An object's metadata. `Store.scan` and `Store.stat` return equal values."""
+    """An object's metadata. `ObjectStore.scan` and `ObjectStore.stat` return equal values."""
 
     name: str
     """The object's name relative to the store's URL, with `/` as the separator."""
@@ -38,21 +38,21 @@ class ObjectInfo:
     """Changes whenever the object is rewritten or modified in place, like an ETag."""
 
 
-class Reader(Protocol):
+class ByteReader(Protocol):
     """A stream that is read from start to end."""
 
     def read(self, size: int, /) -> bytes:
         """Returns `size` bytes, or fewer only at the end of the stream."""
 
 
-class Writer(Protocol):
+class ByteWriter(Protocol):
     """A stream that is written from start to end."""
 
     def write(self, data: bytes, /) -> int:
         """Writes all of `data`, and returns its length."""
 
 
-class Store(Protocol):
+class ObjectStore(Protocol):
     """An object store. Its methods block, are thread-safe, and raise StoreError."""
 
     def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
@@ -62,22 +62,22 @@ class Store(Protocol):
         """
 
     def stat(self, name: str) -> ObjectInfo:
-        """Returns an object's metadata. Raises NotFoundError."""
+        """Returns an object's metadata. Raises ObjectNotFoundError."""
 
     def create(self, name: str, data: bytes) -> None:
         """Writes a new object atomically and durably.
 
-        Raises AlreadyExistsError if the name is taken, possibly by an earlier attempt of the same
+        Raises ObjectExistsError if the name is taken, possibly by an earlier attempt of the same
         call whose response was lost.
         """
 
-    def writer(self, name: str) -> AbstractContextManager[Writer]:
+    def writer(self, name: str) -> AbstractContextManager[ByteWriter]:
         """Streams a large object, which appears when the block exits without an exception.
         Otherwise the upload is aborted and leaves nothing behind.
         """
 
-    def reader(self, name: str) -> AbstractContextManager[Reader]:
-        """Streams an object's content. Opening or reading raises NotFoundError."""
+    def reader(self, name: str) -> AbstractContextManager[ByteReader]:
+        """Streams an object's content. Opening or reading raises ObjectNotFoundError."""
 
     def delete(self, names: Sequence[str]) -> None:
         """Deletes objects. Those that do not exist are ignored."""

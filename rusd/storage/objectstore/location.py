@@ -9,15 +9,17 @@ from rusd.storage.objectstore.interface import StoreError
 
 _FILE_URL: Final = re.compile(r"file:(?://)?(/(?!/).*)", re.IGNORECASE)
 _BUCKET_URL: Final = re.compile(r"(s3|gs|az)://([\w.-]{1,255})(?:/(.*))?", re.IGNORECASE | re.ASCII)
-_ENDPOINT: Final = re.compile(
+_ENDPOINT_PATTERN: Final = re.compile(
     r"https?://([\w-]{1,63}(\.[\w-]{1,63})*\.?|\[[0-9a-f:.]+\])(:(?P<port>\d{1,5}))?(/[\w./~-]*)?",
     re.IGNORECASE | re.ASCII,
 )
-_FORMS: Final = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY"
+_URL_FORMS: Final = (
+    "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY"
+)
 
 
 @dataclass(frozen=True, slots=True)
-class Location:
+class StoreLocation:
     """A parsed store URL."""
 
     scheme: str
@@ -31,7 +33,7 @@ class Location:
         return f"{self.scheme}://{self.bucket}/{self.path.strip('/')}"
 
 
-def parse_url(url: str) -> Location:
+def parse_url(url: str) -> StoreLocation:
     """Parses a store URL. Raises StoreError, which never quotes it: it may contain a secret."""
     if "?" in url or "#" in url or re.match(r"\w+://([^/]*|[^/]*:.*)@", url):
         raise StoreError(
@@ -40,17 +42,17 @@ def parse_url(url: str) -> Location:
         )
     if unquote(url).isprintable() and url == url.strip():
         if match := _FILE_URL.fullmatch(url):
-            return Location("file", "", unquote(match[1]))
+            return StoreLocation("file", "", unquote(match[1]))
         if match := _BUCKET_URL.fullmatch(url):
             prefix = unquote(match[3] or "").rstrip("/")
             if not prefix or is_valid_name(prefix):
-                return Location(match[1].lower(), match[2], prefix and prefix + "/")
-    raise StoreError(f"the archive URL is malformed; use {_FORMS}")
+                return StoreLocation(match[1].lower(), match[2], prefix and prefix + "/")
+    raise StoreError(f"the archive URL is malformed; use {_URL_FORMS}")
 
 
 def check_endpoint(setting: str, url: str) -> None:
     """Raises StoreError, which names `setting`, unless `url` is a plain HTTP(S) URL."""
-    match = _ENDPOINT.fullmatch(url)
+    match = _ENDPOINT_PATTERN.fullmatch(url)
     if not match or int(match["port"] or 0) > 65535:
         raise StoreError(
             f"{setting} must have the form https://HOST[:PORT] or http://HOST[:PORT],"

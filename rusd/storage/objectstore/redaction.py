@@ -6,7 +6,7 @@ from typing import Final
 from urllib.parse import quote
 
 _MAX_CHARACTERS: Final = 300
-_SUSPECT: Final = re.compile(r"(?<=://)\S*@|(?=[\w+/=%-]{0,40}\d)[\w+/=%-]{20,}")
+_POSSIBLE_SECRET_PATTERN: Final = re.compile(r"(?<=://)\S*@|(?=[\w+/=%-]{0,40}\d)[\w+/=%-]{20,}")
 """A URL's userinfo, and what could be a signature or a part of a token."""
 
 
@@ -14,5 +14,5 @@ def redact(text: str, secrets: Iterable[str | None]) -> str:
     """Returns the start of `text` on one line, without `secrets` or anything that resembles one."""
     for secret in sorted(filter(None, secrets), key=lambda each: -len(each)):
         text = text.replace(secret, "***").replace(quote(secret, safe=""), "***")
-    text = _SUSPECT.sub("***", text[: 4 * _MAX_CHARACTERS])
+    text = _POSSIBLE_SECRET_PATTERN.sub("***", text[: 4 * _MAX_CHARACTERS])
     return "".join(each if each.isprintable() else " " for each in text[:_MAX_CHARACTERS]).strip()

@@ -12,22 +12,22 @@ from typing import Final
 from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element
 
-from rusd.storage.objectstore.calls import Calls, Timeouts
+from rusd.storage.objectstore.calls import CallRunner, StoreTimeouts
 from rusd.storage.objectstore.interface import (
-    AlreadyExistsError,
-    NotFoundError,
+    ByteReader,
+    ByteWriter,
+    ObjectExistsError,
     ObjectInfo,
-    Reader,
+    ObjectNotFoundError,
     StoreError,
-    Writer,
 )
-from rusd.storage.objectstore.location import Location, check_name, is_valid_name
-from rusd.storage.objectstore.s3_http import RejectedError, Request, S3Http
+from rusd.storage.objectstore.location import StoreLocation, check_name, is_valid_name
+from rusd.storage.objectstore.s3_http import BucketRequest, S3Http, S3RejectedError
 from rusd.storage.objectstore.streams import ChunkWriter, Download, resuming_reader
 
 _FIRST_PART_BYTES: Final = 8 << 20
-_DELETE_BATCH: Final = 1000
-_COMPLETION_S: Final = 300
+_DELETE_BATCH_SIZE: Final = 1000
+_COMPLETION_TIMEOUT_S: Final = 300
 """For how long a store may assemble the parts of an upload without responding."""
 _ABANDONED_AFTER_S: Final = 7 * 86400
 _UPLOAD_MARKER: Final = "x-amz-meta-rusd-upload"
@@ -44,7 +44,7 @@ def part_bytes(parts: int) -> int:
 
 
 @dataclass(eq=False, slots=True)
-class _Upload:
+class _MultipartUpload:
     key: str
     marker: str = field(default_factory=lambda: secrets.token_hex(16))
     """Stored with the object, to recognize it if the response to the completion is lost."""
@@ -56,29 +56,29 @@ class _Upload:
 class S3Store:
     """A `Store` below a key prefix of a bucket. Raises StoreError for bad settings."""
 
-    def __init__(self, location: Location, timeouts: Timeouts) -> None:
+    def __init__(self, location: StoreLocation, timeouts: StoreTimeouts) -> None:
         self._location, self._timeouts = location, timeouts
-        self._calls = Calls()
+        self._calls = CallRunner()
         self._http = S3Http(location.bucket, timeouts, self._calls.check_open)
         self._has_conditional_put = self._has_batch_delete = True
-        self._uploads: set[_Upload] = set()
+        self._uploads: set[_MultipartUpload] = set()
 
     def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
         query = {"list-type": "2", "encoding-type": "url", "prefix": self._location.path + prefix}
         if start_after:
             query["start-after"] = self._location.path + start_after
         while True:
-            page = self._document(Request("GET", query=query), "ListBucketResult")
+            page = self._request_xml(BucketRequest("GET", query=query), "ListBucketResult")
             for entry in page.iterfind("Contents"):
                 key = entry.findtext("Key", "")
                 if page.findtext("EncodingType") == "url":
                     key = unquote_plus(key)
                 name = key.removeprefix(self._location.path)
                 if key.startswith(query["prefix"]) and name > start_after and is_valid_name(name):
-                    with self._parsing():
+                    with self._mapping_parse_errors():
                         modified = datetime.fromisoformat(entry.findtext("LastModified", ""))
                         size, etag = entry.findtext("Size", ""), entry.findtext("ETag", "")
-                        info = _info(name, size, modified, etag)
+                        info = _object_info(name, size, modified, etag)
                     yield info
             if page.findtext("IsTruncated") != "true":
                 return
@@ -92,13 +92,13 @@ class S3Store:
 
     def stat(self, name: str) -> ObjectInfo:
         try:
-            headers = self._call(Request("HEAD", self._key(name)))
-        except RejectedError:
+            headers = self._call(BucketRequest("HEAD", self._key(name)))
+        except S3RejectedError:
             # Only the response to a GET says whether the object or the bucket is missing.
             headers = self._calls.retry(partial(self._get_headers, name), self._timeouts.retry_s)
-        with self._parsing():
+        with self._mapping_parse_errors():
             modified = parsedate_to_datetime(headers["Last-Modified"])
-            return _info(name, headers["Content-Length"], modified, headers.get("ETag", ""))
+            return _object_info(name, headers["Content-Length"], modified, headers.get("ETag", ""))
 
     def create(self, name: str, data: bytes) -> None:
         key = self._key(name)
@@ -107,18 +107,18 @@ class S3Store:
         self._calls.retry(lambda: self._create(key, data), self._timeouts.retry_s)
 
     @contextmanager
-    def writer(self, name: str) -> Iterator[Writer]:
+    def writer(self, name: str) -> Iterator[ByteWriter]:
         def write_part(part: bytes) -> None:
             self._upload_part(upload, part)
             writer.chunk_bytes = part_bytes(len(upload.etags))
 
-        upload = _Upload(self._key(name))
+        upload = _MultipartUpload(self._key(name))
         writer = ChunkWriter(write_part, part_bytes(0))
         self._uploads.add(upload)
         try:
             yield writer
             if not upload.upload_id:
-                self._call(Request("PUT", upload.key, body=bytes(writer.pending)))
+                self._call(BucketRequest("PUT", upload.key, body=bytes(writer.pending)))
                 return
             if writer.pending:
                 self._upload_part(upload, bytes(writer.pending))
@@ -130,22 +130,22 @@ class S3Store:
         finally:
             self._uploads.discard(upload)
 
-    def reader(self, name: str) -> AbstractContextManager[Reader]:
+    def reader(self, name: str) -> AbstractContextManager[ByteReader]:
         return resuming_reader(name, partial(self._download, name), self._calls, self._timeouts)
 
     def delete(self, names: Sequence[str]) -> None:
         keys = [self._key(name) for name in names]
-        for start in range(0, len(keys), _DELETE_BATCH):
-            batch = keys[start : start + _DELETE_BATCH]
+        for start in range(0, len(keys), _DELETE_BATCH_SIZE):
+            batch = keys[start : start + _DELETE_BATCH_SIZE]
             is_rejected = False
             try:
                 if self._has_batch_delete and self._delete_batch(batch):
                     continue
-            except RejectedError:
+            except S3RejectedError:
                 is_rejected = True
             for key in batch:
-                with suppress(NotFoundError), self._mapping_absence(key):
-                    self._call(Request("DELETE", key))
+                with suppress(ObjectNotFoundError), self._mapping_absence(key):
+                    self._call(BucketRequest("DELETE", key))
             if is_rejected:
                 self._has_batch_delete = False
 
@@ -164,16 +164,16 @@ class S3Store:
     def _key(self, name: str) -> str:
         return self._location.path + check_name(name)
 
-    def _call(self, request: Request, retry_s: float = 0) -> Mapping[str, str]:
+    def _call(self, request: BucketRequest, retry_s: float = 0) -> Mapping[str, str]:
         retry_s = retry_s or self._timeouts.retry_s
         return self._calls.retry(lambda: self._http.call(request), retry_s)
 
-    def _document(self, request: Request, tag: str, retry_s: float = 0) -> Element:
+    def _request_xml(self, request: BucketRequest, tag: str, retry_s: float = 0) -> Element:
         retry_s = retry_s or self._timeouts.retry_s
-        return self._calls.retry(lambda: self._http.document(request, tag)[0], retry_s)
+        return self._calls.retry(lambda: self._http.request_xml(request, tag)[0], retry_s)
 
     @contextmanager
-    def _parsing(self) -> Iterator[None]:
+    def _mapping_parse_errors(self) -> Iterator[None]:
         try:
             yield
         except (KeyError, OverflowError, ValueError):
@@ -185,14 +185,16 @@ class S3Store:
     def _mapping_absence(self, key: str) -> Iterator[None]:
         try:
             yield
-        except RejectedError as error:
+        except S3RejectedError as error:
             if error.code == "NoSuchKey":
-                raise NotFoundError(f"s3://{self._location.bucket}/{key} does not exist") from None
+                raise ObjectNotFoundError(
+                    f"s3://{self._location.bucket}/{key} does not exist"
+                ) from None
             raise
 
     def _get_headers(self, name: str) -> Mapping[str, str]:
         with self._mapping_absence(key := self._key(name)):
-            response = self._http.send(Request("GET", key))
+            response = self._http.send(BucketRequest("GET", key))
         next(response.chunks, None)
         response.chunks.close()
         return response.headers
@@ -200,74 +202,82 @@ class S3Store:
     def _download(self, name: str, offset: int) -> Download:
         headers = {"Range": f"bytes={offset}-"} if offset else {}
         with self._mapping_absence(key := self._key(name)):
-            response = self._http.send(Request("GET", key, headers=headers))
+            response = self._http.send(BucketRequest("GET", key, headers=headers))
         content_range = response.headers.get("Content-Range", "bytes 0-")
         if not content_range.startswith(f"bytes {offset}-"):
             raise StoreError(f"cannot resume reading {name}: the store ignores Range; try again")
-        with self._parsing():
+        with self._mapping_parse_errors():
             length = response.headers.get("Content-Length")
             size = None if length is None else offset + int(length)
         return Download(_version(response.headers.get("ETag", "")), size, response.chunks)
 
     def _create(self, key: str, data: bytes) -> None:
-        exists = AlreadyExistsError(f"s3://{self._location.bucket}/{key} already exists")
-        with suppress(RejectedError):  # if the cause is not absence, the PUT reports it
-            self._http.call(Request("HEAD", key))
+        exists = ObjectExistsError(f"s3://{self._location.bucket}/{key} already exists")
+        with suppress(S3RejectedError):  # if the cause is not absence, the PUT reports it
+            self._http.call(BucketRequest("HEAD", key))
             raise exists
         self._calls.check_open()
         if self._has_conditional_put:
             try:
-                self._http.call(Request("PUT", key, headers={"If-None-Match": "*"}, body=data))
+                self._http.call(
+                    BucketRequest("PUT", key, headers={"If-None-Match": "*"}, body=data)
+                )
                 return
-            except RejectedError as error:
+            except S3RejectedError as error:
                 if error.status == 412:
                     raise exists from None
                 if not error.may_be_unsupported:
                     raise
-        self._http.call(Request("PUT", key, body=data))
+        self._http.call(BucketRequest("PUT", key, body=data))
         self._has_conditional_put = False
 
     def _delete_batch(self, keys: list[str]) -> bool:
         """Returns whether all keys were deleted."""
         objects = "".join(f"<Object><Key>{escape(key)}</Key></Object>" for key in keys)
         body = f"<Delete {_XMLNS}><Quiet>true</Quiet>{objects}</Delete>".encode()
-        request = Request("POST", query={"delete": ""}, body=body, processing_s=_COMPLETION_S)
-        return self._document(request, "DeleteResult").find("Error") is None
+        request = BucketRequest(
+            "POST", query={"delete": ""}, body=body, processing_s=_COMPLETION_TIMEOUT_S
+        )
+        return self._request_xml(request, "DeleteResult").find("Error") is None
 
-    def _upload_part(self, upload: _Upload, part: bytes) -> None:
+    def _upload_part(self, upload: _MultipartUpload, part: bytes) -> None:
         if not upload.upload_id:
             with suppress(StoreError):  # it needs a permission that is optional
                 self._calls.run(lambda: self._abort_abandoned(upload.key))
-            request = Request("POST", upload.key, {"uploads": ""}, {_UPLOAD_MARKER: upload.marker})
-            result = self._document(request, "InitiateMultipartUploadResult")
+            request = BucketRequest(
+                "POST", upload.key, {"uploads": ""}, {_UPLOAD_MARKER: upload.marker}
+            )
+            result = self._request_xml(request, "InitiateMultipartUploadResult")
             upload.upload_id = result.findtext("UploadId", "")
             if not upload.upload_id:
                 raise StoreError(f"{self._location} does not support multipart uploads")
         query = {"partNumber": str(len(upload.etags) + 1), "uploadId": upload.upload_id}
-        request = Request("PUT", upload.key, query, body=part)
+        request = BucketRequest("PUT", upload.key, query, body=part)
         headers = self._call(request, self._timeouts.stream_retry_s)
         upload.etags.append(headers.get("ETag", "")[:256])
 
-    def _complete(self, upload: _Upload) -> None:
+    def _complete(self, upload: _MultipartUpload) -> None:
         parts = "".join(
             f"<Part><PartNumber>{number}</PartNumber><ETag>{escape(etag, False)}</ETag></Part>"
             for number, etag in enumerate(upload.etags, 1)
         )
         body = f"<CompleteMultipartUpload {_XMLNS}>{parts}</CompleteMultipartUpload>".encode()
         query, retry_s = {"uploadId": upload.upload_id}, self._timeouts.stream_retry_s
-        request = Request("POST", upload.key, query, body=body, processing_s=_COMPLETION_S)
+        request = BucketRequest(
+            "POST", upload.key, query, body=body, processing_s=_COMPLETION_TIMEOUT_S
+        )
         try:
-            self._document(request, "CompleteMultipartUploadResult", retry_s)
-        except RejectedError:
-            with suppress(RejectedError):  # an earlier attempt may have succeeded
-                headers = self._call(Request("HEAD", upload.key), retry_s)
+            self._request_xml(request, "CompleteMultipartUploadResult", retry_s)
+        except S3RejectedError:
+            with suppress(S3RejectedError):  # an earlier attempt may have succeeded
+                headers = self._call(BucketRequest("HEAD", upload.key), retry_s)
                 if headers.get(_UPLOAD_MARKER) == upload.marker:
                     return
             raise
 
-    def _abort(self, upload: _Upload) -> None:
+    def _abort(self, upload: _MultipartUpload) -> None:
         if upload.upload_id:
-            self._http.call(Request("DELETE", upload.key, {"uploadId": upload.upload_id}))
+            self._http.call(BucketRequest("DELETE", upload.key, {"uploadId": upload.upload_id}))
 
     def _abort_abandoned(self, key: str) -> None:
         """Aborts the uploads that killed processes have left in the directory of `key`.
@@ -275,15 +285,17 @@ class S3Store:
         Other directories may belong to other programs. Age is measured by the store's clock.
         """
         directory = key[: key.rfind("/") + 1]
-        request = Request("GET", query={"uploads": "", "prefix": directory, "delimiter": "/"})
-        page, headers = self._http.document(request, "ListMultipartUploadsResult")
+        request = BucketRequest("GET", query={"uploads": "", "prefix": directory, "delimiter": "/"})
+        page, headers = self._http.request_xml(request, "ListMultipartUploadsResult")
         for entry in page.iterfind("Upload"):
-            other = _Upload(entry.findtext("Key", ""), upload_id=entry.findtext("UploadId", ""))
-            with self._parsing():
+            other = _MultipartUpload(
+                entry.findtext("Key", ""), upload_id=entry.findtext("UploadId", "")
+            )
+            with self._mapping_parse_errors():
                 started = datetime.fromisoformat(entry.findtext("Initiated", "")).timestamp()
                 age_s = parsedate_to_datetime(headers["Date"]).timestamp() - started
             if age_s > _ABANDONED_AFTER_S and other.key[: other.key.rfind("/") + 1] == directory:
-                with suppress(RejectedError):
+                with suppress(S3RejectedError):
                     self._abort(other)
 
 
@@ -291,6 +303,6 @@ def _version(etag: str) -> str:
     return etag.removeprefix("W/").strip('"')[:256]
 
 
-def _info(name: str, size: str, modified: datetime, etag: str) -> ObjectInfo:
+def _object_info(name: str, size: str, modified: datetime, etag: str) -> ObjectInfo:
     # Listings have milliseconds and headers do not, but `scan` and `stat` must agree.
     return ObjectInfo(name, int(size), modified.timestamp() // 1, _version(etag))

@@ -23,8 +23,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from urllib3.connection import HTTPConnection
 
-from rusd.storage.objectstore.aws import REGION, CredentialChain, load_settings
-from rusd.storage.objectstore.calls import Timeouts, TransientError
+from rusd.storage.objectstore.aws import REGION_PATTERN, CredentialChain, load_settings
+from rusd.storage.objectstore.calls import StoreTimeouts, TransientStoreError
 from rusd.storage.objectstore.interface import StoreError
 from rusd.storage.objectstore.location import check_endpoint
 from rusd.storage.objectstore.redaction import redact
@@ -47,7 +47,7 @@ _TRANSIENT_CODES: Final = {
 _CREDENTIAL_CODES: Final = frozenset(
     ("ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "SignatureDoesNotMatch")
 )
-_ADVICE: Final = {
+_ADVICE_BY_ERROR_CODE: Final = {
     **dict.fromkeys(_CREDENTIAL_CODES, "check the credentials"),
     "AccessDenied": "check the credentials and their permissions (docs/object-stores.md)",
     "NoSuchBucket": "create the bucket, or correct the URL",
@@ -56,7 +56,7 @@ _ADVICE: Final = {
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class BucketRequest:
     """A request to the bucket, or to one of its objects."""
 
     method: str
@@ -69,7 +69,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Response:
+class BucketResponse:
     """A successful response. Reading `chunks` to the end releases the connection."""
 
     status: int
@@ -77,7 +77,7 @@ class Response:
     chunks: Generator[bytes, None, None]
 
 
-class RejectedError(StoreError):
+class S3RejectedError(StoreError):
     """The store has responded with an error that a retry would not fix."""
 
     def __init__(self, text: str, status: int, code: str) -> None:
@@ -87,7 +87,7 @@ class RejectedError(StoreError):
     @property
     def may_be_unsupported(self) -> bool:
         """Whether the status and code could mean that the store lacks the requested feature."""
-        return self.status in (400, 405, 501) and self.code not in _ADVICE
+        return self.status in (400, 405, 501) and self.code not in _ADVICE_BY_ERROR_CODE
 
 
 class S3Http:
@@ -96,7 +96,9 @@ class S3Http:
     The constructor raises StoreError for invalid settings.
     """
 
-    def __init__(self, bucket: str, timeouts: Timeouts, check_open: Callable[[], None]) -> None:
+    def __init__(
+        self, bucket: str, timeouts: StoreTimeouts, check_open: Callable[[], None]
+    ) -> None:
         """`check_open` raises to interrupt an upload."""
         self._bucket, self._timeouts, self._check_open = bucket, timeouts, check_open
         self._settings = load_settings()
@@ -108,7 +110,7 @@ class S3Http:
         """Closes the idle connections."""
         self._pool.clear()
 
-    def send(self, request: Request) -> Response:
+    def send(self, request: BucketRequest) -> BucketResponse:
         """Sends a request, and returns the response if it is successful.
 
         A rejected request is repeated once if the credentials or the region have changed since.
@@ -117,28 +119,28 @@ class S3Http:
         credentials, region = self._credentials.get(), self._region
         try:
             return self._send(request, credentials, region)
-        except RejectedError as error:
+        except S3RejectedError as error:
             if error.code in _CREDENTIAL_CODES:
-                self._credentials.forget()
+                self._credentials.invalidate()
             current = self._credentials.get()
             if (_secrets(current), self._region) == (_secrets(credentials), region):
                 raise
         return self._send(request, current, self._region)
 
-    def call(self, request: Request) -> Mapping[str, str]:
+    def call(self, request: BucketRequest) -> Mapping[str, str]:
         """Like `send`, but discards the body and returns the headers."""
         response = self.send(request)
         _read_bounded(response.chunks)
         return response.headers
 
-    def document(self, request: Request, tag: str) -> tuple[Element, Mapping[str, str]]:
+    def request_xml(self, request: BucketRequest, tag: str) -> tuple[Element, Mapping[str, str]]:
         """Like `send`, but returns the XML body, whose root must be `tag`, and the headers."""
         response = self.send(request)
         root = _parse_xml(_read_bounded(response.chunks))
         if root.tag == "Error":  # S3 sends the status of a slow operation before it has a result
             raise self._error(request, response.status, root, self._credentials.get())
         if root.tag != tag:
-            raise TransientError(
+            raise TransientStoreError(
                 f"{self._describe(request)}: the response is malformed or too large;"
                 " check that the endpoint is an S3 API"
             )
@@ -156,7 +158,9 @@ class S3Http:
             return endpoint.replace("://", f"://{self._bucket}.", 1)
         return f"{endpoint}/{self._bucket}"
 
-    def _send(self, request: Request, credentials: Credentials, region: str) -> Response:
+    def _send(
+        self, request: BucketRequest, credentials: Credentials, region: str
+    ) -> BucketResponse:
         url = self._bucket_url(region)
         if request.key or not urlsplit(url).path:
             url += "/" + quote(request.key)
@@ -188,10 +192,10 @@ class S3Http:
             )
         chunks = self._chunks(request, credentials, raw)
         if 200 <= raw.status < 300:
-            return Response(raw.status, raw.headers, chunks)
+            return BucketResponse(raw.status, raw.headers, chunks)
         root = _parse_xml(_read_bounded(chunks))
         actual_region = raw.headers.get("x-amz-bucket-region", root.findtext("Region", ""))
-        if raw.status in (301, 307, 400) and REGION.fullmatch(actual_region):
+        if raw.status in (301, 307, 400) and REGION_PATTERN.fullmatch(actual_region):
             self._region = actual_region
         raise self._error(request, raw.status, root, credentials)
 
@@ -201,7 +205,7 @@ class S3Http:
             yield body[offset : offset + _BLOCK_BYTES]
 
     def _chunks(
-        self, request: Request, credentials: Credentials, raw: urllib3.BaseHTTPResponse
+        self, request: BucketRequest, credentials: Credentials, raw: urllib3.BaseHTTPResponse
     ) -> Generator[bytes, None, None]:
         try:
             with self._mapping_errors(request, credentials):
@@ -212,7 +216,7 @@ class S3Http:
             raw.release_conn()
 
     @contextmanager
-    def _mapping_errors(self, request: Request, credentials: Credentials) -> Iterator[None]:
+    def _mapping_errors(self, request: BucketRequest, credentials: Credentials) -> Iterator[None]:
         try:
             yield
         except (urllib3.exceptions.HTTPError, OSError, ValueError) as error:
@@ -222,23 +226,25 @@ class S3Http:
                 raise StoreError(
                     f"{text}; if the store has a private CA, set AWS_CA_BUNDLE to its certificate"
                 ) from None
-            raise TransientError(
+            raise TransientStoreError(
                 f"{text}; check that {urlsplit(self._bucket_url()).netloc} is reachable"
                 " (AWS_ENDPOINT_URL selects a store other than Amazon S3)"
             ) from None
 
     def _error(
-        self, request: Request, status: int, root: Element, credentials: Credentials
+        self, request: BucketRequest, status: int, root: Element, credentials: Credentials
     ) -> StoreError:
         code = root.findtext("Code", "")
         reason = redact(f"{code} {root.findtext('Message', '')}", _secrets(credentials))
         text = f"{self._describe(request)}: HTTP {status} {reason}".rstrip(" .")
         if code in _TRANSIENT_CODES or status in (408, 429) or (status >= 500 and status != 501):
-            return TransientError(f"{text}; the store is overloaded or failing, try again later")
-        advice = _ADVICE.get(code, "check the URL, AWS_ENDPOINT_URL and AWS_REGION")
-        return RejectedError(f"{text}; {advice}", status, code)
+            return TransientStoreError(
+                f"{text}; the store is overloaded or failing, try again later"
+            )
+        advice = _ADVICE_BY_ERROR_CODE.get(code, "check the URL, AWS_ENDPOINT_URL and AWS_REGION")
+        return S3RejectedError(f"{text}; {advice}", status, code)
 
-    def _describe(self, request: Request) -> str:
+    def _describe(self, request: BucketRequest) -> str:
         return f"{request.method} s3://{self._bucket}/{request.key} failed"
 
 

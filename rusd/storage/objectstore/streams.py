@@ -5,14 +5,14 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from rusd.storage.objectstore.calls import Calls, Timeouts, TransientError
-from rusd.storage.objectstore.interface import Reader, StoreError
+from rusd.storage.objectstore.calls import CallRunner, StoreTimeouts, TransientStoreError
+from rusd.storage.objectstore.interface import ByteReader, StoreError
 
 CHUNK_BYTES: Final = 1 << 20
 
 
 class ChunkReader:
-    """A `Reader` over a function that returns the next chunk, or nothing at the end."""
+    """A `ByteReader` over a function that returns the next chunk, or nothing at the end."""
 
     def __init__(self, next_chunk: Callable[[], bytes]) -> None:
         self._next_chunk = next_chunk
@@ -43,9 +43,9 @@ class ChunkWriter:
         """Buffers `data`, passes on every full chunk, and returns the length of `data`."""
         rest = memoryview(data)
         while rest:
-            room = self.chunk_bytes - len(self.pending)
-            self.pending += rest[:room]
-            rest = rest[room:]
+            capacity = self.chunk_bytes - len(self.pending)
+            self.pending += rest[:capacity]
+            rest = rest[capacity:]
             # A chunk that fails stays pending, so that no later chunk can take its place.
             if len(self.pending) == self.chunk_bytes:
                 self._write_chunk(bytes(self.pending))
@@ -85,7 +85,7 @@ class _ResumingDownload:
                 if chunk is None and self._first.size is None:
                     break
                 if chunk is None:
-                    raise TransientError(f"cannot read {self._name}: the response ended early")
+                    raise TransientStoreError(f"cannot read {self._name}: the response ended early")
                 received += chunk
                 self._offset += len(chunk)
         except StoreError:
@@ -108,8 +108,8 @@ class _ResumingDownload:
 
 @contextmanager
 def resuming_reader(
-    name: str, request: Callable[[int], Download], calls: Calls, timeouts: Timeouts
-) -> Iterator[Reader]:
+    name: str, request: Callable[[int], Download], calls: CallRunner, timeouts: StoreTimeouts
+) -> Iterator[ByteReader]:
     """Reads one version of an object, and resumes after failures. `request` takes an offset."""
     download = calls.retry(lambda: _ResumingDownload(name, request), timeouts.retry_s)
     try:

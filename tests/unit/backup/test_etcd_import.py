@@ -21,7 +21,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
-from rusd.storage.format_version import EtcdDataError, is_etcds
+from rusd.storage.format_version import EtcdDataError, is_etcd_data_dir
 from rusd.testing import NotReadyError
 from tests.cluster.calls import ask
 from tests.members import Member, rusd_command
@@ -159,7 +159,7 @@ def test_a_database_that_is_ahead_of_the_log_is_refused(small: Path) -> None:
 
 STEPS = (
     *((Path, "mkdir"), (Path, "rename"), (Path, "unlink"), (os, "fsync")),
-    *((Engine, Engine.take.__name__), (syscalls, "write_synced")),
+    *((Engine, Engine.ingest.__name__), (syscalls, "write_synced")),
 )
 
 
@@ -173,7 +173,7 @@ def test_a_crash_anywhere_leaves_etcds_directory_or_the_converted_one(
         if not data.exists():
             shutil.copytree(original, data)
         has_crashed = crashes(partial(convert_etcd_data_dir, data, "", QUIET), survived, STEPS)
-        seen.append(is_etcds(data))
+        seen.append(is_etcd_data_dir(data))
         if seen[-1]:
             assert before.items() <= files(data).items()
             continue

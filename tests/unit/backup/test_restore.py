@@ -14,7 +14,7 @@ from rusd.mvcc.encoding import encode_field
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember
-from rusd.storage.format_version import claim
+from rusd.storage.format_version import ensure_format
 from tests.unit.backup.files import (
     content,
     exported,
@@ -116,7 +116,7 @@ def test_users_and_roles_and_whether_they_count_are_taken(tmp_path: Path) -> Non
 def test_an_empty_store_is_restored(tmp_path: Path) -> None:
     """A new etcd cluster has revision 1 and no records."""
     restored(made(tmp_path / "backup", {}), tmp_path / "data")
-    assert claim(tmp_path / "data") is None, "it has this program's format"
+    assert ensure_format(tmp_path / "data") is None, "it has this program's format"
     with serving(tmp_path / "data") as after:
         assert (after.keyspace.revision, after.keyspace.compacted_revision) == (1, -1)
 

@@ -29,12 +29,12 @@ from rusd.raft.message import Entry, HardState
 from rusd.runtime.log import Logger
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
-from rusd.storage.datadir import current, lock_directory
+from rusd.storage.datadir import current_database, lock_directory
 from rusd.storage.engine import Engine
-from rusd.storage.manifest import STATE, live_files
-from rusd.storage.quarantine import put_aside
+from rusd.storage.manifest import STATE_COLUMN_FAMILY, live_files
+from rusd.storage.quarantine import move_to_quarantine
 from rusd.storage.wal import Wal, read_past_corruption
-from rusd.storage.wal_dir import find_log
+from rusd.storage.wal_dir import resolve_wal_directory
 from tests.members import rusd_command
 from tests.unit.storage.corruption import flip, largest_file
 
@@ -58,7 +58,7 @@ class Source:
 
     @property
     def database(self) -> Path:
-        return current(self.data / "member")
+        return current_database(self.data / "member")
 
     def log(self, *requests: tuple[int, Message], uncommitted: int = 0) -> None:
         """Appends entries to the WAL without applying them, one frame each."""
@@ -194,7 +194,7 @@ def test_salvage_loses_nothing_without_any_one_redundant_file(source: Source, ta
         path.write_bytes(contents)
 
 
-@pytest.mark.parametrize("table", [STATE, LATEST_TABLE, EVENTS_TABLE])
+@pytest.mark.parametrize("table", [STATE_COLUMN_FAMILY, LATEST_TABLE, EVENTS_TABLE])
 def test_salvage_loses_nothing_with_corrupt_footers(source: Source, table: str) -> None:
     for path in _paths(source, table):
         flip(path, -1)
@@ -274,7 +274,7 @@ def test_wal_entries_that_a_corrupt_frame_may_have_replaced_are_dropped(tmp_path
 
 def test_salvage_keeps_auth_enabled_or_says_that_it_is_disabled(tmp_path: Path) -> None:
     source = _build(tmp_path / "data", has_auth=True)
-    *older, newest = _paths(source, STATE)
+    *older, newest = _paths(source, STATE_COLUMN_FAMILY)
     for path in older:
         path.unlink()
     report, items = source.salvage()
@@ -316,13 +316,13 @@ def test_salvage_command_reads_quarantined_data_and_exits_7_after_a_loss(
 ) -> None:
     source.log(_put(b"new", b"1"))
     wal = str((source.data / "member" / "wal").rename(tmp_path / "wal"))
-    find_log(source.data, wal)
-    aside = put_aside(source.data, wal, 0)
+    resolve_wal_directory(source.data, wal)
+    aside = move_to_quarantine(source.data, wal, 0)
     command = [*rusd_command(), "snapshot", "salvage", f"--data-dir={aside}", str(tmp_path / "db")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done
     assert f"at revision {source.revision + 1}" in done.stdout
-    flip(largest_file(current(aside / "member"), EVENTS_TABLE), 10)
+    flip(largest_file(current_database(aside / "member"), EVENTS_TABLE), 10)
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 7, done
     assert "LOST: the history" in done.stdout

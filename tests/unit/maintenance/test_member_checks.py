@@ -46,7 +46,7 @@ async def test_disk_checks_report_fsync_and_free_space(tmp_path: Path) -> None:
         (disabled,) = findings(member, DoctorCheck.FSYNC)
         assert "--unsafe-no-fsync" in disabled.remedy
         for _ in range(600):
-            member.wal.syncs.observe(0.1)
+            member.wal.fsync_seconds.observe(0.1)
         assert "the disk is slow" in findings(member, DoctorCheck.FSYNC)[1].message
         with patch("rusd.runtime.syscalls.disk_space", return_value=(300 << 20, 1 << 30)):
             (space,) = findings(member, DoctorCheck.DISK_SPACE)

@@ -13,7 +13,7 @@ from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import PeerMethod
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
-from rusd.storage.format_version import claim
+from rusd.storage.format_version import ensure_format
 from tests.unit.running import Running, running, until
 from tests.unit.trio import IDS, Trio, stop, three
 
@@ -24,7 +24,7 @@ def assert_can_roll_back(*members: Running) -> None:
     """Asserts that the level is unchanged, and that the previous version accepts each directory."""
     for member in members:
         assert member.applier.level.number == MAX_FEATURE_LEVEL
-        claim(member.directory, MAX_FEATURE_LEVEL)
+        ensure_format(member.directory, MAX_FEATURE_LEVEL)
 
 
 @asynccontextmanager

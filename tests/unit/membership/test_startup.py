@@ -21,7 +21,7 @@ from rusd.node.errors import BootstrapError
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.runtime.log import Logger
 from rusd.statemachine.entry import RequestKind
-from rusd.storage.quarantine import put_aside
+from rusd.storage.quarantine import move_to_quarantine
 from tests.members import free_ports
 from tests.unit.running import running, until
 
@@ -106,7 +106,7 @@ async def test_wal_of_another_database_is_refused(
 def test_directory_with_only_quarantined_data_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
     config = load([f"--data-dir={tmp_path}"], {})
     assert inspect_data_dir(config, RestartRequest(), 0).disk is DataDirState.EMPTY
-    put_aside(tmp_path, "", 0)
+    move_to_quarantine(tmp_path, "", 0)
     assert inspect_data_dir(config, RestartRequest(), 0).disk is DataDirState.QUARANTINED
 
 

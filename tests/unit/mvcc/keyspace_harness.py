@@ -75,7 +75,7 @@ class Opened:
         """
         self.keyspace.write()
         other.keyspace.write()
-        self.engine.exchange(other.engine)
+        self.engine.swap_database(other.engine)
         self.keyspace.swap_state(other.keyspace)
         self.leases.replace_with(other.leases)
         other.close()

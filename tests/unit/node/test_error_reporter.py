@@ -14,7 +14,7 @@ from rusd.node.error_reporter import (
     advice_fields,
 )
 from rusd.runtime.log import Logger
-from rusd.storage.errors import DamagedLogError, NoRoomError
+from rusd.storage.errors import CorruptWalError, WalDiskFullError
 
 DAMAGED = "Corruption: block checksum mismatch in /data/member/keyspace/000012.sst"
 
@@ -50,12 +50,12 @@ def test_however_much_is_damaged_the_log_gets_so_many_lines(tmp_path: Path) -> N
     ("error", "expected"),
     [
         (CorruptBackendError(DAMAGED), {"advice": CORRUPTION_ADVICE}),
-        (DamagedLogError(Path("/data/1.log"), 7, "a frame"), {"advice": CORRUPTION_ADVICE}),
+        (CorruptWalError(Path("/data/1.log"), 7, "a frame"), {"advice": CORRUPTION_ADVICE}),
         (
             OSError(f"the database in /data cannot be opened: {DAMAGED}"),
             {"advice": CORRUPTION_ADVICE},
         ),
-        (NoRoomError(errno.ENOSPC, "No space left on device"), {"advice": DISK_FULL_ADVICE}),
+        (WalDiskFullError(errno.ENOSPC, "No space left on device"), {"advice": DISK_FULL_ADVICE}),
         (
             Exception("IO error: No space left on device: While appending"),
             {"advice": DISK_FULL_ADVICE},

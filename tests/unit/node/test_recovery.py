@@ -140,7 +140,7 @@ def test_a_crash_while_founding_leaves_a_founder(directory: Directory) -> None:
         with directory.recovered(FOUNDER):
             pass
 
-    steps = (Wal, "append"), (Wal, "note_snapshot"), (Engine, "flush"), (Wal, "reset")
+    steps = (Wal, "append"), (Wal, "record_snapshot"), (Engine, "flush"), (Wal, "reset")
     survived = 0
     while crashes(found, survived, steps):
         survived += 1

@@ -14,7 +14,7 @@ import pytest
 from rusd.node import wal_writer
 from rusd.node.wal_writer import WalWriter
 from rusd.raft.message import Entry
-from rusd.storage.errors import NoRoomError
+from rusd.storage.errors import WalDiskFullError
 from rusd.storage.wal import Wal
 from tests.unit.running import SECONDS, until
 
@@ -29,7 +29,7 @@ class Log:
         self.failure: OSError | None = None
         self.failures: list[Exception] = []
         self.done: list[int] = []
-        self._wal_put, self.wal._put = self.wal._put, cast(Any, self._put)
+        self._wal_put, self.wal._write_frame = self.wal._write_frame, cast(Any, self._put)
         self.writer = WalWriter(self.wal, asyncio.get_running_loop(), self.failures.append)
         self._last = 0
 
@@ -139,7 +139,7 @@ async def test_a_sync_that_was_slow_alone_drives_nothing_to_the_thread(
     now = 1000.0
 
     async with opened(tmp_path) as log:
-        put = log.wal._put
+        put = log.wal._write_frame
 
         def slowly(descriptor: int, data: bytes, offset: int) -> None:
             nonlocal now
@@ -147,7 +147,7 @@ async def test_a_sync_that_was_slow_alone_drives_nothing_to_the_thread(
             put(descriptor, data, offset)
 
         monkeypatch.setattr(log.writer, "_now", lambda: now)
-        monkeypatch.setattr(log.wal, "_put", slowly)
+        monkeypatch.setattr(log.wal, "_write_frame", slowly)
         log.writer._inline_disabled_until = 0.0  # however long the first entry took
         on_loop: list[int] = []
         for index in range(2, 22):
@@ -171,7 +171,7 @@ async def test_what_finds_no_room_waits_for_it_and_is_done_in_order(
     monkeypatch.setattr(wal_writer, "_DISK_FULL_RETRY_S", 0.02)
 
     async with opened(tmp_path) as log:
-        told: list[NoRoomError | None] = []
+        told: list[WalDiskFullError | None] = []
         log.writer._on_disk_full = told.append
         sync = log.wal.sync
         log.wal.sync = cast(Any, no_room)  # type: ignore[method-assign]
@@ -181,7 +181,7 @@ async def test_what_finds_no_room_waits_for_it_and_is_done_in_order(
         log.submit(lambda _: ran.set(), 4)
         await until(ran.is_set, "a job that needs no room")
         await until(lambda: len(told) == 1, "why it waits")
-        assert isinstance(told[0], NoRoomError)
+        assert isinstance(told[0], WalDiskFullError)
         assert log.done == [1]
         log.wal.sync = sync  # type: ignore[method-assign]
         await until(lambda: log.done == [1, 2, 3, 4], "all of it")
@@ -197,10 +197,10 @@ async def test_who_closes_the_log_without_room_is_told_that_it_has_failed(tmp_pa
         log.wal.sync = cast(Any, no_room)  # type: ignore[method-assign]
         log.append()
     await until(lambda: len(log.failures) == 1, "the failure")
-    assert isinstance(log.failures[0], NoRoomError)
+    assert isinstance(log.failures[0], WalDiskFullError)
     assert log.done == [1]
 
 
 def no_room() -> None:
     """Replaces `Wal.sync` to simulate a full disk."""
-    raise NoRoomError(errno.ENOSPC, "No space left on device")
+    raise WalDiskFullError(errno.ENOSPC, "No space left on device")

@@ -16,11 +16,20 @@ from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import MemberAddRequest, PutRequest
 from rusd.storage.datadir import lock_directory, wal_directory
 from rusd.storage.engine import Engine
-from rusd.storage.format_version import claim
+from rusd.storage.format_version import ensure_format
 from rusd.storage.wal import Wal
 from tests.unit.running import running
 
-STEPS = (lock_directory, claim, Engine, Wal, inspect_data_dir, StartupProcedure, recover, Replica)
+STEPS = (
+    lock_directory,
+    ensure_format,
+    Engine,
+    Wal,
+    inspect_data_dir,
+    StartupProcedure,
+    recover,
+    Replica,
+)
 """The steps of `Member.open`, in order."""
 
 

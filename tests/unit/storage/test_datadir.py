@@ -6,15 +6,20 @@ from pathlib import Path
 import pytest
 
 from rusd.runtime.log import Logger
-from rusd.storage.datadir import current, keep_private, make_current, remove_leftovers
+from rusd.storage.datadir import (
+    current_database,
+    remove_leftovers,
+    restrict_permissions,
+    set_current_database,
+)
 
 
 def test_the_keyspace_is_the_plain_folder_until_another_one_is_named(tmp_path: Path) -> None:
-    assert current(tmp_path) == tmp_path / "keyspace"
+    assert current_database(tmp_path) == tmp_path / "keyspace"
     for name in ("keyspace-a", "keyspace-b"):
         (tmp_path / name).mkdir()
-        make_current(tmp_path / name)
-        assert current(tmp_path) == tmp_path / name
+        set_current_database(tmp_path / name)
+        assert current_database(tmp_path) == tmp_path / name
 
 
 @pytest.mark.parametrize("name", ["keyspace-gone", "", "../keyspace-a", "wal"])
@@ -23,7 +28,7 @@ def test_a_name_of_no_keyspace_stops_the_start(tmp_path: Path, name: str) -> Non
     (tmp_path / "wal").mkdir()
     (tmp_path / "CURRENT").write_text(name)
     with pytest.raises(OSError, match="does not exist"):
-        current(tmp_path)
+        current_database(tmp_path)
 
 
 def test_only_what_is_left_over_is_removed(tmp_path: Path) -> None:
@@ -36,9 +41,9 @@ def test_only_what_is_left_over_is_removed(tmp_path: Path) -> None:
     assert remove_leftovers(tmp_path) == []
     shutil.rmtree(tmp_path / "keyspace")
     (tmp_path / "keyspace-2").mkdir()
-    make_current(tmp_path / "keyspace-2")
+    set_current_database(tmp_path / "keyspace-2")
     remove_leftovers(tmp_path)
-    assert current(tmp_path) == tmp_path / "keyspace-2"
+    assert current_database(tmp_path) == tmp_path / "keyspace-2"
 
 
 def modes(folder: Path) -> dict[str, int]:
@@ -58,12 +63,12 @@ def test_only_the_owner_can_read_a_members_files(
     (keyspace / "gone").symlink_to("nowhere")
     tmp_path.chmod(0o755)
     log = Logger()
-    keep_private(tmp_path, log)
+    restrict_permissions(tmp_path, log)
     (keyspace / "gone").unlink()
     assert modes(tmp_path) == {"member": 0o700, "keyspace": 0o700, "1.sst": 0o600, "notes": 0o664}
     assert tmp_path.stat().st_mode & 0o777 == 0o755
     tmp_path.chmod(0o700)
-    keep_private(tmp_path, log)
+    restrict_permissions(tmp_path, log)
     log.close()
     (line,) = capfd.readouterr().err.splitlines()
     assert f'directory \\"{tmp_path}\\" exist, but the permission is \\"drwxr-xr-x\\"' in line

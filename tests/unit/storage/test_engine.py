@@ -14,7 +14,13 @@ from pathlib import Path
 import pytest
 
 from rusd.mvcc.backend import Backend, new_batch, scan
-from rusd.storage.engine import Engine, destroy, prune, state_table, tables_of
+from rusd.storage.engine import (
+    Engine,
+    destroy_database,
+    open_read_only,
+    open_state_table,
+    prune_checkpoint,
+)
 from tests.members import wait_for
 
 FILL_ROWS, VALUE = 100, b"v" * 20_000
@@ -86,7 +92,7 @@ def test_a_checkpoint_is_a_database_of_that_moment_and_its_state_can_be_read(
     fill(engine.tables, 7)
     engine.checkpoint(tmp_path / "copy")
     fill(engine.tables, 8)
-    with state_table(tmp_path / "copy") as state:
+    with open_state_table(tmp_path / "copy") as state:
         assert state.get(b"number") == b"7"
     assert found(Engine(tmp_path, tmp_path / "copy").tables) == (7, [1, 1, 1])
 
@@ -100,7 +106,7 @@ def test_a_checkpoint_is_made_without_hard_links(
     monkeypatch.setattr(os, "link", refuse)
     fill(engine.tables, 0)
     engine.checkpoint(tmp_path / "copy")
-    with tables_of(tmp_path / "copy") as tables:
+    with open_read_only(tmp_path / "copy") as tables:
         assert found(tables) == (0, [1, 1, 1])
 
 
@@ -124,9 +130,9 @@ def test_a_checkpoint_is_whole_while_files_come_and_go(engine: Engine, tmp_path:
             copy, least = tmp_path / str(number), filled - 1
             engine.checkpoint(copy)
             if number % 2:
-                with state_table(copy) as state:
-                    prune(copy, state)
-            with tables_of(copy) as tables:
+                with open_state_table(copy) as state:
+                    prune_checkpoint(copy, state)
+            with open_read_only(copy) as tables:
                 last, others = found(tables)
             assert least <= last < filled
             assert others == [last + 1] * 3
@@ -136,7 +142,7 @@ def test_a_checkpoint_is_whole_while_files_come_and_go(engine: Engine, tmp_path:
         thread.join()
 
 
-@pytest.mark.parametrize("opened", [state_table, tables_of])
+@pytest.mark.parametrize("opened", [open_state_table, open_read_only])
 def test_what_is_no_checkpoint_is_named(
     opened: Callable[[Path], AbstractContextManager[object]], tmp_path: Path
 ) -> None:
@@ -155,7 +161,7 @@ def test_databases_are_exchanged_under_those_who_use_them(tmp_path: Path) -> Non
     reading = scan(engine.tables.latest, b"", None)
     first = next(reading)
     old, new = engine.path, other.path
-    engine.exchange(other)
+    engine.swap_database(other)
     assert (engine.path, other.path) == (new, old)
     assert found(engine.tables) == (2, [2, 2, 2])
     assert found(other.tables) == (0, [1, 1, 1])
@@ -164,12 +170,12 @@ def test_databases_are_exchanged_under_those_who_use_them(tmp_path: Path) -> Non
     other.flush()
     other.close()
     vars(other).clear()
-    assert not destroy(old), "it is still read"
+    assert not destroy_database(old), "it is still read"
     assert len([first, *reading]) == FILL_ROWS
     del reading
-    assert destroy(old)
+    assert destroy_database(old)
     assert found(engine.tables) == (2, [2, 2, 2])
-    assert not destroy(new), "it is open"
+    assert not destroy_database(new), "it is open"
     engine.close()
 
 
@@ -362,5 +368,5 @@ def test_a_defragmentation_does_not_count_twice(engine: Engine) -> None:
         engine.flush()
     reader = scan(engine.tables.events, b"", None)
     engine.compact()
-    assert engine.size_of_present() < 0.7 * engine.size()
+    assert engine.live_size() < 0.7 * engine.size()
     assert next(reader)

@@ -8,7 +8,7 @@ import pytest
 
 import rusd
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
-from rusd.storage.format_version import claim, raise_format
+from rusd.storage.format_version import ensure_format, raise_format
 from rusd.testing import Member
 
 _OLDEST = Path(__file__).with_name("data") / "format-0.tar.xz"
@@ -28,32 +28,32 @@ def tree(folder: Path) -> dict[str, tuple[int, int]]:
 
 
 def test_a_new_directory_gets_this_programs_format(tmp_path: Path) -> None:
-    assert claim(tmp_path) is None
+    assert ensure_format(tmp_path) is None
     text = (tmp_path / "FORMAT").read_text()
     assert text == f"format {MAX_FEATURE_LEVEL + 1}\nprogram rusd {rusd.__version__}\n"
     before = tree(tmp_path)
-    assert claim(tmp_path) is None
+    assert ensure_format(tmp_path) is None
     assert tree(tmp_path) == before
 
 
 def test_the_older_program_is_shut_out_when_the_level_is_raised_and_not_before(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    claim(tmp_path)
+    ensure_format(tmp_path)
     before = tree(tmp_path)
     with monkeypatch.context() as newer:
         newer.setattr(rusd, "__version__", "7.8.9")
-        assert claim(tmp_path, MAX_FEATURE_LEVEL + 1) is None
+        assert ensure_format(tmp_path, MAX_FEATURE_LEVEL + 1) is None
         assert tree(tmp_path) == before
-        assert claim(tmp_path) is None
+        assert ensure_format(tmp_path) is None
         raise_format(tmp_path, MAX_FEATURE_LEVEL + 1)
-        assert claim(tmp_path, MAX_FEATURE_LEVEL + 1) is None
+        assert ensure_format(tmp_path, MAX_FEATURE_LEVEL + 1) is None
         raise_format(tmp_path, MAX_FEATURE_LEVEL)
     before = tree(tmp_path)
     with pytest.raises(
         OSError, match=f"has format {MAX_FEATURE_LEVEL + 2}, made by rusd 7.8.9; this is rusd"
     ):
-        claim(tmp_path)
+        ensure_format(tmp_path)
     assert tree(tmp_path) == before
 
 
@@ -61,7 +61,7 @@ def test_the_older_program_is_shut_out_when_the_level_is_raised_and_not_before(
 def test_a_number_that_cannot_be_read_is_not_guessed(tmp_path: Path, text: str) -> None:
     (tmp_path / "FORMAT").write_text(text)
     with pytest.raises(OSError, match="no valid format version"):
-        claim(tmp_path)
+        ensure_format(tmp_path)
     assert (tmp_path / "FORMAT").read_text() == text
 
 

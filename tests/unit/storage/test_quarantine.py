@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.storage.quarantine import blocking_aside, put_aside
+from rusd.storage.quarantine import blocking_quarantine_dir, move_to_quarantine
 
 OLD = ("aside-20200101T000000Z", "aside-20210101T000000Z", "aside-20220101T000000Z")
 
@@ -16,13 +16,13 @@ def test_three_folders_are_enough(
 ) -> None:
     for name in old:
         (tmp_path / name).mkdir()
-    assert blocking_aside(tmp_path, time.time()) == (blocking and tmp_path / blocking)
+    assert blocking_quarantine_dir(tmp_path, time.time()) == (blocking and tmp_path / blocking)
 
 
 def test_one_repair_a_day_is_enough_but_an_old_copy_is_no_damage(tmp_path: Path) -> None:
     (tmp_path / "DIVERGED").touch()
     (tmp_path / OLD[0]).mkdir()
-    aside = put_aside(tmp_path, "", time.time())
-    assert blocking_aside(tmp_path, time.time()) is None
+    aside = move_to_quarantine(tmp_path, "", time.time())
+    assert blocking_quarantine_dir(tmp_path, time.time()) is None
     (aside / "DIVERGED").unlink()
-    assert blocking_aside(tmp_path, time.time()) == aside
+    assert blocking_quarantine_dir(tmp_path, time.time()) == aside

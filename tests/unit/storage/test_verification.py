@@ -11,9 +11,9 @@ import pytest
 from rusd.backup.writer import export
 from rusd.mvcc.backend import CorruptBackendError, new_batch
 from rusd.statemachine.membership import CLUSTER_ROW
-from rusd.storage.engine import Engine, state_table
+from rusd.storage.engine import Engine, open_state_table
 from rusd.storage.manifest import live_files
-from rusd.storage.sst import RANGE_DELETIONS, open_table
+from rusd.storage.sst import RANGE_DELETIONS_BLOCK, open_sst
 from rusd.storage.verification import verify_database
 from tests.unit.storage.corruption import flip
 
@@ -53,7 +53,7 @@ def _manifest(database: Path) -> Path:
 
 
 def test_manifest_lists_the_same_files_as_rocksdb(checkpoint: Path) -> None:
-    with state_table(checkpoint) as state:
+    with open_state_table(checkpoint) as state:
         expected = {(file["name"][1:], file["level"], file["size"]) for file in state.live_files()}
     assert {(file.name, file.level, file.size) for file in live_files(checkpoint)} == expected
 
@@ -62,9 +62,9 @@ def test_verification_detects_a_flip_anywhere(checkpoint: Path) -> None:
     tables = [checkpoint / file.name for file in live_files(checkpoint)]
     names: set[bytes] = set()
     for path in tables:
-        with open_table(path) as table:
+        with open_sst(path) as table:
             names |= table.meta_blocks().keys()
-    assert RANGE_DELETIONS in names
+    assert RANGE_DELETIONS_BLOCK in names
     for path in (*tables, _manifest(checkpoint), checkpoint / "CURRENT"):
         size = path.stat().st_size
         for offset in {*range(0, size, 23), *range(max(0, size - 100), size)}:

@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 from rusd.raft.message import Entry, HardState
 from rusd.runtime import syscalls
 from rusd.storage import wal as wal_module
-from rusd.storage.errors import DamagedLogError, NoRoomError
-from rusd.storage.wal import Mark, Wal
+from rusd.storage.errors import CorruptWalError, WalDiskFullError
+from rusd.storage.wal import SnapshotRecord, Wal
 from tests.members import wait_for
 
 SECTOR = 512
@@ -104,7 +104,7 @@ def test_gives_back_what_was_appended_last_for_each_index(
     log.close()
     log = Wal(directory)
     assert contents(log, dropped) == model[dropped:]
-    assert (log.last_index, log.hard_state, log.torn) == (len(model), hard_state, None)
+    assert (log.last_index, log.hard_state, log.torn_tail) == (len(model), hard_state, None)
     log.close()
     shutil.rmtree(directory)
 
@@ -163,7 +163,7 @@ def test_short_frames_find_their_blocks_written(
     log.close()
     assert [end for start, end in writes if end - start > 400] == [131_072, 196_608, 200_000]
     log = Wal(tmp_path)
-    assert (contents(log), log.torn, log.segments) == (entries, None, 1)
+    assert (contents(log), log.torn_tail, log.segment_count) == (entries, None, 1)
     log.close()
 
 
@@ -176,7 +176,7 @@ def check_torn(directory: Path, kept: list[Entry]) -> None:
     log.append([more], HardState(2))
     log.close()
     log = Wal(directory)
-    assert log.torn is None
+    assert log.torn_tail is None
     assert contents(log) == [*kept, more]
     assert log.hard_state == HardState(2)
     log.close()
@@ -216,15 +216,19 @@ def test_a_last_frame_is_dropped_whichever_of_its_sectors_were_not_written(
 
 
 def test_a_torn_frame_may_hold_what_looks_like_a_frame(tmp_path: Path) -> None:
-    whole = wal_module._frame([b"a client may write this"])
+    whole = wal_module._encode_frame([b"a client may write this"])
     _, begin, end = written(
         [Entry(1, 1, b"kept")], [Entry(1, 2, noise(50) + whole + noise(50))], directory=tmp_path
     )
     (segment,) = segments(tmp_path)
     os.truncate(segment, end - 10)
     log = Wal(tmp_path)
-    assert log.torn is not None
-    assert (log.torn.path, log.torn.offset, log.torn.size) == (segment, begin, end - 10 - begin)
+    assert log.torn_tail is not None
+    assert (log.torn_tail.path, log.torn_tail.offset, log.torn_tail.size) == (
+        segment,
+        begin,
+        end - 10 - begin,
+    )
     log.close()
     check_torn(tmp_path, [Entry(1, 1, b"kept")])
 
@@ -247,7 +251,7 @@ def test_a_flipped_bit_anywhere_stops_the_start(tmp_path: Path) -> None:
         flipped = bytearray(data)
         flipped[byte] ^= 1 << byte % 8
         path.write_bytes(flipped)
-        with pytest.raises(DamagedLogError) as damage:
+        with pytest.raises(CorruptWalError) as damage:
             Wal(directory)
         assert damage.value.path == path
         assert damage.value.offset == max((end for end in ends if end <= byte), default=0)
@@ -264,11 +268,11 @@ def test_a_torn_frame_before_the_last_segment_and_a_missing_segment_are_damage(
     first, second, *_ = segments(tmp_path)
     second.rename(tmp_path / "away")
     missing = int(second.stem.split("-")[1])
-    with pytest.raises(DamagedLogError, match=f"entry {missing} is missing"):
+    with pytest.raises(CorruptWalError, match=f"entry {missing} is missing"):
         Wal(tmp_path)
     (tmp_path / "away").rename(second)
     os.truncate(first, first.stat().st_size - 5)
-    with pytest.raises(DamagedLogError, match=first.name):
+    with pytest.raises(CorruptWalError, match=first.name):
         Wal(tmp_path)
 
 
@@ -329,7 +333,7 @@ def test_a_roll_without_room_waits_and_loses_nothing(
 
     monkeypatch.setattr(os if step == "statvfs" else syscalls, step, full)
     for attempt in range(3):
-        with pytest.raises(NoRoomError, match="No space left"):
+        with pytest.raises(WalDiskFullError, match="No space left"):
             log.append([Entry(1, 2 + attempt, noise(3000))])
         assert [path.name for path in tmp_path.iterdir()] == [segments(tmp_path)[0].name]
     assert log.last_index == 1
@@ -340,7 +344,7 @@ def test_a_roll_without_room_waits_and_loses_nothing(
     log.close()
     log = Wal(tmp_path)
     assert contents(log) == expected
-    assert log.torn is None
+    assert log.torn_tail is None
     log.close()
 
 
@@ -381,7 +385,7 @@ def test_what_was_written_together_is_synced_once_and_is_there_whole_or_not_at_a
 def test_a_large_write_does_not_wait_for_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wal_module, "_FULL_FRAME", 1000)
+    monkeypatch.setattr(wal_module, "_AUTO_SYNC_BYTES", 1000)
     log = Wal(tmp_path)
     log.write([Entry(1, 1, bytes(600))])
     assert log.last_index == 0
@@ -395,13 +399,13 @@ def test_after_a_reset_the_log_begins_after_the_snapshot(tmp_path: Path) -> None
     for index in range(1, 11):
         log.append([Entry(1, index, noise(900, index))], HardState(1, 7, index))
     log.write([], HardState(3, 8, 10))
-    log.note_snapshot(7, 2)
-    assert (log.snapshot, log.last_index) == (Mark(7, 2), 10)
+    log.record_snapshot(7, 2)
+    assert (log.snapshot, log.last_index) == (SnapshotRecord(7, 2), 10)
     log.reset(7, 2)
     for _ in range(2):
         assert contents(log) == []
         assert (log.first_index, log.last_index) == (8, 7)
-        assert (log.snapshot, log.hard_state) == (Mark(7, 2), HardState(3, 8, 10))
+        assert (log.snapshot, log.hard_state) == (SnapshotRecord(7, 2), HardState(3, 8, 10))
         assert len(segments(tmp_path)) == 1
         log.close()
         log = Wal(tmp_path)
@@ -412,7 +416,7 @@ def test_after_a_reset_the_log_begins_after_the_snapshot(tmp_path: Path) -> None
     log.close()
     log = Wal(tmp_path)
     assert contents(log, 17) == more[10:]
-    assert (log.snapshot, log.hard_state) == (Mark(7, 2), HardState(3, 8, 10))
+    assert (log.snapshot, log.hard_state) == (SnapshotRecord(7, 2), HardState(3, 8, 10))
     log.close()
 
 
@@ -421,7 +425,7 @@ def test_a_log_is_dropped_for_a_snapshot_unless_it_leads_there(tmp_path: Path) -
     for term in (1, 2):
         log = Wal(tmp_path / str(term))
         log.append([Entry(1, index, b"") for index in range(1, 4)])
-        log.note_snapshot(5, 2)
+        log.record_snapshot(5, 2)
         entries = [Entry(term, index, b"") for index in range(4, 9)]
         log.append(entries)
         log.reconcile(4)

@@ -21,7 +21,7 @@ from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.pb.overview_pb2 import Archive as Report
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.storage.objectstore.directory import DirectoryStore
-from rusd.storage.objectstore.interface import ObjectInfo, StoreError, Writer
+from rusd.storage.objectstore.interface import ByteWriter, ObjectInfo, StoreError
 from tests.sim.state_oracle import State, state_in
 from tests.unit.running import SECONDS, Running, running, until
 
@@ -212,7 +212,7 @@ class _Store(DirectoryStore):
         self._fail("respond")
 
     @contextmanager
-    def writer(self, name: str) -> Iterator[Writer]:
+    def writer(self, name: str) -> Iterator[ByteWriter]:
         self._fail("writer")
         with super().writer(name) as writer:
             yield writer

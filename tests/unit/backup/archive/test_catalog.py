@@ -17,7 +17,7 @@ from rusd.backup.archive.envelope import seal
 from rusd.backup.archive.layout import list_segments, segments_name
 from rusd.pb.archive_pb2 import Header
 from rusd.storage.objectstore.connect import open_store
-from rusd.storage.objectstore.interface import ObjectInfo, Store
+from rusd.storage.objectstore.interface import ObjectInfo, ObjectStore
 from tests.unit.backup.archive.harness import DAY_S, Archive, new_key, speed_up
 from tests.unit.backup.archive.test_leader import flip_bit
 
@@ -238,7 +238,7 @@ def test_unreadable_timeline_is_a_candidate(
 def test_restore_finds_segments_that_were_merged_after_the_listing(
     sample: Sample, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def list_and_merge(store: Store) -> dict[str, layout.TimelineListing]:
+    def list_and_merge(store: ObjectStore) -> dict[str, layout.TimelineListing]:
         listings, paths = layout.list_archive(store), sample.objects("*.segments")[:-1]
         merged = sample.directory / segments_name(sample.timeline, 1, len(paths))
         merged.write_bytes(b"".join(path.read_bytes() for path in paths))

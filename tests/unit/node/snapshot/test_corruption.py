@@ -6,13 +6,13 @@ import pytest
 
 from rusd.mvcc.backend import EVENTS_TABLE, LATEST_TABLE
 from rusd.node.snapshot import protocol
-from rusd.storage.manifest import STATE
+from rusd.storage.manifest import STATE_COLUMN_FAMILY
 from tests.unit.node.snapshot.transferring import pair
 from tests.unit.running import until
 from tests.unit.storage.corruption import flip, largest_file
 
 
-@pytest.mark.parametrize("table", [EVENTS_TABLE, LATEST_TABLE, STATE])
+@pytest.mark.parametrize("table", [EVENTS_TABLE, LATEST_TABLE, STATE_COLUMN_FAMILY])
 async def test_corrupt_snapshot_is_rejected_and_its_files_are_not_reused(
     tmp_path: Path, table: str
 ) -> None:

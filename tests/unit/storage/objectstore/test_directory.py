@@ -16,10 +16,10 @@ import pytest
 from rusd.runtime import syscalls
 from rusd.storage.objectstore.connect import open_store
 from rusd.storage.objectstore.interface import (
-    UNREADABLE,
-    AlreadyExistsError,
-    NotFoundError,
-    Store,
+    UNREADABLE_VERSION,
+    ObjectExistsError,
+    ObjectNotFoundError,
+    ObjectStore,
     StoreError,
 )
 from tests.members import wait_for
@@ -31,13 +31,13 @@ def root(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def store(root: Path) -> Store:
+def store(root: Path) -> ObjectStore:
     store = open_store(root.as_uri(), 0, create=True)
     store.create("a/1", b"1")
     return store
 
 
-def names(store: Store, prefix: str = "") -> list[str]:
+def names(store: ObjectStore, prefix: str = "") -> list[str]:
     return sorted(each.name for each in store.scan(prefix))
 
 
@@ -54,7 +54,7 @@ def test_files_are_private(root: Path) -> None:
     assert modes == [0o700, 0o700, 0o600]
 
 
-def test_vanished_root_is_an_error_and_is_not_recreated(store: Store, root: Path) -> None:
+def test_vanished_root_is_an_error_and_is_not_recreated(store: ObjectStore, root: Path) -> None:
     shutil.rmtree(root)
     for call in (lambda: names(store), lambda: store.stat("a/1"), lambda: store.create("b", b"")):
         with pytest.raises(StoreError, match="there is no directory"):
@@ -63,7 +63,7 @@ def test_vanished_root_is_an_error_and_is_not_recreated(store: Store, root: Path
 
 
 def test_content_is_synced_before_its_name(
-    store: Store, root: Path, monkeypatch: pytest.MonkeyPatch
+    store: ObjectStore, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     synced = []
     monkeypatch.setattr(
@@ -75,17 +75,17 @@ def test_content_is_synced_before_its_name(
 
 
 def test_create_without_hard_links(
-    store: Store, root: Path, monkeypatch: pytest.MonkeyPatch
+    store: ObjectStore, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "link", fail_with(errno.EPERM))
     store.create("a/2", b"2")
-    with pytest.raises(AlreadyExistsError):
+    with pytest.raises(ObjectExistsError):
         store.create("a/2", b"3")
     assert (root / "a/2").read_bytes() == b"2"
     assert os.listdir(root) == ["a"]
 
 
-def test_version_changes_although_mtime_is_preserved(store: Store, root: Path) -> None:
+def test_version_changes_although_mtime_is_preserved(store: ObjectStore, root: Path) -> None:
     path, version = root / "a/1", store.stat("a/1").version
     before = path.stat()
 
@@ -98,7 +98,7 @@ def test_version_changes_although_mtime_is_preserved(store: Store, root: Path) -
     assert store.stat("a/1").version != version
 
 
-def test_only_stale_temporary_files_are_removed(store: Store, root: Path) -> None:
+def test_only_stale_temporary_files_are_removed(store: ObjectStore, root: Path) -> None:
     for name in (".rusd-tmp-stale", ".rusd-tmp-live", "foreign"):
         (root / name).touch()
     for name in (".rusd-tmp-stale", "foreign"):
@@ -110,14 +110,14 @@ def test_only_stale_temporary_files_are_removed(store: Store, root: Path) -> Non
     assert sorted(os.listdir(root)) == [".rusd-tmp-live", "a", "foreign"]
 
 
-def test_special_files_and_links_are_not_objects(store: Store, root: Path) -> None:
+def test_special_files_and_links_are_not_objects(store: ObjectStore, root: Path) -> None:
     (outside := root.parent / "outside").write_text("private")
     os.mkfifo(root / "fifo")
     for name, target in (("loop", "loop"), ("up", ".."), ("link", outside), ("dev", "/dev/zero")):
         (root / name).symlink_to(target)
     assert names(store) == ["a/1"]
     for name in ("fifo", "loop", "loop/x", "up/outside", "link", "dev", "a"):
-        with pytest.raises(NotFoundError), store.reader(name):
+        with pytest.raises(ObjectNotFoundError), store.reader(name):
             pass
     with pytest.raises(StoreError):
         store.create("up/new", b"")
@@ -126,7 +126,7 @@ def test_special_files_and_links_are_not_objects(store: Store, root: Path) -> No
 
 
 def test_unreadable_directory_is_reported_and_fails_only_if_asked_for(
-    store: Store, root: Path, monkeypatch: pytest.MonkeyPatch
+    store: ObjectStore, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real_open = os.open
 
@@ -141,20 +141,22 @@ def test_unreadable_directory_is_reported_and_fails_only_if_asked_for(
     monkeypatch.setattr(os, "open", deny)
     assert names(store, "a/") == ["a/1"]
     assert sorted(names(store)) == ["a/1", "b/private/", "private/"]
-    assert {each.version for each in store.scan() if each.name.endswith("/")} == {UNREADABLE}
+    assert {each.version for each in store.scan() if each.name.endswith("/")} == {
+        UNREADABLE_VERSION
+    }
     for prefix in ("private/", "b/"):
         with pytest.raises(StoreError, match="Permission denied"):
             names(store, prefix)
 
 
-def test_delete_removes_empty_directories_but_not_the_root(store: Store, root: Path) -> None:
+def test_delete_removes_empty_directories_but_not_the_root(store: ObjectStore, root: Path) -> None:
     store.create("a/b/c/1", b"")
     store.delete(["a/1", "a/b/c/1"])
     assert os.listdir(root) == []
 
 
 def test_read_only_file_system_names_the_systemd_setting(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: ObjectStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(os, "link", fail_with(errno.EROFS))
     with pytest.raises(StoreError, match="ReadWritePaths"):
@@ -162,7 +164,7 @@ def test_read_only_file_system_names_the_systemd_setting(
 
 
 def test_close_releases_a_call_on_a_hung_mount(
-    store: Store, monkeypatch: pytest.MonkeyPatch
+    store: ObjectStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entered, released = threading.Event(), threading.Event()
 

@@ -8,7 +8,7 @@ import pytest
 
 from rusd.storage.objectstore.connect import INSTALL_HINT, check_settings
 from rusd.storage.objectstore.interface import StoreError
-from rusd.storage.objectstore.location import Location, parse_url
+from rusd.storage.objectstore.location import StoreLocation, parse_url
 from rusd.storage.objectstore.s3 import part_bytes
 from tests.unit.storage.objectstore.environment import isolate
 
@@ -24,14 +24,14 @@ def _isolated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("url", "expected"),
     [
-        ("s3://bucket", Location("s3", "bucket", "")),
-        ("S3://bucket/a/b/", Location("s3", "bucket", "a/b/")),
-        ("gs://bucket/a@b", Location("gs", "bucket", "a@b/")),
-        ("file:///a%20b", Location("file", "", "/a b")),
-        ("file:/a", Location("file", "", "/a")),
+        ("s3://bucket", StoreLocation("s3", "bucket", "")),
+        ("S3://bucket/a/b/", StoreLocation("s3", "bucket", "a/b/")),
+        ("gs://bucket/a@b", StoreLocation("gs", "bucket", "a@b/")),
+        ("file:///a%20b", StoreLocation("file", "", "/a b")),
+        ("file:/a", StoreLocation("file", "", "/a")),
     ],
 )
-def test_url_is_parsed(url: str, expected: Location) -> None:
+def test_url_is_parsed(url: str, expected: StoreLocation) -> None:
     assert parse_url(url) == expected
     check_settings(url)
 
