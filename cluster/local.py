@@ -18,9 +18,9 @@ import click
 
 from cluster.state import ClusterPoller, StatusDisplay, tls_flags
 from cluster.tls import member_flags
-from rusd.testing.forkserver import end_with
-from rusd.testing.member_process import HOST, Launched, initial_cluster
-from rusd.testing.processes import Program
+from rusd.testing.forkserver import exit_with_parent
+from rusd.testing.member_process import HOST, MemberProcess, initial_cluster
+from rusd.testing.processes import ExternalProcess
 
 _POLL_INTERVAL_S = 1.0
 _STOP_TIMEOUT_S = 15.0
@@ -28,7 +28,7 @@ _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 _AWAITED_SIGNALS = {*_STOP_SIGNALS, signal.SIGCHLD}
 
 
-class LocalClusterMember(Launched):
+class LocalClusterMember(MemberProcess):
     """A member of the local cluster. Its peer port is its client port plus one."""
 
     def __init__(
@@ -53,19 +53,19 @@ class LocalClusterMember(Launched):
 
     def arguments(self) -> list[str]:
         """Returns the member's complete command line."""
-        return [*self.command, *self._place(), *self.flags]
+        return [*self.command, *self._identity_flags(), *self.flags]
 
-    def _start_process(self) -> Program:
+    def _start_process(self) -> ExternalProcess:
         launcher_pid = os.getpid()
 
         def prepare_child() -> None:
             # The signal mask is inherited, and this process blocks SIGTERM; a member must get it.
-            end_with(launcher_pid)
+            exit_with_parent(launcher_pid)
             signal.pthread_sigmask(signal.SIG_UNBLOCK, _AWAITED_SIGNALS)
 
         # Ctrl-C must only reach this process, which then stops all members.
         popen_options = {"start_new_session": True, "preexec_fn": prepare_child}
-        process = Program(self.arguments(), self.log_file, {}, **popen_options)
+        process = ExternalProcess(self.arguments(), self.log_file, {}, **popen_options)
         self.pid_file.write_text(f"{process.pid}\n")
         return process
 

@@ -23,8 +23,8 @@ import grpc
 
 from rusd.pb import rpc_pb2 as rpc
 from rusd.testing import NotReadyError
-from rusd.testing.member_process import START_SECONDS, Launched, initial_cluster
-from rusd.testing.processes import Process, Program
+from rusd.testing.member_process import START_TIMEOUT_S, MemberProcess, initial_cluster
+from rusd.testing.processes import ExternalProcess, ForkedProcess
 from tests.certificates import Certificates
 from tests.methods import UNARY
 
@@ -86,7 +86,7 @@ def rusd_command() -> tuple[str, ...]:
 
 
 @dataclass(eq=False)
-class Member(Launched):
+class Member(MemberProcess):
     """One server process, with a data directory, two ports and a log file.
 
     `command` is the program with its leading arguments; etcd's flags are added to it. Without
@@ -117,14 +117,14 @@ class Member(Launched):
         is_alone = self.command == rusd_command() and not self.initial_cluster
         return [
             *self.command,
-            *self._place(),
+            *self._identity_flags(),
             *("--initial-cluster-state", self.initial_cluster_state),
             *(("--initial-cluster-bootstrap=quorum",) if is_alone else ()),
             *(self.certificates.flags if self.certificates else ()),
             *self.flags,
         ]
 
-    def wait_ready(self, seconds: float = START_SECONDS, healthy: bool = True) -> Self:
+    def wait_ready(self, seconds: float = START_TIMEOUT_S, healthy: bool = True) -> Self:
         """Waits until the member logs that it is ready and /health returns true.
 
         Pass `healthy=False` to skip the /health check, which a member with an alarm never passes.
@@ -140,7 +140,7 @@ class Member(Launched):
 
     def terminate(self) -> None:
         """Sends SIGTERM without waiting for the process to exit."""
-        self._running().send_signal(signal.SIGTERM)
+        self._require_process().send_signal(signal.SIGTERM)
 
     def channel(self) -> grpc.Channel:
         """Opens a gRPC channel to the member. The caller closes it."""
@@ -157,13 +157,13 @@ class Member(Launched):
             return grpc.insecure_channel(self.endpoint, options)
         return grpc.secure_channel(self.endpoint, self.certificates.credentials(), options)
 
-    def _start_process(self) -> Process | Program:
+    def _start_process(self) -> ForkedProcess | ExternalProcess:
         # Tests fork members from a process that has preloaded rusd, which takes a quarter of the
         # CPU time. Benchmarks execute the real program.
         is_plain = self.command == rusd_command() and not self.environment
         if is_plain and "PYTEST_VERSION" in os.environ:
-            return Process(self.arguments()[1:], self.folder)
-        return Program(self.arguments(), self.log_file, self.environment, cwd=self.folder)
+            return ForkedProcess(self.arguments()[1:], self.folder)
+        return ExternalProcess(self.arguments(), self.log_file, self.environment, cwd=self.folder)
 
     def get(self, path: str) -> bytes:
         """Returns the body of a successful HTTP GET at the client URL. Raises OSError."""
@@ -232,7 +232,7 @@ class Cluster:
         """The client endpoints in the format of `etcdctl --endpoints`."""
         return ",".join(member.endpoint for member in self.members)
 
-    def start(self, seconds: float = START_SECONDS) -> Self:
+    def start(self, seconds: float = START_TIMEOUT_S) -> Self:
         """Starts the members that are not running, and waits until all are ready."""
         for member in self.members:
             if member._process is None:
@@ -241,7 +241,7 @@ class Cluster:
             member.wait_ready(seconds)
         return self
 
-    def leader(self, seconds: float = START_SECONDS) -> Member:
+    def leader(self, seconds: float = START_TIMEOUT_S) -> Member:
         """Waits until a running member reports itself as the leader, and returns it."""
         found: list[tuple[int, Member]] = []
 

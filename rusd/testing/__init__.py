@@ -37,13 +37,13 @@ def server(*flags: str, fsync: bool = False) -> Iterator[Member]:
     `flags` are etcd's flags. `fsync=True` syncs every write, as in production. Raises
     NotReadyError.
     """
-    folder = fork_server().make_folder("server")
-    member = Member(folder, flags, fsync=fsync)
+    directory = fork_server().make_directory("server")
+    member = Member(directory, flags, fsync=fsync)
     try:
         yield member.start()
     finally:
         member.close()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)
 
 
 @contextmanager
@@ -52,10 +52,10 @@ def cluster(size: int = 3, *flags: str, fsync: bool = False) -> Iterator[Cluster
 
     `flags` and `fsync` are as for `server`. Raises NotReadyError.
     """
-    folder = fork_server().make_folder("cluster")
-    members = Cluster(folder, size, flags, fsync=fsync)
+    directory = fork_server().make_directory("cluster")
+    members = Cluster(directory, size, flags, fsync=fsync)
     try:
         yield members.start()
     finally:
         members.close()
-        shutil.rmtree(folder, ignore_errors=True)
+        shutil.rmtree(directory, ignore_errors=True)

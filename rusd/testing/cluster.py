@@ -8,14 +8,14 @@ from typing import TYPE_CHECKING, Final, Self, Unpack
 
 from rusd.testing.gateway import CallFailedError
 from rusd.testing.member import Member
-from rusd.testing.member_process import START_SECONDS, initial_cluster
+from rusd.testing.member_process import START_TIMEOUT_S, initial_cluster
 
 if TYPE_CHECKING:
     from rusd.client import Client, ClientOptions
 
-_TIMING: Final = ("--heartbeat-interval=50", "--election-timeout=500")
+_TIMING_FLAGS: Final = ("--heartbeat-interval=50", "--election-timeout=500")
 """Half of the default timeouts, for faster failover."""
-_POLL_SECONDS: Final = 0.02
+_POLL_INTERVAL_S: Final = 0.02
 
 
 class Cluster:
@@ -24,16 +24,16 @@ class Cluster:
     """
 
     def __init__(
-        self, folder: Path, size: int = 3, flags: Sequence[str] = (), *, fsync: bool = False
+        self, directory: Path, size: int = 3, flags: Sequence[str] = (), *, fsync: bool = False
     ) -> None:
         """Prepares the members, but does not start them."""
         self.members = [
-            Member(folder / name, [*_TIMING, *flags], name=name, fsync=fsync)
+            Member(directory / name, [*_TIMING_FLAGS, *flags], name=name, fsync=fsync)
             for name in (f"m{number}" for number in range(1, size + 1))
         ]
-        everyone = initial_cluster(self.members)
+        peers = initial_cluster(self.members)
         for member in self.members:
-            member.initial_cluster = everyone
+            member.initial_cluster = peers
 
     @property
     def endpoints(self) -> list[str]:
@@ -50,18 +50,18 @@ class Cluster:
         """The logs of all members, concatenated."""
         return "".join(member.log for member in self.members)
 
-    def start(self, seconds: float = START_SECONDS) -> Self:
+    def start(self, seconds: float = START_TIMEOUT_S) -> Self:
         """Starts the members that are not running, and waits until they are ready. Raises
         NotReadyError.
         """
-        waiting = [member for member in self.members if not member.is_running]
-        for member in waiting:
+        stopped = [member for member in self.members if not member.is_running]
+        for member in stopped:
             member.launch()
-        for member in waiting:
+        for member in stopped:
             member.wait_ready(seconds)
         return self
 
-    def leader(self, seconds: float = START_SECONDS) -> Member:
+    def leader(self, seconds: float = START_TIMEOUT_S) -> Member:
         """Waits for a leader, and returns it. Raises TimeoutError."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
@@ -69,9 +69,9 @@ class Cluster:
                 if not member.is_running:
                     continue
                 with suppress(OSError, CallFailedError), member.gateway(1) as gateway:
-                    if gateway.leads():
+                    if gateway.is_leader():
                         return member
-            time.sleep(_POLL_SECONDS)
+            time.sleep(_POLL_INTERVAL_S)
         raise TimeoutError(f"no leader within {seconds} s")
 
     def client(self, **options: "Unpack[ClientOptions]") -> "Client":

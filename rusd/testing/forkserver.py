@@ -26,15 +26,15 @@ import traceback
 from contextlib import suppress
 from typing import Final
 
-LOG: Final = "log"
+LOG_FILE_NAME: Final = "log"
 """The name of the log file in a member's directory."""
 _PR_SET_PDEATHSIG: Final = 1  # <linux/prctl.h>
-_LOOK_SECONDS: Final = 0.3
+_PARENT_POLL_INTERVAL_S: Final = 0.3
 
 
-def main(client: int) -> None:
+def main(client_pid: int) -> None:
     """Serves requests from the parent process, whose ID is `client_pid`, then kills all members."""
-    if os.getppid() != client:
+    if os.getppid() != client_pid:
         return
     # These imports are slow, and forked members inherit them.
     import rusd.cli.server
@@ -44,99 +44,99 @@ def main(client: int) -> None:
     preload()
     gc.collect()
     gc.freeze()
-    folders: list[str] = []
+    directories: list[str] = []
     members: set[int] = set()
     try:
         with suppress(BrokenPipeError):  # the client exited before it read a response
-            _serve(client, folders, members)
+            _serve(client_pid, directories, members)
     finally:
         for pid in members:
             os.kill(pid, signal.SIGKILL)  # not reaped yet, so no other process has this pid
             os.waitpid(pid, 0)
-        for folder in folders:
-            shutil.rmtree(folder, ignore_errors=True)
+        for directory in directories:
+            shutil.rmtree(directory, ignore_errors=True)
 
 
-def _serve(client: int, folders: list[str], members: set[int]) -> None:
+def _serve(client_pid: int, directories: list[str], members: set[int]) -> None:
     """Handles requests until the client exits or closes stdin."""
     events = select.poll()
     events.register(0, select.POLLIN)
     received = b""
     while True:
         # Another process may keep stdin open after the client has exited.
-        while not events.poll(_LOOK_SECONDS * 1000):
-            if os.getppid() != client:
+        while not events.poll(_PARENT_POLL_INTERVAL_S * 1000):
+            if os.getppid() != client_pid:
                 return
-        piece = os.read(0, 1 << 16)
-        if not piece:
+        chunk = os.read(0, 1 << 16)
+        if not chunk:
             return
-        *lines, received = (received + piece).split(b"\n")
+        *lines, received = (received + chunk).split(b"\n")
         for line in lines:
             name, *arguments = json.loads(line)
             if name == "mkdtemp":
-                folders.append(folder := tempfile.mkdtemp(prefix="rusd-testing-"))
-                _answer([folder])
+                directories.append(directory := tempfile.mkdtemp(prefix="rusd-testing-"))
+                _respond([directory])
             elif name == "start":
-                members.add(pid := _fork(*arguments))
-                _answer([pid])
+                members.add(pid := _fork_member(*arguments))
+                _respond([pid])
             else:
                 (pid,) = arguments
-                ended, status = os.waitpid(pid, os.WNOHANG)
-                if ended:
+                exited_pid, status = os.waitpid(pid, os.WNOHANG)
+                if exited_pid:
                     members.remove(pid)
-                _answer([os.waitstatus_to_exitcode(status) if ended else None])
+                _respond([os.waitstatus_to_exitcode(status) if exited_pid else None])
 
 
-def _answer(values: list[object]) -> None:
+def _respond(values: list[object]) -> None:
     os.write(1, json.dumps(values).encode() + b"\n")
 
 
-def _fork(arguments: list[str], folder: str, notify: str) -> int:
+def _fork_member(arguments: list[str], directory: str, notify_address: str) -> int:
     """Forks a member, and returns its process ID."""
-    server = os.getpid()
+    server_pid = os.getpid()
     pid = os.fork()
     if pid:
         return pid
     code = 1
     try:
-        end_with(server)
-        _enter(folder, notify)
-        code = _run(arguments)
+        exit_with_parent(server_pid)
+        _set_up_child(directory, notify_address)
+        code = _run_rusd(arguments)
     finally:
         os._exit(code)
 
 
-def end_with(parent: int) -> None:
+def exit_with_parent(parent_pid: int) -> None:
     """Arranges for this process to be killed when its parent, whose ID is `parent_pid`, exits."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     else:
-        threading.Thread(target=_watch, args=(parent,), daemon=True).start()
-    if os.getppid() != parent:
+        threading.Thread(target=_poll_parent, args=(parent_pid,), daemon=True).start()
+    if os.getppid() != parent_pid:
         os._exit(1)
 
 
-def _watch(parent: int) -> None:
-    while os.getppid() == parent:
-        time.sleep(_LOOK_SECONDS)
+def _poll_parent(parent_pid: int) -> None:
+    while os.getppid() == parent_pid:
+        time.sleep(_PARENT_POLL_INTERVAL_S)
     os.kill(os.getpid(), signal.SIGKILL)
 
 
-def _enter(folder: str, notify: str) -> None:
+def _set_up_child(directory: str, notify_address: str) -> None:
     """Gives the forked process its own session, working directory, log and environment."""
     os.setsid()
-    os.chdir(folder)
-    log = os.open(LOG, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
-    nothing = os.open(os.devnull, os.O_RDONLY)
-    for source, target in ((nothing, 0), (log, 1), (log, 2)):
+    os.chdir(directory)
+    log = os.open(LOG_FILE_NAME, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
+    devnull = os.open(os.devnull, os.O_RDONLY)
+    for source, target in ((devnull, 0), (log, 1), (log, 2)):
         os.dup2(source, target)
     os.closerange(3, 256)
     for name in [name for name in os.environ if name.startswith("ETCD_")]:
         del os.environ[name]
-    os.environ["NOTIFY_SOCKET"] = notify
+    os.environ["NOTIFY_SOCKET"] = notify_address
 
 
-def _run(arguments: list[str]) -> int:
+def _run_rusd(arguments: list[str]) -> int:
     """Runs the `rusd` command with these arguments, and returns its exit code."""
     from rusd.cli import main as command
 

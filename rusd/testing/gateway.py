@@ -14,7 +14,7 @@ class Gateway:
     def __init__(self, host: str, port: int, seconds: float) -> None:
         import http.client  # the plugin is also loaded in sessions that do not need it
 
-        self._broken = http.client.HTTPException
+        self._http_error = http.client.HTTPException
         self._connection = http.client.HTTPConnection(host, port, timeout=seconds)
 
     def __enter__(self) -> Self:
@@ -31,15 +31,15 @@ class Gateway:
             self._connection.request("POST", f"/v3/{path}", json.dumps(request))
             response = self._connection.getresponse()
             body = response.read()
-        except self._broken as error:
+        except self._http_error as error:
             raise CallFailedError(f"{path}: {error!r}") from None
         if response.status != 200:
             raise CallFailedError(f"{path}: {response.status} {body.decode(errors='replace')}")
-        answer = json.loads(body)
-        assert isinstance(answer, dict)
-        return answer
+        document = json.loads(body)
+        assert isinstance(document, dict)
+        return document
 
-    def empty(self) -> bool:
+    def delete_all(self) -> bool:
         """Deletes all keys and leases. Returns False if users, roles or alarms remain."""
         self.call("kv/deleterange", key="AA==", range_end="AA==")  # all keys from b"\0" on
         for lease in self.call("lease/leases").get("leases", ()):
@@ -50,7 +50,7 @@ class Gateway:
             or self.call("auth/role/list").get("roles")
         )
 
-    def leads(self) -> bool:
+    def is_leader(self) -> bool:
         """Returns whether the member is the leader."""
         status = self.call("maintenance/status")
         return bool(status.get("leader") == status["header"]["member_id"])

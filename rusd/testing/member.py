@@ -7,34 +7,39 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Self, Unpack
 
-from rusd.testing.forkserver import LOG
+from rusd.testing.forkserver import LOG_FILE_NAME
 from rusd.testing.gateway import CallFailedError, Gateway
-from rusd.testing.member_process import HOST, STOP_SECONDS, Launched
-from rusd.testing.processes import Process
+from rusd.testing.member_process import HOST, STOP_TIMEOUT_S, MemberProcess
+from rusd.testing.processes import ForkedProcess
 
 if TYPE_CHECKING:
     from rusd.client import Client, ClientOptions
 
 
-class Member(Launched):
+class Member(MemberProcess):
     """A rusd member for tests. It keeps its ports and data directory across restarts.
 
     `flags` are etcd's flags. Without `fsync`, a power failure may lose acknowledged writes.
     """
 
     def __init__(
-        self, folder: Path, flags: Sequence[str] = (), *, name: str = "default", fsync: bool = False
+        self,
+        directory: Path,
+        flags: Sequence[str] = (),
+        *,
+        name: str = "default",
+        fsync: bool = False,
     ) -> None:
         """Reserves the ports, but does not start the member."""
         self.name = name
         self.flags = list(flags)
         """Extra command-line flags. Changes take effect at the next start."""
         self.fsync = fsync
-        self.folder = folder
-        folder.mkdir(parents=True, exist_ok=True)
-        self.data_dir, self.log_file = folder / "data", folder / LOG
-        self._reserved = _Port(), _Port()
-        self.port, self.peer_port = (each.number for each in self._reserved)
+        self.directory = directory
+        directory.mkdir(parents=True, exist_ok=True)
+        self.data_dir, self.log_file = directory / "data", directory / LOG_FILE_NAME
+        self._reserved_ports = _ReservedPort(), _ReservedPort()
+        self.port, self.peer_port = (each.number for each in self._reserved_ports)
         self.initial_cluster = f"{name}={self.peer_url}"
         self.initial_cluster_state = "new"
 
@@ -68,7 +73,7 @@ class Member(Launched):
         """
         if self.is_running:
             with suppress(OSError, CallFailedError), self.gateway(5) as gateway:
-                if gateway.empty():
+                if gateway.delete_all():
                     return
         super().close()
         shutil.rmtree(self.data_dir, ignore_errors=True)
@@ -77,7 +82,7 @@ class Member(Launched):
     def close(self) -> None:
         """Kills the process, and releases its ports. The member cannot be started again."""
         super().close()
-        for port in self._reserved:
+        for port in self._reserved_ports:
             port.release()
 
     def client(self, **options: "Unpack[ClientOptions]") -> "Client":
@@ -86,14 +91,14 @@ class Member(Launched):
 
         return Client(self.client_urls, **options)
 
-    def gateway(self, seconds: float = STOP_SECONDS) -> Gateway:
+    def gateway(self, seconds: float = STOP_TIMEOUT_S) -> Gateway:
         """Returns a connection to the member's JSON gateway, with a timeout of `seconds`."""
         return Gateway(HOST, self.port, seconds)
 
     def arguments(self) -> list[str]:
         """Returns the arguments of the `rusd` command that starts this member."""
         return [
-            *self._place(),
+            *self._identity_flags(),
             *("--initial-cluster-state", self.initial_cluster_state),
             # A test's ports are new, so no existing cluster can have this member.
             *(() if "," in self.initial_cluster else ("--initial-cluster-bootstrap=quorum",)),
@@ -101,16 +106,16 @@ class Member(Launched):
             *self.flags,
         ]
 
-    def _start_process(self) -> Process:
-        return Process(self.arguments(), self.folder)
+    def _start_process(self) -> ForkedProcess:
+        return ForkedProcess(self.arguments(), self.directory)
 
-    def _end(self, number: int, seconds: float) -> None:
-        if self._running().has_ended:
+    def _signal_and_wait(self, signal_number: int, seconds: float) -> None:
+        if self._require_process().has_ended:
             raise RuntimeError(f"{self.name} exited unexpectedly with status {self.wait_exit()}")
-        super()._end(number, seconds)
+        super()._signal_and_wait(signal_number, seconds)
 
 
-class _Port:
+class _ReservedPort:
     """Reserves a port for a member, even while it is stopped.
 
     A socket is bound to the port without listening, and SO_REUSEADDR lets the member bind it too.

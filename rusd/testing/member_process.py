@@ -10,14 +10,14 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final, Self
 
-from rusd.testing.processes import NotReadyError, Process, Program
+from rusd.testing.processes import ExternalProcess, ForkedProcess, NotReadyError
 
 HOST: Final = "127.0.0.1"
-START_SECONDS: Final = 60.0
-STOP_SECONDS: Final = 30.0
+START_TIMEOUT_S: Final = 60.0
+STOP_TIMEOUT_S: Final = 30.0
 
 
-class Launched:
+class MemberProcess:
     """A member's addresses, files and process. Subclasses define how the process is started."""
 
     name: str
@@ -33,7 +33,7 @@ class Launched:
     _scheme: str = "http"
     initial_cluster: str = ""
     """The value of --initial-cluster. Empty means a single-member cluster."""
-    _process: Process | Program | None = None
+    _process: ForkedProcess | ExternalProcess | None = None
 
     @property
     def endpoint(self) -> str:
@@ -60,7 +60,7 @@ class Launched:
     @property
     def pid(self) -> int:
         """The process ID. Raises RuntimeError if the member is not running."""
-        return self._running().pid
+        return self._require_process().pid
 
     @property
     def is_running(self) -> bool:
@@ -73,36 +73,36 @@ class Launched:
             raise RuntimeError(f"{self.name} is running")
         self._process = self._start_process()
 
-    def wait_ready(self, seconds: float = START_SECONDS) -> Self:
+    def wait_ready(self, seconds: float = START_TIMEOUT_S) -> Self:
         """Waits until the launched member serves clients. Raises NotReadyError."""
         try:
-            self._running().wait_ready(seconds)
+            self._require_process().wait_ready(seconds)
         except NotReadyError:
             self._process = None
             raise
         return self
 
-    def start(self, seconds: float = START_SECONDS) -> Self:
+    def start(self, seconds: float = START_TIMEOUT_S) -> Self:
         """Starts the member, and waits until it serves clients. Raises NotReadyError."""
         self.launch()
         return self.wait_ready(seconds)
 
-    def stop(self, seconds: float = STOP_SECONDS) -> None:
+    def stop(self, seconds: float = STOP_TIMEOUT_S) -> None:
         """Stops the member gracefully (SIGTERM): it finishes in-flight requests and transfers
         leadership.
         """
-        self._end(signal.SIGTERM, seconds)
+        self._signal_and_wait(signal.SIGTERM, seconds)
 
     def kill(self) -> None:
         """Kills the member (SIGKILL), and waits for it to exit."""
-        self._end(signal.SIGKILL, STOP_SECONDS)
+        self._signal_and_wait(signal.SIGKILL, STOP_TIMEOUT_S)
 
-    def wait_exit(self, seconds: float = STOP_SECONDS) -> int:
+    def wait_exit(self, seconds: float = STOP_TIMEOUT_S) -> int:
         """Waits for the process to exit, and returns its status, which is negative for a signal.
         Raises TimeoutError.
         """
         try:
-            status = self._running().wait(seconds)
+            status = self._require_process().wait(seconds)
         except subprocess.TimeoutExpired:
             raise TimeoutError(f"{self.name} did not exit within {seconds} s") from None
         self._process = None
@@ -110,11 +110,11 @@ class Launched:
 
     def pause(self) -> None:
         """Freezes the process (SIGSTOP), to simulate a hung machine."""
-        self._running().send_signal(signal.SIGSTOP)
+        self._require_process().send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
         """Resumes a paused process (SIGCONT)."""
-        self._running().send_signal(signal.SIGCONT)
+        self._require_process().send_signal(signal.SIGCONT)
 
     def close(self) -> None:
         """Kills the process, if there is one."""
@@ -122,7 +122,7 @@ class Launched:
             self._process.send_signal(signal.SIGKILL)  # harmless if it has exited: not reaped yet
             self.wait_exit()
 
-    def _place(self) -> list[str]:
+    def _identity_flags(self) -> list[str]:
         """Returns the flags for the member's name, data directory, URLs and initial cluster."""
         return [
             *("--name", self.name, "--data-dir", str(self.data_dir)),
@@ -132,21 +132,21 @@ class Launched:
             *("--initial-cluster", self.initial_cluster or initial_cluster([self])),
         ]
 
-    def _start_process(self) -> Process | Program:
+    def _start_process(self) -> ForkedProcess | ExternalProcess:
         raise NotImplementedError
 
-    def _running(self) -> Process | Program:
+    def _require_process(self) -> ForkedProcess | ExternalProcess:
         if self._process is None:
             raise RuntimeError(f"{self.name} is not running")
         return self._process
 
-    def _end(self, number: int, seconds: float) -> None:
-        process = self._running()
-        process.send_signal(number)
+    def _signal_and_wait(self, signal_number: int, seconds: float) -> None:
+        process = self._require_process()
+        process.send_signal(signal_number)
         process.send_signal(signal.SIGCONT)
         self.wait_exit(seconds)
 
 
-def initial_cluster(members: Iterable[Launched]) -> str:
+def initial_cluster(members: Iterable[MemberProcess]) -> str:
     """Returns the value of --initial-cluster for these members."""
     return ",".join(f"{member.name}={member.peer_url}" for member in members)

@@ -17,10 +17,10 @@ from rusd.testing import Cluster, Member, cluster, fork_server, server
 if TYPE_CHECKING:
     from rusd.client import Client
 
-_FIXTURES: Final = frozenset(("rusd_server", "rusd_shared_server", "rusd_cluster"))
-_SHOWN: Final = 4000
+_MEMBER_FIXTURES: Final = frozenset(("rusd_server", "rusd_shared_server", "rusd_cluster"))
+_MAX_REPORTED_LOG_CHARS: Final = 4000
 """How much of each log the report of a failed test shows."""
-_BEGINNINGS = pytest.StashKey[dict[str, int]]()
+_LOG_OFFSETS_KEY = pytest.StashKey[dict[str, int]]()
 """The length of each member's log at the start of the test, by its section title in the report."""
 
 
@@ -37,7 +37,7 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     """Starts the fork server in the background, if any collected test uses a member."""
     if session.config.option.collectonly:
         return
-    names = _FIXTURES | {"rusd_client"}
+    names = _MEMBER_FIXTURES | {"rusd_client"}
     if any(not names.isdisjoint(getattr(item, "fixturenames", ())) for item in session.items):
         fork_server()
 
@@ -45,9 +45,9 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 @pytest.fixture
 def rusd_server(request: pytest.FixtureRequest) -> Iterator[Member]:
     """A dedicated member for one test, which may stop, kill and restart it."""
-    flags, wanted = _wanted(request)
-    wanted.pop("size", None)  # a module's marker may also apply to clusters
-    with server(*flags, **wanted) as member:
+    flags, options = _marker_arguments(request)
+    options.pop("size", None)  # a module's marker may also apply to clusters
+    with server(*flags, **options) as member:
         yield member
 
 
@@ -69,8 +69,8 @@ def rusd_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     """A dedicated cluster for one test. It has three members, unless the `rusd` marker sets
     `size`.
     """
-    flags, wanted = _wanted(request)
-    with cluster(wanted.pop("size", 3), *flags, **wanted) as members:
+    flags, options = _marker_arguments(request)
+    with cluster(options.pop("size", 3), *flags, **options) as members:
         yield members
 
 
@@ -87,12 +87,12 @@ def rusd_client(request: pytest.FixtureRequest) -> Iterator["Client"]:
         yield client
 
 
-def _members(item: pytest.Item) -> Iterator[tuple[str, Member]]:
+def _members_of_test(item: pytest.Item) -> Iterator[tuple[str, Member]]:
     """Yields the members that a test uses, each with its section title in the report."""
     used: dict[str, Any] = getattr(item, "funcargs", {})
-    for name in sorted(_FIXTURES & used.keys()):
-        found = used[name]
-        for member in found.members if isinstance(found, Cluster) else [found]:
+    for name in sorted(_MEMBER_FIXTURES & used.keys()):
+        fixture = used[name]
+        for member in fixture.members if isinstance(fixture, Cluster) else [fixture]:
             yield f"log of {name} {member.name}", member
 
 
@@ -101,19 +101,23 @@ def pytest_runtest_makereport(item: pytest.Item) -> Any:
     """Adds what the members have logged since the test began to the report of a failed test."""
     report: pytest.TestReport = yield
     if report.failed:
-        beginnings = item.stash.get(_BEGINNINGS, {})
-        for title, member in _members(item):
-            logged = member.log[beginnings.get(title, 0) :]
-            report.sections.append((title, logged[-_SHOWN:] or "nothing since the test began"))
+        offsets = item.stash.get(_LOG_OFFSETS_KEY, {})
+        for title, member in _members_of_test(item):
+            logged = member.log[offsets.get(title, 0) :]
+            report.sections.append(
+                (title, logged[-_MAX_REPORTED_LOG_CHARS:] or "nothing since the test began")
+            )
     return report
 
 
 def pytest_runtest_call(item: pytest.Item) -> None:
     """Records the length of each member's log before the test runs."""
-    item.stash[_BEGINNINGS] = {title: len(member.log) for title, member in _members(item)}
+    item.stash[_LOG_OFFSETS_KEY] = {
+        title: len(member.log) for title, member in _members_of_test(item)
+    }
 
 
-def _wanted(request: pytest.FixtureRequest) -> tuple[tuple[Any, ...], dict[str, Any]]:
+def _marker_arguments(request: pytest.FixtureRequest) -> tuple[tuple[Any, ...], dict[str, Any]]:
     """Returns the flags and the keyword arguments of the test's closest `rusd` marker."""
     marker = request.node.get_closest_marker("rusd")
     return (marker.args, dict(marker.kwargs)) if marker else ((), {})

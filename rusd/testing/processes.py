@@ -18,12 +18,12 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from rusd.testing.forkserver import LOG
+from rusd.testing.forkserver import LOG_FILE_NAME
 
 _READY_LINE: Final = b"ready to serve client requests"
-_POLL_SECONDS: Final = 0.02
-_KILL_SECONDS: Final = 10.0
-_SERVE: Final = "from rusd.testing.forkserver import main; main({})"
+_POLL_INTERVAL_S: Final = 0.02
+_KILL_TIMEOUT_S: Final = 10.0
+_FORK_SERVER_PROGRAM: Final = "from rusd.testing.forkserver import main; main({})"
 
 
 class NotReadyError(RuntimeError):
@@ -32,27 +32,27 @@ class NotReadyError(RuntimeError):
     """
 
 
-class Process:
+class ForkedProcess:
     """A member process that the fork server has forked."""
 
-    def __init__(self, arguments: Sequence[str], folder: Path) -> None:
+    def __init__(self, arguments: Sequence[str], directory: Path) -> None:
         """Starts `rusd` with `arguments`. Its log is written into `directory`."""
         self._server = fork_server()
-        self._notified = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
-        address = _notify_address(folder)
-        self._notified.bind("\0" + address[1:] if address.startswith("@") else address)
-        self.log = folder / LOG
-        (pid,) = self._server.ask("start", [*arguments], str(folder), address)
+        self._notify_socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
+        address = _notify_address(directory)
+        self._notify_socket.bind("\0" + address[1:] if address.startswith("@") else address)
+        self.log = directory / LOG_FILE_NAME
+        (pid,) = self._server.request("start", [*arguments], str(directory), address)
         self.pid = int(pid)
-        self._has_served = False
-        self._status: int | None = None
+        self._is_ready = False
+        self._exit_status: int | None = None
         """The exit status, once the process is reaped."""
-        self._descriptor: int | None = None
+        self._pidfd: int | None = None
         """A pidfd, which becomes readable when the process exits. Without pidfds (outside Linux),
         the fork server is polled instead.
         """
         if hasattr(os, "pidfd_open"):
-            self._descriptor = os.pidfd_open(self.pid)  # safe: the PID is not reaped before `wait`
+            self._pidfd = os.pidfd_open(self.pid)  # safe: the PID is not reaped before `wait`
 
     def wait_ready(self, seconds: float) -> None:
         """Waits until the member is ready. Raises NotReadyError if it exits, or after killing it on
@@ -60,38 +60,38 @@ class Process:
         """
         deadline = time.monotonic() + seconds
         events = select.poll()
-        events.register(self._notified, select.POLLIN)
-        while (left := deadline - time.monotonic()) > 0:
-            if not self._has_served and events.poll(min(left, _POLL_SECONDS) * 1000):
-                self._has_served = self._notified.recv(4096) == b"READY=1"
+        events.register(self._notify_socket, select.POLLIN)
+        while (remaining_s := deadline - time.monotonic()) > 0:
+            if not self._is_ready and events.poll(min(remaining_s, _POLL_INTERVAL_S) * 1000):
+                self._is_ready = self._notify_socket.recv(4096) == b"READY=1"
             if self.has_ended:
                 status = self.wait(0)
-                raise _not_ready(f"exited with status {status}", self.log)
-            if self._has_served:
+                raise _not_ready_error(f"exited with status {status}", self.log)
+            if self._is_ready:
                 return
         self.send_signal(9)
-        self.wait(_KILL_SECONDS)
-        raise _not_ready(f"was not ready within {seconds} s", self.log)
+        self.wait(_KILL_TIMEOUT_S)
+        raise _not_ready_error(f"was not ready within {seconds} s", self.log)
 
-    def send_signal(self, number: int) -> None:
+    def send_signal(self, signal_number: int) -> None:
         """Sends a signal, unless the process has exited."""
         if not self.has_ended:
-            os.kill(self.pid, number)
+            os.kill(self.pid, signal_number)
 
     @property
     def has_ended(self) -> bool:
         """Whether the process has exited."""
-        if self._descriptor is not None:
-            return self._ends_within(0)
+        if self._pidfd is not None:
+            return self._exits_within(0)
         return self._reap() is not None
 
-    def _ends_within(self, seconds: float) -> bool:
+    def _exits_within(self, seconds: float) -> bool:
         """Waits for the pidfd to signal the exit. Each call has its own poll object, because
         threads cannot share one.
         """
         events = select.poll()
-        if self._descriptor is not None:
-            events.register(self._descriptor, select.POLLIN)
+        if self._pidfd is not None:
+            events.register(self._pidfd, select.POLLIN)
         return bool(events.poll(seconds * 1000))
 
     def wait(self, seconds: float) -> int:
@@ -100,36 +100,36 @@ class Process:
         """
         deadline = time.monotonic() + seconds
         while not self.has_ended:
-            left = deadline - time.monotonic()
-            if left <= 0:
+            remaining_s = deadline - time.monotonic()
+            if remaining_s <= 0:
                 raise TimeoutError(f"the member (pid {self.pid}) did not exit within {seconds} s")
-            self._ends_within(min(left, _POLL_SECONDS))
+            self._exits_within(min(remaining_s, _POLL_INTERVAL_S))
         status = self._reap()
         assert status is not None
-        if self._descriptor is not None:
-            os.close(self._descriptor)
-        self._notified.close()
+        if self._pidfd is not None:
+            os.close(self._pidfd)
+        self._notify_socket.close()
         return status
 
     def _reap(self) -> int | None:
         """Returns the exit status, or None while the process is running."""
-        if self._status is None:
-            (self._status,) = self._server.ask("reap", self.pid)
-        return self._status
+        if self._exit_status is None:
+            (self._exit_status,) = self._server.request("reap", self.pid)
+        return self._exit_status
 
 
-def _notify_address(folder: Path) -> str:
+def _notify_address(directory: Path) -> str:
     """Returns a NOTIFY_SOCKET address for a member: an abstract name on Linux, and a path
     elsewhere.
     """
     if hasattr(os, "pidfd_open"):  # Linux
         return f"@rusd-testing-{os.getpid()}-{secrets.token_hex(8)}"
-    path = folder / "notify"
+    path = directory / "notify"
     path.unlink(missing_ok=True)
     return str(path)
 
 
-class Program(subprocess.Popen[bytes]):
+class ExternalProcess(subprocess.Popen[bytes]):
     """A process of any command that accepts etcd's flags and logs as etcd does."""
 
     def __init__(
@@ -165,11 +165,11 @@ class Program(subprocess.Popen[bytes]):
                 if _READY_LINE in log.read():
                     return
             if has_ended:
-                raise _not_ready(f"exited with status {self.returncode}", self.log)
-            time.sleep(_POLL_SECONDS)
+                raise _not_ready_error(f"exited with status {self.returncode}", self.log)
+            time.sleep(_POLL_INTERVAL_S)
         self.kill()
         self.wait()
-        raise _not_ready(f"was not ready within {seconds} s", self.log)
+        raise _not_ready_error(f"was not ready within {seconds} s", self.log)
 
     @property
     def has_ended(self) -> bool:
@@ -177,10 +177,10 @@ class Program(subprocess.Popen[bytes]):
         return self.poll() is not None
 
 
-def _not_ready(what: str, log: Path) -> NotReadyError:
+def _not_ready_error(reason: str, log: Path) -> NotReadyError:
     with suppress(OSError):
-        what += f"; its log:\n{log.read_text(errors='replace')[-4000:]}"
-    return NotReadyError(f"the member {what}")
+        reason += f"; its log:\n{log.read_text(errors='replace')[-4000:]}"
+    return NotReadyError(f"the member {reason}")
 
 
 class ForkServer:
@@ -188,59 +188,59 @@ class ForkServer:
 
     def __init__(self) -> None:
         """Starts the fork server, which loads rusd while the caller continues."""
-        self.client = os.getpid()
+        self.client_pid = os.getpid()
         self._lock = threading.Lock()
         self._process = subprocess.Popen(
-            [sys.executable, "-P", "-c", _SERVE.format(self.client)],
+            [sys.executable, "-P", "-c", _FORK_SERVER_PROGRAM.format(self.client_pid)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             start_new_session=True,  # Ctrl-C must reach only the tests, which stop their members
         )
-        self._folder: Path | None = None
-        self._asked = False
+        self._base_directory: Path | None = None
+        self._was_used = False
         atexit.register(self._close)
 
-    def make_folder(self, name: str) -> Path:
+    def make_directory(self, name: str) -> Path:
         """Creates a temporary directory, which the fork server removes when it exits."""
         with self._lock:
-            if self._folder is None:
-                self._folder = Path(self._ask("mkdtemp")[0])
-            return Path(tempfile.mkdtemp(prefix=f"{name}-", dir=self._folder))
+            if self._base_directory is None:
+                self._base_directory = Path(self._request_locked("mkdtemp")[0])
+            return Path(tempfile.mkdtemp(prefix=f"{name}-", dir=self._base_directory))
 
-    def ask(self, *request: object) -> list[Any]:
+    def request(self, *request: object) -> list[Any]:
         """Sends one request to the fork server, and returns its response."""
         with self._lock:
-            return self._ask(*request)
+            return self._request_locked(*request)
 
     def _close(self) -> None:
-        if self.client == os.getpid():
+        if self.client_pid == os.getpid():
             with self._lock, self._process:  # closes stdin, so the server exits, and waits for it
-                if not self._asked:
+                if not self._was_used:
                     self._process.terminate()  # may still be importing; nothing to clean up
 
-    def _ask(self, *request: object) -> list[Any]:
+    def _request_locked(self, *request: object) -> list[Any]:
         assert self._process.stdin is not None
         assert self._process.stdout is not None
-        self._asked = True
+        self._was_used = True
         self._process.stdin.write(json.dumps(request).encode() + b"\n")
         self._process.stdin.flush()
         line = self._process.stdout.readline()
         if not line:
             raise NotReadyError(f"the fork server exited with status {self._process.wait()}")
-        answer = json.loads(line)
-        assert isinstance(answer, list)
-        return answer
+        response = json.loads(line)
+        assert isinstance(response, list)
+        return response
 
 
 _current: ForkServer | None = None
-_starting = threading.Lock()
+_start_lock = threading.Lock()
 
 
 def fork_server() -> ForkServer:
     """Returns this process's fork server, starting it on the first call."""
     global _current
-    with _starting:
+    with _start_lock:
         # After a fork without exec, the existing server belongs to the parent process.
-        if _current is None or _current.client != os.getpid():
+        if _current is None or _current.client_pid != os.getpid():
             _current = ForkServer()
         return _current

@@ -68,7 +68,7 @@ def test_a_number_that_cannot_be_read_is_not_guessed(tmp_path: Path, text: str) 
 def test_the_oldest_data_is_opened_and_served(tmp_path: Path) -> None:
     member = Member(tmp_path)
     with tarfile.open(_OLDEST) as archive:
-        archive.extractall(member.folder, filter="data")
+        archive.extractall(member.directory, filter="data")
     try:
         for _ in range(2):
             member.start()

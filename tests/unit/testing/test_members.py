@@ -54,7 +54,7 @@ def test_a_server_serves_inside_the_block_and_is_gone_after_it() -> None:
         assert "ready to serve client requests" in member.log
         pid = member.pid
     assert is_gone(pid)
-    assert not member.folder.exists()
+    assert not member.directory.exists()
     with pytest.raises(OSError, match="refused"):
         socket.create_connection((member.host, member.port), SECONDS)
 
