@@ -31,9 +31,9 @@ def _validate_and_run(args: Sequence[str]) -> NoReturn:
     if not config.uses_discovery and not _has_data(config):
         check_bootstrap(config)
     if config.uses_tls:
-        from rusd.tls.config import check  # slow to import
+        from rusd.tls.config import validate_tls_flags  # slow to import
 
-        check(config)
+        validate_tls_flags(config)
     # Imported objects are never freed, and scanning them took a tenth of the startup time.
     gc.disable()
     # Imported after validation, so that invalid flags fail fast.

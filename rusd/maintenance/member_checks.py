@@ -220,7 +220,7 @@ def check_peer_auth(config: Config, auth: AuthStore) -> Iterator[Finding]:
 
 
 def check_certificates(expiring: Callable[[], Iterable[tuple[str, bool]]]) -> Iterator[Finding]:
-    """Reports expiring certificates. `expiring` is `rusd.tls.expiry.Expiry.expiring`."""
+    """Reports expiring certificates. `expiring` is `rusd.tls.expiry.CertExpiryMonitor.expiring`."""
     for message, has_expired in expiring():
         severity = Severity.CRITICAL if has_expired else Severity.WARNING
         remedy = "Renew the certificate; the file is reloaded without a restart"

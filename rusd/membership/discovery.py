@@ -23,7 +23,7 @@ from rusd.node.environment import silence_grpc
 from rusd.node.errors import BootstrapError
 from rusd.runtime.log import Logger
 from rusd.statemachine.ids import member_id
-from rusd.tls.trust import trust
+from rusd.tls.trust import client_ssl_context
 
 if TYPE_CHECKING:
     from rusd.client import Client
@@ -205,7 +205,9 @@ def _connect(config: Config) -> "Client":
         )
     else:
         try:
-            trust(cacert, cert, key)  # gRPC would report invalid files only as failed calls
+            client_ssl_context(
+                cacert, cert, key
+            )  # gRPC would report invalid files only as failed calls
         except (OSError, ValueError) as error:
             files = ", ".join(filter(None, (cacert, cert, key)))
             raise ConfigError(f"TLS of the discovery service: {files}: {error}") from None

@@ -30,7 +30,7 @@ from rusd.membership.probe import (
 from rusd.membership.reconfiguration import JOIN_METADATA_KEY
 from rusd.node.environment import Environment
 from rusd.pb import rpc_pb2 as rpc
-from rusd.tls.trust import trust
+from rusd.tls.trust import client_ssl_context
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor
@@ -174,7 +174,9 @@ class JoinClient:
         try:
             if url.is_secure:
                 # Unverified, as with --peer-auto-tls: the response only selects an error message.
-                context = trust("", config.peer_cert_file, config.peer_key_file, verify=False)
+                context = client_ssl_context(
+                    "", config.peer_cert_file, config.peer_key_file, verify=False
+                )
                 context.set_alpn_protocols(["http/1.1"])
                 connection: HTTPConnection = HTTPSConnection(
                     url.host, url.port, timeout=PROBE_TIMEOUT_S, context=context

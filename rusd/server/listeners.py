@@ -36,7 +36,7 @@ from rusd.server.metrics.member import member_families, membership_families
 from rusd.server.metrics.peers import peer_families, snapshot_families
 from rusd.server.metrics.process import process_families
 from rusd.server.services import Services
-from rusd.tls.listeners import Tls
+from rusd.tls.listeners import TlsEndpoints
 from rusd.wire.address import is_path
 from rusd.wire.fd_budget import Descriptors
 from rusd.wire.grpc import Code, Status
@@ -63,7 +63,7 @@ class Listeners:
         self,
         member: Member,
         config: Config,
-        tls: Tls,
+        tls: TlsEndpoints,
         tokens: TokenProviderFactory,
         tracing: "GrpcTracer | None",
         log: Logger,
@@ -224,11 +224,11 @@ class Listeners:
 
 
 async def listen_for_peers(
-    config: Config, tls: Tls, peers: PeerTransport, fd_quota: Share | None = None
+    config: Config, tls: TlsEndpoints, peers: PeerTransport, fd_quota: Share | None = None
 ) -> None:
     """Opens the listeners of `--listen-peer-urls`. Raises OSError."""
     for address in resolve_listen_addresses(config.listen_peer_urls):
-        secure, plain = tls.for_peers(address, BAD_CERTIFICATE_FRAME), address.is_plain
+        secure, plain = tls.peer_wrapper(address, BAD_CERTIFICATE_FRAME), address.is_plain
         await peers.listen(address.host, address.port, secure, plain=plain, fd_quota=fd_quota)
 
 
@@ -240,7 +240,7 @@ class StartupListeners:
     checks get the reason instead.
     """
 
-    def __init__(self, config: Config, tls: Tls, log: Logger) -> None:
+    def __init__(self, config: Config, tls: TlsEndpoints, log: Logger) -> None:
         self._config, self._tls, self._log = config, tls, log
         self.sockets: dict[ListenAddress, socket] = {}
         """The listening client sockets, to be passed to `Listeners.listen_for_clients`."""
@@ -381,12 +381,12 @@ def _client_addresses(config: Config) -> list[tuple[ListenAddress, Protocols]]:
 async def _serve_at(
     address: ListenAddress,
     server: Server,
-    tls: Tls,
+    tls: TlsEndpoints,
     protocols: Protocols,
     fd_quota: Share,
     sockets: Mapping[ListenAddress, socket] | None = None,
 ) -> None:
-    secure, plain = tls.for_clients(address), address.is_plain
+    secure, plain = tls.client_wrapper(address), address.is_plain
     await server.listen(
         address.host,
         address.port,

@@ -102,7 +102,7 @@ from rusd.wire.grpc import Status
 
 if TYPE_CHECKING:
     from rusd.backup.archive.codec import Keyring
-    from rusd.tls.dialer import Dialing
+    from rusd.tls.dialer import TlsDialer
 
 
 _FORCED_MARKER_FILE: Final = "FORCED"
@@ -134,7 +134,7 @@ class Member:
         log: Logger,
         shutdown_callbacks: ShutdownCallbacks,
         status_of: Callable[[Exception], Status],
-        dial: "Dialing | None" = None,
+        dial: "TlsDialer | None" = None,
         environment: Environment = REAL_ENVIRONMENT,
         limits: ProposalLimits | None = None,
         hooks: StartupHooks | None = None,
@@ -171,7 +171,7 @@ class Member:
                 if dial and config.discovery_srv and not config.peer_trusted_ca_file:
                     # As in etcd. Forged DNS records can name hosts with valid certificates, but
                     # not for the domain. Later starts have the hosts from the data directory.
-                    dial = dial.expecting(config.discovery_srv.removesuffix("."))
+                    dial = dial.with_server_name(config.discovery_srv.removesuffix("."))
             peer_environment = _with_peer_dialer(environment, config, dial)
             identity = await StartupProcedure(
                 local, discovered_config, peer_environment, hooks or StartupHooks(), log
@@ -810,7 +810,7 @@ class Member:
 
 
 def _with_peer_dialer(
-    environment: Environment, config: Config, dial: "Dialing | None"
+    environment: Environment, config: Config, dial: "TlsDialer | None"
 ) -> Environment:
     """Returns the environment with peer connections that use `dial` for TLS."""
     return replace(

@@ -34,7 +34,7 @@ from rusd.server.preload import preload, preload_for_flags
 from rusd.storage.errors import CorruptWalError
 from rusd.storage.format_version import is_etcd_data_dir
 from rusd.tls.errors import TlsError
-from rusd.tls.listeners import open_tls
+from rusd.tls.listeners import setup_tls
 from rusd.wire.fd_budget import raise_limit
 
 _SLOW_STARTUP_S: Final = 1.0
@@ -144,7 +144,7 @@ async def _serve(
 
     stop_on_signals(loop, log, stop)
     # Invalid flags are rejected before the data directory is created.
-    tracing, tls = create_tracer(config, log), open_tls(config, log)
+    tracing, tls = create_tracer(config, log), setup_tls(config, log)
     token_factory = parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
     for notice in token_factory.warnings:
         log.warn(notice)
@@ -153,7 +153,7 @@ async def _serve(
         hooks = StartupHooks(partial(listen_for_peers, config, tls), startup_listeners.on_wait)
         opening = loop.create_task(
             Member.open(
-                config, log, shutdown_callbacks, status_of, tls.dial, hooks=hooks, restart=restart
+                config, log, shutdown_callbacks, status_of, tls.dialer, hooks=hooks, restart=restart
             )
         )
         stopped.add_done_callback(lambda _: opening.cancel())  # it may wait for other members

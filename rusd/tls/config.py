@@ -6,15 +6,15 @@ from dataclasses import dataclass, replace
 from rusd.config import Config
 from rusd.config.go_literals import quote
 from rusd.config.url import Url
-from rusd.tls.ciphers import check_http2, check_suites
+from rusd.tls.ciphers import check_http2_suites, check_suites
 from rusd.tls.errors import TlsError
 
 
 @dataclass(frozen=True, slots=True)
-class Settings:
+class TlsConfig:
     """The TLS settings of the client endpoint or the peer endpoint. Unset file paths are empty."""
 
-    side: str
+    endpoint: str
     """Which endpoint these settings are for: "client" or "peer"."""
     cert_file: str
     key_file: str
@@ -27,7 +27,7 @@ class Settings:
     crl_file: str
     allowed_common_names: tuple[str, ...]
     allowed_hostnames: tuple[str, ...]
-    checks_address: bool
+    verify_client_address: bool
     """Whether a certificate's subject alternative names must match the address that it connects
     from.
     """
@@ -45,7 +45,7 @@ class Settings:
         return not self.cert_file and not self.key_file
 
     @property
-    def asks_certificate(self) -> bool:
+    def requires_client_certificate(self) -> bool:
         """Whether inbound connections must present a certificate. As in etcd, setting a trusted CA
         file implies this.
         """
@@ -57,7 +57,7 @@ class Settings:
         files = (self.cert_file, self.key_file, self.dial_cert_file, self.dial_key_file)
         return tuple(file for file in (*files, self.trusted_ca_file) if file)
 
-    def with_self_signed(self, certificate: str, key: str) -> "Settings":
+    def with_self_signed(self, certificate: str, key: str) -> "TlsConfig":
         """Returns a copy of these settings that uses the given self-signed certificate and key
         files.
         """
@@ -71,12 +71,12 @@ class Settings:
         )
 
 
-def check(config: Config) -> None:
+def validate_tls_flags(config: Config) -> None:
     """Validates the TLS flags. Raises TlsError, with etcd's message, if they are inconsistent."""
     check_suites(config.cipher_suites)
-    clients, peers = client_settings(config), peer_settings(config)
+    clients, peers = client_tls_config(config), peer_tls_config(config)
     for settings in (clients, peers):
-        _check(settings)
+        _validate_endpoint(settings)
     urls = secure_urls(config.client_facing_urls)
     if urls and clients.is_empty and not config.auto_tls:
         if urls[0] in config.listen_metrics_urls:
@@ -89,24 +89,26 @@ def check(config: Config) -> None:
             f"{urls[0]} with HTTPS scheme"
         )
     if urls:
-        check_http2(config.cipher_suites)
+        check_http2_suites(config.cipher_suites)
     urls = secure_urls(config.listen_peer_urls)
     if urls and peers.is_empty and not config.peer_auto_tls:
         raise TlsError(
             f"cannot listen on TLS for {urls[0].host}:{urls[0].port}: "
             "KeyFile and CertFile are not presented (--peer-cert-file, --peer-key-file)"
         )
-    makes = (config.auto_tls and clients.is_empty) or (config.peer_auto_tls and peers.is_empty)
-    if makes and not config.self_signed_cert_validity:
+    generates_certificate = (config.auto_tls and clients.is_empty) or (
+        config.peer_auto_tls and peers.is_empty
+    )
+    if generates_certificate and not config.self_signed_cert_validity:
         raise TlsError(
             "--self-signed-cert-validity: "
             "selfSignedCertValidity is invalid,it should be greater than 0"
         )
 
 
-def client_settings(config: Config) -> Settings:
+def client_tls_config(config: Config) -> TlsConfig:
     """Returns the TLS settings for `--listen-client-urls`."""
-    return Settings(
+    return TlsConfig(
         "client",
         config.cert_file,
         config.key_file,
@@ -124,9 +126,9 @@ def client_settings(config: Config) -> Settings:
     )
 
 
-def peer_settings(config: Config) -> Settings:
+def peer_tls_config(config: Config) -> TlsConfig:
     """Returns the TLS settings for peer connections, inbound and outbound."""
-    return Settings(
+    return TlsConfig(
         "peer",
         config.peer_cert_file,
         config.peer_key_file,
@@ -144,7 +146,7 @@ def peer_settings(config: Config) -> Settings:
     )
 
 
-def _check(settings: Settings) -> None:
+def _validate_endpoint(settings: TlsConfig) -> None:
     if not settings.is_empty and not (settings.cert_file and settings.key_file):
         raise TlsError(
             "KeyFile and CertFile must both be present"
@@ -168,17 +170,17 @@ def secure_urls(urls: Sequence[Url]) -> list[Url]:
     return [url for url in urls if url.is_secure]
 
 
-def plain_url_notices(settings: Settings, urls: Sequence[Url]) -> list[tuple[str, str]]:
+def plaintext_url_warnings(settings: TlsConfig, urls: Sequence[Url]) -> list[tuple[str, str]]:
     """Returns a (warning, URL) pair for each TLS setting that a plaintext URL ignores."""
-    notices = []
-    flag = "--client-cert-auth" if settings.side == "client" else "--peer-client-cert-auth"
+    warnings = []
+    flag = "--client-cert-auth" if settings.endpoint == "client" else "--peer-client-cert-auth"
     for url in urls:
         if url.is_secure:
             continue
         if not settings.is_empty:
             text = "scheme is http while key and cert files are present"
-            notices.append((f"{text}; ignoring key and cert files", url.text))
+            warnings.append((f"{text}; ignoring key and cert files", url.text))
         if settings.client_cert_auth:
             text = f"scheme is http while {flag} is enabled"
-            notices.append((f"{text}; ignoring client cert auth for this URL", url.text))
-    return notices
+            warnings.append((f"{text}; ignoring client cert auth for this URL", url.text))
+    return warnings

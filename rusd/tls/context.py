@@ -5,65 +5,65 @@ from ssl import TLSVersion
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from rusd.tls.ciphers import openssl_names
-from rusd.tls.config import Settings
-from rusd.tls.errors import ExpiredError, TlsError
-from rusd.tls.key_usage import leave_purpose
-from rusd.tls.reload import check_pair, read_certificates
+from rusd.tls.ciphers import openssl_cipher_list
+from rusd.tls.config import TlsConfig
+from rusd.tls.errors import CertificateExpiredError, TlsError
+from rusd.tls.key_usage import disable_purpose_check
+from rusd.tls.reload import check_key_pair, read_certificates
 
-_VERSIONS = {"TLS1.2": TLSVersion.TLSv1_2, "TLS1.3": TLSVersion.TLSv1_3}
+_TLS_VERSIONS = {"TLS1.2": TLSVersion.TLSv1_2, "TLS1.3": TLSVersion.TLSv1_3}
 
 
-def server_context(settings: Settings, *, expired: bool = False) -> ssl.SSLContext:
+def server_context(settings: TlsConfig, *, expired: bool = False) -> ssl.SSLContext:
     """Returns the SSL context for inbound connections.
 
     Raises TlsError if the files are unusable, or if the certificate has expired and `expired` is
     false.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    _restrict(context, settings)
+    _set_versions_and_ciphers(context, settings)
     # OpenSSL does not re-verify the certificate of a resumed session. Without tickets, only TLS 1.2
     # sessions can be resumed, and only with this context, which is replaced when the files change.
     # The checks after the handshake (`PeerCertVerifier`) also cover resumed sessions.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_CIPHER_SERVER_PREFERENCE
     context.num_tickets = 0
-    if settings.side == "client":
+    if settings.endpoint == "client":
         context.set_alpn_protocols(["h2", "http/1.1"])
-    _load_pair(context, settings.cert_file, settings.key_file, expired)
-    if settings.asks_certificate:
-        _trust(context, settings.trusted_ca_file, ssl.Purpose.CLIENT_AUTH)
+    _load_key_pair(context, settings.cert_file, settings.key_file, expired)
+    if settings.requires_client_certificate:
+        _load_trusted_cas(context, settings.trusted_ca_file, ssl.Purpose.CLIENT_AUTH)
         context.verify_mode = ssl.CERT_REQUIRED
     return context
 
 
-def dial_context(settings: Settings, *, expired: bool = False) -> ssl.SSLContext:
+def dial_context(settings: TlsConfig, *, expired: bool = False) -> ssl.SSLContext:
     """Returns the SSL context for outbound connections.
 
     Raises TlsError if the files are unusable, or if the certificate has expired and `expired` is
     false.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    _restrict(context, settings)
+    _set_versions_and_ciphers(context, settings)
     context.hostname_checks_common_name = False
     if settings.dial_cert_file:
-        _load_pair(context, settings.dial_cert_file, settings.dial_key_file, expired)
+        _load_key_pair(context, settings.dial_cert_file, settings.dial_key_file, expired)
     elif settings.cert_file:
-        _load_pair(context, settings.cert_file, settings.key_file, expired)
+        _load_key_pair(context, settings.cert_file, settings.key_file, expired)
     if settings.self_signed:
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE
     else:
-        _trust(context, settings.trusted_ca_file, ssl.Purpose.SERVER_AUTH)
+        _load_trusted_cas(context, settings.trusted_ca_file, ssl.Purpose.SERVER_AUTH)
     return context
 
 
-def _restrict(context: ssl.SSLContext, settings: Settings) -> None:
-    context.minimum_version = _VERSIONS[settings.min_version or "TLS1.2"]
+def _set_versions_and_ciphers(context: ssl.SSLContext, settings: TlsConfig) -> None:
+    context.minimum_version = _TLS_VERSIONS[settings.min_version or "TLS1.2"]
     if settings.max_version:
-        context.maximum_version = _VERSIONS[settings.max_version]
+        context.maximum_version = _TLS_VERSIONS[settings.max_version]
     context.options |= ssl.OP_NO_COMPRESSION | ssl.OP_NO_RENEGOTIATION
     try:
-        context.set_ciphers(openssl_names(settings.cipher_suites))
+        context.set_ciphers(openssl_cipher_list(settings.cipher_suites))
     except ssl.SSLError:
         suites = ",".join(settings.cipher_suites)
         raise TlsError(
@@ -71,10 +71,10 @@ def _restrict(context: ssl.SSLContext, settings: Settings) -> None:
         ) from None
 
 
-def _load_pair(context: ssl.SSLContext, cert_file: str, key_file: str, expired: bool) -> None:
+def _load_key_pair(context: ssl.SSLContext, cert_file: str, key_file: str, expired: bool) -> None:
     try:
-        check_pair(cert_file, key_file)
-    except ExpiredError:
+        check_key_pair(cert_file, key_file)
+    except CertificateExpiredError:
         if not expired:
             raise
     try:
@@ -84,15 +84,15 @@ def _load_pair(context: ssl.SSLContext, cert_file: str, key_file: str, expired: 
         raise TlsError(f"{cert_file}, {key_file}: {error}") from None
 
 
-def _trust(context: ssl.SSLContext, file: str, purpose: ssl.Purpose) -> None:
+def _load_trusted_cas(context: ssl.SSLContext, file: str, purpose: ssl.Purpose) -> None:
     # As in Go, every certificate in the file is a trust anchor, even an intermediate CA.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
-    leave_purpose(context)
+    disable_purpose_check(context)
     if not file:
         context.load_default_certs(purpose)
         return
-    authorities = b"".join(each.public_bytes(Encoding.DER) for each in read_certificates(file))
+    ca_certificates = b"".join(each.public_bytes(Encoding.DER) for each in read_certificates(file))
     try:
-        context.load_verify_locations(cadata=authorities)
+        context.load_verify_locations(cadata=ca_certificates)
     except (OSError, ValueError) as error:
         raise TlsError(f"{file}: {error}") from None

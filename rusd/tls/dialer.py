@@ -3,29 +3,32 @@
 import asyncio
 import ssl
 
-from rusd.tls.error_messages import reason_of
-from rusd.tls.reload import Reloaded
+from rusd.tls.error_messages import describe_tls_error
+from rusd.tls.reload import FileReloader
 from rusd.tls.transport import TlsTransport
-from rusd.tls.verify import Admission
+from rusd.tls.verify import PeerCertVerifier
 from rusd.wire.address import connect, host_port, is_path
 
 
-class Dialing:
+class TlsDialer:
     """Dials TLS connections, using the current contents of the certificate files."""
 
     def __init__(
-        self, contexts: Reloaded[ssl.SSLContext], admission: Admission, name: str = ""
+        self,
+        contexts: FileReloader[ssl.SSLContext],
+        verifier: PeerCertVerifier,
+        server_name: str = "",
     ) -> None:
         """If `server_name` is given, certificates must be valid for it instead of for the dialed
         host.
         """
-        self._contexts, self._admission, self._name = contexts, admission, name
+        self._contexts, self._verifier, self._server_name = contexts, verifier, server_name
 
-    def expecting(self, name: str) -> "Dialing":
+    def with_server_name(self, server_name: str) -> "TlsDialer":
         """Returns a dialer with the same settings that requires certificates valid for
         `server_name`.
         """
-        return Dialing(self._contexts, self._admission, name)
+        return TlsDialer(self._contexts, self._verifier, server_name)
 
     async def connect(
         self,
@@ -44,29 +47,29 @@ class Dialing:
         loop = asyncio.get_running_loop()
         # Errors are set as results. If the caller were cancelled, asyncio would log an exception as
         # never retrieved.
-        end: asyncio.Future[Exception | None] = loop.create_future()
+        handshake_result: asyncio.Future[Exception | None] = loop.create_future()
 
         def on_handshake_done(_: TlsTransport, error: Exception | None) -> None:
-            if not end.done():
-                end.set_result(error)
+            if not handshake_result.done():
+                handshake_result.set_result(error)
 
         context = self._contexts.get()
-        name = self._name or ("localhost" if is_path(host) else host)
+        server_name = self._server_name or ("localhost" if is_path(host) else host)
         address = address or host
-        where = host_port(address, port)
+        target = host_port(address, port)
         raw, transport = await connect(
-            lambda: TlsTransport(context, lambda _: None, on_handshake_done, name),
+            lambda: TlsTransport(context, lambda _: None, on_handshake_done, server_name),
             address,
             port,
             source,
         )
         try:
-            error = await end
+            error = await handshake_result
             if error is not None:
-                raise ConnectionError(f"{where}: {reason_of(error)}")
+                raise ConnectionError(f"{target}: {describe_tls_error(error)}")
             if transport.is_closing():
-                raise ConnectionResetError(f"{where}: closed by the remote peer")
-            self._admission.check_names(transport.ssl)
+                raise ConnectionResetError(f"{target}: closed by the remote peer")
+            self._verifier.check_outbound(transport.ssl)
         except BaseException:
             raw.abort()
             raise

@@ -14,63 +14,63 @@ from typing import Final
 from rusd.config import Config
 from rusd.config.url import Url
 from rusd.runtime.log import Logger
-from rusd.tls.acceptor import HandshakeLimits, Handshakes
+from rusd.tls.acceptor import HandshakeLimits, TlsAcceptor
 from rusd.tls.config import (
-    Settings,
-    client_settings,
-    peer_settings,
-    plain_url_notices,
+    TlsConfig,
+    client_tls_config,
+    peer_tls_config,
+    plaintext_url_warnings,
     secure_urls,
 )
 from rusd.tls.context import dial_context, server_context
-from rusd.tls.dialer import Dialing
-from rusd.tls.errors import ExpiredError
-from rusd.tls.reload import Reloaded, check_pair
-from rusd.tls.self_signed import self_signed
-from rusd.tls.verify import Admission
+from rusd.tls.dialer import TlsDialer
+from rusd.tls.errors import CertificateExpiredError
+from rusd.tls.reload import FileReloader, check_key_pair
+from rusd.tls.self_signed import ensure_self_signed
+from rusd.tls.verify import PeerCertVerifier
 
-_PEERS_PENDING: Final = 64
+_MAX_PENDING_PEER_HANDSHAKES: Final = 64
 """Maximum concurrent handshakes on the peer URLs. It is low so that unauthenticated clients cannot
 use up the file descriptors reserved for peers.
 """
 
 
-def open_clients(config: Config, log: Logger) -> Handshakes | None:
+def setup_client_tls(config: Config, log: Logger) -> TlsAcceptor | None:
     """Returns the TLS acceptor for the client and metrics URLs, or None if none uses TLS. Raises
     TlsError.
     """
-    settings = client_settings(config)
+    settings = client_tls_config(config)
     urls = (*config.listen_client_urls, *config.listen_metrics_urls)
     if config.auto_tls:
-        settings = _made(settings, config, urls, log)
-    _tell(settings, urls, log)
+        settings = _apply_auto_tls(settings, config, urls, log)
+    _warn_ignored_settings(settings, urls, log)
     if not secure_urls(urls):
         return None
     if settings.dial_cert_file:  # validated, although it is never presented
-        with suppress(ExpiredError):
-            check_pair(settings.dial_cert_file, settings.dial_key_file)
-    return _handshakes(settings, Admission(settings, log), log)
+        with suppress(CertificateExpiredError):
+            check_key_pair(settings.dial_cert_file, settings.dial_key_file)
+    return _create_acceptor(settings, PeerCertVerifier(settings, log), log)
 
 
-def open_peers(config: Config, log: Logger) -> tuple[Handshakes | None, Dialing]:
+def setup_peer_tls(config: Config, log: Logger) -> tuple[TlsAcceptor | None, TlsDialer]:
     """Returns the TLS acceptor and dialer for peer connections. Raises TlsError.
 
     The acceptor is None if no peer listen URL uses TLS.
     """
-    settings = peer_settings(config)
+    settings = peer_tls_config(config)
     urls = config.listen_peer_urls
     if config.peer_auto_tls:
-        settings = _made(settings, config, urls, log)
-    _tell(settings, urls, log)
-    admission = Admission(settings, log)
-    handshakes = _handshakes(settings, admission, log) if secure_urls(urls) else None
-    contexts = _contexts(dial_context, settings, log)
-    return handshakes, Dialing(contexts, admission)
+        settings = _apply_auto_tls(settings, config, urls, log)
+    _warn_ignored_settings(settings, urls, log)
+    verifier = PeerCertVerifier(settings, log)
+    acceptor = _create_acceptor(settings, verifier, log) if secure_urls(urls) else None
+    contexts = _reloading_context(dial_context, settings, log)
+    return acceptor, TlsDialer(contexts, verifier)
 
 
-def _handshakes(settings: Settings, admission: Admission, log: Logger) -> Handshakes:
+def _create_acceptor(settings: TlsConfig, verifier: PeerCertVerifier, log: Logger) -> TlsAcceptor:
     log.info(
-        f"starting with {settings.side} TLS",
+        f"starting with {settings.endpoint} TLS",
         **{
             "cert": settings.cert_file,
             "key": settings.key_file,
@@ -80,38 +80,44 @@ def _handshakes(settings: Settings, admission: Admission, log: Logger) -> Handsh
             "cipher-suites": list(settings.cipher_suites),
         },
     )
-    contexts = _contexts(server_context, settings, log)
-    names_users = settings.side == "client" and settings.client_cert_auth
+    contexts = _reloading_context(server_context, settings, log)
+    common_name_is_user = settings.endpoint == "client" and settings.client_cert_auth
     limits = (
-        HandshakeLimits() if settings.side == "client" else HandshakeLimits(pending=_PEERS_PENDING)
+        HandshakeLimits()
+        if settings.endpoint == "client"
+        else HandshakeLimits(max_pending=_MAX_PENDING_PEER_HANDSHAKES)
     )
-    return Handshakes(settings.side, contexts, admission, names_users, log, limits)
+    return TlsAcceptor(settings.endpoint, contexts, verifier, common_name_is_user, log, limits)
 
 
-def _contexts(
-    make: Callable[..., ssl.SSLContext], settings: Settings, log: Logger
-) -> Reloaded[ssl.SSLContext]:
-    make_expired = partial(make, settings, expired=True)
-    return Reloaded(partial(make, settings), settings.files, log, make_expired)
+def _reloading_context(
+    build: Callable[..., ssl.SSLContext], settings: TlsConfig, log: Logger
+) -> FileReloader[ssl.SSLContext]:
+    build_expired = partial(build, settings, expired=True)
+    return FileReloader(partial(build, settings), settings.files, log, build_expired)
 
 
-def _made(settings: Settings, config: Config, urls: Sequence[Url], log: Logger) -> Settings:
+def _apply_auto_tls(
+    settings: TlsConfig, config: Config, urls: Sequence[Url], log: Logger
+) -> TlsConfig:
     if not settings.is_empty:
-        log.warn(f"ignoring {settings.side} auto TLS since certs given")
+        log.warn(f"ignoring {settings.endpoint} auto TLS since certs given")
         return settings
     hosts = ["localhost" if url.is_unix else url.host for url in urls]
-    return self_signed(
+    return ensure_self_signed(
         settings, Path(config.data_dir), hosts, config.self_signed_cert_validity, log
     )
 
 
-def _tell(settings: Settings, urls: Sequence[Url], log: Logger) -> None:
+def _warn_ignored_settings(settings: TlsConfig, urls: Sequence[Url], log: Logger) -> None:
     """Logs a warning for each TLS setting that has no effect."""
-    for notice, url in plain_url_notices(settings, urls):
-        log.warn(notice, **{f"{settings.side}-url": url})
-    named = settings.allowed_common_names or settings.allowed_hostnames or settings.crl_file
-    if named and not settings.asks_certificate:
+    for warning, url in plaintext_url_warnings(settings, urls):
+        log.warn(warning, **{f"{settings.endpoint}-url": url})
+    has_restrictions = (
+        settings.allowed_common_names or settings.allowed_hostnames or settings.crl_file
+    )
+    if has_restrictions and not settings.requires_client_certificate:
         log.warn(
-            f"{settings.side} certificates are not required, so the allowed names and the CRL have "
+            f"{settings.endpoint} certificates are not required, so the allowed names and the CRL have "
             "no effect; set a trusted CA file"
         )

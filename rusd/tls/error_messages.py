@@ -3,7 +3,7 @@
 import ssl
 
 
-def reason_of(error: Exception) -> str:
+def describe_tls_error(error: Exception) -> str:
     """Returns a readable description of a TLS handshake or connection error."""
     if not isinstance(error, ssl.SSLError):
         return str(error) or type(error).__name__

@@ -17,7 +17,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 _ANY_PURPOSE: Final = 7  # X509_PURPOSE_ANY
 
 
-def leave_purpose(context: ssl.SSLContext) -> None:
+def disable_purpose_check(context: ssl.SSLContext) -> None:
     """Disables OpenSSL's key usage check. The caller must then call `allows_usage` after each
     handshake.
 
@@ -43,7 +43,7 @@ def leave_purpose(context: ssl.SSLContext) -> None:
         set_purpose(param(inner), _ANY_PURPOSE)
 
 
-def is_good_for(chain: Iterable[x509.Certificate], usage: x509.ObjectIdentifier) -> bool:
+def allows_usage(chain: Iterable[x509.Certificate], usage: x509.ObjectIdentifier) -> bool:
     """Returns whether every certificate in `chain` allows the extended key usage `usage`.
 
     A certificate without the extension, or with anyExtendedKeyUsage, allows every usage.

@@ -11,57 +11,59 @@ from rusd.runtime.log import Logger
 from rusd.wire.listener import Wrap
 
 if TYPE_CHECKING:
-    from rusd.tls.acceptor import Handshakes
-    from rusd.tls.dialer import Dialing
-    from rusd.tls.expiry import Expiry
+    from rusd.tls.acceptor import TlsAcceptor
+    from rusd.tls.dialer import TlsDialer
+    from rusd.tls.expiry import CertExpiryMonitor
 
 
-class Tls(NamedTuple):
+class TlsEndpoints(NamedTuple):
     """A member's TLS acceptors, peer dialer and expiry monitor. Each is None if it is not
     needed.
     """
 
-    clients: "Handshakes | None" = None
-    peers: "Handshakes | None" = None
-    dial: "Dialing | None" = None
-    expiry: "Expiry | None" = None
+    clients: "TlsAcceptor | None" = None
+    peers: "TlsAcceptor | None" = None
+    dialer: "TlsDialer | None" = None
+    expiry: "CertExpiryMonitor | None" = None
 
-    def for_clients(self, place: ListenAddress) -> Wrap | None:
+    def client_wrapper(self, address: ListenAddress) -> Wrap | None:
         """Returns the TLS wrapper for a client listener, or None if `address` is plaintext."""
-        return _wrap(self.clients, place)
+        return _wrapper_for(self.clients, address)
 
-    def for_peers(self, place: ListenAddress, refusal: bytes) -> Wrap | None:
+    def peer_wrapper(self, address: ListenAddress, rejection: bytes) -> Wrap | None:
         """Returns the TLS wrapper for a peer listener, or None if `address` is plaintext.
 
         `rejection` is sent to peers whose certificate is not accepted.
         """
-        return _wrap(self.peers, place, refusal)
+        return _wrapper_for(self.peers, address, rejection)
 
     def stop(self) -> None:
         """Aborts all pending handshakes."""
-        for handshakes in (self.clients, self.peers):
-            if handshakes is not None:
-                handshakes.stop()
+        for acceptor in (self.clients, self.peers):
+            if acceptor is not None:
+                acceptor.stop()
 
 
-def _wrap(
-    handshakes: "Handshakes | None", place: ListenAddress, refusal: bytes = b""
+def _wrapper_for(
+    acceptor: "TlsAcceptor | None", address: ListenAddress, rejection: bytes = b""
 ) -> Wrap | None:
-    if not place.is_secure:
+    if not address.is_secure:
         return None
-    assert handshakes is not None, f"{place} would be served in plain text"
-    return partial(handshakes.wrap, refusal=refusal)
+    assert acceptor is not None, f"{address} would be served in plain text"
+    return partial(acceptor.wrap, rejection=rejection)
 
 
-def open_tls(config: Config, log: Logger) -> Tls:
+def setup_tls(config: Config, log: Logger) -> TlsEndpoints:
     """Validates the TLS flags and loads the certificates and keys. Raises TlsError."""
     if not config.uses_tls:
-        return Tls()
-    from rusd.tls.config import check
-    from rusd.tls.endpoint import open_clients, open_peers
-    from rusd.tls.expiry import Expiry  # these imports take 0.1 s
+        return TlsEndpoints()
+    from rusd.tls.config import validate_tls_flags
+    from rusd.tls.endpoint import setup_client_tls, setup_peer_tls
+    from rusd.tls.expiry import CertExpiryMonitor  # these imports take 0.1 s
 
-    check(config)
+    validate_tls_flags(config)
     files = config.cert_file, config.client_cert_file, config.peer_cert_file
-    clients, peers = open_clients(config, log), open_peers(config, log)
-    return Tls(clients, *peers, Expiry((*files, config.peer_client_cert_file), log))
+    clients, peers = setup_client_tls(config, log), setup_peer_tls(config, log)
+    return TlsEndpoints(
+        clients, *peers, CertExpiryMonitor((*files, config.peer_client_cert_file), log)
+    )

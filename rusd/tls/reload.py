@@ -14,13 +14,13 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from rusd.runtime.log import Logger
-from rusd.tls.errors import ExpiredError, TlsError
+from rusd.tls.errors import CertificateExpiredError, TlsError
 
 T = TypeVar("T")
-_Stamp = tuple[int, int, int, int] | None
+_FileVersion = tuple[int, int, int, int] | None
 
 
-class Reloaded(Generic[T]):
+class FileReloader(Generic[T]):
     """Caches an object built from files, and rebuilds it in `get` when one of them has changed.
 
     If the new contents are unusable, the previous object stays in use and the error is logged once.
@@ -28,33 +28,33 @@ class Reloaded(Generic[T]):
 
     def __init__(
         self,
-        make: Callable[[], T],
+        build: Callable[[], T],
         files: Sequence[str],
         log: Logger,
-        make_expired: Callable[[], T] | None = None,
+        build_expired: Callable[[], T] | None = None,
     ) -> None:
         """Builds the first object, and raises any TlsError from `build`.
 
         If a certificate has already expired, `build_expired` is used instead when it is given, so
         that the member still serves clients that do not verify it.
         """
-        self._make, self._files, self._log = make, files, log
-        self._stamps = self._look()
+        self._build, self._files, self._log = build, files, log
+        self._file_versions = self._stat_files()
         try:
-            self._made = make()
-        except ExpiredError as error:
-            if make_expired is None:
+            self._current = build()
+        except CertificateExpiredError as error:
+            if build_expired is None:
                 raise
             log.warn("starting with an expired certificate until its file is renewed", error=error)
-            self._made = make_expired()
+            self._current = build_expired()
 
     def get(self) -> T:
         """Returns the object built from the latest usable contents of the files."""
-        stamps = self._look()
-        if stamps != self._stamps:
-            self._stamps = stamps
+        versions = self._stat_files()
+        if versions != self._file_versions:
+            self._file_versions = versions
             try:
-                self._made = self._make()
+                self._current = self._build()
                 self._log.info("loaded changed TLS files", files=list(self._files))
             except TlsError as error:
                 self._log.error(
@@ -62,13 +62,13 @@ class Reloaded(Generic[T]):
                     files=list(self._files),
                     error=error,
                 )
-        return self._made
+        return self._current
 
-    def _look(self) -> list[_Stamp]:
-        return [_stamp(file) for file in self._files]
+    def _stat_files(self) -> list[_FileVersion]:
+        return [_file_version(file) for file in self._files]
 
 
-def _stamp(file: str) -> _Stamp:
+def _file_version(file: str) -> _FileVersion:
     try:
         status = os.stat(file)
     except OSError:
@@ -76,7 +76,7 @@ def _stamp(file: str) -> _Stamp:
     return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns
 
 
-def read(file: str) -> bytes:
+def read_tls_file(file: str) -> bytes:
     """Returns a file's contents. Raises TlsError, naming the file, if it cannot be read."""
     try:
         with open(file, "rb") as opened:
@@ -87,20 +87,20 @@ def read(file: str) -> bytes:
 
 def read_certificates(file: str) -> list[x509.Certificate]:
     """Returns all certificates in a PEM file. Raises TlsError if there are none."""
-    content = read(file)
+    content = read_tls_file(file)
     try:
         return x509.load_pem_x509_certificates(content)
     except ValueError:
         raise TlsError(f"{file}: tls: failed to find any certificate in PEM") from None
 
 
-def check_pair(cert_file: str, key_file: str) -> None:
+def check_key_pair(cert_file: str, key_file: str) -> None:
     """Checks that the files hold a certificate and its private key.
 
     Raises TlsError if they do not, and CertificateExpiredError if the certificate has expired.
     """
     certificate = read_certificates(cert_file)[0]
-    content = read(key_file)
+    content = read_tls_file(key_file)
     try:
         key = load_pem_private_key(content, None)
     except TypeError:
@@ -110,16 +110,16 @@ def check_pair(cert_file: str, key_file: str) -> None:
     form = Encoding.DER, PublicFormat.SubjectPublicKeyInfo
     if key.public_key().public_bytes(*form) != certificate.public_key().public_bytes(*form):
         raise TlsError(f"{cert_file}, {key_file}: tls: private key does not match public key")
-    until = certificate.not_valid_after_utc
-    if until < datetime.datetime.now(datetime.UTC):
-        raise ExpiredError(
-            f"{cert_file}: the certificate has expired, on {until:%Y-%m-%dT%H:%M:%SZ}"
+    expires_at = certificate.not_valid_after_utc
+    if expires_at < datetime.datetime.now(datetime.UTC):
+        raise CertificateExpiredError(
+            f"{cert_file}: the certificate has expired, on {expires_at:%Y-%m-%dT%H:%M:%SZ}"
         )
 
 
-def read_revocations(file: str) -> x509.CertificateRevocationList:
+def read_crl(file: str) -> x509.CertificateRevocationList:
     """Loads a certificate revocation list (CRL) from a PEM or DER file. Raises TlsError."""
-    content = read(file)
+    content = read_tls_file(file)
     try:
         if b"-----BEGIN" in content:
             return x509.load_pem_x509_crl(content)

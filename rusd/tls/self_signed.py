@@ -17,23 +17,23 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
-from rusd.tls.config import Settings
+from rusd.tls.config import TlsConfig
 from rusd.tls.errors import TlsError
-from rusd.tls.reload import check_pair
+from rusd.tls.reload import check_key_pair
 
 
-def self_signed(
-    settings: Settings, data_dir: Path, hosts: Iterable[str], years: int, log: Logger
-) -> Settings:
+def ensure_self_signed(
+    settings: TlsConfig, data_dir: Path, hosts: Iterable[str], years: int, log: Logger
+) -> TlsConfig:
     """Returns `settings` with the stored self-signed certificate, generating one if none is usable.
 
     A new certificate is valid for `hosts` and for `years` years. Raises TlsError.
     """
-    folder = data_dir.absolute() / "fixtures" / settings.side
-    certificate, key = folder / "cert.pem", folder / "key.pem"
+    directory = data_dir.absolute() / "fixtures" / settings.endpoint
+    certificate, key = directory / "cert.pem", directory / "key.pem"
     if not _is_usable(certificate, key, log):
         try:
-            _make(folder, certificate, key, hosts, years, log)
+            _generate(directory, certificate, key, hosts, years, log)
         except OSError as error:
             raise TlsError(f"cannot write a self-signed certificate: {error}") from None
         except (ValueError, OverflowError) as error:
@@ -45,7 +45,7 @@ def _is_usable(certificate: Path, key: Path, log: Logger) -> bool:
     if not (certificate.exists() and key.exists()):
         return False
     try:
-        check_pair(str(certificate), str(key))
+        check_key_pair(str(certificate), str(key))
     except TlsError as error:
         log.warn(
             "the stored self-signed certificate is unusable; generating a new one", error=error
@@ -54,14 +54,14 @@ def _is_usable(certificate: Path, key: Path, log: Logger) -> bool:
     return True
 
 
-def _make(
-    folder: Path, certificate: Path, key: Path, hosts: Iterable[str], years: int, log: Logger
+def _generate(
+    directory: Path, certificate: Path, key: Path, hosts: Iterable[str], years: int, log: Logger
 ) -> None:
     now = datetime.datetime.now(datetime.UTC)
-    until = now + datetime.timedelta(days=365 * years)
+    expires_at = now + datetime.timedelta(days=365 * years)
     log.warn(
         "automatically generate certificates",
-        **{"certificate-validity-bound-not-after": f"{until:%Y-%m-%dT%H:%M:%SZ}"},
+        **{"certificate-validity-bound-not-after": f"{expires_at:%Y-%m-%dT%H:%M:%SZ}"},
     )
     private = ec.generate_private_key(ec.SECP256R1())
     name = x509.Name([x509.NameAttribute(NameOID.ORGANIZATION_NAME, "etcd")])
@@ -73,36 +73,38 @@ def _make(
         .public_key(private.public_key())
         .serial_number(x509.random_serial_number())
         .not_valid_before(now)
-        .not_valid_after(until)
+        .not_valid_after(expires_at)
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
-        .add_extension(x509.SubjectAlternativeName([*map(_name, dict.fromkeys(hosts))]), False)
+        .add_extension(
+            x509.SubjectAlternativeName([*map(_subject_alt_name, dict.fromkeys(hosts))]), False
+        )
         .sign(private, SHA256())
     )
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+    directory.mkdir(mode=0o700, parents=True, exist_ok=True)
     # Write the key first: if the certificate is missing at the next start, both are generated
     # again.
     certificate.unlink(missing_ok=True)
     pem = private.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
-    _write(key, pem, 0o600)
+    _write_atomically(key, pem, 0o600)
     log.info("created key file", path=str(key))
-    _write(certificate, signed.public_bytes(Encoding.PEM), 0o644)
+    _write_atomically(certificate, signed.public_bytes(Encoding.PEM), 0o644)
     log.info("created cert file", path=str(certificate))
 
 
-def _write(path: Path, content: bytes, mode: int) -> None:
+def _write_atomically(path: Path, content: bytes, mode: int) -> None:
     """Writes a file atomically, through a synced temporary file and a rename."""
-    part = path.with_suffix(".part")
-    part.unlink(missing_ok=True)
-    descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
+    temporary = path.with_suffix(".part")
+    temporary.unlink(missing_ok=True)
+    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)
         file.flush()
         syscalls.sync(descriptor)
-    part.rename(path)
+    temporary.rename(path)
 
 
-def _name(host: str) -> x509.GeneralName:
+def _subject_alt_name(host: str) -> x509.GeneralName:
     try:
         return x509.IPAddress(ipaddress.ip_address(host))
     except ValueError:

@@ -8,13 +8,13 @@ if TYPE_CHECKING:
     from ssl import SSLContext
 
 
-def trust(authority: str, cert: str, key: str, *, verify: bool = True) -> "SSLContext":
+def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True) -> "SSLContext":
     """Returns a client SSL context. If `ca_file` is empty, it trusts the system's CAs. Raises
     OSError.
     """
     import ssl  # imported lazily: plaintext connections do not need it
 
-    context = ssl.create_default_context(cafile=authority or None)
+    context = ssl.create_default_context(cafile=ca_file or None)
     # Since Python 3.13 this flag is on by default, and rejects CAs that etcdctl accepts.
     context.verify_flags &= ~ssl.VERIFY_X509_STRICT
     context.set_alpn_protocols(["h2"])

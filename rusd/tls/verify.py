@@ -15,42 +15,42 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rusd.runtime.log import Logger
-from rusd.tls.config import Settings
-from rusd.tls.key_usage import is_good_for
-from rusd.tls.reload import Reloaded, read_revocations
+from rusd.tls.config import TlsConfig
+from rusd.tls.key_usage import allows_usage
+from rusd.tls.reload import FileReloader, read_crl
 
-_LOOKUP_SECONDS = 5.0
-_DER = 2  # ENCODING_DER in Python's module _ssl
+_DNS_TIMEOUT_S = 5.0
+_ENCODING_DER = 2  # ENCODING_DER in Python's module _ssl
 
 
-class RefusedError(OSError):
+class CertificateRejectedError(OSError):
     """The remote certificate was rejected. The message gives the reason."""
 
 
-class Admission:
+class PeerCertVerifier:
     """Verifies remote certificates against one endpoint's settings, after OpenSSL's own checks."""
 
-    def __init__(self, settings: Settings, log: Logger) -> None:
+    def __init__(self, settings: TlsConfig, log: Logger) -> None:
         """Raises TlsError if the CRL file cannot be read."""
         self._settings = settings
-        self._revocations: Reloaded[x509.CertificateRevocationList] | None = None
+        self._crl: FileReloader[x509.CertificateRevocationList] | None = None
         if settings.crl_file:
             file = settings.crl_file
-            self._revocations = Reloaded(lambda: read_revocations(file), [file], log)
+            self._crl = FileReloader(lambda: read_crl(file), [file], log)
 
     @property
-    def wants_address(self) -> bool:
+    def requires_address_check(self) -> bool:
         """Whether inbound connections must also pass `check_address`."""
-        return self._settings.checks_address and self._settings.asks_certificate
+        return self._settings.verify_client_address and self._settings.requires_client_certificate
 
-    def check(self, connection: ssl.SSLObject) -> None:
+    def check_inbound(self, connection: ssl.SSLObject) -> None:
         """Checks an inbound certificate's expiry, key usage, names and revocation status.
 
         Raises CertificateRejectedError.
         """
-        certificate = _shown(connection)
+        certificate = _peer_certificate(connection)
         if certificate is not None:
-            _check_time(certificate)
+            _check_not_expired(certificate)
             _check_usage(connection, ExtendedKeyUsageOID.CLIENT_AUTH)
             self._check_names(certificate)
             self._check_revoked(connection)
@@ -59,16 +59,16 @@ class Admission:
         """Checks that an inbound certificate matches the source IP address. Raises
         CertificateRejectedError.
         """
-        certificate = _shown(connection)
+        certificate = _peer_certificate(connection)
         if certificate is not None:
             await _check_address(certificate, address)
 
-    def check_names(self, connection: ssl.SSLObject) -> None:
+    def check_outbound(self, connection: ssl.SSLObject) -> None:
         """Checks the key usage and names of a dialed server's certificate, as etcd does.
 
         Raises CertificateRejectedError.
         """
-        certificate = _shown(connection)
+        certificate = _peer_certificate(connection)
         if certificate is not None:
             if not self._settings.self_signed:
                 _check_usage(connection, ExtendedKeyUsageOID.SERVER_AUTH)
@@ -77,37 +77,39 @@ class Admission:
     def _check_names(self, certificate: x509.Certificate) -> None:
         names, hostnames = self._settings.allowed_common_names, self._settings.allowed_hostnames
         if (names and _common_name(certificate) not in names) or (
-            hostnames and not any(is_for(certificate, name) for name in hostnames)
+            hostnames and not any(matches_host(certificate, name) for name in hostnames)
         ):
-            raise RefusedError("client certificate authentication failed")
+            raise CertificateRejectedError("client certificate authentication failed")
 
     def _check_revoked(self, connection: ssl.SSLObject) -> None:
-        if self._revocations is None:
+        if self._crl is None:
             return
-        revocations = self._revocations.get()
-        for certificate in _chain(connection, "unverified"):
+        revocations = self._crl.get()
+        for certificate in _peer_chain(connection, "unverified"):
             serial = certificate.serial_number
             if revocations.get_revoked_certificate_by_serial_number(serial) is not None:
-                raise RefusedError(f"transport: certificate serial {serial:x} revoked")
+                raise CertificateRejectedError(f"transport: certificate serial {serial:x} revoked")
 
 
-def _shown(connection: ssl.SSLObject) -> x509.Certificate | None:
-    shown = connection.getpeercert(binary_form=True)
-    return None if shown is None else x509.load_der_x509_certificate(shown)
+def _peer_certificate(connection: ssl.SSLObject) -> x509.Certificate | None:
+    der = connection.getpeercert(binary_form=True)
+    return None if der is None else x509.load_der_x509_certificate(der)
 
 
-def _check_time(certificate: x509.Certificate) -> None:
+def _check_not_expired(certificate: x509.Certificate) -> None:
     """Rejects an expired certificate. Only resumed sessions need this, since a full handshake
     checks it.
     """
     if certificate.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
-        raise RefusedError("tls: failed to verify certificate: certificate has expired")
+        raise CertificateRejectedError("tls: failed to verify certificate: certificate has expired")
 
 
 def _check_usage(connection: ssl.SSLObject, usage: x509.ObjectIdentifier) -> None:
-    chain = _chain(connection, "verified") or _chain(connection, "unverified")
-    if not is_good_for(chain, usage):
-        raise RefusedError("tls: failed to verify certificate: unsuitable certificate purpose")
+    chain = _peer_chain(connection, "verified") or _peer_chain(connection, "unverified")
+    if not allows_usage(chain, usage):
+        raise CertificateRejectedError(
+            "tls: failed to verify certificate: unsuitable certificate purpose"
+        )
 
 
 def _common_name(certificate: x509.Certificate) -> str:
@@ -115,7 +117,7 @@ def _common_name(certificate: x509.Certificate) -> str:
     return str(names[-1].value) if names else ""
 
 
-def _chain(connection: ssl.SSLObject, which: str) -> list[x509.Certificate]:
+def _peer_chain(connection: ssl.SSLObject, which: str) -> list[x509.Certificate]:
     """Returns the remote certificate chain, leaf first.
 
     `which` is "unverified" for the chain as it was sent, or "verified" for the chain up to the
@@ -126,22 +128,22 @@ def _chain(connection: ssl.SSLObject, which: str) -> list[x509.Certificate]:
     else:
         inner = cast(Any, connection)._sslobj
         chain = getattr(inner, f"get_{which}_chain")()
-        chain = [each.public_bytes(_DER) for each in chain or ()]
+        chain = [each.public_bytes(_ENCODING_DER) for each in chain or ()]
     return [x509.load_der_x509_certificate(each) for each in chain]
 
 
-def is_for(certificate: x509.Certificate, host: str) -> bool:
+def matches_host(certificate: x509.Certificate, host: str) -> bool:
     """Returns whether a certificate's subject alternative names match a hostname or IP address (RFC
     6125).
     """
-    names, addresses = _alternatives(certificate)
+    names, addresses = _subject_alt_names(certificate)
     try:
         return ipaddress.ip_address(host.strip("[]")) in addresses
     except ValueError:
-        return any(_matches(name, host) for name in names)
+        return any(_matches_dns_pattern(name, host) for name in names)
 
 
-def _alternatives(
+def _subject_alt_names(
     certificate: x509.Certificate,
 ) -> tuple[list[str], list[ipaddress.IPv4Address | ipaddress.IPv6Address]]:
     try:
@@ -156,7 +158,7 @@ def _alternatives(
     ]
 
 
-def _matches(pattern: str, host: str) -> bool:
+def _matches_dns_pattern(pattern: str, host: str) -> bool:
     """Returns whether `host` matches a DNS name pattern. A wildcard matches only the whole first
     label.
     """
@@ -173,28 +175,30 @@ async def _check_address(certificate: x509.Certificate, address: str) -> None:
     """Raises CertificateRejectedError if the certificate has subject alternative names and none
     matches `address`.
     """
-    names, addresses = _alternatives(certificate)
+    names, addresses = _subject_alt_names(certificate)
     if not names and not addresses:
         return
     try:
         if ipaddress.ip_address(address) in addresses:
             return
     except ValueError:
-        raise RefusedError(f'tls: "{address}" is not an IP address') from None
+        raise CertificateRejectedError(f'tls: "{address}" is not an IP address') from None
     if not names:
-        shown = ", ".join(map(str, addresses))
-        raise RefusedError(f"x509: certificate is valid for {shown}, not {address}")
+        valid_for = ", ".join(map(str, addresses))
+        raise CertificateRejectedError(f"x509: certificate is valid for {valid_for}, not {address}")
     try:
-        async with asyncio.timeout(_LOOKUP_SECONDS):
-            found = await _is_host_in(address, names)
+        async with asyncio.timeout(_DNS_TIMEOUT_S):
+            found = await _address_matches_names(address, names)
     except TimeoutError:
         found = False
     if not found:
         quoted = " ".join(f'"{name}"' for name in names)
-        raise RefusedError(f'tls: "{address}" does not match any of DNSNames [{quoted}]')
+        raise CertificateRejectedError(
+            f'tls: "{address}" does not match any of DNSNames [{quoted}]'
+        )
 
 
-async def _is_host_in(address: str, names: Sequence[str]) -> bool:
+async def _address_matches_names(address: str, names: Sequence[str]) -> bool:
     """Returns whether `address` reverse-resolves to one of `names`, or one of `names` resolves to
     it.
     """
@@ -203,9 +207,10 @@ async def _is_host_in(address: str, names: Sequence[str]) -> bool:
         host, _ = await loop.getnameinfo((address, 0), socket.NI_NAMEREQD)
     except OSError:
         host = ""
-    own = host.removesuffix(".")
-    if own and any(
-        own.endswith(name[1:]) if name.startswith("*.") else own == name for name in names
+    reverse_name = host.removesuffix(".")
+    if reverse_name and any(
+        reverse_name.endswith(name[1:]) if name.startswith("*.") else reverse_name == name
+        for name in names
     ):
         return True
     wanted = ipaddress.ip_address(address)

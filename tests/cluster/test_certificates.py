@@ -10,8 +10,8 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
 from rusd.tls.errors import TlsError
-from rusd.tls.reload import check_pair, read_certificates, read_revocations
-from rusd.tls.verify import is_for
+from rusd.tls.reload import check_key_pair, read_certificates, read_crl
+from rusd.tls.verify import matches_host
 
 
 def test_one_command_makes_all_that_a_lab_needs(tmp_path: Path) -> None:
@@ -37,23 +37,23 @@ def test_one_command_makes_all_that_a_lab_needs(tmp_path: Path) -> None:
 
     authority = certificate("ca")
     for name in pairs - {"expired"}:
-        check_pair(str(out / f"{name}.crt"), str(out / f"{name}.key"))
+        check_key_pair(str(out / f"{name}.crt"), str(out / f"{name}.key"))
     for name in good:
         certificate(name).verify_directly_issued_by(authority)
     with pytest.raises(TlsError, match="expired"):
-        check_pair(str(out / "expired.crt"), str(out / "expired.key"))
+        check_key_pair(str(out / "expired.crt"), str(out / "expired.key"))
     assert certificate("wrong").issuer == authority.subject
     with pytest.raises(InvalidSignature):
         certificate("wrong").verify_directly_issued_by(authority)
     for name in ("server", "peer"):
         for host in ("localhost", "127.0.0.1", "::1", "10.9.8.7", "m1.lab"):
-            assert is_for(certificate(name), host)
+            assert matches_host(certificate(name), host)
     for name, user in (("user-alice", "alice"), ("user-root", "root")):
         (found,) = certificate(name).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
         assert found.value == user
     assert not certificate("client").subject.get_attributes_for_oid(NameOID.COMMON_NAME)
     serial = certificate("revoked").serial_number
     for file in ("crl.pem", "crl.der"):
-        revocations = read_revocations(str(out / file))
+        revocations = read_crl(str(out / file))
         assert revocations.get_revoked_certificate_by_serial_number(serial) is not None
         assert len(list(revocations)) == 1

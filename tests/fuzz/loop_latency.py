@@ -39,7 +39,7 @@ from rusd.raft.message import MessageKind
 from rusd.runtime.log import Logger
 from rusd.server.listeners import Listeners
 from rusd.server.member import Member, ShutdownCallbacks
-from rusd.tls.listeners import open_tls
+from rusd.tls.listeners import setup_tls
 from rusd.wire.http2 import frames
 from tests.fuzz.calls import Method
 from tests.members import free_ports
@@ -195,11 +195,11 @@ def measured(directory: Path) -> Iterator[Steps]:
     async def serve() -> None:
         log, stop = Logger(outputs=()), asyncio.Event()
         tls, tokens = (
-            open_tls(config, log),
+            setup_tls(config, log),
             parse_auth_token_flag(config.auth_token, config.auth_token_ttl),
         )
         ends = ShutdownCallbacks(serving.append, stop.set)
-        member = await Member.open(config, log, ends, status_of, tls.dial)
+        member = await Member.open(config, log, ends, status_of, tls.dialer)
         ports = Listeners(member, config, tls, tokens, None, log)
         member.start()
         await ports.listen_for_peers_and_metrics()

@@ -5,7 +5,7 @@ from contextlib import closing
 from typing import Any, Final
 
 from rusd.cli.ctl.global_flags import GlobalFlags
-from rusd.tls.trust import trust
+from rusd.tls.trust import client_ssl_context
 
 _PLAINTEXT_SERVER_REASONS: Final = (
     "WRONG_VERSION_NUMBER",
@@ -45,7 +45,9 @@ def dial(
             phase = "TLS handshake"
             settings.client_options().check_files()
             verify = not settings.insecure_skip_tls_verify
-            context = trust(settings.cacert, settings.cert, settings.key, verify=verify)
+            context = client_ssl_context(
+                settings.cacert, settings.cert, settings.key, verify=verify
+            )
             context.set_alpn_protocols([protocol])
             stream = context.wrap_socket(stream, server_hostname=host)
         return stream

@@ -6,10 +6,12 @@ from rusd.server.metrics.family import MetricFamily, counter, gauge
 from rusd.wire.fd_budget import Descriptors
 
 if TYPE_CHECKING:
-    from rusd.tls.expiry import Expiry  # which a member without TLS does not load
+    from rusd.tls.expiry import CertExpiryMonitor  # which a member without TLS does not load
 
 
-def listener_families(descriptors: Descriptors, expiry: "Expiry | None") -> list[MetricFamily]:
+def listener_families(
+    descriptors: Descriptors, expiry: "CertExpiryMonitor | None"
+) -> list[MetricFamily]:
     """Returns the metrics of certificate expiry by file, and of file descriptor exhaustion by
     listener (client, metrics, peer). `expiry` is None without TLS.
     """
@@ -17,7 +19,7 @@ def listener_families(descriptors: Descriptors, expiry: "Expiry | None") -> list
         gauge(
             "rusd_certificate_expiry_timestamp_seconds",
             "Unix time at which each of this member's certificates expires, by file.",
-            lambda: {} if expiry is None else expiry.ends(),
+            lambda: {} if expiry is None else expiry.expiry_times(),
             ("file",),
         ),
         counter(

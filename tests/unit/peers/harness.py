@@ -15,12 +15,12 @@ from rusd.peers.protocol import BAD_CERTIFICATE_FRAME
 from rusd.peers.transport import PeerTransport
 from rusd.raft.message import Message
 from rusd.runtime.log import Logger
-from rusd.tls.acceptor import HandshakeLimits, Handshakes
-from rusd.tls.config import Settings
+from rusd.tls.acceptor import HandshakeLimits, TlsAcceptor
+from rusd.tls.config import TlsConfig
 from rusd.tls.context import server_context
-from rusd.tls.dialer import Dialing
-from rusd.tls.reload import Reloaded
-from rusd.tls.verify import Admission
+from rusd.tls.dialer import TlsDialer
+from rusd.tls.reload import FileReloader
+from rusd.tls.verify import PeerCertVerifier
 from tests.unit.tls.certificates import dialing
 
 CLUSTER = 0xCDF818194E3A8C32
@@ -39,17 +39,17 @@ async def eventually(condition: Callable[[], object]) -> None:
             await asyncio.sleep(0.002)
 
 
-default_tls: Settings | None = None
+default_tls: TlsConfig | None = None
 """The TLS settings of nodes that are created without their own."""
 
 
-def secured(tls: Settings | None, log: Logger) -> tuple[Handshakes | None, Dialing | None]:
+def secured(tls: TlsConfig | None, log: Logger) -> tuple[TlsAcceptor | None, TlsDialer | None]:
     """Returns a TLS acceptor and dialer for `tls`, or (None, None) for plaintext."""
     if tls is None:
         return None, None
-    accepts = Reloaded(lambda: server_context(tls), tls.files, log)
-    limits = HandshakeLimits(seconds=DEADLINE)
-    handshakes = Handshakes("peer", accepts, Admission(tls, log), False, log, limits)
+    accepts = FileReloader(lambda: server_context(tls), tls.files, log)
+    limits = HandshakeLimits(timeout=DEADLINE)
+    handshakes = TlsAcceptor("peer", accepts, PeerCertVerifier(tls, log), False, log, limits)
     return handshakes, dialing(tls, log)
 
 
@@ -61,7 +61,7 @@ class Node:
         member: int,
         cluster: int = CLUSTER,
         limits: PeerLimits = QUICK,
-        tls: Settings | None = None,
+        tls: TlsConfig | None = None,
         source: str = "",
     ) -> None:
         self.member = member
@@ -97,7 +97,7 @@ class Node:
 
     async def listen(self, port: int = 0) -> None:
         shakes = self._handshakes
-        wrap = partial(shakes.wrap, refusal=BAD_CERTIFICATE_FRAME) if shakes is not None else None
+        wrap = partial(shakes.wrap, rejection=BAD_CERTIFICATE_FRAME) if shakes is not None else None
         await self.peers.listen("127.0.0.1", port, wrap)
 
     @property

@@ -16,7 +16,7 @@ from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import PeerMethod
 from rusd.raft.message import Entry, Message, MessageKind
-from rusd.tls.config import Settings
+from rusd.tls.config import TlsConfig
 from tests.unit.gc_cycles import uncollected
 from tests.unit.peers import harness, test_reference_cycles, test_transport
 from tests.unit.peers.harness import (
@@ -38,7 +38,7 @@ def certs(tmp_path: Path) -> Site:
     return certs
 
 
-def settings(certs: Site, name: str = "member", *flags: str) -> Settings:
+def settings(certs: Site, name: str = "member", *flags: str) -> TlsConfig:
     """Returns the peer TLS settings of a member that uses the certificate `name`."""
     pair = f"--peer-cert-file={certs.path(name)}.crt", f"--peer-key-file={certs.path(name)}.key"
     return certs.peers(*pair, *flags)
@@ -72,7 +72,7 @@ def rejected(node: Node) -> list[Mapping[str, Any]]:
     return node.logged("rejected connection on peer endpoint")
 
 
-def bad_settings(certs: Site) -> list[tuple[Settings, str]]:
+def bad_settings(certs: Site) -> list[tuple[TlsConfig, str]]:
     """Returns TLS settings that must be rejected, each with the reason that the acceptor logs."""
     CertificateAuthority.create("peers").issue("member", LOCAL_HOSTS).write(
         certs.folder, "untrusted"

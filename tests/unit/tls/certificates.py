@@ -8,20 +8,20 @@ from typing import Any
 from cluster.tls.authority import CertificateAuthority, Credential
 from rusd.config import Config, load
 from rusd.runtime.log import NULL_LOGGER, Logger
-from rusd.tls.config import Settings, client_settings, peer_settings
+from rusd.tls.config import TlsConfig, client_tls_config, peer_tls_config
 from rusd.tls.context import dial_context
-from rusd.tls.dialer import Dialing
-from rusd.tls.reload import Reloaded
-from rusd.tls.verify import Admission
+from rusd.tls.dialer import TlsDialer
+from rusd.tls.reload import FileReloader
+from rusd.tls.verify import PeerCertVerifier
 
 SECONDS = 20.0
 """Maximum wait for an expected event."""
 
 
-def dialing(settings: Settings, log: Logger = NULL_LOGGER) -> Dialing:
+def dialing(settings: TlsConfig, log: Logger = NULL_LOGGER) -> TlsDialer:
     """Returns a TLS dialer that uses `settings`."""
-    contexts = Reloaded(lambda: dial_context(settings), settings.files, log)
-    return Dialing(contexts, Admission(settings, log))
+    contexts = FileReloader(lambda: dial_context(settings), settings.files, log)
+    return TlsDialer(contexts, PeerCertVerifier(settings, log))
 
 
 class Lines:
@@ -70,9 +70,9 @@ class Site:
         given = [f"--{prefix}{flag}" for prefix in ("", "peer-") for flag in pair]
         return load([*given, *flags], {})
 
-    def clients(self, *flags: str) -> Settings:
-        return client_settings(self.config(*flags))
+    def clients(self, *flags: str) -> TlsConfig:
+        return client_tls_config(self.config(*flags))
 
-    def peers(self, *flags: str) -> Settings:
+    def peers(self, *flags: str) -> TlsConfig:
         """Returns peer settings for mutual TLS with this CA."""
-        return peer_settings(self.config(f"--peer-trusted-ca-file={self.path('ca.crt')}", *flags))
+        return peer_tls_config(self.config(f"--peer-trusted-ca-file={self.path('ca.crt')}", *flags))

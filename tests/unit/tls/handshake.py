@@ -3,12 +3,12 @@
 import ssl
 from contextlib import suppress
 
-from rusd.tls.config import Settings
+from rusd.tls.config import TlsConfig
 from rusd.tls.context import dial_context, server_context
 
 
 def shaken_pair(
-    server: Settings, client: Settings, host: str = "localhost"
+    server: TlsConfig, client: TlsConfig, host: str = "localhost"
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Returns the server and client SSL objects after a handshake. Raises ssl.SSLError."""
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()

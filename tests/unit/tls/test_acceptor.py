@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from rusd.tls.acceptor import HandshakeLimits, Handshakes
-from rusd.tls.config import Settings
+from rusd.tls.acceptor import HandshakeLimits, TlsAcceptor
+from rusd.tls.config import TlsConfig
 from rusd.tls.context import dial_context, server_context
-from rusd.tls.reload import Reloaded
+from rusd.tls.reload import FileReloader
 from rusd.tls.transport import TlsTransport
-from rusd.tls.verify import Admission
+from rusd.tls.verify import PeerCertVerifier
 from rusd.wire import round_robin
 from tests.unit.gc_cycles import uncollected
 from tests.unit.tls.certificates import SECONDS, Lines, Site, dialing
@@ -51,12 +51,14 @@ class Listening:
     """A TLS listener for one endpoint's settings, with a record of the accepted protocols."""
 
     def __init__(
-        self, settings: Settings, logs: Lines, limits: HandshakeLimits, protocol: type[Echo]
+        self, settings: TlsConfig, logs: Lines, limits: HandshakeLimits, protocol: type[Echo]
     ) -> None:
         self._settings, self._logs, self._protocol = settings, logs, protocol
-        contexts = Reloaded(lambda: server_context(settings), settings.files, logs.log)
-        admission = Admission(settings, logs.log)
-        self.handshakes = Handshakes(settings.side, contexts, admission, True, logs.log, limits)
+        contexts = FileReloader(lambda: server_context(settings), settings.files, logs.log)
+        admission = PeerCertVerifier(settings, logs.log)
+        self.handshakes = TlsAcceptor(
+            settings.endpoint, contexts, admission, True, logs.log, limits
+        )
         self.accepted: list[Echo] = []
         self.port = 0
 
@@ -74,12 +76,12 @@ class Listening:
 
 @asynccontextmanager
 async def listening(
-    settings: Settings,
+    settings: TlsConfig,
     logs: Lines,
     limits: HandshakeLimits | None = None,
     protocol: type[Echo] = Echo,
 ) -> AsyncIterator[Listening]:
-    listener = Listening(settings, logs, limits or HandshakeLimits(seconds=SECONDS), protocol)
+    listener = Listening(settings, logs, limits or HandshakeLimits(timeout=SECONDS), protocol)
     loop = asyncio.get_running_loop()
     server = await loop.create_server(listener.handshakes.wrap(listener.make), "127.0.0.1", 0)
     listener.port = server.sockets[0].getsockname()[1]
@@ -135,9 +137,9 @@ async def test_a_certificate_must_name_what_is_expected_instead_of_the_host(
     async with listening(settings, logs) as listener:
         dial = dialing(settings, logs.log)
         here = ("elsewhere.test", listener.port, Echo(), "127.0.0.1")
-        await dial.expecting("localhost").connect(*here)
+        await dial.with_server_name("localhost").connect(*here)
         with pytest.raises(ConnectionError, match=r"not valid for 'example\.test'"):
-            await dial.expecting("example.test").connect("localhost", listener.port, Echo())
+            await dial.with_server_name("example.test").connect("localhost", listener.port, Echo())
 
 
 async def test_what_waits_for_a_slow_reader_is_counted_and_bounds_are_told(
@@ -262,7 +264,7 @@ async def test_what_is_no_tls_is_refused_and_told_of(certs: Site, logs: Lines) -
 
 
 async def test_silent_and_slow_handshakes_end_in_time(certs: Site, logs: Lines) -> None:
-    async with listening(certs.clients(), logs, HandshakeLimits(seconds=0.3)) as listener:
+    async with listening(certs.clients(), logs, HandshakeLimits(timeout=0.3)) as listener:
         silent = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(20)]
         silent[0][1].write(b"\x16\x03\x01")
         for reader, _ in silent:
@@ -275,7 +277,7 @@ async def test_silent_and_slow_handshakes_end_in_time(certs: Site, logs: Lines) 
 
 
 async def test_too_many_handshakes_make_room_for_new_ones(certs: Site, logs: Lines) -> None:
-    limits = HandshakeLimits(seconds=10 * SECONDS, pending=10)
+    limits = HandshakeLimits(timeout=10 * SECONDS, max_pending=10)
     async with listening(certs.clients(), logs, limits) as listener:
         silent = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(30)]
         assert not await refused(listener, client_context(certs))
@@ -304,7 +306,7 @@ async def test_a_new_certificate_and_authority_count_from_the_next_handshake_on(
         context = client_context(certs, "client")
         before = await serial(listener, context)
         kept = Collect()
-        await dialing(replace(settings, side="peer"), logs.log).connect(
+        await dialing(replace(settings, endpoint="peer"), logs.log).connect(
             "localhost", listener.port, kept
         )
         made = certs.write("server", "server", ["localhost"])
@@ -404,17 +406,17 @@ async def test_nothing_is_made_for_who_is_gone_before_the_address_is_checked(
 ) -> None:
     checking, left = asyncio.Event(), asyncio.Event()
 
-    async def check_address(_: Admission, __: ssl.SSLObject, ___: str) -> None:
+    async def check_address(_: PeerCertVerifier, __: ssl.SSLObject, ___: str) -> None:
         checking.set()
         await left.wait()
 
-    monkeypatch.setattr(Admission, "check_address", check_address)
+    monkeypatch.setattr(PeerCertVerifier, "check_address", check_address)
     settings = certs.peers()
     async with listening(settings, logs) as listener:
         client = Collect()
         await dialing(settings, logs.log).connect("localhost", listener.port, client)
         await checking.wait()
-        pending = listener.handshakes._pending
+        pending = listener.handshakes._pending_handshakes
         next(iter(pending)).abort()  # as after a reset
         await client.lost.wait()
         left.set()
@@ -464,7 +466,7 @@ async def test_a_thread_can_take_a_connection_over_and_give_it_back(
         await until(lambda: client.received == b"from the loop")
 
         def use() -> bytes:
-            taken = client.transport.take_over()
+            taken = client.transport.to_blocking_socket()
             taken.settimeout(SECONDS)
             done = threading.Thread(target=taken.sendall, args=(content,))
             done.start()
@@ -486,7 +488,7 @@ async def test_a_thread_can_take_a_connection_over_and_give_it_back(
 async def test_who_has_taken_over_hears_of_the_end(certs: Site, logs: Lines, end: str) -> None:
     async with listening(certs.peers(), logs) as listener:
         other = await listener.connected(client := Collect())
-        taken = client.transport.take_over()
+        taken = client.transport.to_blocking_socket()
         taken.settimeout(0.2 if end == "silence" else SECONDS)
         reading = asyncio.create_task(asyncio.to_thread(taken.recv_into, memoryview(bytearray(10))))
         if end == "silence":
@@ -535,7 +537,7 @@ async def test_corrupt_record_after_half_close_only_closes_the_connection(
         client = HalfOpen()
         served = await listener.connected(client)
         served.transport.write_eof()
-        client.transport._raw.write(b"\x17\x03\x03\x00\x20" + bytes(32))
+        client.transport._tcp_transport.write(b"\x17\x03\x03\x00\x20" + bytes(32))
         async with asyncio.timeout(SECONDS):
             await served.lost.wait()
         client.transport.abort()

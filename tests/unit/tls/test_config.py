@@ -5,8 +5,13 @@ import ssl
 import pytest
 
 from rusd.config import load
-from rusd.tls.ciphers import openssl_names
-from rusd.tls.config import check, client_settings, peer_settings, plain_url_notices
+from rusd.tls.ciphers import openssl_cipher_list
+from rusd.tls.config import (
+    client_tls_config,
+    peer_tls_config,
+    plaintext_url_warnings,
+    validate_tls_flags,
+)
 from rusd.tls.errors import TlsError
 
 HTTPS = ("--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://a:1")
@@ -24,7 +29,7 @@ PAIR = ("--cert-file=c", "--key-file=k")
 def test_flags_that_cannot_work_are_refused_in_etcds_words(flags: list[str], text: str) -> None:
     """`tests/compat/test_tls.py` compares more cases with real etcd."""
     with pytest.raises(TlsError) as caught:
-        check(load(flags, {}))
+        validate_tls_flags(load(flags, {}))
     assert text in str(caught.value)
     assert caught.value.exit_code == 1
 
@@ -37,22 +42,22 @@ def test_flags_that_cannot_work_are_refused_in_etcds_words(flags: list[str], tex
     ],
 )
 def test_flags_without_effect_do_not_stop_the_start(flags: list[str]) -> None:
-    check(load(flags, {}))
+    validate_tls_flags(load(flags, {}))
 
 
 def test_an_authority_is_enough_to_ask_for_certificates() -> None:
-    assert client_settings(load(["--trusted-ca-file=x"], {})).asks_certificate
-    assert client_settings(load(["--client-cert-auth"], {})).asks_certificate
-    assert not client_settings(load(PAIR, {})).asks_certificate
-    assert peer_settings(load(["--peer-trusted-ca-file=x"], {})).asks_certificate
-    assert not peer_settings(load(["--trusted-ca-file=x"], {})).asks_certificate
+    assert client_tls_config(load(["--trusted-ca-file=x"], {})).requires_client_certificate
+    assert client_tls_config(load(["--client-cert-auth"], {})).requires_client_certificate
+    assert not client_tls_config(load(PAIR, {})).requires_client_certificate
+    assert peer_tls_config(load(["--peer-trusted-ca-file=x"], {})).requires_client_certificate
+    assert not peer_tls_config(load(["--trusted-ca-file=x"], {})).requires_client_certificate
 
 
 def test_a_plain_url_beside_certificates_is_told_of() -> None:
     config = load([*PAIR, "--client-cert-auth", *HTTPS], {})
-    settings = client_settings(config)
-    assert plain_url_notices(settings, config.listen_client_urls) == []
-    notices = plain_url_notices(settings, load([], {}).listen_client_urls)
+    settings = client_tls_config(config)
+    assert plaintext_url_warnings(settings, config.listen_client_urls) == []
+    notices = plaintext_url_warnings(settings, load([], {}).listen_client_urls)
     assert [url for _, url in notices] == 2 * ["http://localhost:2379"]
     assert "ignoring key and cert files" in notices[0][0]
     assert "--client-cert-auth is enabled; ignoring" in notices[1][0]
@@ -60,7 +65,7 @@ def test_a_plain_url_beside_certificates_is_told_of() -> None:
 
 def test_cipher_suites_get_openssls_names() -> None:
     chacha = "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"
-    names = openssl_names(
+    names = openssl_cipher_list(
         [
             "TLS_AES_128_GCM_SHA256",
             "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256",
@@ -80,7 +85,7 @@ def test_by_default_there_are_suites_with_forward_secrecy_and_authentication_alo
     names: list[str],
 ) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.set_ciphers(openssl_names(names))
+    context.set_ciphers(openssl_cipher_list(names))
     chosen = {each["name"] for each in context.get_ciphers() if each["protocol"] == "TLSv1.2"}
     assert len(chosen) == 6
     for name in chosen:

@@ -11,17 +11,17 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from rusd.tls.errors import TlsError
-from rusd.tls.reload import Reloaded, check_pair, read_certificates, read_revocations
+from rusd.tls.reload import FileReloader, check_key_pair, read_certificates, read_crl
 from tests.unit.tls.certificates import Lines, Site
 
 
 def test_a_certificate_and_its_key_are_a_pair(certs: Site) -> None:
-    check_pair(certs.path("server.crt"), certs.path("server.key"))
+    check_key_pair(certs.path("server.crt"), certs.path("server.key"))
 
 
 def refusal(certificate: str, key: str) -> str:
     with pytest.raises(TlsError) as caught:
-        check_pair(certificate, key)
+        check_key_pair(certificate, key)
     return str(caught.value)
 
 
@@ -71,14 +71,14 @@ def test_revocations_are_read_as_pem_and_as_der(certs: Site, tmp_path: Path) -> 
     for encoding in (Encoding.PEM, Encoding.DER):
         path = tmp_path / "crl"
         path.write_bytes(certs.authority.build_crl(encoding))
-        read = read_revocations(str(path))
+        read = read_crl(str(path))
         serial = revoked.certificate.serial_number
         assert read.get_revoked_certificate_by_serial_number(serial) is not None
         assert read.get_revoked_certificate_by_serial_number(serial + 1) is None
     for content in (b"", b"-----BEGIN nothing", b"\x30\x03\x02\x01\x01"):
         path.write_bytes(content)
         with pytest.raises(TlsError, match="not a certificate revocation list"):
-            read_revocations(str(path))
+            read_crl(str(path))
 
 
 def subject(file: str) -> str:
@@ -93,7 +93,7 @@ def test_what_is_made_of_files_is_made_again_when_they_change(certs: Site, logs:
         made.append(subject(file))
         return made[-1]
 
-    reloaded = Reloaded(make, [file], logs.log)
+    reloaded = FileReloader(make, [file], logs.log)
     assert reloaded.get() == reloaded.get() == "CN=client,O=rusd"
     assert len(made) == 1
     certs.write("client", "another")
@@ -106,7 +106,7 @@ def test_what_cannot_be_used_leaves_the_former_in_use_and_is_logged_once(
     certs: Site, logs: Lines
 ) -> None:
     file = certs.path("client.crt")
-    reloaded = Reloaded(lambda: subject(file), [file], logs.log)
+    reloaded = FileReloader(lambda: subject(file), [file], logs.log)
     Path(file).write_text("half of a certi")
     assert [reloaded.get() for _ in range(3)] == 3 * ["CN=client,O=rusd"]
     os.unlink(file)
@@ -123,11 +123,11 @@ def test_an_expired_certificate_is_used_if_there_is_no_other(certs: Site, logs: 
     pair = certs.path("server.crt"), certs.path("server.key")
 
     def make() -> str:
-        check_pair(*pair)
+        check_key_pair(*pair)
         return subject(pair[0])
 
     certs.write("server", "old", days=-1)
-    reloaded = Reloaded(make, pair, logs.log, lambda: "expired")
+    reloaded = FileReloader(make, pair, logs.log, lambda: "expired")
     assert reloaded.get() == "expired"
     assert "the certificate has expired" in logs.all("warn")[0]["error"]
     certs.write("server", "renewed")
@@ -140,7 +140,7 @@ def test_a_link_to_another_file_is_a_change(certs: Site, logs: Lines, tmp_path: 
     """This is how Kubernetes updates a mounted secret."""
     link = tmp_path / "current.crt"
     link.symlink_to(certs.path("client.crt"))
-    reloaded = Reloaded(lambda: subject(str(link)), [str(link)], logs.log)
+    reloaded = FileReloader(lambda: subject(str(link)), [str(link)], logs.log)
     link.unlink()
     link.symlink_to(certs.path("server.crt"))
     assert reloaded.get() == "CN=server,O=rusd"

@@ -6,49 +6,49 @@ import pytest
 
 from cluster.tls.authority import CertificateAuthority
 from rusd.config import load
-from rusd.tls.config import client_settings, peer_settings
+from rusd.tls.config import client_tls_config, peer_tls_config
 from rusd.tls.errors import TlsError
-from rusd.tls.reload import check_pair
-from rusd.tls.self_signed import self_signed
+from rusd.tls.reload import check_key_pair
+from rusd.tls.self_signed import ensure_self_signed
 from tests.unit.tls.certificates import Lines
 
 
 def test_sides_have_their_own(tmp_path: Path, logs: Lines) -> None:
     config = load([], {})
-    clients = self_signed(client_settings(config), tmp_path, ["a"], 1, logs.log)
-    peers = self_signed(peer_settings(config), tmp_path, ["a"], 1, logs.log)
+    clients = ensure_self_signed(client_tls_config(config), tmp_path, ["a"], 1, logs.log)
+    peers = ensure_self_signed(peer_tls_config(config), tmp_path, ["a"], 1, logs.log)
     assert Path(peers.cert_file).parent.name == "peer"
     assert clients.cert_file != peers.cert_file
 
 
 def test_half_of_a_pair_is_made_anew(tmp_path: Path, logs: Lines) -> None:
     """A crash can leave only one of the two files."""
-    empty = client_settings(load([], {}))
-    made = self_signed(empty, tmp_path, ["a"], 1, logs.log)
+    empty = client_tls_config(load([], {}))
+    made = ensure_self_signed(empty, tmp_path, ["a"], 1, logs.log)
     for file in (made.cert_file, made.key_file):
         Path(file).unlink()
-        again = self_signed(empty, tmp_path, ["a"], 1, logs.log)
-        check_pair(again.cert_file, again.key_file)
+        again = ensure_self_signed(empty, tmp_path, ["a"], 1, logs.log)
+        check_key_pair(again.cert_file, again.key_file)
 
 
 def test_one_that_has_expired_is_made_anew(
     tmp_path: Path, logs: Lines, authority: CertificateAuthority
 ) -> None:
     """Otherwise a member that is restarted after a year would fail to start."""
-    empty = client_settings(load([], {}))
-    made = self_signed(empty, tmp_path, ["a"], 1, logs.log)
+    empty = client_tls_config(load([], {}))
+    made = ensure_self_signed(empty, tmp_path, ["a"], 1, logs.log)
     expired = authority.issue("a", days=-1)
     Path(made.cert_file).write_bytes(expired.certificate_pem)
     Path(made.key_file).write_bytes(expired.key_pem)
-    again = self_signed(empty, tmp_path, ["a"], 1, logs.log)
-    check_pair(again.cert_file, again.key_file)
+    again = ensure_self_signed(empty, tmp_path, ["a"], 1, logs.log)
+    check_key_pair(again.cert_file, again.key_file)
     assert "expired" in logs.all("warn")[-2]["error"]
 
 
 def test_what_cannot_be_written_is_said(tmp_path: Path, logs: Lines) -> None:
-    empty = client_settings(load([], {}))
+    empty = client_tls_config(load([], {}))
     (tmp_path / "fixtures").write_text("in the way")
     with pytest.raises(TlsError, match="cannot write a self-signed certificate"):
-        self_signed(empty, tmp_path, ["a"], 1, logs.log)
+        ensure_self_signed(empty, tmp_path, ["a"], 1, logs.log)
     with pytest.raises(TlsError, match="cannot generate a self-signed certificate"):
-        self_signed(empty, tmp_path / "other", ["a"], 10**6, logs.log)
+        ensure_self_signed(empty, tmp_path / "other", ["a"], 10**6, logs.log)

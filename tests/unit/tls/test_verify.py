@@ -10,7 +10,7 @@ from cryptography import x509
 
 from cluster.tls.authority import CertificateAuthority
 from rusd.tls import verify
-from rusd.tls.verify import Admission, RefusedError, is_for
+from rusd.tls.verify import CertificateRejectedError, PeerCertVerifier, matches_host
 from tests.unit.tls.certificates import Lines, Site
 from tests.unit.tls.handshake import shaken_pair
 
@@ -42,7 +42,7 @@ from tests.unit.tls.handshake import shaken_pair
 def test_a_certificate_is_good_for_the_hosts_that_it_names(
     authority: CertificateAuthority, hosts: list[str], host: str, good: bool
 ) -> None:
-    assert is_for(authority.issue("cn.example", hosts).certificate, host) is good
+    assert matches_host(authority.issue("cn.example", hosts).certificate, host) is good
 
 
 def test_an_address_written_as_a_name_is_no_address(authority: CertificateAuthority) -> None:
@@ -60,7 +60,7 @@ def test_an_address_written_as_a_name_is_no_address(authority: CertificateAuthor
         .add_extension(named, critical=False)
         .sign(key, issued.signature_hash_algorithm)  # type: ignore[arg-type]
     )
-    assert not is_for(certificate, "127.0.0.1")
+    assert not matches_host(certificate, "127.0.0.1")
 
 
 @pytest.mark.parametrize(
@@ -81,18 +81,18 @@ def test_names_that_were_not_allowed_are_refused(
     certs: Site, logs: Lines, flags: list[str], client: str, error: str | None
 ) -> None:
     settings = certs.peers(*flags)
-    checks = Admission(settings, logs.log)
+    checks = PeerCertVerifier(settings, logs.log)
     server, dialer = shaken_pair(settings, certs.peers(*dialing(certs, client)))
-    for check, end in ((checks.check, server), (checks.check_names, server)):
+    for check, end in ((checks.check_inbound, server), (checks.check_outbound, server)):
         if error is None:
             check(end)
         else:
-            with pytest.raises(RefusedError, match=error):
+            with pytest.raises(CertificateRejectedError, match=error):
                 check(end)
     # The same allowed names apply to a dialed server.
     if flags and "server" not in flags[0] and client == "client":
-        with pytest.raises(RefusedError):
-            checks.check_names(dialer)
+        with pytest.raises(CertificateRejectedError):
+            checks.check_outbound(dialer)
 
 
 def dialing(certs: Site, name: str) -> tuple[str, str]:
@@ -108,21 +108,23 @@ def test_who_was_revoked_is_refused_as_soon_as_the_list_says_so(
     path = tmp_path / "crl"
     path.write_bytes(certs.authority.build_crl())
     settings = certs.peers(f"--peer-crl-file={path}")
-    checks = Admission(settings, logs.log)
+    checks = PeerCertVerifier(settings, logs.log)
     bad = certs.write("bad", "bad")
     revoked, _ = shaken_pair(settings, certs.peers(*dialing(certs, "bad")))
     good, _ = shaken_pair(settings, certs.peers(*dialing(certs, "client")))
-    checks.check(revoked)
+    checks.check_inbound(revoked)
     certs.authority.revoke(bad)
     path.write_bytes(certs.authority.build_crl())
     serial = f"{bad.certificate.serial_number:x}"
-    with pytest.raises(RefusedError, match=f"transport: certificate serial {serial} revoked"):
-        checks.check(revoked)
-    checks.check(good)
+    with pytest.raises(
+        CertificateRejectedError, match=f"transport: certificate serial {serial} revoked"
+    ):
+        checks.check_inbound(revoked)
+    checks.check_inbound(good)
     path.write_bytes(b"a list that is being written")
-    with pytest.raises(RefusedError):
-        checks.check(revoked)
-    checks.check(good)
+    with pytest.raises(CertificateRejectedError):
+        checks.check_inbound(revoked)
+    checks.check_inbound(good)
 
 
 def test_an_authority_between_that_was_revoked_is_found_too(
@@ -138,8 +140,8 @@ def test_an_authority_between_that_was_revoked_is_found_too(
     path.write_bytes(certs.authority.build_crl())
     settings = certs.peers(f"--peer-crl-file={path}")
     server, _ = shaken_pair(settings, certs.peers(*dialing(certs, "far")))
-    with pytest.raises(RefusedError, match="revoked"):
-        Admission(settings, logs.log).check(server)
+    with pytest.raises(CertificateRejectedError, match="revoked"):
+        PeerCertVerifier(settings, logs.log).check_inbound(server)
 
 
 @pytest.mark.parametrize(
@@ -163,13 +165,13 @@ def test_a_certificate_with_names_is_good_from_there_alone(
     if good:
         asyncio.run(verify._check_address(certificate, address))
     else:
-        with pytest.raises(RefusedError):
+        with pytest.raises(CertificateRejectedError):
             asyncio.run(verify._check_address(certificate, address))
 
 
 def test_a_certificate_that_expired_since_its_session_began_is_refused(
     authority: CertificateAuthority,
 ) -> None:
-    verify._check_time(authority.issue("x").certificate)
-    with pytest.raises(RefusedError, match="certificate has expired"):
-        verify._check_time(authority.issue("x", days=-1).certificate)
+    verify._check_not_expired(authority.issue("x").certificate)
+    with pytest.raises(CertificateRejectedError, match="certificate has expired"):
+        verify._check_not_expired(authority.issue("x", days=-1).certificate)
