@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError, Message
 from rusd.api import errors
 from rusd.api.local_client import LocalCallError, LocalClient
 from rusd.wire.grpc import Code, Status
-from rusd.wire.inprocess import Loopback
+from rusd.wire.inprocess import InProcessChannel
 from rusd.wire.service import ServerStream, StreamHandler, StreamMethod
 
 M = TypeVar("M", bound=Message)
@@ -32,7 +32,7 @@ BoundHandler = Callable[[], Coroutine[Any, Any, None]]
 class HandlerTasks:
     """Adapts a service's async handlers to gRPC methods, and tracks their running tasks."""
 
-    def __init__(self, channel: Loopback) -> None:
+    def __init__(self, channel: InProcessChannel) -> None:
         """`channel` carries the calls that the handlers make to this member."""
         self._channel = channel
         self._open_calls: set[_CallTask] = set()

@@ -31,9 +31,9 @@ from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.apply_auth import AUTH_PARSERS, AuthApplier
 from rusd.statemachine.entry import RequestKind
-from rusd.wire.address import network
+from rusd.wire.address import client_network
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import Call, Caller, UnaryMethod
+from rusd.wire.service import Responder, UnaryCall, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Auth/"
 
@@ -104,10 +104,10 @@ class AuthService:
             ),
         ]
 
-    def _proposing_handler(self, kind: RequestKind) -> Callable[[list[Call]], None]:
+    def _proposing_handler(self, kind: RequestKind) -> Callable[[list[UnaryCall]], None]:
         """Returns a handler that proposes each request unmodified."""
 
-        def handle(calls: list[Call]) -> None:
+        def handle(calls: list[UnaryCall]) -> None:
             for connection, stream, message, request in parse_calls(calls, AUTH_PARSERS[kind]):
                 self._pipeline.propose(kind, message, request, connection, stream)
 
@@ -122,7 +122,7 @@ class AuthService:
         read: Callable[[AuthIdentity | None, _Request], _AuthResponse],
     ) -> UnaryMethod:
         def respond(
-            caller: Caller, tag: int, request: _Request, read_error: Exception | None
+            caller: Responder, tag: int, request: _Request, read_error: Exception | None
         ) -> None:
             try:
                 if read_error is not None:
@@ -134,7 +134,7 @@ class AuthService:
                 header = self._headers.encode(self._keyspace.revision)
                 caller.reply(tag, header + response.SerializeToString())
 
-        def handle(calls: list[Call]) -> None:
+        def handle(calls: list[UnaryCall]) -> None:
             for connection, stream, _, request in parse_calls(calls, parse):
                 self._reads.wait(partial(respond, connection, stream, request))
 
@@ -181,9 +181,9 @@ class AuthService:
         self,
         name: str,
         parse: Callable[[bytes], _Request],
-        work: Callable[[Caller, int, _Request], Coroutine[Any, Any, None]],
+        work: Callable[[Responder, int, _Request], Coroutine[Any, Any, None]],
     ) -> UnaryMethod:
-        async def run(caller: Caller, tag: int, request: _Request) -> None:
+        async def run(caller: Responder, tag: int, request: _Request) -> None:
             try:
                 await work(caller, tag, request)
             except errors.CLIENT_ERRORS as error:
@@ -194,7 +194,7 @@ class AuthService:
                 caller.fail(tag, errors.INTERNAL)
                 raise
 
-        def handle(calls: list[Call]) -> None:
+        def handle(calls: list[UnaryCall]) -> None:
             for connection, stream, _, request in parse_calls(calls, parse):
                 if isinstance(request, rpc.AuthenticateRequest) and self._hasher.would_reject(
                     self._login_source(connection, request.name)
@@ -207,7 +207,7 @@ class AuthService:
 
         return UnaryMethod(_SERVICE + name, handle)
 
-    async def _user_add(self, caller: Caller, tag: int, request: rpc.AuthUserAddRequest) -> None:
+    async def _user_add(self, caller: Responder, tag: int, request: rpc.AuthUserAddRequest) -> None:
         request.hashedPassword = ""
         if not request.options.no_password:
             await self._check_may_set_password(caller, request.password)
@@ -216,7 +216,7 @@ class AuthService:
         self._propose(RequestKind.USER_ADD, request, caller, tag)
 
     async def _user_change_password(
-        self, caller: Caller, tag: int, request: rpc.AuthUserChangePasswordRequest
+        self, caller: Responder, tag: int, request: rpc.AuthUserChangePasswordRequest
     ) -> None:
         # As in etcd, an empty password makes every later login fail.
         request.hashedPassword = ""
@@ -232,7 +232,7 @@ class AuthService:
         request.password = ""
         self._propose(RequestKind.USER_CHANGE_PASSWORD, request, caller, tag)
 
-    async def _check_may_set_password(self, caller: Caller, password: str) -> None:
+    async def _check_may_set_password(self, caller: Responder, password: str) -> None:
         """Raises unless the password is short enough and the caller is root, before bcrypt runs."""
         check_password_length(password)
         await self._reads.confirm()
@@ -242,13 +242,13 @@ class AuthService:
         self,
         kind: RequestKind,
         request: rpc.AuthUserAddRequest | rpc.AuthUserChangePasswordRequest,
-        caller: Caller,
+        caller: Responder,
         tag: int,
     ) -> None:
         self._pipeline.propose(kind, request.SerializeToString(), request, caller, tag)
 
     async def _authenticate(
-        self, caller: Caller, tag: int, request: rpc.AuthenticateRequest
+        self, caller: Responder, tag: int, request: rpc.AuthenticateRequest
     ) -> None:
         await self._reads.confirm()
         name, tokens = request.name, self._auth_applier.tokens
@@ -273,9 +273,11 @@ class AuthService:
         responder = _LoginResponder(caller, secret)
         self._pipeline.propose(RequestKind.AUTHENTICATE, login.encode(), login, responder, tag)
 
-    def _login_source(self, caller: Caller, name: str) -> LoginSource:
+    def _login_source(self, caller: Responder, name: str) -> LoginSource:
         remote = getattr(caller, "remote", "")
-        return LoginSource(network(remote), name if self._store.find_user(name) is not None else "")
+        return LoginSource(
+            client_network(remote), name if self._store.find_user(name) is not None else ""
+        )
 
     async def _verify_password(self, name: str, password: str, source: LoginSource) -> bytes:
         """Verifies a user's password, and returns the stored hash. Raises `AuthError`."""
@@ -306,7 +308,7 @@ class _LoginResponder:
     identity: Final = None
     """A login needs no permission."""
 
-    def __init__(self, caller: Caller, secret: str) -> None:
+    def __init__(self, caller: Responder, secret: str) -> None:
         self._caller, self._secret = caller, secret
 
     def reply(self, tag: int, message: bytes, /) -> None:

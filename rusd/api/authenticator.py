@@ -14,7 +14,7 @@ from rusd.node.replica import Replica
 from rusd.statemachine.apply_auth import AuthApplier
 from rusd.statemachine.authorizer import Authorizer
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import Call, Client, Named, RequestHead, ServerStream
+from rusd.wire.service import ClientIdentity, RequestHeaders, ServerStream, UnaryCall, UnaryClient
 
 _TOKEN_HEADER: Final = b"token"
 _AUTHORIZATION_HEADER: Final = b"authorization"
@@ -41,12 +41,23 @@ _MAX_TOKEN_AHEAD_ENTRIES: Final = 10_000
 class AuthenticatedClient:
     """A client connection together with its identity, as services see it while auth is enabled."""
 
-    __slots__ = ("common_name", "defer", "fail", "identity", "may_make", "reply", "wants")
+    __slots__ = (
+        "common_name",
+        "defer",
+        "fail",
+        "identity",
+        "is_awaiting",
+        "may_build_large_response",
+        "reply",
+    )
 
-    def __init__(self, connection: Client, identity: AuthIdentity | None) -> None:
+    def __init__(self, connection: UnaryClient, identity: AuthIdentity | None) -> None:
         self.identity, self.common_name = identity, connection.common_name
-        self.may_make, self.defer = connection.may_make, connection.defer
-        self.wants = connection.wants
+        self.may_build_large_response, self.defer = (
+            connection.may_build_large_response,
+            connection.defer,
+        )
+        self.is_awaiting = connection.is_awaiting
         self.reply: Callable[[int, bytes], None] = connection.reply
         self.fail: Callable[[int, Status], None] = connection.fail
 
@@ -97,7 +108,7 @@ class Authenticator:
         authorizer: Authorizer,
         auth_applier: AuthApplier,
         replica: Replica,
-        requeue: Callable[[str, Call], None],
+        requeue: Callable[[str, UnaryCall], None],
     ) -> None:
         self.authorizer = authorizer
         self.store = store = self.authorizer.store
@@ -105,7 +116,7 @@ class Authenticator:
         self._token_cache: dict[bytes, AuthIdentity] = {}
         self._permitted_reads: dict[AuthIdentity | None, set[bytes]] = {}
         self._token_cache_expires_at = 0.0
-        self._parked_calls: list[tuple[float, int, str, Call]] = []
+        self._parked_calls: list[tuple[float, int, str, UnaryCall]] = []
         """Calls that wait for their token: (deadline, the token's log index, method path, call)."""
         self._requeue = requeue
         """Dispatches a parked call again, as if it had just arrived."""
@@ -115,7 +126,7 @@ class Authenticator:
         self._token_cache.clear()
         self._permitted_reads.clear()
 
-    def authenticate_calls(self, path: str, calls: list[Call]) -> list[Call]:
+    def authenticate_calls(self, path: str, calls: list[UnaryCall]) -> list[UnaryCall]:
         """Authenticates unary calls, and returns those admitted, each with an
         `AuthenticatedClient`.
 
@@ -125,10 +136,10 @@ class Authenticator:
         access_level = method_permissions.access_level_of(path)
         if access_level in (AccessLevel.PUBLIC, AccessLevel.DEFERRED_READ):
             return calls
-        admitted: list[Call] = []
-        last: Client | None = None
-        last_head: RequestHead | None = None
-        caller: Client | None = None
+        admitted: list[UnaryCall] = []
+        last: UnaryClient | None = None
+        last_head: RequestHeaders | None = None
+        caller: UnaryClient | None = None
         for call in calls:
             connection, stream, head, message = call
             # A connection's calls are adjacent. Resolving their token only once halves the cost per
@@ -213,7 +224,9 @@ class Authenticator:
         except TokenAheadError:
             raise InvalidAuthTokenError from None
 
-    def identify_call(self, connection: Named, head: RequestHead) -> AuthIdentity | None:
+    def identify_call(
+        self, connection: ClientIdentity, head: RequestHeaders
+    ) -> AuthIdentity | None:
         """Returns the identity of a call's token, else of its client certificate, else None.
 
         Raises `InvalidAuthTokenError` or `TokenAheadError`.
@@ -238,7 +251,7 @@ class Authenticator:
         return identity
 
     def _identify_certificate(
-        self, connection: Named, metadata: Mapping[bytes, bytes]
+        self, connection: ClientIdentity, metadata: Mapping[bytes, bytes]
     ) -> AuthIdentity | None:
         name = connection.common_name
         # A gateway's certificate does not identify the gateway's client.
@@ -246,7 +259,7 @@ class Authenticator:
             return None
         return self.store.identity(name)
 
-    def _park(self, path: str, call: Call, index: int) -> None:
+    def _park(self, path: str, call: UnaryCall, index: int) -> None:
         if len(self._parked_calls) >= _MAX_PARKED_CALLS or not self._is_index_plausible(index):
             call[0].fail(call[1], errors.INVALID_AUTH_TOKEN)
             return
@@ -255,17 +268,17 @@ class Authenticator:
         self._parked_calls.append((monotonic() + _TOKEN_WAIT_TIMEOUT_S, index, path, call))
 
     def authorize_reads(
-        self, path: str, calls: list[Call], check: Callable[[AuthIdentity | None, bytes], None]
-    ) -> list[Call]:
+        self, path: str, calls: list[UnaryCall], check: Callable[[AuthIdentity | None, bytes], None]
+    ) -> list[UnaryCall]:
         """Authenticates and authorizes read calls, and returns those that may be served now.
 
         The others fail with an error, or are parked until their token's entry is applied. `check`
         parses a message and raises `AuthError` if the identity may not read it. Permitted messages
         are cached until the auth store changes.
         """
-        admitted: list[Call] = []
-        last: Client | None = None
-        last_head: RequestHead | None = None
+        admitted: list[UnaryCall] = []
+        last: UnaryClient | None = None
+        last_head: RequestHeaders | None = None
         identity: AuthIdentity | None = None
         permitted: set[bytes] = set()
         for call in calls:

@@ -11,7 +11,7 @@ from rusd.node.linearizable_read import ReadCallback
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.tasks import BackgroundTasks
-from rusd.wire.service import Call, Caller, UnaryMethod
+from rusd.wire.service import Responder, UnaryCall, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Cluster/"
 _NO_REVISION: Final = 0
@@ -64,12 +64,12 @@ class ClusterService:
             ),
         ]
 
-    def _member_add(self, calls: list[Call]) -> None:
+    def _member_add(self, calls: list[UnaryCall]) -> None:
         for joins, add in ((False, self._add), (True, self._join)):
             chosen = [call for call in calls if (JOIN_METADATA_KEY in call[2].metadata) is joins]
             self._change_handler(rpc.MemberAddRequest.FromString, add)(chosen)
 
-    def member_list(self, calls: list[Call]) -> None:
+    def member_list(self, calls: list[UnaryCall]) -> None:
         """Handles MemberList calls, from local state unless `linearizable` is set."""
         for connection, stream, _, request in parse_calls(calls, rpc.MemberListRequest.FromString):
             if request.linearizable:
@@ -77,7 +77,7 @@ class ClusterService:
             else:
                 self._reply_with_members(connection, stream)
 
-    def _member_list_callback(self, caller: Caller, tag: int) -> ReadCallback:
+    def _member_list_callback(self, caller: Responder, tag: int) -> ReadCallback:
         def done(error: Exception | None) -> None:
             if error is None:
                 self._reply_with_members(caller, tag)
@@ -86,20 +86,20 @@ class ClusterService:
 
         return done
 
-    def _reply_with_members(self, caller: Caller, tag: int) -> None:
+    def _reply_with_members(self, caller: Responder, tag: int) -> None:
         self._reply(caller, tag, rpc.MemberListResponse(members=self._reconfiguration.members()))
 
-    def _reply(self, caller: Caller, tag: int, response: _ClusterResponse) -> None:
+    def _reply(self, caller: Responder, tag: int, response: _ClusterResponse) -> None:
         caller.reply(tag, self._headers.encode(_NO_REVISION) + response.SerializeToString())
 
     def _change_handler(
         self,
         parse: Callable[[bytes], _Request],
         change: Callable[[_Request], Coroutine[Any, Any, _ClusterResponse]],
-    ) -> Callable[[list[Call]], None]:
+    ) -> Callable[[list[UnaryCall]], None]:
         """Returns a handler that runs a membership change, and responds once it is applied."""
 
-        async def response(caller: Caller, tag: int, request: _Request) -> None:
+        async def response(caller: Responder, tag: int, request: _Request) -> None:
             try:
                 async with self._change_slots:
                     response = await change(request)
@@ -108,7 +108,7 @@ class ClusterService:
             else:
                 self._reply(caller, tag, response)
 
-        def handle(calls: list[Call]) -> None:
+        def handle(calls: list[UnaryCall]) -> None:
             for connection, stream, _, request in parse_calls(calls, parse):
                 self._tasks.start(response(connection, stream, request))
 

@@ -6,14 +6,14 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.wire.service import Call, Client
+from rusd.wire.service import UnaryCall, UnaryClient
 
 T = TypeVar("T")
 
 
 def parse_calls(
-    calls: Iterable[Call], parse: Callable[[bytes], T]
-) -> Iterator[tuple[Client, int, bytes, T]]:
+    calls: Iterable[UnaryCall], parse: Callable[[bytes], T]
+) -> Iterator[tuple[UnaryClient, int, bytes, T]]:
     """Yields (connection, stream ID, message, parsed request) per call, and fails
     malformed calls.
     """

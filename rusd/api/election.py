@@ -16,7 +16,7 @@ from rusd.api.local_client import LocalCallError, LocalClient, wait_for_event
 from rusd.pb import election_pb2 as pb
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event
-from rusd.wire.inprocess import Loopback
+from rusd.wire.inprocess import InProcessChannel
 from rusd.wire.service import StreamMethod
 
 _SERVICE: Final = "/v3electionpb.Election/"
@@ -28,7 +28,7 @@ _NO_LEADER_MESSAGE: Final = "election: no leader"
 class ElectionService:
     """Implements `v3electionpb.Election` on top of this member's KV, Lease and Watch services."""
 
-    def __init__(self, channel: Loopback) -> None:
+    def __init__(self, channel: InProcessChannel) -> None:
         self.tasks = HandlerTasks(channel)
 
     def methods(self) -> list[StreamMethod]:

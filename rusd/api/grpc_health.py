@@ -8,7 +8,7 @@ from rusd.api import errors
 from rusd.api.decode import parse_calls
 from rusd.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import Call, ServerStream, StreamHandler, StreamMethod, UnaryMethod
+from rusd.wire.service import ServerStream, StreamHandler, StreamMethod, UnaryCall, UnaryMethod
 
 _SERVICE: Final = "/grpc.health.v1.Health/"
 _UNKNOWN_SERVICE: Final = Status(Code.NOT_FOUND, "unknown service")
@@ -32,7 +32,7 @@ class HealthService:
             StreamMethod(_SERVICE + "Watch", self._open),
         ]
 
-    def check(self, calls: list[Call]) -> None:
+    def check(self, calls: list[UnaryCall]) -> None:
         """Handles Check calls. Any service name other than "" fails with NOT_FOUND."""
         for connection, stream, _, request in parse_calls(calls, HealthCheckRequest.FromString):
             if request.service:

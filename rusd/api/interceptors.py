@@ -19,14 +19,14 @@ from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.statemachine.membership import Membership
-from rusd.wire.dispatcher import Turn
+from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Status
 from rusd.wire.service import (
-    Call,
-    RequestHead,
+    RequestHeaders,
     ServerStream,
     StreamHandler,
     StreamMethod,
+    UnaryCall,
     UnaryMethod,
 )
 
@@ -79,7 +79,7 @@ class AdmissionInterceptor:
         reads: ReadIndexBatcher,
         membership: Membership,
         authenticator: Authenticator,
-        dispatcher: Turn,
+        dispatcher: BatchDispatcher,
         election_timeout: float,
     ) -> None:
         """`election_timeout` is in seconds."""
@@ -216,7 +216,7 @@ class AdmissionInterceptor:
             self._loop.call_soon(self._release_next)
             self._pending_streams.pop().release()
 
-    def _admit_calls(self, path: str, calls: list[Call]) -> list[Call]:
+    def _admit_calls(self, path: str, calls: list[UnaryCall]) -> list[UnaryCall]:
         """Fails the unary calls that are not admitted, and returns the others."""
         if self._replica.divergence is not None and path not in _DIVERGED_MEMBER_METHODS:
             for connection, stream, _, _ in calls:
@@ -228,7 +228,9 @@ class AdmissionInterceptor:
             calls = self._authenticator.authenticate_calls(path, calls)
         return calls
 
-    def _filter_for_learner_or_no_leader(self, path: str, calls: list[Call]) -> list[Call]:
+    def _filter_for_learner_or_no_leader(
+        self, path: str, calls: list[UnaryCall]
+    ) -> list[UnaryCall]:
         admitted = []
         for call in calls:
             connection, stream, head, message = call
@@ -356,10 +358,10 @@ def _reject(stream: ServerStream, status: Status) -> StreamHandler:
 
 
 def _is_open(stream: ServerStream) -> bool:
-    return not stream.closed and stream.ending is None
+    return not stream.closed and stream.final_status is None
 
 
-def _requires_leader(head: RequestHead) -> bool:
+def _requires_leader(head: RequestHeaders) -> bool:
     return head.metadata.get(_REQUIRE_LEADER_HEADER) == b"true"
 
 

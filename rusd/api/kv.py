@@ -49,7 +49,14 @@ from rusd.statemachine.apply import parse_put
 from rusd.statemachine.authorizer import READ
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import Call, Caller, Client, ServerStream, StreamMethod, UnaryMethod
+from rusd.wire.service import (
+    Responder,
+    ServerStream,
+    StreamMethod,
+    UnaryCall,
+    UnaryClient,
+    UnaryMethod,
+)
 
 _SERVICE: Final = "/etcdserverpb.KV/"
 _RANGE_PATH: Final = _SERVICE + "Range"
@@ -103,7 +110,7 @@ class KVService:
             UnaryMethod(_SERVICE + "Compact", self.compact),
         ]
 
-    def put(self, calls: list[Call]) -> None:
+    def put(self, calls: list[UnaryCall]) -> None:
         """Validates and proposes Put calls."""
         propose, max_request_bytes = self._pipeline.propose, self._max_request_bytes
         for connection, stream, _, message in calls:
@@ -121,7 +128,7 @@ class KVService:
                 connection.fail(stream, error)
         self._pipeline.flush()
 
-    def range(self, calls: list[Call]) -> None:
+    def range(self, calls: list[UnaryCall]) -> None:
         """Serves Range calls. Linearizable ones wait for ReadIndex, unless this is the
         only voter.
         """
@@ -129,14 +136,14 @@ class KVService:
             calls = self._defer_linearizable(calls)
         self._serve_ranges(calls)
 
-    def _defer_linearizable(self, calls: list[Call]) -> list[Call]:
+    def _defer_linearizable(self, calls: list[UnaryCall]) -> list[UnaryCall]:
         """Returns the serializable calls, and defers the linearizable ones.
 
         Those are served once a quorum has confirmed the commit index and this member has applied
         it.
         """
-        serializable: list[Call] = []
-        linearizable: list[Call] = []
+        serializable: list[UnaryCall] = []
+        linearizable: list[UnaryCall] = []
         for call in calls:
             (serializable if _is_serializable(call[3]) else linearizable).append(call)
         if linearizable:
@@ -152,7 +159,7 @@ class KVService:
             self._reads.wait(done)
         return serializable
 
-    def _serve_ranges(self, calls: list[Call]) -> None:
+    def _serve_ranges(self, calls: list[UnaryCall]) -> None:
         """Serves Range calls from the applied state. The point reads among them see one
         revision.
         """
@@ -175,7 +182,7 @@ class KVService:
                     and message[-2:] == _SERIALIZABLE_FIELD
                 ):
                     encoded_kv = get(message[2:-2])
-                elif connection.may_make(stream):
+                elif connection.may_build_large_response(stream):
                     self._serve_general_range(connection, stream, message)
                     continue
                 else:
@@ -204,7 +211,7 @@ class KVService:
         if check_range(request) is None:
             self._authorizer.check_range(identity, request)
 
-    def _serve_general_range(self, connection: Client, stream: int, message: bytes) -> None:
+    def _serve_general_range(self, connection: UnaryClient, stream: int, message: bytes) -> None:
         try:
             request = RangeRequest.FromString(message)
         except DecodeError:
@@ -249,7 +256,7 @@ class KVService:
         if self._auth_store.enabled:
             self._authorizer.check_range(self._authenticator.identify_stream(stream), request)
 
-    def delete_range(self, calls: list[Call]) -> None:
+    def delete_range(self, calls: list[UnaryCall]) -> None:
         """Validates and proposes DeleteRange calls."""
         for connection, stream, message, request in parse_calls(
             calls, DeleteRangeRequest.FromString
@@ -264,7 +271,7 @@ class KVService:
             else:
                 connection.fail(stream, error)
 
-    def txn(self, calls: list[Call]) -> None:
+    def txn(self, calls: list[UnaryCall]) -> None:
         """Validates Txn calls. Serves read-only ones like ranges, and proposes the others.
 
         A read-only transaction whose compares cover many keys is proposed too.
@@ -300,14 +307,14 @@ class KVService:
         self._pipeline.flush()
 
     def _on_txn_read_index(
-        self, connection: Client, stream: int, plan: TxnPlan, error: Exception | None
+        self, connection: UnaryClient, stream: int, plan: TxnPlan, error: Exception | None
     ) -> None:
         if error is None:
             self._read_only_txn(connection, stream, plan)
         else:
             connection.fail(stream, errors.status_of(error))
 
-    def _read_only_txn(self, connection: Client, stream: int, plan: TxnPlan) -> None:
+    def _read_only_txn(self, connection: UnaryClient, stream: int, plan: TxnPlan) -> None:
         if self._auth_store.enabled:
             try:
                 self._authorizer.check_txn(identity_of(connection), plan)
@@ -319,12 +326,12 @@ class KVService:
         reply = partial(connection.reply, stream)
         run_incremental_read(read, connection, stream, reply, keyspace.on_corruption)
 
-    def compact(self, calls: list[Call]) -> None:
+    def compact(self, calls: list[UnaryCall]) -> None:
         """Proposes Compact calls. With `physical`, the response waits for physical compaction."""
         for connection, stream, message, request in parse_calls(
             calls, CompactionRequest.FromString
         ):
-            caller: Caller = connection
+            caller: Responder = connection
             if request.physical:
                 caller = _PhysicalCompactionWaiter(connection, self._compactor)
             self._pipeline.propose(RequestKind.COMPACT, message, request, caller, stream)
@@ -472,7 +479,7 @@ def _has_revision_filters(request: RangeRequest) -> bool:
 class _PhysicalCompactionWaiter:
     """Delays the response to a Compact call until physical compaction has finished."""
 
-    def __init__(self, caller: Caller, compactor: Compactor) -> None:
+    def __init__(self, caller: Responder, compactor: Compactor) -> None:
         self._caller, self._compactor = caller, compactor
         self.identity = identity_of(caller)
 

@@ -33,7 +33,7 @@ from rusd.pb.rpc_pb2 import (
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import MAX_TTL_S, Lessor, NoSuchLeaseError
 from rusd.wire.grpc import Status
-from rusd.wire.service import Call, Client, ServerStream, StreamMethod, UnaryMethod
+from rusd.wire.service import ServerStream, StreamMethod, UnaryCall, UnaryClient, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Lease/"
 _MAX_DEFERRED_RESPONSES: Final = 10_000
@@ -94,7 +94,7 @@ class LeaseService:
         """Returns the encoded response header at the current revision."""
         return self._headers.encode(self._keyspace.revision)
 
-    def grant(self, calls: list[Call]) -> None:
+    def grant(self, calls: list[UnaryCall]) -> None:
         """Proposes LeaseGrant calls, with a random lease ID if the client chose none."""
         for connection, stream, message, request in parse_calls(
             calls, LeaseGrantRequest.FromString
@@ -114,14 +114,14 @@ class LeaseService:
             pass
         return lease
 
-    def revoke(self, calls: list[Call]) -> None:
+    def revoke(self, calls: list[UnaryCall]) -> None:
         """Proposes LeaseRevoke calls."""
         for connection, stream, message, request in parse_calls(
             calls, LeaseRevokeRequest.FromString
         ):
             self._pipeline.propose(RequestKind.LEASE_REVOKE, message, request, connection, stream)
 
-    def time_to_live(self, calls: list[Call]) -> None:
+    def time_to_live(self, calls: list[UnaryCall]) -> None:
         """Serves LeaseTimeToLive calls with the remaining TTL according to the leader."""
         for connection, stream, _, request in parse_calls(calls, LeaseTimeToLiveRequest.FromString):
             if self.replica.is_only_voter:
@@ -132,7 +132,7 @@ class LeaseService:
                 )
 
     def _reply_time_to_live(
-        self, connection: Client, stream: int, response: LeaseTimeToLiveResponse | Exception
+        self, connection: UnaryClient, stream: int, response: LeaseTimeToLiveResponse | Exception
     ) -> None:
         if isinstance(response, Exception):
             connection.fail(stream, errors.status_of(response))
@@ -148,7 +148,7 @@ class LeaseService:
 
     def _authorize_keys(
         self,
-        connection: Client,
+        connection: UnaryClient,
         stream: int,
         keys: Iterable[Iterable[bytes]],
         respond: Callable[[None], None],
@@ -159,7 +159,7 @@ class LeaseService:
         check = self.authorizer.check_lease_read(identity_of(connection), keys)
         run_incremental_read(check, connection, stream, respond, self._keyspace.on_corruption)
 
-    def list_leases(self, calls: list[Call]) -> None:
+    def list_leases(self, calls: list[UnaryCall]) -> None:
         """Serves LeaseLeases calls with a linearizable list of all lease IDs."""
         for connection, stream, _, _ in parse_calls(calls, LeaseLeasesRequest.FromString):
             if self.replica.is_only_voter:
@@ -168,7 +168,7 @@ class LeaseService:
                 self._reads.wait(partial(self._reply_lease_list, connection, stream))
 
     def _reply_lease_list(
-        self, connection: Client, stream: int, read_error: Exception | None
+        self, connection: UnaryClient, stream: int, read_error: Exception | None
     ) -> None:
         if read_error is not None:
             connection.fail(stream, errors.status_of(read_error))

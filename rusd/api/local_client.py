@@ -15,8 +15,8 @@ from rusd.api import errors
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event
 from rusd.wire.grpc import Status
-from rusd.wire.inprocess import Loopback, LoopbackStream, Origin
-from rusd.wire.service import RequestHead, ServerStream
+from rusd.wire.inprocess import InProcessChannel, InProcessPeer, InProcessStream
+from rusd.wire.service import RequestHeaders, ServerStream
 
 M = TypeVar("M", bound=Message)
 
@@ -31,10 +31,10 @@ class LocalCallError(Exception):
 class LocalClient:
     """Calls this member's services on behalf of one client. Its methods raise `LocalCallError`."""
 
-    def __init__(self, channel: Loopback, stream: ServerStream) -> None:
+    def __init__(self, channel: InProcessChannel, stream: ServerStream) -> None:
         """`stream` is the client's call, whose credentials are forwarded."""
         self._channel, self._metadata = channel, stream.head.metadata
-        self._origin = Origin(stream.connection.common_name)
+        self._origin = InProcessPeer(stream.connection.common_name)
 
     async def _call(self, path: bytes, request: Message, response: type[M]) -> M:
         """Makes a unary call and returns its response."""
@@ -44,7 +44,7 @@ class LocalClient:
             if not future.done():
                 future.set_result(result)
 
-        head = RequestHead(path, self._metadata)
+        head = RequestHeaders(path, self._metadata)
         self._channel.call(head, request.SerializeToString(), on_result, self._origin)
         result = await future
         if isinstance(result, Status):
@@ -74,12 +74,12 @@ class LocalClient:
         self, *create_requests: rpc.WatchCreateRequest
     ) -> AsyncGenerator[tuple[rpc.ResponseHeader, Event], None]:
         """Opens watchers, and yields their events. Returns if the next events were compacted."""
-        head = RequestHead(b"/etcdserverpb.Watch/Watch", self._metadata)
-        stream: LoopbackStream | None = None
+        head = RequestHeaders(b"/etcdserverpb.Watch/Watch", self._metadata)
+        stream: InProcessStream | None = None
 
         def resume() -> None:
             if stream is not None:
-                stream.drained()
+                stream.notify_writable()
 
         queue = _WatchResponseQueue(resume)
 
@@ -90,7 +90,7 @@ class LocalClient:
                 stream.message(rpc.WatchRequest(create_request=create).SerializeToString())
 
         try:
-            await self._channel.in_turn(begin)
+            await self._channel.run_when_scheduled(begin)
             while True:
                 response = await queue.get()
                 for event in response.events:

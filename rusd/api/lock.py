@@ -6,7 +6,7 @@ from rusd.api.async_handlers import HandlerTasks, SendResponse
 from rusd.api.concurrency import enqueue_waiter, wait_until_first
 from rusd.api.local_client import LocalCallError, LocalClient
 from rusd.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
-from rusd.wire.inprocess import Loopback
+from rusd.wire.inprocess import InProcessChannel
 from rusd.wire.service import StreamMethod
 
 _SERVICE: Final = "/v3lockpb.Lock/"
@@ -15,7 +15,7 @@ _SERVICE: Final = "/v3lockpb.Lock/"
 class LockService:
     """Implements `v3lockpb.Lock` on top of this member's KV, Lease and Watch services."""
 
-    def __init__(self, channel: Loopback) -> None:
+    def __init__(self, channel: InProcessChannel) -> None:
         self.tasks = HandlerTasks(channel)
 
     def methods(self) -> list[StreamMethod]:

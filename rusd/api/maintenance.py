@@ -30,7 +30,7 @@ from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import Call, Caller, Client, UnaryMethod
+from rusd.wire.service import Responder, UnaryCall, UnaryClient, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Maintenance/"
 _HASH_DURATION_BUCKETS_S: Final = exponential_buckets(0.01, 2, 15)
@@ -108,7 +108,7 @@ class MaintenanceService:
             downgradeInfo=rpc.DowngradeInfo(),
         )
 
-    def status(self, calls: list[Call]) -> None:
+    def status(self, calls: list[UnaryCall]) -> None:
         """Serves Status calls from local state."""
         response = self._header() + self.status_response().SerializeToString()
         for connection, stream, _, _ in parse_calls(calls, rpc.StatusRequest.FromString):
@@ -120,7 +120,7 @@ class MaintenanceService:
         """
         return self._alarms.encode_response(kind, self._replica.local_alarms)
 
-    def alarm(self, calls: list[Call]) -> None:
+    def alarm(self, calls: list[UnaryCall]) -> None:
         """Handles Alarm calls: lists alarms from local state, and proposes activation or
         deactivation.
         """
@@ -130,7 +130,7 @@ class MaintenanceService:
             else:
                 self._pipeline.propose(RequestKind.ALARM, message, request, connection, stream)
 
-    def downgrade(self, calls: list[Call]) -> None:
+    def downgrade(self, calls: list[UnaryCall]) -> None:
         """Rejects Downgrade calls. For rusd's rollback, see `rusd.membership.upgrade_finalizer`."""
         for connection, stream, _, request in parse_calls(calls, rpc.DowngradeRequest.FromString):
             if request.action in (rpc.DowngradeRequest.VALIDATE, rpc.DowngradeRequest.ENABLE):
@@ -140,7 +140,7 @@ class MaintenanceService:
             else:
                 connection.fail(stream, errors.UNKNOWN_METHOD)
 
-    def hash(self, calls: list[Call]) -> None:
+    def hash(self, calls: list[UnaryCall]) -> None:
         """Serves Hash calls: hashes all stored revisions, once physical compaction has finished.
 
         etcd hashes its backend file instead.
@@ -152,7 +152,7 @@ class MaintenanceService:
             )
             self._compactor.call_when_finished(run, partial(_fail_corrupt, connection, stream))
 
-    def hash_kv(self, calls: list[Call]) -> None:
+    def hash_kv(self, calls: list[UnaryCall]) -> None:
         """Serves HashKV calls: hashes all keys at a revision. Compaction does not change the
         result.
         """
@@ -165,7 +165,7 @@ class MaintenanceService:
     def _hash_runner(
         self,
         hash_steps: Generator[None, None, HashResult],
-        client: Client,
+        client: UnaryClient,
         tag: int,
         respond: Callable[[HashResult], rpc.HashResponse | rpc.HashKVResponse],
         durations: Histogram,
@@ -183,7 +183,7 @@ class MaintenanceService:
             run_incremental_read, hash_steps, client, tag, done, self._keyspace.on_corruption
         )
 
-    def defragment(self, calls: list[Call]) -> None:
+    def defragment(self, calls: list[UnaryCall]) -> None:
         """Handles Defragment calls with an online RocksDB compaction, which concurrent
         calls share.
         """
@@ -191,14 +191,14 @@ class MaintenanceService:
             done = self._defragmenter.start()
             done.add_done_callback(partial(_on_defragment_done, connection, stream))
 
-    def move_leader(self, calls: list[Call]) -> None:
+    def move_leader(self, calls: list[UnaryCall]) -> None:
         """Handles MoveLeader calls, each of which responds when its leader transfer has
         finished.
         """
         for connection, stream, _, request in parse_calls(calls, rpc.MoveLeaderRequest.FromString):
             self._transfer_tasks.start(self._move_leader(connection, stream, request.targetID))
 
-    async def _move_leader(self, caller: Caller, tag: int, target: int) -> None:
+    async def _move_leader(self, caller: Responder, tag: int, target: int) -> None:
         try:
             await self._transfer.transfer_to(target)
         except LeaderTransferError as error:
@@ -220,11 +220,11 @@ def _hash_kv_response(result: HashResult) -> rpc.HashKVResponse:
     )
 
 
-def _fail_corrupt(caller: Caller, tag: int, _: CorruptBackendError) -> None:
+def _fail_corrupt(caller: Responder, tag: int, _: CorruptBackendError) -> None:
     caller.fail(tag, errors.CORRUPT)
 
 
-def _on_defragment_done(caller: Caller, tag: int, future: "asyncio.Future[None]") -> None:
+def _on_defragment_done(caller: Responder, tag: int, future: "asyncio.Future[None]") -> None:
     error = future.exception()
     if error is None:
         # etcd sends no header here.

@@ -12,7 +12,7 @@ from rusd.api.errors import CANCELED, CORRUPT, INTERNAL, status_of
 from rusd.auth.errors import AuthError
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.errors import KeyspaceError, ResponseTooLargeError
-from rusd.wire.service import Client
+from rusd.wire.service import UnaryClient
 
 T = TypeVar("T")
 
@@ -82,7 +82,7 @@ def current_read_scheduler() -> ReadScheduler:
 
 def run_incremental_read(
     steps: Generator[None, None, T],
-    client: Client,
+    client: UnaryClient,
     tag: int,
     done: Callable[[T], None],
     on_corruption: Callable[[CorruptBackendError], None],
@@ -92,7 +92,7 @@ def run_incremental_read(
     The read waits while the client has too many unread responses, and is abandoned if the call is
     cancelled. An error fails the call; corruption is also passed to `on_corruption`.
     """
-    if client.may_make(tag):
+    if client.may_build_large_response(tag):
         current_read_scheduler().start(partial(_run_step, steps, client, tag, done, on_corruption))
     else:
         client.defer(tag, partial(run_incremental_read, steps, client, tag, done, on_corruption))
@@ -100,12 +100,12 @@ def run_incremental_read(
 
 def _run_step(
     steps: Generator[None, None, T],
-    client: Client,
+    client: UnaryClient,
     tag: int,
     done: Callable[[T], None],
     on_corruption: Callable[[CorruptBackendError], None],
 ) -> None:
-    if not client.wants(tag):
+    if not client.is_awaiting(tag):
         steps.close()
         client.fail(tag, CANCELED)
         return

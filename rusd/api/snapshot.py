@@ -16,7 +16,7 @@ from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
-from rusd.wire.inprocess import LoopbackStream
+from rusd.wire.inprocess import InProcessStream
 from rusd.wire.service import ServerStream, StreamMethod
 
 _GRPC_BLOB_BYTES: Final = 256 << 10
@@ -151,7 +151,7 @@ class SnapshotStream:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + _IDLE_TIMEOUT_S + backup.size / _MIN_RATE_BYTES_PER_S
         blob_bytes = (
-            _GATEWAY_BLOB_BYTES if isinstance(self._stream, LoopbackStream) else _GRPC_BLOB_BYTES
+            _GATEWAY_BLOB_BYTES if isinstance(self._stream, InProcessStream) else _GRPC_BLOB_BYTES
         )
         while remaining:
             if loop.time() > deadline:

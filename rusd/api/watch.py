@@ -284,7 +284,7 @@ class WatchStream:
             return
         header, id_fields = self._header_at(chunk.revision), self._id_fields
         starts = [header + id_fields[watcher.id] for watcher in watchers]
-        self._stream.send_alike(starts, chunk.events)
+        self._stream.send_with_common_suffix(starts, chunk.events)
 
     def deliver(self, watcher: Watcher, chunk: EventChunk, /) -> None:
         header = self._header_at(chunk.revision)

@@ -55,9 +55,9 @@ def _print_first_steps(config: Config) -> None:
         return
     # Only needed on a terminal.
     from rusd.cli.prog_name import program_name
-    from rusd.wire.address import host_port
+    from rusd.wire.address import join_host_port
 
-    address = url.text if url.is_unix else host_port(url.host, url.port)
+    address = url.text if url.is_unix else join_host_port(url.host, url.port)
     endpoints_flag = "" if url.port == 2379 else f"--endpoints {address} "
     lines = [f"\nIn another terminal: {program_name()} ctl {endpoints_flag}put greeting hello"]
     if config.enable_console and config.enable_grpc_gateway and not url.is_unix:

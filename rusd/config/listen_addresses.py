@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple
 
 from rusd.config.url import Url
-from rusd.wire.address import host_port
+from rusd.wire.address import join_host_port
 
 _WILDCARD_ADDRESSES: Final = ("0.0.0.0", "::")
 """Either wildcard address in a URL means both, as in Go."""
@@ -33,7 +33,7 @@ class ListenAddress(NamedTuple):
         return "https" in self.schemes
 
     def __str__(self) -> str:
-        return host_port(self.host, self.port)
+        return join_host_port(self.host, self.port)
 
 
 def resolve_listen_addresses(urls: Iterable[Url]) -> list[ListenAddress]:

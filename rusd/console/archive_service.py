@@ -17,7 +17,7 @@ from rusd.pb.ranges import KeyRange, key_range
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import Call, Client, UnaryMethod
+from rusd.wire.service import UnaryCall, UnaryClient, UnaryMethod
 
 _SERVICE_PATH: Final = "/rusd.Insight/"
 
@@ -51,14 +51,14 @@ class ArchiveQueryService:
             task.cancel()
         self._queries.stop()
 
-    def keys_at(self, calls: list[Call]) -> None:
+    def keys_at(self, calls: list[UnaryCall]) -> None:
         """Handles Insight.KeysAt, which returns a key range as of a past time or revision."""
         for caller, tag, message, request in parse_calls(calls, pb.KeysAtRequest.FromString):
             self._start_query(
                 caller, tag, QUERY_KEYS_AT, message, key_range(request.key, request.range_end)
             )
 
-    def history(self, calls: list[Call]) -> None:
+    def history(self, calls: list[UnaryCall]) -> None:
         """Handles Insight.ArchivedHistory, which returns a key's revisions, including compacted
         ones.
         """
@@ -78,7 +78,7 @@ class ArchiveQueryService:
         self._auth.check(identity, READ, keys.start, keys.range_end)
 
     def _start_query(
-        self, caller: Client, tag: int, kind: int, message: bytes, keys: KeyRange
+        self, caller: UnaryClient, tag: int, kind: int, message: bytes, keys: KeyRange
     ) -> None:
         try:
             self._check_read_permission(identity_of(caller), keys)
@@ -92,7 +92,7 @@ class ArchiveQueryService:
 
     async def _run_query(
         self,
-        caller: Client,
+        caller: UnaryClient,
         tag: int,
         kind: int,
         message: bytes,

@@ -25,7 +25,7 @@ from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import Membership
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import Call, Client, UnaryMethod
+from rusd.wire.service import UnaryCall, UnaryClient, UnaryMethod
 
 _PEER_TIMEOUT_S: Final = 1.0
 """How long to wait for a peer's status."""
@@ -67,7 +67,7 @@ class ClusterStatusService:
             UnaryMethod("/rusd.Overview/Finalize", self.finalize),
         ]
 
-    def members(self, calls: list[Call]) -> None:
+    def members(self, calls: list[UnaryCall]) -> None:
         """Handles Overview.Members. Calls that arrive together share one query of the peers."""
         callers = [
             (client, tag) for client, tag, _, _ in parse_calls(calls, pb.MembersRequest.FromString)
@@ -75,12 +75,12 @@ class ClusterStatusService:
         if callers:
             self._tasks.start(self._respond_with_members(callers))
 
-    def finalize(self, calls: list[Call]) -> None:
+    def finalize(self, calls: list[UnaryCall]) -> None:
         """Handles Overview.Finalize, which finalizes an upgrade and so rules out a rollback."""
         for client, tag, _, _ in parse_calls(calls, pb.FinalizeRequest.FromString):
             self._tasks.start(self._finalize(client, tag))
 
-    async def _finalize(self, client: Client, tag: int) -> None:
+    async def _finalize(self, client: UnaryClient, tag: int) -> None:
         try:
             level = await self._finalizer.finalize()
         except FinalizationError as error:
@@ -89,7 +89,7 @@ class ClusterStatusService:
             header = self._headers.encode(self._maintenance.revision)
             client.reply(tag, header + pb.FinalizeResponse(level=level).SerializeToString())
 
-    async def _respond_with_members(self, callers: list[tuple[Client, int]]) -> None:
+    async def _respond_with_members(self, callers: list[tuple[UnaryClient, int]]) -> None:
         members = sorted(self._membership.members.values(), key=lambda member: member.ID)
         states = await asyncio.gather(*map(self._fetch_member_state, members))
         alarms = AlarmResponse.FromString(self._maintenance.encode_alarms()).alarms

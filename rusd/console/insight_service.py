@@ -33,7 +33,7 @@ from rusd.pb.kv_pb2 import Event
 from rusd.pb.ranges import KeyRange, key_range, prefix_range
 from rusd.statemachine.authorizer import READ
 from rusd.statemachine.revision_authors import author_of
-from rusd.wire.service import Call, Client, UnaryMethod
+from rusd.wire.service import UnaryCall, UnaryClient, UnaryMethod
 
 _SERVICE_PATH: Final = "/rusd.Insight/"
 _MAX_GROUPS: Final = 1000
@@ -94,7 +94,7 @@ class InsightService:
             UnaryMethod(_SERVICE_PATH + "RevisionAt", self.revision_at),
         ]
 
-    def _authorize_read(self, caller: Client, tag: int, keys: KeyRange) -> bool:
+    def _authorize_read(self, caller: UnaryClient, tag: int, keys: KeyRange) -> bool:
         """Returns whether the caller may read the whole range. If not, it also fails the call."""
         try:
             self._auth.check(identity_of(caller), READ, keys.start, keys.range_end)
@@ -103,13 +103,15 @@ class InsightService:
             return False
         return True
 
-    def _may_see_users(self, caller: Client) -> bool:
+    def _may_see_users(self, caller: UnaryClient) -> bool:
         """Returns whether the caller may see other users and clients: root, or anyone
         without auth.
         """
         return not self._auth.enabled or self._auth.is_root(identity_of(caller))
 
-    def _run_sliced(self, caller: Client, tag: int, steps: Generator[None, None, Message]) -> None:
+    def _run_sliced(
+        self, caller: UnaryClient, tag: int, steps: Generator[None, None, Message]
+    ) -> None:
         """Runs a response generator in time slices, and replies with the revision at its
         completion.
         """
@@ -121,7 +123,7 @@ class InsightService:
         run_incremental_read(steps, caller, tag, reply, self._keyspace.on_corruption)
 
     def _run_linearizable(
-        self, caller: Client, tag: int, steps: Generator[None, None, Message]
+        self, caller: UnaryClient, tag: int, steps: Generator[None, None, Message]
     ) -> None:
         """Like `_run_sliced`, but first waits until this member has applied every entry committed
         before the call.
@@ -140,7 +142,7 @@ class InsightService:
 
     # Usage.
 
-    def usage(self, calls: list[Call]) -> None:
+    def usage(self, calls: list[UnaryCall]) -> None:
         """Handles Insight.Usage, which returns key counts and sizes by prefix."""
         for caller, tag, _, request in parse_calls(calls, pb.UsageRequest.FromString):
             if self._authorize_read(caller, tag, prefix_range(request.grouping.prefix)):
@@ -166,7 +168,7 @@ class InsightService:
 
     # Top.
 
-    def top(self, calls: list[Call]) -> None:
+    def top(self, calls: list[UnaryCall]) -> None:
         """Handles Insight.Top, which samples requests for an interval and returns the busiest
         prefixes and clients.
         """
@@ -179,7 +181,7 @@ class InsightService:
                 asyncio.get_running_loop().call_later(seconds, finish)
 
     def _finish_sampling(
-        self, caller: Client, tag: int, request: pb.TopRequest, since: float
+        self, caller: UnaryClient, tag: int, request: pb.TopRequest, since: float
     ) -> None:
         """Ends the sampling interval that started at the monotonic time `since`, and responds."""
         # Copy the weights now: they double whenever the sampler drops samples.
@@ -269,7 +271,7 @@ class InsightService:
 
     # History.
 
-    def history(self, calls: list[Call]) -> None:
+    def history(self, calls: list[UnaryCall]) -> None:
         """Handles Insight.History, which returns a key's revisions, newest first."""
         for caller, tag, _, request in parse_calls(calls, pb.HistoryRequest.FromString):
             if not request.key:
@@ -307,7 +309,7 @@ class InsightService:
 
     # Diff.
 
-    def diff(self, calls: list[Call]) -> None:
+    def diff(self, calls: list[UnaryCall]) -> None:
         """Handles Insight.Diff, which returns the keys that differ between two revisions
         or times.
         """
@@ -348,7 +350,7 @@ class InsightService:
 
     # Search.
 
-    def search(self, calls: list[Call]) -> None:
+    def search(self, calls: list[UnaryCall]) -> None:
         """Handles Insight.Search, which finds keys by substrings."""
         for caller, tag, _, request in parse_calls(calls, pb.SearchRequest.FromString):
             keys = key_range(request.key, request.range_end)
@@ -369,7 +371,7 @@ class InsightService:
 
     # RevisionAt.
 
-    def revision_at(self, calls: list[Call]) -> None:
+    def revision_at(self, calls: list[UnaryCall]) -> None:
         """Handles Insight.RevisionAt, which maps a time to a revision."""
         for caller, tag, _, request in parse_calls(calls, pb.Moment.FromString):
             try:

@@ -15,9 +15,9 @@ from google.protobuf.message import DecodeError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.after_entry import AfterEntryHooks, AfterEntryPhase
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
-from rusd.wire.dispatcher import Turn
+from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Status
-from rusd.wire.service import Call, Named, ObservedClient, RequestHead
+from rusd.wire.service import ClientIdentity, ObservedClient, RequestHeaders, UnaryCall
 
 _MAX_SAMPLES: Final = 1000
 """Above this number of samples, half are dropped at random and the sampling rate is halved."""
@@ -46,8 +46,8 @@ class LoadSample:
     """The request's first key, or the event's key."""
     size: int
     """The size in bytes of a read's response, a write's request, or an event."""
-    client: Named | None = None
-    head: RequestHead | None = None
+    client: ClientIdentity | None = None
+    head: RequestHeaders | None = None
 
 
 class RequestSampler:
@@ -55,7 +55,9 @@ class RequestSampler:
     is sampling.
     """
 
-    def __init__(self, dispatcher: Turn, after_entry: AfterEntryHooks, keyspace: Keyspace) -> None:
+    def __init__(
+        self, dispatcher: BatchDispatcher, after_entry: AfterEntryHooks, keyspace: Keyspace
+    ) -> None:
         self._dispatcher, self._after_entry, self._keyspace = dispatcher, after_entry, keyspace
         self._active_callers = 0
         self.samples: list[LoadSample] = []
@@ -98,7 +100,9 @@ class RequestSampler:
                 kept.weight *= 2
             self._stride *= 2
 
-    def _sample_calls(self, path: bytes, calls: list[Call], passed: list[Call]) -> list[Call]:
+    def _sample_calls(
+        self, path: bytes, calls: list[UnaryCall], passed: list[UnaryCall]
+    ) -> list[UnaryCall]:
         """Samples a batch of calls. This is a `CallObserver`."""
         index, count = self._requests_to_skip, len(calls)
         if index < count:
@@ -109,7 +113,7 @@ class RequestSampler:
         self._requests_to_skip = index - count
         return passed
 
-    def _sample_call(self, path: bytes, call: Call, passed: Call) -> Call:
+    def _sample_call(self, path: bytes, call: UnaryCall, passed: UnaryCall) -> UnaryCall:
         """Samples one call, and returns the call to dispatch. A read is wrapped to record its
         response size.
         """

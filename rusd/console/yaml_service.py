@@ -10,7 +10,7 @@ from typing import Final
 from rusd.api import errors
 from rusd.api.decode import parse_calls
 from rusd.pb.insight_pb2 import YamlRequest, YamlResponse
-from rusd.wire.service import Call, Client, UnaryMethod
+from rusd.wire.service import UnaryCall, UnaryClient, UnaryMethod
 
 _MAX_REQUEST_BYTES: Final = 256 << 10
 """A request of this size takes a quarter of a second of CPU time on the worker thread."""
@@ -32,7 +32,7 @@ class YamlService:
         """Cancels the queued conversions and shuts the worker thread down without waiting."""
         self._executor.shutdown(wait=False, cancel_futures=True)
 
-    def yaml(self, calls: list[Call]) -> None:
+    def yaml(self, calls: list[UnaryCall]) -> None:
         """Handles Insight.Yaml. Rejects a request if it is too large or the queue is full."""
         for client, tag, message, request in parse_calls(calls, YamlRequest.FromString):
             if len(message) > _MAX_REQUEST_BYTES:
@@ -46,7 +46,7 @@ class YamlService:
                 )
                 future.add_done_callback(partial(self._respond, client, tag))
 
-    def _respond(self, client: Client, tag: int, future: "asyncio.Future[list[str]]") -> None:
+    def _respond(self, client: UnaryClient, tag: int, future: "asyncio.Future[list[str]]") -> None:
         self._pending_requests -= 1
         if not future.cancelled():
             client.reply(tag, YamlResponse(texts=future.result()).SerializeToString())

@@ -10,7 +10,7 @@ import asyncio
 from time import monotonic
 from typing import Final, Protocol
 
-from rusd.wire.round_robin import Rotation, Sender
+from rusd.wire.round_robin import RoundRobinScheduler, Schedulable
 
 _MIN_PAUSE_S: Final = 0.002
 """Minimum pause between two throttled time slices, so that the tasks that a slice started
@@ -42,7 +42,7 @@ class FrameScheduler:
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self.frames = Rotation(self._wake)
+        self.frames = RoundRobinScheduler(self._wake)
         """Schedules the connections that have unprocessed frames."""
         self._period_started_at = self._batch_started_at = self._spent_s = 0.0
         """When the current accounting period started, when the latest batch of frames started, and
@@ -50,7 +50,7 @@ class FrameScheduler:
         """
         self._run_scheduled = False
         self._calls_started = 0
-        self._callers: dict[Sender, None] = {}
+        self._callers: dict[Schedulable, None] = {}
         """RPC dispatchers with calls that are waiting to start, in round-robin order."""
 
     def has_time(self) -> bool:
@@ -64,7 +64,7 @@ class FrameScheduler:
         self._batch_started_at = now = monotonic()
         if now > self._period_started_at + _ACCOUNTING_PERIOD_S:
             self._period_started_at, self._spent_s = now, 0.0
-        return self._spent_s < Rotation.SLICE
+        return self._spent_s < RoundRobinScheduler.TIME_SLICE_S
 
     def charge_time(self) -> None:
         """Charges the time since the last `has_time` call to the budget."""
@@ -80,7 +80,7 @@ class FrameScheduler:
         self._wake()
         return True
 
-    def enqueue_caller(self, caller: Sender) -> None:
+    def enqueue_caller(self, caller: Schedulable) -> None:
         """Queues `caller`, so that its `run_step` is called when it may start an RPC."""
         self._callers[caller] = None
         self._wake()
@@ -89,7 +89,7 @@ class FrameScheduler:
         """Releases the scheduler after the last connection has closed. This breaks a reference
         cycle, which matters because the garbage collector runs rarely.
         """
-        self.frames = Rotation(lambda: None)
+        self.frames = RoundRobinScheduler(lambda: None)
 
     def _wake(self) -> None:
         if not self._run_scheduled:
@@ -103,9 +103,9 @@ class FrameScheduler:
         while self._callers and self.try_start_call():
             caller = next(iter(self._callers))
             del self._callers[caller]
-            if caller.handle_next():
+            if caller.run_step():
                 self._callers[caller] = None
-        self.frames.serve()
+        self.frames.run()
 
 
 class LoopTimeBudget:

@@ -405,7 +405,7 @@ class PeerConnection(asyncio.Protocol):
         else:
             self._update_reading()
 
-    def handle_next(self) -> bool:
+    def run_step(self) -> bool:
         """Handles buffered frames, and requeues the connection if any remain. Implements
         `Schedulable`.
         """
@@ -446,7 +446,7 @@ class PeerConnection(asyncio.Protocol):
         if self._reader.is_ready:
             self._is_throttled = True
             if self._time_budget is None:
-                self._scheduler.frames.wait(self)
+                self._scheduler.frames.enqueue(self)
             else:
                 self._time_budget.enqueue(self)
         elif self._memory_budget is not None:

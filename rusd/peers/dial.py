@@ -18,7 +18,7 @@ from rusd.peers.protocol import (
     decode_hello_response,
     encode_hello,
 )
-from rusd.wire.address import connect, host_port
+from rusd.wire.address import connect, join_host_port
 
 
 async def dial(
@@ -40,7 +40,7 @@ async def dial(
         raise OSError(f"no TLS is configured for {url}")
     connection = PeerConnection(context, handshake)
     address = address or parsed_url.host
-    operation = f"dial {host_port(address, parsed_url.port)}"
+    operation = f"dial {join_host_port(address, parsed_url.port)}"
     try:
         async with asyncio.timeout(context.limits.connect_timeout):
             if tls_dialer is not None:

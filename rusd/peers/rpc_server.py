@@ -76,7 +76,7 @@ class RpcDispatcher:
         if self._queue:
             self.context.scheduler.enqueue_caller(self)
 
-    def handle_next(self) -> bool:
+    def run_step(self) -> bool:
         """Starts the oldest queued call. Returns whether another one can start now."""
         if not self._queue or not self._has_capacity:
             return False

@@ -31,8 +31,8 @@ from rusd.raft.message import Message
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundTasks
-from rusd.wire.address import host_port
-from rusd.wire.listener import Listener, Share, Wrap, accepting
+from rusd.wire.address import join_host_port
+from rusd.wire.listener import FdQuota, Listener, TlsWrapper, with_optional_tls
 
 
 class PeerTransport:
@@ -122,17 +122,17 @@ class PeerTransport:
         self,
         host: str,
         port: int,
-        secure: Wrap | None = None,
+        secure: TlsWrapper | None = None,
         *,
         plain: bool = False,
-        fd_quota: Share | None = None,
+        fd_quota: FdQuota | None = None,
     ) -> None:
         """Starts accepting peer connections on an address. Port 0 picks a free port.
 
         With `secure`, connections must use TLS, unless `plain` also allows plaintext. Raises
         OSError if the address cannot be bound.
         """
-        protocol_factory = accepting(
+        protocol_factory = with_optional_tls(
             self._acceptor.create_connection, secure, plain, self._limits.hello_timeout
         )
         listener = Listener(host, port, protocol_factory, fd_quota)
@@ -377,6 +377,6 @@ class PeerTransport:
                 "other members cannot dial this one; check that its peer URLs reach its listeners",
                 **{
                     "initial-advertise-peer-urls": list(self._context.peer_urls),
-                    "listens-at": [host_port(*address) for address in self.addresses],
+                    "listens-at": [join_host_port(*address) for address in self.addresses],
                 },
             )

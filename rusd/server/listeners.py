@@ -37,14 +37,14 @@ from rusd.server.metrics.peers import peer_families, snapshot_families
 from rusd.server.metrics.process import process_families
 from rusd.server.services import Services
 from rusd.tls.listeners import TlsEndpoints
-from rusd.wire.address import is_path
-from rusd.wire.fd_budget import Descriptors
+from rusd.wire.address import is_unix_socket_path
+from rusd.wire.fd_budget import FdBudget
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HttpHandler
-from rusd.wire.inprocess import Loopback
-from rusd.wire.limits import Limits
-from rusd.wire.listener import Share, bind_tcp
-from rusd.wire.server import Protocols, Server
+from rusd.wire.inprocess import InProcessChannel
+from rusd.wire.limits import ServerLimits
+from rusd.wire.listener import FdQuota, bind_tcp
+from rusd.wire.server import ListenerProtocols, Server
 from rusd.wire.service import ServerStream, StreamHandler, StreamMethod
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class Listeners:
     ) -> None:
         self._member, self._config, self._tls, self._log = member, config, tls, log
         self._token_factory, self._tracing = tokens, tracing
-        self._fd_budget = Descriptors(log)
+        self._fd_budget = FdBudget(log)
         self._services = services = Services(
             member, config, log, None if tracing is None else tracing.trace_calls
         )
@@ -111,12 +111,14 @@ class Listeners:
             services.local_channel,
         )
         paths = [method.path for method in services.methods]
-        self._metrics_handler.register(GrpcMetrics(server, paths, server.turn.timer).families())
+        self._metrics_handler.register(
+            GrpcMetrics(server, paths, server.dispatcher.latency).families()
+        )
         if has_console:
             requests = request_families(
                 member.entry_applier.write_latency,
                 member.reads.read_latency,
-                server.turn.tally.failed,
+                server.dispatcher.stats.failed,
             )
             metrics_history.start([*self._metrics_handler.families, *requests])
         self._metrics_server = Server(
@@ -171,7 +173,7 @@ class Listeners:
             log.info("listening for peers", address=str(address))
         for address in resolve_listen_addresses(config.listen_metrics_urls):
             await _serve_at(
-                address, self._metrics_server, tls, Protocols.HTTP, fd_budget.monitoring
+                address, self._metrics_server, tls, ListenerProtocols.HTTP, fd_budget.monitoring
             )
             log.info("serving metrics", address=str(address))
 
@@ -206,7 +208,7 @@ class Listeners:
         if not failed:
             await member.step_down()
         # GOAWAY comes before the streams end, or clients would reopen them on this member.
-        self._client_server.send_away()
+        self._client_server.send_goaway()
         await self._services.stop()
         self._tls.stop()
         member.stop_background_jobs()
@@ -224,7 +226,7 @@ class Listeners:
 
 
 async def listen_for_peers(
-    config: Config, tls: TlsEndpoints, peers: PeerTransport, fd_quota: Share | None = None
+    config: Config, tls: TlsEndpoints, peers: PeerTransport, fd_quota: FdQuota | None = None
 ) -> None:
     """Opens the listeners of `--listen-peer-urls`. Raises OSError."""
     for address in resolve_listen_addresses(config.listen_peer_urls):
@@ -252,18 +254,18 @@ class StartupListeners:
         """Serves `--listen-metrics-urls`. Raises OSError."""
         server = self._create_server()
         for address in resolve_listen_addresses(self._config.listen_metrics_urls):
-            await _serve_at(address, server, self._tls, Protocols.HTTP, Share())
+            await _serve_at(address, server, self._tls, ListenerProtocols.HTTP, FdQuota())
 
     async def on_wait(self, wait: Wait) -> None:
         """Records why the process is waiting, and binds its client ports. Raises OSError."""
         self._wait = wait
         for address, _ in _client_addresses(self._config):
-            if address not in self.sockets and not is_path(address.host):
+            if address not in self.sockets and not is_unix_socket_path(address.host):
                 self.sockets[address] = bind_tcp(address.host, address.port)
         if wait.needs_attention and not self._is_serving_reason:
             self._is_serving_reason, server = True, self._create_server()
             for address, protocols in _client_addresses(self._config):
-                await _serve_at(address, server, self._tls, protocols, Share(), self.sockets)
+                await _serve_at(address, server, self._tls, protocols, FdQuota(), self.sockets)
 
     async def stop_serving(self) -> None:
         """Stops responding. The client sockets keep queueing connections."""
@@ -314,7 +316,7 @@ def _console_routes(thread: Executor, log: Logger) -> dict[str, HttpHandler]:
 def _client_http_handler(
     config: Config,
     pages: HttpHandler,
-    channel: Loopback,
+    channel: InProcessChannel,
     thread: Executor,
     log: Logger,
 ) -> HostAndCorsFilter:
@@ -359,20 +361,20 @@ def create_tracer(config: Config, log: Logger) -> "GrpcTracer | None":
     )
 
 
-def _client_addresses(config: Config) -> list[tuple[ListenAddress, Protocols]]:
+def _client_addresses(config: Config) -> list[tuple[ListenAddress, ListenerProtocols]]:
     """Returns the client listen addresses, each with the protocols that it accepts."""
     if not config.listen_client_http_urls:
         return [
-            (address, Protocols.ALL)
+            (address, ListenerProtocols.ALL)
             for address in resolve_listen_addresses(config.listen_client_urls)
         ]
     return [
         *(
-            (address, Protocols.GRPC)
+            (address, ListenerProtocols.GRPC)
             for address in resolve_listen_addresses(config.listen_client_urls)
         ),
         *(
-            (address, Protocols.HTTP)
+            (address, ListenerProtocols.HTTP)
             for address in resolve_listen_addresses(config.listen_client_http_urls)
         ),
     ]
@@ -382,8 +384,8 @@ async def _serve_at(
     address: ListenAddress,
     server: Server,
     tls: TlsEndpoints,
-    protocols: Protocols,
-    fd_quota: Share,
+    protocols: ListenerProtocols,
+    fd_quota: FdQuota,
     sockets: Mapping[ListenAddress, socket] | None = None,
 ) -> None:
     secure, plain = tls.client_wrapper(address), address.is_plain
@@ -393,13 +395,13 @@ async def _serve_at(
         secure,
         plain=plain,
         protocols=protocols,
-        share=fd_quota,
+        fd_quota=fd_quota,
         bound=(sockets or {}).get(address),
     )
 
 
-def _server_limits(config: Config) -> Limits:
-    return Limits(
+def _server_limits(config: Config) -> ServerLimits:
+    return ServerLimits(
         max_message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
         # JSON makes a message at least a third longer.
         max_http1_body_bytes=2 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES),

@@ -36,9 +36,9 @@ from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.server.member import GRPC_OVERHEAD_BYTES, Member
-from rusd.wire.dispatcher import CallTracer, Turn
-from rusd.wire.inprocess import Loopback
-from rusd.wire.latency import Timer
+from rusd.wire.dispatcher import BatchDispatcher, CallTracer
+from rusd.wire.inprocess import InProcessChannel
+from rusd.wire.latency import LatencyRecorder
 from rusd.wire.service import StreamMethod, UnaryMethod
 
 
@@ -52,16 +52,16 @@ class Services:
         proposer, reads, replica = member.proposer, member.reads, member.replica
         keyspace, membership, headers = member.keyspace, member.membership, member.headers
         self._replica = replica
-        timer = Timer() if config.metrics == "extensive" else None
-        dispatcher = Turn((), standard_logger(log, "rusd.wire"), tracer, timer)
-        self.local_channel = Loopback(dispatcher, {})
+        timer = LatencyRecorder() if config.metrics == "extensive" else None
+        dispatcher = BatchDispatcher((), standard_logger(log, "rusd.wire"), tracer, timer)
+        self.local_channel = InProcessChannel(dispatcher, {})
         """The channel for calls to these services from within the process. Pass it to the `Server`,
         which registers the methods with it.
         """
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, dispatcher.flush)
         reads.on_released.append(dispatcher.flush)
         self.authenticator = authenticator = Authenticator(
-            member.authorizer, member.auth_applier, replica, dispatcher.add
+            member.authorizer, member.auth_applier, replica, dispatcher.requeue
         )
         self.kv = KVService(
             proposer,

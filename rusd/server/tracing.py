@@ -20,13 +20,13 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 import rusd
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import (
-    Call,
-    Named,
+    ClientIdentity,
     ObservedClient,
-    RequestHead,
+    RequestHeaders,
     ServerStream,
     StreamHandler,
     StreamMethod,
+    UnaryCall,
     UnaryMethod,
 )
 
@@ -93,13 +93,13 @@ class GrpcTracer:
             for method in methods
         ]
 
-    def trace_calls(self, path: bytes, calls: list[Call]) -> list[Call]:
+    def trace_calls(self, path: bytes, calls: list[UnaryCall]) -> list[UnaryCall]:
         """Starts spans for a batch of unary calls, and returns the calls.
 
         A sampled call gets a wrapped connection, which ends the span when the response is sent.
         """
         if not self._samples_root_spans:
-            last: RequestHead | None = None
+            last: RequestHeaders | None = None
             for _, _, head, _ in calls:  # a client's calls mostly share one set of headers
                 if head is not last:
                     last = head
@@ -109,7 +109,7 @@ class GrpcTracer:
                 return calls
         return [self._trace_call(path, call) for call in calls]
 
-    def _trace_call(self, path: bytes, call: Call) -> Call:
+    def _trace_call(self, path: bytes, call: UnaryCall) -> UnaryCall:
         connection, stream_id, head, message = call
         span = self._start_span(path, head, connection)
         if span is None:
@@ -122,7 +122,9 @@ class GrpcTracer:
             return method.open(stream)
         return _TracedStreamHandler(stream, span, method.open(_TracedStream(stream, span)))
 
-    def _start_span(self, path: bytes, head: RequestHead, connection: Named) -> Span | None:
+    def _start_span(
+        self, path: bytes, head: RequestHeaders, connection: ClientIdentity
+    ) -> Span | None:
         """Starts a span for a call; returns None if the call is not sampled."""
         parent = head.metadata.get(_TRACEPARENT_HEADER)
         if parent is None:
@@ -167,15 +169,15 @@ def _end_unary_span(span: Span, response: bytes | Status) -> None:
 class _TracedStream:
     """Wraps a server stream, and ends its span when the service finishes the stream."""
 
-    __slots__ = ("_span", "_stream", "connection", "head", "send", "send_alike")
+    __slots__ = ("_span", "_stream", "connection", "head", "send", "send_with_common_suffix")
 
     def __init__(self, stream: ServerStream, span: Span) -> None:
         self._stream, self._span = stream, span
         self.head, self.connection = stream.head, stream.connection
-        self.send, self.send_alike = stream.send, stream.send_alike
+        self.send, self.send_with_common_suffix = stream.send, stream.send_with_common_suffix
 
     def finish(self, status: Status | None = None) -> None:
-        if self.closed or self.ending is not None:
+        if self.closed or self.final_status is not None:
             return
         _end_span(self._span, *(status or (Code.OK,)))
         self._stream.finish(status)
@@ -185,8 +187,8 @@ class _TracedStream:
         return self._stream.closed
 
     @property
-    def ending(self) -> object | None:
-        return self._stream.ending
+    def final_status(self) -> object | None:
+        return self._stream.final_status
 
     @property
     def congested(self) -> bool:

@@ -33,7 +33,7 @@ from rocksdict import (
 
 from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, Backend
 from rusd.storage.datadir import current_database, make_directory, temporary_checkpoint_dir
-from rusd.wire.fd_budget import database_files
+from rusd.wire.fd_budget import max_database_files
 
 _MIB: Final = 1 << 20
 _BLOCK_CACHE_BYTES: Final = 32 * _MIB
@@ -111,7 +111,7 @@ class Engine:
         options.set_keep_log_file_num(2)
         options.set_max_log_file_size(8 * _MIB)
         options.set_stats_dump_period_sec(0)
-        options.set_max_open_files(database_files())
+        options.set_max_open_files(max_database_files())
         families = {
             name: _column_family_options(cache, arena_block_bytes)
             for name in (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
@@ -444,7 +444,7 @@ def _column_family_options(cache: Cache, arena_block_bytes: int = 0) -> Options:
     options.set_level_zero_file_num_compaction_trigger(_L0_COMPACTION_TRIGGER)
     options.set_max_compaction_bytes(25 * _SST_FILE_BYTES)  # RocksDB's default for this file size
     slowdown_trigger = max(
-        _MIN_L0_SLOWDOWN_TRIGGER, min(database_files() // 4, _MAX_L0_SLOWDOWN_TRIGGER)
+        _MIN_L0_SLOWDOWN_TRIGGER, min(max_database_files() // 4, _MAX_L0_SLOWDOWN_TRIGGER)
     )
     options.set_level_zero_slowdown_writes_trigger(slowdown_trigger)
     options.set_level_zero_stop_writes_trigger(2 * slowdown_trigger)

@@ -16,7 +16,7 @@ from rusd.tls.error_messages import describe_tls_error
 from rusd.tls.reload import FileReloader
 from rusd.tls.transport import TlsTransport
 from rusd.tls.verify import PeerCertVerifier
-from rusd.wire.round_robin import Rotation
+from rusd.wire.round_robin import RoundRobinScheduler
 
 _ProtocolFactory = Callable[[], asyncio.Protocol]
 
@@ -55,7 +55,7 @@ class TlsAcceptor:
         self._pending_handshakes: dict[TlsTransport, asyncio.TimerHandle] = {}
         # A signature takes up to a few milliseconds, and hundreds of clients may connect at the
         # same time.
-        self._scheduler = Rotation(self._wake)
+        self._scheduler = RoundRobinScheduler(self._wake)
         self._run_scheduled = False
         self._address_check_tasks = BackgroundTasks()
         self._suppressed_until: dict[str, float] = {}
@@ -79,7 +79,7 @@ class TlsAcceptor:
 
     def _run_scheduler(self) -> None:
         self._run_scheduled = False
-        self._scheduler.serve()
+        self._scheduler.run()
 
     def stop(self) -> None:
         """Aborts all pending handshakes."""

@@ -7,7 +7,7 @@ from rusd.tls.error_messages import describe_tls_error
 from rusd.tls.reload import FileReloader
 from rusd.tls.transport import TlsTransport
 from rusd.tls.verify import PeerCertVerifier
-from rusd.wire.address import connect, host_port, is_path
+from rusd.wire.address import connect, is_unix_socket_path, join_host_port
 
 
 class TlsDialer:
@@ -54,9 +54,9 @@ class TlsDialer:
                 handshake_result.set_result(error)
 
         context = self._contexts.get()
-        server_name = self._server_name or ("localhost" if is_path(host) else host)
+        server_name = self._server_name or ("localhost" if is_unix_socket_path(host) else host)
         address = address or host
-        target = host_port(address, port)
+        target = join_host_port(address, port)
         raw, transport = await connect(
             lambda: TlsTransport(context, lambda _: None, on_handshake_done, server_name),
             address,

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from rusd.config import Config
 from rusd.config.listen_addresses import ListenAddress
 from rusd.runtime.log import Logger
-from rusd.wire.listener import Wrap
+from rusd.wire.listener import TlsWrapper
 
 if TYPE_CHECKING:
     from rusd.tls.acceptor import TlsAcceptor
@@ -26,11 +26,11 @@ class TlsEndpoints(NamedTuple):
     dialer: "TlsDialer | None" = None
     expiry: "CertExpiryMonitor | None" = None
 
-    def client_wrapper(self, address: ListenAddress) -> Wrap | None:
+    def client_wrapper(self, address: ListenAddress) -> TlsWrapper | None:
         """Returns the TLS wrapper for a client listener, or None if `address` is plaintext."""
         return _wrapper_for(self.clients, address)
 
-    def peer_wrapper(self, address: ListenAddress, rejection: bytes) -> Wrap | None:
+    def peer_wrapper(self, address: ListenAddress, rejection: bytes) -> TlsWrapper | None:
         """Returns the TLS wrapper for a peer listener, or None if `address` is plaintext.
 
         `rejection` is sent to peers whose certificate is not accepted.
@@ -46,7 +46,7 @@ class TlsEndpoints(NamedTuple):
 
 def _wrapper_for(
     acceptor: "TlsAcceptor | None", address: ListenAddress, rejection: bytes = b""
-) -> Wrap | None:
+) -> TlsWrapper | None:
     if not address.is_secure:
         return None
     assert acceptor is not None, f"{address} would be served in plain text"

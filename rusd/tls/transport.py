@@ -15,7 +15,7 @@ from typing import Any, Final, cast
 
 from rusd.tls.error_messages import describe_tls_error
 from rusd.wire.address import remote_address
-from rusd.wire.round_robin import Rotation
+from rusd.wire.round_robin import RoundRobinScheduler
 
 _IO_CHUNK_BYTES: Final = 256 << 10
 
@@ -39,7 +39,7 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         on_connected: Callable[["TlsTransport"], None],
         on_handshake_done: Callable[["TlsTransport", Exception | None], None],
         server_hostname: str | None = None,
-        scheduler: Rotation | None = None,
+        scheduler: RoundRobinScheduler | None = None,
     ) -> None:
         """`on_connected` is called when TCP connects. `on_handshake_done` is called with None on
         success, or with the error after which the connection is closed.
@@ -107,9 +107,9 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
             if self._scheduler is None or self._scheduler.has_time():
                 self._continue_handshake()
             else:
-                self._scheduler.wait(self)
+                self._scheduler.enqueue(self)
 
-    def handle_next(self) -> bool:
+    def run_step(self) -> bool:
         """Continues the handshake. Implements `Schedulable`."""
         self._continue_handshake()
         return False

@@ -6,29 +6,29 @@ from collections.abc import Callable
 from typing import Any
 
 
-def is_path(host: str) -> bool:
+def is_unix_socket_path(host: str) -> bool:
     """Returns whether `host` is the path of a Unix socket."""
     return "/" in host
 
 
 async def connect(
-    make: Callable[[], Any], host: str, port: int, source: str = ""
+    protocol_factory: Callable[[], Any], host: str, port: int, source: str = ""
 ) -> tuple[Any, Any]:
     """Opens a TCP or Unix socket connection, and returns its transport and protocol.
 
     `source` is the local IP address to bind; if it is empty, the OS chooses one. Raises OSError.
     """
     loop = asyncio.get_running_loop()
-    if is_path(host):
-        return await loop.create_unix_connection(make, host)
+    if is_unix_socket_path(host):
+        return await loop.create_unix_connection(protocol_factory, host)
     return await loop.create_connection(
-        make, host, port, local_addr=(source, 0) if source else None
+        protocol_factory, host, port, local_addr=(source, 0) if source else None
     )
 
 
-def host_port(host: str, port: int) -> str:
+def join_host_port(host: str, port: int) -> str:
     """Formats an address as `host:port`, as `[host]:port` for IPv6, or as a Unix socket path."""
-    if is_path(host):
+    if is_unix_socket_path(host):
         return host
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
@@ -36,10 +36,10 @@ def host_port(host: str, port: int) -> str:
 def remote_address(transport: asyncio.BaseTransport) -> str:
     """Returns the address of the connection's remote end, or "" if it is unknown."""
     address = transport.get_extra_info("peername")
-    return host_port(*address[:2]) if isinstance(address, tuple) else str(address or "")
+    return join_host_port(*address[:2]) if isinstance(address, tuple) else str(address or "")
 
 
-def network(remote: str) -> str:
+def client_network(remote: str) -> str:
     """Returns the network that identifies a client, given its `remote_address`.
 
     This is the IPv4 address, or the /64 prefix of an IPv6 address, because one client can use any

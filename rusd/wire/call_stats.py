@@ -11,7 +11,7 @@ from typing import NamedTuple, Protocol
 from rusd.wire.grpc import Code
 
 
-class Tallied(Protocol):
+class CallStatsSource(Protocol):
     """A connection that contributes open calls and byte counts to `CallStats`."""
 
     @property
@@ -22,15 +22,15 @@ class Tallied(Protocol):
     def bytes_sent(self) -> int:
         """Total bytes sent in DATA frames on this connection."""
 
-    def add_open(self, counts: "Counts") -> None:
+    def count_open_calls(self, counts: "CallCounts") -> None:
         """Adds the open calls, and the messages of open streaming calls, to `counts`."""
 
 
-class Counts(NamedTuple):
+class CallCounts(NamedTuple):
     """A snapshot of the call and message counters, keyed by method path."""
 
     started: Counter[bytes]
-    ended: Counter[tuple[bytes, int]]
+    finished: Counter[tuple[bytes, int]]
     """Finished calls, keyed by method path and gRPC status code."""
     open: Counter[bytes]
     received: Counter[bytes]
@@ -38,7 +38,7 @@ class Counts(NamedTuple):
     sent: Counter[bytes]
 
 
-class Tally:
+class CallStats:
     """Cumulative gRPC call counters for all connections and for in-process calls."""
 
     def __init__(self) -> None:
@@ -48,7 +48,7 @@ class Tally:
         """Number of batches of unary calls dispatched, by method path."""
         self.failed: Counter[tuple[bytes, int]] = Counter()
         """Started calls that finished with an error, by method path and status code."""
-        self.inside: Counter[bytes] = Counter()
+        self.open_in_process: Counter[bytes] = Counter()
         """In-process calls that are still open, by method path."""
         self.received: Counter[bytes] = Counter()
         """Request messages of finished streaming calls, by method path."""
@@ -57,7 +57,7 @@ class Tally:
         """Bytes received in DATA frames on connections that have closed."""
         self.bytes_sent = 0
 
-    def ended(self, path: bytes, code: int, received: int = 0, sent: int = 0) -> None:
+    def record_finished(self, path: bytes, code: int, received: int = 0, sent: int = 0) -> None:
         """Records that a started call finished with the status `code`.
 
         `received` and `sent` are the message counts of a streaming call.
@@ -69,29 +69,31 @@ class Tally:
         if sent:
             self.sent[path] += sent
 
-    def gone(self, connection: Tallied) -> None:
+    def record_closed_connection(self, connection: CallStatsSource) -> None:
         """Adds a closed connection's byte counts to the totals. Its calls are already recorded."""
         self.bytes_received += connection.bytes_received
         self.bytes_sent += connection.bytes_sent
 
-    def counts(self, connections: Iterable[Tallied], waiting: Mapping[bytes, Sized]) -> Counts:
+    def counts(
+        self, connections: Iterable[CallStatsSource], queued: Mapping[bytes, Sized]
+    ) -> CallCounts:
         """Returns the current counters, including the open calls of `connections` and the calls in
         `queued`, which have not been dispatched yet.
         """
-        counts = Counts(
+        counts = CallCounts(
             self.started.copy(),
             Counter(self.failed),
-            self.inside.copy(),
+            self.open_in_process.copy(),
             self.received.copy(),
             self.sent.copy(),
         )
         for connection in connections:
-            connection.add_open(counts)
-        for path, calls in waiting.items():
+            connection.count_open_calls(counts)
+        for path, calls in queued.items():
             counts.started[path] += len(calls)
         failed: Counter[bytes] = Counter()
-        for (path, _), number in counts.ended.items():
-            failed[path] += number
-        for path, number in counts.started.items():
-            counts.ended[path, Code.OK] = number - failed[path] - counts.open[path]
+        for (path, _), count in counts.finished.items():
+            failed[path] += count
+        for path, count in counts.started.items():
+            counts.finished[path, Code.OK] = count - failed[path] - counts.open[path]
         return counts

@@ -33,7 +33,7 @@ class Status(NamedTuple):
     message: str = ""
 
 
-_UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
+_SECONDS_PER_UNIT: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
 
 
 def parse_timeout(value: bytes) -> float:
@@ -42,7 +42,7 @@ def parse_timeout(value: bytes) -> float:
     Raises ValueError if the value is malformed.
     """
     digits = value[:-1]
-    unit = _UNITS.get(value[-1:])
+    unit = _SECONDS_PER_UNIT.get(value[-1:])
     if unit is None or not 1 <= len(digits) <= 8 or not digits.isdigit():
         raise ValueError(f"malformed grpc-timeout: {value!r}")
     return int(digits) * unit

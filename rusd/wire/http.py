@@ -32,7 +32,7 @@ class HttpResponse(NamedTuple):
     headers: HeaderFields = ()
 
 
-class HttpListener(Protocol):
+class HttpStreamListener(Protocol):
     """Event loop callbacks for a handler that streams its HTTP response."""
 
     def closed(self) -> None:
@@ -51,14 +51,14 @@ class HttpExchange(Protocol):
 
     headers: list[tuple[str, str]]
     """Extra headers to add to the response."""
-    listener: HttpListener | None
+    listener: HttpStreamListener | None
     secure: bool
     """Whether the request arrived over TLS."""
     remote: str
     """The client's address and port, or "" if unknown."""
 
     @property
-    def answered(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether the response is complete or the client has disconnected."""
 
     @property

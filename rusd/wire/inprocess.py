@@ -9,22 +9,22 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, Protocol, TypeAlias
 
-from rusd.wire.call_stats import Tally
-from rusd.wire.dispatcher import Turn
+from rusd.wire.call_stats import CallStats
+from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import RequestHead, StreamHandler, StreamMethod
+from rusd.wire.service import RequestHeaders, StreamHandler, StreamMethod
 
 _DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-_NO_ANSWER: Final = Status(Code.INTERNAL, "the call finished without a response")
+_NO_RESPONSE: Final = Status(Code.INTERNAL, "the call finished without a response")
 
-Answered: TypeAlias = Callable[["bytes | Status"], None]
+ResponseCallback: TypeAlias = Callable[["bytes | Status"], None]
 """Callback that receives a unary call's response message or error status, exactly once."""
 
-_SHORTEST: Final = 0.0001
+_MIN_TIMEOUT_S: Final = 0.0001
 """No call completes faster than this, so a call with a shorter timeout is not dispatched."""
 
 
-class Origin:
+class InProcessPeer:
     """The identity of an in-process caller. Services use it in place of a connection."""
 
     __slots__ = ("common_name", "remote")
@@ -36,7 +36,7 @@ class Origin:
         """The caller's address and port, or "" if unknown."""
 
 
-class Receiver(Protocol):
+class ResponseObserver(Protocol):
     """Receives the response messages and final status of an in-process streaming call."""
 
     @property
@@ -52,82 +52,88 @@ class Receiver(Protocol):
         """Receives the call's final status, or None for OK. Not called after `cancel`."""
 
 
-class Handle(Protocol):
+class CallHandle(Protocol):
     """A handle for cancelling an in-flight in-process call."""
 
     def cancel(self) -> None:
         """Cancels the call. No response is delivered afterwards."""
 
 
-class Loopback:
+class InProcessChannel:
     """A gRPC channel to the server's own unary and streaming methods, without a socket."""
 
-    def __init__(self, turn: Turn, streams: Mapping[bytes, StreamMethod]) -> None:
-        self._turn, self._streams = turn, dict(streams)
-        self.rotation = turn.messages
+    def __init__(self, dispatcher: BatchDispatcher, streams: Mapping[bytes, StreamMethod]) -> None:
+        self._dispatcher, self._stream_methods = dispatcher, dict(streams)
+        self.scheduler = dispatcher.message_scheduler
         """Shares event loop time among callers that send many messages on a stream."""
 
     @property
-    def dispatcher(self) -> Turn:
+    def dispatcher(self) -> BatchDispatcher:
         """The dispatcher that handles this channel's unary calls."""
-        return self._turn
+        return self._dispatcher
 
     def register(self, streams: Iterable[StreamMethod]) -> None:
         """Adds streaming methods. Unary methods are registered with the dispatcher."""
-        self._streams.update({method.path.encode(): method for method in streams})
+        self._stream_methods.update({method.path.encode(): method for method in streams})
 
-    def knows(self, path: bytes) -> bool:
+    def has_method(self, path: bytes) -> bool:
         """Returns whether the server has a method with this path."""
-        return path in self._turn.batches or path in self._streams
+        return path in self._dispatcher.batches or path in self._stream_methods
 
     def call(
-        self, head: RequestHead, message: bytes, answered: Answered, origin: Origin | None = None
-    ) -> Handle:
+        self,
+        head: RequestHeaders,
+        message: bytes,
+        on_response: ResponseCallback,
+        origin: InProcessPeer | None = None,
+    ) -> CallHandle:
         """Calls the method `head.path` with one request, and passes the response to
         `on_response`.
         """
-        if head.path in self._streams:
-            stream = self.stream(head, _Once(answered), origin)
+        if head.path in self._stream_methods:
+            stream = self.stream(head, _UnaryObserver(on_response), origin)
             stream.message(message)
             stream.half_close()
             return stream
-        call = _Call(answered, origin, head.path, self._turn.tally)
+        call = _InProcessCall(on_response, origin, head.path, self._dispatcher.stats)
         if head.timeout is not None:
             call.expire_in(head.timeout)
-            if head.timeout < _SHORTEST:
+            if head.timeout < _MIN_TIMEOUT_S:
                 return call  # it expires before a service could handle it
-        self._turn.batches[head.path].append((call, 0, head, message))
-        self._turn.wake()
+        self._dispatcher.batches[head.path].append((call, 0, head, message))
+        self._dispatcher.wake()
         return call
 
-    async def in_turn(self, work: Callable[[], None]) -> None:
+    async def run_when_scheduled(self, work: Callable[[], None]) -> None:
         """Runs `work`, which sends stream messages, as soon as the scheduler has time for it."""
-        if self.rotation.has_time():
+        if self.scheduler.has_time():
             work()
             return
-        waiting = _Waiting(work)
-        self.rotation.wait(waiting)
-        await waiting.done
+        scheduled = _ScheduledWork(work)
+        self.scheduler.enqueue(scheduled)
+        await scheduled.done
 
     def stream(
-        self, head: RequestHead, receiver: Receiver, origin: Origin | None = None
-    ) -> LoopbackStream:
+        self, head: RequestHeaders, observer: ResponseObserver, origin: InProcessPeer | None = None
+    ) -> InProcessStream:
         """Starts a call to the streaming method `head.path`."""
-        turn, timer = self._turn, self._turn.timer
-        ended = None if timer is None else timer.began(head.path)
-        stream = LoopbackStream(head, receiver, origin or Origin(), turn.tally, ended)
-        stream.open(self._streams[head.path])
+        dispatcher, latency = self._dispatcher, self._dispatcher.latency
+        on_finished = None if latency is None else latency.time_stream(head.path)
+        stream = InProcessStream(
+            head, observer, origin or InProcessPeer(), dispatcher.stats, on_finished
+        )
+        stream.open(self._stream_methods[head.path])
         return stream
 
 
-class _Waiting:
+class _ScheduledWork:
     """A function queued in the round-robin scheduler. It is skipped if its task is cancelled."""
 
     def __init__(self, work: Callable[[], None]) -> None:
         self._work = work
         self.done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
-    def handle_next(self) -> bool:
+    def run_step(self) -> bool:
         if not self.done.done():
             try:
                 self._work()
@@ -138,32 +144,36 @@ class _Waiting:
         return False
 
 
-class _Call(Origin):
+class _InProcessCall(InProcessPeer):
     """An in-process unary call. The service responds to it as it would to a connection."""
 
-    __slots__ = ("_answered", "_path", "_tally", "_timer")
+    __slots__ = ("_deadline_timer", "_on_response", "_path", "_stats")
 
     def __init__(
-        self, answered: Answered, origin: Origin | None, path: bytes, tally: Tally
+        self,
+        on_response: ResponseCallback,
+        origin: InProcessPeer | None,
+        path: bytes,
+        stats: CallStats,
     ) -> None:
-        origin = origin or Origin()
+        origin = origin or InProcessPeer()
         super().__init__(origin.common_name, origin.remote)
-        self._path, self._tally = path, tally
-        tally.inside[path] += 1
-        self._answered: Answered | None = answered
-        self._timer: asyncio.TimerHandle | None = None
+        self._path, self._stats = path, stats
+        stats.open_in_process[path] += 1
+        self._on_response: ResponseCallback | None = on_response
+        self._deadline_timer: asyncio.TimerHandle | None = None
 
     def expire_in(self, seconds: float) -> None:
-        self._timer = asyncio.get_running_loop().call_later(seconds, self._expire)
+        self._deadline_timer = asyncio.get_running_loop().call_later(seconds, self._expire)
 
     def _expire(self) -> None:
         self._finish(_DEADLINE_EXCEEDED, Code.DEADLINE_EXCEEDED)
 
-    def may_make(self, _stream_id: int) -> bool:
+    def may_build_large_response(self, _stream_id: int) -> bool:
         return True  # an in-process caller applies no backpressure
 
-    def wants(self, _stream_id: int) -> bool:
-        return self._answered is not None
+    def is_awaiting(self, _stream_id: int) -> bool:
+        return self._on_response is not None
 
     def defer(self, _stream_id: int, again: Callable[[], None]) -> None:
         again()
@@ -175,71 +185,71 @@ class _Call(Origin):
         self._finish(status, status.code)
 
     def cancel(self) -> None:
-        if self._answered is not None:
-            self._answered = _forget
-            self._finish(_NO_ANSWER, Code.CANCELLED)
+        if self._on_response is not None:
+            self._on_response = _discard_response
+            self._finish(_NO_RESPONSE, Code.CANCELLED)
 
-    def _finish(self, answer: bytes | Status, code: int) -> None:
-        answered, self._answered = self._answered, None
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-        if answered is not None:
-            self._tally.inside[self._path] -= 1
-            self._tally.ended(self._path, code)
-            answered(answer)
+    def _finish(self, response: bytes | Status, code: int) -> None:
+        on_response, self._on_response = self._on_response, None
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
+            self._deadline_timer = None
+        if on_response is not None:
+            self._stats.open_in_process[self._path] -= 1
+            self._stats.record_finished(self._path, code)
+            on_response(response)
 
 
-def _forget(_: bytes | Status) -> None:
+def _discard_response(_: bytes | Status) -> None:
     pass
 
 
-class LoopbackStream:
+class InProcessStream:
     """An in-process streaming call: both the service's `ServerStream` and the caller's handle."""
 
     def __init__(
         self,
-        head: RequestHead,
-        receiver: Receiver,
-        origin: Origin,
-        tally: Tally,
-        ended: Callable[[], None] | None,
+        head: RequestHeaders,
+        observer: ResponseObserver,
+        origin: InProcessPeer,
+        stats: CallStats,
+        on_finished: Callable[[], None] | None,
     ) -> None:
         """`on_finished` is called when the call finishes, for any reason."""
         self.head = head
-        self._tally, self._ended = tally, ended
-        tally.started[head.path] += 1
-        tally.inside[head.path] += 1
-        self._received = self._sent = 0
+        self._stats, self._on_finished = stats, on_finished
+        stats.started[head.path] += 1
+        stats.open_in_process[head.path] += 1
+        self._messages_received = self._messages_sent = 0
         self.connection = origin
         self.closed = False
-        self.ending: Status | None = None
+        self.final_status: Status | None = None
         """The status with which the service finished the call, or None if it has not."""
-        self._receiver = receiver
+        self._observer = observer
         self._handler: StreamHandler | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._deadline_timer: asyncio.TimerHandle | None = None
 
     # --- the service's end -------------------------------------------------------------------
 
     def send(self, *parts: bytes) -> None:
         if not self.closed:
-            self._sent += 1
-            self._receiver.message(b"".join(parts))
+            self._messages_sent += 1
+            self._observer.message(b"".join(parts))
 
-    def send_alike(self, starts: Sequence[bytes], rest: bytes) -> None:
+    def send_with_common_suffix(self, prefixes: Sequence[bytes], suffix: bytes) -> None:
         """Sends one message per prefix, each followed by the same suffix."""
-        for start in starts:
-            self.send(start, rest)
+        for prefix in prefixes:
+            self.send(prefix, suffix)
 
     def finish(self, status: Status | None = None) -> None:
         if not self.closed:
-            self.ending, receiver = status or Status(Code.OK), self._receiver
-            self._close(self.ending.code)
-            receiver.finished(status)
+            self.final_status, observer = status or Status(Code.OK), self._observer
+            self._close(self.final_status.code)
+            observer.finished(status)
 
     @property
     def congested(self) -> bool:
-        return self._receiver.congested
+        return self._observer.congested
 
     # --- the caller's end --------------------------------------------------------------------
 
@@ -247,7 +257,7 @@ class LoopbackStream:
         """Starts the call and its deadline timer."""
         if self.head.timeout is not None:
             loop = asyncio.get_running_loop()
-            self._timer = loop.call_later(self.head.timeout, self._expire)
+            self._deadline_timer = loop.call_later(self.head.timeout, self._expire)
         handler = method.open(self)
         if not self.closed:
             self._handler = handler
@@ -255,7 +265,7 @@ class LoopbackStream:
     def message(self, data: bytes) -> None:
         """Sends one message to the service."""
         if self._handler is not None:
-            self._received += 1
+            self._messages_received += 1
             self._handler.message(data)
 
     def half_close(self) -> None:
@@ -263,16 +273,16 @@ class LoopbackStream:
         if self._handler is not None:
             self._handler.half_closed()
 
-    def drained(self) -> None:
+    def notify_writable(self) -> None:
         """Tells the service that the caller accepts messages again."""
         if self._handler is not None:
             self._handler.writable()
 
     def cancel(self) -> None:
         """Cancels the call, and calls the handler's `closed`."""
-        self._give_up(Code.CANCELLED)
+        self._abort(Code.CANCELLED)
 
-    def _give_up(self, code: int) -> None:
+    def _abort(self, code: int) -> None:
         handler = self._handler
         if not self.closed:
             self._close(code)
@@ -281,25 +291,27 @@ class LoopbackStream:
 
     def _expire(self) -> None:
         if not self.closed:
-            receiver = self._receiver
-            self._give_up(Code.DEADLINE_EXCEEDED)
-            receiver.finished(_DEADLINE_EXCEEDED)
+            observer = self._observer
+            self._abort(Code.DEADLINE_EXCEEDED)
+            observer.finished(_DEADLINE_EXCEEDED)
 
     def _close(self, code: int) -> None:
         self.closed = True
-        self._tally.inside[self.head.path] -= 1
-        self._tally.ended(self.head.path, code, self._received, self._sent)
+        self._stats.open_in_process[self.head.path] -= 1
+        self._stats.record_finished(
+            self.head.path, code, self._messages_received, self._messages_sent
+        )
         self._handler = None
         # The observer usually refers to this stream, so drop it to break the reference cycle.
-        self._receiver = _NO_RECEIVER
-        if self._ended is not None:
-            self._ended()
-        if self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
+        self._observer = _NULL_OBSERVER
+        if self._on_finished is not None:
+            self._on_finished()
+        if self._deadline_timer is not None:
+            self._deadline_timer.cancel()
+            self._deadline_timer = None
 
 
-class _NoReceiver:
+class _NullObserver:
     """A no-op observer that replaces the real one after a stream has closed."""
 
     congested = False
@@ -311,16 +323,16 @@ class _NoReceiver:
         pass
 
 
-_NO_RECEIVER: Final = _NoReceiver()
+_NULL_OBSERVER: Final = _NullObserver()
 
 
-class _Once:
+class _UnaryObserver:
     """Adapts a streaming call that returns a single message to a unary response callback."""
 
     congested = False
 
-    def __init__(self, answered: Answered) -> None:
-        self._answered = answered
+    def __init__(self, on_response: ResponseCallback) -> None:
+        self._on_response = on_response
         self._message: bytes | None = None
 
     def message(self, data: bytes, /) -> None:
@@ -328,6 +340,6 @@ class _Once:
 
     def finished(self, status: Status | None, /) -> None:
         if status is not None and status.code != Code.OK:
-            self._answered(status)
+            self._on_response(status)
         else:
-            self._answered(_NO_ANSWER if self._message is None else self._message)
+            self._on_response(_NO_RESPONSE if self._message is None else self._message)

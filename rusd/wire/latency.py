@@ -8,25 +8,39 @@ from time import monotonic
 from typing import Final
 
 from rusd.runtime.histogram import Histogram
-from rusd.wire.service import Call, Client, ObservedClient
+from rusd.wire.service import ObservedClient, UnaryCall, UnaryClient
 
-_BOUNDS: Final[Sequence[float]] = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)
+_BUCKET_BOUNDS_S: Final[Sequence[float]] = (
+    0.005,
+    0.01,
+    0.025,
+    0.05,
+    0.1,
+    0.25,
+    0.5,
+    1.0,
+    2.5,
+    5.0,
+    10.0,
+)
 
 
-class Timer:
+class LatencyRecorder:
     """Records gRPC call latencies in one histogram per method path."""
 
     def __init__(self) -> None:
-        self.seconds: defaultdict[bytes, Histogram] = defaultdict(lambda: Histogram(_BOUNDS))
+        self.histograms: defaultdict[bytes, Histogram] = defaultdict(
+            lambda: Histogram(_BUCKET_BOUNDS_S)
+        )
 
-    def time(self, path: bytes, calls: list[Call]) -> list[Call]:
+    def time_calls(self, path: bytes, calls: list[UnaryCall]) -> list[UnaryCall]:
         """Returns `calls` with each client wrapped so that its response records the latency."""
-        histogram, now = self.seconds[path], monotonic()
+        histogram, now = self.histograms[path], monotonic()
 
         def record_latency(_: object) -> None:
             histogram.observe(monotonic() - now)
 
-        timed: dict[Client, Client] = {}
+        timed: dict[UnaryClient, UnaryClient] = {}
         for connection, _, _, _ in calls:
             if connection not in timed:
                 timed[connection] = ObservedClient(connection, record_latency)
@@ -35,7 +49,7 @@ class Timer:
             for connection, stream, head, message in calls
         ]
 
-    def began(self, path: bytes) -> Callable[[], None]:
+    def time_stream(self, path: bytes) -> Callable[[], None]:
         """Starts timing a streaming call. Call the returned function when the call finishes."""
-        histogram, since = self.seconds[path], monotonic()
-        return lambda: histogram.observe(monotonic() - since)
+        histogram, started_at = self.histograms[path], monotonic()
+        return lambda: histogram.observe(monotonic() - started_at)

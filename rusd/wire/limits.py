@@ -7,7 +7,7 @@ MIB = 1024 * 1024
 
 
 @dataclass(frozen=True)
-class Limits:
+class ServerLimits:
     """Limits that apply to every client connection of a server. Sizes are in bytes, and times in
     seconds.
     """
@@ -20,7 +20,7 @@ class Limits:
     max_concurrent_streams: int = 2**32 - 1
     """Maximum open streams per connection (`--max-concurrent-streams`, with etcd's default)."""
 
-    stream_ceiling: int = 16384
+    hard_max_streams: int = 16384
     """Hard cap on open streams per connection, whatever the flag says. Each costs 1 KiB."""
 
     max_header_list_bytes: int = 16 * KIB
@@ -31,12 +31,12 @@ class Limits:
     max_continuations: int = 32
     """Maximum CONTINUATION frames per header block."""
 
-    max_partial_bytes: int = 256 * MIB
+    max_incomplete_message_bytes: int = 256 * MIB
     """Maximum bytes of incomplete request messages buffered per connection. This allows 4,000 calls
     that have each filled their stream window.
     """
 
-    max_held_bytes: int = 0
+    max_total_buffered_bytes: int = 0
     """Maximum memory that all connections together use for incomplete requests and unsent
     responses. Above it, the largest consumer is closed first. 0 means a quarter of the memory
     available to the process.
@@ -56,28 +56,28 @@ class Limits:
     stream_low_water: int = 256 * KIB
     """A congested stream becomes writable again when its unsent bytes fall to this level."""
 
-    stream_unread: int = 64 * KIB
+    max_stream_backlog_bytes: int = 64 * KIB
     """A stream's requests are not processed while it has more unsent response bytes than this, as
     in grpc-go. While the connection is over `max_queued_response_bytes`, any unsent byte pauses
     them.
     """
 
-    send_buffer_high: int = 2 * MIB
+    max_write_buffer_bytes: int = 2 * MIB
     """The server stops reading from a client when the transport's write buffer exceeds this, and
     resumes when most of it has drained.
     """
 
-    send_ahead: int = 1024 * KIB
+    max_send_bytes_per_iteration: int = 1024 * KIB
     """Maximum bytes of large responses passed to the transport per event loop iteration. The
     transport writes in order, so this bounds what a small response has to wait behind.
     """
 
-    max_waiting_replies: int = 64 * MIB
+    max_queued_response_bytes: int = 64 * MIB
     """New unary calls wait while a connection has more unsent response bytes than this. The largest
     response is not counted, so a single large range never blocks other calls.
     """
 
-    long_replies: int = 8
+    max_concurrent_large_responses: int = 8
     """Maximum large responses that services build concurrently per connection. Further calls are
     deferred.
     """
@@ -116,12 +116,12 @@ class Limits:
     max_ping_strikes: int = 2
     """Number of too-frequent pings tolerated before the connection is closed, as in grpc-go."""
 
-    control_burst: int = 1000
+    control_frame_burst: int = 1000
     """Maximum SETTINGS, PING, PRIORITY and empty DATA frames that a client may send in a burst
     between two responses.
     """
 
-    control_rate: float = 100.0
+    control_frames_per_second: float = 100.0
     """Control frames per second that a client may send after exhausting `control_frame_burst`."""
 
     max_http1_head_bytes: int = 16 * KIB
@@ -131,6 +131,6 @@ class Limits:
     """Maximum size of a plain HTTP request body."""
 
     @property
-    def streams(self) -> int:
+    def max_open_streams(self) -> int:
         """The effective limit on open streams per connection."""
-        return min(self.max_concurrent_streams, self.stream_ceiling)
+        return min(self.max_concurrent_streams, self.hard_max_streams)

@@ -13,24 +13,24 @@ from time import monotonic
 from typing import Any, Final, cast
 
 from rusd.runtime.syscalls import restore_socket_mode
-from rusd.wire.address import host_port, is_path
+from rusd.wire.address import is_unix_socket_path, join_host_port
 
-Factory = Callable[[], asyncio.Protocol]
-Wrap = Callable[[Factory], Factory]
+ProtocolFactory = Callable[[], asyncio.Protocol]
+TlsWrapper = Callable[[ProtocolFactory], ProtocolFactory]
 """Wraps a protocol factory in TLS. Its protocols are connected after the handshake."""
 
-_QUEUED: Final = 1024
+_LISTEN_BACKLOG: Final = 1024
 """Maximum connections that the kernel queues until they are accepted."""
-_PAUSE: Final = 0.1
+_FD_POLL_INTERVAL_S: Final = 0.1
 """How often a paused listener checks whether file descriptors are available again."""
-_TLS_HANDSHAKE: Final = 0x16
+_TLS_HANDSHAKE_RECORD_TYPE: Final = 0x16
 """The first byte of a TLS connection: the record type (RFC 8446, section 5.1)."""
-_KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 30, "TCP_KEEPCNT": 9}
+_TCP_KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 30, "TCP_KEEPCNT": 9}
 """etcd's TCP keepalive settings (seconds, seconds, probe count). They free the descriptor of a
 client whose machine has vanished after five minutes.
 """
 
-_KEEPS_PATH: Final[dict[str, Any]] = (
+_KEEP_SOCKET_FILE_OPTIONS: Final[dict[str, Any]] = (
     {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
 )
 """Since Python 3.13, asyncio unlinks a Unix socket when its server closes, which would break
@@ -39,17 +39,17 @@ pausing.
 
 
 @dataclass(slots=True, eq=False)
-class Share:
+class FdQuota:
     """The range of file descriptors available to the connections of a group of listeners."""
 
-    below: int = sys.maxsize
+    fd_ceiling: int = sys.maxsize
     """Connections are accepted only while new descriptors are numbered below this. The kernel
     assigns the lowest free number, so the numbers from here to the process's limit stay free for
     other uses.
     """
-    on_full: Callable[[], None] = lambda: None
+    on_exhausted: Callable[[], None] = lambda: None
     """Called when a listener pauses because the quota is exhausted."""
-    full_seconds: float = 0.0
+    paused_seconds: float = 0.0
     """Total time for which listeners were paused because the quota was exhausted."""
 
 
@@ -60,8 +60,8 @@ class Listener:
         self,
         host: str,
         port: int,
-        make: Factory,
-        share: Share | None = None,
+        protocol_factory: ProtocolFactory,
+        fd_quota: FdQuota | None = None,
         bound: socket.socket | None = None,
     ) -> None:
         """Binds `host`, which is an IP address or a Unix socket path. Port 0 picks a free port.
@@ -69,25 +69,25 @@ class Listener:
         If `bound` is given, it must already listen on that address, and is duplicated instead.
         Raises OSError if the address cannot be bound.
         """
-        self._make = make
-        self._share = share or Share()
-        self._path = host if is_path(host) else ""
-        bind = partial(_bound_to_path, host) if self._path else partial(bind_tcp, host, port)
+        self._protocol_factory = protocol_factory
+        self._fd_quota = fd_quota or FdQuota()
+        self._unix_path = host if is_unix_socket_path(host) else ""
+        bind = partial(_bind_unix, host) if self._unix_path else partial(bind_tcp, host, port)
         self._socket = bind() if bound is None else bound.dup()
         """The listening socket. The event loop gets duplicates, and this one stays open so that
         connections queue up while accepting is paused.
         """
         self._server: asyncio.Server | None = None
-        self._resuming: asyncio.Task[None] | None = None
-        self._timer: asyncio.Handle | None = None
+        self._resume_task: asyncio.Task[None] | None = None
+        self._pause_timer: asyncio.Handle | None = None
         """Set while accepting is paused or about to be paused."""
-        self._full_since = 0.0
+        self._paused_since = 0.0
 
     @property
     def address(self) -> tuple[str, int]:
         """The bound host and port, or the path and 0 for a Unix socket."""
-        if self._path:
-            return self._path, 0
+        if self._unix_path:
+            return self._unix_path, 0
         host, port = self._socket.getsockname()[:2]
         return host, port
 
@@ -96,36 +96,36 @@ class Listener:
         loop = asyncio.get_running_loop()
         # asyncio's own loop accepts up to `backlog` connections before it does anything else.
         server: asyncio.Server
-        if self._path:
+        if self._unix_path:
             server = await loop.create_unix_server(
-                self._arrived, sock=self._socket.dup(), backlog=1, **_KEEPS_PATH
+                self._on_accept, sock=self._socket.dup(), backlog=1, **_KEEP_SOCKET_FILE_OPTIONS
             )
         else:
-            server = await loop.create_server(self._arrived, sock=self._socket.dup(), backlog=1)
+            server = await loop.create_server(self._on_accept, sock=self._socket.dup(), backlog=1)
         if self._socket.fileno() < 0:
             server.close()
             return
-        self._socket.listen(_QUEUED)
+        self._socket.listen(_LISTEN_BACKLOG)
         self._server = server
 
     def close(self) -> None:
         """Stops accepting connections. Established connections stay open."""
-        if self._path and self._socket.fileno() >= 0:
+        if self._unix_path and self._socket.fileno() >= 0:
             with suppress(OSError):
-                os.unlink(self._path)
+                os.unlink(self._unix_path)
         self._socket.close()
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._pause_timer is not None:
+            self._pause_timer.cancel()
         if self._server is not None:
             self._server.close()
 
-    def _arrived(self) -> asyncio.Protocol:
-        if self._timer is None and not self._are_free(1):
+    def _on_accept(self) -> asyncio.Protocol:
+        if self._pause_timer is None and not self._has_free_fds(1):
             # Pause in a later callback, because the event loop is still using the socket.
-            self._timer = asyncio.get_running_loop().call_soon(self._pause)
-        return self._make()
+            self._pause_timer = asyncio.get_running_loop().call_soon(self._pause)
+        return self._protocol_factory()
 
-    def _are_free(self, count: int) -> bool:
+    def _has_free_fds(self, count: int) -> bool:
         """Returns whether `count` more file descriptors fit in the quota."""
         probes: list[int] = []
         try:
@@ -136,34 +136,36 @@ class Listener:
         finally:
             for probe in probes:
                 os.close(probe)
-        return probes[-1] < self._share.below
+        return probes[-1] < self._fd_quota.fd_ceiling
 
     def _pause(self) -> None:
         if self._server is not None:
             self._server.close()
             self._server = None
-        self._full_since = monotonic()
-        self._share.on_full()
-        self._look_later()
+        self._paused_since = monotonic()
+        self._fd_quota.on_exhausted()
+        self._schedule_poll()
 
-    def _look_later(self) -> None:
-        self._timer = asyncio.get_running_loop().call_later(_PAUSE, self._look)
+    def _schedule_poll(self) -> None:
+        self._pause_timer = asyncio.get_running_loop().call_later(
+            _FD_POLL_INTERVAL_S, self._poll_free_fds
+        )
 
-    def _look(self) -> None:
+    def _poll_free_fds(self) -> None:
         now = monotonic()
-        self._share.full_seconds += now - self._full_since
-        self._full_since = now
-        if self._are_free(2):  # one is for the loop's duplicate
-            self._resuming = asyncio.get_running_loop().create_task(self._resume())
+        self._fd_quota.paused_seconds += now - self._paused_since
+        self._paused_since = now
+        if self._has_free_fds(2):  # one is for the loop's duplicate
+            self._resume_task = asyncio.get_running_loop().create_task(self._resume())
         else:
-            self._look_later()
+            self._schedule_poll()
 
     async def _resume(self) -> None:
-        self._timer = None
+        self._pause_timer = None
         try:
             await self.start()
         except OSError:  # the last descriptors were taken in the meantime
-            self._look_later()
+            self._schedule_poll()
 
 
 def bind_tcp(host: str, port: int) -> socket.socket:
@@ -177,19 +179,19 @@ def bind_tcp(host: str, port: int) -> socket.socket:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         # Accepted connections inherit the keep-alive options from the listening socket.
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
-        for name, value in _KEEPALIVE.items():
+        for name, value in _TCP_KEEPALIVE_OPTIONS.items():
             if hasattr(socket, name):  # not every system has all of them
                 listening.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         listening.bind((host, port))
-        listening.listen(_QUEUED)
+        listening.listen(_LISTEN_BACKLOG)
     except OSError as error:
         listening.close()
-        text = f"listen tcp {host_port(host, port)}: {error.strerror or error}"
+        text = f"listen tcp {join_host_port(host, port)}: {error.strerror or error}"
         raise OSError(error.errno, text) from None
     return listening
 
 
-def _bound_to_path(path: str) -> socket.socket:
+def _bind_unix(path: str) -> socket.socket:
     """Returns a listening Unix socket. Raises OSError with the path in its message.
 
     A stale socket file left by a killed process is replaced, but one that is in use is not.
@@ -203,7 +205,7 @@ def _bound_to_path(path: str) -> socket.socket:
                 os.unlink(path)
         listening.bind(path)
         restore_socket_mode(path)
-        listening.listen(_QUEUED)
+        listening.listen(_LISTEN_BACKLOG)
     except OSError as error:
         listening.close()
         text = f"listen unix {path}: {error.strerror or error}"
@@ -211,33 +213,41 @@ def _bound_to_path(path: str) -> socket.socket:
     return listening
 
 
-def accepting(make: Factory, secure: Wrap | None, plain: bool, seconds: float) -> Factory:
+def with_optional_tls(
+    protocol_factory: ProtocolFactory, secure: TlsWrapper | None, plain: bool, timeout: float
+) -> ProtocolFactory:
     """Returns the protocol factory for a listener, wrapped in TLS if `secure` is given.
 
     If `plain` is also true, both TLS and plaintext are accepted. The first byte decides, and must
     arrive within `timeout` seconds.
     """
     if secure is None:
-        return make
-    secured = secure(make)
-    return (lambda: _Unknown(make, secured, seconds)) if plain else secured
+        return protocol_factory
+    tls_factory = secure(protocol_factory)
+    return (lambda: _TlsSniffer(protocol_factory, tls_factory, timeout)) if plain else tls_factory
 
 
-class _Unknown(asyncio.Protocol):
+class _TlsSniffer(asyncio.Protocol):
     """Waits for a connection's first byte to choose between TLS and plaintext."""
 
-    def __init__(self, plain: Factory, secured: Factory, seconds: float) -> None:
-        self._plain, self._secured, self._seconds = plain, secured, seconds
+    def __init__(
+        self, plain: ProtocolFactory, tls_factory: ProtocolFactory, timeout: float
+    ) -> None:
+        self._plaintext_factory, self._tls_factory, self._timeout_s = plain, tls_factory, timeout
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have the methods of asyncio.Transport without being one.
         self._transport = cast(asyncio.Transport, transport)
         loop = asyncio.get_running_loop()
-        self._timer = loop.call_later(self._seconds, self._transport.abort)
+        self._timer = loop.call_later(self._timeout_s, self._transport.abort)
 
     def data_received(self, data: bytes) -> None:
         self._timer.cancel()
-        protocol = self._secured() if data[0] == _TLS_HANDSHAKE else self._plain()
+        protocol = (
+            self._tls_factory()
+            if data[0] == _TLS_HANDSHAKE_RECORD_TYPE
+            else self._plaintext_factory()
+        )
         self._transport.set_protocol(protocol)
         protocol.connection_made(self._transport)
         protocol.data_received(data)

@@ -8,15 +8,15 @@ import logging
 from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
-_LOOKS: Final = 16
+_CHECKS_PER_LIMIT: Final = 16
 """Usage is measured each time connections have added 1/16 of the limit."""
 
 
-class Holder(Protocol):
+class MemoryConsumer(Protocol):
     """A client connection whose buffers count towards the memory limit."""
 
     @property
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """Approximate bytes of memory that the connection uses."""
 
     @property
@@ -27,35 +27,42 @@ class Holder(Protocol):
         """Closes the connection immediately and frees its buffers."""
 
 
-class Memory:
+class MemoryLimiter:
     """Enforces one memory limit, in bytes, across a set of connections."""
 
     def __init__(
-        self, most: int, connections: Callable[[], Iterable[Holder]], log: logging.Logger
+        self,
+        max_bytes: int,
+        connections: Callable[[], Iterable[MemoryConsumer]],
+        log: logging.Logger,
     ) -> None:
-        self._most, self._connections, self._log = most, connections, log
+        self._max_bytes, self._connections, self._log = max_bytes, connections, log
         self._loop = asyncio.get_running_loop()
-        self._taken = 0
+        self._bytes_since_check = 0
 
-    def take(self, size: int) -> None:
+    def record_buffered(self, size: int) -> None:
         """Records that a connection has buffered `size` more bytes, possibly only briefly."""
-        before, self._taken = self._taken, self._taken + size
-        if before * _LOOKS < self._most <= self._taken * _LOOKS:
-            self._loop.call_soon(self.look)
+        before, self._bytes_since_check = self._bytes_since_check, self._bytes_since_check + size
+        if (
+            before * _CHECKS_PER_LIMIT
+            < self._max_bytes
+            <= self._bytes_since_check * _CHECKS_PER_LIMIT
+        ):
+            self._loop.call_soon(self.enforce)
 
-    def look(self) -> None:
+    def enforce(self) -> None:
         """Closes the connections that use the most memory until the total is within the limit."""
-        self._taken = 0
-        sizes = [(each.held, each) for each in self._connections()]
+        self._bytes_since_check = 0
+        sizes = [(each.buffered_bytes, each) for each in self._connections()]
         total = sum(size for size, _ in sizes)
-        if total <= self._most:
+        if total <= self._max_bytes:
             return
         for size, connection in sorted(sizes, key=lambda each: each[0], reverse=True):
-            extra = {"peer": connection.peer, "bytes": size, "all": total, "limit": self._most}
+            extra = {"peer": connection.peer, "bytes": size, "all": total, "limit": self._max_bytes}
             self._log.warning(
                 "client connections exceed the memory limit; closing the largest one", extra=extra
             )
             connection.abort()
             total -= size
-            if total <= self._most:
+            if total <= self._max_bytes:
                 return

@@ -11,30 +11,30 @@ from typing import Final, cast
 
 from rusd.runtime import syscalls
 from rusd.wire.address import remote_address
-from rusd.wire.call_stats import Counts
-from rusd.wire.dispatcher import Turn
+from rusd.wire.call_stats import CallCounts
+from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.http import HttpHandler
 from rusd.wire.http1.connection import Http1Connection
-from rusd.wire.http2.connection import Connection
+from rusd.wire.http2.connection import Http2Connection
 from rusd.wire.http2.frames import PREFACE
-from rusd.wire.http2.http_exchange import plain_method
+from rusd.wire.http2.http_exchange import plain_http_method
 from rusd.wire.http2.router import Router
-from rusd.wire.inprocess import Loopback
-from rusd.wire.limits import Limits
-from rusd.wire.listener import Factory, Listener, Share, Wrap, accepting
-from rusd.wire.memory_limit import Memory
+from rusd.wire.inprocess import InProcessChannel
+from rusd.wire.limits import ServerLimits
+from rusd.wire.listener import FdQuota, Listener, ProtocolFactory, TlsWrapper, with_optional_tls
+from rusd.wire.memory_limit import MemoryLimiter
 from rusd.wire.service import StreamMethod, UnaryMethod
-from rusd.wire.transport import LINGER
+from rusd.wire.transport import LINGER_S
 
-__all__ = ["Limits", "Server"]
+__all__ = ["Server", "ServerLimits"]
 
-_NEVER: Final = float("inf")
-_DEADLINE_GRAIN: Final = 0.02
+_NO_DEADLINE: Final = float("inf")
+_DEADLINE_RESOLUTION_S: Final = 0.02
 
-_Any = Connection | Http1Connection
+_AnyConnection = Http2Connection | Http1Connection
 
 
-class Protocols(Flag):
+class ListenerProtocols(Flag):
     """The protocols that a listener accepts."""
 
     GRPC = auto()
@@ -49,54 +49,54 @@ class Server:
         self,
         methods: Sequence[UnaryMethod | StreamMethod],
         http: HttpHandler,
-        limits: Limits,
+        limits: ServerLimits,
         log: logging.Logger,
-        loopback: Loopback | None = None,
+        in_process: InProcessChannel | None = None,
     ) -> None:
         """Pass `in_process` if the services were constructed with an in-process channel or its
         dispatcher. `methods` are registered with both.
         """
         self.limits = limits
         self.log = log
-        self.http = http
-        self.loopback = loopback or Loopback(Turn((), log), {})
-        self.turn = self.loopback.dispatcher
-        self.turn.register([m for m in methods if isinstance(m, UnaryMethod)])
+        self.http_handler = http
+        self.in_process = in_process or InProcessChannel(BatchDispatcher((), log), {})
+        self.dispatcher = self.in_process.dispatcher
+        self.dispatcher.register([m for m in methods if isinstance(m, UnaryMethod)])
         streams = [m for m in methods if isinstance(m, StreamMethod)]
-        self.loopback.register(streams)
+        self.in_process.register(streams)
         # As in etcd, clients with TLS may use HTTP/2 for plain requests too.
-        plain = plain_method(http)
-        self.router = Router(self.turn.batches, streams, limits)
-        self.routers = {
-            Protocols.ALL: Router(self.turn.batches, streams, limits, plain),
-            Protocols.GRPC: self.router,
-            Protocols.HTTP: Router({}, (), limits, plain),
+        plain = plain_http_method(http)
+        self.grpc_router = Router(self.dispatcher.batches, streams, limits)
+        self.tls_routers = {
+            ListenerProtocols.ALL: Router(self.dispatcher.batches, streams, limits, plain),
+            ListenerProtocols.GRPC: self.grpc_router,
+            ListenerProtocols.HTTP: Router({}, (), limits, plain),
         }
         """Routers for HTTP/2 over TLS, keyed by the protocols that the listener accepts."""
         self._loop = asyncio.get_running_loop()
         self._listeners: list[Listener] = []
-        self._arrivals: set[_Arrival] = set()
-        self._connections: set[_Any] = set()
-        most = limits.max_held_bytes or syscalls.memory_limit_bytes() // 4
-        self._memory = Memory(most, lambda: self._connections, log)
-        self.holds = self._memory.take
+        self._sniffers: set[_ProtocolSniffer] = set()
+        self._connections: set[_AnyConnection] = set()
+        max_bytes = limits.max_total_buffered_bytes or syscalls.memory_limit_bytes() // 4
+        self._memory_limiter = MemoryLimiter(max_bytes, lambda: self._connections, log)
+        self.on_buffered = self._memory_limiter.record_buffered
         """Callback through which connections report newly buffered bytes to the memory limiter."""
-        self._empty = asyncio.Event()
-        self._empty.set()
-        self._next_deadline = _NEVER
+        self._all_closed = asyncio.Event()
+        self._all_closed.set()
+        self._next_deadline = _NO_DEADLINE
         self._deadline_timer: asyncio.TimerHandle | None = None
         self._check_timer: asyncio.TimerHandle | None = None
-        self._checked = _NEVER
+        self._last_check_at = _NO_DEADLINE
 
     async def listen(
         self,
         host: str,
         port: int,
-        secure: Wrap | None = None,
+        secure: TlsWrapper | None = None,
         *,
         plain: bool = False,
-        protocols: Protocols = Protocols.ALL,
-        share: Share | None = None,
+        protocols: ListenerProtocols = ListenerProtocols.ALL,
+        fd_quota: FdQuota | None = None,
         bound: socket | None = None,
     ) -> None:
         """Starts listening on an address. Port 0 picks a free port.
@@ -104,13 +104,17 @@ class Server:
         With `secure`, connections must use TLS, unless `plain` also allows plaintext. `bound` is an
         already listening socket to use. Raises OSError if the address cannot be bound.
         """
-        make: Factory = partial(_Arrival, self, protocols)
-        make = accepting(make, secure, plain, self.limits.handshake_timeout)
-        listener = Listener(host, port, make, share, bound)
+        protocol_factory: ProtocolFactory = partial(_ProtocolSniffer, self, protocols)
+        protocol_factory = with_optional_tls(
+            protocol_factory, secure, plain, self.limits.handshake_timeout
+        )
+        listener = Listener(host, port, protocol_factory, fd_quota, bound)
         await listener.start()
         self._listeners.append(listener)
         if self._check_timer is None:
-            self._check_timer = self._loop.call_later(self.limits.check_interval, self._check)
+            self._check_timer = self._loop.call_later(
+                self.limits.check_interval, self._check_timeouts
+            )
 
     @property
     def addresses(self) -> list[tuple[str, int]]:
@@ -118,35 +122,35 @@ class Server:
         return [listener.address for listener in self._listeners]
 
     @property
-    def connections(self) -> list[Connection]:
+    def connections(self) -> list[Http2Connection]:
         """The open HTTP/2 connections."""
-        return [each for each in self._connections if isinstance(each, Connection)]
+        return [each for each in self._connections if isinstance(each, Http2Connection)]
 
     @property
     def bytes_received(self) -> int:
         """Total bytes received in DATA frames, on open and closed connections."""
-        here = sum(connection.bytes_received for connection in self.connections)
-        return self.turn.tally.bytes_received + here
+        on_open_connections = sum(connection.bytes_received for connection in self.connections)
+        return self.dispatcher.stats.bytes_received + on_open_connections
 
     @property
     def bytes_sent(self) -> int:
         """Total bytes sent in DATA frames, on open and closed connections."""
-        here = sum(connection.bytes_sent for connection in self.connections)
-        return self.turn.tally.bytes_sent + here
+        on_open_connections = sum(connection.bytes_sent for connection in self.connections)
+        return self.dispatcher.stats.bytes_sent + on_open_connections
 
-    def counts(self) -> Counts:
+    def counts(self) -> CallCounts:
         """Returns the call counters, including calls that are queued for dispatch."""
-        return self.turn.tally.counts(self.connections, self.turn.batches)
+        return self.dispatcher.stats.counts(self.connections, self.dispatcher.batches)
 
-    def send_away(self) -> None:
+    def send_goaway(self) -> None:
         """Stops listening and sends GOAWAY, so that clients move to other members.
 
         New streaming calls are rejected from now on. Unary calls are still served.
         """
         for listener in self._listeners:
             listener.close()
-        for arrival in list(self._arrivals):
-            arrival.abort()
+        for sniffer in list(self._sniffers):
+            sniffer.abort()
         for connection in list(self._connections):
             connection.drain()
 
@@ -154,9 +158,9 @@ class Server:
         """Shuts down gracefully: sends GOAWAY, waits up to `timeout` seconds for open calls, then
         closes.
         """
-        self.send_away()
+        self.send_goaway()
         try:
-            await asyncio.wait_for(self._empty.wait(), timeout)
+            await asyncio.wait_for(self._all_closed.wait(), timeout)
         except TimeoutError:
             self.log.info("closing connections with open calls")
         await self.close()
@@ -165,12 +169,12 @@ class Server:
         """Stops listening and closes every connection, dropping open calls."""
         for listener in self._listeners:
             listener.close()
-        for arrival in list(self._arrivals):
-            arrival.abort()
+        for sniffer in list(self._sniffers):
+            sniffer.abort()
         for connection in list(self._connections):
             connection.close()
         try:
-            await asyncio.wait_for(self._empty.wait(), 2 * LINGER)
+            await asyncio.wait_for(self._all_closed.wait(), 2 * LINGER_S)
         except TimeoutError:
             for connection in list(self._connections):
                 connection.abort()
@@ -181,26 +185,26 @@ class Server:
 
     # --- called by connections ---------------------------------------------------------------
 
-    def arrived(self, arrival: "_Arrival") -> None:
+    def add_sniffer(self, sniffer: "_ProtocolSniffer") -> None:
         """Tracks a new connection whose protocol has not been detected yet."""
-        self._arrivals.add(arrival)
+        self._sniffers.add(sniffer)
 
-    def departed(self, arrival: "_Arrival") -> None:
+    def remove_sniffer(self, sniffer: "_ProtocolSniffer") -> None:
         """Stops tracking a connection whose protocol was detected, or that has closed."""
-        self._arrivals.discard(arrival)
+        self._sniffers.discard(sniffer)
 
-    def joined(self, connection: _Any) -> None:
+    def add_connection(self, connection: _AnyConnection) -> None:
         """Registers a connection whose protocol has been detected."""
         self._connections.add(connection)
-        self._empty.clear()
+        self._all_closed.clear()
 
-    def left(self, connection: _Any) -> None:
+    def remove_connection(self, connection: _AnyConnection) -> None:
         """Unregisters a closed connection."""
         self._connections.discard(connection)
         if not self._connections:
-            self._empty.set()
+            self._all_closed.set()
 
-    def expect(self, deadline: float) -> None:
+    def schedule_expiry(self, deadline: float) -> None:
         """Schedules a check for expired calls at `deadline` (monotonic seconds).
 
         One timer serves all calls, and it is not rescheduled when a call completes.
@@ -209,101 +213,107 @@ class Server:
             self._next_deadline = deadline
             if self._deadline_timer is not None:
                 self._deadline_timer.cancel()
-            delay = max(deadline - monotonic(), _DEADLINE_GRAIN)
-            self._deadline_timer = self._loop.call_later(delay, self._expire)
+            delay = max(deadline - monotonic(), _DEADLINE_RESOLUTION_S)
+            self._deadline_timer = self._loop.call_later(delay, self._expire_calls)
 
-    def _expire(self) -> None:
+    def _expire_calls(self) -> None:
         self._deadline_timer = None
-        self._next_deadline = _NEVER
+        self._next_deadline = _NO_DEADLINE
         now = monotonic()
         for connection in self.connections:
             calls = connection.calls
             if calls.next_deadline <= now:
                 calls.expire(now)
-            elif calls.next_deadline < _NEVER:
-                self.expect(calls.next_deadline)
+            elif calls.next_deadline < _NO_DEADLINE:
+                self.schedule_expiry(calls.next_deadline)
 
-    def _check(self) -> None:
+    def _check_timeouts(self) -> None:
         now = monotonic()
-        late = now - self._checked > 2 * self.limits.check_interval
-        self._checked = _NEVER if late else now
+        late = now - self._last_check_at > 2 * self.limits.check_interval
+        self._last_check_at = _NO_DEADLINE if late else now
         if late:
             # The process was suspended or the event loop was blocked. Data that clients sent
             # meanwhile is still unread, so they only appear idle. Skip this check.
-            self._check_timer = self._loop.call_later(self.limits.check_interval, self._check)
+            self._check_timer = self._loop.call_later(
+                self.limits.check_interval, self._check_timeouts
+            )
             return
-        self._memory.look()
-        for arrival in list(self._arrivals):
-            arrival.check(now)
+        self._memory_limiter.enforce()
+        for sniffer in list(self._sniffers):
+            sniffer.check_timeouts(now)
         for connection in list(self._connections):
-            connection.check(now)
-        self._check_timer = self._loop.call_later(self.limits.check_interval, self._check)
+            connection.check_timeouts(now)
+        self._check_timer = self._loop.call_later(self.limits.check_interval, self._check_timeouts)
 
 
-class _Arrival(asyncio.Protocol):
+class _ProtocolSniffer(asyncio.Protocol):
     """Reads a new connection's first bytes to choose between HTTP/2 and HTTP/1.1."""
 
-    def __init__(self, server: Server, protocols: Protocols) -> None:
+    def __init__(self, server: Server, protocols: ListenerProtocols) -> None:
         self._server, self._protocols = server, protocols
         self._transport: asyncio.Transport | None = None
         self._data = b""
-        self._waits = False
+        self._is_queued = False
         """Whether the protocol is detected, but the switch to it is waiting in the scheduler."""
-        self._since = monotonic()
+        self._accepted_at = monotonic()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have the methods of asyncio.Transport without being one.
         self._transport = cast(asyncio.Transport, transport)
-        self._server.arrived(self)
+        self._server.add_sniffer(self)
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self._transport = None
-        self._server.departed(self)
+        self._server.remove_sniffer(self)
 
     def data_received(self, data: bytes) -> None:
         self._data += data
-        if self._waits or (len(self._data) < len(PREFACE) and PREFACE.startswith(self._data)):
+        if self._is_queued or (len(self._data) < len(PREFACE) and PREFACE.startswith(self._data)):
             return
-        frames = self._server.turn.frames
+        frames = self._server.dispatcher.frame_scheduler
         if frames.has_time():
-            self.handle_next()
+            self.run_step()
         elif self._transport is not None:
-            self._waits = True
+            self._is_queued = True
             self._transport.pause_reading()
-            frames.wait(self)
+            frames.enqueue(self)
 
-    def handle_next(self) -> bool:
+    def run_step(self) -> bool:
         """Switches the transport to the detected protocol. Implements `Schedulable`."""
         server, transport = self._server, self._transport
         if transport is None or transport.is_closing():
             return False
-        server.departed(self)
-        if self._waits:
+        server.remove_sniffer(self)
+        if self._is_queued:
             transport.resume_reading()
-        protocol: _Any
-        data, router = self._data, server.router
+        protocol: _AnyConnection
+        data, router = self._data, server.grpc_router
         http2 = data.startswith(PREFACE)
-        spoken = Protocols.GRPC if http2 else Protocols.HTTP
+        detected = ListenerProtocols.GRPC if http2 else ListenerProtocols.HTTP
         if http2 and transport.get_extra_info("ssl_object") is not None:
-            router, spoken = server.routers[self._protocols], self._protocols
-        if spoken not in self._protocols:
+            router, detected = server.tls_routers[self._protocols], self._protocols
+        if detected not in self._protocols:
             transport.abort()
             return False
         if http2:
             data = data[len(PREFACE) :]
-            protocol = Connection(server.turn, router, server, server.limits, server.log)
+            protocol = Http2Connection(server.dispatcher, router, server, server.limits, server.log)
         else:
             protocol = Http1Connection(
-                server.http, server, server.turn.messages, server.limits, server.log
+                server.http_handler,
+                server,
+                server.dispatcher.message_scheduler,
+                server.limits,
+                server.log,
             )
         transport.set_protocol(cast(asyncio.Protocol, protocol))
         protocol.connection_made(transport)
         protocol.data_received(data)
         return False
 
-    def check(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Closes the connection if the handshake timeout has expired."""
-        if now - self._since > self._server.limits.handshake_timeout:
+        if now - self._accepted_at > self._server.limits.handshake_timeout:
             if self._transport is not None:
                 self._server.log.info(
                     "closing connection: timed out waiting for the first request",

@@ -13,7 +13,7 @@ from typing import NamedTuple, Protocol, TypeAlias
 from rusd.wire.grpc import Status
 
 
-class Caller(Protocol):
+class Responder(Protocol):
     """Receives the responses to unary calls. `tag` identifies the call."""
 
     def reply(self, tag: int, message: bytes, /) -> None:
@@ -23,7 +23,7 @@ class Caller(Protocol):
         """Completes the call `tag` with an error status."""
 
 
-class Named(Protocol):
+class ClientIdentity(Protocol):
     """The TLS identity of the client that made a call."""
 
     @property
@@ -31,15 +31,15 @@ class Named(Protocol):
         """The common name in the client's certificate, or None if there is none."""
 
 
-class Client(Caller, Named, Protocol):
+class UnaryClient(Responder, ClientIdentity, Protocol):
     """The source of unary calls: a network connection or an in-process caller."""
 
-    def may_make(self, tag: int, /) -> bool:
+    def may_build_large_response(self, tag: int, /) -> bool:
         """Returns whether the service may build a large response now. If not, it must call
         `defer`.
         """
 
-    def wants(self, tag: int, /) -> bool:
+    def is_awaiting(self, tag: int, /) -> bool:
         """Returns whether the client is still waiting for the response to the call `tag`."""
 
     def defer(self, tag: int, again: Callable[[], None], /) -> None:
@@ -53,7 +53,7 @@ class ObservedClient:
 
     __slots__ = ("_client", "_observe")
 
-    def __init__(self, client: Client, observe: Callable[[bytes | Status], None]) -> None:
+    def __init__(self, client: UnaryClient, observe: Callable[[bytes | Status], None]) -> None:
         self._client, self._observe = client, observe
 
     @property
@@ -65,11 +65,11 @@ class ObservedClient:
         """The client's address and port, or "" if unknown."""
         return getattr(self._client, "remote", "")
 
-    def may_make(self, tag: int) -> bool:
-        return self._client.may_make(tag)
+    def may_build_large_response(self, tag: int) -> bool:
+        return self._client.may_build_large_response(tag)
 
-    def wants(self, tag: int) -> bool:
-        return self._client.wants(tag)
+    def is_awaiting(self, tag: int) -> bool:
+        return self._client.is_awaiting(tag)
 
     def defer(self, tag: int, again: Callable[[], None]) -> None:
         self._client.defer(tag, again)
@@ -83,7 +83,7 @@ class ObservedClient:
         self._client.fail(tag, status)
 
 
-class RequestHead(NamedTuple):
+class RequestHeaders(NamedTuple):
     """The parsed headers of a gRPC request. Calls with identical headers share one instance.
 
     This is a named tuple because that is five times faster to create than a dataclass.
@@ -101,7 +101,7 @@ class RequestHead(NamedTuple):
     content_length: int | None = None
 
 
-Call: TypeAlias = tuple[Client, int, RequestHead, bytes]
+UnaryCall: TypeAlias = tuple[UnaryClient, int, RequestHeaders, bytes]
 """A complete unary request: (client, tag, headers, serialized message). The service responds at any
 later time with `client.reply(tag, message)` or `client.fail(tag, status)`.
 """
@@ -113,18 +113,18 @@ class UnaryMethod:
 
     path: str
     """The method's `:path`, such as "/package.Service/Method"."""
-    handle: Callable[[list[Call]], None]
+    handle: Callable[[list[UnaryCall]], None]
 
 
 class ServerStream(Protocol):
     """The sending half of a streaming gRPC call. Use it only on the event loop."""
 
     @property
-    def head(self) -> RequestHead:
+    def head(self) -> RequestHeaders:
         """The call's request headers."""
 
     @property
-    def connection(self) -> Named:
+    def connection(self) -> ClientIdentity:
         """The identity of the client that made the call."""
 
     @property
@@ -132,7 +132,7 @@ class ServerStream(Protocol):
         """Whether the stream is closed, so that nothing more can be sent."""
 
     @property
-    def ending(self) -> object | None:
+    def final_status(self) -> object | None:
         """None until the service finishes the call, and an opaque value afterwards."""
 
     @property
@@ -146,7 +146,7 @@ class ServerStream(Protocol):
         finished.
         """
 
-    def send_alike(self, starts: Sequence[bytes], rest: bytes) -> None:
+    def send_with_common_suffix(self, prefixes: Sequence[bytes], suffix: bytes) -> None:
         """Sends one message per prefix, each followed by the same `suffix`.
 
         For many short messages this is five times faster than calling `send` for each.
@@ -181,7 +181,7 @@ class StreamMethod:
 
     path: str
     open: Callable[[ServerStream], StreamHandler]
-    plain: bool = False
+    is_plain_http: bool = False
     """Whether this serves plain HTTP instead of gRPC. The request body is then the only message,
     and the handler writes the HTTP response.
     """

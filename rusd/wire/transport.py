@@ -3,11 +3,11 @@
 import asyncio
 from typing import Final
 
-LINGER: Final = 1.0
+LINGER_S: Final = 1.0
 """How long the server waits for the client to close a half-closed connection."""
 
 
-def end_sending(transport: asyncio.Transport) -> bool:
+def half_close_transport(transport: asyncio.Transport) -> bool:
     """Half-closes the transport after the buffered bytes have been sent.
 
     If the server closed the socket immediately, in-flight bytes from the client would make the

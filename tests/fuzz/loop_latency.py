@@ -272,10 +272,11 @@ def _long_call(method: Method, message: bytes, packed: int = 0) -> Sequence[byte
     body = bytes((packed,)) + len(message).to_bytes(4, "big") + message
     size = frames.MAX_FRAME_BYTES
     sent = [
-        frames.frame(frames.DATA, 0, 1, body[at : at + size]) for at in range(0, len(body), size)
+        frames.encode_frame(frames.DATA, 0, 1, body[at : at + size])
+        for at in range(0, len(body), size)
     ]
-    opened = _HELLO + frames.frame(frames.HEADERS, frames.END_HEADERS, 1, head)
-    end = frames.frame(frames.DATA, frames.END_STREAM, 1)
+    opened = _HELLO + frames.encode_frame(frames.HEADERS, frames.END_HEADERS, 1, head)
+    end = frames.encode_frame(frames.DATA, frames.END_STREAM, 1)
     return opened + sent[0], b"".join(sent[1:]) + end
 
 
@@ -316,8 +317,8 @@ def to_members(cluster: int, member: int, sender: int) -> Attacks:
 _HELLO: Final = b"".join(
     (
         frames.PREFACE,
-        frames.settings({frames.Setting.INITIAL_WINDOW_SIZE: frames.MAX_WINDOW}),
-        frames.window_update(0, frames.MAX_WINDOW - frames.DEFAULT_WINDOW),
+        frames.encode_settings({frames.Setting.INITIAL_WINDOW_SIZE: frames.MAX_WINDOW_BYTES}),
+        frames.encode_window_update(0, frames.MAX_WINDOW_BYTES - frames.DEFAULT_WINDOW_BYTES),
     )
 )
 
@@ -353,16 +354,16 @@ def _calls(method: Method, token: str, count: int) -> Iterator[bytes]:
     head, bodies = _opened(method.path, token), (_prefixed(b""), _prefixed(_small(method)))
     for number in range(count):
         stream = 2 * number + 1
-        yield frames.frame(frames.HEADERS, frames.END_HEADERS, stream, head)
-        yield frames.frame(frames.DATA, frames.END_STREAM, stream, bodies[number % 2])
+        yield frames.encode_frame(frames.HEADERS, frames.END_HEADERS, stream, head)
+        yield frames.encode_frame(frames.DATA, frames.END_STREAM, stream, bodies[number % 2])
 
 
 def _messages(method: Method, token: str) -> Iterator[bytes]:
     body = _prefixed(b"") + _prefixed(_small(method))
     body *= _BODY // len(body)
-    yield frames.frame(frames.HEADERS, frames.END_HEADERS, 1, _opened(method.path, token))
+    yield frames.encode_frame(frames.HEADERS, frames.END_HEADERS, 1, _opened(method.path, token))
     for start in range(0, len(body), frames.MAX_FRAME_BYTES):
-        yield frames.frame(frames.DATA, 0, 1, body[start : start + frames.MAX_FRAME_BYTES])
+        yield frames.encode_frame(frames.DATA, 0, 1, body[start : start + frames.MAX_FRAME_BYTES])
 
 
 def _request(method: str, path: str, body: bytes = b"") -> bytes:

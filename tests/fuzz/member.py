@@ -28,8 +28,8 @@ from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.epochs import EPOCH_PREFIX
 from rusd.wire.grpc import Code, Status
-from rusd.wire.inprocess import LoopbackStream, Origin
-from rusd.wire.service import RequestHead
+from rusd.wire.inprocess import InProcessPeer, InProcessStream
+from rusd.wire.service import RequestHeaders
 from tests.fuzz.calls import Call, Method, World
 from tests.unit.mvcc.keyspace_harness import finished
 from tests.unit.running import SECONDS, Running, called_inside, running, until
@@ -124,7 +124,7 @@ class Served:
         self._waiting = 0
         self._answered = asyncio.Event()
         self._faults: list[str] = []
-        self._streams: deque[LoopbackStream] = deque()
+        self._streams: deque[InProcessStream] = deque()
         applier, replica, services = member.applier, member.replica, member.services
         replica.on_failure.append(lambda _: self._answered.set())
         member.keyspace.subscribe_to_corruption(
@@ -153,16 +153,16 @@ class Served:
 
     async def run(self, calls: Sequence[Call]) -> None:
         """Sends calls concurrently, and waits for the responses. Raises FuzzFailureError."""
-        loopback = self._server.loopback
+        loopback = self._server.in_process
         self._answered.clear()
         self._waiting = 1
         for call in calls:
             path = call.method.path.encode()
             messages = [message.SerializeToString() for message in call.messages]
-            if not loopback.knows(path):
+            if not loopback.has_method(path):
                 raise FaultError(f"unknown method {call.method.path}")
-            head, origin = RequestHead(path, {}), Origin(call.user or None)
-            if path in self._server.turn.batches:
+            head, origin = RequestHeaders(path, {}), InProcessPeer(call.user or None)
+            if path in self._server.dispatcher.batches:
                 self._waiting += 1
                 loopback.call(head, messages[0], _Answered(self, call), origin)
                 continue

@@ -27,7 +27,7 @@ from rusd.pb.rpc_pb2 import (
     WatchResponse,
 )
 from rusd.wire.grpc import Status
-from rusd.wire.inprocess import LoopbackStream
+from rusd.wire.inprocess import InProcessStream
 from tests.methods import UNARY
 from tests.sim.violation import require
 
@@ -166,7 +166,7 @@ class Watcher:
         self._start, self._end = start, end
         self.next = 2
         """The first revision whose events this client may not have received yet."""
-        self._stream: LoopbackStream | None = None
+        self._stream: InProcessStream | None = None
         self._life = 0
 
     def go_on(self) -> None:

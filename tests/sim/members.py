@@ -27,8 +27,8 @@ from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.services import Services
 from rusd.wire.grpc import Code, Status
-from rusd.wire.inprocess import LoopbackStream, Origin, Receiver
-from rusd.wire.service import RequestHead
+from rusd.wire.inprocess import InProcessPeer, InProcessStream, ResponseObserver
+from rusd.wire.service import RequestHeaders
 from tests.files import copy_at_one_moment
 from tests.sim.archive import START, StoreConnection
 from tests.sim.machines import Machine
@@ -307,8 +307,8 @@ class SimulatedMember:
                 world.after(self.network.way(), take, answer)
 
         def begin() -> None:
-            head = RequestHead(path.encode(), metadata or {}, timeout)
-            self.server.loopback.call(head, message, finish, Origin(user))
+            head = RequestHeaders(path.encode(), metadata or {}, timeout)
+            self.server.in_process.call(head, message, finish, InProcessPeer(user))
 
         def arrive(machine: Machine) -> None:
             if self.serving and machine is self.machine:
@@ -318,10 +318,10 @@ class SimulatedMember:
 
         world.after(self.network.way(), arrive, self.machine)
 
-    def stream(self, path: str, receiver: Receiver) -> LoopbackStream:
+    def stream(self, path: str, receiver: ResponseObserver) -> InProcessStream:
         """Opens a gRPC stream as root. It must be called on the member's event loop."""
-        head = RequestHead(path.encode(), {})
-        return self.server.loopback.stream(head, receiver, Origin("root"))
+        head = RequestHeaders(path.encode(), {})
+        return self.server.in_process.stream(head, receiver, InProcessPeer("root"))
 
 
 @contextmanager

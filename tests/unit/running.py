@@ -21,9 +21,9 @@ from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.services import Services
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
-from rusd.wire.limits import Limits
+from rusd.wire.limits import ServerLimits
 from rusd.wire.server import Server
-from rusd.wire.service import Call, RequestHead, UnaryMethod
+from rusd.wire.service import RequestHeaders, UnaryCall, UnaryMethod
 from tests.files import copy_at_one_moment
 from tests.methods import UNARY
 
@@ -53,13 +53,13 @@ class Recorder:
 
     common_name: str | None = None
 
-    def may_make(self, _tag: int, /) -> bool:
+    def may_build_large_response(self, _tag: int, /) -> bool:
         return True
 
     def defer(self, _tag: int, _again: Callable[[], None], /) -> None:
         raise AssertionError("this client never applies backpressure")
 
-    def wants(self, _tag: int, /) -> bool:
+    def is_awaiting(self, _tag: int, /) -> bool:
         return True
 
     def reply(self, tag: int, message: bytes, /) -> None:
@@ -81,10 +81,10 @@ class Recorder:
         return self.answers[tag]
 
 
-def call(recorder: Recorder, tag: int, request: Any) -> Call:
+def call(recorder: Recorder, tag: int, request: Any) -> UnaryCall:
     """Returns a unary call with `request`, which is a protobuf message or raw bytes."""
     message = request if isinstance(request, bytes) else request.SerializeToString()
-    return recorder, tag, RequestHead(b"", {}), message
+    return recorder, tag, RequestHeaders(b"", {}), message
 
 
 class Running(Member):
@@ -207,7 +207,9 @@ def called_inside(services: Services, log: Logger) -> Server:
         raise AssertionError("unexpected plain HTTP request")
 
     logger = standard_logger(log, "rusd.tests")
-    return Server(services.guarded_methods(), no_http, Limits(), logger, services.local_channel)
+    return Server(
+        services.guarded_methods(), no_http, ServerLimits(), logger, services.local_channel
+    )
 
 
 async def until(done: Any, what: str) -> None:

@@ -19,9 +19,9 @@ from rusd.api.http.routes import ROUTES, GatewayRoute
 from rusd.api.http.status import HTTP_STATUS
 from rusd.wire.grpc import Code, Status, parse_timeout
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
-from rusd.wire.inprocess import Handle, Loopback, LoopbackStream, Origin
-from rusd.wire.round_robin import Rotation
-from rusd.wire.service import RequestHead
+from rusd.wire.inprocess import CallHandle, InProcessChannel, InProcessPeer, InProcessStream
+from rusd.wire.round_robin import RoundRobinScheduler
+from rusd.wire.service import RequestHeaders
 
 T = TypeVar("T")
 
@@ -39,7 +39,9 @@ _MAX_QUEUED_RESPONSE_BYTES: Final = 1024 * 1024
 class JsonGateway:
     """Serves the gRPC API as JSON over HTTP, compatible with etcd's gRPC gateway."""
 
-    def __init__(self, channel: Loopback, background: Executor, max_message_bytes: int) -> None:
+    def __init__(
+        self, channel: InProcessChannel, background: Executor, max_message_bytes: int
+    ) -> None:
         """Large JSON bodies are converted on the executor `background`."""
         self._channel, self._max_message_bytes = channel, max_message_bytes
         self._executor = background
@@ -73,7 +75,7 @@ class JsonGateway:
         future.add_done_callback(lambda ended: done(ended.result()))
 
     def _parse_body(
-        self, route: GatewayRoute, head: RequestHead, body: bytes, exchange: HttpExchange
+        self, route: GatewayRoute, head: RequestHeaders, body: bytes, exchange: HttpExchange
     ) -> None:
         read = RequestBodyParser(
             route.request, body, self._max_message_bytes, client_streaming=route.client_streaming
@@ -85,15 +87,15 @@ class JsonGateway:
     def _start_call(
         self,
         route: GatewayRoute,
-        head: RequestHead,
+        head: RequestHeaders,
         exchange: HttpExchange,
         body: RequestBodyParser,
     ) -> None:
-        if exchange.answered:
+        if exchange.is_finished:
             return  # the client disconnected while its request was read
         if body.error is not None and not body.messages:
             respond_with_error(exchange, body.error)
-        elif not self._channel.knows(route.method):
+        elif not self._channel.has_method(route.method):
             respond_with_error(exchange, _unknown_method_status(route))
         elif route.server_streaming:
             _StreamResponder(self, exchange, route.response).open(self._channel, head, body)
@@ -101,7 +103,7 @@ class JsonGateway:
             responder = _UnaryResponder(self, exchange, route.response)
             # Pass the address on, so that one client's password guesses do not delay others'
             # logins.
-            origin = Origin(remote=exchange.remote)
+            origin = InProcessPeer(remote=exchange.remote)
             responder.call = self._channel.call(head, body.messages[0], responder.on_result, origin)
 
 
@@ -154,8 +156,8 @@ class _RequestFeeder:
         self,
         gateway: JsonGateway,
         body: RequestBodyParser,
-        stream: LoopbackStream,
-        scheduler: Rotation,
+        stream: InProcessStream,
+        scheduler: RoundRobinScheduler,
     ) -> None:
         self._gateway, self._body, self.stream = gateway, body, stream
         self._scheduler = scheduler
@@ -165,11 +167,11 @@ class _RequestFeeder:
     def resume(self) -> None:
         """Resumes after the client has read responses, or more of the body has been parsed."""
         while self._scheduler.has_time():
-            if not self.handle_next():
+            if not self.run_step():
                 return
-        self._scheduler.wait(self)
+        self._scheduler.enqueue(self)
 
-    def handle_next(self) -> bool:
+    def run_step(self) -> bool:
         """Passes one message to the service, and returns whether another is ready."""
         stream, body = self.stream, self._body
         if self._busy or stream.closed or stream.congested:
@@ -188,7 +190,7 @@ class _RequestFeeder:
 
     def _on_parsed(self, _: None) -> None:
         self._busy = False
-        self._scheduler.wait(self)
+        self._scheduler.enqueue(self)
 
 
 class _UnaryResponder:
@@ -196,7 +198,7 @@ class _UnaryResponder:
 
     def __init__(self, gateway: JsonGateway, exchange: HttpExchange, response: Descriptor) -> None:
         self._gateway, self._exchange, self._response = gateway, exchange, response
-        self.call: Handle | None = None
+        self.call: CallHandle | None = None
         exchange.listener = self
 
     def on_result(self, result: bytes | Status) -> None:
@@ -234,9 +236,11 @@ class _StreamResponder:
         self._final_status: list[Status | None] = []
         exchange.listener = self
 
-    def open(self, channel: Loopback, head: RequestHead, body: RequestBodyParser) -> None:
+    def open(
+        self, channel: InProcessChannel, head: RequestHeaders, body: RequestBodyParser
+    ) -> None:
         stream = channel.stream(head, self)
-        self._feeder = requests = _RequestFeeder(self._gateway, body, stream, channel.rotation)
+        self._feeder = requests = _RequestFeeder(self._gateway, body, stream, channel.scheduler)
         requests.resume()
 
     # Called by the service.
@@ -263,7 +267,7 @@ class _StreamResponder:
 
     def writable(self) -> None:
         if self._feeder is not None and not self.congested:
-            self._feeder.stream.drained()
+            self._feeder.stream.notify_writable()
             self._feeder.resume()
 
     def _flush(self) -> None:
@@ -315,7 +319,7 @@ def _first_request_only(descriptor: Descriptor, body: bytes) -> Iterator[bytes]:
     yield decode_first_request(descriptor, body)
 
 
-def _grpc_request_head(route: GatewayRoute, request: HttpRequest) -> RequestHead:
+def _grpc_request_head(route: GatewayRoute, request: HttpRequest) -> RequestHeaders:
     """Builds the gRPC headers from Authorization, `Grpc-Metadata-*` and Grpc-Timeout.
 
     Raises ValueError for an invalid timeout.
@@ -330,7 +334,7 @@ def _grpc_request_head(route: GatewayRoute, request: HttpRequest) -> RequestHead
         metadata[b"authorization"] = headers["authorization"].encode("latin-1")
     timeout = headers.get("grpc-timeout")
     seconds = parse_timeout(timeout.encode("latin-1")) if timeout else None
-    return RequestHead(route.method, MappingProxyType(metadata), seconds)
+    return RequestHeaders(route.method, MappingProxyType(metadata), seconds)
 
 
 def _unknown_method_status(route: GatewayRoute) -> Status:

@@ -49,5 +49,5 @@ class LazyHandler:
                 exchange.respond(_LOAD_FAILED_RESPONSE)
             return
         for request, exchange in waiting:
-            if not exchange.answered:  # else its client has disconnected
+            if not exchange.is_finished:  # else its client has disconnected
                 self._handler(request, exchange)

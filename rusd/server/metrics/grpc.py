@@ -16,7 +16,7 @@ from rusd.server.metrics.family import (
     histogram,
 )
 from rusd.wire.grpc import Code
-from rusd.wire.latency import Timer
+from rusd.wire.latency import LatencyRecorder
 from rusd.wire.server import Server
 
 _METHOD_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
@@ -33,7 +33,7 @@ class GrpcMetrics:
     snapshot.
     """
 
-    def __init__(self, server: Server, paths: Sequence[str], timer: Timer | None) -> None:
+    def __init__(self, server: Server, paths: Sequence[str], timer: LatencyRecorder | None) -> None:
         """`paths` lists all gRPC methods. `timer` is None without `--metrics=extensive`."""
         self._server, self._timer = server, timer
         self._labels_by_path = {path.encode(): _method_labels(path) for path in paths}
@@ -86,7 +86,7 @@ class GrpcMetrics:
             counter(
                 "rusd_call_batches_total",
                 "Total number of batches in which unary RPCs were dispatched.",
-                lambda: self._by_method(self._server.turn.tally.batches),
+                lambda: self._by_method(self._server.dispatcher.stats.batches),
                 _METHOD_LABELS,
             ),
             gauge(
@@ -107,7 +107,7 @@ class GrpcMetrics:
         ]
         timer = self._timer
         if timer is not None:
-            seconds = timer.seconds
+            seconds = timer.histograms
             families.append(
                 histogram(
                     "grpc_server_handling_seconds",
@@ -133,7 +133,7 @@ class GrpcMetrics:
         return {labels: numbers.get(path, 0) for path, labels in self._labels_by_path.items()}
 
     def _read_handled(self) -> MetricReading:
-        ended = self._counts.ended
+        ended = self._counts.finished
         return {
             (*labels, name): ended.get((path, code), 0)
             for path, labels in self._labels_by_path.items()
@@ -149,7 +149,10 @@ class GrpcMetrics:
 
     def _messages_sent(self) -> Mapping[bytes, int]:
         counts = self._counts
-        return {**counts.sent, **{path: counts.ended[path, Code.OK] for path in self._unary_paths}}
+        return {
+            **counts.sent,
+            **{path: counts.finished[path, Code.OK] for path in self._unary_paths},
+        }
 
 
 def _method_labels(path: str) -> tuple[str, str, str]:

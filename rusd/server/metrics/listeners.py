@@ -3,14 +3,14 @@
 from typing import TYPE_CHECKING
 
 from rusd.server.metrics.family import MetricFamily, counter, gauge
-from rusd.wire.fd_budget import Descriptors
+from rusd.wire.fd_budget import FdBudget
 
 if TYPE_CHECKING:
     from rusd.tls.expiry import CertExpiryMonitor  # which a member without TLS does not load
 
 
 def listener_families(
-    descriptors: Descriptors, expiry: "CertExpiryMonitor | None"
+    descriptors: FdBudget, expiry: "CertExpiryMonitor | None"
 ) -> list[MetricFamily]:
     """Returns the metrics of certificate expiry by file, and of file descriptor exhaustion by
     listener (client, metrics, peer). `expiry` is None without TLS.
@@ -25,7 +25,7 @@ def listener_families(
         counter(
             "rusd_listener_full_seconds_total",
             "Total time for which new connections had to wait for a free file descriptor.",
-            descriptors.full_seconds,
+            descriptors.paused_seconds,
             ("listener",),
         ),
     ]

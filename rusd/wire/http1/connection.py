@@ -13,46 +13,46 @@ from time import gmtime, monotonic, strftime
 from typing import Final, Protocol, cast
 
 from rusd.wire.address import remote_address
-from rusd.wire.http import HeaderFields, HttpHandler, HttpListener, HttpRequest, HttpResponse
-from rusd.wire.http1.parser import Arrived, Bad, RequestReader
-from rusd.wire.limits import Limits
-from rusd.wire.round_robin import Rotation
-from rusd.wire.transport import LINGER, end_sending
+from rusd.wire.http import HeaderFields, HttpHandler, HttpRequest, HttpResponse, HttpStreamListener
+from rusd.wire.http1.parser import HttpParseError, ParsedRequest, RequestParser
+from rusd.wire.limits import ServerLimits
+from rusd.wire.round_robin import RoundRobinScheduler
+from rusd.wire.transport import LINGER_S, half_close_transport
 
 
-class Registry(Protocol):
+class Http1ConnectionOwner(Protocol):
     """The part of the server that an HTTP/1.1 connection depends on."""
 
-    def joined(self, connection: Http1Connection) -> None:
+    def add_connection(self, connection: Http1Connection) -> None:
         """Registers a newly established connection."""
 
-    def left(self, connection: Http1Connection) -> None:
+    def remove_connection(self, connection: Http1Connection) -> None:
         """Unregisters a closed connection."""
 
     @property
-    def holds(self) -> Callable[[int], None]:
+    def on_buffered(self) -> Callable[[int], None]:
         """Callback for reporting newly buffered bytes to the memory limiter."""
 
 
 class Http1Exchange:
     """Sends the response to one HTTP/1.1 request. Implements `HttpExchange`."""
 
-    def __init__(self, connection: Http1Connection, arrived: Arrived) -> None:
+    def __init__(self, connection: Http1Connection, parsed: ParsedRequest) -> None:
         self.headers: list[tuple[str, str]] = []
-        self.listener: HttpListener | None = None
+        self.listener: HttpStreamListener | None = None
         self.secure, self.remote = connection.secure, connection.remote
-        self.keep_alive = arrived.keep_alive
-        self.begun = False
-        self.size = len(arrived.request.body)
+        self.keep_alive = parsed.keep_alive
+        self.is_streaming = False
+        self.request_bytes = len(parsed.request.body)
         """Size of the request body, which a streaming call may retain until it finishes."""
         self._connection: Http1Connection | None = connection
-        self._head_only = arrived.request.method == "HEAD"
-        self._chunked = arrived.minor == "1"
-        self._begun_with = b""
+        self._is_head_request = parsed.request.method == "HEAD"
+        self._chunked = parsed.minor_version == "1"
+        self._pending_head = b""
         """The response head, held back to share a packet with the first chunk, as in Go."""
 
     @property
-    def answered(self) -> bool:
+    def is_finished(self) -> bool:
         return self._connection is None
 
     @property
@@ -61,7 +61,7 @@ class Http1Exchange:
 
     def respond(self, response: HttpResponse) -> None:
         connection = self._connection
-        if connection is None or self.begun:
+        if connection is None or self.is_streaming:
             return
         fields = [
             *self.headers,
@@ -70,46 +70,46 @@ class Http1Exchange:
             *(() if response.status == 304 else (("Content-Length", str(len(response.body))),)),
             ("X-Content-Type-Options", "nosniff"),
         ]
-        head = self._head(connection, response.status, fields)
-        connection.write(head if self._head_only else head + response.body)
-        self._over(connection)
+        head = self._encode_head(connection, response.status, fields)
+        connection.write(head if self._is_head_request else head + response.body)
+        self._complete(connection)
 
     def begin(self, status: int, headers: HeaderFields) -> None:
         """Starts a chunked response. For HTTP/1.0, closing the connection ends the body instead."""
         connection = self._connection
-        if connection is None or self.begun:
+        if connection is None or self.is_streaming:
             return
-        self.begun = True
+        self.is_streaming = True
         fields = [*self.headers, *headers]
         if self._chunked:
             fields.append(("Transfer-Encoding", "chunked"))
         else:
             self.keep_alive = False
-        self._begun_with = self._head(connection, status, fields)
+        self._pending_head = self._encode_head(connection, status, fields)
         asyncio.get_running_loop().call_soon(self._send_head)
 
     def _send_head(self) -> None:
         """Sends the response head on its own, unless a chunk has already carried it."""
-        head, self._begun_with = self._begun_with, b""
+        head, self._pending_head = self._pending_head, b""
         if head and self._connection is not None:
             self._connection.write(head)
 
     def write(self, data: bytes) -> None:
         connection = self._connection
-        if connection is not None and data and not self._head_only:
+        if connection is not None and data and not self._is_head_request:
             chunk = b"%x\r\n%b\r\n" % (len(data), data) if self._chunked else data
-            head, self._begun_with = self._begun_with, b""
+            head, self._pending_head = self._pending_head, b""
             connection.write(head + chunk)
 
     def end(self) -> None:
         connection = self._connection
         if connection is not None:
-            last = b"0\r\n\r\n" if self._chunked and not self._head_only else b""
-            head, self._begun_with = self._begun_with, b""
+            last = b"0\r\n\r\n" if self._chunked and not self._is_head_request else b""
+            head, self._pending_head = self._pending_head, b""
             connection.write(head + last)
-            self._over(connection)
+            self._complete(connection)
 
-    def _head(self, connection: Http1Connection, status: int, fields: HeaderFields) -> bytes:
+    def _encode_head(self, connection: Http1Connection, status: int, fields: HeaderFields) -> bytes:
         self.keep_alive = self.keep_alive and not connection.draining
         if not self.keep_alive:
             fields = [*fields, ("Connection", "close")]
@@ -124,11 +124,11 @@ class Http1Exchange:
         ]
         return ("\r\n".join(lines) + "\r\n\r\n").encode("latin-1", "replace")
 
-    def _over(self, connection: Http1Connection) -> None:
+    def _complete(self, connection: Http1Connection) -> None:
         self._connection = self.listener = None
-        connection.answered(self)
+        connection.on_response_complete(self)
 
-    def lost(self) -> None:
+    def on_connection_lost(self) -> None:
         """Detaches from the closed connection and notifies the listener."""
         self._connection = None
         listener, self.listener = self.listener, None
@@ -139,38 +139,38 @@ class Http1Exchange:
 class Http1Connection(asyncio.Protocol):
     """The server side of one HTTP/1.1 connection. Pipelined requests are handled in order."""
 
-    FEED_BYTES: Final = 16384
+    MAX_PARSE_BYTES: Final = 16384
     """Maximum bytes parsed per step. This bounds the queue of parsed requests."""
-    LEAST_RATE: Final = 1024
+    MIN_BYTES_PER_SECOND: Final = 1024
     """Average upload rate that a request must sustain once it exceeds `handshake_timeout`."""
 
     def __init__(
         self,
-        handle: HttpHandler,
-        registry: Registry,
-        rotation: Rotation,
-        limits: Limits,
+        handler: HttpHandler,
+        owner: Http1ConnectionOwner,
+        scheduler: RoundRobinScheduler,
+        limits: ServerLimits,
         log: logging.Logger,
     ) -> None:
         """`scheduler` shares event loop time among connections that send many requests."""
-        self._handle = handle
-        self._rotation = rotation
-        self._registry = registry
+        self._handler = handler
+        self._scheduler = scheduler
+        self._owner = owner
         self._limits = limits
         self._log = log
         self._transport: asyncio.Transport | None = None
-        self._unread = b""
-        self._reader = RequestReader(limits)
-        self._refusal: HttpResponse | None = None
+        self._unparsed = b""
+        self._parser = RequestParser(limits)
+        self._error_response: HttpResponse | None = None
         """The error response to a malformed request. The exception itself is not kept, because it
         would form a reference cycle with this connection.
         """
         self._exchange: Http1Exchange | None = None
-        self._since = monotonic()
-        self._served = 0
+        self._timeout_started_at = monotonic()
+        self._responses_sent = 0
         self._serving = self._scheduled = False
         self._closing = False
-        self._ended = False
+        self._saw_eof = False
         """Whether the client has half-closed the connection."""
         self.draining = False
         """Whether the connection closes after the current response."""
@@ -190,50 +190,50 @@ class Http1Connection(asyncio.Protocol):
         self.remote = remote_address(transport)
         limits = self._limits
         self._transport.set_write_buffer_limits(limits.stream_high_water, limits.stream_low_water)
-        self._registry.joined(self)
+        self._owner.add_connection(self)
 
     def connection_lost(self, _exc: Exception | None) -> None:
         self._transport = None
         self._closing = True
-        self._unread = b""
-        self._reader.end()
+        self._unparsed = b""
+        self._parser.close()
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
-            exchange.lost()
-        self._registry.left(self)
+            exchange.on_connection_lost()
+        self._owner.remove_connection(self)
 
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
-        if not self._unread and self._reader.between:
-            self._since = monotonic()
-        self._registry.holds(len(data))
-        self._unread = self._unread + data if self._unread else data
-        self._serve()
+        if not self._unparsed and self._parser.is_idle:
+            self._timeout_started_at = monotonic()
+        self._owner.on_buffered(len(data))
+        self._unparsed = self._unparsed + data if self._unparsed else data
+        self._process_requests()
 
     def eof_received(self) -> bool:
         """Handles the client's half-close: pending responses are sent, then the connection
         closes.
         """
-        self._ended = True
-        self._serve()
-        return not self._closing and not self._is_left
+        self._saw_eof = True
+        self._process_requests()
+        return not self._closing and not self._is_abandoned
 
     @property
-    def _is_left(self) -> bool:
+    def _is_abandoned(self) -> bool:
         """Whether the client half-closed during a streamed response, which counts as a disconnect.
 
         Responses without a listener finish on their own and are still sent, as in etcd.
         """
         exchange = self._exchange
-        return self._ended and exchange is not None and exchange.listener is not None
+        return self._saw_eof and exchange is not None and exchange.listener is not None
 
     def pause_writing(self) -> None:
         """Stops handling requests until the client reads its responses."""
         self.write_paused = True
         if self._transport is not None:
-            self._registry.holds(self._transport.get_write_buffer_size())
-        self._read_or_not()
+            self._owner.on_buffered(self._transport.get_write_buffer_size())
+        self._update_reading()
 
     def resume_writing(self) -> None:
         """Resumes the streamed response and request handling after the write buffer has drained."""
@@ -241,11 +241,11 @@ class Http1Connection(asyncio.Protocol):
         exchange = self._exchange
         if exchange is not None and exchange.listener is not None:
             exchange.listener.writable()
-        self._serve()
+        self._process_requests()
 
     # --- requests ----------------------------------------------------------------------------
 
-    def _serve(self) -> None:
+    def _process_requests(self) -> None:
         """Handles requests until one does not complete synchronously or the time slice is
         used up.
         """
@@ -253,112 +253,115 @@ class Http1Connection(asyncio.Protocol):
             return
         self._serving = True
         while self._has_work():
-            if not self._rotation.has_time():
+            if not self._scheduler.has_time():
                 self._scheduled = True
-                self._rotation.wait(self)
+                self._scheduler.enqueue(self)
                 break
-            self._step()
+            self._process_next()
         self._serving = False
-        self._rest()
+        self._on_idle()
 
-    def _rest(self) -> None:
+    def _on_idle(self) -> None:
         """Closes a half-closed connection that has no work left, and updates whether to read."""
-        if self._ended and not (
+        if self._saw_eof and not (
             self._closing or self._scheduled or self.write_paused or self._exchange
         ):
             self.close()
-        self._read_or_not()
+        self._update_reading()
 
     def _has_work(self) -> bool:
         if self._closing or self.write_paused or self._exchange is not None:
             return False
-        return bool(self._reader.requests or self._unread or self._refusal)
+        return bool(self._parser.requests or self._unparsed or self._error_response)
 
-    def handle_next(self) -> bool:
+    def run_step(self) -> bool:
         """Starts the next request or parses more input. Implements `Schedulable`."""
         self._serving = True
         if self._has_work():
-            self._step()
+            self._process_next()
         self._serving = False
         self._scheduled = self._has_work()
         if not self._scheduled:
-            self._rest()
+            self._on_idle()
         return self._scheduled
 
-    def _step(self) -> None:
+    def _process_next(self) -> None:
         """Starts the next complete request, or parses more bytes."""
-        reader = self._reader
-        if reader.requests:
-            self._start(reader.requests.popleft())
-        elif self._refusal is not None:
-            self._refuse(self._refusal)
+        parser = self._parser
+        if parser.requests:
+            self._start_request(parser.requests.popleft())
+        elif self._error_response is not None:
+            self._reject_request(self._error_response)
         else:
-            data, self._unread = self._unread[: self.FEED_BYTES], self._unread[self.FEED_BYTES :]
+            data, self._unparsed = (
+                self._unparsed[: self.MAX_PARSE_BYTES],
+                self._unparsed[self.MAX_PARSE_BYTES :],
+            )
             try:
-                reader.feed(data)
-            except Bad as bad:
-                self._refusal = bad.response
-            if reader.wants_continue and not reader.requests and self._refusal is None:
-                reader.wants_continue = False
+                parser.feed(data)
+            except HttpParseError as error:
+                self._error_response = error.response
+            if parser.expects_continue and not parser.requests and self._error_response is None:
+                parser.expects_continue = False
                 self.write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
-    def _start(self, arrived: Arrived) -> None:
-        exchange = self._exchange = Http1Exchange(self, arrived)
+    def _start_request(self, parsed: ParsedRequest) -> None:
+        exchange = self._exchange = Http1Exchange(self, parsed)
         try:
-            self._handle(arrived.request, exchange)
+            self._handler(parsed.request, exchange)
         except Exception:
-            self._log.exception("handler failed", extra={"path": arrived.request.path})
-            if exchange.begun:
+            self._log.exception("handler failed", extra={"path": parsed.request.path})
+            if exchange.is_streaming:
                 self.abort()
             else:
                 exchange.respond(HttpResponse(500, b"internal error\n"))
 
-    def _refuse(self, response: HttpResponse) -> None:
-        self._unread = b""
-        exchange = Http1Exchange(self, Arrived(HttpRequest("", ""), "1", False))
+    def _reject_request(self, response: HttpResponse) -> None:
+        self._unparsed = b""
+        exchange = Http1Exchange(self, ParsedRequest(HttpRequest("", ""), "1", False))
         self._exchange = exchange
         exchange.respond(response)
-        self._linger()
+        self._close_lingering()
 
-    def answered(self, exchange: Http1Exchange) -> None:
+    def on_response_complete(self, exchange: Http1Exchange) -> None:
         """Moves on to the next request, or closes, after the current response is complete."""
         self._exchange = None
-        self._since = monotonic()
-        self._served += 1
+        self._timeout_started_at = monotonic()
+        self._responses_sent += 1
         if exchange.keep_alive:
-            self._serve()
-        elif self._refusal is None:
+            self._process_requests()
+        elif self._error_response is None:
             self.close()
 
-    def _linger(self) -> None:
+    def _close_lingering(self) -> None:
         """Closes the connection after giving the client time to read the response."""
         self._closing = True
         transport = self._transport
-        if transport is not None and end_sending(transport):
+        if transport is not None and half_close_transport(transport):
             transport.resume_reading()
-            asyncio.get_running_loop().call_later(LINGER, transport.abort)
+            asyncio.get_running_loop().call_later(LINGER_S, transport.abort)
 
     def write(self, data: bytes) -> None:
         """Writes response bytes, unless the connection is closed."""
         if self._transport is not None:
             self._transport.write(data)
 
-    def _read_or_not(self) -> None:
+    def _update_reading(self) -> None:
         """Pauses or resumes reading from the socket.
 
         Reading is paused only when necessary, because an open exchange must notice a disconnect.
         """
         transport = self._transport
-        if transport is None or transport.is_closing() or self._closing or self._ended:
+        if transport is None or transport.is_closing() or self._closing or self._saw_eof:
             return
-        much = len(self._unread) > self._limits.max_http1_head_bytes
+        is_backlogged = len(self._unparsed) > self._limits.max_http1_head_bytes
         exchange = self._exchange
-        if much and exchange is not None and exchange.begun:
+        if is_backlogged and exchange is not None and exchange.is_streaming:
             self._log.info(
                 "closing connection: too many requests pipelined behind a streamed response"
             )
             self.abort()
-        elif self.write_paused or self._scheduled or much:
+        elif self.write_paused or self._scheduled or is_backlogged:
             transport.pause_reading()
         else:
             transport.resume_reading()
@@ -370,38 +373,38 @@ class Http1Connection(asyncio.Protocol):
         return self.remote
 
     @property
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """Approximate bytes buffered by the connection, or 0 once it is closing."""
         if self._closing or self._transport is None:
             return 0
         unsent = self._transport.get_write_buffer_size()
-        served = self._exchange.size if self._exchange is not None else 0
-        return len(self._unread) + self._reader.received + served + unsent
+        request_bytes = self._exchange.request_bytes if self._exchange is not None else 0
+        return len(self._unparsed) + self._parser.pending_bytes + request_bytes + unsent
 
-    def check(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Closes the connection if a timeout has expired. Called about once a second."""
-        if self._is_left:
+        if self._is_abandoned:
             self.close()
         if self._exchange is not None or self.write_paused:
             return
-        limits, reader = self._limits, self._reader
-        if self._served and reader.between and not self._unread:
-            allowed = limits.idle_http1_timeout
+        limits, parser = self._limits, self._parser
+        if self._responses_sent and parser.is_idle and not self._unparsed:
+            timeout = limits.idle_http1_timeout
         else:
-            allowed = limits.handshake_timeout + reader.received / self.LEAST_RATE
-        if now - self._since > allowed:
+            timeout = limits.handshake_timeout + parser.pending_bytes / self.MIN_BYTES_PER_SECOND
+        if now - self._timeout_started_at > timeout:
             self.close()
 
     def drain(self) -> None:
         """Closes the connection after the in-flight request, if any, has completed."""
         self.draining = True
-        if self._exchange is None and self._reader.between and not self._unread:
+        if self._exchange is None and self._parser.is_idle and not self._unparsed:
             self.close()
 
     def close(self) -> None:
         """Closes the connection after flushing the write buffer."""
         self._closing = True
-        self._unread = b""
+        self._unparsed = b""
         if self._transport is not None:
             self._transport.close()
 

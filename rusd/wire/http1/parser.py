@@ -7,10 +7,10 @@ from urllib.parse import unquote, urlsplit
 import httptools
 
 from rusd.wire.http import HttpRequest, HttpResponse
-from rusd.wire.limits import Limits
+from rusd.wire.limits import ServerLimits
 
 
-class Bad(Exception):  # noqa: N818
+class HttpParseError(Exception):  # noqa: N818
     """A request is malformed or too large. Send `response`, then close the connection."""
 
     def __init__(self, status: int, reason: str) -> None:
@@ -18,40 +18,40 @@ class Bad(Exception):  # noqa: N818
         self.response = HttpResponse(status, reason.encode() + b"\n")
 
 
-class Arrived(NamedTuple):
+class ParsedRequest(NamedTuple):
     """A complete request, with the connection properties that determine its response's framing."""
 
     request: HttpRequest
-    minor: str
+    minor_version: str
     """The minor HTTP version: "0" or "1"."""
     keep_alive: bool
 
 
-class RequestReader:
+class RequestParser:
     """Parses a byte stream into HTTP/1.1 requests. httptools calls the `on_` methods by name."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: ServerLimits) -> None:
         self._limits = limits
-        self.requests: deque[Arrived] = deque()
+        self.requests: deque[ParsedRequest] = deque()
         """Complete requests that wait to be handled."""
-        self.received = 0
+        self.pending_bytes = 0
         """Bytes received since the last complete request."""
-        self.between = True
+        self.is_idle = True
         """Whether the parser is between requests."""
-        self.wants_continue = False
+        self.expects_continue = False
         """Whether the client is waiting for "100 Continue" before it sends the body."""
         self._parser = httptools.HttpRequestParser(self)
         self._target = b""
-        self._start()
+        self._reset()
 
-    def _start(self) -> None:
+    def _reset(self) -> None:
         self._last_target, self._target = self._target, b""
         self._headers: dict[str, str] = {}
         self._head_bytes = 0
         self._in_head = True
         self._body = bytearray()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Releases the httptools parser. This breaks a reference cycle, which matters because the
         garbage collector runs rarely (`rusd.server.run`).
         """
@@ -59,24 +59,24 @@ class RequestReader:
 
     def feed(self, data: bytes) -> None:
         """Parses `data` and queues complete requests. Raises HttpParseError for invalid input."""
-        self.received += len(data)
+        self.pending_bytes += len(data)
         self._parse(data)
-        if self._in_head and self.received > self._limits.max_http1_head_bytes:
-            raise Bad(431, "request head too large")
+        if self._in_head and self.pending_bytes > self._limits.max_http1_head_bytes:
+            raise HttpParseError(431, "request head too large")
 
     def _parse(self, data: bytes) -> None:
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
-            self._parse(self._without_upgrade() + data[upgrade.args[0] :])
+            self._parse(self._head_without_upgrade() + data[upgrade.args[0] :])
         except httptools.HttpParserCallbackError as error:
-            if isinstance(error.__context__, Bad):
+            if isinstance(error.__context__, HttpParseError):
                 raise error.__context__ from None
             raise
         except httptools.HttpParserError as error:
-            raise Bad(400, f"malformed request: {error}") from None
+            raise HttpParseError(400, f"malformed request: {error}") from None
 
-    def _without_upgrade(self) -> bytes:
+    def _head_without_upgrade(self) -> bytes:
         """Re-encodes the last request's head without its Upgrade header, to be parsed again.
 
         A server may ignore that header, but llhttp stops parsing at it.
@@ -90,71 +90,71 @@ class RequestReader:
         return b"%b %b HTTP/1.1%b" % (request.method.encode(), target, head)
 
     def on_message_begin(self) -> None:
-        self.between = False
+        self.is_idle = False
 
     def on_url(self, target: bytes) -> None:
         self._target += target
-        self._count_head(len(target))
+        self._count_head_bytes(len(target))
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        self._count_head(len(name) + len(value) + 4)
+        self._count_head_bytes(len(name) + len(value) + 4)
         if not self._in_head:
             return  # a trailer field, not a header
         key, text = name.decode("latin-1").lower(), value.decode("latin-1").strip(" \t")
         headers = self._headers
         if key in headers and key in ("content-length", "host", "transfer-encoding"):
-            raise Bad(400, f"repeated {key}")
+            raise HttpParseError(400, f"repeated {key}")
         headers[key] = f"{headers[key]}, {text}" if key in headers else text
 
-    def _count_head(self, size: int) -> None:
+    def _count_head_bytes(self, size: int) -> None:
         self._head_bytes += size
         if self._head_bytes > self._limits.max_http1_head_bytes:
-            raise Bad(431, "request head too large")
+            raise HttpParseError(431, "request head too large")
 
     def on_headers_complete(self) -> None:
         self._in_head = False
         headers, version = self._headers, self._parser.get_http_version()
         if version not in ("1.0", "1.1"):
-            raise Bad(400, "malformed request line")
+            raise HttpParseError(400, "malformed request line")
         coding = headers.get("transfer-encoding")
         # llhttp rejects a request that has both Transfer-Encoding and Content-Length.
         if coding is not None and coding.lower() != "chunked":
-            ends_well = coding.lower().rpartition(",")[2].strip() == "chunked"
-            raise Bad(501 if ends_well else 400, "unsupported transfer coding")
+            ends_with_chunked = coding.lower().rpartition(",")[2].strip() == "chunked"
+            raise HttpParseError(501 if ends_with_chunked else 400, "unsupported transfer coding")
         if coding is not None and version == "1.0":
-            raise Bad(400, "transfer coding in HTTP/1.0")
+            raise HttpParseError(400, "transfer coding in HTTP/1.0")
         if version == "1.1" and "host" not in headers:
-            raise Bad(400, "missing host")
+            raise HttpParseError(400, "missing host")
         if int(headers.get("content-length", "0")) > self._limits.max_http1_body_bytes:
-            raise Bad(413, "body too large")
-        self.wants_continue = headers.get("expect", "").lower() == "100-continue"
+            raise HttpParseError(413, "body too large")
+        self.expects_continue = headers.get("expect", "").lower() == "100-continue"
 
     def on_body(self, data: bytes) -> None:
         self._body += data
         if len(self._body) > self._limits.max_http1_body_bytes:
-            raise Bad(413, "body too large")
+            raise HttpParseError(413, "body too large")
 
     def on_message_complete(self) -> None:
         parser = self._parser
-        path, query = _split(self._target)
+        path, query = _split_target(self._target)
         method, body = parser.get_method().decode(), bytes(self._body)
         request = HttpRequest(method, path, query, self._headers, body)
         self.requests.append(
-            Arrived(request, parser.get_http_version()[-1], parser.should_keep_alive())
+            ParsedRequest(request, parser.get_http_version()[-1], parser.should_keep_alive())
         )
-        self.received = 0
-        self.between = True
-        self.wants_continue = False
-        self._start()
+        self.pending_bytes = 0
+        self.is_idle = True
+        self.expects_continue = False
+        self._reset()
 
 
-def _split(target: bytes) -> tuple[str, str]:
+def _split_target(target: bytes) -> tuple[str, str]:
     """Splits a request target into its decoded path and its query (RFC 9112 section 3.2)."""
     text = target.decode("ascii")
     if not text.startswith("/") and text != "*":
         parts = urlsplit(text)
         if parts.scheme not in ("http", "https") or not parts.netloc:
-            raise Bad(400, "malformed request target")
+            raise HttpParseError(400, "malformed request target")
         return unquote(parts.path or "/"), parts.query
     path, _, query = text.partition("?")
     return unquote(path), query

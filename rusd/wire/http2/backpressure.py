@@ -8,94 +8,108 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rusd.wire.http2.inbound_flow import Incoming
-    from rusd.wire.http2.outbound_flow import Outgoing
-    from rusd.wire.http2.streams import Stream, Streams
-    from rusd.wire.limits import Limits
+    from rusd.wire.http2.inbound_flow import InboundFlow
+    from rusd.wire.http2.outbound_flow import OutboundFlow
+    from rusd.wire.http2.streams import Stream, StreamTable
+    from rusd.wire.limits import ServerLimits
 
 
-class WaitingCalls:
+class BackpressureQueue:
     """Queues one connection's unary calls until the client has read earlier responses.
 
     A held call has not been dispatched yet. A deferred call was dispatched, but its service must
     wait before building a large response.
     """
 
-    SLICE: Final = 16
+    MAX_RELEASED_PER_STEP: Final = 16
     """Maximum held calls released per step, because their responses may fill the send
     queue again.
     """
 
     def __init__(
-        self, streams: Streams, incoming: Incoming, outgoing: Outgoing, limits: Limits
+        self,
+        streams: StreamTable,
+        inbound: InboundFlow,
+        outbound: OutboundFlow,
+        limits: ServerLimits,
     ) -> None:
-        self._streams, self._incoming, self._outgoing = streams, incoming, outgoing
-        self._most_bytes, self._most_made = limits.max_waiting_replies, limits.long_replies
-        self.held: dict[Stream, int] = {}
+        self._streams, self._inbound, self._outbound = streams, inbound, outbound
+        self._max_queued_bytes, self._max_large_responses = (
+            limits.max_queued_response_bytes,
+            limits.max_concurrent_large_responses,
+        )
+        self.held_calls: dict[Stream, int] = {}
         """Calls that have not been dispatched yet, each with its request size in bytes."""
-        self.deferred: dict[int, Callable[[], None]] = {}
+        self.deferred_calls: dict[int, Callable[[], None]] = {}
         """The callback that resumes each deferred call, by stream ID."""
-        self._making: set[int] = set()
+        self._building: set[int] = set()
         """Stream IDs of the calls for which a large response is being built. Completed calls are
         removed lazily, by `_has_build_capacity`.
         """
 
     @property
-    def full(self) -> bool:
+    def is_saturated(self) -> bool:
         """Whether the connection's unsent responses exceed `max_queued_response_bytes`."""
-        outgoing, most = self._outgoing, self._most_bytes
-        return outgoing.waiting > most and outgoing.waiting_beside > most
+        outbound, max_bytes = self._outbound, self._max_queued_bytes
+        return (
+            outbound.queued_bytes > max_bytes
+            and outbound.queued_bytes_excluding_largest > max_bytes
+        )
 
     @property
-    def ready(self) -> bool:
+    def can_proceed(self) -> bool:
         """Whether a held or deferred call can proceed now."""
-        return bool(self.held and not self.full) or bool(self.deferred and self._can_make())
+        return bool(self.held_calls and not self.is_saturated) or bool(
+            self.deferred_calls and self._has_build_capacity()
+        )
 
-    def may_make(self, stream_id: int) -> bool:
+    def may_build_large_response(self, stream_id: int) -> bool:
         """Returns whether the service may build a large response for this call, and if so reserves
         a slot.
         """
-        if stream_id not in self._making:
-            if self.deferred or not self._can_make():
+        if stream_id not in self._building:
+            if self.deferred_calls or not self._has_build_capacity():
                 return False
-            self._making.add(stream_id)
+            self._building.add(stream_id)
         return True
 
-    def _can_make(self) -> bool:
-        making = self._making
-        if len(making) >= self._most_made:
-            making -= {each for each in making if not self._streams.is_unanswered(each)}
-        return len(making) < self._most_made and not self.full
+    def _has_build_capacity(self) -> bool:
+        building = self._building
+        if len(building) >= self._max_large_responses:
+            building -= {each for each in building if not self._streams.is_in_flight(each)}
+        return len(building) < self._max_large_responses and not self.is_saturated
 
     def hold(self, stream: Stream, size: int) -> None:
         """Delays dispatching a call. Its `size` bytes stay charged to the connection's flow-control
         window, so the client cannot send much more.
         """
-        self.held[stream] = size
-        self._incoming.uncredited -= size
+        self.held_calls[stream] = size
+        self._inbound.uncredited_bytes -= size
 
     def release(self, stream: Stream) -> None:
         """Removes a held call, which is being dispatched or was closed, and returns its window
         credit.
         """
-        self._incoming.uncredited += self.held.pop(stream)
-        self._incoming.credit()
+        self._inbound.uncredited_bytes += self.held_calls.pop(stream)
+        self._inbound.return_credit()
 
-    def admit(self) -> list[Stream]:
+    def release_batch(self) -> list[Stream]:
         """Releases and returns the next held calls, unless the send queue is still full."""
-        admitted = [] if self.full else list(islice(self.held, self.SLICE))
+        admitted = (
+            [] if self.is_saturated else list(islice(self.held_calls, self.MAX_RELEASED_PER_STEP))
+        )
         for stream in admitted:
             self.release(stream)
         return admitted
 
-    def resume(self) -> None:
+    def resume_deferred(self) -> None:
         """Resumes the oldest deferred call, if there is capacity for another large response."""
-        if self.deferred and self._can_make():
-            stream_id = next(iter(self.deferred))
-            self._making.add(stream_id)
-            self.deferred.pop(stream_id)()
+        if self.deferred_calls and self._has_build_capacity():
+            stream_id = next(iter(self.deferred_calls))
+            self._building.add(stream_id)
+            self.deferred_calls.pop(stream_id)()
 
     def clear(self) -> None:
         """Drops all held and deferred calls when the connection closes."""
-        self.held.clear()
-        self.deferred.clear()
+        self.held_calls.clear()
+        self.deferred_calls.clear()

@@ -14,117 +14,121 @@ from typing import TYPE_CHECKING, Final
 
 from rusd.wire.address import remote_address
 from rusd.wire.grpc import Code, Status
-from rusd.wire.http2.backpressure import WaitingCalls
+from rusd.wire.http2.backpressure import BackpressureQueue
 from rusd.wire.http2.frames import (
     DATA,
     END_HEADERS,
     END_STREAM,
     HEADERS,
-    ConnectionFault,
     ErrorCode,
-    StreamFault,
-    frame,
-    frame_head,
-    rst_stream,
+    Http2ConnectionError,
+    Http2StreamError,
+    encode_frame,
+    encode_frame_header,
+    encode_rst_stream,
 )
-from rusd.wire.http2.inbound_flow import Incoming
-from rusd.wire.http2.messages import PREFIX_BYTES, BodyReader, Refused
-from rusd.wire.http2.outbound_flow import Outgoing
+from rusd.wire.http2.inbound_flow import InboundFlow
+from rusd.wire.http2.messages import MESSAGE_PREFIX_BYTES, BodyReader, RequestRejectedError
+from rusd.wire.http2.outbound_flow import OutboundFlow
 from rusd.wire.http2.responses import (
     OK_TRAILERS,
     RESPONSE_HEADERS,
-    http_error,
-    trailers,
-    trailers_only,
+    encode_http_error,
+    encode_trailers,
+    encode_trailers_only,
 )
 from rusd.wire.http2.streams import (
     ABANDONED,
-    ANSWERED,
+    DISPATCHED,
+    HEADERS_RECEIVED,
     HELD,
-    NEVER,
-    OPENED,
+    NO_DEADLINE,
     RECEIVING,
-    WITH_SERVICE,
+    RESPONDING,
     OpenCall,
     Stream,
-    Streams,
+    StreamTable,
 )
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rusd.wire.dispatcher import Turn
-    from rusd.wire.http2.router import Opening
-    from rusd.wire.limits import Limits
+    from rusd.wire.dispatcher import BatchDispatcher
+    from rusd.wire.http2.router import RouteResult
+    from rusd.wire.limits import ServerLimits
 
-_STREAM_BYTES: Final = 1024
+_STREAM_OVERHEAD_BYTES: Final = 1024
 """Estimated memory of a `Stream` object, excluding its messages."""
-_ENTRY_BYTES: Final = 100
+_TABLE_ENTRY_BYTES: Final = 100
 """Estimated memory of one entry in the stream tables."""
 _DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 _INTERNAL_ERROR: Final = Status(Code.INTERNAL, "internal error")
-_UNEXPECTED_END: Final = Status(Code.INTERNAL, "unexpected EOF")
-_NO_MESSAGE: Final = Status(
+_UNEXPECTED_EOF: Final = Status(Code.INTERNAL, "unexpected EOF")
+_MISSING_MESSAGE: Final = Status(
     Code.INTERNAL, "grpc: a unary call must carry one message, received none"
 )
 
 # A unary response is three frames: HEADERS, DATA with the length-prefixed message, and HEADERS with
 # the trailers. The bytes between the stream IDs are precomputed, because joining them is twice as
 # fast as packing each frame.
-_BEGINNING: Final = frame_head(len(RESPONSE_HEADERS), HEADERS, END_HEADERS, 0)[:5]
-_END: Final = frame_head(len(OK_TRAILERS), HEADERS, END_HEADERS | END_STREAM, 0)[:5]
+_HEADERS_FRAME_PREFIX: Final = encode_frame_header(len(RESPONSE_HEADERS), HEADERS, END_HEADERS, 0)[
+    :5
+]
+_TRAILERS_FRAME_PREFIX: Final = encode_frame_header(
+    len(OK_TRAILERS), HEADERS, END_HEADERS | END_STREAM, 0
+)[:5]
 
 
-def _around(size: int) -> tuple[bytes, bytes]:
+def _unary_framing(size: int) -> tuple[bytes, bytes]:
     """Returns the bytes before and after the DATA frame's stream ID, for a unary response message
     of `size` bytes.
     """
-    head = frame_head(size + PREFIX_BYTES, DATA, 0, 0)[:5]
+    head = encode_frame_header(size + MESSAGE_PREFIX_BYTES, DATA, 0, 0)[:5]
     return RESPONSE_HEADERS + head, b"\0" + size.to_bytes(4, "big")
 
 
-_SMALL: Final = [_around(size) for size in range(512)]
+_UNARY_FRAMING_BY_SIZE: Final = [_unary_framing(size) for size in range(512)]
 
 
-class _Closing:
+class _StreamCloser:
     """Closes the streams of a closed connection in batches. Implements `Schedulable`."""
 
-    def __init__(self, calls: Calls) -> None:
+    def __init__(self, calls: CallTable) -> None:
         self._calls = calls
 
-    def handle_next(self) -> bool:
-        return self._calls.close_some()
+    def run_step(self) -> bool:
+        return self._calls.close_batch()
 
 
-class _Expiring:
+class _CallExpirer:
     """Fails a connection's expired calls in batches. Implements `Schedulable`."""
 
-    def __init__(self, calls: Calls, now: float) -> None:
+    def __init__(self, calls: CallTable, now: float) -> None:
         self._calls, self._now = calls, now
-        self._due: list[int] | None = None
+        self._expired_ids: list[int] | None = None
 
-    def handle_next(self) -> bool:
-        if self._due is None:
-            self._due = self._calls.take_due(self._now)
-        return self._calls.expire_some(self._due)
+    def run_step(self) -> bool:
+        if self._expired_ids is None:
+            self._expired_ids = self._calls.collect_expired(self._now)
+        return self._calls.expire_batch(self._expired_ids)
 
 
-class Calls:
+class CallTable:
     """The open calls of one HTTP/2 connection. Services see it as the `UnaryClient` of its unary
     calls.
     """
 
-    CLOSED_SLICE: Final = 50
+    MAX_CLOSED_PER_STEP: Final = 50
     """Maximum streams closed or expired per step. Each may have a task to cancel."""
 
     def __init__(
         self,
-        turn: Turn,
-        limits: Limits,
+        dispatcher: BatchDispatcher,
+        limits: ServerLimits,
         log: logging.Logger,
-        mark: Callable[[], None],
-        expect: Callable[[float], None],
-        holds: Callable[[int], None],
+        mark_dirty: Callable[[], None],
+        schedule_expiry: Callable[[float], None],
+        on_buffered: Callable[[int], None],
     ) -> None:
         """`mark_dirty` is called when the connection first has bytes to flush.
 
@@ -134,26 +138,28 @@ class Calls:
         self.limits = limits
         self.transport: asyncio.Transport | None = None
         """The transport, or None before the connection is made and after it is lost."""
-        self.outgoing = outgoing = Outgoing(mark, self._end, limits.send_ahead, holds)
-        self.incoming = incoming = Incoming(outgoing, limits, holds)
-        self.streams = streams = Streams(limits)
-        self.waiting = WaitingCalls(streams, incoming, outgoing, limits)
-        self.crowded = False
+        self.outbound = outbound = OutboundFlow(
+            mark_dirty, self._send_trailers, limits.max_send_bytes_per_iteration, on_buffered
+        )
+        self.inbound = inbound = InboundFlow(outbound, limits, on_buffered)
+        self.streams = streams = StreamTable(limits)
+        self.backpressure = BackpressureQueue(streams, inbound, outbound, limits)
+        self.too_many_abandoned = False
         """Whether too many calls are abandoned. Frame parsing pauses until services complete some
         of them.
         """
-        self.next_deadline = NEVER
+        self.next_deadline = NO_DEADLINE
         """A lower bound on the deadlines of all open calls, in monotonic seconds."""
-        self._expect = expect
+        self._schedule_expiry = schedule_expiry
         self._calls = streams.calls
-        self.congested: dict[Stream, None] = {}
+        self.congested_streams: dict[Stream, None] = {}
         """Streams whose handlers must be notified when they become writable again."""
-        self._in_turn: dict[Stream, None] = {}
+        self._scheduled_streams: dict[Stream, None] = {}
         """Streams with received messages that are waiting for the scheduler, in
         round-robin order.
         """
-        self._going_on = False
-        self._turn = turn
+        self._resume_scheduled = False
+        self._dispatcher = dispatcher
         self._log = log
 
     # --- for the services --------------------------------------------------------------------
@@ -163,74 +169,81 @@ class Calls:
         closed.
         """
         call = self._calls.get(stream_id)
-        size = len(message) + PREFIX_BYTES
-        outgoing = self.outgoing
+        size = len(message) + MESSAGE_PREFIX_BYTES
+        outbound = self.outbound
         if (
             call is None
-            or call.state != WITH_SERVICE
-            or size > outgoing.simple
-            or size > outgoing.window
+            or call.state != DISPATCHED
+            or size > outbound.max_fast_path_bytes
+            or size > outbound.window
             or isinstance(call, Stream)
         ):
-            stream = self._answered(stream_id)
+            stream = self._begin_response(stream_id)
             if stream is not None:
                 stream.send(message)
                 stream.finish()
             return
         del self._calls[stream_id]
-        outgoing.window -= size
-        number = stream_id.to_bytes(4, "big")
+        outbound.window -= size
+        encoded_id = stream_id.to_bytes(4, "big")
         size = len(message)
-        head, prefix = _SMALL[size] if size < len(_SMALL) else _around(size)
-        outgoing.pieces += (
-            _BEGINNING,
-            number,
+        head, prefix = (
+            _UNARY_FRAMING_BY_SIZE[size]
+            if size < len(_UNARY_FRAMING_BY_SIZE)
+            else _unary_framing(size)
+        )
+        outbound.chunks += (
+            _HEADERS_FRAME_PREFIX,
+            encoded_id,
             head,
-            number,
+            encoded_id,
             prefix,
             message,
-            _END,
-            number,
+            _TRAILERS_FRAME_PREFIX,
+            encoded_id,
             OK_TRAILERS,
         )
-        if not outgoing.dirty:
-            outgoing.dirty = True
-            outgoing.mark()
+        if not outbound.dirty:
+            outbound.dirty = True
+            outbound.mark_dirty()
 
     def fail(self, stream_id: int, status: Status) -> None:
         """Completes a unary call with an error status. Does nothing if the stream is closed."""
-        if (stream := self._answered(stream_id)) is not None:
+        if (stream := self._begin_response(stream_id)) is not None:
             stream.finish(status)
 
-    def _answered(self, stream_id: int) -> Stream | None:
+    def _begin_response(self, stream_id: int) -> Stream | None:
         """Moves a unary call to `RESPONDING` and returns its stream, or returns None if the stream
         is closed.
         """
         streams, call = self.streams, self._calls.get(stream_id)
-        if call is not None and call.state == WITH_SERVICE:
-            stream = self._promoted(stream_id, call)
-            stream.state = ANSWERED
+        if call is not None and call.state == DISPATCHED:
+            stream = self._ensure_stream(stream_id, call)
+            stream.state = RESPONDING
             return stream
         if call is not None and call.state == ABANDONED:
             del self._calls[stream_id]
-            streams.abandoned -= 1
-        if self.waiting.deferred:
-            self.go_on_later()
-        if self.crowded and streams.abandoned <= self.limits.streams:
-            self.crowded = False
-            self.outgoing.write(size=0)  # triggers a flush, which resumes frame parsing
+            streams.abandoned_count -= 1
+        if self.backpressure.deferred_calls:
+            self.schedule_resume()
+        if self.too_many_abandoned and streams.abandoned_count <= self.limits.max_open_streams:
+            self.too_many_abandoned = False
+            self.outbound.write(size=0)  # triggers a flush, which resumes frame parsing
         return None
 
-    def may_make(self, stream_id: int) -> bool:
+    def may_build_large_response(self, stream_id: int) -> bool:
         """Returns whether the service may build a large response now. If not, it must call `defer`.
 
         This bounds the memory used by one client's responses.
         """
-        if not self.outgoing.waiting and len(self._calls) <= self.limits.long_replies:
+        if (
+            not self.outbound.queued_bytes
+            and len(self._calls) <= self.limits.max_concurrent_large_responses
+        ):
             return True  # common case: too few calls to reach the limit
-        return self.waiting.may_make(stream_id)
+        return self.backpressure.may_build_large_response(stream_id)
 
-    def wants(self, stream_id: int) -> bool:
+    def is_awaiting(self, stream_id: int) -> bool:
         """Returns whether the client is still waiting for the response to a unary call."""
         call = self._calls.get(stream_id)
         return self.transport is not None and (call is None or call.state != ABANDONED)
@@ -238,7 +251,7 @@ class Calls:
     def defer(self, stream_id: int, again: Callable[[], None]) -> None:
         """Calls `resume` once enough other responses have been built and read by the client."""
         if self.transport is not None:
-            self.waiting.deferred[stream_id] = again
+            self.backpressure.deferred_calls[stream_id] = again
 
     @property
     def common_name(self) -> str | None:
@@ -262,56 +275,60 @@ class Calls:
 
     # --- requests ----------------------------------------------------------------------------
 
-    def begin(self, stream_id: int, opening: Opening, now: float, *, end_stream: bool) -> None:
+    def start_call(
+        self, stream_id: int, route: RouteResult, now: float, *, end_stream: bool
+    ) -> None:
         """Starts a call whose request headers have arrived. `end_stream` means that it has
         no body.
         """
-        head, method = opening.head, opening.method
+        head, method = route.head, route.method
         if method is None and end_stream:
-            self.answer(stream_id, trailers_only(_NO_MESSAGE), end_stream=True)
+            self.respond_with_headers(
+                stream_id, encode_trailers_only(_MISSING_MESSAGE), end_stream=True
+            )
             return
-        if method is not None and self.streams.draining and not method.plain:
+        if method is not None and self.streams.draining and not method.is_plain_http:
             # A stream could delay the shutdown indefinitely. gRPC clients transparently retry a
             # refused stream on another server.
             self.reset(stream_id, ErrorCode.REFUSED_STREAM)
             return
         if method is None:
-            call = self._calls[stream_id] = OpenCall(opening, OPENED)
+            call = self._calls[stream_id] = OpenCall(route, HEADERS_RECEIVED)
         else:
-            call = stream = self.streams.add(Stream(self, stream_id, opening, RECEIVING))
+            call = stream = self.streams.add(Stream(self, stream_id, route, RECEIVING))
         if head.timeout is not None:
-            self.expire_at(now + head.timeout, call)
+            self.set_deadline(now + head.timeout, call)
         if method is None:
             return
-        if not method.plain:
-            stream.begun = True
-            self._turn.tally.started[head.path] += 1
-            if self._turn.timer is not None:
-                stream.began = monotonic()
+        if not method.is_plain_http:
+            stream.is_dispatched = True
+            self._dispatcher.stats.started[head.path] += 1
+            if self._dispatcher.latency is not None:
+                stream.started_at = monotonic()
         try:
             handler = method.open(stream)
         except Exception:
             self._log_failure(stream)
             self.abort(stream, _INTERNAL_ERROR)
             return
-        if stream.closed or stream.ending is not None:
+        if stream.closed or stream.final_status is not None:
             stream.remote_closed = end_stream
             return
         stream.handler = handler
         if end_stream:
             self.end_request(stream)
 
-    def answer(self, stream_id: int, block: bytes, *, end_stream: bool) -> None:
+    def respond_with_headers(self, stream_id: int, block: bytes, *, end_stream: bool) -> None:
         """Sends a response that consists of a single header block, on a stream that is not tracked.
 
         `end_stream` says whether the client has finished its request. If not, the stream is also
         reset.
         """
-        self.outgoing.headers(stream_id, block, END_STREAM)
+        self.outbound.write_headers(stream_id, block, END_STREAM)
         if not end_stream:
             self._send_reset(stream_id, ErrorCode.NO_ERROR)
 
-    def receiving(self, stream_id: int) -> Stream | None:
+    def stream_for_request_frame(self, stream_id: int) -> Stream | None:
         """Returns the stream for a DATA or HEADERS frame, or None if the frame must be ignored.
 
         Raises Http2StreamError or Http2ConnectionError if the stream's state forbids the frame (RFC
@@ -319,48 +336,50 @@ class Calls:
         """
         streams, call = self.streams, self._calls.get(stream_id)
         if call is not None and call.state != ABANDONED:
-            if call.state == OPENED or (isinstance(call, Stream) and not call.remote_closed):
-                return self._promoted(stream_id, call)
-            raise StreamFault(ErrorCode.STREAM_CLOSED, "stream is half-closed")
+            if call.state == HEADERS_RECEIVED or (
+                isinstance(call, Stream) and not call.remote_closed
+            ):
+                return self._ensure_stream(stream_id, call)
+            raise Http2StreamError(ErrorCode.STREAM_CLOSED, "stream is half-closed")
         if streams.was_reset(stream_id):
             return None
         streams.check_not_idle(stream_id)
-        raise ConnectionFault(ErrorCode.STREAM_CLOSED, "stream is closed")
+        raise Http2ConnectionError(ErrorCode.STREAM_CLOSED, "stream is closed")
 
-    def sending(self, stream_id: int) -> Stream | None:
+    def stream_for_window_update(self, stream_id: int) -> Stream | None:
         """Returns the stream for a WINDOW_UPDATE frame, or None if the frame must be ignored."""
         self.streams.check_not_idle(stream_id)
         call = self._calls.get(stream_id)
         if call is None or call.state == ABANDONED:
             return None
-        return self._promoted(stream_id, call)
+        return self._ensure_stream(stream_id, call)
 
-    def _promoted(self, stream_id: int, call: OpenCall) -> Stream:
+    def _ensure_stream(self, stream_id: int, call: OpenCall) -> Stream:
         """Returns the call's `Stream`, creating one if it is still a lightweight `OpenCall`."""
         if isinstance(call, Stream):
             return call
-        state = RECEIVING if call.state == OPENED else call.state
-        stream = self.streams.add(Stream(self, stream_id, call.opening, state))
+        state = RECEIVING if call.state == HEADERS_RECEIVED else call.state
+        stream = self.streams.add(Stream(self, stream_id, call.route, state))
         stream.deadline = call.deadline
         return stream
 
-    def receive(self, stream: Stream, data: bytes) -> None:
+    def receive_data(self, stream: Stream, data: bytes) -> None:
         """Processes a chunk of a request body. Raises RequestRejectedError if it is invalid or too
         large.
         """
         reader = stream.reader
         if stream.batch is not None:
-            reader.add(data)
-            while (message := reader.take()) is not None:
+            reader.feed(data)
+            while (message := reader.pop_message()) is not None:
                 if stream.request is not None:
                     text = "grpc: a unary call must carry one message, received more"
-                    raise Refused(Code.INTERNAL, text)
+                    raise RequestRejectedError(Code.INTERNAL, text)
                 stream.request = message
         elif stream.handler is not None:  # else the service needs no more of the request
-            reader.add(data)
-            self._handle(stream)
+            reader.feed(data)
+            self._deliver_messages(stream)
         if not stream.closed:
-            self.incoming.keep(stream)
+            self.inbound.account_buffered(stream)
 
     def end_request(self, stream: Stream) -> None:
         """Handles the end of a request. Raises Http2StreamError if the body is shorter than its
@@ -369,99 +388,105 @@ class Calls:
         stream.remote_closed = True
         declared = stream.head.content_length
         if declared is not None and stream.body_bytes != declared:
-            raise StreamFault(ErrorCode.PROTOCOL_ERROR, "body shorter than content-length")
+            raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "body shorter than content-length")
         if stream.batch is None:
             if isinstance(stream.reader, BodyReader):
-                stream.reader.ready = True
-            self._handle(stream)
+                stream.reader.has_message = True
+            self._deliver_messages(stream)
             return
-        self.incoming.release(stream)
-        if stream.reader.partial:
-            self.abort(stream, _UNEXPECTED_END)
+        self.inbound.release(stream)
+        if stream.reader.buffered_bytes:
+            self.abort(stream, _UNEXPECTED_EOF)
         elif stream.request is None:
-            self.abort(stream, _NO_MESSAGE)
-        elif self.waiting.full:
+            self.abort(stream, _MISSING_MESSAGE)
+        elif self.backpressure.is_saturated:
             stream.state = HELD
-            self.waiting.hold(stream, len(stream.request))
+            self.backpressure.hold(stream, len(stream.request))
         else:
-            self._hand_over(stream)
+            self._enqueue_unary_call(stream)
 
     # The messages of a streaming call are buffered as bytes in its reader. They are delivered while
     # the time slice lasts and the client keeps reading the responses.
 
-    def _handle(self, stream: Stream) -> None:
+    def _deliver_messages(self, stream: Stream) -> None:
         """Delivers a stream's complete messages to its handler. Raises RequestRejectedError."""
-        while not stream.waits and stream.reader.ready and stream.handler is not None:
-            if stream.unread:
-                stream.waits = True
-            elif self._turn.messages.has_time():
-                self._handle_message(stream)
+        while (
+            not stream.delivery_postponed
+            and stream.reader.has_message
+            and stream.handler is not None
+        ):
+            if stream.is_backpressured:
+                stream.delivery_postponed = True
+            elif self._dispatcher.message_scheduler.has_time():
+                self._deliver_message(stream)
             else:
-                stream.waits = True
-                self.handle_later(stream)
-        if stream.remote_closed and not stream.waits:
-            self._handle_end(stream)
+                stream.delivery_postponed = True
+                self.schedule_delivery(stream)
+        if stream.remote_closed and not stream.delivery_postponed:
+            self._deliver_half_close(stream)
 
-    def _handle_message(self, stream: Stream) -> None:
-        message = stream.reader.take()
+    def _deliver_message(self, stream: Stream) -> None:
+        message = stream.reader.pop_message()
         if message is not None and stream.handler is not None:
-            stream.received += 1
-            self.tell(stream, stream.handler.message, message)
+            stream.messages_received += 1
+            self.invoke_handler(stream, stream.handler.message, message)
 
-    def _handle_end(self, stream: Stream) -> None:
+    def _deliver_half_close(self, stream: Stream) -> None:
         """Delivers the client's half-close to the handler, after all messages have been
         delivered.
         """
-        self.incoming.release(stream)
-        if stream.handler is None or stream.plain:
+        self.inbound.release(stream)
+        if stream.handler is None or stream.is_plain_http:
             return
-        if stream.reader.partial:
-            self.abort(stream, _UNEXPECTED_END)
+        if stream.reader.buffered_bytes:
+            self.abort(stream, _UNEXPECTED_EOF)
         else:
-            self.tell(stream, stream.handler.half_closed)
+            self.invoke_handler(stream, stream.handler.half_closed)
 
-    def handle_later(self, stream: Stream) -> None:
+    def schedule_delivery(self, stream: Stream) -> None:
         """Schedules a stream's buffered messages for later delivery."""
-        self._in_turn[stream] = None
-        self._turn.messages.wait(self)
+        self._scheduled_streams[stream] = None
+        self._dispatcher.message_scheduler.enqueue(self)
 
-    def handle_next(self) -> bool:
+    def run_step(self) -> bool:
         """Delivers one message of the next scheduled stream. Implements `Schedulable`."""
-        streams = self._in_turn
+        streams = self._scheduled_streams
         if not streams:
             return False
         stream = next(iter(streams))
         del streams[stream]
-        if stream.unread:
+        if stream.is_backpressured:
             return bool(streams)
         try:
-            self._handle_message(stream)
+            self._deliver_message(stream)
             if stream.closed:
                 return bool(streams)
-            self.incoming.keep(stream)
-        except Refused as refused:
-            self.abort(stream, refused.status)
+            self.inbound.account_buffered(stream)
+        except RequestRejectedError as rejection:
+            self.abort(stream, rejection.status)
             return bool(streams)
-        if stream.reader.ready and stream.handler is not None:
+        if stream.reader.has_message and stream.handler is not None:
             streams[stream] = None
         else:
-            stream.waits = False
+            stream.delivery_postponed = False
         if not stream.remote_closed:
-            self.incoming.grant(stream)
-        elif not stream.waits:
-            self._handle_end(stream)
+            self.inbound.update_stream_window(stream)
+        elif not stream.delivery_postponed:
+            self._deliver_half_close(stream)
         return bool(streams)
 
-    def _hand_over(self, stream: Stream) -> None:
+    def _enqueue_unary_call(self, stream: Stream) -> None:
         """Adds a complete unary call to its method's batch, for dispatch to the service."""
         message, stream.request = stream.request, None
         assert message is not None
         assert stream.batch is not None
-        stream.begun, stream.state = True, WITH_SERVICE
+        stream.is_dispatched, stream.state = True, DISPATCHED
         stream.batch.append((self, stream.id, stream.head, message))
-        self._turn.wake()
+        self._dispatcher.wake()
 
-    def tell(self, stream: Stream, callback: Callable[..., None], *arguments: bytes) -> None:
+    def invoke_handler(
+        self, stream: Stream, callback: Callable[..., None], *arguments: bytes
+    ) -> None:
         """Invokes a stream handler's callback. An exception aborts only that stream."""
         try:
             callback(*arguments)
@@ -475,36 +500,38 @@ class Calls:
 
     # --- completion and cancellation ---------------------------------------------------------
 
-    def _end(self, stream: Stream) -> None:
+    def _send_trailers(self, stream: Stream) -> None:
         """Sends the trailers and closes a stream whose messages have all been sent."""
-        assert stream.ending is not None
-        if stream.ending:
-            self.outgoing.headers(stream.id, stream.ending, END_STREAM)
+        assert stream.final_status is not None
+        if stream.final_status:
+            self.outbound.write_headers(stream.id, stream.final_status, END_STREAM)
         else:
-            self.outgoing.write(frame(DATA, END_STREAM, stream.id), size=0)
+            self.outbound.write(encode_frame(DATA, END_STREAM, stream.id), size=0)
         if not stream.remote_closed:
             # The response is complete, so the rest of the request is not needed (RFC 9113 section
             # 8.1).
             self._send_reset(stream.id, ErrorCode.NO_ERROR)
-        self._forget(stream)
+        self._close_stream(stream)
 
     def abort(self, stream: Stream, status: Status) -> None:
         """Fails a call immediately with `status`, dropping its queued messages."""
         if stream.closed:
             return
         stream.code = status.code
-        self.outgoing.discard(stream)
-        if stream.plain and stream.headers_sent:
+        self.outbound.discard(stream)
+        if stream.is_plain_http and stream.headers_sent:
             self.reset(stream.id, ErrorCode.INTERNAL_ERROR)
             return
-        if stream.plain:
+        if stream.is_plain_http:
             too_large = status.code == Code.RESOURCE_EXHAUSTED
-            stream.ending = http_error(b"413" if too_large else b"500")
+            stream.final_status = encode_http_error(b"413" if too_large else b"500")
         else:
-            stream.ending = trailers(status) if stream.headers_sent else trailers_only(status)
-        self._end(stream)
+            stream.final_status = (
+                encode_trailers(status) if stream.headers_sent else encode_trailers_only(status)
+            )
+        self._send_trailers(stream)
 
-    def _end_after(self, stream: Stream, status: Status) -> None:
+    def _fail_after_queued_messages(self, stream: Stream, status: Status) -> None:
         """Fails a call after its queued messages have been sent, unless the client resets it first.
 
         Go clients would report trailers that follow a partial message as an internal error.
@@ -512,74 +539,80 @@ class Calls:
         handler = stream.handler
         stream.finish(status)
         if handler is not None:
-            self.tell(stream, handler.closed)
+            self.invoke_handler(stream, handler.closed)
 
     def reset(self, stream_id: int, code: ErrorCode) -> None:
         """Sends RST_STREAM with `code` and closes the stream."""
         self._send_reset(stream_id, code)
-        self._drop(stream_id)
+        self._drop_call(stream_id)
 
-    def cancelled(self, stream_id: int) -> None:
+    def handle_rst_stream(self, stream_id: int) -> None:
         """Handles an RST_STREAM frame from the client."""
         self.streams.check_not_idle(stream_id)
-        if self._drop(stream_id):
-            self.streams.remember_reset(stream_id)
+        if self._drop_call(stream_id):
+            self.streams.record_reset(stream_id)
 
     def _send_reset(self, stream_id: int, code: ErrorCode) -> None:
-        self.outgoing.write(rst_stream(stream_id, code), size=4)
-        self.streams.remember_reset(stream_id)
+        self.outbound.write(encode_rst_stream(stream_id, code), size=4)
+        self.streams.record_reset(stream_id)
 
-    def _drop(self, stream_id: int) -> bool:
+    def _drop_call(self, stream_id: int) -> bool:
         """Closes a stream without responding. Returns False if it was not open."""
         call = self._calls.get(stream_id)
         if call is None or call.state == ABANDONED:
             return False
         if isinstance(call, Stream):
-            self._forget(call)
+            self._close_stream(call)
             return True
         del self._calls[stream_id]
-        if call.state == WITH_SERVICE:
-            self._turn.tally.ended(call.opening.head.path, Code.CANCELLED)
-            self._abandon(stream_id, call.opening)
+        if call.state == DISPATCHED:
+            self._dispatcher.stats.record_finished(call.route.head.path, Code.CANCELLED)
+            self._abandon(stream_id, call.route)
         return True
 
-    def _abandon(self, stream_id: int, opening: Opening) -> None:
+    def _abandon(self, stream_id: int, route: RouteResult) -> None:
         """Keeps counting a dispatched call whose stream has closed, until its service responds.
 
         Otherwise a client that resets streams could have unlimited calls in flight (Rapid Reset,
         CVE-2023-44487).
         """
-        if self.waiting.deferred.pop(stream_id, None) is not None:
+        if self.backpressure.deferred_calls.pop(stream_id, None) is not None:
             return  # the service deferred the call, so no work is in flight
         streams = self.streams
-        self._calls[stream_id] = OpenCall(opening, ABANDONED)
-        streams.abandoned += 1
-        self._turn.withdraw(self, stream_id)
-        if streams.abandoned > self.limits.streams:
-            self.crowded = True
+        self._calls[stream_id] = OpenCall(route, ABANDONED)
+        streams.abandoned_count += 1
+        self._dispatcher.withdraw(self, stream_id)
+        if streams.abandoned_count > self.limits.max_open_streams:
+            self.too_many_abandoned = True
 
-    def _forget(self, stream: Stream) -> None:
+    def _close_stream(self, stream: Stream) -> None:
         """Closes a stream and frees its resources. Calls the handler's `closed` unless the service
         finished the call.
         """
         if stream.closed:
             return
         stream.closed = True
-        if stream.begun:
-            received, sent = (0, 0) if stream.batch is not None else (stream.received, stream.sent)
-            self._turn.tally.ended(stream.head.path, stream.code, received, sent)
-            if stream.began and self._turn.timer is not None:
-                self._turn.timer.seconds[stream.head.path].observe(monotonic() - stream.began)
+        if stream.is_dispatched:
+            received, sent = (
+                (0, 0)
+                if stream.batch is not None
+                else (stream.messages_received, stream.messages_sent)
+            )
+            self._dispatcher.stats.record_finished(stream.head.path, stream.code, received, sent)
+            if stream.started_at and self._dispatcher.latency is not None:
+                self._dispatcher.latency.histograms[stream.head.path].observe(
+                    monotonic() - stream.started_at
+                )
         del self._calls[stream.id]
-        self.streams.objects -= 1
-        self.congested.pop(stream, None)
-        self._in_turn.pop(stream, None)
-        self.outgoing.discard(stream)
-        self.incoming.release(stream)
-        if stream.state == WITH_SERVICE:
-            self._abandon(stream.id, stream.opening)
+        self.streams.stream_object_count -= 1
+        self.congested_streams.pop(stream, None)
+        self._scheduled_streams.pop(stream, None)
+        self.outbound.discard(stream)
+        self.inbound.release(stream)
+        if stream.state == DISPATCHED:
+            self._abandon(stream.id, stream.route)
         elif stream.state == HELD:
-            self.waiting.release(stream)
+            self.backpressure.release(stream)
         handler, stream.handler = stream.handler, None
         if handler is not None:
             try:
@@ -587,130 +620,137 @@ class Calls:
             except Exception:
                 self._log_failure(stream)
 
-    def clear(self) -> None:
+    def cancel_all(self) -> None:
         """Cancels all calls without responding, because the connection is closing."""
         streams = self.streams
         for call in self._calls.values():
-            if call.state == WITH_SERVICE and not isinstance(call, Stream):
-                self._turn.tally.ended(call.opening.head.path, Code.CANCELLED)
-        left = {stream.id: stream for stream in streams.all()}
+            if call.state == DISPATCHED and not isinstance(call, Stream):
+                self._dispatcher.stats.record_finished(call.route.head.path, Code.CANCELLED)
+        remaining = {stream.id: stream for stream in streams.stream_objects()}
         self._calls.clear()
-        self._calls.update(left)
-        streams.abandoned = 0
-        self.waiting.clear()
-        self.next_deadline = NEVER
+        self._calls.update(remaining)
+        streams.abandoned_count = 0
+        self.backpressure.clear()
+        self.next_deadline = NO_DEADLINE
         # Close in batches: there may be thousands of streams, each with a handler to call.
-        messages = self._turn.messages
-        if not messages.has_time() or self.close_some():
-            messages.wait(_Closing(self))
+        messages = self._dispatcher.message_scheduler
+        if not messages.has_time() or self.close_batch():
+            messages.enqueue(_StreamCloser(self))
 
-    def close_some(self) -> bool:
+    def close_batch(self) -> bool:
         """Closes one batch of a closed connection's streams. Returns whether any remain."""
-        for stream in list(islice(self._calls.values(), self.CLOSED_SLICE)):
+        for stream in list(islice(self._calls.values(), self.MAX_CLOSED_PER_STEP)):
             assert isinstance(stream, Stream), "`cancel_all` leaves only Stream objects"
-            stream.state = ANSWERED
-            self._forget(stream)
+            stream.state = RESPONDING
+            self._close_stream(stream)
         return bool(self._calls)
 
-    def expire_at(self, deadline: float, call: OpenCall) -> None:
+    def set_deadline(self, deadline: float, call: OpenCall) -> None:
         """Sets the deadline of a call, in monotonic seconds."""
         call.deadline = deadline
         if deadline < self.next_deadline:
             self.next_deadline = deadline
-            self._expect(deadline)
+            self._schedule_expiry(deadline)
 
     def expire(self, now: float) -> None:
         """Fails the calls whose deadline has passed, and schedules the next expiry."""
-        self.next_deadline = NEVER
+        self.next_deadline = NO_DEADLINE
         # A client may have given thousands of calls the same deadline.
-        messages, expiring = self._turn.messages, _Expiring(self, now)
-        if not messages.has_time() or expiring.handle_next():
-            messages.wait(expiring)
+        messages, expirer = self._dispatcher.message_scheduler, _CallExpirer(self, now)
+        if not messages.has_time() or expirer.run_step():
+            messages.enqueue(expirer)
 
-    def take_due(self, now: float) -> list[int]:
+    def collect_expired(self, now: float) -> list[int]:
         """Returns the stream IDs of expired calls and clears their deadlines. The caller must pass
         them to `expire_batch`.
         """
         due = []
-        earliest = NEVER
+        earliest = NO_DEADLINE
         for stream_id, call in self._calls.items():
             if call.deadline <= now:
-                call.deadline = NEVER
+                call.deadline = NO_DEADLINE
                 due.append(stream_id)
             elif call.deadline < earliest:
                 earliest = call.deadline
-        if earliest < NEVER:
+        if earliest < NO_DEADLINE:
             self.next_deadline = earliest
-            self._expect(earliest)
+            self._schedule_expiry(earliest)
         due.reverse()
         return due
 
-    def expire_some(self, due: list[int]) -> bool:
+    def expire_batch(self, due: list[int]) -> bool:
         """Fails one batch of calls, popped from `due`, with DEADLINE_EXCEEDED. Returns whether any
         remain.
         """
-        for _ in range(min(len(due), self.CLOSED_SLICE)):
+        for _ in range(min(len(due), self.MAX_CLOSED_PER_STEP)):
             stream_id = due.pop()
             call = self._calls.get(stream_id)
             if isinstance(call, Stream):
-                if call.queue.cut:
-                    self._end_after(call, _DEADLINE_EXCEEDED)
+                if call.send_queue.may_start_mid_message:
+                    self._fail_after_queued_messages(call, _DEADLINE_EXCEEDED)
                 else:
                     self.abort(call, _DEADLINE_EXCEEDED)
-            elif call is not None and call.state == OPENED:
+            elif call is not None and call.state == HEADERS_RECEIVED:
                 del self._calls[stream_id]
-                self.answer(stream_id, trailers_only(_DEADLINE_EXCEEDED), end_stream=False)
-            elif call is not None and call.state == WITH_SERVICE:
-                self.abort(self._promoted(stream_id, call), _DEADLINE_EXCEEDED)
+                self.respond_with_headers(
+                    stream_id, encode_trailers_only(_DEADLINE_EXCEEDED), end_stream=False
+                )
+            elif call is not None and call.state == DISPATCHED:
+                self.abort(self._ensure_stream(stream_id, call), _DEADLINE_EXCEEDED)
         return bool(due)
 
     # --- backpressure ------------------------------------------------------------------------
 
     @property
-    def unsent(self) -> int:
+    def unsent_bytes(self) -> int:
         """Bytes written but not yet accepted by the kernel, excluding the small unary responses of
         the current event loop iteration.
         """
         transport = self.transport
         waiting = transport.get_write_buffer_size() if transport is not None else 0
-        return self.outgoing.unflushed + waiting
+        return self.outbound.unflushed_bytes + waiting
 
     @property
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """Approximate bytes of memory used by the open calls."""
-        requests = self.incoming.partial + sum(self.waiting.held.values())
-        streams = _STREAM_BYTES * self.streams.objects + _ENTRY_BYTES * self.streams.entries
-        return requests + self.outgoing.waiting + self.unsent + streams
+        requests = self.inbound.buffered_bytes + sum(self.backpressure.held_calls.values())
+        streams = (
+            _STREAM_OVERHEAD_BYTES * self.streams.stream_object_count
+            + _TABLE_ENTRY_BYTES * self.streams.lightweight_entry_count
+        )
+        return requests + self.outbound.queued_bytes + self.unsent_bytes + streams
 
-    def congest(self, stream: Stream) -> None:
+    def mark_congested(self, stream: Stream) -> None:
         """Arranges for the handler's `writable` to be called when `stream` may send again."""
-        self.congested[stream] = None
+        self.congested_streams[stream] = None
 
-    def relieve(self) -> None:
+    def notify_writable(self) -> None:
         """Calls `writable` on the congested streams whose backlog has drained."""
         low = self.limits.stream_low_water
-        unsent = self.unsent
+        unsent = self.unsent_bytes
         if unsent > low:
             return
-        for stream in list(self.congested):
-            if stream.queue.size + unsent <= low:
-                del self.congested[stream]
+        for stream in list(self.congested_streams):
+            if stream.send_queue.size + unsent <= low:
+                del self.congested_streams[stream]
                 if stream.handler is not None:
-                    self.tell(stream, stream.handler.writable)
+                    self.invoke_handler(stream, stream.handler.writable)
 
-    def go_on_later(self) -> None:
+    def schedule_resume(self) -> None:
         """Schedules `_resume` for the next event loop iteration, so that other connections run
         first.
         """
-        if not self._going_on and (self.outgoing.ready or self.waiting.ready):
-            self._going_on = True
-            self._turn.later(self._go_on)
+        if not self._resume_scheduled and (
+            self.outbound.can_send_blocked or self.backpressure.can_proceed
+        ):
+            self._resume_scheduled = True
+            self._dispatcher.call_soon(self._resume)
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         """Sends more queued response data, and resumes held and deferred calls."""
-        self._going_on = False
-        self.outgoing.spread()
-        for stream in self.waiting.admit():
-            self._hand_over(stream)
-        self.waiting.resume()
-        self.go_on_later()
+        self._resume_scheduled = False
+        self.outbound.send_blocked()
+        for stream in self.backpressure.release_batch():
+            self._enqueue_unary_call(stream)
+        self.backpressure.resume_deferred()
+        self.schedule_resume()

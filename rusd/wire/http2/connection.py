@@ -14,85 +14,85 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol, cast
 
 from rusd.wire.address import remote_address
-from rusd.wire.http2.calls import Calls
-from rusd.wire.http2.control import Control
+from rusd.wire.http2.calls import CallTable
+from rusd.wire.http2.control import ControlFrameHandler
 from rusd.wire.http2.frames import (
     ACK,
     CONTINUATION,
     DATA,
-    DEFAULT_WINDOW,
+    DEFAULT_WINDOW_BYTES,
     END_HEADERS,
     END_STREAM,
-    FRAME_HEAD_BYTES,
+    FRAME_HEADER_BYTES,
     HEADERS,
     MAX_FRAME_BYTES,
     MAX_STREAM_ID,
-    MAX_WINDOW,
+    MAX_WINDOW_BYTES,
     PADDED,
     PRIORITY_FLAG,
     RST_STREAM,
     SETTINGS,
     WINDOW_UPDATE,
-    ConnectionFault,
     ErrorCode,
+    Http2ConnectionError,
+    Http2StreamError,
     Setting,
-    StreamFault,
-    goaway,
-    settings,
-    u32_at,
-    unpadded,
-    window_update,
+    encode_goaway,
+    encode_settings,
+    encode_window_update,
+    read_u32,
+    strip_padding,
 )
 from rusd.wire.http2.hpack import HeaderDecoder
-from rusd.wire.http2.messages import PREFIX_BYTES, Refused
-from rusd.wire.http2.router import Opening, Router, validate_trailers
-from rusd.wire.http2.streams import OPENED, WITH_SERVICE, OpenCall, Stream
-from rusd.wire.limits import Limits
-from rusd.wire.transport import LINGER, end_sending
+from rusd.wire.http2.messages import MESSAGE_PREFIX_BYTES, RequestRejectedError
+from rusd.wire.http2.router import Router, RouteResult, validate_trailers
+from rusd.wire.http2.streams import DISPATCHED, HEADERS_RECEIVED, OpenCall, Stream
+from rusd.wire.limits import ServerLimits
+from rusd.wire.transport import LINGER_S, half_close_transport
 
 if TYPE_CHECKING:
-    from rusd.wire.call_stats import Counts
-    from rusd.wire.dispatcher import Turn
+    from rusd.wire.call_stats import CallCounts
+    from rusd.wire.dispatcher import BatchDispatcher
 
 
-class Registry(Protocol):
+class Http2ConnectionOwner(Protocol):
     """The part of the server that an HTTP/2 connection depends on."""
 
-    def joined(self, connection: Connection) -> None:
+    def add_connection(self, connection: Http2Connection) -> None:
         """Registers a newly established connection."""
 
-    def left(self, connection: Connection) -> None:
+    def remove_connection(self, connection: Http2Connection) -> None:
         """Unregisters a closed connection."""
 
-    def expect(self, deadline: float) -> None:
+    def schedule_expiry(self, deadline: float) -> None:
         """Schedules a check for expired calls at `deadline` (monotonic seconds)."""
 
     @property
-    def holds(self) -> Callable[[int], None]:
+    def on_buffered(self) -> Callable[[int], None]:
         """Callback for reporting newly buffered bytes to the memory limiter."""
 
 
 # Connection states. These are plain integers, which compiled code compares without a lookup.
-_BEGUN: Final = 0
+_AWAITING_SETTINGS: Final = 0
 """The client's first frame, which must be SETTINGS, has not arrived yet."""
 _OPEN: Final = 1
 _CLOSED: Final = 2
 
 
-class _Block:
+class _PartialHeaderBlock:
     """An incomplete header block that is waiting for CONTINUATION frames."""
 
-    __slots__ = ("data", "end_stream", "frames", "since", "stream_id")
+    __slots__ = ("continuation_count", "data", "end_stream", "started_at", "stream_id")
 
-    def __init__(self, stream_id: int, end_stream: bool, data: bytes, since: float) -> None:
+    def __init__(self, stream_id: int, end_stream: bool, data: bytes, started_at: float) -> None:
         self.stream_id = stream_id
         self.end_stream = end_stream
         self.data = bytearray(data)
-        self.frames = 0
-        self.since = since
+        self.continuation_count = 0
+        self.started_at = started_at
 
 
-class Connection:
+class Http2Connection:
     """The server side of one HTTP/2 connection, starting after the client's preface.
 
     It implements the methods of `asyncio.Protocol` without inheriting from it, which makes the
@@ -102,39 +102,44 @@ class Connection:
     an unbatched call.
     """
 
-    OPENING: Final = 8
+    STREAM_OPEN_COST: Final = 8
     """Scheduling cost of opening a streaming call, in units of one ordinary frame."""
 
     def __init__(
         self,
-        turn: Turn,
+        dispatcher: BatchDispatcher,
         router: Router,
-        registry: Registry,
-        limits: Limits,
+        owner: Http2ConnectionOwner,
+        limits: ServerLimits,
         log: logging.Logger,
     ) -> None:
-        self.calls = calls = Calls(
-            turn, limits, log, partial(turn.mark, self), registry.expect, registry.holds
+        self.calls = calls = CallTable(
+            dispatcher,
+            limits,
+            log,
+            partial(dispatcher.mark_dirty, self),
+            owner.schedule_expiry,
+            owner.on_buffered,
         )
         self._streams = calls.streams
-        self._incoming = calls.incoming
-        self._outgoing = calls.outgoing
-        self._control = Control(calls.streams, calls.outgoing, limits, monotonic())
-        self._headers = HeaderDecoder(router, limits)
-        self._block: _Block | None = None
+        self._inbound = calls.inbound
+        self._outbound = calls.outbound
+        self._control = ControlFrameHandler(calls.streams, calls.outbound, limits, monotonic())
+        self._header_decoder = HeaderDecoder(router, limits)
+        self._header_block: _PartialHeaderBlock | None = None
         self._buffer = b""
-        self._phase = _BEGUN
-        self._started = self._heard = monotonic()
-        self._sliced = False
+        self._state = _AWAITING_SETTINGS
+        self._started_at = self._last_received_at = monotonic()
+        self._parse_deferred = False
         """Whether the buffer has frames whose parsing was deferred to a later time slice."""
-        self._paused = False
+        self._read_paused = False
         """Whether reading from the transport is paused."""
         self._half_closed = False
         """Whether the transport was closed for writing, so that a write would raise."""
         self._peer = ""
         """The remote address, for logs."""
-        self._turn = turn
-        self._registry = registry
+        self._dispatcher = dispatcher
+        self._owner = owner
         self._limits = limits
         self._log = log
 
@@ -142,317 +147,333 @@ class Connection:
 
     def data_received(self, data: bytes) -> None:
         """Buffers received bytes, and parses them now if the time slice allows."""
-        self._heard = monotonic()
-        if self._phase == _CLOSED:
+        self._last_received_at = monotonic()
+        if self._state == _CLOSED:
             return
         self._buffer = self._buffer + data if self._buffer else data
-        if self._sliced:
+        if self._parse_deferred:
             return
-        if self._turn.frames.has_time():
+        if self._dispatcher.frame_scheduler.has_time():
             self._parse()
         else:
-            self._sliced = True
+            self._parse_deferred = True
             self._pause_reading()
-            self._turn.frames.wait(self)
+            self._dispatcher.frame_scheduler.enqueue(self)
 
     def _parse(self) -> None:
         try:
-            self._frames()
-        except ConnectionFault as fault:
-            self._die(fault.code, fault.reason)
+            self._parse_frames()
+        except Http2ConnectionError as error:
+            self._close_with_goaway(error.code, error.reason)
         except Exception:
             self._log.exception("connection failed", extra={"peer": self._peer})
-            self._die(ErrorCode.INTERNAL_ERROR, "internal error")
+            self._close_with_goaway(ErrorCode.INTERNAL_ERROR, "internal error")
 
-    def _frames(self) -> None:
+    def _parse_frames(self) -> None:
         """Parses up to `frames_per_slice` buffered frames, and schedules the rest."""
         buffer = self._buffer
         size = len(buffer)
         position = received = 0
-        calls, streams, incoming = self.calls, self._streams, self._incoming
+        calls, streams, inbound = self.calls, self._streams, self._inbound
         # Frames that this slice may still parse.
-        work = 0 if calls.crowded else self._limits.frames_per_slice
-        room = streams.room()
-        arrived = False
+        budget = 0 if calls.too_many_abandoned else self._limits.frames_per_slice
+        free_streams = streams.free_slots()
+        has_new_calls = False
         # If set, the fast paths are disabled and `_handle_frame` handles the next frame.
-        careful = (
-            self._phase != _OPEN
-            or self._block is not None
-            or self._outgoing.waiting > self._limits.max_waiting_replies
+        slow_path = (
+            self._state != _OPEN
+            or self._header_block is not None
+            or self._outbound.queued_bytes > self._limits.max_queued_response_bytes
         )
         open_calls = streams.calls
-        known = self._headers.known
+        route_cache = self._header_decoder.route_cache
         max_message = self._limits.max_message_bytes
-        while size - position >= FRAME_HEAD_BYTES:
-            length = u32_at(buffer, position) >> 8
-            kind, flags = buffer[position + 3], buffer[position + 4]
-            stream_id = u32_at(buffer, position + 5)
-            start = position + FRAME_HEAD_BYTES
+        while size - position >= FRAME_HEADER_BYTES:
+            length = read_u32(buffer, position) >> 8
+            frame_type, flags = buffer[position + 3], buffer[position + 4]
+            stream_id = read_u32(buffer, position + 5)
+            start = position + FRAME_HEADER_BYTES
             end = start + length
             if length > MAX_FRAME_BYTES:
-                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "frame larger than allowed")
+                raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "frame larger than allowed")
             if end > size:
                 break
-            if work <= 0:
-                self._sliced = True
+            if budget <= 0:
+                self._parse_deferred = True
                 break
-            work -= 1
+            budget -= 1
             position = end
             # Fast path: the HEADERS and DATA frames of a unary request, as nearly all clients send
             # them.
-            if kind == DATA and not careful:
+            if frame_type == DATA and not slow_path:
                 call = open_calls.get(stream_id)
                 if call is None:
                     pass
-                elif call.state == OPENED:
-                    head, batch = call.opening[0], call.opening[1]
+                elif call.state == HEADERS_RECEIVED:
+                    head, batch = call.route[0], call.route[1]
                     if (
                         flags == END_STREAM
                         and batch is not None
-                        and length >= PREFIX_BYTES
+                        and length >= MESSAGE_PREFIX_BYTES
                         and (head[4] is None or head[4] == length)
                     ):
-                        message = length - PREFIX_BYTES
-                        announced = u32_at(buffer, start + 1)
+                        message = length - MESSAGE_PREFIX_BYTES
+                        announced = read_u32(buffer, start + 1)
                         if announced == message <= max_message and not buffer[start]:
-                            call.state = WITH_SERVICE
+                            call.state = DISPATCHED
                             received += length
-                            arrived = True
-                            start += PREFIX_BYTES
+                            has_new_calls = True
+                            start += MESSAGE_PREFIX_BYTES
                             batch.append((calls, stream_id, head, buffer[start:end]))
                             continue
                 elif (
                     not flags
                     and isinstance(call, Stream)
-                    and self._whole_message(call, buffer, start, end)
+                    and self._try_deliver_single_message(call, buffer, start, end)
                 ):
                     continue
             elif (
-                kind == HEADERS
+                frame_type == HEADERS
                 and flags == END_HEADERS
-                and room > 0
-                and streams.last < stream_id <= MAX_STREAM_ID
+                and free_streams > 0
+                and streams.last_stream_id < stream_id <= MAX_STREAM_ID
                 and stream_id & 1
-                and not careful
+                and not slow_path
             ):
                 block = buffer[start:end]
-                if block in known:
-                    opening = known[block]
+                if block in route_cache:
+                    route = route_cache[block]
                 else:
-                    opening = self._headers.decode(block)
-                    work -= length >> 6
-                if opening[1] is not None:
-                    streams.last = stream_id
-                    call = open_calls[stream_id] = OpenCall(opening, OPENED)
-                    room -= 1
-                    if opening[0][2] is not None:
-                        calls.expire_at(self._heard + opening[0][2], call)
+                    route = self._header_decoder.decode(block)
+                    budget -= length >> 6
+                if route[1] is not None:
+                    streams.last_stream_id = stream_id
+                    call = open_calls[stream_id] = OpenCall(route, HEADERS_RECEIVED)
+                    free_streams -= 1
+                    if route[0][2] is not None:
+                        calls.set_deadline(self._last_received_at + route[0][2], call)
                 else:
-                    self._begin(stream_id, opening, False)
-                    work -= self.OPENING
-                    room = streams.room()
+                    self._open_stream(stream_id, route, False)
+                    budget -= self.STREAM_OPEN_COST
+                    free_streams = streams.free_slots()
                 continue
-            work -= self._frame(kind, flags, stream_id & MAX_STREAM_ID, buffer[start:end])
-            if calls.crowded:
-                work = 0
-            careful = (
-                self._phase != _OPEN
-                or self._block is not None
-                or self._outgoing.waiting > self._limits.max_waiting_replies
+            budget -= self._handle_frame(
+                frame_type, flags, stream_id & MAX_STREAM_ID, buffer[start:end]
             )
-            room = streams.room()
+            if calls.too_many_abandoned:
+                budget = 0
+            slow_path = (
+                self._state != _OPEN
+                or self._header_block is not None
+                or self._outbound.queued_bytes > self._limits.max_queued_response_bytes
+            )
+            free_streams = streams.free_slots()
         self._buffer = buffer[position:]
         if received:
-            incoming.take(received)
-        if incoming.uncredited:
-            incoming.credit()
-        if arrived:
-            self._turn.wake()
-        if self._sliced or calls.crowded:
-            self._sliced = True
+            inbound.charge_window(received)
+        if inbound.uncredited_bytes:
+            inbound.return_credit()
+        if has_new_calls:
+            self._dispatcher.wake()
+        if self._parse_deferred or calls.too_many_abandoned:
+            self._parse_deferred = True
             self._pause_reading()
-            if not calls.crowded:
-                self._turn.frames.wait(self)
+            if not calls.too_many_abandoned:
+                self._dispatcher.frame_scheduler.enqueue(self)
 
-    def handle_next(self) -> bool:
+    def run_step(self) -> bool:
         """Parses one slice of the buffered frames. Implements `Schedulable`."""
-        self._sliced = False
-        if self._phase != _CLOSED:
+        self._parse_deferred = False
+        if self._state != _CLOSED:
             self._parse()
-            if not self._sliced:
+            if not self._parse_deferred:
                 self._resume_reading()
         return False  # `_parse_frames` requeues the connection if needed
 
-    def _frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> int:
+    def _handle_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> int:
         """Validates and handles a frame of any type. Returns its extra scheduling cost, in ordinary
         frames.
         """
-        block = self._block
-        if block is not None and (kind != CONTINUATION or stream_id != block.stream_id):
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "CONTINUATION expected")
-        if self._phase == _BEGUN and (kind != SETTINGS or flags & ACK):
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "SETTINGS expected")
+        block = self._header_block
+        if block is not None and (frame_type != CONTINUATION or stream_id != block.stream_id):
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION expected")
+        if self._state == _AWAITING_SETTINGS and (frame_type != SETTINGS or flags & ACK):
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "SETTINGS expected")
         try:
-            if kind == DATA:
-                return self._data(flags, stream_id, payload)
-            if kind == HEADERS:
-                self._headers_start(flags, stream_id, payload)
+            if frame_type == DATA:
+                return self._handle_data(flags, stream_id, payload)
+            if frame_type == HEADERS:
+                self._handle_headers(flags, stream_id, payload)
                 return len(payload) >> 6
-            if kind == CONTINUATION:
-                self._continuation(flags, payload)
+            if frame_type == CONTINUATION:
+                self._handle_continuation(flags, payload)
                 return len(payload) >> 6
-            if kind == WINDOW_UPDATE:
-                self._window_update(stream_id, payload)
-            elif kind == RST_STREAM:
+            if frame_type == WINDOW_UPDATE:
+                self._handle_window_update(stream_id, payload)
+            elif frame_type == RST_STREAM:
                 if len(payload) != 4:
                     text = "invalid RST_STREAM length"
-                    raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, text)
-                self.calls.cancelled(stream_id)
+                    raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, text)
+                self.calls.handle_rst_stream(stream_id)
                 return 1
             else:
-                self._control.handle(kind, flags, stream_id, payload, self._heard)
-                if kind == SETTINGS:
-                    if self._phase == _BEGUN:
-                        self._phase = _OPEN
+                self._control.handle(frame_type, flags, stream_id, payload, self._last_received_at)
+                if frame_type == SETTINGS:
+                    if self._state == _AWAITING_SETTINGS:
+                        self._state = _OPEN
                     return (len(self._streams.calls) >> 3) + (len(payload) >> 6)
-        except StreamFault as fault:
-            self.calls.reset(stream_id, fault.code)
+        except Http2StreamError as error:
+            self.calls.reset(stream_id, error.code)
         return 0
 
     # Frames that carry requests.
 
-    def _headers_start(self, flags: int, stream_id: int, payload: bytes) -> None:
+    def _handle_headers(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id & 1 == 0:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "HEADERS with an even stream ID")
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "HEADERS with an even stream ID")
         if flags & PADDED:
-            payload = unpadded(payload)
+            payload = strip_padding(payload)
         if flags & PRIORITY_FLAG:
             if len(payload) < 5:
-                raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "HEADERS too short")
+                raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "HEADERS too short")
             payload = payload[5:]
         end_stream = bool(flags & END_STREAM)
         if flags & END_HEADERS:
-            self._headers_complete(stream_id, end_stream, payload)
+            self._handle_header_block(stream_id, end_stream, payload)
         else:
-            self._block = _Block(stream_id, end_stream, payload, self._heard)
+            self._header_block = _PartialHeaderBlock(
+                stream_id, end_stream, payload, self._last_received_at
+            )
 
-    def _continuation(self, flags: int, payload: bytes) -> None:
-        block = self._block
+    def _handle_continuation(self, flags: int, payload: bytes) -> None:
+        block = self._header_block
         if block is None:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
-        block.frames += 1
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
+        block.continuation_count += 1
         block.data += payload
         # An encoded block can be larger than its header list, but not by much.
         if (
-            block.frames > self._limits.max_continuations
+            block.continuation_count > self._limits.max_continuations
             or len(block.data) > 4 * self._limits.max_header_list_bytes
         ):
-            raise ConnectionFault(ErrorCode.ENHANCE_YOUR_CALM, "header block too long")
+            raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "header block too long")
         if flags & END_HEADERS:
-            self._block = None
-            self._headers_complete(block.stream_id, block.end_stream, bytes(block.data))
+            self._header_block = None
+            self._handle_header_block(block.stream_id, block.end_stream, bytes(block.data))
 
-    def _headers_complete(self, stream_id: int, end_stream: bool, block: bytes) -> None:
+    def _handle_header_block(self, stream_id: int, end_stream: bool, block: bytes) -> None:
         # Decode the block even if the stream is rejected, because it may update HPACK's dynamic
         # table.
-        if stream_id > self._streams.last:
-            opening = self._headers.known.get(block) or self._headers.decode(block)
-            self._begin(stream_id, opening, end_stream)
+        if stream_id > self._streams.last_stream_id:
+            route = self._header_decoder.route_cache.get(block) or self._header_decoder.decode(
+                block
+            )
+            self._open_stream(stream_id, route, end_stream)
             return
-        fields = self._headers.fields(block)
-        stream = self.calls.receiving(stream_id)
+        fields = self._header_decoder.decode_fields(block)
+        stream = self.calls.stream_for_request_frame(stream_id)
         if stream is not None:
             validate_trailers(fields)
             if not end_stream:
-                raise StreamFault(ErrorCode.PROTOCOL_ERROR, "trailers that do not end the stream")
+                raise Http2StreamError(
+                    ErrorCode.PROTOCOL_ERROR, "trailers that do not end the stream"
+                )
             self.calls.end_request(stream)
 
-    def _begin(self, stream_id: int, opening: Opening, end_stream: bool) -> None:
+    def _open_stream(self, stream_id: int, route: RouteResult, end_stream: bool) -> None:
         """Starts the call that a request's headers were routed to, or rejects the request."""
-        streams, calls, refusal = self._streams, self.calls, opening.refusal
-        streams.last = stream_id
-        if stream_id > streams.admitted:
-            streams.remember_reset(stream_id)
-        elif streams.room() <= 0:
+        streams, calls, rejection = self._streams, self.calls, route.rejection
+        streams.last_stream_id = stream_id
+        if stream_id > streams.max_accepted_id:
+            streams.record_reset(stream_id)
+        elif streams.free_slots() <= 0:
             calls.reset(stream_id, ErrorCode.REFUSED_STREAM)
-        elif refusal:
-            calls.answer(stream_id, refusal, end_stream=end_stream)
-        elif refusal is not None or (end_stream and opening.head.content_length):
+        elif rejection:
+            calls.respond_with_headers(stream_id, rejection, end_stream=end_stream)
+        elif rejection is not None or (end_stream and route.head.content_length):
             calls.reset(stream_id, ErrorCode.PROTOCOL_ERROR)
         else:
-            calls.begin(stream_id, opening, self._heard, end_stream=end_stream)
+            calls.start_call(stream_id, route, self._last_received_at, end_stream=end_stream)
 
-    def _data(self, flags: int, stream_id: int, payload: bytes) -> int:
+    def _handle_data(self, flags: int, stream_id: int, payload: bytes) -> int:
         self._streams.check_not_idle(stream_id)
-        self._incoming.take(len(payload))
-        data = unpadded(payload) if flags & PADDED else payload
+        self._inbound.charge_window(len(payload))
+        data = strip_padding(payload) if flags & PADDED else payload
         if not data and not flags & END_STREAM:
-            self._control.count(self._heard)
+            self._control.charge_frame(self._last_received_at)
         calls = self.calls
-        stream = calls.receiving(stream_id)
+        stream = calls.stream_for_request_frame(stream_id)
         if stream is None:
             return 0
-        if not stream.receive.take(len(payload)):
-            raise StreamFault(ErrorCode.FLOW_CONTROL_ERROR, "stream window overrun")
+        if not stream.receive_window.charge(len(payload)):
+            raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, "stream window overrun")
         stream.body_bytes += len(data)
         declared = stream.head.content_length
         if declared is not None and stream.body_bytes > declared:
-            raise StreamFault(ErrorCode.PROTOCOL_ERROR, "body longer than content-length")
-        inflated = stream.reader.inflated
+            raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "body longer than content-length")
+        inflated = stream.reader.decompressed_bytes
         try:
-            calls.receive(stream, data)
-        except Refused as refused:
-            calls.abort(stream, refused.status)
+            calls.receive_data(stream, data)
+        except RequestRejectedError as rejection:
+            calls.abort(stream, rejection.status)
             return 0
         if not stream.closed:
             if flags & END_STREAM:
                 calls.end_request(stream)
             else:
-                self._incoming.grant(stream)
+                self._inbound.update_stream_window(stream)
         # Decompressing 2 KiB takes about as long as handling an ordinary frame.
-        return (stream.reader.inflated - inflated) >> 11
+        return (stream.reader.decompressed_bytes - inflated) >> 11
 
-    def _whole_message(self, stream: Stream, buffer: bytes, start: int, end: int) -> bool:
+    def _try_deliver_single_message(
+        self, stream: Stream, buffer: bytes, start: int, end: int
+    ) -> bool:
         """Fast path for a DATA frame that carries exactly one message of a streaming call.
 
         Returns False if the frame must take the general path, `_handle_data`.
         """
-        handler, receive, size = stream.handler, stream.receive, end - start
+        handler, receive_window, size = stream.handler, stream.receive_window, end - start
         if (
             handler is None
             or stream.remote_closed
-            or stream.reader.partial
-            or stream.plain
+            or stream.reader.buffered_bytes
+            or stream.is_plain_http
             or stream.head.content_length is not None
-            or size < PREFIX_BYTES
-            or stream.queue.size
-            or receive.available - size < DEFAULT_WINDOW // 2
+            or size < MESSAGE_PREFIX_BYTES
+            or stream.send_queue.size
+            or receive_window.available - size < DEFAULT_WINDOW_BYTES // 2
         ):
             return False
-        announced = u32_at(buffer, start + 1)
-        if buffer[start] or announced != size - PREFIX_BYTES or not self._turn.messages.has_time():
+        announced = read_u32(buffer, start + 1)
+        if (
+            buffer[start]
+            or announced != size - MESSAGE_PREFIX_BYTES
+            or not self._dispatcher.message_scheduler.has_time()
+        ):
             return False
-        receive.available -= size
-        self._incoming.take(size)
-        stream.received += 1
-        self.calls.tell(stream, handler.message, buffer[start + PREFIX_BYTES : end])
+        receive_window.available -= size
+        self._inbound.charge_window(size)
+        stream.messages_received += 1
+        self.calls.invoke_handler(
+            stream, handler.message, buffer[start + MESSAGE_PREFIX_BYTES : end]
+        )
         return True
 
-    def _window_update(self, stream_id: int, payload: bytes) -> None:
+    def _handle_window_update(self, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid WINDOW_UPDATE length")
-        increment = u32_at(payload, 0) & MAX_WINDOW
+            raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid WINDOW_UPDATE length")
+        increment = read_u32(payload, 0) & MAX_WINDOW_BYTES
         if not stream_id:
             if not increment:
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "zero WINDOW_UPDATE increment")
-            self._outgoing.widen(increment)
+                raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "zero WINDOW_UPDATE increment")
+            self._outbound.update_connection_window(increment)
             return
-        stream = self.calls.sending(stream_id)
+        stream = self.calls.stream_for_window_update(stream_id)
         if stream is None:
             return
         if not increment:
-            raise StreamFault(ErrorCode.PROTOCOL_ERROR, "zero WINDOW_UPDATE increment")
-        self._outgoing.widen_stream(stream, increment)
+            raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "zero WINDOW_UPDATE increment")
+        self._outbound.update_stream_window(stream, increment)
 
     # --- lifecycle ---------------------------------------------------------------------------
 
@@ -465,22 +486,24 @@ class Connection:
         limits = self._limits
         low = limits.stream_low_water
         transport.set_write_buffer_limits(low, low // 2)
-        ours = {
-            Setting.MAX_CONCURRENT_STREAMS: limits.streams,
+        local_settings = {
+            Setting.MAX_CONCURRENT_STREAMS: limits.max_open_streams,
             Setting.MAX_HEADER_LIST_SIZE: limits.max_header_list_bytes,
         }
-        self._outgoing.write(settings(ours), size=0)
-        if limits.receive_window > DEFAULT_WINDOW:
-            self._outgoing.write(window_update(0, limits.receive_window - DEFAULT_WINDOW), size=0)
-        self._registry.joined(self)
+        self._outbound.write(encode_settings(local_settings), size=0)
+        if limits.receive_window > DEFAULT_WINDOW_BYTES:
+            self._outbound.write(
+                encode_window_update(0, limits.receive_window - DEFAULT_WINDOW_BYTES), size=0
+            )
+        self._owner.add_connection(self)
 
     def connection_lost(self, _exc: Exception | None) -> None:
         """Cancels all calls and unregisters the connection."""
         self.calls.transport = None
-        self._clear()
-        self._outgoing.end()
-        self._turn.tally.gone(self)
-        self._registry.left(self)
+        self._drop_pending_work()
+        self._outbound.close()
+        self._dispatcher.stats.record_closed_connection(self)
+        self._owner.remove_connection(self)
 
     def eof_received(self) -> bool:
         """Treats the client's half-close as a disconnect, so that asyncio closes the transport."""
@@ -490,70 +513,79 @@ class Connection:
         """Writes the buffered frames to the transport, then resumes any work that was waiting for
         that.
         """
-        outgoing, calls = self._outgoing, self.calls
+        outbound, calls = self._outbound, self.calls
         # Streams are closed in batches, so their services may still send after the half-close.
         transport = None if self._half_closed else calls.transport
-        outgoing.flush(transport)
+        outbound.flush(transport)
         if (
             transport is not None
-            and transport.get_write_buffer_size() > self._limits.send_buffer_high
+            and transport.get_write_buffer_size() > self._limits.max_write_buffer_bytes
         ):
             self._pause_reading()
-        if calls.congested:
-            calls.relieve()
-        if outgoing.blocked or calls.waiting.held or calls.waiting.deferred:
-            calls.go_on_later()
-        if self._phase == _CLOSED:
+        if calls.congested_streams:
+            calls.notify_writable()
+        if (
+            outbound.blocked_streams
+            or calls.backpressure.held_calls
+            or calls.backpressure.deferred_calls
+        ):
+            calls.schedule_resume()
+        if self._state == _CLOSED:
             self._disconnect()
-        elif self._streams.admitted != MAX_STREAM_ID and self._streams.idle:
+        elif self._streams.max_accepted_id != MAX_STREAM_ID and self._streams.is_idle:
             self.close()
-        elif self._sliced and not calls.crowded:
-            self._turn.frames.wait(self)
+        elif self._parse_deferred and not calls.too_many_abandoned:
+            self._dispatcher.frame_scheduler.enqueue(self)
 
     def pause_writing(self) -> None:
         """Stops passing queued DATA to the transport, because its buffer is full."""
-        self._outgoing.stuck = True
-        self._registry.holds(self.calls.unsent)
+        self._outbound.write_paused = True
+        self._owner.on_buffered(self.calls.unsent_bytes)
 
     def resume_writing(self) -> None:
         """Resumes reading and sending after the transport's buffer has drained."""
-        self._outgoing.stuck = False
+        self._outbound.write_paused = False
         self._resume_reading()
-        self._outgoing.spread()
-        self.calls.relieve()
+        self._outbound.send_blocked()
+        self.calls.notify_writable()
 
     def _pause_reading(self) -> None:
         transport = self.calls.transport
-        if not self._paused and transport is not None:
-            self._paused = True
+        if not self._read_paused and transport is not None:
+            self._read_paused = True
             transport.pause_reading()
 
     def _resume_reading(self) -> None:
         transport = self.calls.transport
         if (
-            self._paused
+            self._read_paused
             and transport is not None
             and not transport.is_closing()
-            and not self._sliced
-            and transport.get_write_buffer_size() <= self._limits.send_buffer_high
+            and not self._parse_deferred
+            and transport.get_write_buffer_size() <= self._limits.max_write_buffer_bytes
         ):
-            self._paused = False
-            self._heard = monotonic()
+            self._read_paused = False
+            self._last_received_at = monotonic()
             transport.resume_reading()
 
-    def check(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Enforces the handshake, header block and keepalive timeouts. Called about once a
         second.
         """
         limits = self._limits
-        if self._phase == _CLOSED:
+        if self._state == _CLOSED:
             return
-        if self._phase != _OPEN:
-            if now - self._started > limits.handshake_timeout:
-                self._die(ErrorCode.PROTOCOL_ERROR, "HTTP/2 handshake timed out")
-        elif self._block is not None and now - self._block.since > limits.handshake_timeout:
-            self._die(ErrorCode.ENHANCE_YOUR_CALM, "header block timed out")
-        elif not self._paused and not self._control.keep_alive(now, self._heard):
+        if self._state != _OPEN:
+            if now - self._started_at > limits.handshake_timeout:
+                self._close_with_goaway(ErrorCode.PROTOCOL_ERROR, "HTTP/2 handshake timed out")
+        elif (
+            self._header_block is not None
+            and now - self._header_block.started_at > limits.handshake_timeout
+        ):
+            self._close_with_goaway(ErrorCode.ENHANCE_YOUR_CALM, "header block timed out")
+        elif not self._read_paused and not self._control.check_keepalive(
+            now, self._last_received_at
+        ):
             self._log.info(
                 "closing connection: keepalive ping timed out", extra={"peer": self._peer}
             )
@@ -563,7 +595,7 @@ class Connection:
         """Starts a graceful shutdown: sends GOAWAY, and closes once the open calls have
         finished.
         """
-        if self._phase != _CLOSED:
+        if self._state != _CLOSED:
             self._control.drain()
 
     @property
@@ -571,52 +603,54 @@ class Connection:
         return self._peer
 
     @property
-    def held(self) -> int:
+    def buffered_bytes(self) -> int:
         """Approximate bytes buffered by the connection, or 0 once it is closed."""
-        return 0 if self._phase == _CLOSED else len(self._buffer) + self.calls.held
+        return 0 if self._state == _CLOSED else len(self._buffer) + self.calls.buffered_bytes
 
     @property
     def bytes_received(self) -> int:
-        return self._incoming.window.received
+        return self._inbound.window.received
 
     @property
     def bytes_sent(self) -> int:
-        return self._outgoing.data_sent
+        return self._outbound.data_bytes_sent
 
-    def add_open(self, counts: Counts) -> None:
-        self._streams.add_open(counts)
+    def count_open_calls(self, counts: CallCounts) -> None:
+        self._streams.count_open_calls(counts)
 
     def close(self) -> None:
         """Sends GOAWAY and closes the connection, dropping open calls."""
-        if self._phase != _CLOSED:
-            self._die(ErrorCode.NO_ERROR, "")
+        if self._state != _CLOSED:
+            self._close_with_goaway(ErrorCode.NO_ERROR, "")
 
     def abort(self) -> None:
         """Closes the connection immediately, without GOAWAY."""
-        self._phase = _CLOSED
-        self._clear()
+        self._state = _CLOSED
+        self._drop_pending_work()
         if self.calls.transport is not None:
             self.calls.transport.abort()
 
-    def _die(self, code: ErrorCode, reason: str) -> None:
+    def _close_with_goaway(self, code: ErrorCode, reason: str) -> None:
         """Cancels all calls and sends GOAWAY with `code`. The next flush closes the connection."""
-        if self._phase == _CLOSED:
+        if self._state == _CLOSED:
             return
         if code != ErrorCode.NO_ERROR:
             extra = {"peer": self._peer, "code": code.name, "reason": reason}
             self._log.info("closing connection", extra=extra)
-        self._clear()
-        self._outgoing.write(goaway(self._streams.last, code, reason.encode()), size=0)
-        self._phase = _CLOSED
+        self._drop_pending_work()
+        self._outbound.write(
+            encode_goaway(self._streams.last_stream_id, code, reason.encode()), size=0
+        )
+        self._state = _CLOSED
 
-    def _clear(self) -> None:
+    def _drop_pending_work(self) -> None:
         self._buffer = b""
-        self.calls.clear()
+        self.calls.cancel_all()
 
     def _disconnect(self) -> None:
         """Half-closes the transport after its buffered bytes, and aborts it after `LINGER_S`."""
         transport = self.calls.transport
-        if transport is not None and not self._half_closed and end_sending(transport):
+        if transport is not None and not self._half_closed and half_close_transport(transport):
             self._half_closed = True
             self._resume_reading()
-            self._turn.after(LINGER, transport.abort)
+            self._dispatcher.call_later(LINGER_S, transport.abort)

@@ -25,20 +25,20 @@ END_HEADERS: Final = 0x4
 PADDED: Final = 0x8
 PRIORITY_FLAG: Final = 0x20
 
-FRAME_HEAD_BYTES: Final = 9
+FRAME_HEADER_BYTES: Final = 9
 MAX_FRAME_BYTES: Final = 16384
 """The largest payload that we accept: SETTINGS_MAX_FRAME_SIZE stays at its initial value."""
 
-DEFAULT_WINDOW: Final = 65535
+DEFAULT_WINDOW_BYTES: Final = 65535
 """The initial flow-control window of a stream and of a connection (section 6.9.2)."""
 
-MAX_WINDOW: Final = 2**31 - 1
+MAX_WINDOW_BYTES: Final = 2**31 - 1
 MAX_STREAM_ID: Final = 2**31 - 1
 
 unpack_setting: Final = Struct(">HI").iter_unpack
 pack_u32: Final = Struct(">I").pack
-_pack_u64: Final = Struct(">II").pack
-_pack_head: Final = Struct(">HBBBI").pack
+_pack_two_u32: Final = Struct(">II").pack
+_pack_frame_header: Final = Struct(">HBBBI").pack
 _pack_setting: Final = Struct(">HI").pack
 
 
@@ -72,7 +72,7 @@ class ErrorCode(IntEnum):
     HTTP_1_1_REQUIRED = 0xD
 
 
-class ConnectionFault(Exception):  # noqa: N818 - the builtin has the RFC's name
+class Http2ConnectionError(Exception):  # noqa: N818 - the builtin has the RFC's name
     """A connection error (RFC 9113 section 5.4.1): send GOAWAY with `code`, then close."""
 
     def __init__(self, code: ErrorCode, reason: str) -> None:
@@ -81,7 +81,7 @@ class ConnectionFault(Exception):  # noqa: N818 - the builtin has the RFC's name
         self.reason = reason
 
 
-class StreamFault(Exception):  # noqa: N818
+class Http2StreamError(Exception):  # noqa: N818
     """A stream error (RFC 9113 section 5.4.2): send RST_STREAM with `code`. The connection stays
     open.
     """
@@ -92,7 +92,7 @@ class StreamFault(Exception):  # noqa: N818
         self.reason = reason
 
 
-def u32_at(data: bytes, position: int) -> int:
+def read_u32(data: bytes, position: int) -> int:
     """Reads a big-endian 32-bit integer. When compiled, this is ten times faster than `Struct`."""
     return (
         data[position] << 24
@@ -102,44 +102,44 @@ def u32_at(data: bytes, position: int) -> int:
     )
 
 
-def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
+def encode_frame(frame_type: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
     """Encodes a complete frame. The payload must fit the peer's maximum frame size."""
     size = len(payload)
-    return _pack_head(size >> 8, size & 0xFF, kind, flags, stream_id) + payload
+    return _pack_frame_header(size >> 8, size & 0xFF, frame_type, flags, stream_id) + payload
 
 
-def frame_head(size: int, kind: int, flags: int, stream_id: int) -> bytes:
+def encode_frame_header(size: int, frame_type: int, flags: int, stream_id: int) -> bytes:
     """Encodes the 9-byte header of a frame with a payload of `size` bytes."""
-    return _pack_head(size >> 8, size & 0xFF, kind, flags, stream_id)
+    return _pack_frame_header(size >> 8, size & 0xFF, frame_type, flags, stream_id)
 
 
-def settings(values: dict[Setting, int]) -> bytes:
+def encode_settings(values: dict[Setting, int]) -> bytes:
     """Encodes a SETTINGS frame."""
-    return frame(SETTINGS, 0, 0, b"".join(_pack_setting(*item) for item in values.items()))
+    return encode_frame(SETTINGS, 0, 0, b"".join(_pack_setting(*item) for item in values.items()))
 
 
-def window_update(stream_id: int, increment: int) -> bytes:
+def encode_window_update(stream_id: int, increment: int) -> bytes:
     """Encodes a WINDOW_UPDATE frame. Stream ID 0 means the whole connection."""
-    return frame(WINDOW_UPDATE, 0, stream_id, pack_u32(increment))
+    return encode_frame(WINDOW_UPDATE, 0, stream_id, pack_u32(increment))
 
 
-def rst_stream(stream_id: int, code: ErrorCode) -> bytes:
+def encode_rst_stream(stream_id: int, code: ErrorCode) -> bytes:
     """Encodes an RST_STREAM frame."""
-    return frame(RST_STREAM, 0, stream_id, pack_u32(code))
+    return encode_frame(RST_STREAM, 0, stream_id, pack_u32(code))
 
 
-def goaway(last_stream: int, code: ErrorCode, debug: bytes = b"") -> bytes:
+def encode_goaway(last_stream: int, code: ErrorCode, debug: bytes = b"") -> bytes:
     """Encodes a GOAWAY frame. Streams above `last_stream` were not and will not be processed."""
-    return frame(GOAWAY, 0, 0, _pack_u64(last_stream, code) + debug)
+    return encode_frame(GOAWAY, 0, 0, _pack_two_u32(last_stream, code) + debug)
 
 
-def unpadded(payload: bytes) -> bytes:
+def strip_padding(payload: bytes) -> bytes:
     """Strips the padding from a PADDED frame's payload (RFC 9113 section 6.1).
 
     Raises Http2ConnectionError if the padding is invalid.
     """
     if not payload:
-        raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "padded frame without a pad length")
+        raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "padded frame without a pad length")
     if payload[0] >= len(payload):
-        raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "padding longer than the frame")
+        raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "padding longer than the frame")
     return payload[1 : len(payload) - payload[0]]

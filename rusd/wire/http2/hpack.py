@@ -22,33 +22,40 @@ from hpack.huffman_table import (
 )
 from hpack.table import HeaderTable
 
-from rusd.wire.http2.frames import ConnectionFault, ErrorCode
-from rusd.wire.http2.router import FIELD_OVERHEAD, TIMEOUT, Field, Opening, Router, timed
-from rusd.wire.limits import Limits
+from rusd.wire.http2.frames import ErrorCode, Http2ConnectionError
+from rusd.wire.http2.router import (
+    FIELD_OVERHEAD_BYTES,
+    TIMEOUT_HEADER,
+    HeaderField,
+    Router,
+    RouteResult,
+    with_timeout,
+)
+from rusd.wire.limits import ServerLimits
 
-_STATIC: Final = HeaderTable.STATIC_TABLE
-_FIRST_DYNAMIC: Final = len(_STATIC) + 1
+_STATIC_TABLE: Final = HeaderTable.STATIC_TABLE
+_FIRST_DYNAMIC_INDEX: Final = len(_STATIC_TABLE) + 1
 
-_huffman = HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH)
-_TIMEOUT_NAMES: Final = tuple(
+_huffman_encoder = HuffmanEncoder(REQUEST_CODES, REQUEST_CODES_LENGTH)
+_ENCODED_TIMEOUT_NAMES: Final = tuple(
     bytes((flag | len(name),)) + name
-    for flag, name in ((0, TIMEOUT), (0x80, _huffman.encode(TIMEOUT)))
+    for flag, name in ((0, TIMEOUT_HEADER), (0x80, _huffman_encoder.encode(TIMEOUT_HEADER)))
 )
 """The name `grpc-timeout` as a string literal, plain and Huffman-coded."""
 
-_INDEXED = bytes(range(0x81, 0xFF))
+_INDEXED_FIELD_BYTES = bytes(range(0x81, 0xFF))
 """The bytes that each encode a complete indexed header field (RFC 7541 section 6.1)."""
 _all_indexed = re.compile(rb"[\x81-\xfe]*").fullmatch
 
 
 # Byte values available as IDs of dynamic entries. 0x81 to 0xbd denote the static table.
-_NUMBERS: Final = bytes(byte for byte in range(255) if not 0x81 <= byte <= 0xBD)
-_STATIC_NUMBERS: Final = bytes(range(0xBE))
-_NO_ENTRY: Final = b"\xff" * 66
-_ADDRESSABLE: Final = 65  # dynamic entries that a one-byte index reaches: 62 to 126
+_DYNAMIC_ENTRY_IDS: Final = bytes(byte for byte in range(255) if not 0x81 <= byte <= 0xBD)
+_STATIC_ENTRY_IDS: Final = bytes(range(0xBE))
+_UNUSED_ENTRY_IDS: Final = b"\xff" * 66
+_MAX_ONE_BYTE_ENTRIES: Final = 65  # dynamic entries that a one-byte index reaches: 62 to 126
 
 
-class _Table(HeaderTable):
+class _CachingHeaderTable(HeaderTable):
     """HPACK's dynamic table, with caches of the header blocks that were decoded against it.
 
     Each insertion shifts the indexes of all entries, so indexes cannot be cache keys. Instead each
@@ -62,96 +69,100 @@ class _Table(HeaderTable):
 
     def __init__(self) -> None:
         super().__init__()
-        self.changes = 0
-        self.known: dict[bytes, Opening] = {}
-        self.prefixes: dict[bytes, list[Field]] = {}
+        self.version = 0
+        self.route_cache: dict[bytes, RouteResult] = {}
+        self.prefix_cache: dict[bytes, list[HeaderField]] = {}
         """Cache of the header fields that precede a grpc-timeout, keyed by their entry IDs."""
-        self.templates: dict[bytes, Opening] = {}
+        self.untimed_route_cache: dict[bytes, RouteResult] = {}
         """Cache of the routes of header blocks, ignoring their grpc-timeout, keyed by entry IDs."""
-        self._recent = b""
-        self._next = 0
-        self.numbers = _STATIC_NUMBERS + _NO_ENTRY
+        self._recent_ids = b""
+        self._id_counter = 0
+        self.entry_ids = _STATIC_ENTRY_IDS + _UNUSED_ENTRY_IDS
 
     def add(self, name: bytes, value: bytes) -> None:
         """Inserts an entry (RFC 7541 section 4.4). This is three times faster than the inherited
         method.
         """
         entries = self.dynamic_entries
-        size = self._current_size + len(name) + len(value) + FIELD_OVERHEAD
+        size = self._current_size + len(name) + len(value) + FIELD_OVERHEAD_BYTES
         entries.appendleft((name, value))
         while size > self._maxsize:
             old_name, old_value = entries.pop()
-            size -= len(old_name) + len(old_value) + FIELD_OVERHEAD
+            size -= len(old_name) + len(old_value) + FIELD_OVERHEAD_BYTES
         self._current_size = size
-        self.changes += 1
-        number = self._next = (self._next + 1) % 194
+        self.version += 1
+        number = self._id_counter = (self._id_counter + 1) % 194
         if number % 97 == 0:
-            self.forget()
-        self._recent = _NUMBERS[number : number + 1] + self._recent
-        self.settle()
+            self.clear_id_caches()
+        self._recent_ids = _DYNAMIC_ENTRY_IDS[number : number + 1] + self._recent_ids
+        self.reindex()
 
-    def forget(self) -> None:
+    def clear_id_caches(self) -> None:
         """Clears the caches that are keyed by entry IDs."""
-        self.changes += 1
-        self.prefixes.clear()
-        self.templates.clear()
+        self.version += 1
+        self.prefix_cache.clear()
+        self.untimed_route_cache.clear()
 
-    def settle(self) -> None:
+    def reindex(self) -> None:
         """Rebuilds `entry_ids` and clears `route_cache`, because the table's indexes have
         shifted.
         """
-        self._recent = self._recent[: min(len(self.dynamic_entries), _ADDRESSABLE)]
-        self.numbers = _STATIC_NUMBERS + (self._recent + _NO_ENTRY)[:66]
-        if self.known:
-            self.known.clear()
+        self._recent_ids = self._recent_ids[: min(len(self.dynamic_entries), _MAX_ONE_BYTE_ENTRIES)]
+        self.entry_ids = _STATIC_ENTRY_IDS + (self._recent_ids + _UNUSED_ENTRY_IDS)[:66]
+        if self.route_cache:
+            self.route_cache.clear()
 
 
 class HeaderDecoder:
     """Decodes and routes the header blocks of one connection, caching repeated blocks."""
 
-    KNOWN_BLOCKS: Final = 256
+    MAX_CACHED_BLOCKS: Final = 256
 
-    def __init__(self, router: Router, limits: Limits) -> None:
+    def __init__(self, router: Router, limits: ServerLimits) -> None:
         self._router = router
-        self._table = _Table()
+        self._table = _CachingHeaderTable()
         # A header list over the limit is still decoded, to keep the dynamic table in sync, and its
         # request is rejected. At four times the limit the connection is closed, since no ordinary
         # client sends that much.
         self._decoder = Decoder(max_header_list_size=4 * limits.max_header_list_bytes)
         self._decoder.header_table = self._table
-        self.known = self._table.known
+        self.route_cache = self._table.route_cache
         """Cached routes by encoded header block. The dict is cleared in place when the table
         changes.
         """
 
-    def decode(self, block: bytes) -> Opening:
+    def decode(self, block: bytes) -> RouteResult:
         """Decodes a request's header block and returns its route. Raises Http2ConnectionError."""
         table = self._table
-        cut = len(block) - len(block.lstrip(_INDEXED))
-        prefix = block[:cut].translate(table.numbers)
-        before = table.prefixes.get(prefix)
-        if before is not None:
-            literal = self._timeout_literal(block, cut)
+        prefix_length = len(block) - len(block.lstrip(_INDEXED_FIELD_BYTES))
+        prefix = block[:prefix_length].translate(table.entry_ids)
+        leading_fields = table.prefix_cache.get(prefix)
+        if leading_fields is not None:
+            literal = self._parse_timeout_literal(block, prefix_length)
             if literal is not None:
-                return self._decode_timed(block, prefix, before, *literal)
-        changes = table.changes
-        fields = self.fields(block)
-        if len(table.prefixes) < self.KNOWN_BLOCKS and cut < len(block):
-            table.prefixes[prefix] = fields[:cut]
+                return self._decode_with_timeout(block, prefix, leading_fields, *literal)
+        version = table.version
+        fields = self.decode_fields(block)
+        if len(table.prefix_cache) < self.MAX_CACHED_BLOCKS and prefix_length < len(block):
+            table.prefix_cache[prefix] = fields[:prefix_length]
         timeout = None
         for index, (name, value) in enumerate(fields):
-            if name == TIMEOUT:
+            if name == TIMEOUT_HEADER:
                 timeout = value
                 del fields[index]
                 break
-        opening = self._router.open(fields)
+        route = self._router.route(fields)
         if timeout is not None:
-            opening = timed(opening, timeout)
-        if table.changes == changes and len(self.known) < self.KNOWN_BLOCKS and len(block) <= 1024:
-            self.known[block] = opening
-        return opening
+            route = with_timeout(route, timeout)
+        if (
+            table.version == version
+            and len(self.route_cache) < self.MAX_CACHED_BLOCKS
+            and len(block) <= 1024
+        ):
+            self.route_cache[block] = route
+        return route
 
-    def _timeout_literal(self, block: bytes, start: int) -> tuple[bytes, int, int] | None:
+    def _parse_timeout_literal(self, block: bytes, start: int) -> tuple[bytes, int, int] | None:
         """Parses a literal grpc-timeout field at `start`, or returns None for any other field.
 
         Returns the value, the end offset, and whether the field must be added to the dynamic table.
@@ -162,7 +173,7 @@ class HeaderDecoder:
             index = byte & mask
             start += 1
             if not index:
-                for name in _TIMEOUT_NAMES:
+                for name in _ENCODED_TIMEOUT_NAMES:
                     if block.startswith(name, start):
                         start += len(name)
                         break
@@ -174,41 +185,48 @@ class HeaderDecoder:
                     start += 1
                 if (
                     byte & 0x60 == 0x20
-                    or index < _FIRST_DYNAMIC
+                    or index < _FIRST_DYNAMIC_INDEX
                     or index >= mask + 0x80
-                    or self._table.dynamic_entries[index - _FIRST_DYNAMIC][0] != TIMEOUT
+                    or self._table.dynamic_entries[index - _FIRST_DYNAMIC_INDEX][0]
+                    != TIMEOUT_HEADER
                 ):
                     return None
-            value, end = _short_string(block, start)
+            value, end = _read_short_string(block, start)
         except (IndexError, HPACKError):
             return None
         if not _all_indexed(block, end):
             return None
         return value, end, byte & 0x40
 
-    def _decode_timed(
-        self, block: bytes, prefix: bytes, before: list[Field], value: bytes, end: int, insert: int
-    ) -> Opening:
+    def _decode_with_timeout(
+        self,
+        block: bytes,
+        prefix: bytes,
+        leading_fields: list[HeaderField],
+        value: bytes,
+        end: int,
+        insert: int,
+    ) -> RouteResult:
         table = self._table
         if insert:
-            table.add(TIMEOUT, value)
+            table.add(TIMEOUT_HEADER, value)
         after = block[end:]
-        key = prefix + b"\xff" + after.translate(table.numbers)
-        opening = table.templates.get(key)
-        if opening is None:
-            opening = self._router.open(before + self.fields(after))
-            if len(table.templates) < self.KNOWN_BLOCKS:
-                table.templates[key] = opening
-        return timed(opening, value)
+        key = prefix + b"\xff" + after.translate(table.entry_ids)
+        route = table.untimed_route_cache.get(key)
+        if route is None:
+            route = self._router.route(leading_fields + self.decode_fields(after))
+            if len(table.untimed_route_cache) < self.MAX_CACHED_BLOCKS:
+                table.untimed_route_cache[key] = route
+        return with_timeout(route, value)
 
-    def fields(self, block: bytes) -> list[Field]:
+    def decode_fields(self, block: bytes) -> list[HeaderField]:
         """Decodes any header block into its fields. Raises Http2ConnectionError if it is invalid.
 
         From the first field that needs a long integer, the `hpack` library decodes the rest of the
         block.
         """
         table, dynamic = self._table, self._table.dynamic_entries
-        fields: list[Field] = []
+        fields: list[HeaderField] = []
         position = 0
         try:
             while position < len(block):
@@ -222,9 +240,9 @@ class HeaderDecoder:
                     if not 0 < index < 0x7F + 0x80:
                         break
                     fields.append(
-                        dynamic[index - _FIRST_DYNAMIC]
-                        if index >= _FIRST_DYNAMIC
-                        else _STATIC[index - 1]
+                        dynamic[index - _FIRST_DYNAMIC_INDEX]
+                        if index >= _FIRST_DYNAMIC_INDEX
+                        else _STATIC_TABLE[index - 1]
                     )
                     position += size
                     continue
@@ -238,12 +256,12 @@ class HeaderDecoder:
                         break
                     start += 1
                 if not index:
-                    name, start = _short_string(block, start)
-                elif index >= _FIRST_DYNAMIC:
-                    name = dynamic[index - _FIRST_DYNAMIC][0]
+                    name, start = _read_short_string(block, start)
+                elif index >= _FIRST_DYNAMIC_INDEX:
+                    name = dynamic[index - _FIRST_DYNAMIC_INDEX][0]
                 else:
-                    name = _STATIC[index - 1][0]
-                value, position_after = _short_string(block, start)
+                    name = _STATIC_TABLE[index - 1][0]
+                value, position_after = _read_short_string(block, start)
                 if byte & 0x40:
                     table.add(name, value)
                 fields.append((name, value))
@@ -254,26 +272,26 @@ class HeaderDecoder:
             if block[position] & 0xE0 == 0x20:
                 if position:
                     text = "table size update inside a header block"
-                    raise ConnectionFault(ErrorCode.COMPRESSION_ERROR, text)
-                table.forget()
-            fields += self._rest(block[position:])
-            table.settle()
+                    raise Http2ConnectionError(ErrorCode.COMPRESSION_ERROR, text)
+                table.clear_id_caches()
+            fields += self._decode_with_library(block[position:])
+            table.reindex()
         return fields
 
-    def _rest(self, block: bytes) -> list[Field]:
+    def _decode_with_library(self, block: bytes) -> list[HeaderField]:
         try:
             # Plain tuples: hpack's are a Python class.
             return [(name, value) for name, value in self._decoder.decode(block, raw=True)]
         except OversizedHeaderListError:
-            raise ConnectionFault(
+            raise Http2ConnectionError(
                 ErrorCode.ENHANCE_YOUR_CALM, "header list far over the limit"
             ) from None
         except (HPACKError, IndexError, ValueError) as error:
             text = f"bad header block: {error}"
-            raise ConnectionFault(ErrorCode.COMPRESSION_ERROR, text) from None
+            raise Http2ConnectionError(ErrorCode.COMPRESSION_ERROR, text) from None
 
 
-def _short_string(block: bytes, position: int) -> tuple[bytes, int]:
+def _read_short_string(block: bytes, position: int) -> tuple[bytes, int]:
     """Returns the string literal at `position` and its end offset.
 
     Raises IndexError if it is truncated or its length does not fit in one byte.
@@ -284,10 +302,10 @@ def _short_string(block: bytes, position: int) -> tuple[bytes, int]:
     if length & 0x7F == 0x7F or end > len(block):
         raise IndexError
     value = block[start:end]
-    return (_huffman_decoded(value) if length & 0x80 else value), end
+    return (_huffman_decode(value) if length & 0x80 else value), end
 
 
-_huffman_steps: Final[dict[int, tuple[int, int, bytes]]] = {}
+_huffman_transitions: Final[dict[int, tuple[int, int, bytes]]] = {}
 
 
 def _huffman_step(state: int, byte: int) -> tuple[int, int, bytes]:
@@ -296,8 +314,8 @@ def _huffman_step(state: int, byte: int) -> tuple[int, int, bytes]:
     """
     symbols = bytearray()
     flags = 0
-    for half in (byte >> 4, byte & 0xF):
-        state, flags, symbol = HUFFMAN_TABLE[state * 16 + half]
+    for nibble in (byte >> 4, byte & 0xF):
+        state, flags, symbol = HUFFMAN_TABLE[state * 16 + nibble]
         if flags & HUFFMAN_FAIL:
             raise HPACKError("invalid Huffman string")
         if flags & HUFFMAN_EMIT_SYMBOL:
@@ -305,15 +323,15 @@ def _huffman_step(state: int, byte: int) -> tuple[int, int, bytes]:
     return state << 8, flags, bytes(symbols)
 
 
-def _huffman_decoded(data: bytes) -> bytes:
+def _huffman_decode(data: bytes) -> bytes:
     """Decodes a Huffman-coded string, using cached per-byte transitions. Raises HPACKError."""
     state = 0
     flags = HUFFMAN_COMPLETE
     decoded = b""
     for byte in data:
-        step = _huffman_steps.get(state | byte)
+        step = _huffman_transitions.get(state | byte)
         if step is None:
-            step = _huffman_steps[state | byte] = _huffman_step(state >> 8, byte)
+            step = _huffman_transitions[state | byte] = _huffman_step(state >> 8, byte)
         state, flags, symbols = step
         decoded += symbols
     if not flags & HUFFMAN_COMPLETE:

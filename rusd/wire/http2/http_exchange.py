@@ -6,38 +6,38 @@ from time import gmtime, strftime
 from typing import cast
 from urllib.parse import unquote
 
-from rusd.wire.http import HeaderFields, HttpHandler, HttpListener, HttpRequest, HttpResponse
-from rusd.wire.http2.responses import header_field
+from rusd.wire.http import HeaderFields, HttpHandler, HttpRequest, HttpResponse, HttpStreamListener
+from rusd.wire.http2.responses import encode_header_field
 from rusd.wire.http2.streams import Stream
-from rusd.wire.service import RequestHead, ServerStream, StreamHandler, StreamMethod
+from rusd.wire.service import RequestHeaders, ServerStream, StreamHandler, StreamMethod
 
 
-def plain_method(handle: HttpHandler) -> StreamMethod:
+def plain_http_method(handler: HttpHandler) -> StreamMethod:
     """Returns a pseudo streaming method that passes plain HTTP requests to `handler`."""
 
     def opened(stream: ServerStream) -> StreamHandler:
-        return _Exchange(cast(Stream, stream), handle)  # only HTTP/2 streams use this method
+        return _Http2Exchange(cast(Stream, stream), handler)  # only HTTP/2 streams use this method
 
-    return StreamMethod("", opened, plain=True)
+    return StreamMethod("", opened, is_plain_http=True)
 
 
-class _Exchange:
+class _Http2Exchange:
     """One plain HTTP request over HTTP/2. Implements both `StreamHandler` and `HttpExchange`."""
 
     secure = True
 
-    def __init__(self, stream: Stream, handle: HttpHandler) -> None:
+    def __init__(self, stream: Stream, handler: HttpHandler) -> None:
         self.headers: list[tuple[str, str]] = []
-        self.listener: HttpListener | None = None
-        self._stream, self._handle = stream, handle
+        self.listener: HttpStreamListener | None = None
+        self._stream, self._handler = stream, handler
         self.remote = stream.connection.remote
-        self._head_only = stream.head.metadata[b":method"] == b"HEAD"
+        self._is_head_request = stream.head.metadata[b":method"] == b"HEAD"
 
     # Called by the connection.
 
     def message(self, data: bytes) -> None:
         """Passes the request to the HTTP handler. `data` is its complete body."""
-        self._handle(_request(self._stream.head, data), self)
+        self._handler(_to_http_request(self._stream.head, data), self)
 
     def half_closed(self) -> None:
         """Does nothing: this callback is never invoked for plain HTTP requests."""
@@ -53,7 +53,7 @@ class _Exchange:
     # Called by the HTTP handler.
 
     @property
-    def answered(self) -> bool:
+    def is_finished(self) -> bool:
         return self._stream.closed
 
     @property
@@ -66,28 +66,28 @@ class _Exchange:
             fields.append(("content-length", str(len(response.body))))
         if response.content_type:
             fields.append(("content-type", response.content_type))
-        body = b"" if self._head_only else response.body
-        self._stream.send_plain(self._block(response.status, fields), body, last=True)
+        body = b"" if self._is_head_request else response.body
+        self._stream.send_plain_http(self._encode_headers(response.status, fields), body, last=True)
 
     def begin(self, status: int, headers: HeaderFields) -> None:
-        self._stream.send_plain(self._block(status, headers), b"", last=False)
+        self._stream.send_plain_http(self._encode_headers(status, headers), b"", last=False)
 
     def write(self, data: bytes) -> None:
-        if not self._head_only:
-            self._stream.send_plain(b"", data, last=False)
+        if not self._is_head_request:
+            self._stream.send_plain_http(b"", data, last=False)
 
     def end(self) -> None:
-        self._stream.send_plain(b"", b"", last=True)
+        self._stream.send_plain_http(b"", b"", last=True)
 
-    def _block(self, status: int, fields: HeaderFields) -> bytes:
+    def _encode_headers(self, status: int, fields: HeaderFields) -> bytes:
         date = strftime("%a, %d %b %Y %H:%M:%S GMT", gmtime())
-        return header_field(b":status", b"%d" % status) + b"".join(
-            header_field(name.lower().encode("latin-1"), value.encode("latin-1", "replace"))
+        return encode_header_field(b":status", b"%d" % status) + b"".join(
+            encode_header_field(name.lower().encode("latin-1"), value.encode("latin-1", "replace"))
             for name, value in (*self.headers, *fields, ("date", date))
         )
 
 
-def _request(head: RequestHead, body: bytes) -> HttpRequest:
+def _to_http_request(head: RequestHeaders, body: bytes) -> HttpRequest:
     metadata = head.metadata
     headers = {
         name.decode("latin-1"): value.decode("latin-1")

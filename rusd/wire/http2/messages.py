@@ -6,13 +6,13 @@ from typing import Final
 
 from rusd.wire.grpc import Code, Status
 
-PREFIX_BYTES: Final = 5
+MESSAGE_PREFIX_BYTES: Final = 5
 """Size of gRPC's message prefix: a 1-byte compressed flag and a 4-byte length."""
 
 unpack_prefix: Final = Struct(">BI").unpack_from
 
 
-class Refused(Exception):  # noqa: N818
+class RequestRejectedError(Exception):  # noqa: N818
     """A request message is invalid or too large. The call fails with `status`, and no service sees
     the message.
     """
@@ -25,7 +25,7 @@ class Refused(Exception):  # noqa: N818
 ACCEPTED_ENCODINGS: Final = (b"identity", b"gzip")
 
 
-_MOST_MEMBERS: Final = 16
+_MAX_GZIP_MEMBERS: Final = 16
 """Maximum concatenated gzip members per message. Clients send one. Each further member costs a copy
 of the remaining input, so 100,000 empty ones would take many seconds.
 """
@@ -36,126 +36,130 @@ def decompress(encoding: bytes, data: bytes, limit: int) -> bytes:
     bytes.
     """
     if encoding != b"gzip":
-        raise Refused(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
+        raise RequestRejectedError(
+            Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding"
+        )
     out = bytearray()
     rest = data
-    for _ in range(_MOST_MEMBERS):
+    for _ in range(_MAX_GZIP_MEMBERS):
         # wbits 31: gzip header and checksum.
         member = zlib.decompressobj(wbits=31)
         try:
             out += member.decompress(rest, limit + 1 - len(out))
         except zlib.error as error:
-            raise Refused(
+            raise RequestRejectedError(
                 Code.INTERNAL, f"grpc: failed to decompress the received message: {error}"
             ) from None
         if len(out) > limit:
-            raise Refused(
+            raise RequestRejectedError(
                 Code.RESOURCE_EXHAUSTED,
                 f"grpc: received message after decompression larger than max {limit}",
             )
         if not member.eof:
-            raise Refused(
+            raise RequestRejectedError(
                 Code.INTERNAL, "grpc: failed to decompress the received message: unexpected EOF"
             )
         rest = member.unused_data
         if not rest:
             return bytes(out)
     text = "grpc: failed to decompress the received message: too many gzip members"
-    raise Refused(Code.RESOURCE_EXHAUSTED, text)
+    raise RequestRejectedError(Code.RESOURCE_EXHAUSTED, text)
 
 
 class MessageReader:
     """Reassembles one stream's gRPC messages, of up to `limit` bytes each, from DATA payloads."""
 
-    __slots__ = ("_buffer", "_encoding", "_limit", "inflated")
+    __slots__ = ("_buffer", "_encoding", "_max_bytes", "decompressed_bytes")
 
     def __init__(self, encoding: bytes, limit: int) -> None:
         self._buffer = bytearray()
         self._encoding = encoding
-        self._limit = limit
-        self.inflated = 0
+        self._max_bytes = limit
+        self.decompressed_bytes = 0
         """Total bytes produced by decompression. The caller uses this to estimate CPU cost."""
 
     @property
-    def partial(self) -> int:
+    def buffered_bytes(self) -> int:
         """Buffered bytes of incomplete or undelivered messages."""
         return len(self._buffer)
 
     @property
-    def missing(self) -> int:
+    def missing_bytes(self) -> int:
         """Bytes still needed to complete the first message, or 0 while its length is unknown."""
-        if len(self._buffer) < PREFIX_BYTES:
+        if len(self._buffer) < MESSAGE_PREFIX_BYTES:
             return 0
         length: int = unpack_prefix(self._buffer)[1]
-        return max(0, PREFIX_BYTES + length - len(self._buffer))
+        return max(0, MESSAGE_PREFIX_BYTES + length - len(self._buffer))
 
     @property
-    def ready(self) -> bool:
+    def has_message(self) -> bool:
         """Whether `pop_message` would return a message or raise."""
         buffer = self._buffer
-        if len(buffer) < PREFIX_BYTES:
+        if len(buffer) < MESSAGE_PREFIX_BYTES:
             return False
         length: int = unpack_prefix(buffer)[1]
-        return PREFIX_BYTES + length <= len(buffer) or length > self._limit
+        return MESSAGE_PREFIX_BYTES + length <= len(buffer) or length > self._max_bytes
 
-    def add(self, data: bytes) -> None:
+    def feed(self, data: bytes) -> None:
         """Appends a DATA payload to the buffer."""
         self._buffer += data
 
-    def take(self) -> bytes | None:
+    def pop_message(self) -> bytes | None:
         """Removes and returns the first message, or returns None if it is incomplete.
 
         Raises RequestRejectedError if it is too large or cannot be decompressed.
         """
         buffer = self._buffer
-        if len(buffer) < PREFIX_BYTES:
+        if len(buffer) < MESSAGE_PREFIX_BYTES:
             return None
         compressed, length = unpack_prefix(buffer)
-        if length > self._limit:
-            text = f"grpc: received message larger than max ({length} vs. {self._limit})"
-            raise Refused(Code.RESOURCE_EXHAUSTED, text)
-        end = PREFIX_BYTES + length
+        if length > self._max_bytes:
+            text = f"grpc: received message larger than max ({length} vs. {self._max_bytes})"
+            raise RequestRejectedError(Code.RESOURCE_EXHAUSTED, text)
+        end = MESSAGE_PREFIX_BYTES + length
         if end > len(buffer):
             return None
         with memoryview(buffer) as view:
-            message = bytes(view[PREFIX_BYTES:end])
+            message = bytes(view[MESSAGE_PREFIX_BYTES:end])
         del buffer[:end]
-        return self._inflate(compressed, message) if compressed else message
+        return self._decompress(compressed, message) if compressed else message
 
-    def _inflate(self, compressed: int, message: bytes) -> bytes:
+    def _decompress(self, compressed: int, message: bytes) -> bytes:
         if compressed != 1:
-            raise Refused(Code.INTERNAL, f"grpc: received unexpected payload format {compressed}")
-        message = decompress(self._encoding, message, self._limit)
-        self.inflated += len(message)
+            raise RequestRejectedError(
+                Code.INTERNAL, f"grpc: received unexpected payload format {compressed}"
+            )
+        message = decompress(self._encoding, message, self._max_bytes)
+        self.decompressed_bytes += len(message)
         return message
 
 
 class BodyReader:
     """Collects a plain HTTP request body of up to `limit` bytes. Mirrors `MessageReader`."""
 
-    __slots__ = ("_buffer", "_limit", "inflated", "missing", "ready")
+    __slots__ = ("_buffer", "_max_bytes", "decompressed_bytes", "has_message", "missing_bytes")
 
     def __init__(self, limit: int) -> None:
         self._buffer = bytearray()
-        self._limit = limit
-        self.inflated = self.missing = 0
-        self.ready = False
+        self._max_bytes = limit
+        self.decompressed_bytes = self.missing_bytes = 0
+        self.has_message = False
         """Whether the body is complete and has not been delivered yet."""
 
     @property
-    def partial(self) -> int:
+    def buffered_bytes(self) -> int:
         """Bytes of the body buffered so far."""
         return len(self._buffer)
 
-    def add(self, data: bytes) -> None:
+    def feed(self, data: bytes) -> None:
         """Appends a DATA payload. Raises RequestRejectedError if the body exceeds the limit."""
         self._buffer += data
-        if len(self._buffer) > self._limit:
-            raise Refused(Code.RESOURCE_EXHAUSTED, "body too large")
+        if len(self._buffer) > self._max_bytes:
+            raise RequestRejectedError(Code.RESOURCE_EXHAUSTED, "body too large")
 
-    def take(self) -> bytes:
+    def pop_message(self) -> bytes:
         """Removes and returns the complete body."""
-        self.ready = False
+        self.has_message = False
         body = bytes(self._buffer)
         self._buffer.clear()
         return body

@@ -17,46 +17,46 @@ from typing import TYPE_CHECKING, Final
 
 from rusd.wire.http2.frames import (
     DATA,
-    DEFAULT_WINDOW,
+    DEFAULT_WINDOW_BYTES,
     END_HEADERS,
     HEADERS,
     MAX_FRAME_BYTES,
-    ConnectionFault,
     ErrorCode,
-    StreamFault,
-    frame_head,
+    Http2ConnectionError,
+    Http2StreamError,
+    encode_frame_header,
 )
-from rusd.wire.http2.windows import widened
+from rusd.wire.http2.windows import increase_window
 
 if TYPE_CHECKING:
     from rusd.wire.http2.streams import Stream
 
 
-_LARGE: Final = 128 << 10
-_MEAN: Final = 1 << 10
+_WRITELINES_MIN_BYTES: Final = 128 << 10
+_WRITELINES_MIN_MEAN_CHUNK_BYTES: Final = 1 << 10
 """A write of more than `_WRITELINES_MIN_BYTES`, in chunks that average more than this, uses
 `writelines`, because joining the chunks would be slower.
 """
 
 
-def _nothing(*_: object) -> None:
+def _noop(*_: object) -> None:
     pass
 
 
-class Outgoing:
+class OutboundFlow:
     """Buffers one connection's outgoing frames, and queues DATA that exceeds the send windows."""
 
-    LARGEST_FRAME: Final = 65536
+    MAX_SENT_FRAME_BYTES: Final = 65536
     """Maximum payload sent in one frame, even if the peer accepts more, so that streams
     interleave.
     """
 
     def __init__(
         self,
-        mark: Callable[[], None],
-        drained: Callable[[Stream], None],
-        ahead: int,
-        holds: Callable[[int], None],
+        mark_dirty: Callable[[], None],
+        on_drained: Callable[[Stream], None],
+        max_flush_bytes: int,
+        on_buffered: Callable[[int], None],
     ) -> None:
         """`mark_dirty` is called when there first are bytes to flush, and `on_drained` when a
         finished stream has sent all its data.
@@ -64,178 +64,185 @@ class Outgoing:
         `max_flush_bytes` limits the queued data passed to the transport per flush. `on_buffered` is
         called with the size of data that stays queued.
         """
-        self._holds = holds
-        self.mark = mark
-        self.drained = drained
-        self.pieces: list[bytes | memoryview] = []
+        self._on_buffered = on_buffered
+        self.mark_dirty = mark_dirty
+        self.on_drained = on_drained
+        self.chunks: list[bytes | memoryview] = []
         self.dirty = False
-        self.window = DEFAULT_WINDOW
+        self.window = DEFAULT_WINDOW_BYTES
         """The connection-level send window, in bytes."""
-        self.initial_window = DEFAULT_WINDOW
+        self.initial_window = DEFAULT_WINDOW_BYTES
         """The send window of a new stream, in bytes (the peer's SETTINGS_INITIAL_WINDOW_SIZE)."""
-        self.max_frame = MAX_FRAME_BYTES
-        self.simple = min(self.max_frame, self.initial_window)
+        self.max_frame_bytes = MAX_FRAME_BYTES
+        self.max_fast_path_bytes = min(self.max_frame_bytes, self.initial_window)
         """Size of the largest length-prefixed message that fits in one frame and in a new stream's
         window.
         """
-        self.stuck = False
+        self.write_paused = False
         """Whether the transport's buffer is over its high-water mark, so that DATA stays queued."""
-        self.waiting = 0
+        self.queued_bytes = 0
         """Total bytes in the streams' send queues, waiting for a window or for the transport."""
-        self._longest: Stream | None = None
+        self._largest_stream: Stream | None = None
         """The stream with the largest send queue. This is only updated when data is enqueued."""
-        self.unflushed = 0
+        self.unflushed_bytes = 0
         """Payload bytes in `chunks`, excluding unary responses that took the fast path."""
-        self.blocked: OrderedDict[Stream, None] = OrderedDict()
+        self.blocked_streams: OrderedDict[Stream, None] = OrderedDict()
         """Streams that have queued data and an open window, and are waiting for the connection."""
-        self._ahead = ahead
-        self._blocks = 0
-        self._credit = DEFAULT_WINDOW
+        self._max_flush_bytes = max_flush_bytes
+        self._header_blocks_sent = 0
+        self._total_window_granted = DEFAULT_WINDOW_BYTES
 
     @property
-    def flows(self) -> bool:
+    def can_write(self) -> bool:
         """Whether more DATA may be passed to the transport before the next flush."""
-        return self.unflushed < self._ahead and not self.stuck
+        return self.unflushed_bytes < self._max_flush_bytes and not self.write_paused
 
     @property
-    def data_sent(self) -> int:
+    def data_bytes_sent(self) -> int:
         """Total bytes sent in DATA frames on this connection."""
-        return self._credit - self.window
+        return self._total_window_granted - self.window
 
     @property
-    def served(self) -> int:
+    def response_progress(self) -> int:
         """A counter that increases whenever response headers or data are sent."""
-        return self._credit - self.window + self._blocks
+        return self._total_window_granted - self.window + self._header_blocks_sent
 
     @property
-    def waiting_beside(self) -> int:
+    def queued_bytes_excluding_largest(self) -> int:
         """Queued bytes, excluding the stream with the largest queue."""
-        return self.waiting - (self._longest.queue.size if self._longest is not None else 0)
+        return self.queued_bytes - (
+            self._largest_stream.send_queue.size if self._largest_stream is not None else 0
+        )
 
     @property
-    def ready(self) -> bool:
+    def can_send_blocked(self) -> bool:
         """Whether `send_blocked` could send data after the next flush."""
-        return bool(self.blocked) and self.window > 0 and not self.stuck
+        return bool(self.blocked_streams) and self.window > 0 and not self.write_paused
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Drops the callbacks after the connection has closed. This breaks a reference cycle, which
         matters because the garbage collector runs rarely (`rusd.server.run`).
         """
-        self.mark, self.drained, self._holds = _nothing, _nothing, _nothing
+        self.mark_dirty, self.on_drained, self._on_buffered = _noop, _noop, _noop
 
-    def write(self, *pieces: bytes | memoryview, size: int) -> None:
+    def write(self, *chunks: bytes | memoryview, size: int) -> None:
         """Buffers encoded frames for the next flush. `size` is their total payload size
         in bytes.
         """
-        self.pieces += pieces
-        self.unflushed += size
+        self.chunks += chunks
+        self.unflushed_bytes += size
         if not self.dirty:
             self.dirty = True
-            self.mark()
+            self.mark_dirty()
 
     def flush(self, transport: asyncio.Transport | None) -> None:
         """Writes the buffered frames to `transport`, or discards them if it is None."""
-        pieces, size = self.pieces, self.unflushed
-        self.pieces, self.dirty, self.unflushed = [], False, 0
-        if transport is None or not pieces:
+        chunks, size = self.chunks, self.unflushed_bytes
+        self.chunks, self.dirty, self.unflushed_bytes = [], False, 0
+        if transport is None or not chunks:
             return
-        if size > _LARGE and size > len(pieces) * _MEAN:
-            transport.writelines(pieces)
+        if size > _WRITELINES_MIN_BYTES and size > len(chunks) * _WRITELINES_MIN_MEAN_CHUNK_BYTES:
+            transport.writelines(chunks)
         else:
-            transport.write(b"".join(pieces))
+            transport.write(b"".join(chunks))
 
-    def headers(self, stream_id: int, block: bytes, flags: int) -> None:
+    def write_headers(self, stream_id: int, block: bytes, flags: int) -> None:
         """Buffers a HEADERS frame. Every block fits in one frame, because status messages are
         truncated.
         """
         assert len(block) <= MAX_FRAME_BYTES
-        self._blocks += 1
-        head = frame_head(len(block), HEADERS, END_HEADERS | flags, stream_id)
+        self._header_blocks_sent += 1
+        head = encode_frame_header(len(block), HEADERS, END_HEADERS | flags, stream_id)
         self.write(head, block, size=len(block))
 
-    def enqueue(self, stream: Stream, pieces: Iterable[bytes], size: int) -> None:
+    def enqueue(self, stream: Stream, chunks: Iterable[bytes], size: int) -> None:
         """Queues `size` bytes of a stream's data, and sends as much as flow control allows."""
-        stream.queue.push(pieces, size)
-        if self._longest is None or stream.queue.size > self._longest.queue.size:
-            self._longest = stream
-        self.waiting += size
-        self.pump(stream)
-        if stream.queue.size:
-            self._holds(size)
+        stream.send_queue.push(chunks, size)
+        if (
+            self._largest_stream is None
+            or stream.send_queue.size > self._largest_stream.send_queue.size
+        ):
+            self._largest_stream = stream
+        self.queued_bytes += size
+        self.send_queued(stream)
+        if stream.send_queue.size:
+            self._on_buffered(size)
 
-    def pump(self, stream: Stream, most: int | None = None) -> None:
+    def send_queued(self, stream: Stream, max_bytes: int | None = None) -> None:
         """Sends up to `max_bytes` of a stream's queued data, as far as the windows and the
         transport allow.
         """
-        queue = stream.queue
+        queue = stream.send_queue
         if not queue.size:
             return
-        left = queue.size if most is None else min(most, queue.size)
-        while left > 0 and self.flows:
-            size = min(left, self.max_frame, stream.window, self.window)
+        remaining = queue.size if max_bytes is None else min(max_bytes, queue.size)
+        while remaining > 0 and self.can_write:
+            size = min(remaining, self.max_frame_bytes, stream.send_window, self.window)
             if size <= 0:
                 break
-            head = frame_head(size, DATA, 0, stream.id)
+            head = encode_frame_header(size, DATA, 0, stream.id)
             self.write(head, *queue.pop(size), size=size)
-            stream.window -= size
+            stream.send_window -= size
             self.window -= size
-            self.waiting -= size
-            left -= size
-        if stream.waits and not stream.unread:
-            stream.connection.handle_later(stream)
-        if queue.size and stream.window > 0:
-            self.blocked[stream] = None
+            self.queued_bytes -= size
+            remaining -= size
+        if stream.delivery_postponed and not stream.is_backpressured:
+            stream.connection.schedule_delivery(stream)
+        if queue.size and stream.send_window > 0:
+            self.blocked_streams[stream] = None
             return
-        self.blocked.pop(stream, None)
-        if not queue.size and stream.ending is not None:
-            self.drained(stream)
+        self.blocked_streams.pop(stream, None)
+        if not queue.size and stream.final_status is not None:
+            self.on_drained(stream)
 
-    def spread(self) -> None:
+    def send_blocked(self) -> None:
         """Sends the blocked streams' data in round-robin order, one frame at a time."""
-        while self.blocked and self.window > 0 and self.flows:
-            stream = next(iter(self.blocked))
-            self.blocked.move_to_end(stream)
-            self.pump(stream, self.max_frame)
+        while self.blocked_streams and self.window > 0 and self.can_write:
+            stream = next(iter(self.blocked_streams))
+            self.blocked_streams.move_to_end(stream)
+            self.send_queued(stream, self.max_frame_bytes)
 
     def discard(self, stream: Stream) -> None:
         """Drops a stream's queued data."""
-        self.waiting -= stream.queue.size
-        stream.queue.clear()
-        self.blocked.pop(stream, None)
-        if stream is self._longest:
-            self._longest = None
+        self.queued_bytes -= stream.send_queue.size
+        stream.send_queue.clear()
+        self.blocked_streams.pop(stream, None)
+        if stream is self._largest_stream:
+            self._largest_stream = None
 
-    def widen(self, increment: int) -> None:
+    def update_connection_window(self, increment: int) -> None:
         """Applies a connection-level WINDOW_UPDATE. Raises Http2ConnectionError on overflow."""
-        window = widened(self.window, increment)
+        window = increase_window(self.window, increment)
         if window is None:
-            raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "connection window too large")
+            raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "connection window too large")
         self.window = window
-        self._credit += increment
-        self.spread()
+        self._total_window_granted += increment
+        self.send_blocked()
 
-    def widen_stream(self, stream: Stream, increment: int) -> None:
+    def update_stream_window(self, stream: Stream, increment: int) -> None:
         """Applies a stream-level WINDOW_UPDATE. Raises Http2StreamError on overflow."""
-        window = widened(stream.window, increment)
+        window = increase_window(stream.send_window, increment)
         if window is None:
-            raise StreamFault(ErrorCode.FLOW_CONTROL_ERROR, "stream window too large")
-        stream.window = window
-        self.pump(stream)
+            raise Http2StreamError(ErrorCode.FLOW_CONTROL_ERROR, "stream window too large")
+        stream.send_window = window
+        self.send_queued(stream)
 
-    def settle(self, initial_window: int, max_frame: int, streams: Iterable[Stream]) -> None:
+    def apply_settings(
+        self, initial_window: int, max_frame: int, streams: Iterable[Stream]
+    ) -> None:
         """Applies the peer's new SETTINGS, and adjusts the windows of open streams (RFC 9113
         section 6.9.2).
         """
         change = initial_window - self.initial_window
         self.initial_window = initial_window
-        self.max_frame = min(max_frame, self.LARGEST_FRAME)
-        self.simple = min(self.max_frame, initial_window)
+        self.max_frame_bytes = min(max_frame, self.MAX_SENT_FRAME_BYTES)
+        self.max_fast_path_bytes = min(self.max_frame_bytes, initial_window)
         if not change:
             return
         for stream in streams:
-            window = widened(stream.window, change)
+            window = increase_window(stream.send_window, change)
             if window is None:
-                raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "stream window too large")
-            stream.window = window
-            if stream.queue.size:
-                self.pump(stream)
+                raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "stream window too large")
+            stream.send_window = window
+            if stream.send_queue.size:
+                self.send_queued(stream)

@@ -8,12 +8,12 @@ from typing import Final
 from rusd.wire.grpc import Code, Status
 
 
-def header_field(name: bytes, value: bytes) -> bytes:
+def encode_header_field(name: bytes, value: bytes) -> bytes:
     """Encodes a literal header field without indexing (RFC 7541 section 6.2.2)."""
-    return b"\0" + _hpack_string(name) + _hpack_string(value)
+    return b"\0" + _encode_hpack_string(name) + _encode_hpack_string(value)
 
 
-def _hpack_string(value: bytes) -> bytes:
+def _encode_hpack_string(value: bytes) -> bytes:
     size = len(value)
     if size < 127:
         return bytes((size,)) + value
@@ -29,28 +29,32 @@ def _hpack_string(value: bytes) -> bytes:
 RESPONSE_HEADERS: Final = b"\x88\x0f\x10\x10application/grpc"
 """The encoded headers of a gRPC response: `:status: 200` and `content-type: application/grpc`."""
 
-OK_TRAILERS: Final = header_field(b"grpc-status", b"0")
+OK_TRAILERS: Final = encode_header_field(b"grpc-status", b"0")
 
 
-def trailers(status: Status | None) -> bytes:
+def encode_trailers(status: Status | None) -> bytes:
     """Encodes the gRPC trailers for `status`. None means OK."""
     if status is None or (status.code == Code.OK and not status.message):
         return OK_TRAILERS
-    block = header_field(b"grpc-status", b"%d" % status.code)
+    block = encode_header_field(b"grpc-status", b"%d" % status.code)
     if status.message:
         # A longer text could exceed a frame, or the header list that clients accept.
-        block += header_field(b"grpc-message", percent_encode(status.message[:2048]))
+        block += encode_header_field(b"grpc-message", percent_encode(status.message[:2048]))
     return block
 
 
-def trailers_only(status: Status) -> bytes:
+def encode_trailers_only(status: Status) -> bytes:
     """Encodes a gRPC Trailers-Only response, which has a status but no message."""
-    return b"\x88" + header_field(b"content-type", b"application/grpc") + trailers(status)
+    return (
+        b"\x88"
+        + encode_header_field(b"content-type", b"application/grpc")
+        + encode_trailers(status)
+    )
 
 
-def http_error(status: bytes) -> bytes:
+def encode_http_error(status: bytes) -> bytes:
     """Encodes the headers of an HTTP error response with an empty body."""
-    return header_field(b":status", status) + header_field(b"content-length", b"0")
+    return encode_header_field(b":status", status) + encode_header_field(b"content-length", b"0")
 
 
 def percent_encode(text: str) -> bytes:

@@ -9,119 +9,126 @@ from types import MappingProxyType
 from typing import Final, NamedTuple
 
 from rusd.wire.grpc import Code, Status, parse_timeout
-from rusd.wire.http2.frames import ErrorCode, StreamFault
+from rusd.wire.http2.frames import ErrorCode, Http2StreamError
 from rusd.wire.http2.messages import ACCEPTED_ENCODINGS
-from rusd.wire.http2.responses import header_field, http_error, trailers, trailers_only
-from rusd.wire.limits import Limits
-from rusd.wire.service import Call, RequestHead, StreamMethod
+from rusd.wire.http2.responses import (
+    encode_header_field,
+    encode_http_error,
+    encode_trailers,
+    encode_trailers_only,
+)
+from rusd.wire.limits import ServerLimits
+from rusd.wire.service import RequestHeaders, StreamMethod, UnaryCall
 
-Field = tuple[bytes, bytes]
+HeaderField = tuple[bytes, bytes]
 
-FIELD_OVERHEAD: Final = 32
+FIELD_OVERHEAD_BYTES: Final = 32
 """Per-field overhead in the size of a header list and of HPACK's table (RFC 7541 section 4.1)."""
-TIMEOUT: Final = b"grpc-timeout"
+TIMEOUT_HEADER: Final = b"grpc-timeout"
 
-_valid_name = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+").fullmatch
+_is_valid_name = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+").fullmatch
 # Section 8.2.1: no NUL, CR, LF anywhere; no space or tab at either end.
-_valid_value = re.compile(rb"(?:[^\0\r\n\t ](?:[^\0\r\n]*[^\0\r\n\t ])?)?").fullmatch
+_is_valid_value = re.compile(rb"(?:[^\0\r\n\t ](?:[^\0\r\n]*[^\0\r\n\t ])?)?").fullmatch
 
-_CONNECTION_SPECIFIC: Final = frozenset(
+_CONNECTION_SPECIFIC_HEADERS: Final = frozenset(
     (b"connection", b"proxy-connection", b"keep-alive", b"transfer-encoding", b"upgrade")
 )
-_PSEUDO: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
-_REQUIRED_PSEUDO: Final = frozenset((b":method", b":scheme", b":path"))
+_PSEUDO_HEADERS: Final = frozenset((b":method", b":scheme", b":path", b":authority"))
+_REQUIRED_PSEUDO_HEADERS: Final = frozenset((b":method", b":scheme", b":path"))
 _NO_METADATA: Final[Mapping[bytes, bytes]] = MappingProxyType({})
 
 
-class Opening(NamedTuple):
+class RouteResult(NamedTuple):
     """The result of routing a request's headers: a unary method, a streaming method, or a
     rejection.
     """
 
-    head: RequestHead
-    batch: list[Call] | None = None
+    head: RequestHeaders
+    batch: list[UnaryCall] | None = None
     """For a unary method, the list that collects its complete calls for dispatch."""
     method: StreamMethod | None = None
-    refusal: bytes | None = None
+    rejection: bytes | None = None
     """For a rejected request, the encoded headers of the error response. Empty if the request is
     malformed, in which case its stream is reset.
     """
 
 
-_UNSUPPORTED_MEDIA_TYPE: Final = header_field(b":status", b"415") + header_field(
+_UNSUPPORTED_MEDIA_TYPE: Final = encode_header_field(b":status", b"415") + encode_header_field(
     b"content-type", b"application/grpc"
 )
-_NO_HEAD: Final = RequestHead(b"", _NO_METADATA)
+_EMPTY_HEADERS: Final = RequestHeaders(b"", _NO_METADATA)
 
 
 class Router:
     """Routes request headers to methods, with a cache that all connections share."""
 
-    REMEMBERED: Final = 4096
+    MAX_CACHED_ROUTES: Final = 4096
 
     def __init__(
         self,
-        batches: Mapping[bytes, list[Call]],
+        batches: Mapping[bytes, list[UnaryCall]],
         streams: Sequence[StreamMethod],
-        limits: Limits,
-        plain: StreamMethod | None = None,
+        limits: ServerLimits,
+        plain_http: StreamMethod | None = None,
     ) -> None:
         """`plain_http` handles non-gRPC requests. Without it they are rejected."""
-        self._plain = plain
-        self._limit = limits.max_header_list_bytes
+        self._plain_http_method = plain_http
+        self._max_header_list_bytes = limits.max_header_list_bytes
         self._batches = batches
-        self._streams = {method.path.encode(): method for method in streams}
-        self._services = {path.rsplit(b"/", 1)[0] for path in (*batches, *self._streams)}
-        self._known: dict[tuple[Field, ...], Opening] = {}
+        self._stream_methods = {method.path.encode(): method for method in streams}
+        self._services = {path.rsplit(b"/", 1)[0] for path in (*batches, *self._stream_methods)}
+        self._cache: dict[tuple[HeaderField, ...], RouteResult] = {}
 
-    def open(self, fields: list[Field]) -> Opening:
+    def route(self, fields: list[HeaderField]) -> RouteResult:
         """Returns the route for `fields`. The caller must have removed grpc-timeout from them."""
         key = tuple(fields)
-        opening = self._known.get(key)
-        if opening is None:
-            size = sum(len(name) + len(value) + FIELD_OVERHEAD for name, value in fields)
-            if size > self._limit:
-                return Opening(_NO_HEAD, refusal=http_error(b"431"))
-            opening = self._resolve(fields)
-            if len(self._known) >= self.REMEMBERED:
-                self._known.clear()
+        route = self._cache.get(key)
+        if route is None:
+            size = sum(len(name) + len(value) + FIELD_OVERHEAD_BYTES for name, value in fields)
+            if size > self._max_header_list_bytes:
+                return RouteResult(_EMPTY_HEADERS, rejection=encode_http_error(b"431"))
+            route = self._resolve(fields)
+            if len(self._cache) >= self.MAX_CACHED_ROUTES:
+                self._cache.clear()
             # Long lists are rare, and keeping them would take too much memory.
             if size <= 2048:
-                self._known[key] = opening
-        return opening
+                self._cache[key] = route
+        return route
 
-    def _resolve(self, fields: list[Field]) -> Opening:
+    def _resolve(self, fields: list[HeaderField]) -> RouteResult:
         try:
-            pseudo, metadata = validated(fields)
-            length = content_length(metadata)
-        except StreamFault:
-            return Opening(_NO_HEAD, refusal=b"")
+            pseudo, metadata = validate_headers(fields)
+            length = parse_content_length(metadata)
+        except Http2StreamError:
+            return RouteResult(_EMPTY_HEADERS, rejection=b"")
         path = pseudo[b":path"]
-        metadata.pop(TIMEOUT, None)
+        metadata.pop(TIMEOUT_HEADER, None)
         encoding = metadata.get(b"grpc-encoding", b"identity")
-        kind = metadata.get(b"content-type", b"")
-        if self._plain is not None and not (pseudo[b":method"] == b"POST" and _is_grpc(kind)):
-            head = RequestHead(path, MappingProxyType(pseudo | metadata), content_length=length)
-            return Opening(head, method=self._plain)
-        head = RequestHead(path, MappingProxyType(metadata), None, encoding, length)
+        content_type = metadata.get(b"content-type", b"")
+        if self._plain_http_method is not None and not (
+            pseudo[b":method"] == b"POST" and _is_grpc(content_type)
+        ):
+            head = RequestHeaders(path, MappingProxyType(pseudo | metadata), content_length=length)
+            return RouteResult(head, method=self._plain_http_method)
+        head = RequestHeaders(path, MappingProxyType(metadata), None, encoding, length)
         if pseudo[b":method"] != b"POST":
-            return Opening(head, refusal=http_error(b"405"))
-        if not _is_grpc(kind):
-            text = f'invalid gRPC request content-type "{kind.decode("latin-1")}"'
-            status = trailers(Status(Code.INVALID_ARGUMENT, text))
-            return Opening(head, refusal=_UNSUPPORTED_MEDIA_TYPE + status)
-        batch, method = self._batches.get(path), self._streams.get(path)
+            return RouteResult(head, rejection=encode_http_error(b"405"))
+        if not _is_grpc(content_type):
+            text = f'invalid gRPC request content-type "{content_type.decode("latin-1")}"'
+            status = encode_trailers(Status(Code.INVALID_ARGUMENT, text))
+            return RouteResult(head, rejection=_UNSUPPORTED_MEDIA_TYPE + status)
+        batch, method = self._batches.get(path), self._stream_methods.get(path)
         if batch is None and method is None:
-            return Opening(head, refusal=self._unknown(path))
+            return RouteResult(head, rejection=self._unknown_method_response(path))
         if encoding not in ACCEPTED_ENCODINGS:
             name = encoding.decode("latin-1")
             text = f'grpc: Decompressor is not installed for grpc-encoding "{name}"'
-            accepted = header_field(b"grpc-accept-encoding", b",".join(ACCEPTED_ENCODINGS))
-            refusal = trailers_only(Status(Code.UNIMPLEMENTED, text)) + accepted
-            return Opening(head, refusal=refusal)
-        return Opening(head, batch, method)
+            accepted = encode_header_field(b"grpc-accept-encoding", b",".join(ACCEPTED_ENCODINGS))
+            rejection = encode_trailers_only(Status(Code.UNIMPLEMENTED, text)) + accepted
+            return RouteResult(head, rejection=rejection)
+        return RouteResult(head, batch, method)
 
-    def _unknown(self, path: bytes) -> bytes:
+    def _unknown_method_response(self, path: bytes) -> bytes:
         service, slash, method = path[1:].rpartition(b"/")
         if not path.startswith(b"/") or not slash:
             text = f'malformed method name: "{path.decode("latin-1")}"'
@@ -130,7 +137,7 @@ class Router:
             text += service.decode("latin-1")
         else:
             text = f"unknown service {service.decode('latin-1')}"
-        return trailers_only(Status(Code.UNIMPLEMENTED, text))
+        return encode_trailers_only(Status(Code.UNIMPLEMENTED, text))
 
 
 def _is_grpc(content_type: bytes) -> bool:
@@ -139,7 +146,7 @@ def _is_grpc(content_type: bytes) -> bool:
     return kind.startswith(base) and kind[len(base) : len(base) + 1] in (b"", b"+", b";")
 
 
-def content_length(metadata: Mapping[bytes, bytes]) -> int | None:
+def parse_content_length(metadata: Mapping[bytes, bytes]) -> int | None:
     """Returns the request's content-length, or None. Raises Http2StreamError if it is not a
     number.
     """
@@ -151,11 +158,11 @@ def content_length(metadata: Mapping[bytes, bytes]) -> int | None:
     return int(value)
 
 
-def _malformed(reason: str) -> StreamFault:
-    return StreamFault(ErrorCode.PROTOCOL_ERROR, reason)
+def _malformed(reason: str) -> Http2StreamError:
+    return Http2StreamError(ErrorCode.PROTOCOL_ERROR, reason)
 
 
-def validated(fields: list[Field]) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
+def validate_headers(fields: list[HeaderField]) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
     """Validates request headers, and splits them into pseudo-header and regular fields.
 
     Raises Http2StreamError if they are malformed (RFC 9113 section 8.1.1).
@@ -163,44 +170,46 @@ def validated(fields: list[Field]) -> tuple[dict[bytes, bytes], dict[bytes, byte
     pseudo: dict[bytes, bytes] = {}
     regular: dict[bytes, bytes] = {}
     for name, value in fields:
-        if not _valid_value(value):
+        if not _is_valid_value(value):
             raise _malformed("forbidden character in a field value")
         if name.startswith(b":"):
             if regular:
                 raise _malformed("pseudo-header field after a regular one")
-            if name not in _PSEUDO or name in pseudo:
+            if name not in _PSEUDO_HEADERS or name in pseudo:
                 raise _malformed("unknown or repeated pseudo-header field")
             pseudo[name] = value
             continue
-        if not _valid_name(name):
+        if not _is_valid_name(name):
             raise _malformed("forbidden character in a field name")
-        if name in _CONNECTION_SPECIFIC or (name == b"te" and value.lower() != b"trailers"):
+        if name in _CONNECTION_SPECIFIC_HEADERS or (name == b"te" and value.lower() != b"trailers"):
             raise _malformed("connection-specific field")
         if name == b"content-length" and regular.get(name, value) != value:
             raise _malformed("two values of content-length")
         regular.setdefault(name, value)
-    if not pseudo.keys() >= _REQUIRED_PSEUDO or not pseudo[b":path"]:
+    if not pseudo.keys() >= _REQUIRED_PSEUDO_HEADERS or not pseudo[b":path"]:
         raise _malformed("missing pseudo-header field")
     return pseudo, regular
 
 
-def validate_trailers(fields: list[Field]) -> None:
+def validate_trailers(fields: list[HeaderField]) -> None:
     """Raises Http2StreamError if a request's trailers are malformed (RFC 9113 section 8.1)."""
     for name, value in fields:
-        if not _valid_name(name) or not _valid_value(value):
+        if not _is_valid_name(name) or not _is_valid_value(value):
             raise _malformed("pseudo-header field or forbidden character in trailers")
-        if name in _CONNECTION_SPECIFIC:
+        if name in _CONNECTION_SPECIFIC_HEADERS:
             raise _malformed("connection-specific field")
 
 
-def timed(opening: Opening, timeout: bytes) -> Opening:
+def with_timeout(route: RouteResult, timeout: bytes) -> RouteResult:
     """Returns `route` with the given grpc-timeout, or a rejection if the value is malformed."""
-    head, batch, method, refusal = opening
-    if refusal is not None:
-        return opening
+    head, batch, method, rejection = route
+    if rejection is not None:
+        return route
     try:
         seconds = parse_timeout(timeout)
     except ValueError as error:
-        return Opening(head, refusal=trailers_only(Status(Code.INTERNAL, str(error))))
+        return RouteResult(head, rejection=encode_trailers_only(Status(Code.INTERNAL, str(error))))
     path, metadata, _, encoding, content_length = head
-    return Opening(RequestHead(path, metadata, seconds, encoding, content_length), batch, method)
+    return RouteResult(
+        RequestHeaders(path, metadata, seconds, encoding, content_length), batch, method
+    )

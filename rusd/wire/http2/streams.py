@@ -11,35 +11,35 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from rusd.wire.grpc import Code, Status
-from rusd.wire.http2.frames import DATA, MAX_STREAM_ID, ConnectionFault, ErrorCode
-from rusd.wire.http2.messages import PREFIX_BYTES, BodyReader, MessageReader
-from rusd.wire.http2.responses import RESPONSE_HEADERS, trailers, trailers_only
+from rusd.wire.http2.frames import DATA, MAX_STREAM_ID, ErrorCode, Http2ConnectionError
+from rusd.wire.http2.messages import MESSAGE_PREFIX_BYTES, BodyReader, MessageReader
+from rusd.wire.http2.responses import RESPONSE_HEADERS, encode_trailers, encode_trailers_only
 from rusd.wire.http2.windows import ReceiveWindow, SendQueue
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from rusd.wire.call_stats import Counts
-    from rusd.wire.http2.calls import Calls
-    from rusd.wire.http2.router import Opening
-    from rusd.wire.limits import Limits
-    from rusd.wire.service import Call, RequestHead, StreamHandler
+    from rusd.wire.call_stats import CallCounts
+    from rusd.wire.http2.calls import CallTable
+    from rusd.wire.http2.router import RouteResult
+    from rusd.wire.limits import ServerLimits
+    from rusd.wire.service import RequestHeaders, StreamHandler, UnaryCall
 
-_pack_prefix: Final = Struct(">BI").pack
-_pack_data: Final = Struct(">HBBBIBI").pack  # frame header and message prefix
+_pack_message_prefix: Final = Struct(">BI").pack
+_pack_data_header: Final = Struct(">HBBBIBI").pack  # frame header and message prefix
 
-NEVER: Final = float("inf")
+NO_DEADLINE: Final = float("inf")
 
 # Call states. These are plain integers, which compiled code compares without a lookup.
-OPENED: Final = 0
+HEADERS_RECEIVED: Final = 0
 """A unary call has received its headers but no data. A `Stream` is never in this state."""
 RECEIVING: Final = 1
 """The request is being received. A streaming call stays in this state."""
 HELD: Final = 2
 """A unary request is complete, but is held back until the client has read earlier responses."""
-WITH_SERVICE: Final = 3
+DISPATCHED: Final = 3
 """A unary call was dispatched to its service, which has not responded yet."""
-ANSWERED: Final = 4
+RESPONDING: Final = 4
 """The response to a unary call is being sent."""
 ABANDONED: Final = 5
 """A dispatched unary call's stream closed before the service responded. A `Stream` is never in this
@@ -50,12 +50,12 @@ state.
 class OpenCall:
     """The minimal state of a call whose stream is open or whose service has not responded yet."""
 
-    __slots__ = ("deadline", "opening", "state")
+    __slots__ = ("deadline", "route", "state")
 
-    def __init__(self, opening: Opening, state: int) -> None:
-        self.opening = opening
+    def __init__(self, route: RouteResult, state: int) -> None:
+        self.route = route
         self.state = state
-        self.deadline = NEVER
+        self.deadline = NO_DEADLINE
         """The call's deadline, in monotonic seconds."""
 
 
@@ -65,273 +65,277 @@ class Stream(OpenCall):
     """
 
     __slots__ = (
-        "_outgoing",
+        "_outbound",
+        "accounted_bytes",
         "batch",
-        "began",
-        "begun",
         "body_bytes",
         "closed",
         "code",
         "connection",
-        "ending",
+        "delivery_postponed",
+        "final_status",
         "handler",
         "head",
         "headers_sent",
         "id",
-        "partial",
-        "plain",
-        "queue",
+        "is_dispatched",
+        "is_plain_http",
+        "messages_received",
+        "messages_sent",
         "reader",
-        "receive",
-        "received",
+        "receive_window",
         "remote_closed",
         "request",
-        "sent",
-        "waits",
-        "window",
+        "send_queue",
+        "send_window",
+        "started_at",
     )
 
     def __init__(
         self,
-        calls: Calls,
+        calls: CallTable,
         stream_id: int,
-        opening: Opening,
+        route: RouteResult,
         state: int,
     ) -> None:
-        super().__init__(opening, state)
+        super().__init__(route, state)
         self.connection = calls
-        self._outgoing = outgoing = calls.outgoing
+        self._outbound = outbound = calls.outbound
         self.id = stream_id
-        self.head: RequestHead = opening.head
-        self.window = outgoing.initial_window
+        self.head: RequestHeaders = route.head
+        self.send_window = outbound.initial_window
         """The stream's send window, in bytes. It can be negative after the client lowers
         SETTINGS_INITIAL_WINDOW_SIZE.
         """
-        self.queue = SendQueue()
-        self.ending: bytes | None = None
+        self.send_queue = SendQueue()
+        self.final_status: bytes | None = None
         """The encoded trailers once the call has finished, or None before. Empty for a plain HTTP
         response.
         """
         self.headers_sent = False
         self.closed = False
-        self.remote_closed = state == WITH_SERVICE
+        self.remote_closed = state == DISPATCHED
         """Whether the client has sent END_STREAM."""
-        self.receive = ReceiveWindow()
-        self.plain = plain = opening.method is not None and opening.method.plain
+        self.receive_window = ReceiveWindow()
+        self.is_plain_http = plain = route.method is not None and route.method.is_plain_http
         limits = calls.limits
         self.reader: MessageReader | BodyReader = (
             BodyReader(limits.max_http1_body_bytes)
             if plain
-            else MessageReader(opening.head.encoding, limits.max_message_bytes)
+            else MessageReader(route.head.encoding, limits.max_message_bytes)
         )
-        self.partial = 0
+        self.accounted_bytes = 0
         """Buffered request bytes of this stream that `InboundFlow` has accounted for."""
         self.body_bytes = 0
         self.request: bytes | None = None
         """The request message of a unary call, until it is dispatched."""
-        self.begun = state == WITH_SERVICE
+        self.is_dispatched = state == DISPATCHED
         """Whether the call was dispatched to its service, and so counts in the call statistics."""
-        self.began = 0.0
+        self.started_at = 0.0
         """When a streaming call was opened, in monotonic seconds, or 0 if latency is not
         measured.
         """
         self.code: int = Code.CANCELLED
         """The call's gRPC status code. It is CANCELLED until the call finishes."""
-        self.received = self.sent = 0
+        self.messages_received = self.messages_sent = 0
         """Numbers of messages received and sent on a streaming call."""
-        self.waits = False
+        self.delivery_postponed = False
         """Whether delivery of messages or of the half-close to the handler has been postponed."""
-        self.batch: list[Call] | None = opening.batch
+        self.batch: list[UnaryCall] | None = route.batch
         self.handler: StreamHandler | None = None
 
     def send(self, *parts: bytes) -> None:
         """Sends the concatenation of `parts` as one message. Does nothing if the call has
         finished.
         """
-        if self.closed or self.ending is not None:
+        if self.closed or self.final_status is not None:
             return
-        self.sent += 1
-        outgoing = self._outgoing
+        self.messages_sent += 1
+        outbound = self._outbound
         length = sum(len(part) for part in parts)
-        size = length + PREFIX_BYTES
+        size = length + MESSAGE_PREFIX_BYTES
         if not self.headers_sent:
             self.headers_sent = True
-            outgoing.headers(self.id, RESPONSE_HEADERS, 0)
+            outbound.write_headers(self.id, RESPONSE_HEADERS, 0)
         if (
-            size <= self.window
-            and size <= outgoing.window
-            and size <= outgoing.max_frame
-            and outgoing.flows
-            and not self.queue.size
+            size <= self.send_window
+            and size <= outbound.window
+            and size <= outbound.max_frame_bytes
+            and outbound.can_write
+            and not self.send_queue.size
         ):
-            self.window -= size
-            outgoing.window -= size
-            head = _pack_data(size >> 8, size & 0xFF, DATA, 0, self.id, 0, length)
-            outgoing.write(head, *parts, size=size)
+            self.send_window -= size
+            outbound.window -= size
+            head = _pack_data_header(size >> 8, size & 0xFF, DATA, 0, self.id, 0, length)
+            outbound.write(head, *parts, size=size)
         else:
-            outgoing.enqueue(self, (_pack_prefix(0, length), *parts), size)
+            outbound.enqueue(self, (_pack_message_prefix(0, length), *parts), size)
 
-    def send_alike(self, starts: Sequence[bytes], rest: bytes) -> None:
+    def send_with_common_suffix(self, prefixes: Sequence[bytes], suffix: bytes) -> None:
         """Sends one message per prefix, each followed by the same `suffix`."""
-        if self.closed or self.ending is not None:
+        if self.closed or self.final_status is not None:
             return
-        self.sent += len(starts)
+        self.messages_sent += len(prefixes)
         if not self.headers_sent:
             self.headers_sent = True
-            self._outgoing.headers(self.id, RESPONSE_HEADERS, 0)
-        length = len(rest)
-        parts = [_pack_prefix(0, len(start) + length) + start + rest for start in starts]
+            self._outbound.write_headers(self.id, RESPONSE_HEADERS, 0)
+        length = len(suffix)
+        parts = [
+            _pack_message_prefix(0, len(prefix) + length) + prefix + suffix for prefix in prefixes
+        ]
         messages = b"".join(parts)
-        self._outgoing.enqueue(self, (messages,), len(messages))
+        self._outbound.enqueue(self, (messages,), len(messages))
 
     def finish(self, status: Status | None = None) -> None:
         """Finishes the call with `status` (None for OK). Does nothing if it has already
         finished.
         """
-        if self.closed or self.ending is not None:
+        if self.closed or self.final_status is not None:
             return
         self.code = Code.OK if status is None else status.code
         if self.headers_sent:
-            self.ending = trailers(status)
+            self.final_status = encode_trailers(status)
         else:
             self.headers_sent = True
-            self.ending = trailers_only(status or Status(Code.OK))
+            self.final_status = encode_trailers_only(status or Status(Code.OK))
         self.handler = None
-        if not self.queue.size:
-            self._outgoing.drained(self)
+        if not self.send_queue.size:
+            self._outbound.on_drained(self)
 
-    def send_plain(self, block: bytes, body: bytes, *, last: bool) -> None:
+    def send_plain_http(self, block: bytes, body: bytes, *, last: bool) -> None:
         """Sends the headers or a body chunk of a plain HTTP response. `last` completes the
         response.
         """
-        if self.closed or self.ending is not None:
+        if self.closed or self.final_status is not None:
             return
         if block:
             self.headers_sent = True
-            self._outgoing.headers(self.id, block, 0)
+            self._outbound.write_headers(self.id, block, 0)
         if last:
-            self.ending, self.handler = b"", None
+            self.final_status, self.handler = b"", None
         if body:
-            self._outgoing.enqueue(self, (body,), len(body))
-        elif last and not self.queue.size:
-            self._outgoing.drained(self)
+            self._outbound.enqueue(self, (body,), len(body))
+        elif last and not self.send_queue.size:
+            self._outbound.on_drained(self)
 
     @property
-    def unread(self) -> bool:
+    def is_backpressured(self) -> bool:
         """Whether the client has left so many responses unread that this stream's requests must
         wait.
         """
-        size = self.queue.size
+        size = self.send_queue.size
         calls = self.connection
-        return size > calls.limits.stream_unread or (size > 0 and calls.waiting.full)
+        return size > calls.limits.max_stream_backlog_bytes or (
+            size > 0 and calls.backpressure.is_saturated
+        )
 
     @property
-    def backlog(self) -> int:
+    def backlog_bytes(self) -> int:
         """Bytes ahead of this stream's next message: its own send queue, plus the connection's
         unsent bytes.
         """
-        return self.queue.size + self.connection.unsent
+        return self.send_queue.size + self.connection.unsent_bytes
 
     @property
     def congested(self) -> bool:
         """Whether the backlog is over the high-water mark. If so, the handler's `writable` is
         called when it drains.
         """
-        if self.backlog <= self.connection.limits.stream_high_water:
+        if self.backlog_bytes <= self.connection.limits.stream_high_water:
             return False
-        self.connection.congest(self)
+        self.connection.mark_congested(self)
         return True
 
 
-class Streams:
+class StreamTable:
     """Tracks which streams of one connection are idle, open or reset (RFC 9113 section 5.1)."""
 
     __slots__ = (
-        "_most",
-        "_remembered",
-        "_reset",
-        "abandoned",
-        "admitted",
+        "_max_open_streams",
+        "_max_reset_ids",
+        "_reset_ids",
+        "abandoned_count",
         "calls",
         "draining",
-        "last",
-        "objects",
+        "last_stream_id",
+        "max_accepted_id",
+        "stream_object_count",
     )
 
-    def __init__(self, limits: Limits) -> None:
-        self._most = limits.streams
+    def __init__(self, limits: ServerLimits) -> None:
+        self._max_open_streams = limits.max_open_streams
         # Every stream that could have been open may still have frames in flight.
-        self._remembered = limits.stream_ceiling
-        self.last = 0
+        self._max_reset_ids = limits.hard_max_streams
+        self.last_stream_id = 0
         """The highest stream ID that the client has opened."""
-        self.admitted = MAX_STREAM_ID
+        self.max_accepted_id = MAX_STREAM_ID
         """The highest stream ID that the server will process. GOAWAY lowers it."""
         self.draining = False
         """Whether the server is shutting down the connection, and accepts only unary calls."""
         self.calls: dict[int, OpenCall] = {}
-        self.objects = 0
+        self.stream_object_count = 0
         """Number of entries in `calls` that are full `Stream` objects."""
-        self.abandoned = 0
+        self.abandoned_count = 0
         """Number of entries in `calls` that are in the `ABANDONED` state."""
-        self._reset: OrderedDict[int, None] = OrderedDict()
+        self._reset_ids: OrderedDict[int, None] = OrderedDict()
         """IDs of recently reset streams, for which frames may still be in flight."""
 
     def add(self, stream: Stream) -> Stream:
         """Registers and returns `stream`, replacing the call's `OpenCall` if it had one."""
         self.calls[stream.id] = stream
-        self.objects += 1
+        self.stream_object_count += 1
         return stream
 
-    def all(self) -> list[Stream]:
+    def stream_objects(self) -> list[Stream]:
         """Returns the calls that have a full `Stream` object."""
         return [call for call in self.calls.values() if isinstance(call, Stream)]
 
     @property
-    def idle(self) -> bool:
+    def is_idle(self) -> bool:
         """Whether the connection has no open streams."""
-        return len(self.calls) == self.abandoned
+        return len(self.calls) == self.abandoned_count
 
     @property
-    def entries(self) -> int:
+    def lightweight_entry_count(self) -> int:
         """Number of tracked streams that have no `Stream` object. A client can create these
         cheaply, so they count towards the memory limit.
         """
-        return len(self.calls) - self.objects + len(self._reset)
+        return len(self.calls) - self.stream_object_count + len(self._reset_ids)
 
-    def room(self) -> int:
+    def free_slots(self) -> int:
         """Returns how many more streams the client may open now."""
-        if self.admitted <= self.last:
+        if self.max_accepted_id <= self.last_stream_id:
             return 0
-        return self._most - len(self.calls) + self.abandoned
+        return self._max_open_streams - len(self.calls) + self.abandoned_count
 
     def check_not_idle(self, stream_id: int) -> None:
         """Raises Http2ConnectionError if the client has never opened this stream."""
-        if stream_id & 1 == 0 or stream_id > self.last:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "frame on an idle stream")
+        if stream_id & 1 == 0 or stream_id > self.last_stream_id:
+            raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "frame on an idle stream")
 
-    def remember_reset(self, stream_id: int) -> None:
+    def record_reset(self, stream_id: int) -> None:
         """Records that a stream was reset, so that its in-flight frames are ignored."""
-        self._reset[stream_id] = None
-        if len(self._reset) > self._remembered:
-            self._reset.popitem(last=False)
+        self._reset_ids[stream_id] = None
+        if len(self._reset_ids) > self._max_reset_ids:
+            self._reset_ids.popitem(last=False)
 
     def was_reset(self, stream_id: int) -> bool:
         """Returns whether the stream was reset recently, so that its frames must be ignored."""
-        return stream_id in self._reset
+        return stream_id in self._reset_ids
 
-    def is_unanswered(self, stream_id: int) -> bool:
+    def is_in_flight(self, stream_id: int) -> bool:
         """Returns whether this unary call was dispatched and its service has not responded yet."""
         call = self.calls.get(stream_id)
-        return call is not None and call.state in (WITH_SERVICE, ABANDONED)
+        return call is not None and call.state in (DISPATCHED, ABANDONED)
 
-    def add_open(self, counts: Counts) -> None:
+    def count_open_calls(self, counts: CallCounts) -> None:
         """Adds the open calls, and the message counts of open streams, to `counts`."""
         for call in self.calls.values():
-            path = call.opening.head.path
+            path = call.route.head.path
             if not isinstance(call, Stream):
-                counts.open[path] += call.state == WITH_SERVICE
-            elif call.begun:
+                counts.open[path] += call.state == DISPATCHED
+            elif call.is_dispatched:
                 counts.open[path] += 1
                 if call.batch is None:
-                    counts.received[path] += call.received
-                    counts.sent[path] += call.sent
+                    counts.received[path] += call.messages_received
+                    counts.sent[path] += call.messages_sent

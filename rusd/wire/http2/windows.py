@@ -4,16 +4,16 @@ from collections import deque
 from collections.abc import Hashable, Iterable
 from typing import Generic, TypeVar
 
-from rusd.wire.http2.frames import DEFAULT_WINDOW, MAX_WINDOW
+from rusd.wire.http2.frames import DEFAULT_WINDOW_BYTES, MAX_WINDOW_BYTES
 
-Piece = bytes | memoryview
+ByteChunk = bytes | memoryview
 T = TypeVar("T", bound=Hashable)
 
 
-def widened(window: int, increment: int) -> int | None:
+def increase_window(window: int, increment: int) -> int | None:
     """Returns a send window increased by `increment`, or None if it would exceed the maximum."""
     window += increment
-    return window if window <= MAX_WINDOW else None
+    return window if window <= MAX_WINDOW_BYTES else None
 
 
 class ReceiveWindow:
@@ -21,7 +21,7 @@ class ReceiveWindow:
 
     __slots__ = ("_consumed", "_granted", "_size", "available")
 
-    def __init__(self, size: int = DEFAULT_WINDOW) -> None:
+    def __init__(self, size: int = DEFAULT_WINDOW_BYTES) -> None:
         self._size = size
         self._consumed = 0
         self._granted = self.available = size
@@ -31,12 +31,12 @@ class ReceiveWindow:
         """Total bytes that the peer has sent against this window."""
         return self._granted - self.available
 
-    def take(self, size: int) -> bool:
+    def charge(self, size: int) -> bool:
         """Charges `size` received bytes to the window. Returns False if they overflow it."""
         self.available -= size
         return self.available >= 0
 
-    def consumed(self, size: int) -> int:
+    def consume(self, size: int) -> int:
         """Marks `size` bytes as processed, and returns the WINDOW_UPDATE increment to send.
 
         The increment is 0 until half of the window has been consumed.
@@ -57,63 +57,63 @@ class ReceiveWindow:
 class SendQueue:
     """A stream's outgoing data that is waiting for window space. It is split without copying."""
 
-    __slots__ = ("_pieces", "cut", "size")
+    __slots__ = ("_chunks", "may_start_mid_message", "size")
 
     def __init__(self) -> None:
-        self._pieces: deque[Piece] = deque()
+        self._chunks: deque[ByteChunk] = deque()
         self.size = 0
-        self.cut = False
+        self.may_start_mid_message = False
         """Whether the queue may start in the middle of a message whose beginning was
         already sent.
         """
 
-    def push(self, pieces: Iterable[bytes], size: int) -> None:
+    def push(self, chunks: Iterable[bytes], size: int) -> None:
         """Appends chunks that total `size` bytes."""
-        self._pieces.extend(pieces)
+        self._chunks.extend(chunks)
         self.size += size
 
-    def pop(self, size: int) -> list[Piece]:
+    def pop(self, size: int) -> list[ByteChunk]:
         """Removes and returns the first `size` bytes. The queue must hold at least that many."""
         self.size -= size
-        self.cut = self.size > 0
-        taken: list[Piece] = []
+        self.may_start_mid_message = self.size > 0
+        taken: list[ByteChunk] = []
         while size > 0:
-            piece = self._pieces.popleft()
-            if len(piece) > size:
-                view = memoryview(piece)
-                self._pieces.appendleft(view[size:])
-                piece = view[:size]
-            taken.append(piece)
-            size -= len(piece)
+            chunk = self._chunks.popleft()
+            if len(chunk) > size:
+                view = memoryview(chunk)
+                self._chunks.appendleft(view[size:])
+                chunk = view[:size]
+            taken.append(chunk)
+            size -= len(chunk)
         return taken
 
     def clear(self) -> None:
         """Drops all queued data."""
-        self._pieces.clear()
-        self.size, self.cut = 0, False
+        self._chunks.clear()
+        self.size, self.may_start_mid_message = 0, False
 
 
-class Budget(Generic[T]):
+class LargeMessageBudget(Generic[T]):
     """A first-come, first-served memory budget for receiving large messages.
 
     A message's full size is reserved before its window is extended, so every admitted message can
     complete.
     """
 
-    __slots__ = ("_free", "_granted", "_waiting")
+    __slots__ = ("_free_bytes", "_granted", "_waiting")
 
     def __init__(self, size: int) -> None:
-        self._free = size
+        self._free_bytes = size
         self._granted: dict[T, int] = {}
         self._waiting: dict[T, int] = {}
 
-    def ask(self, owner: T, size: int) -> bool:
+    def reserve(self, owner: T, size: int) -> bool:
         """Reserves `size` bytes for `owner` and returns True, or queues `owner` and
         returns False.
         """
         if owner in self._granted:
             return True
-        if self._waiting or size > self._free:
+        if self._waiting or size > self._free_bytes:
             self._waiting[owner] = size
             return False
         self._grant(owner, size)
@@ -124,11 +124,11 @@ class Budget(Generic[T]):
         order.
         """
         self._waiting.pop(owner, None)
-        self._free += self._granted.pop(owner, 0)
+        self._free_bytes += self._granted.pop(owner, 0)
         admitted = []
         while self._waiting:
             waiting, size = next(iter(self._waiting.items()))
-            if size > self._free:
+            if size > self._free_bytes:
                 break
             del self._waiting[waiting]
             self._grant(waiting, size)
@@ -136,5 +136,5 @@ class Budget(Generic[T]):
         return admitted
 
     def _grant(self, owner: T, size: int) -> None:
-        self._free -= size
+        self._free_bytes -= size
         self._granted[owner] = size

@@ -6,7 +6,7 @@ from typing import Any, cast
 
 from rusd.wire.grpc import Status
 from rusd.wire.http2.streams import Stream
-from rusd.wire.service import RequestHead
+from rusd.wire.service import RequestHeaders
 from tests.unit.running import SECONDS, Recorder
 
 
@@ -21,7 +21,7 @@ class RecordedStream:
         """`metadata` has the call's headers, and `common_name` is that of the client's
         certificate.
         """
-        self.head = RequestHead(b"", metadata or {})
+        self.head = RequestHeaders(b"", metadata or {})
         self.connection = Recorder()
         self.connection.common_name = common_name
         self.closed = False

@@ -5,13 +5,13 @@ from typing import Any, Final, cast
 
 from rusd.api.authenticator import Authenticator, identity_of
 from rusd.api.interceptors import AdmissionInterceptor
-from rusd.wire.dispatcher import Turn
+from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.service import (
-    Call,
-    RequestHead,
+    RequestHeaders,
     ServerStream,
     StreamHandler,
     StreamMethod,
+    UnaryCall,
     UnaryMethod,
 )
 from tests.unit.api.fakes import Handler, RecordedStream
@@ -37,9 +37,11 @@ class Gated:
     def __init__(self, member: Running) -> None:
         self.opened: list[Handler] = []
         paths = (PUT, RANGE, STATUS, DEFRAGMENT, AUTHENTICATE, SECRET)
-        self.turn = Turn([UnaryMethod(path, self._handle) for path in paths], logging.getLogger())
+        self.turn = BatchDispatcher(
+            [UnaryMethod(path, self._handle) for path in paths], logging.getLogger()
+        )
         self.identities = Authenticator(
-            member.authorizer, member.auth_applier, member.replica, self.turn.add
+            member.authorizer, member.auth_applier, member.replica, self.turn.requeue
         )
         self.gate = AdmissionInterceptor(
             member.replica,
@@ -55,7 +57,7 @@ class Gated:
         self.streams = {each.path: cast(StreamMethod, each) for each in streams}
 
     @staticmethod
-    def _handle(calls: list[Call]) -> None:
+    def _handle(calls: list[UnaryCall]) -> None:
         for connection, tag, _, _ in calls:
             identity = identity_of(connection)
             connection.reply(tag, SERVED if identity is None else identity.user.encode())
@@ -77,7 +79,7 @@ class Gated:
         recorder = Recorder()
         recorder.common_name = name
         for tag, each in enumerate(metadata):
-            call = cast(Call, (recorder, tag, RequestHead(path.encode(), each), message))
+            call = cast(UnaryCall, (recorder, tag, RequestHeaders(path.encode(), each), message))
             self.turn.batches[path.encode()].append(call)
         self.turn.wake()
         return recorder

@@ -25,7 +25,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
-from rusd.wire.service import Call, RequestHead, StreamHandler
+from rusd.wire.service import RequestHeaders, StreamHandler, UnaryCall
 from tests.unit.api.fakes import RecordedStream
 from tests.unit.running import Running, running, until
 from tests.unit.users import BOTH, READ, RIGHTS, WRITE, Calling, Users
@@ -57,11 +57,11 @@ class Connection(Calling):
     ) -> None:
         super().__init__(identity)
         self.common_name = user
-        self._head = RequestHead(b"", {} if token is None else {b"token": token})
+        self._head = RequestHeaders(b"", {} if token is None else {b"token": token})
 
-    def call(self, message: bytes) -> Call:
+    def call(self, message: bytes) -> UnaryCall:
         self.answers.clear()
-        return cast(Call, (self, 1, self._head, message))
+        return cast(UnaryCall, (self, 1, self._head, message))
 
 
 class Fixed(NoTokens):
@@ -97,7 +97,7 @@ class Scene:
         assert isinstance(answer, bytes)
 
     async def ask(
-        self, method: Callable[[list[Call]], None], user: str | None, request: Any
+        self, method: Callable[[list[UnaryCall]], None], user: str | None, request: Any
     ) -> bytes | Status:
         """Makes a unary call as `user`, and returns its result."""
         caller = Connection(user, self.users.identity(user))

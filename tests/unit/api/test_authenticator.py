@@ -15,7 +15,7 @@ from rusd.pb.rpc_pb2 import PutRequest
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from rusd.wire.service import (
-    RequestHead,
+    RequestHeaders,
 )
 from tests.methods import METHODS
 from tests.unit.api.interceptor_harness import (
@@ -150,7 +150,7 @@ async def test_a_token_that_is_taken_back_is_so_at_once(tmp_path: Path) -> None:
 async def test_an_identity_is_as_of_the_revision_of_now(tmp_path: Path) -> None:
     async with gated(tmp_path) as scene:
         token = {b"token": scene.log_in("both")}
-        head = RequestHead(b"", token)
+        head = RequestHeaders(b"", token)
         of = scene.identities.identify_call
         store = scene.users.store
         assert of(Recorder(), head) == AuthIdentity("both", store.revision)

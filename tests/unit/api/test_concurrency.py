@@ -17,8 +17,8 @@ from rusd.pb.election_pb2 import LeaderRequest, LeaderResponse
 from rusd.pb.lock_pb2 import LockRequest
 from rusd.pb.rpc_pb2 import CompactionRequest, LeaseGrantRequest, PutRequest, WatchCreateRequest
 from rusd.wire.grpc import Code, Status
-from rusd.wire.inprocess import LoopbackStream
-from rusd.wire.service import RequestHead
+from rusd.wire.inprocess import InProcessStream
+from rusd.wire.service import RequestHeaders
 from tests.unit.api.fakes import RecordedStream
 from tests.unit.running import Running, called_inside, running, until
 from tests.unit.trio import Disk
@@ -46,17 +46,17 @@ class Scene:
 
     def __init__(self, member: Running) -> None:
         self.member, self.keys = member, member.keyspace.content.index
-        self.calls = called_inside(member.services, member.log).loopback
+        self.calls = called_inside(member.services, member.log).in_process
 
-    def call(self, method: str, *requests: Message) -> tuple[Client, LoopbackStream]:
+    def call(self, method: str, *requests: Message) -> tuple[Client, InProcessStream]:
         client = Client()
-        stream = self.calls.stream(RequestHead(method.encode(), {}), client)
+        stream = self.calls.stream(RequestHeaders(method.encode(), {}), client)
         for request in requests:
             stream.message(request.SerializeToString())
         stream.half_close()
         return client, stream
 
-    def lock(self, *requests: LockRequest) -> tuple[Client, LoopbackStream]:
+    def lock(self, *requests: LockRequest) -> tuple[Client, InProcessStream]:
         return self.call("/v3lockpb.Lock/Lock", *requests)
 
     async def locked(self) -> Client:
@@ -151,7 +151,7 @@ async def test_an_observer_misses_no_proclamation(tmp_path: Path) -> None:
             await scene.member.ask(PutRequest(key=b"e/1", value=value))
         assert len(client.answers) == 2
         client.congested = False
-        stream.drained()
+        stream.notify_writable()
         await until(lambda: len(client.answers) == 200, "all of them")
         assert [LeaderResponse.FromString(each).kv.value for each in client.answers] == values
         stream.cancel()

@@ -96,7 +96,7 @@ async def test_a_list_waits_while_its_client_has_much_to_read_and_a_point_read_d
             super().__init__()
             self.deferred: list[Callable[[], None]] = []
 
-        def may_make(self, _tag: int, /) -> bool:
+        def may_build_large_response(self, _tag: int, /) -> bool:
             return not self.deferred
 
         def defer(self, _tag: int, again: Callable[[], None], /) -> None:

@@ -55,7 +55,7 @@ class Gone(Recorder):
 
     present = True
 
-    def wants(self, _tag: int, /) -> bool:
+    def is_awaiting(self, _tag: int, /) -> bool:
         return self.present
 
 

@@ -14,7 +14,7 @@ from rusd.pb import insight_pb2 as pb
 from rusd.pb.ranges import prefix_end
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
 from rusd.statemachine.entry import RequestKind
-from rusd.wire.dispatcher import Turn
+from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Status
 from tests.unit.running import Recorder, Running, call, called_inside, running
 from tests.unit.users import RIGHTS, Calling, Users
@@ -158,12 +158,14 @@ async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
         assert (turn.observers, member.entry_applier.after_entry.callbacks) == ([], applied)
 
 
-def sampled(member: Running) -> Turn:
+def sampled(member: Running) -> BatchDispatcher:
     """Returns the dispatcher that the member's request sampler observes."""
-    return called_inside(member.services, member.log).turn
+    return called_inside(member.services, member.log).dispatcher
 
 
-async def make(turn: Turn, client: Recorder, path: bytes, requests: Sequence[Message]) -> None:
+async def make(
+    turn: BatchDispatcher, client: Recorder, path: bytes, requests: Sequence[Message]
+) -> None:
     """Dispatches `requests` as one batch, and waits for all responses."""
     client.answers.clear()
     turn.batches[path] += [call(client, tag, each) for tag, each in enumerate(requests)]

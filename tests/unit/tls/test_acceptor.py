@@ -107,7 +107,9 @@ async def test_many_handshakes_at_once_leave_others_their_turn(
 ) -> None:
     # Each reading of the clock takes a quarter of a time slice.
     monkeypatch.setattr(
-        round_robin, "monotonic", count(1.0, round_robin.Rotation.SLICE / 4).__next__
+        round_robin,
+        "monotonic",
+        count(1.0, round_robin.RoundRobinScheduler.TIME_SLICE_S / 4).__next__,
     )
     settings = certs.peers()
     hello = ssl.MemoryBIO()

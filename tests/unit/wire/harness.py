@@ -19,8 +19,8 @@ from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode, Setting
 from rusd.wire.http2.streams import Stream
-from rusd.wire.server import Limits, Server
-from rusd.wire.service import Call, StreamMethod, UnaryMethod
+from rusd.wire.server import Server, ServerLimits
+from rusd.wire.service import StreamMethod, UnaryCall, UnaryMethod
 
 DEADLINE = 20.0
 """Maximum wait for an event that should happen immediately."""
@@ -36,7 +36,7 @@ class Service:
 
     def __init__(self) -> None:
         self.events: queue.Queue[Event] = queue.Queue()
-        self.held: list[Call] = []
+        self.held: list[UnaryCall] = []
         self.streams: list[Stream] = []
 
     def forget(self) -> None:
@@ -53,39 +53,39 @@ class Service:
             *(StreamMethod(f"/test.Test/{k.__name__}", partial(k, self)) for k in stream),
         ]
 
-    def echo(self, calls: list[Call]) -> None:
+    def echo(self, calls: list[UnaryCall]) -> None:
         self.events.put(("batch", str(len(calls))))
         for connection, stream_id, _, message in calls:
             connection.reply(stream_id, message)
 
-    def fail(self, calls: list[Call]) -> None:
+    def fail(self, calls: list[UnaryCall]) -> None:
         for connection, stream_id, _, message in calls:
             connection.fail(stream_id, Status(Code.ABORTED, message.decode()))
 
-    def hold(self, calls: list[Call]) -> None:
+    def hold(self, calls: list[UnaryCall]) -> None:
         """Keeps the calls in `held`, for the test to complete."""
         self.held += calls
         self.events.put(("held", str(len(calls))))
 
-    def broken(self, calls: list[Call]) -> None:
+    def broken(self, calls: list[UnaryCall]) -> None:
         raise RuntimeError(f"broken for {len(calls)}")
 
-    def large(self, calls: list[Call]) -> None:
+    def large(self, calls: list[UnaryCall]) -> None:
         """Responds with the number of bytes that the request specifies in decimal."""
         for connection, stream_id, _, message in calls:
             connection.reply(stream_id, bytes(int(message)))
 
-    def listing(self, calls: list[Call]) -> None:
+    def listing(self, calls: list[UnaryCall]) -> None:
         """Responds like `large`, but respects the client's backpressure on large responses."""
         for connection, stream_id, head, message in calls:
-            if connection.may_make(stream_id):
+            if connection.may_build_large_response(stream_id):
                 self.events.put(("made", str(stream_id)))
                 connection.reply(stream_id, bytes(int(message)))
             else:
                 again = partial(self.listing, [(connection, stream_id, head, message)])
                 connection.defer(stream_id, again)
 
-    def metadata(self, calls: list[Call]) -> None:
+    def metadata(self, calls: list[UnaryCall]) -> None:
         """Responds with the value of the header that the request names."""
         for connection, stream_id, head, message in calls:
             connection.reply(stream_id, head.metadata.get(message, b"-"))
@@ -189,7 +189,7 @@ class Serving(NamedTuple):
 
 @contextlib.contextmanager
 def serving(
-    limits: Limits | None = None,
+    limits: ServerLimits | None = None,
     http: HttpHandler = http,
 ) -> Iterator[Serving]:
     """Runs a server on a free port, with its event loop in a separate thread."""
@@ -199,7 +199,9 @@ def serving(
     service = Service()
 
     async def start() -> Server:
-        server = Server(service.methods(), http, limits or Limits(), logging.getLogger("wire"))
+        server = Server(
+            service.methods(), http, limits or ServerLimits(), logging.getLogger("wire")
+        )
         await server.listen("127.0.0.1", 0)
         return server
 
@@ -256,7 +258,7 @@ class RawClient:
         self._next_stream = 1
         if greet:
             wanted = {Setting[name.upper()]: value for name, value in settings.items()}
-            self.send(frames.PREFACE, frames.settings(wanted), frames.frame(4, 1, 0))
+            self.send(frames.PREFACE, frames.encode_settings(wanted), frames.encode_frame(4, 1, 0))
             # Consume the handshake, so that later frames are responses to the test.
             self.until(lambda f: f.kind == frames.SETTINGS and f.flags == 1)
 
@@ -291,11 +293,11 @@ class RawClient:
 
     def open(self, path: str = "/test.Test/Echo", *more: tuple[str, str], flags: int = 4) -> int:
         stream_id = self.stream_id()
-        self.send(frames.frame(1, flags, stream_id, self.block(path, *more)))
+        self.send(frames.encode_frame(1, flags, stream_id, self.block(path, *more)))
         return stream_id
 
     def data(self, stream_id: int, payload: bytes, *, end: bool = True) -> None:
-        self.send(frames.frame(0, int(end), stream_id, payload))
+        self.send(frames.encode_frame(0, int(end), stream_id, payload))
 
     def call(self, path: str, message: bytes, *more: tuple[str, str]) -> Answer:
         stream_id = self.open(path, *more)
@@ -365,12 +367,12 @@ class RawClient:
 
     def sync(self) -> None:
         """Waits until the server has handled everything sent so far, using a PING."""
-        self.send(frames.frame(frames.PING, 0, 0, bytes(8)))
+        self.send(frames.encode_frame(frames.PING, 0, 0, bytes(8)))
         self.until(lambda f: f.kind == frames.PING)
 
     def sync_or_end(self) -> None:
         """Sends a PING, and waits for its ACK or for GOAWAY."""
-        self.send(frames.frame(frames.PING, 0, 0, bytes(8)))
+        self.send(frames.encode_frame(frames.PING, 0, 0, bytes(8)))
         self.until(lambda f: f.kind in (frames.PING, frames.GOAWAY))
 
     def next_kinds(self) -> list[int]:

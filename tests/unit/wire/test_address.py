@@ -2,7 +2,7 @@
 
 import pytest
 
-from rusd.wire.address import network
+from rusd.wire.address import client_network
 
 
 @pytest.mark.parametrize(
@@ -17,4 +17,4 @@ from rusd.wire.address import network
     ],
 )
 def test_what_one_client_can_use_at_will_is_one_network(remote: str, expected: str) -> None:
-    assert network(remote) == expected
+    assert client_network(remote) == expected

@@ -2,12 +2,12 @@
 
 from collections.abc import Callable
 
-from rusd.wire.call_stats import Counts
+from rusd.wire.call_stats import CallCounts
 from rusd.wire.grpc import Code
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
-from rusd.wire.latency import Timer
-from rusd.wire.service import Call
+from rusd.wire.latency import LatencyRecorder
+from rusd.wire.service import UnaryCall
 from tests.members import wait_for
 
 from .harness import DEADLINE, RawClient, Serving, prefixed, serving
@@ -17,8 +17,8 @@ HOLD, ECHO, FAIL, BIDI = (
 )
 
 
-def counts(running: Serving) -> Counts:
-    found: Counts = running.run(running.server.counts)
+def counts(running: Serving) -> CallCounts:
+    found: CallCounts = running.run(running.server.counts)
     return found
 
 
@@ -33,9 +33,9 @@ def until(done: Callable[[], object]) -> None:
     wait_for(lambda: bool(done()), DEADLINE, "the counts")
 
 
-def ended(found: Counts, path: bytes) -> dict[int, int]:
+def ended(found: CallCounts, path: bytes) -> dict[int, int]:
     """Returns the number of a method's finished calls, by status code."""
-    return {code: n for (each, code), n in found.ended.items() if each == path and n}
+    return {code: n for (each, code), n in found.finished.items() if each == path and n}
 
 
 def test_calls_are_counted_by_how_they_end() -> None:
@@ -60,7 +60,7 @@ def test_calls_that_are_reset_late_or_lost_have_ended_otherwise_than_well() -> N
             held = [begin(client, "/test.Test/Hold", b"") for _ in range(4)]
             late = begin(client, "/test.Test/Hold", b"", ("grpc-timeout", "20m"))
             until(lambda: counts(running).started[HOLD] == 5)
-            client.send(frames.rst_stream(held[0], ErrorCode.CANCEL))
+            client.send(frames.encode_rst_stream(held[0], ErrorCode.CANCEL))
             client.answer(late)
             client.sync()
             found = counts(running)
@@ -99,27 +99,27 @@ def test_bytes_are_those_of_messages_and_stay_when_the_connection_is_gone() -> N
 
 def test_times_are_taken_of_calls_that_are_answered() -> None:
     with serving() as running, RawClient(running.port) as client:
-        timer = running.server.turn.timer = Timer()
+        timer = running.server.dispatcher.latency = LatencyRecorder()
         held = begin(client, "/test.Test/Hold", b"")
         until(lambda: bool(running.service.held))  # so its interval contains that of the next call
         client.call("/test.Test/Echo", b"x")
         client.call("/test.Test/Fail", b"x")
-        assert sum(timer.seconds[ECHO].counts) == sum(timer.seconds[FAIL].counts) == 1
-        assert sum(timer.seconds[HOLD].counts) == 0
+        assert sum(timer.histograms[ECHO].counts) == sum(timer.histograms[FAIL].counts) == 1
+        assert sum(timer.histograms[HOLD].counts) == 0
         [(connection, stream, _, _)] = running.service.held
         running.run(lambda: connection.reply(stream, b""))
         client.answer(held)
-        assert sum(timer.seconds[HOLD].counts) == 1
-        assert timer.seconds[HOLD].total > timer.seconds[ECHO].total > 0
+        assert sum(timer.histograms[HOLD].counts) == 1
+        assert timer.histograms[HOLD].total > timer.histograms[ECHO].total > 0
 
 
 def test_a_call_that_waits_and_comes_again_counts_once() -> None:
     with serving() as running, RawClient(running.port) as client:
-        turn = running.server.turn
-        timer = turn.timer = Timer()
-        parked: list[Call] = []
+        turn = running.server.dispatcher
+        timer = turn.latency = LatencyRecorder()
+        parked: list[UnaryCall] = []
 
-        def park(_: str, calls: list[Call]) -> list[Call]:
+        def park(_: str, calls: list[UnaryCall]) -> list[UnaryCall]:
             parked.extend(calls)
             return []
 
@@ -130,10 +130,10 @@ def test_a_call_that_waits_and_comes_again_counts_once() -> None:
 
         def resume() -> None:
             turn.set_gate(None)
-            turn.add("/test.Test/Echo", parked[0])
+            turn.requeue("/test.Test/Echo", parked[0])
 
         running.run(resume)
         client.answer(stream)
         assert ended(counts(running), ECHO) == {Code.OK: 1}
         assert counts(running).started[ECHO] == 1
-        assert sum(timer.seconds[ECHO].counts) == 1
+        assert sum(timer.histograms[ECHO].counts) == 1

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rusd.runtime.log import NULL_LOGGER, Logger
-from rusd.wire.fd_budget import Descriptors, database_files
+from rusd.wire.fd_budget import FdBudget, max_database_files
 
 
 @pytest.fixture
@@ -22,27 +22,27 @@ def limited(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> 
 
 @pytest.mark.parametrize("limited", [151, 256, 1024, 20_000, 2**20], indirect=True)
 def test_clients_leave_enough_for_all_others(limited: int) -> None:
-    shares = Descriptors(NULL_LOGGER)
-    assert limited / 2 <= shares.clients.below
-    assert shares.clients.below < shares.monitoring.below < shares.peers.below
+    shares = FdBudget(NULL_LOGGER)
+    assert limited / 2 <= shares.clients.fd_ceiling
+    assert shares.clients.fd_ceiling < shares.monitoring.fd_ceiling < shares.peers.fd_ceiling
     # An incoming snapshot is a second database.
-    assert shares.peers.below + 2 * database_files() < limited
-    assert database_files() >= 20, "RocksDB's minimum"
+    assert shares.peers.fd_ceiling + 2 * max_database_files() < limited
+    assert max_database_files() >= 20, "RocksDB's minimum"
 
 
 @pytest.mark.parametrize("limited", [150], indirect=True)
 @pytest.mark.usefixtures("limited")
 def test_a_member_does_not_start_with_too_few() -> None:
     with pytest.raises(OSError, match=r"file descriptor limit .* too low.*it is 150"):
-        Descriptors(NULL_LOGGER)
+        FdBudget(NULL_LOGGER)
 
 
 def test_a_full_listener_is_logged_once_a_minute(tmp_path: Path) -> None:
     log = tmp_path / "log"
-    shares = Descriptors(Logger(outputs=[str(log)]))
+    shares = FdBudget(Logger(outputs=[str(log)]))
     for _ in range(3):
-        shares.clients.on_full()
-    shares.peers.on_full()
+        shares.clients.on_exhausted()
+    shares.peers.on_exhausted()
     lines = [json.loads(line) for line in log.read_text().splitlines()]
     assert [line["listener"] for line in lines] == ["client", "peer"]
     assert "not accepting connections" in lines[0]["msg"]

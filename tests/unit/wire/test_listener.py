@@ -12,7 +12,7 @@ import pytest
 
 from rusd.config.url import parse_url
 from rusd.runtime.syscalls import private_files
-from rusd.wire.listener import Factory, Listener, Share, accepting
+from rusd.wire.listener import FdQuota, Listener, ProtocolFactory, with_optional_tls
 
 
 class Echo(asyncio.Protocol):
@@ -31,17 +31,17 @@ class Echo(asyncio.Protocol):
 
 async def test_connections_wait_while_descriptors_are_short() -> None:
     stops: list[int] = []
-    share = Share(below=0, on_full=lambda: stops.append(1))
+    share = FdQuota(fd_ceiling=0, on_exhausted=lambda: stops.append(1))
     listener = Listener("127.0.0.1", 0, lambda: Echo(b"x"), share)
     await listener.start()
     clients = [await asyncio.open_connection(*listener.address) for _ in range(20)]
     words = [asyncio.ensure_future(reader.read(1)) for reader, _ in clients]
-    while not share.full_seconds:
+    while not share.paused_seconds:
         await asyncio.sleep(0.01)
     # A few were accepted before the listener paused. The others wait in the backlog.
     assert sum(word.done() for word in words) <= 4
     assert stops == [1]
-    share.below = sys.maxsize
+    share.fd_ceiling = sys.maxsize
     assert await asyncio.gather(*words) == [b"x"] * 20
     listener.close()
     for _, writer in clients:
@@ -50,13 +50,13 @@ async def test_connections_wait_while_descriptors_are_short() -> None:
 
 @pytest.mark.parametrize("full", [False, True])
 async def test_a_closed_listener_refuses_connections(full: bool) -> None:
-    share = Share(below=0 if full else sys.maxsize)
+    share = FdQuota(fd_ceiling=0 if full else sys.maxsize)
     listener = Listener("127.0.0.1", 0, lambda: Echo(b"x"), share)
     await listener.start()
     address = listener.address
     reader, writer = await asyncio.open_connection(*address)
     assert await reader.read(1) == b"x"
-    while full and not share.full_seconds:
+    while full and not share.paused_seconds:
         await asyncio.sleep(0.01)
     listener.close()
     await asyncio.sleep(0)
@@ -80,16 +80,16 @@ async def test_a_unix_socket_is_replaced_when_nothing_listens(tmp_path: Path) ->
     with socket.socket(socket.AF_UNIX) as killed:
         killed.bind(path)
     os.umask(umask := os.umask(0))
-    share = Share(below=0)
+    share = FdQuota(fd_ceiling=0)
     with private_files():
         listener = Listener(path, 0, lambda: Echo(b"x"), share)
     assert Path(path).stat().st_mode & 0o777 == 0o777 & ~umask, "the original umask applies"
     await listener.start()
     first = await asyncio.open_unix_connection(path)
-    while not share.full_seconds:
+    while not share.paused_seconds:
         await asyncio.sleep(0.01)
     second = await asyncio.open_unix_connection(path)  # the path stays while it is paused
-    share.below = sys.maxsize
+    share.fd_ceiling = sys.maxsize
     assert await first[0].read(1) + await second[0].read(1) == b"xx"
     with pytest.raises(OSError, match=f"listen unix {path}: Address already in use"):
         Listener(path, 0, lambda: Echo(b""))
@@ -114,10 +114,10 @@ async def test_a_short_path_serves_in_a_folder_with_a_long_one(
 
 
 async def test_the_first_byte_tells_tls() -> None:
-    def secure(_make: Factory) -> Factory:
+    def secure(_make: ProtocolFactory) -> ProtocolFactory:
         return lambda: Echo(b"tls ")
 
-    make = accepting(lambda: Echo(b"plain "), secure, True, 0.2)
+    make = with_optional_tls(lambda: Echo(b"plain "), secure, True, 0.2)
     listener = Listener("127.0.0.1", 0, make)
     await listener.start()
     for first, answer in ((b"\x16\x03\x01", b"tls \x16\x03\x01"), (b"GET", b"plain GET")):

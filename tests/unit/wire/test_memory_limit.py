@@ -7,10 +7,10 @@ from contextlib import suppress
 import pytest
 
 from rusd.wire.http2 import frames
-from rusd.wire.limits import MIB, Limits
+from rusd.wire.limits import MIB, ServerLimits
 from tests.unit.wire.harness import RawClient, dial, ends, prefixed, serving
 
-HELD = Limits(max_held_bytes=2 * MIB)
+HELD = ServerLimits(max_total_buffered_bytes=2 * MIB)
 
 
 @pytest.mark.parametrize(
@@ -41,7 +41,9 @@ def test_the_connection_that_holds_most_is_closed_and_the_others_stay(greedy: st
                             for _ in range(3):
                                 stranger.data(stream, part, end=False)
                 ends(stranger.socket)
-        modest.send(frames.window_update(0, 1 << 20), frames.window_update(asked, 1 << 20))
+        modest.send(
+            frames.encode_window_update(0, 1 << 20), frames.encode_window_update(asked, 1 << 20)
+        )
         assert modest.answer(asked).messages == [bytes(200_000)]
 
 

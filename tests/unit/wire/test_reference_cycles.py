@@ -12,8 +12,8 @@ import pytest
 
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
-from rusd.wire.inprocess import LoopbackStream
-from rusd.wire.service import RequestHead
+from rusd.wire.inprocess import InProcessStream
+from rusd.wire.service import RequestHeaders
 from tests.members import wait_for
 
 from .harness import DEADLINE, RawClient, Serving, prefixed, serving
@@ -60,7 +60,7 @@ def streams(client: RawClient) -> None:
     ids = [client.open("/test.Test/Bidi") for _ in range(5)]
     for each in ids:
         client.data(each, prefixed(b"x"), end=False)
-    client.send(frames.rst_stream(ids[0], ErrorCode.CANCEL))
+    client.send(frames.encode_rst_stream(ids[0], ErrorCode.CANCEL))
     client.sync()
 
 
@@ -84,7 +84,7 @@ def malformed(client: RawClient) -> None:
 
 
 def fault(client: RawClient) -> None:
-    client.send(frames.window_update(0, 0))
+    client.send(frames.encode_window_update(0, 0))
     client.goaway()
 
 
@@ -99,7 +99,7 @@ def fault(client: RawClient) -> None:
         http2(lambda client: client.call("/test.Test/Broken", b"")),
         http2(malformed),
         http2(fault),
-        http2(lambda client: client.send(frames.frame(1, 0, 1, b"\x82"))),
+        http2(lambda client: client.send(frames.encode_frame(1, 0, 1, b"\x82"))),
         http1(b"GET /x HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"),
         http1(b"GET /broken HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"),
         http1(b"GET /x HTTP/1.1\r\n\r\n"),
@@ -138,15 +138,15 @@ def test_a_caller_inside_the_process_may_keep_its_call_without_a_leak(
         """An observer that keeps a reference to its stream, as the gateway does."""
 
         congested = False
-        stream: LoopbackStream
+        stream: InProcessStream
 
         def message(self, data: bytes, /) -> None: ...
         def finished(self, status: object, /) -> None: ...
 
     def call() -> None:
         holder = Holder()
-        holder.stream = server_without_gc.server.loopback.stream(
-            RequestHead(b"/test.Test/Bidi", {}), holder
+        holder.stream = server_without_gc.server.in_process.stream(
+            RequestHeaders(b"/test.Test/Bidi", {}), holder
         )
         holder.stream.cancel()
         server_without_gc.service.forget()

@@ -6,11 +6,11 @@ import pytest
 
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
-from rusd.wire.server import Limits
+from rusd.wire.server import ServerLimits
 
 from .harness import DEADLINE, RawClient, dial, ends, prefixed, serving
 
-SOON = Limits(
+SOON = ServerLimits(
     check_interval=0.02,
     handshake_timeout=0.5,
     keepalive_interval=0.1,
@@ -22,7 +22,7 @@ SOON = Limits(
 def test_the_protocol_is_known_from_bytes_that_come_one_by_one() -> None:
     with serving() as running:
         with RawClient(running.port, greet=False) as client:
-            for byte in frames.PREFACE + frames.settings({}):
+            for byte in frames.PREFACE + frames.encode_settings({}):
                 client.send(bytes((byte,)))
             client.works()
         with dial(running.port) as raw:
@@ -51,7 +51,7 @@ def test_a_connection_that_does_not_go_on_is_closed(sent: bytes, response: bytes
 
 def test_a_client_that_acknowledges_no_settings_is_served() -> None:
     with serving(SOON) as running, RawClient(running.port, greet=False) as client:
-        client.send(frames.PREFACE, frames.settings({}))
+        client.send(frames.PREFACE, frames.encode_settings({}))
         client.until(lambda f: f.kind == frames.PING and not f.flags)  # a timeout check has run
         client.works()
 
@@ -68,10 +68,10 @@ def test_timeout_check_is_skipped_after_blocked_loop() -> None:
     def run_checks() -> list[int]:
         server, silent = running.server, Silent()
         server._connections = {silent}  # type: ignore[arg-type]
-        server._checked = time.monotonic() - 60.0
+        server._last_check_at = time.monotonic() - 60.0
         seen = []
         for _ in range(2):
-            server._check()
+            server._check_timeouts()
             seen.append(silent.checks)
         server._connections = set()
         return seen
@@ -82,7 +82,7 @@ def test_timeout_check_is_skipped_after_blocked_loop() -> None:
 
 def test_a_header_block_must_be_finished() -> None:
     with serving(SOON) as running, RawClient(running.port) as client:
-        client.send(frames.frame(1, 0, 1, b"\x82"))
+        client.send(frames.encode_frame(1, 0, 1, b"\x82"))
         assert client.goaway() == (ErrorCode.ENHANCE_YOUR_CALM, "header block timed out")
 
 
@@ -91,7 +91,7 @@ def test_a_silent_client_is_pinged_and_lives_while_it_answers() -> None:
         with RawClient(running.port) as client:
             for _ in range(3):
                 ping = client.until(lambda f: f.kind == frames.PING and not f.flags)
-                client.send(frames.frame(frames.PING, 1, 0, ping.payload))
+                client.send(frames.encode_frame(frames.PING, 1, 0, ping.payload))
             client.works()
         with RawClient(running.port) as client:
             client.open("/test.Test/Silent")
@@ -112,7 +112,7 @@ def test_drain_lets_calls_finish_and_takes_no_more() -> None:
         refusal = client.until(lambda f: f.kind == frames.RST_STREAM and f.stream_id == stream)
         assert int.from_bytes(refusal.payload, "big") == ErrorCode.REFUSED_STREAM
         client.works()  # an in-flight unary call is still served
-        client.send(frames.frame(frames.PING, 1, 0, ping.payload))
+        client.send(frames.encode_frame(frames.PING, 1, 0, ping.payload))
         second = client.until(lambda f: f.kind == frames.GOAWAY)
         last = int.from_bytes(second.payload[:4], "big")
         assert last > stream

@@ -9,11 +9,11 @@ from typing import Any
 from rusd.api.http.gateway import JsonGateway
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import PutRequest, PutResponse, RangeResponse, WatchResponse
-from rusd.wire.dispatcher import Turn
+from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Code, Status
-from rusd.wire.http import HeaderFields, HttpListener, HttpRequest, HttpResponse
-from rusd.wire.inprocess import Loopback
-from rusd.wire.service import Call, ServerStream, StreamMethod, UnaryMethod
+from rusd.wire.http import HeaderFields, HttpRequest, HttpResponse, HttpStreamListener
+from rusd.wire.inprocess import InProcessChannel
+from rusd.wire.service import ServerStream, StreamMethod, UnaryCall, UnaryMethod
 
 SECONDS = 20.0
 
@@ -25,8 +25,8 @@ class Exchange:
 
     def __init__(self) -> None:
         self.headers: list[tuple[str, str]] = []
-        self.listener: HttpListener | None = None
-        self.secure = self.congested = self.answered = False
+        self.listener: HttpStreamListener | None = None
+        self.secure = self.congested = self.is_finished = False
         self.response: HttpResponse | None = None
         self.begun: tuple[int, HeaderFields] | None = None
         self.written = b""
@@ -34,7 +34,7 @@ class Exchange:
 
     def respond(self, response: HttpResponse) -> None:
         self.response = response
-        self.answered = True
+        self.is_finished = True
         self.done.set()
 
     def begin(self, status: int, headers: HeaderFields) -> None:
@@ -74,18 +74,20 @@ class Services:
             UnaryMethod("/etcdserverpb.KV/Put", self.put),
             UnaryMethod("/etcdserverpb.KV/Range", self.hold),
         ]
-        self.turn = Turn(methods, log)
+        self.turn = BatchDispatcher(methods, log)
         streams = [
             StreamMethod("/etcdserverpb.Watch/Watch", self.open),
             StreamMethod("/v3lockpb.Lock/Lock", self.open),
         ]
-        self.calls = Loopback(self.turn, {method.path.encode(): method for method in streams})
+        self.calls = InProcessChannel(
+            self.turn, {method.path.encode(): method for method in streams}
+        )
         self.gateway = JsonGateway(self.calls, ThreadPoolExecutor(1), 1_000_000)
-        self.held: list[Call] = []
+        self.held: list[UnaryCall] = []
         self.streams: list[ServerStream] = []
         self.events: list[object] = []
 
-    def put(self, calls: list[Call]) -> None:
+    def put(self, calls: list[UnaryCall]) -> None:
         for connection, stream, head, message in calls:
             assert getattr(connection, "remote", "") == Exchange.remote
             request = PutRequest.FromString(message)
@@ -96,7 +98,7 @@ class Services:
                 answer = PutResponse(prev_kv=KeyValue(key=token, value=request.value))
                 connection.reply(stream, answer.SerializeToString())
 
-    def hold(self, calls: list[Call]) -> None:
+    def hold(self, calls: list[UnaryCall]) -> None:
         self.held += calls
 
     def open(self, stream: ServerStream) -> "Services":
@@ -163,7 +165,7 @@ async def test_who_leaves_while_the_request_is_read_has_made_no_call() -> None:
     body = '{"create_request":{"key":"' + "A" * 400_000 + '"}}'
     gone = services.ask("/v3/watch", body)
     assert gone.listener is None
-    gone.answered = True
+    gone.is_finished = True
     other = services.ask("/v3/watch", body)
     async with asyncio.timeout(SECONDS):
         while not services.streams:
@@ -236,7 +238,7 @@ async def test_a_gate_before_the_services_sees_json_calls() -> None:
     services = Services()
     seen = []
 
-    def gate(path: str, calls: list[Call]) -> list[Call]:
+    def gate(path: str, calls: list[UnaryCall]) -> list[UnaryCall]:
         for connection, stream, _, _ in calls:
             seen.append(path)
             assert connection.common_name is None

@@ -35,8 +35,8 @@ async def test_the_loop_goes_on_while_it_loads() -> None:
         for number, exchange in enumerate(exchanges[:3]):
             late.handle(HttpRequest("POST", f"/v3/{number}"), exchange)
         await asyncio.sleep(0.02)
-        assert not any(exchange.answered for exchange in exchanges)
-        exchanges[1].answered = True  # its client has disconnected
+        assert not any(exchange.is_finished for exchange in exchanges)
+        exchanges[1].is_finished = True  # its client has disconnected
         may_go_on.set()
         for exchange in (exchanges[0], exchanges[2]):
             await exchange.wait()

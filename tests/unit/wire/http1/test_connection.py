@@ -9,7 +9,7 @@ from collections.abc import Iterator
 import pytest
 
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
-from rusd.wire.server import Limits
+from rusd.wire.server import ServerLimits
 
 from ..harness import DEADLINE, Serving, dial, ends, serving
 
@@ -171,7 +171,7 @@ def test_a_head_over_the_limit_is_http_431(raw: socket.socket, headers: bytes) -
     ids=["announced", "chunked"],
 )
 def test_a_body_over_the_limit_is_http_413(body: bytes) -> None:
-    with serving(Limits(max_http1_body_bytes=10)) as small, dial(small.port) as raw:
+    with serving(ServerLimits(max_http1_body_bytes=10)) as small, dial(small.port) as raw:
         assert exchange(raw, POST + body).startswith(b"HTTP/1.1 413 ")
 
 
@@ -185,7 +185,7 @@ SLOW = {
 
 @pytest.mark.parametrize("case", SLOW)
 def test_a_request_that_does_not_go_on_ends_the_connection(case: str) -> None:
-    with serving(Limits(handshake_timeout=0.5, check_interval=0.05)) as hasty:
+    with serving(ServerLimits(handshake_timeout=0.5, check_interval=0.05)) as hasty:
         with dial(hasty.port) as raw:
             assert exchange(raw, SLOW[case]) == b""
         with dial(hasty.port) as raw:
@@ -196,7 +196,7 @@ def test_a_request_that_does_not_go_on_ends_the_connection(case: str) -> None:
 
 def test_a_large_body_may_take_its_time() -> None:
     with (
-        serving(Limits(handshake_timeout=0.3, check_interval=0.05)) as hasty,
+        serving(ServerLimits(handshake_timeout=0.3, check_interval=0.05)) as hasty,
         dial(hasty.port) as raw,
     ):
         raw.sendall(POST + b"Content-Length: 100001\r\nConnection: close\r\n\r\n" + bytes(100_000))
@@ -254,7 +254,7 @@ class Slow:
 @pytest.fixture
 def manual() -> Iterator[Slow]:
     made = Slow()
-    limits = Limits(stream_high_water=100_000, stream_low_water=10_000)
+    limits = ServerLimits(stream_high_water=100_000, stream_low_water=10_000)
     with serving(limits, http=made.handle) as made.running:
         yield made
 
@@ -288,7 +288,7 @@ def test_an_answer_in_parts_is_chunked(manual: Slow) -> None:
         exchange = manual.ask(raw, b"parts")
         exchange.headers.append(("X-More", "yes"))
         run(lambda: exchange.begin(201, [("Content-Type", "a/b")]))
-        assert not run(lambda: exchange.answered)
+        assert not run(lambda: exchange.is_finished)
         head = head_of(raw)
         assert head.startswith(b"HTTP/1.1 201 Created\r\nX-More: yes\r\nContent-Type: a/b\r\n")
         assert b"Transfer-Encoding: chunked\r\n" in head
@@ -323,7 +323,7 @@ def test_a_handler_learns_that_its_client_has_left(manual: Slow, begun: bool) ->
         if begun:
             run(lambda: exchange.begin(200, []))
     assert manual.events.get(timeout=DEADLINE) == "closed"
-    assert run(lambda: exchange.answered)
+    assert run(lambda: exchange.is_finished)
     run(lambda: exchange.respond(HttpResponse(200)))
     run(exchange.end)
     assert manual.open.empty()

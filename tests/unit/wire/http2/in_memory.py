@@ -6,19 +6,19 @@ from typing import Any
 
 from hpack import Encoder
 
-from rusd.wire.dispatcher import Turn
+from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.http2 import frames
-from rusd.wire.http2.connection import Connection
+from rusd.wire.http2.connection import Http2Connection
 from rusd.wire.http2.frames import Setting
 from rusd.wire.http2.router import Router
-from rusd.wire.limits import Limits
+from rusd.wire.limits import ServerLimits
 from rusd.wire.service import StreamMethod, UnaryMethod
 
 from ..harness import Service, prefixed
 
 FIELDS = [(":method", "POST"), (":scheme", "http"), (":authority", "somewhere")]
 USUAL = [("content-type", "application/grpc"), ("te", "trailers")]
-OPEN = frames.window_update(0, 2**31 - 1 - frames.DEFAULT_WINDOW)
+OPEN = frames.encode_window_update(0, 2**31 - 1 - frames.DEFAULT_WINDOW_BYTES)
 """A WINDOW_UPDATE that raises the connection-level send window to its maximum."""
 
 
@@ -71,14 +71,14 @@ class Pipe(asyncio.Transport):
 class Registry:
     """A connection owner that ignores all calls."""
 
-    def joined(self, connection: Connection) -> None: ...
+    def add_connection(self, connection: Http2Connection) -> None: ...
 
-    def left(self, connection: Connection) -> None: ...
+    def remove_connection(self, connection: Http2Connection) -> None: ...
 
-    def expect(self, deadline: float) -> None:
+    def schedule_expiry(self, deadline: float) -> None:
         """Does nothing: tests call `expire` themselves."""
 
-    def holds(self, size: int) -> None: ...
+    def on_buffered(self, size: int) -> None: ...
 
 
 class Memory:
@@ -88,42 +88,42 @@ class Memory:
 
     def __init__(
         self,
-        limits: Limits | None = None,
+        limits: ServerLimits | None = None,
         beside: "Memory | None" = None,
         *,
         greet: bool = True,
-        window: int = frames.DEFAULT_WINDOW,
+        window: int = frames.DEFAULT_WINDOW_BYTES,
     ) -> None:
         """`beside` is another connection whose server this one shares. `window` is the client's
         initial stream window.
         """
-        limits = limits or Limits()
+        limits = limits or ServerLimits()
         log = logging.getLogger("wire")
         self.service: Service = Service() if beside is None else beside.service
         methods = self.service.methods()
         unary = [m for m in methods if isinstance(m, UnaryMethod)]
-        self.turn: Turn = Turn(unary, log) if beside is None else beside.turn
+        self.turn: BatchDispatcher = BatchDispatcher(unary, log) if beside is None else beside.turn
         streams = [m for m in methods if isinstance(m, StreamMethod)]
         self.router = Router(self.turn.batches, streams, limits)
         self.pipe = Pipe()
-        self.connection = Connection(self.turn, self.router, Registry(), limits, log)
+        self.connection = Http2Connection(self.turn, self.router, Registry(), limits, log)
         self.connection.connection_made(self.pipe)
         self.calls = self.connection.calls
         self._encoder = Encoder()
         if greet:
-            settings = frames.settings({Setting.INITIAL_WINDOW_SIZE: window})
-            self.connection.data_received(settings + frames.frame(4, 1, 0))
+            settings = frames.encode_settings({Setting.INITIAL_WINDOW_SIZE: window})
+            self.connection.data_received(settings + frames.encode_frame(4, 1, 0))
 
     def headers(self, number: int, method: str, *more: tuple[str, str]) -> bytes:
         """Returns the HEADERS frame of a call."""
         fields = [*FIELDS, (":path", f"/test.Test/{method}"), *USUAL, *more]
-        return frames.frame(1, 4, number, self._encoder.encode(fields))
+        return frames.encode_frame(1, 4, number, self._encoder.encode(fields))
 
     def call(
         self, number: int, message: bytes = b"", method: str = "Echo", *more: tuple[str, str]
     ) -> bytes:
         """Returns the frames of a complete unary call."""
-        data = frames.frame(0, 1, number, prefixed(message, "grpc-encoding" in dict(more)))
+        data = frames.encode_frame(0, 1, number, prefixed(message, "grpc-encoding" in dict(more)))
         return self.headers(number, method, *more) + data
 
     async def feed(self, *pieces: bytes) -> bytes:

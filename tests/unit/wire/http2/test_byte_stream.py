@@ -16,7 +16,7 @@ from rusd.wire.http2.frames import ErrorCode
 from ..harness import RawClient, Serving, prefixed
 from .in_memory import FIELDS, USUAL, Memory, Pipe, answers
 
-HELLO = frames.settings({}) + frames.frame(4, 1, 0)
+HELLO = frames.encode_settings({}) + frames.encode_frame(4, 1, 0)
 
 
 def conversation(rng: random.Random) -> bytes:
@@ -33,9 +33,9 @@ def conversation(rng: random.Random) -> bytes:
         # Encoded in the order of sending: all HEADERS go out before any DATA.
         block = encoder.encode(fields, huffman=rng.random() < 0.5)
         cut = rng.randint(0, len(block))
-        head = frames.frame(1, 0, stream_id, block[:cut])
-        head += frames.frame(9, 4, stream_id, block[cut:])
-        queues.append([head if rng.random() < 0.5 else frames.frame(1, 4, stream_id, block)])
+        head = frames.encode_frame(1, 0, stream_id, block[:cut])
+        head += frames.encode_frame(9, 4, stream_id, block[cut:])
+        queues.append([head if rng.random() < 0.5 else frames.encode_frame(1, 4, stream_id, block)])
         count = rng.randint(0, 4) if method == "Bidi" else 1
         size = rng.choice([0, 3, 3000])
         message = b"7" if method == "Large" else b"x" * rng.randint(0, size)
@@ -47,17 +47,17 @@ def conversation(rng: random.Random) -> bytes:
             if rng.random() < 0.3:
                 pad = rng.randint(0, 20)
                 piece = bytes((pad,)) + piece + bytes(pad)
-                queues[-1].append(frames.frame(0, 8 | end, stream_id, piece))
+                queues[-1].append(frames.encode_frame(0, 8 | end, stream_id, piece))
             else:
-                queues[-1].append(frames.frame(0, end, stream_id, piece))
+                queues[-1].append(frames.encode_frame(0, end, stream_id, piece))
             if end:
                 break
         else:
-            queues[-1].append(frames.frame(0, 1, stream_id))
+            queues[-1].append(frames.encode_frame(0, 1, stream_id))
         if rng.random() < 0.2:
-            queues[-1].insert(1, frames.window_update(stream_id, rng.randint(1, 1000)))
+            queues[-1].insert(1, frames.encode_window_update(stream_id, rng.randint(1, 1000)))
         if rng.random() < 0.1:
-            queues[-1].append(frames.rst_stream(stream_id, ErrorCode.CANCEL))
+            queues[-1].append(frames.encode_rst_stream(stream_id, ErrorCode.CANCEL))
     out = [HELLO, *(queue.pop(0) for queue in queues)]
     while queues:
         queue = rng.choice(queues)
@@ -108,10 +108,10 @@ def test_damaged_bytes_end_in_an_answer_or_a_named_error(seed: int, flips: int, 
         await memory.feed(bytes(stream))
         connection = memory.connection
         connection.connection_lost(None)
-        assert connection.calls.streams.idle
-        assert not connection._outgoing.blocked
-        assert connection._outgoing.waiting == 0
-        assert connection._incoming.partial == 0
+        assert connection.calls.streams.is_idle
+        assert not connection._outbound.blocked_streams
+        assert connection._outbound.queued_bytes == 0
+        assert connection._inbound.buffered_bytes == 0
         return memory
 
     memory = asyncio.run(feed())
@@ -141,7 +141,7 @@ def test_damage_on_one_connection_does_not_harm_another(shared_server: Serving) 
 def test_any_header_block_is_decoded_or_refused(junk: bytes) -> None:
     async def feed() -> bytes:
         memory = Memory()
-        written = await memory.feed(frames.frame(1, 5, 1, junk))
+        written = await memory.feed(frames.encode_frame(1, 5, 1, junk))
         assert memory.pipe.closed or 1 in answers(written)
         return written
 
@@ -168,11 +168,11 @@ class HalfClosingPipe(Pipe):
 async def test_connection_writes_nothing_after_half_close() -> None:
     memory = Memory()
     memory.calls.transport = pipe = HalfClosingPipe()
-    count = 4 * memory.calls.CLOSED_SLICE
+    count = 4 * memory.calls.MAX_CLOSED_PER_STEP
     await memory.feed(*(memory.headers(2 * each + 1, "Silent") for each in range(count)))
     assert len(memory.service.streams) == count
 
-    memory.connection.data_received(frames.window_update(0, 0))  # a connection error
+    memory.connection.data_received(frames.encode_window_update(0, 0))  # a connection error
     memory.connection.flush()
     assert pipe.has_eof
     still_open = [stream for stream in memory.service.streams if not stream.closed]

@@ -7,12 +7,12 @@ import pytest
 
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
-from rusd.wire.server import Limits
+from rusd.wire.server import ServerLimits
 
 from ..harness import RawClient, Serving, prefixed, serving
 from .in_memory import Memory, answers
 
-FRAME = frames.frame
+FRAME = frames.encode_frame
 
 
 def test_padding_and_priority_are_ignored(client: RawClient) -> None:
@@ -66,7 +66,7 @@ def test_streams_share_the_connections_window_fairly(shared_server: Serving) -> 
         read(65535)
         client.sync()
         got = dict.fromkeys(ids, 0)
-        client.send(frames.window_update(0, 8 * 16384))
+        client.send(frames.encode_window_update(0, 8 * 16384))
         read(8 * 16384)
         assert max(got.values()) - min(got.values()) <= 16384
 
@@ -77,9 +77,9 @@ def test_a_new_initial_window_adjusts_open_streams(shared_server: Serving) -> No
         client.data(stream_id, prefixed(b"100"))
         client.until(lambda f: f.kind == 0)
         # All 10 bytes are used, so an initial window of 4 leaves -6, and one of 30 leaves 20.
-        client.send(frames.settings({frames.Setting.INITIAL_WINDOW_SIZE: 4}))
+        client.send(frames.encode_settings({frames.Setting.INITIAL_WINDOW_SIZE: 4}))
         client.until(lambda f: f.kind == 4 and f.flags == 1)
-        client.send(frames.settings({frames.Setting.INITIAL_WINDOW_SIZE: 30}))
+        client.send(frames.encode_settings({frames.Setting.INITIAL_WINDOW_SIZE: 30}))
         # The acknowledgement comes first: until then the old window holds.
         assert client.until(lambda f: f.kind in (0, 4)).kind == frames.SETTINGS
         assert len(client.until(lambda f: f.kind == 0).payload) == 20
@@ -156,9 +156,9 @@ STREAM_ERRORS: dict[str, tuple[Callable[[RawClient, int], bytes], str]] = {
         lambda client, i: FRAME(1, 5, i, client.encoder.encode([(":path", "/")])),
         "PROTOCOL_ERROR",
     ),
-    "WINDOW_UPDATE of 0": (lambda _, i: frames.window_update(i, 0), "PROTOCOL_ERROR"),
+    "WINDOW_UPDATE of 0": (lambda _, i: frames.encode_window_update(i, 0), "PROTOCOL_ERROR"),
     "WINDOW_UPDATE over the maximum": (
-        lambda _, i: frames.window_update(i, 2**31 - 1),
+        lambda _, i: frames.encode_window_update(i, 2**31 - 1),
         "FLOW_CONTROL_ERROR",
     ),
     "PRIORITY of a wrong size": (lambda _, i: FRAME(2, 0, i, b"1234"), "FRAME_SIZE_ERROR"),
@@ -175,7 +175,7 @@ def test_stream_error(client: RawClient, case: str) -> None:
 
 
 async def test_overrunning_the_connections_window_is_a_connection_error() -> None:
-    memory = Memory(Limits(receive_window=65535))
+    memory = Memory(ServerLimits(receive_window=65535))
     data = prefixed(bytes(60000))[:16384]
     pieces = [memory.headers(i, "Echo") for i in (1, 3, 5)]
     pieces += [FRAME(0, 0, i, data) for i in (1, 3, 5) * 2]
@@ -184,10 +184,10 @@ async def test_overrunning_the_connections_window_is_a_connection_error() -> Non
 
 
 def test_too_many_streams_are_refused() -> None:
-    with serving(Limits(max_concurrent_streams=3)) as small, RawClient(small.port) as client:
+    with serving(ServerLimits(max_concurrent_streams=3)) as small, RawClient(small.port) as client:
         ids = [client.open("/test.Test/Hold") for _ in range(4)]
         assert client.reset_code(ids[3]) == ErrorCode.REFUSED_STREAM
-        client.send(frames.rst_stream(ids[0], ErrorCode.CANCEL))
+        client.send(frames.encode_rst_stream(ids[0], ErrorCode.CANCEL))
         client.works()
 
 
@@ -237,9 +237,12 @@ CONNECTION_ERRORS = {
     "PING of a wrong size": (FRAME(6, 0, 0, bytes(7)), "FRAME_SIZE_ERROR"),
     "GOAWAY on a stream": (FRAME(7, 0, 1, bytes(8)), "PROTOCOL_ERROR"),
     "GOAWAY of a wrong size": (FRAME(7, 0, 0, bytes(7)), "FRAME_SIZE_ERROR"),
-    "WINDOW_UPDATE of 0": (frames.window_update(0, 0), "PROTOCOL_ERROR"),
-    "WINDOW_UPDATE over the maximum": (frames.window_update(0, 2**31 - 1), "FLOW_CONTROL_ERROR"),
-    "WINDOW_UPDATE on an idle stream": (frames.window_update(7, 1), "PROTOCOL_ERROR"),
+    "WINDOW_UPDATE of 0": (frames.encode_window_update(0, 0), "PROTOCOL_ERROR"),
+    "WINDOW_UPDATE over the maximum": (
+        frames.encode_window_update(0, 2**31 - 1),
+        "FLOW_CONTROL_ERROR",
+    ),
+    "WINDOW_UPDATE on an idle stream": (frames.encode_window_update(7, 1), "PROTOCOL_ERROR"),
     "WINDOW_UPDATE of a wrong size": (FRAME(8, 0, 0, bytes(3)), "FRAME_SIZE_ERROR"),
     "a frame larger than allowed": (FRAME(0, 0, 1, bytes(16385)), "FRAME_SIZE_ERROR"),
     "an unknown frame larger than allowed": (FRAME(99, 0, 0, bytes(16385)), "FRAME_SIZE_ERROR"),
@@ -265,8 +268,8 @@ def test_a_changed_initial_window_that_overflows_a_stream_is_a_connection_error(
     client: RawClient,
 ) -> None:
     stream_id = client.open()
-    client.send(frames.window_update(stream_id, 2**31 - 1 - 65535))
-    client.send(frames.settings({frames.Setting.INITIAL_WINDOW_SIZE: 65536}))
+    client.send(frames.encode_window_update(stream_id, 2**31 - 1 - 65535))
+    client.send(frames.encode_settings({frames.Setting.INITIAL_WINDOW_SIZE: 65536}))
     assert client.goaway()[0] == ErrorCode.FLOW_CONTROL_ERROR
 
 
@@ -371,7 +374,7 @@ def test_a_malformed_timeout_fails_the_call(client: RawClient) -> None:
 def test_requests_on_their_way_to_streams_that_were_refused_are_ignored(client: RawClient) -> None:
     """This happens when thousands of watches are reopened while the member has no leader."""
     ids = [client.stream_id() for _ in range(3000)]
-    client.send(*(frames.frame(1, 4, each, client.block("/test.Test/None")) for each in ids))
+    client.send(*(frames.encode_frame(1, 4, each, client.block("/test.Test/None")) for each in ids))
     client.sync()
-    client.send(*(frames.frame(0, 0, each, prefixed(b"x")) for each in ids))
+    client.send(*(frames.encode_frame(0, 0, each, prefixed(b"x")) for each in ids))
     client.works()

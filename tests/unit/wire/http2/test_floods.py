@@ -7,13 +7,13 @@ import pytest
 from rusd.wire.grpc import Code
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode, Setting
-from rusd.wire.server import Limits
+from rusd.wire.server import ServerLimits
 
 from ..harness import RawClient, Serving, prefixed, serving
 from .in_memory import Memory, settle
 
 CALM = ErrorCode.ENHANCE_YOUR_CALM
-FEW = Limits(control_burst=50, control_rate=0.1)
+FEW = ServerLimits(control_frame_burst=50, control_frames_per_second=0.1)
 
 
 @pytest.fixture(scope="module")
@@ -27,38 +27,38 @@ def reset_at_once(memory: Memory, count: int) -> bytes:
     """Returns the frames of `count` calls that are each reset immediately."""
     ids = range(1, 2 * count, 2)
     cancel = ErrorCode.CANCEL
-    return b"".join(memory.call(i, b"", "Hold") + frames.rst_stream(i, cancel) for i in ids)
+    return b"".join(memory.call(i, b"", "Hold") + frames.encode_rst_stream(i, cancel) for i in ids)
 
 
 async def test_a_call_that_is_reset_as_it_comes_is_never_begun() -> None:
     memory = Memory()
     await memory.feed(reset_at_once(memory, 50))
     assert memory.service.held == []
-    assert memory.turn.tally.started == {b"/test.Test/Hold": 50}
-    assert memory.turn.tally.failed == {(b"/test.Test/Hold", Code.CANCELLED): 50}
+    assert memory.turn.stats.started == {b"/test.Test/Hold": 50}
+    assert memory.turn.stats.failed == {(b"/test.Test/Hold", Code.CANCELLED): 50}
 
 
 async def test_calls_that_never_begin_count_as_memory() -> None:
     memory = Memory()
     ids = range(1, 201, 2)
     await memory.feed(*(memory.headers(each, "Echo") for each in ids))
-    opened = memory.connection.held
+    opened = memory.connection.buffered_bytes
     assert opened >= 10_000
-    await memory.feed(*(frames.rst_stream(each, ErrorCode.CANCEL) for each in ids))
-    assert memory.connection.held >= opened  # their ids are remembered
+    await memory.feed(*(frames.encode_rst_stream(each, ErrorCode.CANCEL) for each in ids))
+    assert memory.connection.buffered_bytes >= opened  # their ids are remembered
 
 
 async def test_calls_that_were_reset_count_until_they_are_answered() -> None:
     """Otherwise a client could have unlimited calls in flight, despite the limit on open
     streams.
     """
-    memory = Memory(Limits(max_concurrent_streams=10))
+    memory = Memory(ServerLimits(max_concurrent_streams=10))
     held = memory.service.held
     for number in range(1, 41):
         assert memory.pipe.reading
         stream_id = 2 * number - 1
         await memory.feed(memory.call(stream_id, b"", "Hold"))
-        await memory.feed(frames.rst_stream(stream_id, ErrorCode.CANCEL))
+        await memory.feed(frames.encode_rst_stream(stream_id, ErrorCode.CANCEL))
         assert len(held) == number
         if number > 10:
             assert not memory.pipe.reading
@@ -79,9 +79,9 @@ def test_streams_may_be_reset_in_any_number(strict: Serving, provoked: bool) -> 
         client.sync()
         client.send(
             *(
-                frames.window_update(each, 0)
+                frames.encode_window_update(each, 0)
                 if provoked
-                else frames.rst_stream(each, ErrorCode.CANCEL)
+                else frames.encode_rst_stream(each, ErrorCode.CANCEL)
                 for each in ids
             )
         )
@@ -96,18 +96,18 @@ def test_answered_calls_may_be_reset_without_end(strict: Serving) -> None:
             stream_id = client.open()
             client.data(stream_id, prefixed(b""))
             client.answer(stream_id)
-            client.send(frames.rst_stream(stream_id, ErrorCode.CANCEL))
+            client.send(frames.encode_rst_stream(stream_id, ErrorCode.CANCEL))
         client.works()
 
 
 @pytest.mark.parametrize(
     "flood",
     [
-        frames.settings({Setting.MAX_FRAME_SIZE: 20000}),
-        frames.frame(0, 0, 1),
-        frames.frame(0, 8, 1, b"\x05" + bytes(5)),
-        frames.frame(2, 0, 1, bytes(5)),
-        frames.frame(0xEE, 0, 0),
+        frames.encode_settings({Setting.MAX_FRAME_SIZE: 20000}),
+        frames.encode_frame(0, 0, 1),
+        frames.encode_frame(0, 8, 1, b"\x05" + bytes(5)),
+        frames.encode_frame(2, 0, 1, bytes(5)),
+        frames.encode_frame(0xEE, 0, 0),
     ],
     ids=["settings", "empty data", "data of padding", "priority", "unknown"],
 )
@@ -119,11 +119,11 @@ def test_control_frames(strict: Serving, flood: bytes) -> None:
 
 
 @pytest.mark.parametrize(
-    "flood", [frames.frame(9, 0, 1) * 100, frames.frame(9, 0, 1, bytes(16384)) * 6]
+    "flood", [frames.encode_frame(9, 0, 1) * 100, frames.encode_frame(9, 0, 1, bytes(16384)) * 6]
 )
 def test_a_header_block_without_end(strict: Serving, flood: bytes) -> None:
     with RawClient(strict.port) as client:
-        client.send(frames.frame(1, 0, 1, b"\x82") + flood)
+        client.send(frames.encode_frame(1, 0, 1, b"\x82") + flood)
         assert client.goaway() == (CALM, "header block too long")
 
 
@@ -133,8 +133,8 @@ def test_a_header_list_over_the_limit_is_http_431_and_hpack_stays_in_step(
     with RawClient(strict.port) as client:
         stream_id = client.stream_id()
         block = client.block("/test.Test/Echo", ("large", "y" * 20_000))
-        client.send(frames.frame(1, 0, stream_id, block[:10_000]))
-        client.send(frames.frame(9, 4, stream_id, block[10_000:]))
+        client.send(frames.encode_frame(1, 0, stream_id, block[:10_000]))
+        client.send(frames.encode_frame(9, 4, stream_id, block[10_000:]))
         assert client.answer(stream_id).headers[":status"] == "431"
         client.works()
 
@@ -143,7 +143,7 @@ def test_a_header_list_that_hpack_blows_up_ends_the_connection(strict: Serving) 
     with RawClient(strict.port) as client:
         # One entry of 4,000 bytes in the table, then named 10,000 times: 40 MB in 14 KB.
         entry = b"\x40\x01a\x7f\xa1\x1e" + b"b" * 4000
-        client.send(frames.frame(1, 4, 1, entry + b"\xbe" * 10_000))
+        client.send(frames.encode_frame(1, 4, 1, entry + b"\xbe" * 10_000))
         assert client.goaway() == (CALM, "header list far over the limit")
 
 
@@ -151,7 +151,7 @@ def test_pings_without_need_are_too_many(strict: Serving) -> None:
     with RawClient(strict.port) as client:
         client.open("/test.Test/Hold")
         for _ in range(4):
-            client.send(frames.frame(6, 0, 0, bytes(8)))
+            client.send(frames.encode_frame(6, 0, 0, bytes(8)))
         assert client.goaway() == (CALM, "too_many_pings")
 
 
@@ -160,7 +160,7 @@ def test_control_frames_with_answers_between_them_are_welcome(strict: Serving, k
     """grpc-go sends one PING per round trip while data flows, to estimate the bandwidth."""
     with RawClient(strict.port) as client:
         for _ in range(100):
-            client.send(frames.frame(kind, 0, 0, bytes(8) if kind == frames.PING else b""))
+            client.send(frames.encode_frame(kind, 0, 0, bytes(8) if kind == frames.PING else b""))
             client.works()
 
 
@@ -174,7 +174,10 @@ def test_an_answer_forgives_the_pings_before_it(strict: Serving) -> None:
 
 
 def test_pings_of_an_idle_client_are_too_many_whatever_their_pace() -> None:
-    with serving(Limits(keepalive_min_time=0.001)) as running, RawClient(running.port) as client:
+    with (
+        serving(ServerLimits(keepalive_min_time=0.001)) as running,
+        RawClient(running.port) as client,
+    ):
         for _ in range(4):
             client.sync_or_end()
             time.sleep(0.002)  # this pace is under test
@@ -182,7 +185,10 @@ def test_pings_of_an_idle_client_are_too_many_whatever_their_pace() -> None:
 
 
 def test_pings_at_the_allowed_pace_are_welcome_while_a_call_is_open() -> None:
-    with serving(Limits(keepalive_min_time=0.001)) as running, RawClient(running.port) as client:
+    with (
+        serving(ServerLimits(keepalive_min_time=0.001)) as running,
+        RawClient(running.port) as client,
+    ):
         client.open("/test.Test/Hold")
         for _ in range(10):
             client.sync()
@@ -191,7 +197,7 @@ def test_pings_at_the_allowed_pace_are_welcome_while_a_call_is_open() -> None:
 
 
 def test_unfinished_messages_are_bounded() -> None:
-    limits = Limits(max_partial_bytes=100_000)
+    limits = ServerLimits(max_incomplete_message_bytes=100_000)
     with serving(limits) as running, RawClient(running.port) as client:
         ids = [client.open() for _ in range(3)]
         for stream_id in ids:
@@ -199,14 +205,14 @@ def test_unfinished_messages_are_bounded() -> None:
                 client.data(stream_id, prefixed(bytes(60_000))[:16384], end=False)
         answer = client.answer(ids[2])
         assert answer.headers["grpc-status"] == "8"
-        client.send(frames.rst_stream(ids[0], ErrorCode.CANCEL))
+        client.send(frames.encode_rst_stream(ids[0], ErrorCode.CANCEL))
         client.works()
 
 
 def test_large_messages_are_let_in_one_after_another() -> None:
-    limits = Limits(large_message_budget=2_100_000)
+    limits = ServerLimits(large_message_budget=2_100_000)
     with serving(limits) as running, RawClient(running.port) as client:
-        client.send(frames.window_update(0, 1 << 30))
+        client.send(frames.encode_window_update(0, 1 << 30))
         body = prefixed(bytes(2_000_000))
         ids = [client.open() for _ in range(3)]
         window = dict.fromkeys(ids, 65535)
@@ -224,7 +230,7 @@ def test_large_messages_are_let_in_one_after_another() -> None:
             if any(sent[i] < len(body) for i in ids):
                 update = client.until(lambda f: f.kind == frames.WINDOW_UPDATE and f.stream_id)
                 window[update.stream_id] += int.from_bytes(update.payload, "big")
-        client.send(*(frames.window_update(i, 1 << 30) for i in ids))
+        client.send(*(frames.encode_window_update(i, 1 << 30) for i in ids))
         remaining = set(ids)
         while remaining:
             frame = client.until(lambda f: f.kind == frames.HEADERS and bool(f.flags & 1))

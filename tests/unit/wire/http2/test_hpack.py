@@ -7,13 +7,13 @@ from hpack import Decoder, Encoder, HPACKError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rusd.wire.http2.frames import ConnectionFault, ErrorCode
+from rusd.wire.http2.frames import ErrorCode, Http2ConnectionError
 from rusd.wire.http2.hpack import HeaderDecoder
 from rusd.wire.http2.router import Router
-from rusd.wire.limits import Limits
-from rusd.wire.service import Call
+from rusd.wire.limits import ServerLimits
+from rusd.wire.service import UnaryCall
 
-BATCH: list[Call] = []
+BATCH: list[UnaryCall] = []
 CALL = [
     (":method", "POST"),
     (":scheme", "http"),
@@ -26,7 +26,7 @@ CALL = [
 
 
 def decoder() -> HeaderDecoder:
-    return HeaderDecoder(Router({b"/a.B/C": BATCH}, [], Limits()), Limits())
+    return HeaderDecoder(Router({b"/a.B/C": BATCH}, [], ServerLimits()), ServerLimits())
 
 
 names = st.sampled_from(["a", "b", "grpc-timeout", ":path", "user-agent", "x" * 200])
@@ -44,7 +44,7 @@ def test_the_quick_decoder_agrees_with_hpack(
         if index < len(sizes):
             encoder.header_table_size = sizes[index]
         block = encoder.encode(fields, huffman=huffman)
-        assert ours.fields(block) == [tuple(f) for f in theirs.decode(block, raw=True)]
+        assert ours.decode_fields(block) == [tuple(f) for f in theirs.decode(block, raw=True)]
 
 
 @settings(deadline=None, max_examples=300)
@@ -55,20 +55,20 @@ def test_the_quick_decoder_refuses_what_hpack_refuses(junk: list[bytes]) -> None
         try:
             expected = [tuple(f) for f in theirs.decode(block, raw=True)]
         except (HPACKError, IndexError):
-            with pytest.raises(ConnectionFault) as fault:
-                ours.fields(block)
+            with pytest.raises(Http2ConnectionError) as fault:
+                ours.decode_fields(block)
             assert fault.value.code == ErrorCode.COMPRESSION_ERROR
             return
-        assert ours.fields(block) == expected
+        assert ours.decode_fields(block) == expected
 
 
 def test_equal_blocks_give_the_same_opening() -> None:
     encoder, ours = Encoder(), decoder()
     ours.decode(encoder.encode(CALL))
     block = encoder.encode(CALL)
-    assert block not in ours.known
+    assert block not in ours.route_cache
     opening = ours.decode(block)
-    assert ours.known[block] is opening
+    assert ours.route_cache[block] is opening
     assert opening.batch is BATCH
 
 
@@ -85,10 +85,10 @@ def test_calls_that_differ_in_their_timeout_share_their_metadata() -> None:
 def test_the_caches_are_bounded() -> None:
     ours = decoder()
     router = ours._router
-    for index in range(router.REMEMBERED + 10):
+    for index in range(router.MAX_CACHED_ROUTES + 10):
         ours.decode(Encoder().encode([*CALL, ("x", str(index), True)], huffman=False))
-    assert len(ours.known) <= ours.KNOWN_BLOCKS
-    assert len(router._known) <= router.REMEMBERED
+    assert len(ours.route_cache) <= ours.MAX_CACHED_BLOCKS
+    assert len(router._cache) <= router.MAX_CACHED_ROUTES
 
 
 @settings(deadline=None, max_examples=20)
@@ -120,7 +120,7 @@ def test_an_entry_that_was_evicted_is_gone_from_the_caches_too() -> None:
     ours.decode(static + b"\x44\x06/a.B/C" + timeout)
     assert ours.decode(b"\x83\x86\xbe\xbf" + timeout).batch is BATCH
     assert ours.decode(b"\x83\x86\xbe\xbf" + timeout).batch is BATCH
-    ours.fields(b"\x40\x01x\x7f\xa9\x1e" + bytes(4008))  # evicts both entries
-    with pytest.raises(ConnectionFault) as fault:
+    ours.decode_fields(b"\x40\x01x\x7f\xa9\x1e" + bytes(4008))  # evicts both entries
+    with pytest.raises(Http2ConnectionError) as fault:
         ours.decode(b"\x83\x86\xbf\xc0" + timeout)
     assert fault.value.code == ErrorCode.COMPRESSION_ERROR

@@ -7,7 +7,7 @@ import pytest
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
-from rusd.wire.server import Limits, Protocols
+from rusd.wire.server import ListenerProtocols, ServerLimits
 
 from ..harness import Frame, RawClient, Serving, serving
 
@@ -50,8 +50,8 @@ def recording_handler() -> Site:
 @pytest.fixture(name="running")
 def running_server(handler: Site) -> Iterator[Serving]:
     """A plaintext server that routes requests as it would over TLS."""
-    with serving(Limits(max_http1_body_bytes=100_000), http=handler.handle) as running:
-        running.server.router = running.server.routers[Protocols.ALL]
+    with serving(ServerLimits(max_http1_body_bytes=100_000), http=handler.handle) as running:
+        running.server.grpc_router = running.server.tls_routers[ListenerProtocols.ALL]
         yield running
 
 
@@ -94,7 +94,7 @@ def test_a_request_with_a_body(client: RawClient) -> None:
 @pytest.mark.parametrize("method", ["GET", "HEAD", "DELETE"])
 def test_a_request_without_one(client: RawClient, method: str) -> None:
     stream = client.stream_id()
-    client.send(frames.frame(1, 5, stream, client.block("/health", method=method)))
+    client.send(frames.encode_frame(1, 5, stream, client.block("/health", method=method)))
     expected = b"" if method == "HEAD" else f"{method} /health  test ".encode()
     assert body(client, stream) == expected
     assert status(client, stream) == "200"
@@ -140,7 +140,7 @@ def test_an_answer_in_parts_waits_for_the_window(
     running.run(respond)
     client.sync()
     assert sent() == WINDOW
-    client.send(frames.window_update(0, WINDOW), frames.window_update(stream, WINDOW))
+    client.send(frames.encode_window_update(0, WINDOW), frames.encode_window_update(stream, WINDOW))
     assert body(client, stream) == b"a" * 40_000 + b"b" * 40_000 + b"c" * 40_000
     assert client._headers[stream]["content-type"] == "application/json"
     assert handler.events == []
@@ -154,10 +154,10 @@ def test_a_handler_learns_that_its_client_has_left(
     client.sync()
     (exchange,) = handler.open
     running.run(lambda: exchange.begin(200, []))
-    client.send(frames.rst_stream(stream, ErrorCode.CANCEL))
+    client.send(frames.encode_rst_stream(stream, ErrorCode.CANCEL))
     client.sync()
     assert handler.events == ["closed"]
-    assert running.run(lambda: exchange.answered)
+    assert running.run(lambda: exchange.is_finished)
     running.run(lambda: exchange.write(b"too late"))
     running.run(exchange.end)
 

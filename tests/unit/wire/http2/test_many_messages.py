@@ -19,8 +19,8 @@ _BODY = b"".join(map(prefixed, _MESSAGES))
 def data(stream_id: int, body: bytes, *, last: bool = False) -> bytes:
     """Splits `body` into DATA frames of the maximum size."""
     pieces = [body[at : at + 16_384] for at in range(0, len(body), 16_384)]
-    sent = [frames.frame(0, 0, stream_id, piece) for piece in pieces]
-    return b"".join((*sent, frames.frame(0, 1, stream_id) if last else b""))
+    sent = [frames.encode_frame(0, 0, stream_id, piece) for piece in pieces]
+    return b"".join((*sent, frames.encode_frame(0, 1, stream_id) if last else b""))
 
 
 def echoed(memory: Memory, stream_id: int) -> bytes:
@@ -33,7 +33,7 @@ async def until_idle(memory: Memory) -> None:
     response.
     """
     async with asyncio.timeout(20):
-        while not memory.calls.streams.idle:
+        while not memory.calls.streams.is_idle:
             await settle()
 
 
@@ -57,36 +57,39 @@ async def test_others_are_served_between_the_messages_and_none_is_lost(together:
 async def test_messages_wait_while_their_answers_are_not_read() -> None:
     memory = Memory(window=0)
     await memory.feed(OPEN, memory.headers(1, "Bidi"))
-    (stream,) = memory.calls.streams.all()
-    most = memory.calls.limits.stream_unread
+    (stream,) = memory.calls.streams.stream_objects()
+    most = memory.calls.limits.max_stream_backlog_bytes
     long = b"".join([prefixed(bytes(8000))] * 8)
     memory.connection.data_received(data(1, long))
     await settle()
-    assert stream.queue.size == len(long) <= most
+    assert stream.send_queue.size == len(long) <= most
     await memory.feed(data(1, prefixed(bytes(3000))))
     await _handled(stream)
-    assert stream.queue.size > most
+    assert stream.send_queue.size > most
     # No further message is delivered, and the stream's window is not extended.
     await memory.feed(data(1, _BODY[:21_000], last=True))
-    before = stream.received
+    before = stream.messages_received
     await settle()
-    assert stream.received == before
-    assert stream.receive.available + stream.reader.partial <= frames.DEFAULT_WINDOW
-    await memory.feed(frames.window_update(1, 2**20))
+    assert stream.messages_received == before
+    assert (
+        stream.receive_window.available + stream.reader.buffered_bytes
+        <= frames.DEFAULT_WINDOW_BYTES
+    )
+    await memory.feed(frames.encode_window_update(1, 2**20))
     await until_idle(memory)
     assert echoed(memory, 1) == long + prefixed(bytes(3000)) + _BODY[:21_000]
 
 
 async def _handled(stream: Stream) -> None:
     async with asyncio.timeout(20):
-        while stream.reader.partial:
+        while stream.reader.buffered_bytes:
             await settle()
 
 
 async def test_a_connection_whose_answers_are_not_read_has_one_answer_for_each_stream() -> None:
     memory = Memory(window=0)
     await memory.feed(memory.call(1, b"70000000", "Large"), memory.call(3, b"70000000", "Large"))
-    assert memory.calls.waiting.full
+    assert memory.calls.backpressure.is_saturated
     await memory.feed(memory.headers(5, "Bidi"), data(5, _BODY[:7000]))
     await settle()
-    assert [each.received for each in memory.calls.streams.all()] == [0, 0, 1]
+    assert [each.messages_received for each in memory.calls.streams.stream_objects()] == [0, 0, 1]

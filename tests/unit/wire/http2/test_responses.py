@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.wire.grpc import Code, Status
-from rusd.wire.http2.responses import percent_encode, trailers
+from rusd.wire.http2.responses import encode_trailers, percent_encode
 
 
 @given(st.text())
@@ -19,7 +19,7 @@ def test_a_message_survives_percent_encoding(text: str) -> None:
 
 def test_trailers_are_hpack() -> None:
     def decoded(status: Status | None) -> list[tuple[str, str]]:
-        return [(str(n), str(v)) for n, v in Decoder().decode(trailers(status))]
+        return [(str(n), str(v)) for n, v in Decoder().decode(encode_trailers(status))]
 
     assert decoded(None) == decoded(Status(Code.OK)) == [("grpc-status", "0")]
     for size in (1, 126, 127, 128, 300, 2000):
@@ -29,4 +29,4 @@ def test_trailers_are_hpack() -> None:
 
 
 def test_a_status_text_is_bounded() -> None:
-    assert len(trailers(Status(Code.INTERNAL, "\0" * 1_000_000))) < 8192
+    assert len(encode_trailers(Status(Code.INTERNAL, "\0" * 1_000_000))) < 8192

@@ -7,8 +7,8 @@ import pytest
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
-from rusd.wire.http2.streams import NEVER
-from rusd.wire.server import Limits
+from rusd.wire.http2.streams import NO_DEADLINE
+from rusd.wire.server import ServerLimits
 from tests.members import wait_for
 
 from ..harness import DEADLINE, RawClient, Serving, prefixed, serving
@@ -19,9 +19,9 @@ TIMEOUT = ("grpc-timeout", "1H")
 
 def test_messages_that_end_alike_are_messages_of_their_own(shared_server: Serving) -> None:
     def respond() -> None:
-        stream.send_alike([b"1", b"", b"22"], b"rest")
+        stream.send_with_common_suffix([b"1", b"", b"22"], b"rest")
         stream.finish()
-        stream.send_alike([b"too"], b"late")
+        stream.send_with_common_suffix([b"too"], b"late")
 
     with RawClient(shared_server.port) as client:
         stream_id = client.open("/test.Test/Silent")
@@ -40,7 +40,7 @@ def test_a_reset_closes_the_stream_once(shared_server: Serving) -> None:
         stream_id = client.open("/test.Test/Silent")
         client.data(stream_id, prefixed(b"abc"), end=False)
         shared_server.service.expect(("open", ""), ("message", "3"))
-        client.send(frames.rst_stream(stream_id, ErrorCode.CANCEL))
+        client.send(frames.encode_rst_stream(stream_id, ErrorCode.CANCEL))
         shared_server.service.expect(("closed", ""))
         stream = shared_server.service.streams[-1]
         shared_server.run(respond_too_late)
@@ -90,7 +90,7 @@ def test_a_handler_that_raises_ends_its_stream_alone(shared_server: Serving) -> 
 
 
 def test_a_stream_that_is_congested_is_told_when_it_may_send() -> None:
-    limits = Limits(stream_high_water=100_000, stream_low_water=50_000)
+    limits = ServerLimits(stream_high_water=100_000, stream_low_water=50_000)
     with serving(limits) as running, RawClient(running.port) as client:
         stream_id = client.open("/test.Test/Push")
         client.data(stream_id, prefixed(b"100 10000"), end=False)
@@ -105,20 +105,22 @@ def test_a_stream_that_is_congested_is_told_when_it_may_send() -> None:
         client.sync()
         assert min([left, *(int(text) for _, text in list(service.events.queue))]) >= 80
         stream = service.streams[-1]
-        assert 40_000 < running.run(lambda: stream.backlog) < 120_000
-        client.send(frames.window_update(0, 1 << 30), frames.window_update(stream_id, 1 << 30))
+        assert 40_000 < running.run(lambda: stream.backlog_bytes) < 120_000
+        client.send(
+            frames.encode_window_update(0, 1 << 30), frames.encode_window_update(stream_id, 1 << 30)
+        )
         answer = client.answer(stream_id)
         assert answer.messages == [bytes(10000)] * 100
         assert answer.headers["grpc-status"] == "0"
 
 
 def test_a_stream_is_congested_while_its_peer_does_not_read() -> None:
-    limits = Limits(stream_high_water=100_000, stream_low_water=50_000)
+    limits = ServerLimits(stream_high_water=100_000, stream_low_water=50_000)
     with (
         serving(limits) as running,
         RawClient(running.port, initial_window_size=2**31 - 1) as client,
     ):
-        client.send(frames.window_update(0, 2**31 - 1 - 65535))
+        client.send(frames.encode_window_update(0, 2**31 - 1 - 65535))
         stream_id = client.open("/test.Test/Push")
         client.data(stream_id, prefixed(b"2000 10000"), end=False)
         service = running.service
@@ -126,7 +128,7 @@ def test_a_stream_is_congested_while_its_peer_does_not_read() -> None:
         _, left = service.events.get(timeout=DEADLINE)
         assert int(left) > 0, "20 MB were sent without backpressure"
         stream = service.streams[-1]
-        assert running.run(lambda: stream.backlog) < 150_000
+        assert running.run(lambda: stream.backlog_bytes) < 150_000
         assert client.answer(stream_id).messages == [bytes(10000)] * 2000
 
 
@@ -141,25 +143,32 @@ def test_a_slow_stream_does_not_slow_another(shared_server: Serving) -> None:
 
 def test_an_aborted_stream_drops_its_queued_messages() -> None:
     with serving() as running, RawClient(running.port, initial_window_size=0) as client:
-        client.send(frames.rst_stream(client.open("/test.Test/Push", TIMEOUT), ErrorCode.CANCEL))
+        client.send(
+            frames.encode_rst_stream(client.open("/test.Test/Push", TIMEOUT), ErrorCode.CANCEL)
+        )
         stream_id = client.open("/test.Test/Push", ("grpc-timeout", "100m"))
         client.data(stream_id, prefixed(b"10 10000"), end=False)
         assert client.answer(stream_id).headers["grpc-status"] == "4"
         calls = running.service.streams[-1].connection
-        assert running.run(lambda: (calls.outgoing.waiting, calls.streams.idle)) == (0, True)
+        assert running.run(lambda: (calls.outbound.queued_bytes, calls.streams.is_idle)) == (
+            0,
+            True,
+        )
 
 
 @pytest.mark.parametrize(("path", "asked"), [("Large", b"100000"), ("Push", b"100 10000")])
 def test_a_deadline_cuts_no_message_in_two(path: str, asked: bytes) -> None:
     """Go clients would report a truncated message as an internal error, "unexpected EOF"."""
-    limits = Limits(stream_high_water=100_000, stream_low_water=50_000)
+    limits = ServerLimits(stream_high_water=100_000, stream_low_water=50_000)
     with serving(limits) as running, RawClient(running.port) as client:
         stream_id = client.open(f"/test.Test/{path}", ("grpc-timeout", "100m"))
         client.data(stream_id, prefixed(asked), end=path == "Large")
         client.until(lambda frame: frame.stream_id == stream_id and frame.kind == frames.DATA)
         (calls,) = [each.calls for each in running.server.connections]
-        wait_for(lambda: calls.next_deadline == NEVER, DEADLINE, "the call's end")
-        client.send(frames.window_update(0, 1 << 30), frames.window_update(stream_id, 1 << 30))
+        wait_for(lambda: calls.next_deadline == NO_DEADLINE, DEADLINE, "the call's end")
+        client.send(
+            frames.encode_window_update(0, 1 << 30), frames.encode_window_update(stream_id, 1 << 30)
+        )
         answer = client.answer(stream_id)
         if path == "Large":
             assert (answer.messages, answer.headers["grpc-status"]) == ([bytes(100_000)], "0")
@@ -178,7 +187,7 @@ async def test_thousands_of_streams_of_a_lost_connection_are_closed_in_slices() 
         await settle()
     assert len(memory.service.streams) == 1000
     memory.connection.connection_lost(None)
-    while not memory.calls.streams.idle:
+    while not memory.calls.streams.is_idle:
         left.append(sum(not stream.closed for stream in memory.service.streams))
         await asyncio.sleep(0)
     assert memory.service.events.qsize() == 2000, "each was opened and closed"

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.wire.http2.windows import Budget, ReceiveWindow, SendQueue
+from rusd.wire.http2.windows import LargeMessageBudget, ReceiveWindow, SendQueue
 
 
 @given(st.lists(st.integers(0, 400), max_size=50))
@@ -11,8 +11,8 @@ def test_a_receive_window_gives_back_the_consumed_bytes_and_no_more(sizes: list[
     window = ReceiveWindow(1000)
     granted = 1000
     for size in sizes:
-        assert window.take(size)
-        granted += window.consumed(size) - size
+        assert window.charge(size)
+        granted += window.consume(size) - size
         assert 500 <= granted <= 1000
         assert window.available == granted
 
@@ -38,21 +38,21 @@ def test_a_whole_piece_is_not_copied() -> None:
 
 
 def test_a_budget_serves_in_order_and_never_overspends() -> None:
-    budget: Budget[str] = Budget(100)
-    assert budget.ask("a", 60)
-    assert not budget.ask("b", 60)
-    assert not budget.ask("c", 10), "c came after b"
-    assert budget.ask("a", 60), "a has it already"
+    budget: LargeMessageBudget[str] = LargeMessageBudget(100)
+    assert budget.reserve("a", 60)
+    assert not budget.reserve("b", 60)
+    assert not budget.reserve("c", 10), "c came after b"
+    assert budget.reserve("a", 60), "a has it already"
     assert budget.release("unknown") == []
     assert budget.release("a") == ["b", "c"]
-    assert not budget.ask("d", 40)
+    assert not budget.reserve("d", 40)
     assert budget.release("c") == ["d"]
     assert budget.release("b") == []
 
 
 def test_a_waiting_owner_that_gives_up_lets_the_next_one_in() -> None:
-    budget: Budget[str] = Budget(100)
-    budget.ask("a", 60)
-    budget.ask("b", 90)
-    budget.ask("c", 40)
+    budget: LargeMessageBudget[str] = LargeMessageBudget(100)
+    budget.reserve("a", 60)
+    budget.reserve("b", 90)
+    budget.reserve("c", 40)
     assert budget.release("b") == ["c"]
