@@ -17,36 +17,36 @@ from cluster.tls.authority import LOCAL_HOSTS, CertificateAuthority, Credential
 class Certificates:
     """A directory with a test CA and the server, peer and client certificates it issued."""
 
-    folder: Path
-    client: str = "client"
+    directory: Path
+    default_client: str = "client"
     """Name of the default client certificate. "client" identifies no user."""
 
     @classmethod
-    def made(
-        cls, folder: Path, hosts: Sequence[str] = (), client: str = "client"
+    def generate(
+        cls, directory: Path, hosts: Sequence[str] = (), client: str = "client"
     ) -> "Certificates":
         """Generates all certificates. `hosts` are additional member addresses."""
-        write_certificates(folder, tuple(hosts))
-        return cls(folder, client)
+        write_certificates(directory, tuple(hosts))
+        return cls(directory, client)
 
-    def copied(self, folder: Path) -> "Certificates":
+    def copy_to(self, directory: Path) -> "Certificates":
         """Copies the files to `directory`, as if to another machine."""
-        shutil.copytree(self.folder, folder)
-        return replace(self, folder=folder)
+        shutil.copytree(self.directory, directory)
+        return replace(self, directory=directory)
 
     def renew(self, hosts: Sequence[str], days: float) -> None:
         """Replaces the server and peer certificates with ones valid for `days`."""
-        authority = CertificateAuthority(Credential.read(self.folder, "ca"))
+        authority = CertificateAuthority(Credential.read(self.directory, "ca"))
         for name in ("server", "peer"):
             authority.issue(f"rusd {name}", (*LOCAL_HOSTS, *hosts), days=days).write(
-                self.folder, name
+                self.directory, name
             )
 
     def __getitem__(self, name: str) -> str:
         """Returns the path of the file called `name`."""
-        return str(self.folder / name)
+        return str(self.directory / name)
 
-    def pair(self, name: str, prefix: str = "") -> tuple[str, ...]:
+    def key_pair_flags(self, name: str, prefix: str = "") -> tuple[str, ...]:
         """Returns `--<prefix>cert-file` and `--<prefix>key-file` for a certificate."""
         return (
             *(f"--{prefix}cert-file", self[f"{name}.crt"]),
@@ -54,29 +54,29 @@ class Certificates:
         )
 
     @property
-    def flags(self) -> tuple[str, ...]:
+    def mutual_tls_flags(self) -> tuple[str, ...]:
         """Member flags that require certificates from both clients and peers."""
-        return (*member_flags(self.folder), "--peer-crl-file", self["crl.der"])
+        return (*member_flags(self.directory), "--peer-crl-file", self["crl.der"])
 
     @property
-    def etcdctl(self) -> dict[str, str]:
+    def etcdctl_env(self) -> dict[str, str]:
         """Environment variables that make etcdctl use the client certificate."""
         return {
             "ETCDCTL_CACERT": self["ca.crt"],
-            "ETCDCTL_CERT": self[f"{self.client}.crt"],
-            "ETCDCTL_KEY": self[f"{self.client}.key"],
+            "ETCDCTL_CERT": self[f"{self.default_client}.crt"],
+            "ETCDCTL_KEY": self[f"{self.default_client}.key"],
         }
 
-    def credentials(self, name: str | None = None) -> grpc.ChannelCredentials:
+    def grpc_credentials(self, name: str | None = None) -> grpc.ChannelCredentials:
         """Returns gRPC channel credentials with the client certificate `name`."""
-        name = name or self.client
+        name = name or self.default_client
         return grpc.ssl_channel_credentials(
             *(Path(self[file]).read_bytes() for file in ("ca.crt", f"{name}.key", f"{name}.crt"))
         )
 
-    def context(self, name: str | None = None) -> ssl.SSLContext:
+    def ssl_context(self, name: str | None = None) -> ssl.SSLContext:
         """Returns an SSL context for HTTPS with the client certificate `name`."""
-        name = name or self.client
+        name = name or self.default_client
         context = ssl.create_default_context(cafile=self["ca.crt"])
         context.load_cert_chain(self[f"{name}.crt"], self[f"{name}.key"])
         return context

@@ -6,12 +6,12 @@ import click
 from click.testing import CliRunner, Result
 
 
-def run_line(
+def invoke_cli(
     command: click.Command,
-    words: Sequence[str],
+    args: Sequence[str],
     *,
     input: str | None = None,  # noqa: A002  # as click names it
     env: Mapping[str, str | None] | None = None,
 ) -> Result:
     """Runs a command line, and returns its output and exit code."""
-    return CliRunner().invoke(command, words, input=input, env=env)
+    return CliRunner().invoke(command, args, input=input, env=env)

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.members import Member, running, rusd_command
+from tests.members import Member, running_member, rusd_command
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -67,10 +67,10 @@ def _empty_working_directory(_isolated_session: Path) -> Iterator[None]:
 def etcd_programs() -> Path:
     """The directory of etcd, etcdctl and etcdutl. If unavailable: fails in CI, else skips."""
     script = Path(__file__).with_name("fetch-etcd")
-    found = subprocess.run([script], capture_output=True, text=True, check=False)
-    if found.returncode == 0:
-        return Path(found.stdout.strip())
-    reason = f"{script.name}: {found.stderr.strip()}"
+    result = subprocess.run([script], capture_output=True, text=True, check=False)
+    if result.returncode == 0:
+        return Path(result.stdout.strip())
+    reason = f"{script.name}: {result.stderr.strip()}"
     if os.environ.get("CI") == "true":
         pytest.fail(reason, pytrace=False)
     pytest.skip(reason)
@@ -112,7 +112,9 @@ def start_member(tmp_path: Path) -> Iterator[StartMember]:
         def start(command: Sequence[str], *flags: str) -> Member:
             nonlocal count
             count += 1
-            return members.enter_context(running(command, tmp_path / f"member{count}", flags))
+            return members.enter_context(
+                running_member(command, tmp_path / f"member{count}", flags)
+            )
 
         yield start
 
@@ -122,7 +124,7 @@ def reference(
     etcd_command: Sequence[str], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Member]:
     """An etcd member shared by all tests of a module."""
-    with running(etcd_command, tmp_path_factory.mktemp("etcd")) as member:
+    with running_member(etcd_command, tmp_path_factory.mktemp("etcd")) as member:
         yield member
 
 
@@ -131,7 +133,7 @@ def subject(
     subject_command: Sequence[str], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Member]:
     """The member under test (see --subject), shared by all tests of a module."""
-    with running(subject_command, tmp_path_factory.mktemp("subject")) as member:
+    with running_member(subject_command, tmp_path_factory.mktemp("subject")) as member:
         yield member
 
 

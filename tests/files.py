@@ -6,27 +6,27 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
-_SECONDS: Final = 30
+_COPY_TIMEOUT_S: Final = 30
 """Time allowed for an undisturbed copy. RocksDB's threads run at low priority."""
 
 
-def copy_at_one_moment(folder: Path, target: Path) -> None:
+def copy_consistently(directory: Path, target: Path) -> None:
     """Copies a directory that background threads may still be modifying.
 
     Retries until no file appears, disappears or changes size during the copy. Raises OSError on
     timeout.
     """
 
-    def files() -> dict[Path, int]:
-        return {path: path.stat().st_size for path in folder.rglob("*") if path.is_file()}
+    def file_sizes() -> dict[Path, int]:
+        return {path: path.stat().st_size for path in directory.rglob("*") if path.is_file()}
 
-    deadline = time.monotonic() + _SECONDS
+    deadline = time.monotonic() + _COPY_TIMEOUT_S
     while time.monotonic() < deadline:
         with suppress(OSError, shutil.Error):
-            before = files()
-            shutil.copytree(folder, target)
-            if files() == before:
+            before = file_sizes()
+            shutil.copytree(directory, target)
+            if file_sizes() == before:
                 return
         shutil.rmtree(target, ignore_errors=True)
         time.sleep(0.01)
-    raise OSError(f"cannot copy {folder}: its files kept changing for {_SECONDS} s")
+    raise OSError(f"cannot copy {directory}: its files kept changing for {_COPY_TIMEOUT_S} s")

@@ -26,28 +26,36 @@ from rusd.testing import NotReadyError
 from rusd.testing.member_process import START_TIMEOUT_S, MemberProcess, initial_cluster
 from rusd.testing.processes import ExternalProcess, ForkedProcess
 from tests.certificates import Certificates
-from tests.methods import UNARY
+from tests.methods import UNARY_METHODS
 
-ISOLATED: Final = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
+UNSHARE_COMMAND: Final = (
+    "unshare",
+    "--net",
+    "--mount",
+    "--pid",
+    "--fork",
+    "--kill-child",
+    "--mount-proc",
+)
 """Command prefix that creates network, mount and PID namespaces. Requires root."""
-_POLL_SECONDS = 0.02
-_direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+_POLL_INTERVAL_S = 0.02
+_no_proxy_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def wait_for(done: Callable[[], bool], seconds: float, what: str) -> None:
+def wait_for(condition: Callable[[], bool], seconds: float, description: str) -> None:
     """Polls `condition` until it is true. Raises TimeoutError after `seconds`."""
     deadline = time.monotonic() + seconds
-    while not done():
+    while not condition():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"timed out after {seconds} s waiting for: {what}")
-        time.sleep(_POLL_SECONDS)
+            raise TimeoutError(f"timed out after {seconds} s waiting for: {description}")
+        time.sleep(_POLL_INTERVAL_S)
 
 
-_given: deque[int] = deque(maxlen=800)
+_recent_ports: deque[int] = deque(maxlen=800)
 
 
 @cache
-def _own_range() -> tuple[range, socket.socket]:
+def _reserve_port_range() -> tuple[range, socket.socket]:
     """Reserves 1,000 ports against concurrent test runs by binding the first one."""
     for first in random.SystemRandom().sample(range(16000, 32000, 1000), 16):
         holder = socket.socket()
@@ -67,8 +75,8 @@ def free_ports(count: int) -> list[int]:
     """
     ports: list[int] = []
     while len(ports) < count:
-        port = random.SystemRandom().choice(_own_range()[0])
-        if port in _given:
+        port = random.SystemRandom().choice(_reserve_port_range()[0])
+        if port in _recent_ports:
             continue
         with socket.socket() as candidate:
             try:
@@ -76,7 +84,7 @@ def free_ports(count: int) -> list[int]:
             except OSError:
                 continue
         ports.append(port)
-        _given.append(port)
+        _recent_ports.append(port)
     return ports
 
 
@@ -94,7 +102,7 @@ class Member(MemberProcess):
     """
 
     command: Sequence[str]
-    folder: Path
+    directory: Path
     flags: Sequence[str] = ()
     environment: Mapping[str, str] = field(default_factory=dict)
     name: str = "default"
@@ -106,8 +114,8 @@ class Member(MemberProcess):
     def __post_init__(self) -> None:
         """Allocates the ports, which the member keeps across restarts."""
         self.port, self.peer_port = free_ports(2)
-        self.folder.mkdir(parents=True, exist_ok=True)
-        self.data_dir, self.log_file = self.folder / "data", self.folder / "log"
+        self.directory.mkdir(parents=True, exist_ok=True)
+        self.data_dir, self.log_file = self.directory / "data", self.directory / "log"
         self._scheme = "https" if self.certificates else "http"
 
     def arguments(self) -> list[str]:
@@ -120,7 +128,7 @@ class Member(MemberProcess):
             *self._identity_flags(),
             *("--initial-cluster-state", self.initial_cluster_state),
             *(("--initial-cluster-bootstrap=quorum",) if is_alone else ()),
-            *(self.certificates.flags if self.certificates else ()),
+            *(self.certificates.mutual_tls_flags if self.certificates else ()),
             *self.flags,
         ]
 
@@ -132,7 +140,7 @@ class Member(MemberProcess):
         """
         super().wait_ready(seconds)
         try:
-            wait_for(lambda: not healthy or self._healthy(), seconds, "/health")
+            wait_for(lambda: not healthy or self._is_healthy(), seconds, "/health")
         except TimeoutError as error:
             self.close()
             raise NotReadyError(f"{self.name}: {error}; log:\n{self.log[-4000:]}") from None
@@ -155,40 +163,42 @@ class Member(MemberProcess):
         ]
         if self.certificates is None:
             return grpc.insecure_channel(self.endpoint, options)
-        return grpc.secure_channel(self.endpoint, self.certificates.credentials(), options)
+        return grpc.secure_channel(self.endpoint, self.certificates.grpc_credentials(), options)
 
     def _start_process(self) -> ForkedProcess | ExternalProcess:
         # Tests fork members from a process that has preloaded rusd, which takes a quarter of the
         # CPU time. Benchmarks execute the real program.
         is_plain = self.command == rusd_command() and not self.environment
         if is_plain and "PYTEST_VERSION" in os.environ:
-            return ForkedProcess(self.arguments()[1:], self.folder)
-        return ExternalProcess(self.arguments(), self.log_file, self.environment, cwd=self.folder)
+            return ForkedProcess(self.arguments()[1:], self.directory)
+        return ExternalProcess(
+            self.arguments(), self.log_file, self.environment, cwd=self.directory
+        )
 
     def get(self, path: str) -> bytes:
         """Returns the body of a successful HTTP GET at the client URL. Raises OSError."""
-        opener = _direct
+        opener = _no_proxy_opener
         if self.certificates is not None:
-            handler = urllib.request.HTTPSHandler(context=self.certificates.context())
+            handler = urllib.request.HTTPSHandler(context=self.certificates.ssl_context())
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), handler)
         with opener.open(f"{self.client_url}{path}", timeout=5) as response:
             return bytes(response.read())
 
-    def _healthy(self) -> bool:
+    def _is_healthy(self) -> bool:
         with suppress(OSError):
             return b'"true"' in self.get("/health")
         return False
 
 
 @contextmanager
-def running(
+def running_member(
     command: Sequence[str],
-    folder: Path,
+    directory: Path,
     flags: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
 ) -> Iterator[Member]:
     """Starts a member, yields it once it is ready, and closes it on exit."""
-    member = Member(command, folder, flags, environment or {})
+    member = Member(command, directory, flags, environment or {})
     try:
         yield member.start()
     finally:
@@ -201,7 +211,7 @@ class Cluster:
     def __init__(
         self,
         command: Sequence[str],
-        folder: Path,
+        directory: Path,
         size: int = 3,
         flags: Sequence[str] = (),
         certificates: Certificates | None = None,
@@ -210,17 +220,21 @@ class Cluster:
         self.certificates = certificates
         self.members = [
             Member(
-                command, folder / f"m{number}", flags, name=f"m{number}", certificates=certificates
+                command,
+                directory / f"m{number}",
+                flags,
+                name=f"m{number}",
+                certificates=certificates,
             )
             for number in range(1, size + 1)
         ]
-        self.name_members()
+        self.set_initial_cluster()
 
-    def name_members(self) -> None:
+    def set_initial_cluster(self) -> None:
         """Sets every member's --initial-cluster to the current list of members."""
-        everyone = initial_cluster(self.members)
+        peers = initial_cluster(self.members)
         for member in self.members:
-            member.initial_cluster = everyone
+            member.initial_cluster = peers
 
     @property
     def running(self) -> list[Member]:
@@ -243,19 +257,19 @@ class Cluster:
 
     def leader(self, seconds: float = START_TIMEOUT_S) -> Member:
         """Waits until a running member reports itself as the leader, and returns it."""
-        found: list[tuple[int, Member]] = []
+        leaders: list[tuple[int, Member]] = []
 
-        def leads() -> bool:
+        def has_leader() -> bool:
             for member in self.running:
                 with suppress(grpc.RpcError), member.channel() as channel:
-                    ask = UNARY[rpc.StatusRequest].on(channel)
-                    status: rpc.StatusResponse = ask(rpc.StatusRequest(), timeout=1)
+                    get_status = UNARY_METHODS[rpc.StatusRequest].bind(channel)
+                    status: rpc.StatusResponse = get_status(rpc.StatusRequest(), timeout=1)
                     if status.leader == status.header.member_id:
-                        found.append((status.raftTerm, member))
-            return bool(found)
+                        leaders.append((status.raftTerm, member))
+            return bool(leaders)
 
-        wait_for(leads, seconds, "a leader")
-        return max(found, key=lambda each: each[0])[1]
+        wait_for(has_leader, seconds, "a leader")
+        return max(leaders, key=lambda entry: entry[0])[1]
 
     def close(self) -> None:
         """Terminates all member processes."""
@@ -266,13 +280,13 @@ class Cluster:
 @contextmanager
 def running_cluster(
     command: Sequence[str],
-    folder: Path,
+    directory: Path,
     size: int = 3,
     flags: Sequence[str] = (),
     certificates: Certificates | None = None,
 ) -> Iterator[Cluster]:
     """Starts a cluster, yields it once it is ready, and closes it on exit."""
-    cluster = Cluster(command, folder, size, flags, certificates)
+    cluster = Cluster(command, directory, size, flags, certificates)
     try:
         yield cluster.start()
     finally:

@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     import grpc
 
 
-class Method(NamedTuple):
+class GrpcMethod(NamedTuple):
     """A gRPC method: its path, message types and streaming modes."""
 
     path: str
@@ -29,15 +29,17 @@ class Method(NamedTuple):
         return self.path.rpartition("/")[2]
 
     @property
-    def fields(self) -> Descriptor:
+    def request_descriptor(self) -> Descriptor:
         """The protobuf descriptor of the request message."""
         return cast(Descriptor, self.request.DESCRIPTOR)
 
-    def on(self, channel: grpc.Channel) -> Any:
+    def bind(self, channel: grpc.Channel) -> Any:
         """Returns a callable for this method on `channel`, like that of a generated stub."""
         names = {False: "unary", True: "stream"}
-        begin = getattr(channel, f"{names[self.streams_requests]}_{names[self.streams_responses]}")
-        return begin(
+        make_callable = getattr(
+            channel, f"{names[self.streams_requests]}_{names[self.streams_responses]}"
+        )
+        return make_callable(
             self.path,
             request_serializer=lambda message: message.SerializeToString(),
             response_deserializer=self.response.FromString,
@@ -50,7 +52,7 @@ METHODS: Final = {
     for service in file.DESCRIPTOR.services_by_name.values()
     for each in service.methods
     for method in (
-        Method(
+        GrpcMethod(
             f"/{service.full_name}/{each.name}",
             GetMessageClass(each.input_type),
             GetMessageClass(each.output_type),
@@ -61,11 +63,11 @@ METHODS: Final = {
 }
 """All gRPC methods, by path."""
 
-UNARY: Final = {
+UNARY_METHODS: Final = {
     method.request: method
     for method in METHODS.values()
     if not method.streams_requests and not method.streams_responses
 }
 """The unary gRPC methods, by request class."""
-WATCH: Final = METHODS["/etcdserverpb.Watch/Watch"]
-KEEP_ALIVE: Final = METHODS["/etcdserverpb.Lease/LeaseKeepAlive"]
+WATCH_METHOD: Final = METHODS["/etcdserverpb.Watch/Watch"]
+KEEP_ALIVE_METHOD: Final = METHODS["/etcdserverpb.Lease/LeaseKeepAlive"]

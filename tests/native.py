@@ -21,75 +21,75 @@ from pathlib import Path
 from typing import Final
 from zipfile import ZIP_DEFLATED, ZipFile
 
-_CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rusd-tests")
-_KEPT: Final = 20
+_CACHE_DIR: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rusd-tests")
+_MAX_CACHED_BUILDS: Final = 20
 """Number of most recently used builds that the cache keeps."""
-_TOOLS: Final = ("hatch_build.py", "requirements.lock")
-_VARIABLES: Final = ("CC", "CFLAGS", "MYPYC_OPT_LEVEL")
+_BUILD_FILES: Final = ("hatch_build.py", "requirements.lock")
+_BUILD_ENV_VARS: Final = ("CC", "CFLAGS", "MYPYC_OPT_LEVEL")
 
 
 def main() -> None:
     """Recreates the directory named on the command line. Run it from the repository root."""
-    folder = Path(sys.argv[1])
-    libraries = _libraries(*map(Path, sys.argv[2:]))
-    shutil.rmtree(folder, ignore_errors=True)
-    shutil.copytree("rusd", folder / "rusd", ignore=shutil.ignore_patterns("__pycache__"))
+    directory = Path(sys.argv[1])
+    libraries = _extension_archive(*map(Path, sys.argv[2:]))
+    shutil.rmtree(directory, ignore_errors=True)
+    shutil.copytree("rusd", directory / "rusd", ignore=shutil.ignore_patterns("__pycache__"))
     with ZipFile(libraries) as archive:
-        archive.extractall(folder)
+        archive.extractall(directory)
 
 
-def _libraries(installed: Path | None = None) -> Path:
+def _extension_archive(installed: Path | None = None) -> Path:
     """Returns the cached zip of extension modules for these sources, building it if needed."""
-    kept = _CACHE / "compiled"
-    kept.mkdir(parents=True, exist_ok=True)
-    archive = kept / f"{_hash()}.zip"
+    cache_dir = _CACHE_DIR / "compiled"
+    cache_dir.mkdir(parents=True, exist_ok=True)
+    archive = cache_dir / f"{_build_hash()}.zip"
     if archive.exists():
         archive.touch()
         return archive
-    with tempfile.TemporaryDirectory(dir=kept) as scratch:
+    with tempfile.TemporaryDirectory(dir=cache_dir) as scratch:
         if installed is None:
             installed = Path(scratch, "unpacked")
             build = (sys.executable, "-m", "build", "--wheel", "--no-isolation", "-o", scratch)
             subprocess.run(build, env={**os.environ, "RUSD_COMPILE": "1"}, check=True)
             (wheel,) = Path(scratch).glob("*.whl")
             shutil.unpack_archive(wheel, installed, "zip")
-        made = Path(scratch, archive.name)
-        with ZipFile(made, "w", ZIP_DEFLATED) as target:
+        new_archive = Path(scratch, archive.name)
+        with ZipFile(new_archive, "w", ZIP_DEFLATED) as target:
             for library in (*installed.glob("rusd*.so"), *installed.glob("rusd/**/*.so")):
                 target.write(library, library.relative_to(installed))
-        made.replace(archive)
-    newest = sorted(kept.glob("*.zip"), key=lambda each: each.stat().st_mtime, reverse=True)
-    for old in newest[_KEPT:]:
+        new_archive.replace(archive)
+    newest = sorted(cache_dir.glob("*.zip"), key=lambda path: path.stat().st_mtime, reverse=True)
+    for old in newest[_MAX_CACHED_BUILDS:]:
         old.unlink(missing_ok=True)
     return archive
 
 
-def _hash() -> str:
+def _build_hash() -> str:
     compiler = os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc"
     version = subprocess.run([*compiler.split(), "--version"], capture_output=True, check=True)
     settings = tomllib.loads(Path("pyproject.toml").read_text())["tool"]
     hook = settings["hatch"]["build"]["targets"]["wheel"]["hooks"]["custom"]
-    told = [sys.version, platform.machine(), version.stdout, hook, settings["mypy"]]
-    told += [os.environ.get(name) for name in _VARIABLES]
-    whole = hashlib.sha256(repr(told).encode())
-    for file in [*map(Path, _TOOLS), *sorted(_sources(hook["modules"]))]:
-        whole.update(f"\0{file}\0".encode() + file.read_bytes())
-    return whole.hexdigest()[:32]
+    inputs = [sys.version, platform.machine(), version.stdout, hook, settings["mypy"]]
+    inputs += [os.environ.get(name) for name in _BUILD_ENV_VARS]
+    digest = hashlib.sha256(repr(inputs).encode())
+    for file in [*map(Path, _BUILD_FILES), *sorted(_compiler_inputs(hook["modules"]))]:
+        digest.update(f"\0{file}\0".encode() + file.read_bytes())
+    return digest.hexdigest()[:32]
 
 
-def _sources(patterns: Iterable[str]) -> set[Path]:
+def _compiler_inputs(patterns: Iterable[str]) -> set[Path]:
     """Returns the files that mypyc reads: the compiled modules and their imports from rusd."""
-    left = [file for pattern in patterns for file in Path().glob(pattern)]
-    read: set[Path] = set()
-    while left:
-        file = left.pop()
-        if file not in read:
-            read.add(file)
-            left += _files(_imported(ast.parse(file.read_text())))
-    return read
+    pending = [file for pattern in patterns for file in Path().glob(pattern)]
+    visited: set[Path] = set()
+    while pending:
+        file = pending.pop()
+        if file not in visited:
+            visited.add(file)
+            pending += _module_files(_imported_names(ast.parse(file.read_text())))
+    return visited
 
 
-def _imported(module: ast.Module) -> Iterator[str]:
+def _imported_names(module: ast.Module) -> Iterator[str]:
     """Yields the dotted name of everything that a module imports."""
     for node in ast.walk(module):
         if isinstance(node, ast.Import):
@@ -99,14 +99,18 @@ def _imported(module: ast.Module) -> Iterator[str]:
             yield from (f"{node.module}.{alias.name}" for alias in node.names)
 
 
-def _files(names: Iterable[str]) -> Iterator[Path]:
+def _module_files(names: Iterable[str]) -> Iterator[Path]:
     """Yields the source files of the rusd modules among `names`, and of their packages."""
     for name in names:
         path = Path(*name.split("."))
-        for each in (path, *path.parents):
-            if each.parts[:1] == ("rusd",):
-                found = (each.with_suffix(".py"), each.with_suffix(".pyi"), each / "__init__.py")
-                yield from filter(Path.is_file, found)
+        for module in (path, *path.parents):
+            if module.parts[:1] == ("rusd",):
+                candidates = (
+                    module.with_suffix(".py"),
+                    module.with_suffix(".pyi"),
+                    module / "__init__.py",
+                )
+                yield from filter(Path.is_file, candidates)
 
 
 if __name__ == "__main__":

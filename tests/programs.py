@@ -4,14 +4,18 @@ import subprocess
 from pathlib import Path
 from typing import Any
 
-SECONDS = 110.0
+COMMAND_TIMEOUT_S = 110.0
 
 
-def run(*command: str | Path, code: int = 0, **options: Any) -> subprocess.CompletedProcess[str]:
+def run_command(
+    *command: str | Path, code: int = 0, **options: Any
+) -> subprocess.CompletedProcess[str]:
     """Runs a command, and asserts that it exits with `code`. `options` go to subprocess.run."""
-    words = [str(part) for part in command]
-    done = subprocess.run(
-        words, capture_output=True, text=True, timeout=SECONDS, check=False, **options
+    args = [str(part) for part in command]
+    result = subprocess.run(
+        args, capture_output=True, text=True, timeout=COMMAND_TIMEOUT_S, check=False, **options
     )
-    assert done.returncode == code, f"{words}: {done.returncode}\n{done.stdout}\n{done.stderr}"
-    return done
+    assert result.returncode == code, (
+        f"{args}: {result.returncode}\n{result.stdout}\n{result.stderr}"
+    )
+    return result

@@ -175,8 +175,8 @@ class _InProcessCall(InProcessPeer):
     def is_awaiting(self, _stream_id: int) -> bool:
         return self._on_response is not None
 
-    def defer(self, _stream_id: int, again: Callable[[], None]) -> None:
-        again()
+    def defer(self, _stream_id: int, retry: Callable[[], None]) -> None:
+        retry()
 
     def reply(self, _stream_id: int, message: bytes) -> None:
         self._finish(message, Code.OK)

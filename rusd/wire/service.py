@@ -42,7 +42,7 @@ class UnaryClient(Responder, ClientIdentity, Protocol):
     def is_awaiting(self, tag: int, /) -> bool:
         """Returns whether the client is still waiting for the response to the call `tag`."""
 
-    def defer(self, tag: int, again: Callable[[], None], /) -> None:
+    def defer(self, tag: int, retry: Callable[[], None], /) -> None:
         """Calls `resume` once the client has read enough of its earlier responses."""
 
 
@@ -71,8 +71,8 @@ class ObservedClient:
     def is_awaiting(self, tag: int) -> bool:
         return self._client.is_awaiting(tag)
 
-    def defer(self, tag: int, again: Callable[[], None]) -> None:
-        self._client.defer(tag, again)
+    def defer(self, tag: int, retry: Callable[[], None]) -> None:
+        self._client.defer(tag, retry)
 
     def reply(self, tag: int, message: bytes) -> None:
         self._observe(message)

@@ -21,24 +21,24 @@ from functools import partial
 from pathlib import Path
 
 from tests.bench import large, millions, three_members, workloads
-from tests.bench.goals import BY_NAME, LARGE_STORE, MILLIONS, ROWS
-from tests.bench.load import Generators
-from tests.bench.machine import Others, Work, description, filesystem
-from tests.bench.report import notes, shown, table, write_documentation
-from tests.bench.results import SECTIONS, Figures, Run, load_runs, save_runs
-from tests.bench.testbed import SHORT, Group, Site, Sizes, Workload, members_of
+from tests.bench.goals import LARGE_STORE, MILLIONS, ROWS, ROWS_BY_NAME
+from tests.bench.load import LoadGenerators
+from tests.bench.machine import InterferenceMeter, RequestCpuMeter, description, filesystem
+from tests.bench.report import format_value, notes, table, write_documentation
+from tests.bench.results import SECTIONS, BenchmarkResults, SectionRun, load_runs, save_runs
+from tests.bench.testbed import SHORT, BenchmarkTestbed, Sizes, Workload, WorkloadGroup, new_members
 from tests.members import rusd_command
 
 GROUPS = (*workloads.GROUPS, *three_members.GROUPS, *millions.GROUPS, *large.GROUPS)
 
 _ROOT = Path(__file__).parents[2]
-_RUNS = _ROOT / "docs" / "benchmarks.json"
-_FLAGS = ("--quota-backend-bytes", str(8 << 30))
-_BUSY = 0.9
+_RESULTS_FILE = _ROOT / "docs" / "benchmarks.json"
+_MEMBER_FLAGS = ("--quota-backend-bytes", str(8 << 30))
+_GENERATOR_SATURATION = 0.9
 """The fraction of a core above which a load generator may be the bottleneck."""
 
 
-def _arguments(given: Sequence[str] | None) -> argparse.Namespace:
+def _parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.bench", description=__doc__)
     parser.add_argument("--short", action="store_true", help="small sizes, one round: a smoke test")
     parser.add_argument(
@@ -62,30 +62,30 @@ def _arguments(given: Sequence[str] | None) -> argparse.Namespace:
         default="rusd",
         help="the server to measure in rusd's column",
     )
-    one = parser.add_mutually_exclusive_group()
-    one.add_argument("--rusd-only", action="store_true")
-    one.add_argument("--etcd-only", action="store_true")
-    arguments = parser.parse_args(given)
+    exclusive = parser.add_mutually_exclusive_group()
+    exclusive.add_argument("--rusd-only", action="store_true")
+    exclusive.add_argument("--etcd-only", action="store_true")
+    arguments = parser.parse_args(argv)
     wanted = arguments.only.split(",") if arguments.only else ["*"]
     is_chosen = arguments.only or arguments.short
-    left_out = () if is_chosen else {row.name for row in (*MILLIONS, *LARGE_STORE)}
-    if unknown := [each for each in wanted if not fnmatch.filter(BY_NAME, each)]:
+    excluded = () if is_chosen else {row.name for row in (*MILLIONS, *LARGE_STORE)}
+    if unknown := [each for each in wanted if not fnmatch.filter(ROWS_BY_NAME, each)]:
         parser.error(f"no such row: {', '.join(unknown)}")
     arguments.names = [
         name
-        for name in BY_NAME
-        if name not in left_out and any(fnmatch.fnmatch(name, each) for each in wanted)
+        for name in ROWS_BY_NAME
+        if name not in excluded and any(fnmatch.fnmatch(name, each) for each in wanted)
     ]
     return arguments
 
 
 def _etcd_command() -> tuple[str, ...]:
     script = _ROOT / "tests" / "fetch-etcd"
-    folder = subprocess.check_output([script, "3.7"], text=True).strip()
-    return (str(Path(folder) / "etcd"),)
+    directory = subprocess.check_output([script, "3.7"], text=True).strip()
+    return (str(Path(directory) / "etcd"),)
 
 
-def _subjects(arguments: argparse.Namespace) -> dict[str, tuple[str, ...]]:
+def _server_commands(arguments: argparse.Namespace) -> dict[str, tuple[str, ...]]:
     subjects: dict[str, tuple[str, ...]] = {}
     if not arguments.rusd_only:
         subjects["etcd"] = _etcd_command()
@@ -95,139 +95,155 @@ def _subjects(arguments: argparse.Namespace) -> dict[str, tuple[str, ...]]:
 
 
 @contextmanager
-def fresh_site(
-    group: Group, command: Sequence[str], generators: Generators, sizes: Sizes
-) -> Iterator[Site]:
+def fresh_testbed(
+    group: WorkloadGroup, command: Sequence[str], generators: LoadGenerators, sizes: Sizes
+) -> Iterator[BenchmarkTestbed]:
     """Starts new members and loads the group's data. Both are removed on exit."""
     with ExitStack() as stack:
-        scratch = stack.enter_context(tempfile.TemporaryDirectory(dir=generators.folder))
-        flags = (*_FLAGS, *group.flags)  # the last occurrence of a flag wins
-        site = Site(members_of(command, Path(scratch), flags, group.members), generators, sizes)
-        stack.callback(site.close)
+        scratch = stack.enter_context(tempfile.TemporaryDirectory(dir=generators.directory))
+        flags = (*_MEMBER_FLAGS, *group.flags)  # the last occurrence of a flag wins
+        testbed = BenchmarkTestbed(
+            new_members(command, Path(scratch), flags, group.members), generators, sizes
+        )
+        stack.callback(testbed.close)
         if group.tls:
-            site.serve_tls()
-        site.start()
-        begin, others = time.monotonic(), Others(site.pids)
-        group.prepare(site)
-        site.prepare_seconds = time.monotonic() - begin
-        site.prepare_others = others.share(site.pids)
-        yield site
+            testbed.serve_tls()
+        testbed.start()
+        started_at, background = time.monotonic(), InterferenceMeter(testbed.pids)
+        group.prepare(testbed)
+        testbed.prepare_seconds = time.monotonic() - started_at
+        testbed.prepare_interference = background.share(testbed.pids)
+        yield testbed
 
 
 def measure_group(
-    group: Group,
+    group: WorkloadGroup,
     subject: str,
-    fresh: Callable[[], AbstractContextManager[Site]],
+    new_testbed: Callable[[], AbstractContextManager[BenchmarkTestbed]],
     names: Sequence[str],
-    figures: Figures,
+    results: BenchmarkResults,
 ) -> None:
     """Runs one round of a group. A failed workload is recorded, and the others continue.
 
     They continue on the same members, or on new ones if a member has exited.
     """
-    left = [work for work in group.workloads if not set(work.rows).isdisjoint(names)]
-    while left:
-        begun = len(left)
+    remaining = [
+        workload for workload in group.workloads if not set(workload.rows).isdisjoint(names)
+    ]
+    while remaining:
+        initial_count = len(remaining)
         try:
-            with fresh() as site:
-                figures.disturb(f"the data load for {group.name} of {subject}", site.prepare_others)
-                while left and (len(left) == begun or len(site.running) >= group.members):
-                    _measure_workload(left.pop(0), subject, site, figures)
+            with new_testbed() as testbed:
+                results.record_interference(
+                    f"the data load for {group.name} of {subject}", testbed.prepare_interference
+                )
+                while remaining and (
+                    len(remaining) == initial_count or len(testbed.running) >= group.members
+                ):
+                    _measure_workload(remaining.pop(0), subject, testbed, results)
         except Exception as error:  # even a bug in the benchmark must not lose other rows
-            rows = [name for work in left for name in work.rows]
-            _fail(figures, ", ".join(rows) or f"the teardown of {group.name}", subject, error)
+            rows = [name for workload in remaining for name in workload.rows]
+            _record_failure(
+                results, ", ".join(rows) or f"the teardown of {group.name}", subject, error
+            )
             return
 
 
-def _measure_workload(work: Workload, subject: str, site: Site, figures: Figures) -> None:
-    label = ", ".join(work.rows)
-    site.generators.busiest = 0.0
-    others = Others(site.pids)
+def _measure_workload(
+    workload: Workload, subject: str, testbed: BenchmarkTestbed, results: BenchmarkResults
+) -> None:
+    label = ", ".join(workload.rows)
+    testbed.generators.peak_cpu_fraction = 0.0
+    background = InterferenceMeter(testbed.pids)
     try:
-        member = site.member if len(site.members) == 1 else site.leader()
-        spent = Work(member.port, member.pid)
-        measured = work.measure(site)
-        if member.pid == spent.pid and (times := spent.of_a_call()):
-            figures.add_work(work.rows[0], subject, times)
+        member = testbed.member if len(testbed.members) == 1 else testbed.leader()
+        cpu_meter = RequestCpuMeter(member.port, member.pid)
+        measured = workload.measure(testbed)
+        if member.pid == cpu_meter.pid and (times := cpu_meter.cpu_per_request()):
+            results.add_cpu_time(workload.rows[0], subject, times)
         for name, value in measured.items():
-            figures.add(name, subject, value)
-            print(f"{name} {subject} {shown(value, BY_NAME[name].unit)}", file=sys.stderr)
+            results.add(name, subject, value)
+            print(
+                f"{name} {subject} {format_value(value, ROWS_BY_NAME[name].unit)}", file=sys.stderr
+            )
     except Exception as error:  # as above
-        _fail(figures, label, subject, error)
-    if site.generators.busiest > _BUSY:
-        figures.generator_bound.add(f"{label} of {subject}")
-    figures.disturb(f"{label} of {subject}", others.share(site.pids))
+        _record_failure(results, label, subject, error)
+    if testbed.generators.peak_cpu_fraction > _GENERATOR_SATURATION:
+        results.generator_bound.add(f"{label} of {subject}")
+    results.record_interference(f"{label} of {subject}", background.share(testbed.pids))
 
 
-def _fail(figures: Figures, label: str, subject: str, error: BaseException) -> None:
+def _record_failure(
+    results: BenchmarkResults, label: str, subject: str, error: BaseException
+) -> None:
     # The tail of a server's log says why it exited.
     reason = " ".join(str(error).split())[-300:] or type(error).__name__
     text = f"{label} of {subject}: {reason}"
     print(text, file=sys.stderr)
-    figures.failures.append(text)
+    results.failures.append(text)
 
 
 def measure(
-    figures: Figures,
+    results: BenchmarkResults,
     subjects: Mapping[str, Sequence[str]],
     names: Sequence[str],
     sizes: Sizes,
-    folder: Path,
+    directory: Path,
 ) -> None:
     """Runs all rounds of the groups that have a selected row, alternating the servers."""
-    generators = Generators(folder)
+    generators = LoadGenerators(directory)
     for group in GROUPS:
         for _ in range(group.rounds(sizes)):
             for subject, command in subjects.items():
-                fresh = partial(fresh_site, group, command, generators, sizes)
-                measure_group(group, subject, fresh, names, figures)
+                new_testbed = partial(fresh_testbed, group, command, generators, sizes)
+                measure_group(group, subject, new_testbed, names, results)
 
 
-def main(given: Sequence[str] | None = None) -> int:
+def main(argv: Sequence[str] | None = None) -> int:
     """Runs the benchmark. Returns 1 if a row could not be measured, otherwise 0."""
-    arguments = _arguments(given)
+    arguments = _parse_arguments(argv)
     if arguments.list:
         for row in ROWS:
-            print(f"{row.name:20} {row.goal or ''!s:10} {row.work}")
+            print(f"{row.name:20} {row.goal or ''!s:10} {row.title}")
         return 0
-    folder = arguments.folder or Path(tempfile.gettempdir())
-    sections = _sections(arguments)
-    whole = _whole(arguments, sections)
-    if whole and filesystem(folder) == "tmpfs":
-        raise SystemExit(f"{folder} is in memory, where fsync costs nothing: use --folder")
-    if whole and shutil.which("h2load") is None:
+    directory = arguments.folder or Path(tempfile.gettempdir())
+    sections = _selected_sections(arguments)
+    publishable = _publishable_sections(arguments, sections)
+    if publishable and filesystem(directory) == "tmpfs":
+        raise SystemExit(f"{directory} is in memory, where fsync costs nothing: use --folder")
+    if publishable and shutil.which("h2load") is None:
         raise SystemExit("h2load is missing: install nghttp2-client")
-    begin = time.monotonic()
-    subjects = _subjects(arguments)
-    machine = description(folder, subjects.get("etcd"))
-    sizes = _sizes(arguments)
-    runs: dict[str, Run] = {}
-    ended = False
+    started_at = time.monotonic()
+    subjects = _server_commands(arguments)
+    machine = description(directory, subjects.get("etcd"))
+    sizes = _selected_sizes(arguments)
+    runs: dict[str, SectionRun] = {}
+    interrupted = False
     for section, names in sections.items():
-        if ended:
+        if interrupted:
             break
-        figures = Figures()
+        results = BenchmarkResults()
         day = datetime.datetime.now(datetime.UTC).date().isoformat()
         conditions = large.description(sizes) if section == "large" else []
         if section == "members":
             conditions.append(("rounds", f"{sizes.rounds}; fewer for the rows that take longest"))
         try:
-            with tempfile.TemporaryDirectory(dir=folder) as scratch:
-                measure(figures, subjects, names, sizes, Path(scratch))
+            with tempfile.TemporaryDirectory(dir=directory) as scratch:
+                measure(results, subjects, names, sizes, Path(scratch))
         except KeyboardInterrupt:
-            ended = True
-            figures.failures.append("the remaining rows: the run was interrupted")
+            interrupted = True
+            results.failures.append("the remaining rows: the run was interrupted")
             if section != "large":  # that section is so slow that partial results are kept
-                whole -= {section}
-        runs[section] = Run(day, [*machine, *conditions], figures)
-        print(table(figures, [BY_NAME[name] for name in names]))
-        for note in notes(figures):
+                publishable -= {section}
+        runs[section] = SectionRun(day, [*machine, *conditions], results)
+        print(table(results, [ROWS_BY_NAME[name] for name in names]))
+        for note in notes(results):
             print(note)
-        if section in whole:
-            kept = load_runs(_RUNS) | {section: runs[section]}
-            save_runs(_RUNS, kept)
-            write_documentation(_RUNS.parent)
-    print(f"{time.monotonic() - begin:.0f} s", file=sys.stderr)
+        if section in publishable:
+            all_runs = load_runs(_RESULTS_FILE) | {section: runs[section]}
+            save_runs(_RESULTS_FILE, all_runs)
+            write_documentation(_RESULTS_FILE.parent)
+    print(f"{time.monotonic() - started_at:.0f} s", file=sys.stderr)
     if arguments.short:
         print("Short run: the sizes are smaller than the row titles state.")
     if arguments.json:
@@ -235,7 +251,7 @@ def main(given: Sequence[str] | None = None) -> int:
     return 1 if any(run.figures.failures for run in runs.values()) else 0
 
 
-def _sections(arguments: argparse.Namespace) -> dict[str, list[str]]:
+def _selected_sections(arguments: argparse.Namespace) -> dict[str, list[str]]:
     """Returns the names of the selected rows, by section of the page."""
     wanted = {
         section: [row.name for row in rows if row.name in arguments.names]
@@ -244,7 +260,9 @@ def _sections(arguments: argparse.Namespace) -> dict[str, list[str]]:
     return {section: names for section, names in wanted.items() if names}
 
 
-def _whole(arguments: argparse.Namespace, sections: Mapping[str, Sequence[str]]) -> set[str]:
+def _publishable_sections(
+    arguments: argparse.Namespace, sections: Mapping[str, Sequence[str]]
+) -> set[str]:
     """Returns the sections that are measured completely and under the published conditions."""
     if arguments.short or arguments.seconds or arguments.subject == "etcd":
         return set()
@@ -253,7 +271,7 @@ def _whole(arguments: argparse.Namespace, sections: Mapping[str, Sequence[str]])
     return {section for section, names in sections.items() if len(names) == len(SECTIONS[section])}
 
 
-def _sizes(arguments: argparse.Namespace) -> Sizes:
+def _selected_sizes(arguments: argparse.Namespace) -> Sizes:
     sizes = SHORT if arguments.short else Sizes()
     if arguments.seconds:
         sizes = replace(sizes, seconds=arguments.seconds)

@@ -24,48 +24,52 @@ from statistics import geometric_mean, harmonic_mean, median, quantiles
 from typing import Final
 
 from tests.bench import requests
-from tests.bench.load import Generators, LoadError, durations
+from tests.bench.load import LoadError, LoadGenerators, read_durations_ms
 from tests.bench.machine import threads
-from tests.bench.testbed import STREAMS, Site, Sizes, members_of
+from tests.bench.testbed import STREAMS, BenchmarkTestbed, Sizes, new_members
 from tests.members import rusd_command, wait_for
 
-_PACE: Final = 15_000
-_HOUR: Final = 3600
-_FIRST_SECONDS: Final = 4.0
+_FIXED_RATE_PER_S: Final = 15_000
+_HOUR_S: Final = 3600
+_SETTLE_S: Final = 4.0
 """Wait for the work that follows a base snapshot: a hash of all keys (as once an hour), and a
 retention scan.
 """
-_TURNS: Final = 12
+_SATURATED_SLICES: Final = 12
 """Time slices per member and load. They are short because a shared machine's speed changes within
 seconds.
 """
-_CALLS: Final = 20_000
+_REQUESTS_PER_SLICE: Final = 20_000
 """Requests per time slice."""
-_PACED_TURNS: Final = 5
+_FIXED_RATE_SLICES: Final = 5
 """Fixed-rate time slices per member. Each takes a second, in which the archive writes an object."""
-_RATE: Final = 100
+_CHANGES_PER_S: Final = 100
 """Changes per second during the hour that is restored."""
-_DRAWS: Final = 1000
+_BOOTSTRAP_SAMPLES: Final = 1000
 
 
-def _processor_seconds(site: Site) -> float:
+def _cpu_seconds(testbed: BenchmarkTestbed) -> float:
     """Returns the member's CPU time, excluding RocksDB's threads, which run at arbitrary times."""
-    (pid,) = site.pids
+    (pid,) = testbed.pids
     return sum(spent for _, name, spent in threads(pid) if not name.startswith("rocksdb"))
 
 
 @contextmanager
-def _site(generators: Generators, folder: Path, flags: Sequence[str]) -> Iterator[Site]:
-    site = Site(members_of(rusd_command(), folder, flags, 1), generators, Sizes())
+def _running_testbed(
+    generators: LoadGenerators, directory: Path, flags: Sequence[str]
+) -> Iterator[BenchmarkTestbed]:
+    testbed = BenchmarkTestbed(
+        new_members(rusd_command(), directory, flags, 1), generators, Sizes()
+    )
     try:
-        site.start()
-        yield site
+        testbed.start()
+        yield testbed
     finally:
-        site.close()
+        testbed.close()
 
 
-def _turns(
-    sites: Sequence[Site], name: str, turns: int
+def _alternate_members(
+    testbeds: Sequence[BenchmarkTestbed], name: str, slices: int
 ) -> Iterator[tuple[int, bytes | Sequence[bytes]]]:
     """Yields the index of the member to load next, and its requests.
 
@@ -73,76 +77,88 @@ def _turns(
     belongs to.
     """
     try:
-        for _ in range(turns):
-            bodies = _bodies(name)
-            for at in random.sample((0, 1), 2):
-                os.kill(sites[1 - at].member.pid, signal.SIGSTOP)
-                os.kill(sites[at].member.pid, signal.SIGCONT)
-                yield at, bodies
+        for _ in range(slices):
+            bodies = _request_bodies(name)
+            for index in random.sample((0, 1), 2):
+                os.kill(testbeds[1 - index].member.pid, signal.SIGSTOP)
+                os.kill(testbeds[index].member.pid, signal.SIGCONT)
+                yield index, bodies
     finally:
-        for site in sites:
-            os.kill(site.member.pid, signal.SIGCONT)
+        for testbed in testbeds:
+            os.kill(testbed.member.pid, signal.SIGCONT)
 
 
-def _load(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[str, list[float]]:
+def _measure_saturated(
+    testbeds: Sequence[BenchmarkTestbed], name: str, path: str, *options: str
+) -> dict[str, list[float]]:
     """Returns each member's throughput, p99 latency and CPU time under saturating load."""
-    before = list(map(_processor_seconds, sites))
-    file = sites[0].generators.folder / "records"
+    before = list(map(_cpu_seconds, testbeds))
+    file = testbeds[0].generators.directory / "records"
     rates: list[list[float]] = [[], []]
-    delays: list[list[float]] = [[], []]
-    for at, bodies in _turns(sites, name, _TURNS):
-        calls = sites[at].port, path, bodies, 64, STREAMS
-        counted = sites[at].generators.closed(*calls, *options, "--records", file, count=_CALLS)
-        rates[at].append(counted.rate)
-        delays[at] += durations(file)
-    took = map(sub, map(_processor_seconds, sites), before)
+    latencies: list[list[float]] = [[], []]
+    for index, bodies in _alternate_members(testbeds, name, _SATURATED_SLICES):
+        calls = testbeds[index].port, path, bodies, 64, STREAMS
+        summary = testbeds[index].generators.closed_loop(
+            *calls, *options, "--records", file, count=_REQUESTS_PER_SLICE
+        )
+        rates[index].append(summary.rate)
+        latencies[index] += read_durations_ms(file)
+    took = map(sub, map(_cpu_seconds, testbeds), before)
     return {
         f"{name}s per second": list(map(harmonic_mean, rates)),
-        f"{name} p99 latency, ms": list(map(_p99, delays)),
-        f"CPU time per {name}, µs": [1e6 * each / _TURNS / _CALLS for each in took],
+        f"{name} p99 latency, ms": list(map(_p99, latencies)),
+        f"CPU time per {name}, µs": [
+            1e6 * each / _SATURATED_SLICES / _REQUESTS_PER_SLICE for each in took
+        ],
     }
 
 
-def _delay(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[str, list[float]]:
+def _measure_fixed_rate(
+    testbeds: Sequence[BenchmarkTestbed], name: str, path: str, *options: str
+) -> dict[str, list[float]]:
     """Returns each member's median p99 latency over its time slices, at a non-saturating rate.
 
     The p99 over all slices would be dominated by the one in which the disk stalled.
     """
-    file = sites[0].generators.folder / "records"
+    file = testbeds[0].generators.directory / "records"
     took: list[list[float]] = [[], []]
-    for at, bodies in _turns(sites, name, _PACED_TURNS):
+    for index, bodies in _alternate_members(testbeds, name, _FIXED_RATE_SLICES):
         # The first update of each key creates it, and is not measured.
-        count = _PACE + (0 if isinstance(bodies, bytes) else len(bodies))
+        count = _FIXED_RATE_PER_S + (0 if isinstance(bodies, bytes) else len(bodies))
         paced = (*options, "--records", str(file), "--count", str(count))
         try:
-            sites[at].generators.paced(sites[at].port, path, bodies, 8, _PACE, *paced)
+            testbeds[index].generators.open_loop(
+                testbeds[index].port, path, bodies, 8, _FIXED_RATE_PER_S, *paced
+            )
         except LoadError as error:
             if "more calls at a time than messages" not in str(error):
                 raise
             # Every key has a request in flight: this is the member's worst time slice.
-            print(f"the member {('without', 'with')[at]} an archive stalled for a time slice")
-            took[at].append(inf)
+            print(f"the member {('without', 'with')[index]} an archive stalled for a time slice")
+            took[index].append(inf)
         else:
-            took[at].append(_p99(durations(file)[100:]))  # the first ones wait for connections
-    return {f"p99 at {_PACE} {name}s/s, ms": list(map(median, took))}
+            took[index].append(
+                _p99(read_durations_ms(file)[100:])
+            )  # the first ones wait for connections
+    return {f"p99 at {_FIXED_RATE_PER_S} {name}s/s, ms": list(map(median, took))}
 
 
-def _p99(delays: list[float]) -> float:
-    return quantiles(delays, n=100)[98]
+def _p99(latencies: list[float]) -> float:
+    return quantiles(latencies, n=100)[98]
 
 
-def _bodies(name: str) -> bytes | Sequence[bytes]:
+def _request_bodies(name: str) -> bytes | Sequence[bytes]:
     """Returns the requests of a load. Kubernetes updates use new keys on each call."""
     if name == "put":
         return requests.put("put")
     prefix = f"update{random.getrandbits(32):08x}"
-    return [requests.guarded_put(prefix, number, 0) for number in range(160 * STREAMS)]
+    return [requests.compare_and_put(prefix, number, 0) for number in range(160 * STREAMS)]
 
 
 _LOADS: Final = (("put", "/etcdserverpb.KV/Put"), ("Txn", "/etcdserverpb.KV/Txn", "--guarded"))
 
 
-def _compared(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
+def _means_and_ratio(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
     """Returns the geometric means without and with an archive, and their ratio.
 
     A median would be arbitrary, because RocksDB compacts in some time slices and not in others.
@@ -151,73 +167,77 @@ def _compared(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float
     return without, archived, archived / without
 
 
-def _interval(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:
+def _confidence_interval(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:
     """Returns the 90 % bootstrap confidence interval of the ratio."""
-    ratios = [_compared(random.choices(pairs, k=len(pairs)))[2] for _ in range(_DRAWS)]
+    ratios = [
+        _means_and_ratio(random.choices(pairs, k=len(pairs)))[2] for _ in range(_BOOTSTRAP_SAMPLES)
+    ]
     found = quantiles(ratios, n=20)
     return found[0], found[-1]
 
 
-def costs(folder: Path, stores: Path, rounds: int) -> None:
+def measure_overhead(directory: Path, stores: Path, rounds: int) -> None:
     """Prints the mean results with and without an archive, and their ratios.
 
     Each round starts two new members, because one of two identically configured members is often 10
     % faster for its whole lifetime. The members' data is in `directory`, and the archives are in
     `stores`.
     """
-    generators = Generators(stores)
+    generators = LoadGenerators(stores)
     found: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
     for number in range(rounds):
-        data = folder / str(number)
+        data = directory / str(number)
         archive = f"--archive-url=file://{stores}/{number}"
         with (
-            _site(generators, data / "without", ()) as without,
-            _site(generators, data / "archive", [archive]) as archived,
+            _running_testbed(generators, data / "without", ()) as without,
+            _running_testbed(generators, data / "archive", [archive]) as archived,
         ):
             wait_for(partial(_has_base, archived), 30, "a base")
-            time.sleep(_FIRST_SECONDS)
-            for measure, load in product((_delay, _load), _LOADS):
+            time.sleep(_SETTLE_S)
+            for measure, load in product((_measure_fixed_rate, _measure_saturated), _LOADS):
                 for name, (one, other) in measure((without, archived), *load).items():
                     found[name].append((one, other))
         shutil.rmtree(data)
     print(f"{'':36} {'without':>9} {'archive':>9} {'ratio':>6}  90 % interval")
     for name, pairs in found.items():
-        least, most = _interval(pairs)
-        without_it, with_it, ratio = _compared(pairs)
-        print(f"{name:36} {without_it:9.2f} {with_it:9.2f} {ratio:6.2f}  {least:.2f} to {most:.2f}")
+        low, high = _confidence_interval(pairs)
+        without_it, with_it, ratio = _means_and_ratio(pairs)
+        print(f"{name:36} {without_it:9.2f} {with_it:9.2f} {ratio:6.2f}  {low:.2f} to {high:.2f}")
 
 
-def _has_base(site: Site) -> bool:
-    return "has a new base" in site.member.log
+def _has_base(testbed: BenchmarkTestbed) -> bool:
+    return "has a new base" in testbed.member.log
 
 
-def restorations(folder: Path, keys: int, changes: int) -> None:
+def measure_restore(directory: Path, keys: int, changes: int) -> None:
     """Prints the time to restore `keys` keys followed by `changes` updates."""
-    generators, url = Generators(folder), f"file://{folder / 'store'}"
-    with _site(generators, folder / "filled", ["--quota-backend-bytes=8589934592"]) as site:
-        site.fill("range", keys)
-        site.member.stop()
-        site.member.flags = (*site.member.flags, f"--archive-url={url}")
-        site.member.start(60)
-        wait_for(partial(_has_base, site), 300, "a base")
+    generators, url = LoadGenerators(directory), f"file://{directory / 'store'}"
+    with _running_testbed(
+        generators, directory / "filled", ["--quota-backend-bytes=8589934592"]
+    ) as testbed:
+        testbed.fill("range", keys)
+        testbed.member.stop()
+        testbed.member.flags = (*testbed.member.flags, f"--archive-url={url}")
+        testbed.member.start(60)
+        wait_for(partial(_has_base, testbed), 300, "a base")
         bodies = [requests.put("range", number * 7919 % keys) for number in range(10_000)]
-        generators.closed(site.port, _LOADS[0][1], bodies, 8, STREAMS, count=changes)
+        generators.closed_loop(testbed.port, _LOADS[0][1], bodies, 8, STREAMS, count=changes)
         time.sleep(3)
-        program = (*rusd_command(), "snapshot", "save", "--endpoints", site.member.endpoint)
-        subprocess.run((*program, str(folder / "backup")), check=True, capture_output=True)
+        program = (*rusd_command(), "snapshot", "save", "--endpoints", testbed.member.endpoint)
+        subprocess.run((*program, str(directory / "backup")), check=True, capture_output=True)
     etcdutl = shutil.which("etcdutl")
     assert etcdutl, "etcdutl is missing: PATH=$(tests/fetch-etcd 3.7):$PATH"
     commands = {
         "rusd archive restore": (*rusd_command(), "archive", "restore", url),
-        "etcdutl snapshot restore": (etcdutl, "snapshot", "restore", str(folder / "backup")),
+        "etcdutl snapshot restore": (etcdutl, "snapshot", "restore", str(directory / "backup")),
     }
     for name, command in commands.items():
         took = []
         for number in range(3):
-            data = folder / f"restored{number}"
-            began = time.monotonic()
+            data = directory / f"restored{number}"
+            started_at = time.monotonic()
             subprocess.run((*command, f"--data-dir={data}"), check=True, capture_output=True)
-            took.append(time.monotonic() - began)
+            took.append(time.monotonic() - started_at)
             shutil.rmtree(data)
         print(f"{name:26} {median(took):6.1f} s")
 
@@ -229,18 +249,18 @@ def main() -> None:
         "--keys", type=int, default=1_000_000, help="keys to restore; 0 skips the restore"
     )
     parser.add_argument("--folder", help="directory for the members' data (default: temp)")
-    given = parser.parse_args()
+    arguments = parser.parse_args()
     # An archive is on another machine: it must not share the members' disk.
     memory = "/dev/shm" if os.path.isdir("/dev/shm") else None
-    if given.rounds:
+    if arguments.rounds:
         with (
-            tempfile.TemporaryDirectory(dir=given.folder) as name,
+            tempfile.TemporaryDirectory(dir=arguments.folder) as name,
             tempfile.TemporaryDirectory(dir=memory) as stores,
         ):
-            costs(Path(name), Path(stores), given.rounds)
-    if given.keys:
-        with tempfile.TemporaryDirectory(dir=given.folder) as name:
-            restorations(Path(name), given.keys, _HOUR * _RATE)
+            measure_overhead(Path(name), Path(stores), arguments.rounds)
+    if arguments.keys:
+        with tempfile.TemporaryDirectory(dir=arguments.folder) as name:
+            measure_restore(Path(name), arguments.keys, _HOUR_S * _CHANGES_PER_S)
 
 
 if __name__ == "__main__":

@@ -10,99 +10,104 @@ import grpc
 from rusd.pb import rpc_pb2 as rpc
 from rusd.testing.member_process import initial_cluster
 from tests.bench.load import LoadError
-from tests.bench.testbed import Site, call, not_ready, status_of
+from tests.bench.testbed import BenchmarkTestbed, call, not_ready_error, status_of
 from tests.members import Member, wait_for
-from tests.methods import UNARY
+from tests.methods import UNARY_METHODS
 
-_CATCH_UP_SECONDS = 600.0
-_CHANGE_SECONDS = 60.0
-_NOT_YET = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION)
+_CATCH_UP_TIMEOUT_S = 600.0
+_RECONFIG_TIMEOUT_S = 60.0
+_RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION)
 
 
-def catch_up(site: Site, everything: rpc.RangeRequest, count: int, learner: bool = False) -> float:
+def catch_up(
+    testbed: BenchmarkTestbed, count_request: rpc.RangeRequest, count: int, learner: bool = False
+) -> float:
     """Adds a member. Returns the seconds from its start until it has applied what the leader had
     applied at that time.
 
     `count_request` is a range over all keys, whose number must stay at `count`.
     """
-    leader = site.leader()
-    fresh = _added(site, learner)
+    leader = testbed.leader()
+    new_member = _add_member(testbed, learner)
     try:
-        then = status_of(leader)
-        begin = time.monotonic()
-        fresh.launch()
-        _wait_for_all(site, fresh, everything, then)
-        took = time.monotonic() - begin
-        found = call(fresh, everything).count
+        leader_status = status_of(leader)
+        started_at = time.monotonic()
+        new_member.launch()
+        _wait_caught_up(testbed, new_member, count_request, leader_status)
+        elapsed = time.monotonic() - started_at
+        found = call(new_member, count_request).count
         if found != count:
             raise LoadError(f"the new member has {found:,} of {count:,} keys")
-        return took
+        return elapsed
     except BaseException:
-        leave(site, fresh)
+        remove_member(testbed, new_member)
         raise
 
 
-def _wait_for_all(
-    site: Site, fresh: Member, everything: rpc.RangeRequest, then: rpc.StatusResponse
+def _wait_caught_up(
+    testbed: BenchmarkTestbed,
+    new_member: Member,
+    count_request: rpc.RangeRequest,
+    leader_status: rpc.StatusResponse,
 ) -> None:
-    with fresh.channel() as channel:
-        count = UNARY[rpc.RangeRequest].on(channel)
+    with new_member.channel() as channel:
+        count = UNARY_METHODS[rpc.RangeRequest].bind(channel)
 
-        def has_all() -> bool:
-            if fresh not in site.running:
-                raise not_ready(fresh, "the new member exited")
+        def is_caught_up() -> bool:
+            if new_member not in testbed.running:
+                raise not_ready_error(new_member, "the new member exited")
             with suppress(grpc.RpcError):
-                if count(everything, timeout=5).header.revision >= then.header.revision:
-                    return status_of(fresh).raftAppliedIndex >= then.raftAppliedIndex
+                if count(count_request, timeout=5).header.revision >= leader_status.header.revision:
+                    return status_of(new_member).raftAppliedIndex >= leader_status.raftAppliedIndex
             return False
 
-        wait_for(has_all, _CATCH_UP_SECONDS, "the new member catches up")
+        wait_for(is_caught_up, _CATCH_UP_TIMEOUT_S, "the new member catches up")
 
 
-def _added(site: Site, learner: bool) -> Member:
+def _add_member(testbed: BenchmarkTestbed, learner: bool) -> Member:
     """Registers a new member with the cluster and returns it, not yet started."""
-    first = site.member
-    name = f"infra{len(site.members) + 1}"
-    fresh = Member(first.command, first.folder.with_name(name), first.flags, name=name)
-    fresh.initial_cluster_state = "existing"
-    fresh.initial_cluster = initial_cluster([*site.members, fresh])
-    addition = rpc.MemberAddRequest(peerURLs=[fresh.peer_url], isLearner=learner)
-    _changed(lambda: call(site.leader(), addition))
-    site.members.append(fresh)
-    return fresh
+    first = testbed.member
+    name = f"infra{len(testbed.members) + 1}"
+    new_member = Member(first.command, first.directory.with_name(name), first.flags, name=name)
+    new_member.initial_cluster_state = "existing"
+    new_member.initial_cluster = initial_cluster([*testbed.members, new_member])
+    addition = rpc.MemberAddRequest(peerURLs=[new_member.peer_url], isLearner=learner)
+    _retry_reconfig(lambda: call(testbed.leader(), addition))
+    testbed.members.append(new_member)
+    return new_member
 
 
-def promote(site: Site, member: Member) -> None:
+def promote(testbed: BenchmarkTestbed, member: Member) -> None:
     """Promotes a learner, retrying until the leader considers it in sync."""
-    request = rpc.MemberPromoteRequest(ID=_identity(site, member))
-    _changed(lambda: call(site.leader(), request))
+    request = rpc.MemberPromoteRequest(ID=_member_id(testbed, member))
+    _retry_reconfig(lambda: call(testbed.leader(), request))
 
 
-def leave(site: Site, member: Member) -> None:
+def remove_member(testbed: BenchmarkTestbed, member: Member) -> None:
     """Removes a member from the cluster, stops it, and deletes its data."""
-    request = rpc.MemberRemoveRequest(ID=_identity(site, member))
+    request = rpc.MemberRemoveRequest(ID=_member_id(testbed, member))
     # The removal is rejected until the members have been connected for some seconds.
-    _changed(lambda: call(site.leader(), request))
-    site.members.remove(member)
+    _retry_reconfig(lambda: call(testbed.leader(), request))
+    testbed.members.remove(member)
     member.close()
-    shutil.rmtree(member.folder)
+    shutil.rmtree(member.directory)
 
 
-def _identity(site: Site, member: Member) -> int:
-    listed = call(site.leader(), rpc.MemberListRequest())
+def _member_id(testbed: BenchmarkTestbed, member: Member) -> int:
+    listed = call(testbed.leader(), rpc.MemberListRequest())
     return next(int(each.ID) for each in listed.members if member.peer_url in each.peerURLs)
 
 
-def _changed(change: Callable[[], object]) -> None:
+def _retry_reconfig(change: Callable[[], object]) -> None:
     """Makes a membership change, retrying while the cluster is not ready for it."""
 
-    def changes() -> bool:
+    def succeeds() -> bool:
         try:
             change()
         except grpc.RpcError as error:
-            if error.code() not in _NOT_YET:
+            if error.code() not in _RETRYABLE_CODES:
                 raise
             return False
         return True
 
-    wait_for(changes, _CHANGE_SECONDS, "the membership change")
+    wait_for(succeeds, _RECONFIG_TIMEOUT_S, "the membership change")

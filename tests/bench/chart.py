@@ -4,8 +4,8 @@ from collections.abc import Callable
 from html import escape
 from typing import Final
 
-from tests.bench.goals import BY_NAME
-from tests.bench.results import Run
+from tests.bench.goals import ROWS_BY_NAME
+from tests.bench.results import SectionRun
 
 _GROUPS: Final = {
     "Throughput, one member (longer is better)": {
@@ -34,7 +34,7 @@ _BAR_LEFT_PX: Final = 280
 _MAX_BAR_PX: Final = 340
 
 
-def render_chart(run: Run, format_value: Callable[[float, str], str]) -> str:
+def render_chart(run: SectionRun, format_value: Callable[[float, str], str]) -> str:
     """Returns an SVG document with one pair of bars per row, scaled to the pair's larger value.
 
     `format_value` formats a result and its unit. Rows that lack a result are omitted.
@@ -51,8 +51,8 @@ def render_chart(run: Run, format_value: Callable[[float, str], str]) -> str:
         elements.append(_text(16, y + 24, heading, 'font-weight="bold"'))
         y += 36
         for name, label in labels.items():
-            row = BY_NAME[name]
-            etcd, rusd = run.figures.figure(row, "etcd"), run.figures.figure(row, "rusd")
+            row = ROWS_BY_NAME[name]
+            etcd, rusd = run.figures.combined(row, "etcd"), run.figures.combined(row, "rusd")
             if not etcd or not rusd:
                 continue
             elements.append(_text(16, y + 19, label))

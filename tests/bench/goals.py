@@ -9,10 +9,10 @@ Better = Literal["more", "less"]
 
 
 @dataclass(frozen=True, slots=True)
-class Ratio:
+class RatioGoal:
     """A relative goal: rusd is at least `minimum` times as good as etcd (better, if `strict`)."""
 
-    least: float
+    minimum: float
     strict: bool = False
 
     def __str__(self) -> str:
@@ -20,218 +20,239 @@ class Ratio:
 
 
 @dataclass(frozen=True, slots=True)
-class Bound:
+class AbsoluteGoal:
     """An absolute goal in the row's unit: rusd's result is below `bound`, or at least `bound` if
     `is_minimum`.
     """
 
     bound: float
     unit: str
-    reached: bool = False
+    is_minimum: bool = False
 
     def __str__(self) -> str:
         return f"{'≥' if self.reached else '<'} {self.bound:g} {self.unit}"
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class BenchmarkRow:
     """One row of the benchmark table. `combine` reduces the results of all rounds to one."""
 
     name: str
-    work: str
+    title: str
     unit: str
-    goal: Ratio | Bound | None
+    goal: RatioGoal | AbsoluteGoal | None
     better: Better = "more"
     combine: Callable[[Sequence[float]], float] = statistics.median
 
     def ratio(self, etcd: float, rusd: float) -> float:
         """Returns rusd's advantage over etcd: above 1, rusd is faster or smaller."""
-        over, under = (rusd, etcd) if self.better == "more" else (etcd, rusd)
-        return over / under if under else float("inf")
+        numerator, denominator = (rusd, etcd) if self.better == "more" else (etcd, rusd)
+        return numerator / denominator if denominator else float("inf")
 
-    def met(self, etcd: float | None, rusd: float) -> bool | None:
+    def meets_goal(self, etcd: float | None, rusd: float) -> bool | None:
         """Returns whether the goal is met, or None if there is no goal or no etcd result to
         compare.
         """
         match self.goal:
-            case Bound(bound, _, reached):
+            case AbsoluteGoal(bound, _, reached):
                 return (rusd >= bound) is reached
-            case Ratio(least, strict) if etcd is not None:
+            case RatioGoal(least, strict) if etcd is not None:
                 ratio = self.ratio(etcd, rusd)
                 return ratio > least if strict else ratio >= least
         return None
 
 
-def _rate(name: str, work: str, goal: Ratio | None = None) -> Row:
+def _throughput_row(name: str, title: str, goal: RatioGoal | None = None) -> BenchmarkRow:
     """Returns a throughput row, in operations per second."""
-    return Row(name, work, "/s", goal)
+    return BenchmarkRow(name, title, "/s", goal)
 
 
-def _cost(
+def _cost_row(
     name: str,
-    work: str,
+    title: str,
     unit: str,
-    goal: Ratio | Bound | None = None,
+    goal: RatioGoal | AbsoluteGoal | None = None,
     combine: Callable[[Sequence[float]], float] = statistics.median,
-) -> Row:
+) -> BenchmarkRow:
     """Returns a row for which lower is better, such as latency or memory."""
-    return Row(name, work, unit, goal, "less", combine)
+    return BenchmarkRow(name, title, unit, goal, "less", combine)
 
 
-ONE_MEMBER: tuple[Row, ...] = (
-    _rate("put-serial", "Put, one request at a time", Ratio(1.4)),
-    _rate("put-1", "Put, 1 connection", Ratio(1.8)),
-    _rate("put-8", "Put, 8 connections", Ratio(2.5)),
-    _rate("put-64", "Put, 64 connections", Ratio(2.5)),
-    _rate("put-same-8", "Put to a single key (h2load), 8 connections"),
-    _rate("put-same-64", "Put to a single key (h2load), 64 connections", Ratio(3.0)),
-    _rate("put-4k", "Put of 4 KB values under periodic compaction, 8 connections"),
-    _rate("put-32k", "Put of 32 KB values under periodic compaction, 8 connections"),
-    _rate("range-8", "Range of one key, linearizable, 8 connections", Ratio(1.5)),
-    _rate("range-64", "Range of one key, linearizable, 64 connections", Ratio(8.0)),
-    _rate("range-light-64", "Range of one key, linearizable, 64 connections (load.c)"),
-    _rate("serial-8", "Range of one key, serializable, 8 connections", Ratio(1.5)),
-    _rate("serial-64", "Range of one key, serializable, 64 connections", Ratio(1.5)),
-    _rate("tls-put", "Put to a single key with TLS 1.3, 64 connections"),
-    _rate("tls-range", "Range of one key with TLS 1.3, linearizable, 64 connections"),
-    _rate(
+ONE_MEMBER: tuple[BenchmarkRow, ...] = (
+    _throughput_row("put-serial", "Put, one request at a time", RatioGoal(1.4)),
+    _throughput_row("put-1", "Put, 1 connection", RatioGoal(1.8)),
+    _throughput_row("put-8", "Put, 8 connections", RatioGoal(2.5)),
+    _throughput_row("put-64", "Put, 64 connections", RatioGoal(2.5)),
+    _throughput_row("put-same-8", "Put to a single key (h2load), 8 connections"),
+    _throughput_row("put-same-64", "Put to a single key (h2load), 64 connections", RatioGoal(3.0)),
+    _throughput_row("put-4k", "Put of 4 KB values under periodic compaction, 8 connections"),
+    _throughput_row("put-32k", "Put of 32 KB values under periodic compaction, 8 connections"),
+    _throughput_row("range-8", "Range of one key, linearizable, 8 connections", RatioGoal(1.5)),
+    _throughput_row("range-64", "Range of one key, linearizable, 64 connections", RatioGoal(8.0)),
+    _throughput_row("range-light-64", "Range of one key, linearizable, 64 connections (load.c)"),
+    _throughput_row("serial-8", "Range of one key, serializable, 8 connections", RatioGoal(1.5)),
+    _throughput_row("serial-64", "Range of one key, serializable, 64 connections", RatioGoal(1.5)),
+    _throughput_row("tls-put", "Put to a single key with TLS 1.3, 64 connections"),
+    _throughput_row("tls-range", "Range of one key with TLS 1.3, linearizable, 64 connections"),
+    _throughput_row(
         "txn-update-64",
         "Kubernetes update: Txn (compare mod revision, put, else range), 64 connections",
-        Ratio(2.5),
+        RatioGoal(2.5),
     ),
-    _rate(
+    _throughput_row(
         "txn-create-64",
         "Kubernetes create: the same Txn with mod revision 0, new keys, 64 connections",
-        Ratio(2.0),
+        RatioGoal(2.0),
     ),
-    _rate(
+    _throughput_row(
         "txn-conflict-64",
         "Kubernetes conflict: the same Txn with an old mod revision, 64 connections",
     ),
-    _rate("bulk-new", "Txn of 100 puts, new keys, 8 connections", Ratio(2.0)),
-    _rate("bulk-over", "Txn of 100 puts, existing keys, 8 connections", Ratio(2.0)),
-    _rate("bulk-million", "Txn of 100 puts, 1,000,000 keys overwritten", Ratio(2.0)),
-    _rate("range-10k", "Range of 10,000 keys of 256 bytes", Ratio(2.0)),
-    _rate("keys-only", "Range of 10,000 keys with keys_only", Ratio(2.0)),
-    _rate("limit-500", "Range with limit 500 over 100,000 keys", Ratio(3.0)),
-    _rate("count-only", "Range with count_only over 100,000 keys", Ratio(10.0)),
-    _rate(
+    _throughput_row("bulk-new", "Txn of 100 puts, new keys, 8 connections", RatioGoal(2.0)),
+    _throughput_row("bulk-over", "Txn of 100 puts, existing keys, 8 connections", RatioGoal(2.0)),
+    _throughput_row("bulk-million", "Txn of 100 puts, 1,000,000 keys overwritten", RatioGoal(2.0)),
+    _throughput_row("range-10k", "Range of 10,000 keys of 256 bytes", RatioGoal(2.0)),
+    _throughput_row("keys-only", "Range of 10,000 keys with keys_only", RatioGoal(2.0)),
+    _throughput_row("limit-500", "Range with limit 500 over 100,000 keys", RatioGoal(3.0)),
+    _throughput_row("count-only", "Range with count_only over 100,000 keys", RatioGoal(10.0)),
+    _throughput_row(
         "past-pages",
         "Paginated list at a fixed revision, pages of 500, 100,000 keys, concurrent writes",
-        Ratio(3.0),
+        RatioGoal(3.0),
     ),
-    _rate("watch-1", "Watch events, 1 watcher", Ratio(1.5)),
-    _rate("watch-100", "Watch events, 100 watchers", Ratio(1.2)),
-    _rate("watch-1000", "Watch events, 1,000 watchers", Ratio(1.5)),
-    _rate("watch-keys", "Watch events, 1,000 watchers with one key each", Ratio(1.5)),
-    _cost("delay-p50", "Watch latency at 1,000 puts/s, p50", "ms", Ratio(1.0)),
-    _cost("delay-p99", "Watch latency at 1,000 puts/s, p99", "ms", Ratio(1.0)),
-    _cost("delay-100", "Watch latency, 100 watchers, 500 puts/s, p50", "ms", Ratio(1.0)),
-    _cost("delay-1000", "Watch latency, 1,000 watchers, 50 puts/s, p50", "ms", Ratio(1.0)),
-    _rate("mixed-rate", "Kubernetes mixed workload", Ratio(3.5)),
-    _cost("mixed-txn", "Mixed workload: update latency, p99", "ms", Ratio(1.2)),
-    _cost("mixed-get", "Mixed workload: get latency, p99", "ms", Ratio(2.0)),
-    _cost("mixed-list", "Mixed workload: latency of a page of 500, p99", "ms", Ratio(2.0)),
-    _cost("mixed-event", "Mixed workload: watch latency, p99", "ms", Ratio(1.2)),
-    _rate("heartbeats", "Kubernetes node heartbeats", Ratio(2.5)),
-    Row("nodes", "Most Kubernetes nodes whose heartbeats a member sustains", "nodes", None),
-    _rate("lease-grant", "LeaseGrant, 64 connections", Ratio(1.5)),
-    _rate("keep-alive", "LeaseKeepAlive on 100 streams", Ratio(1.5)),
-    _cost("start-empty", "Startup time, empty member", "s", Ratio(1.0, True)),
-    _cost("ctl-put", "CPU time of `etcdctl put` and `rusd ctl put`", "s"),
-    _cost("memory-idle", "Resident memory, idle", "MB"),
-    _cost("memory-20k", "Resident memory after 20,000 puts", "MB"),
-    _cost("memory-1m", "Resident memory after 1,000,000 puts", "MB", Ratio(1.0)),
-    _cost("anon-1m", "Anonymous memory after 1,000,000 puts", "MB"),
-    _cost("restart-1m", "Restart time with 1,000,000 keys", "s", Ratio(1.0, True)),
-    _cost(
-        "p99-quiet", "Put latency at 1,000 puts/s, 1,000,000 keys, p99", "ms", Bound(4, "ms"), max
+    _throughput_row("watch-1", "Watch events, 1 watcher", RatioGoal(1.5)),
+    _throughput_row("watch-100", "Watch events, 100 watchers", RatioGoal(1.2)),
+    _throughput_row("watch-1000", "Watch events, 1,000 watchers", RatioGoal(1.5)),
+    _throughput_row("watch-keys", "Watch events, 1,000 watchers with one key each", RatioGoal(1.5)),
+    _cost_row("delay-p50", "Watch latency at 1,000 puts/s, p50", "ms", RatioGoal(1.0)),
+    _cost_row("delay-p99", "Watch latency at 1,000 puts/s, p99", "ms", RatioGoal(1.0)),
+    _cost_row("delay-100", "Watch latency, 100 watchers, 500 puts/s, p50", "ms", RatioGoal(1.0)),
+    _cost_row("delay-1000", "Watch latency, 1,000 watchers, 50 puts/s, p50", "ms", RatioGoal(1.0)),
+    _throughput_row("mixed-rate", "Kubernetes mixed workload", RatioGoal(3.5)),
+    _cost_row("mixed-txn", "Mixed workload: update latency, p99", "ms", RatioGoal(1.2)),
+    _cost_row("mixed-get", "Mixed workload: get latency, p99", "ms", RatioGoal(2.0)),
+    _cost_row("mixed-list", "Mixed workload: latency of a page of 500, p99", "ms", RatioGoal(2.0)),
+    _cost_row("mixed-event", "Mixed workload: watch latency, p99", "ms", RatioGoal(1.2)),
+    _throughput_row("heartbeats", "Kubernetes node heartbeats", RatioGoal(2.5)),
+    BenchmarkRow(
+        "nodes", "Most Kubernetes nodes whose heartbeats a member sustains", "nodes", None
     ),
-    _cost("worst-quiet", "Maximum put latency at 1,000 puts/s", "ms", Bound(12, "ms"), max),
-    _cost(
+    _throughput_row("lease-grant", "LeaseGrant, 64 connections", RatioGoal(1.5)),
+    _throughput_row("keep-alive", "LeaseKeepAlive on 100 streams", RatioGoal(1.5)),
+    _cost_row("start-empty", "Startup time, empty member", "s", RatioGoal(1.0, True)),
+    _cost_row("ctl-put", "CPU time of `etcdctl put` and `rusd ctl put`", "s"),
+    _cost_row("memory-idle", "Resident memory, idle", "MB"),
+    _cost_row("memory-20k", "Resident memory after 20,000 puts", "MB"),
+    _cost_row("memory-1m", "Resident memory after 1,000,000 puts", "MB", RatioGoal(1.0)),
+    _cost_row("anon-1m", "Anonymous memory after 1,000,000 puts", "MB"),
+    _cost_row("restart-1m", "Restart time with 1,000,000 keys", "s", RatioGoal(1.0, True)),
+    _cost_row(
+        "p99-quiet",
+        "Put latency at 1,000 puts/s, 1,000,000 keys, p99",
+        "ms",
+        AbsoluteGoal(4, "ms"),
+        max,
+    ),
+    _cost_row(
+        "worst-quiet", "Maximum put latency at 1,000 puts/s", "ms", AbsoluteGoal(12, "ms"), max
+    ),
+    _cost_row(
         "worst-compact",
         "Maximum put latency at 1,000 puts/s while 1,000,000 revisions are compacted",
         "ms",
-        Bound(20, "ms"),
+        AbsoluteGoal(20, "ms"),
         combine=max,
     ),
-    _cost(
+    _cost_row(
         "worst-defrag",
         "Maximum put latency at 1,000 puts/s during defragmentation",
         "ms",
-        Bound(20, "ms"),
+        AbsoluteGoal(20, "ms"),
         combine=max,
     ),
 )
 
-THREE_MEMBERS: tuple[Row, ...] = (
-    _rate("three-serial", "Put to the leader, one request at a time", Ratio(1.2)),
-    _rate("three-8", "Put to the leader, 8 connections", Ratio(2.0)),
-    _rate("three-64", "Put to the leader, 64 connections", Ratio(3.0)),
-    _rate("three-follower-64", "Put to a follower, 64 connections", Ratio(2.0)),
-    _rate(
+THREE_MEMBERS: tuple[BenchmarkRow, ...] = (
+    _throughput_row("three-serial", "Put to the leader, one request at a time", RatioGoal(1.2)),
+    _throughput_row("three-8", "Put to the leader, 8 connections", RatioGoal(2.0)),
+    _throughput_row("three-64", "Put to the leader, 64 connections", RatioGoal(3.0)),
+    _throughput_row("three-follower-64", "Put to a follower, 64 connections", RatioGoal(2.0)),
+    _throughput_row(
         "three-range-64",
         "Range of one key, linearizable, to the leader, 64 connections",
-        Ratio(1.5),
+        RatioGoal(1.5),
     ),
-    _rate(
+    _throughput_row(
         "three-range-follower-64",
         "Range of one key, linearizable, to a follower, 64 connections",
-        Ratio(1.5),
+        RatioGoal(1.5),
     ),
-    _rate("three-update-64", "Kubernetes update, to the leader, 64 connections"),
-    _rate("three-heartbeats", "Kubernetes node heartbeats, to the leader", Ratio(2.0)),
-    _cost(
+    _throughput_row("three-update-64", "Kubernetes update, to the leader, 64 connections"),
+    _throughput_row(
+        "three-heartbeats", "Kubernetes node heartbeats, to the leader", RatioGoal(2.0)
+    ),
+    _cost_row(
         "failover",
         "Failover time after the leader's process is killed",
         "s",
-        Bound(1, "s"),
+        AbsoluteGoal(1, "s"),
     ),
-    _cost("catch-up", "Catch-up time of a new follower, 1 GB", "s", Ratio(1.0)),
-    Row(
+    _cost_row("catch-up", "Catch-up time of a new follower, 1 GB", "s", RatioGoal(1.0)),
+    BenchmarkRow(
         "serving",
         "Put throughput while a new follower catches up 1 GB, "
         "relative to afterwards, 8 connections",
         "%",
-        Bound(90, "%", reached=True),
+        AbsoluteGoal(90, "%", is_minimum=True),
     ),
 )
 
-LARGE_STORE: tuple[Row, ...] = (
-    Row("large-fill", "Puts of 10 KiB, 64 connections, until the store is full", "MB/s", None),
-    _cost("large-size", "Database size, as reported by Status", "GB"),
-    _cost("large-restart", "Restart time, cold page cache", "s"),
-    _cost("large-get", "Range of one cold key, p50", "ms"),
-    _cost("large-get-1000", "Range of 1,000 cold keys in the middle, p50", "ms"),
-    _cost("large-count", "Range with count_only over all keys, p50", "ms"),
-    _cost("large-compact", "Compaction after 10 % of the keys were overwritten", "s", Ratio(1.0)),
-    _cost("large-defrag", "Defragmentation after the compaction", "s"),
-    Row("large-freed", "Space reclaimed by compaction and defragmentation", "GB", None),
-    _cost("large-disk", "Data directory afterwards, including the WAL", "GB"),
-    _cost("large-backup", "Backup (Maintenance.Snapshot) to a client", "s", Ratio(1.0)),
-    Row("large-backup-rate", "Backup throughput", "MB/s", None),
-    _cost("large-backup-memory", "Peak resident memory during the backup", "MB"),
-    _cost("large-backup-anon", "Peak anonymous memory during the backup", "MB"),
-    _cost(
+LARGE_STORE: tuple[BenchmarkRow, ...] = (
+    BenchmarkRow(
+        "large-fill", "Puts of 10 KiB, 64 connections, until the store is full", "MB/s", None
+    ),
+    _cost_row("large-size", "Database size, as reported by Status", "GB"),
+    _cost_row("large-restart", "Restart time, cold page cache", "s"),
+    _cost_row("large-get", "Range of one cold key, p50", "ms"),
+    _cost_row("large-get-1000", "Range of 1,000 cold keys in the middle, p50", "ms"),
+    _cost_row("large-count", "Range with count_only over all keys, p50", "ms"),
+    _cost_row(
+        "large-compact", "Compaction after 10 % of the keys were overwritten", "s", RatioGoal(1.0)
+    ),
+    _cost_row("large-defrag", "Defragmentation after the compaction", "s"),
+    BenchmarkRow("large-freed", "Space reclaimed by compaction and defragmentation", "GB", None),
+    _cost_row("large-disk", "Data directory afterwards, including the WAL", "GB"),
+    _cost_row("large-backup", "Backup (Maintenance.Snapshot) to a client", "s", RatioGoal(1.0)),
+    BenchmarkRow("large-backup-rate", "Backup throughput", "MB/s", None),
+    _cost_row("large-backup-memory", "Peak resident memory during the backup", "MB"),
+    _cost_row("large-backup-anon", "Peak anonymous memory during the backup", "MB"),
+    _cost_row(
         "large-backup-worst",
         "Maximum put latency at 200 puts/s during the backup",
         "ms",
         combine=max,
     ),
-    _cost("large-hash", "HashKV over all keys", "s", Ratio(1.0)),
-    _cost("large-catch-up", "Catch-up time of a new learner", "s"),
+    _cost_row("large-hash", "HashKV over all keys", "s", RatioGoal(1.0)),
+    _cost_row("large-catch-up", "Catch-up time of a new learner", "s"),
 )
 
-MILLIONS: tuple[Row, ...] = (
-    _cost("millions-restart", "Restart time", "s", Bound(5, "s")),
-    _cost("millions-restore", "`snapshot restore`", "s", Bound(20, "s")),
-    _cost("millions-compact", "Maximum put latency during compaction", "ms", Bound(50, "ms")),
-    _cost("millions-backup", "Maximum put latency during backup", "ms", Bound(50, "ms")),
-    _cost("millions-defrag", "Maximum put latency during defragmentation", "ms", Bound(50, "ms")),
+MILLIONS: tuple[BenchmarkRow, ...] = (
+    _cost_row("millions-restart", "Restart time", "s", AbsoluteGoal(5, "s")),
+    _cost_row("millions-restore", "`snapshot restore`", "s", AbsoluteGoal(20, "s")),
+    _cost_row(
+        "millions-compact", "Maximum put latency during compaction", "ms", AbsoluteGoal(50, "ms")
+    ),
+    _cost_row("millions-backup", "Maximum put latency during backup", "ms", AbsoluteGoal(50, "ms")),
+    _cost_row(
+        "millions-defrag",
+        "Maximum put latency during defragmentation",
+        "ms",
+        AbsoluteGoal(50, "ms"),
+    ),
 )
 """Rows measured with three million keys and 1,000 puts per second."""
 
-LOOP_GOALS: Final = {
+EVENT_LOOP_GOALS_US: Final = {
     "txn-update-64": 10.0,
     "put-64": 8.0,
     "range-64": 2.5,
@@ -241,12 +262,12 @@ LOOP_GOALS: Final = {
 }
 """The maximum event loop CPU time per request, in microseconds, by row."""
 
-_ALONE: Final = (
+_SINGLE_PUT_NOTE: Final = (
     "As in etcd, a single put costs one WAL fsync and one round trip. rusd's remaining CPU "
     "time is spread over many functions, each with cold caches. Pre-zeroing the WAL gained 8 "
     "% (decision 0003); direct I/O would gain a few microseconds."
 )
-_BULK: Final = (
+_BULK_NOTE: Final = (
     "RocksDB takes about 30 % of the event loop's time: 0.4 µs to add a row to a batch and "
     "0.1 to 0.8 µs to write it, with two or three rows per put. Single-writer memtables, "
     "unordered writes and other memtable sizes gained nothing. RocksDB's threads use most of "
@@ -254,31 +275,31 @@ _BULK: Final = (
     "At a lower priority they allow 6 % more throughput, but starve on a busy machine "
     "(decision 0060)."
 )
-_UPDATES: Final = (
+_UPDATE_NOTE: Final = (
     "An update waits for the disk. Values of 1 KiB or more are now written to RocksDB only "
     "once, which halves the bytes and leaves a third as many fsyncs over 4 ms."
 )
-_WORST: Final = (
+_TAIL_LATENCY_NOTE: Final = (
     "A WAL fsync queues behind the files that RocksDB writes, although they are small. "
     "Merging fewer files (decision 0004) cut the latency during a compaction to a quarter, "
     "and startup no longer rewrites files (decision 0059). The host's disk is shared, so some "
     "fsyncs are slow even when this machine writes nothing else."
 )
-_SHARED: Final = "Three members and the load generator share two cores."
-LOOP_TRIED: Final = (
+_SHARED_CORES_NOTE: Final = "Three members and the load generator share two cores."
+EVENT_LOOP_NOTE: Final = (
     "The time is spread over many functions, and varies by a third with the load on the host. "
     "Decision 0058 describes what helped and what did not."
 )
-TRIED: Final[dict[str, str]] = {
-    "put-serial": _ALONE,
-    "three-serial": (f"{_ALONE} {_SHARED}"),
-    "three-64": _SHARED,
+MISSED_GOAL_NOTES: Final[dict[str, str]] = {
+    "put-serial": _SINGLE_PUT_NOTE,
+    "three-serial": (f"{_SINGLE_PUT_NOTE} {_SHARED_CORES_NOTE}"),
+    "three-64": _SHARED_CORES_NOTE,
     "serving": (
-        f"{_SHARED} Six other runs gave 70 to 84 %, with and without long time slices for the "
+        f"{_SHARED_CORES_NOTE} Six other runs gave 70 to 84 %, with and without long time slices for the "
         "snapshot's threads. Half the snapshot rate gave 78 and 99 %, but doubles the "
         "catch-up time; twice the rate gave 67 %."
     ),
-    "delay-p50": _ALONE,
+    "delay-p50": _SINGLE_PUT_NOTE,
     "keep-alive": (
         "No optimization was attempted. The rounds of one run ranged from 151,000 to "
         "298,000/s, and etcd's from 74,000 to 152,000/s."
@@ -291,27 +312,29 @@ TRIED: Final[dict[str, str]] = {
         "The load generator is the bottleneck: it saturates one of the two cores. The next "
         "row uses a lighter one."
     ),
-    "bulk-new": _BULK,
-    "bulk-over": _BULK,
-    "bulk-million": _BULK,
+    "bulk-new": _BULK_NOTE,
+    "bulk-over": _BULK_NOTE,
+    "bulk-million": _BULK_NOTE,
     "mixed-rate": (
         "A request produces 30 KB of responses and events on average. Half of the event "
         "loop's time goes into copying and sending the pages of 500, which come from memory "
         "(decision 0032). Without pages, a request takes 23 µs instead of 41."
     ),
-    "mixed-txn": _UPDATES,
-    "mixed-event": _UPDATES,
-    "p99-quiet": _WORST,
-    "worst-quiet": _WORST,
-    "worst-defrag": _WORST,
-    "worst-compact": _WORST,
+    "mixed-txn": _UPDATE_NOTE,
+    "mixed-event": _UPDATE_NOTE,
+    "p99-quiet": _TAIL_LATENCY_NOTE,
+    "worst-quiet": _TAIL_LATENCY_NOTE,
+    "worst-defrag": _TAIL_LATENCY_NOTE,
+    "worst-compact": _TAIL_LATENCY_NOTE,
     "millions-restart": (
         "Each key is read into a dictionary, which takes 1.4 to 2.6 µs. Four runs on the same "
         "day took 4 to 8 s, depending on the machine's speed. Huge pages save a tenth."
     ),
-    "millions-compact": (f"{_WORST} An earlier run measured 1.5 s, for an unknown reason."),
-    "millions-backup": _WORST,
-    "millions-defrag": _WORST,
+    "millions-compact": (
+        f"{_TAIL_LATENCY_NOTE} An earlier run measured 1.5 s, for an unknown reason."
+    ),
+    "millions-backup": _TAIL_LATENCY_NOTE,
+    "millions-defrag": _TAIL_LATENCY_NOTE,
     "large-compact": (
         "Half of the time goes into reading all events up to the revision, with their values. "
         "The pauses of `--compaction-sleep-interval` are the other half."
@@ -329,4 +352,4 @@ TRIED: Final[dict[str, str]] = {
 """Why a goal is missed and what was tried, by row. The page shows it only for missed goals."""
 
 ROWS = (*ONE_MEMBER, *THREE_MEMBERS, *MILLIONS, *LARGE_STORE)
-BY_NAME = {row.name: row for row in ROWS}
+ROWS_BY_NAME = {row.name: row for row in ROWS}

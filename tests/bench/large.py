@@ -16,34 +16,43 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.bench import requests
 from tests.bench.catch_up import catch_up, promote
 from tests.bench.load import LoadError
-from tests.bench.testbed import STREAMS, Group, Site, Sizes, Workload, call, one, status_of
-from tests.bench.workloads import resident, worst_put
+from tests.bench.testbed import (
+    STREAMS,
+    BenchmarkTestbed,
+    Sizes,
+    Workload,
+    WorkloadGroup,
+    call,
+    single_row,
+    status_of,
+)
+from tests.bench.workloads import max_put_latency_ms, resident_memory_mb
 from tests.members import Member
-from tests.methods import METHODS, UNARY
+from tests.methods import METHODS, UNARY_METHODS
 
 _PUT = "/etcdserverpb.KV/Put"
-_BACKUP_SECONDS = 1200.0
+_BACKUP_TIMEOUT_S = 1200.0
 _VALUE_BYTES = 10 << 10
-_OVERWRITTEN = 10
-_PUTS_A_RUN = 50_000
+_OVERWRITE_STRIDE = 10
+_PUTS_PER_RUN = 50_000
 _PREFIX = b"/bench/large/-----"
 _MIDDLE_KEYS = 1000
 _GETS = 100
 _LONG_GETS = 15
-_PACE = 200
-_SAMPLE_SECONDS = 0.05
-_DROP = Path("/proc/sys/vm/drop_caches")
+_BACKGROUND_PUTS_PER_S = 200
+_SAMPLE_INTERVAL_S = 0.05
+_DROP_CACHES = Path("/proc/sys/vm/drop_caches")
 
 
-def keys_of(sizes: Sizes) -> int:
+def key_count(sizes: Sizes) -> int:
     """Returns the number of keys with 10 KiB values that fill the store."""
     return int(sizes.store_gb * 1e9) // _VALUE_BYTES
 
 
 def description(sizes: Sizes) -> list[tuple[str, str]]:
     """Returns the store size and page cache conditions, as names and values for the report."""
-    dropped = os.access(_DROP, os.W_OK)
-    keys = f"{keys_of(sizes):,} keys with values of 10 KiB"
+    dropped = os.access(_DROP_CACHES, os.W_OK)
+    keys = f"{key_count(sizes):,} keys with values of 10 KiB"
     return [
         ("store", f"{sizes.store_gb:g} GB: {keys}"),
         ("page cache", "dropped where a row says cold" if dropped else "kept: root alone drops it"),
@@ -52,9 +61,9 @@ def description(sizes: Sizes) -> list[tuple[str, str]]:
 
 def _drop_page_cache() -> None:
     """Drops the kernel's page cache, except for mapped pages. Does nothing without root."""
-    if os.access(_DROP, os.W_OK):
+    if os.access(_DROP_CACHES, os.W_OK):
         os.sync()
-        _DROP.write_text("3")
+        _DROP_CACHES.write_text("3")
 
 
 def _key(number: int) -> bytes:
@@ -65,102 +74,108 @@ def _put(name: bytes) -> bytes:
     return requests.framed(rpc.PutRequest(key=name, value=requests.RANDOM * _VALUE_BYTES))
 
 
-def _everything(site: Site) -> rpc.RangeRequest:
-    end = _key(keys_of(site.sizes))
+def _count_all_request(testbed: BenchmarkTestbed) -> rpc.RangeRequest:
+    end = _key(key_count(testbed.sizes))
     return rpc.RangeRequest(key=_key(0), range_end=end, count_only=True, serializable=True)
 
 
-def _fill(site: Site) -> None:
-    keys = keys_of(site.sizes)
-    _puts(site, _put(_PREFIX + b"0" + requests.CALL_NUMBER), keys)
+def _fill(testbed: BenchmarkTestbed) -> None:
+    keys = key_count(testbed.sizes)
+    _puts(testbed, _put(_PREFIX + b"0" + requests.CALL_NUMBER), keys)
     # The key number is ten times the request number, so every tenth key is overwritten.
-    _puts(site, _put(_PREFIX + requests.CALL_NUMBER + b"0"), keys // _OVERWRITTEN)
-    found = site.call(_everything(site)).count
+    _puts(testbed, _put(_PREFIX + requests.CALL_NUMBER + b"0"), keys // _OVERWRITE_STRIDE)
+    found = testbed.call(_count_all_request(testbed)).count
     if found != keys:
         raise LoadError(f"{found:,} of {keys:,} keys")
 
 
-def _puts(site: Site, body: bytes, count: int) -> None:
-    for first in range(0, count, _PUTS_A_RUN):
-        size = min(_PUTS_A_RUN, count - first)
-        site.generators.closed(*(site.port, _PUT, body, 64, STREAMS, "--first", first), count=size)
+def _puts(testbed: BenchmarkTestbed, body: bytes, count: int) -> None:
+    for first in range(0, count, _PUTS_PER_RUN):
+        size = min(_PUTS_PER_RUN, count - first)
+        testbed.generators.closed_loop(
+            *(testbed.port, _PUT, body, 64, STREAMS, "--first", first), count=size
+        )
 
 
-def _size(site: Site) -> Mapping[str, float]:
-    keys = keys_of(site.sizes)
-    written = (keys + keys // _OVERWRITTEN) * _VALUE_BYTES
+def _measure_size(testbed: BenchmarkTestbed) -> Mapping[str, float]:
+    keys = key_count(testbed.sizes)
+    written = (keys + keys // _OVERWRITE_STRIDE) * _VALUE_BYTES
     return {
-        "large-fill": written / 1e6 / site.prepare_seconds,
-        "large-size": status_of(site.member).dbSize / 1e9,
+        "large-fill": written / 1e6 / testbed.prepare_seconds,
+        "large-size": status_of(testbed.member).dbSize / 1e9,
     }
 
 
-def _restart(site: Site) -> float:
-    site.restart(_drop_page_cache)
-    return site.start_seconds
+def _restart(testbed: BenchmarkTestbed) -> float:
+    testbed.restart(_drop_page_cache)
+    return testbed.start_seconds
 
 
-def _median_ms(site: Site, asked: list[rpc.RangeRequest], count: int) -> float:
+def _median_ms(
+    testbed: BenchmarkTestbed, range_requests: list[rpc.RangeRequest], count: int
+) -> float:
     """Returns the median latency of sequential range requests, each of which must match `count`
     keys.
     """
     times = []
-    with site.member.channel() as channel:
-        get = UNARY[rpc.RangeRequest].on(channel)
+    with testbed.member.channel() as channel:
+        get = UNARY_METHODS[rpc.RangeRequest].bind(channel)
         get(rpc.RangeRequest(key=b"connect"), timeout=60, wait_for_ready=True)
-        for request in asked:
-            begin = time.monotonic()
-            answer = get(request, timeout=60)
-            times.append(time.monotonic() - begin)
-            held = answer.count if request.count_only else len(answer.kvs)
-            if held != count:
-                raise LoadError(f"a range has {held:,} instead of {count:,} keys")
+        for request in range_requests:
+            started_at = time.monotonic()
+            response = get(request, timeout=60)
+            times.append(time.monotonic() - started_at)
+            matched = response.count if request.count_only else len(response.kvs)
+            if matched != count:
+                raise LoadError(f"a range has {matched:,} instead of {count:,} keys")
     return statistics.median(times) * 1e3
 
 
-def _cold_gets(site: Site) -> float:
-    chosen = random.Random(1).sample(range(keys_of(site.sizes)), _GETS)
+def _cold_gets(testbed: BenchmarkTestbed) -> float:
+    chosen = random.Random(1).sample(range(key_count(testbed.sizes)), _GETS)
     _drop_page_cache()
-    return _median_ms(site, [rpc.RangeRequest(key=_key(number)) for number in chosen], 1)
+    return _median_ms(testbed, [rpc.RangeRequest(key=_key(number)) for number in chosen], 1)
 
 
-def _cold_middles(site: Site) -> float:
-    keys = keys_of(site.sizes)
+def _cold_ranges(testbed: BenchmarkTestbed) -> float:
+    keys = key_count(testbed.sizes)
     end = _key(keys)
     first = random.Random(1).sample(range(keys - _MIDDLE_KEYS), _LONG_GETS)
-    asked = [rpc.RangeRequest(key=_key(at), range_end=end, limit=_MIDDLE_KEYS) for at in first]
+    range_requests = [
+        rpc.RangeRequest(key=_key(at), range_end=end, limit=_MIDDLE_KEYS) for at in first
+    ]
     _drop_page_cache()
-    return _median_ms(site, asked, _MIDDLE_KEYS)
+    return _median_ms(testbed, range_requests, _MIDDLE_KEYS)
 
 
-def _count(site: Site) -> float:
-    asked = [_everything(site)] * _LONG_GETS
-    return _median_ms(site, asked, keys_of(site.sizes))
+def _count(testbed: BenchmarkTestbed) -> float:
+    range_requests = [_count_all_request(testbed)] * _LONG_GETS
+    return _median_ms(testbed, range_requests, key_count(testbed.sizes))
 
 
-def _seconds(work: Callable[[], object]) -> float:
-    begin = time.monotonic()
+def _time_call(work: Callable[[], object]) -> float:
+    started_at = time.monotonic()
     work()
-    return time.monotonic() - begin
+    return time.monotonic() - started_at
 
 
-def _compact(site: Site) -> Mapping[str, float]:
-    before = status_of(site.member)
+def _compact(testbed: BenchmarkTestbed) -> Mapping[str, float]:
+    before = status_of(testbed.member)
     compaction = rpc.CompactionRequest(revision=before.header.revision, physical=True)
-    compact = _seconds(lambda: site.call(compaction))
-    defrag = _seconds(lambda: site.call(rpc.DefragmentRequest()))
+    compact = _time_call(lambda: testbed.call(compaction))
+    defrag = _time_call(lambda: testbed.call(rpc.DefragmentRequest()))
     return {
         "large-compact": compact,
         "large-defrag": defrag,
-        "large-freed": (before.dbSize - status_of(site.member).dbSize) / 1e9,
-        "large-disk": _on_disk(site.member.data_dir) / 1e9,
+        "large-freed": (before.dbSize - status_of(testbed.member).dbSize) / 1e9,
+        "large-disk": _disk_usage_bytes(testbed.member.data_dir) / 1e9,
     }
 
 
-def _on_disk(folder: Path) -> int:
+def _disk_usage_bytes(directory: Path) -> int:
     """Returns the disk usage of a directory in bytes, counting hard links once."""
     files = {}
-    for path in folder.rglob("*"):
+    for path in directory.rglob("*"):
         try:
             status = path.lstat()
         except FileNotFoundError:  # the member may delete files at any time
@@ -169,51 +184,51 @@ def _on_disk(folder: Path) -> int:
     return sum(files.values())
 
 
-def _backup(site: Site) -> Mapping[str, float]:
-    took: list[float] = []
+def _backup(testbed: BenchmarkTestbed) -> Mapping[str, float]:
+    durations: list[float] = []
     sizes: list[int] = []
 
     def save() -> None:
-        begin = time.monotonic()
-        sizes.append(received(site.member, Path(os.devnull)))
-        took.append(time.monotonic() - begin)
+        started_at = time.monotonic()
+        sizes.append(download_snapshot(testbed.member, Path(os.devnull)))
+        durations.append(time.monotonic() - started_at)
 
-    with _peak(site.member.pid) as peak:
-        worst = worst_put(site, save, _PACE)
-    if sizes[0] < keys_of(site.sizes) * _VALUE_BYTES:
+    with _sample_memory(testbed.member.pid) as peak:
+        worst = max_put_latency_ms(testbed, save, _BACKGROUND_PUTS_PER_S)
+    if sizes[0] < key_count(testbed.sizes) * _VALUE_BYTES:
         raise LoadError(f"a backup of {sizes[0]:,} bytes")
     return {
-        "large-backup": took[0],
-        "large-backup-rate": sizes[0] / 1e6 / took[0],
-        "large-backup-memory": max(whole for whole, _ in peak),
+        "large-backup": durations[0],
+        "large-backup-rate": sizes[0] / 1e6 / durations[0],
+        "large-backup-memory": max(total for total, _ in peak),
         "large-backup-anon": max(anonymous for _, anonymous in peak),
         "large-backup-worst": worst,
     }
 
 
-def received(member: Member, file: Path) -> int:
+def download_snapshot(member: Member, file: Path) -> int:
     """Downloads a snapshot to `file` and returns its size. Raises LoadError if it is truncated."""
     size, remaining = 0, -1
     with member.channel() as channel, file.open("wb") as target:
-        stream = METHODS["/etcdserverpb.Maintenance/Snapshot"].on(channel)
-        for piece in stream(rpc.SnapshotRequest(), timeout=_BACKUP_SECONDS, wait_for_ready=True):
-            size += target.write(piece.blob)
-            remaining = piece.remaining_bytes
+        stream = METHODS["/etcdserverpb.Maintenance/Snapshot"].bind(channel)
+        for chunk in stream(rpc.SnapshotRequest(), timeout=_BACKUP_TIMEOUT_S, wait_for_ready=True):
+            size += target.write(chunk.blob)
+            remaining = chunk.remaining_bytes
     if remaining:
         raise LoadError(f"the backup ended {remaining:,} bytes early")
     return size
 
 
 @contextmanager
-def _peak(pid: int) -> Iterator[list[tuple[float, float]]]:
+def _sample_memory(pid: int) -> Iterator[list[tuple[float, float]]]:
     """Samples the resident memory (total and anonymous, in MB) of a process and its children."""
-    samples = [resident(pid)]
+    samples = [resident_memory_mb(pid)]
     done = threading.Event()
 
     def sample() -> None:
-        while not done.wait(_SAMPLE_SECONDS):
+        while not done.wait(_SAMPLE_INTERVAL_S):
             try:
-                samples.append(resident(pid))
+                samples.append(resident_memory_mb(pid))
             except (FileNotFoundError, KeyError, ProcessLookupError):
                 continue  # a child exited while it was read
 
@@ -226,37 +241,37 @@ def _peak(pid: int) -> Iterator[list[tuple[float, float]]]:
         thread.join()
 
 
-def _hash(site: Site) -> float:
-    return _seconds(lambda: _hashed(site.member, 0))
+def _time_hash(testbed: BenchmarkTestbed) -> float:
+    return _time_call(lambda: _hash_kv(testbed.member, 0))
 
 
-def _hashed(member: Member, revision: int) -> tuple[int, int, int]:
-    answer = call(member, rpc.HashKVRequest(revision=revision))
-    return answer.hash, answer.compact_revision, answer.hash_revision
+def _hash_kv(member: Member, revision: int) -> tuple[int, int, int]:
+    response = call(member, rpc.HashKVRequest(revision=revision))
+    return response.hash, response.compact_revision, response.hash_revision
 
 
-def _catch_up(site: Site) -> float:
+def _catch_up(testbed: BenchmarkTestbed) -> float:
     """Returns a new learner's catch-up time in seconds, then promotes it and compares HashKV."""
-    took = catch_up(site, _everything(site), keys_of(site.sizes), learner=True)
-    fresh = site.members[-1]
-    promote(site, fresh)
-    revision = status_of(site.member).header.revision
-    hashes = [_hashed(member, revision) for member in (site.member, fresh)]
+    elapsed = catch_up(testbed, _count_all_request(testbed), key_count(testbed.sizes), learner=True)
+    learner = testbed.members[-1]
+    promote(testbed, learner)
+    revision = status_of(testbed.member).header.revision
+    hashes = [_hash_kv(member, revision) for member in (testbed.member, learner)]
     if hashes[0] != hashes[1]:
         raise LoadError(f"the members' hashes differ: {hashes}")
-    return took
+    return elapsed
 
 
-GROUPS: tuple[Group, ...] = (
-    Group(
+GROUPS: tuple[WorkloadGroup, ...] = (
+    WorkloadGroup(
         "large",
         _fill,
         (
-            Workload(("large-fill", "large-size"), _size),
-            one("large-restart", _restart),
-            one("large-get", _cold_gets),
-            one("large-get-1000", _cold_middles),
-            one("large-count", _count),
+            Workload(("large-fill", "large-size"), _measure_size),
+            single_row("large-restart", _restart),
+            single_row("large-get", _cold_gets),
+            single_row("large-get-1000", _cold_ranges),
+            single_row("large-count", _count),
             Workload(("large-compact", "large-defrag", "large-freed", "large-disk"), _compact),
             Workload(
                 (
@@ -265,8 +280,8 @@ GROUPS: tuple[Group, ...] = (
                 ),
                 _backup,
             ),
-            one("large-hash", _hash),
-            one("large-catch-up", _catch_up),
+            single_row("large-hash", _time_hash),
+            single_row("large-catch-up", _catch_up),
         ),
         flags=("--quota-backend-bytes", str(64 << 30)),
         rounds=lambda _: 1,

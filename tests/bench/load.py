@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 _SOURCE = Path(__file__).with_name("load.c")
-_LIMIT_SECONDS = 600.0
+_RUN_TIMEOUT_S = 600.0
 
 
 class LoadError(RuntimeError):
@@ -27,7 +27,7 @@ class LoadError(RuntimeError):
 
 
 @dataclass(frozen=True, slots=True)
-class Counted:
+class LoadSummary:
     """The JSON result of a load.c run: request and watch event counts, and their durations."""
 
     calls: int
@@ -45,7 +45,7 @@ class Counted:
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class RequestMixEntry:
     """One request type in a mixed load: its messages, sent round-robin, and its share in
     percent.
     """
@@ -56,11 +56,11 @@ class Kind:
 
 
 @dataclass
-class Generators:
+class LoadGenerators:
     """Runs the load generators, with a scratch directory for their files."""
 
-    folder: Path
-    busiest: float = field(default=0.0, init=False)
+    directory: Path
+    peak_cpu_fraction: float = field(default=0.0, init=False)
     """The peak fraction of one core that a generator has used since this was reset to 0."""
 
     def __post_init__(self) -> None:
@@ -68,8 +68,8 @@ class Generators:
         compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
         if compiler is None:
             raise LoadError("no C compiler (cc) for tests/bench/load.c")
-        self._load = self.folder / "load"
-        subprocess.run([compiler, "-O2", "-o", self._load, _SOURCE], check=True)
+        self._load_binary = self.directory / "load"
+        subprocess.run([compiler, "-O2", "-o", self._load_binary, _SOURCE], check=True)
 
     def h2load(
         self,
@@ -87,24 +87,28 @@ class Generators:
             raise LoadError("h2load is missing: install nghttp2-client")
         command = [
             *(program, "-D", _ms(seconds), "--warm-up-time", _ms(_warm_up(seconds))),
-            *("-c", str(connections), "-m", str(streams), "-d", str(self._file(body))),
+            *("-c", str(connections), "-m", str(streams), "-d", str(self._message_file(body))),
             *("-H", "content-type: application/grpc", "-H", "te: trailers"),
             f"{scheme}://127.0.0.1:{port}{path}",
         ]
-        with self._watched():
+        with self._track_cpu():
             text = _output(command)
         rate = re.search(r"([\d.]+) req/s", text)
-        answers = re.search(r"(\d+) failed, (\d+) errored", text)
-        good = re.search(r"status codes: (\d+) 2xx", text)
+        failures = re.search(r"(\d+) failed, (\d+) errored", text)
+        successes = re.search(r"status codes: (\d+) 2xx", text)
         data = re.search(r"\((\d+)\) data", text)
-        if not (rate and answers and good and data):
+        if not (rate and failures and successes and data):
             raise LoadError(f"h2load printed {text!r}")
         # A gRPC error also has HTTP status 200, but no data. A message has at least five bytes.
-        if answers.group(1, 2) != ("0", "0") or int(data[1]) < 5 * int(good[1]) or good[1] == "0":
+        if (
+            failures.group(1, 2) != ("0", "0")
+            or int(data[1]) < 5 * int(successes[1])
+            or successes[1] == "0"
+        ):
             raise LoadError(f"h2load saw calls fail: {text}")
         return float(rate[1])
 
-    def closed(
+    def closed_loop(
         self,
         port: int,
         path: str,
@@ -114,42 +118,42 @@ class Generators:
         *options: str | int | Path,
         seconds: float | None = None,
         count: int | None = None,
-    ) -> Counted:
+    ) -> LoadSummary:
         """Runs load.c in closed loop (one request in flight per stream), for `seconds` or `count`
         requests.
         """
         command = [
-            *self._calls(port, path, body, connections),
+            *self._base_command(port, path, body, connections),
             *("--streams", str(streams), *map(str, options)),
         ]
         if seconds is not None:
-            command += _window(seconds)
+            command += _duration_options(seconds)
         if count is not None:
             command += ["--count", str(count)]
-        with self._watched():
-            return _flawless(_output(command))
+        with self._track_cpu():
+            return _parse_successful(_output(command))
 
     def mixed(
         self,
         port: int,
-        kinds: Sequence[Kind],
+        kinds: Sequence[RequestMixEntry],
         connections: int,
         streams: int,
         *options: str | int | Path,
         seconds: float,
-    ) -> tuple[Counted, list[list[float]]]:
+    ) -> tuple[LoadSummary, list[list[float]]]:
         """Runs a closed-loop mix of request types. Also returns each type's latencies in ms."""
-        command = [str(self._load), "--port", str(port), *_window(seconds)]
+        command = [str(self._load_binary), "--port", str(port), *_duration_options(seconds)]
         command += ["--connections", str(connections), "--streams", str(streams)]
-        files = [self.folder / f"kind{number}" for number in range(len(kinds))]
+        files = [self.directory / f"kind{number}" for number in range(len(kinds))]
         for kind, file in zip(kinds, files, strict=True):
-            command += ["--path", kind.path, "--body", str(self._file(*kind.messages))]
+            command += ["--path", kind.path, "--body", str(self._message_file(*kind.messages))]
             command += ["--share", str(kind.share), "--records", str(file)]
-        with self._watched():
-            counted = _flawless(_output([*command, *map(str, options)]))
-        return counted, [durations(file) for file in files]
+        with self._track_cpu():
+            summary = _parse_successful(_output([*command, *map(str, options)]))
+        return summary, [read_durations_ms(file) for file in files]
 
-    def paced(
+    def open_loop(
         self,
         port: int,
         path: str,
@@ -157,25 +161,25 @@ class Generators:
         connections: int,
         rate: int,
         *options: str | int | Path,
-    ) -> Counted:
+    ) -> LoadSummary:
         """Runs load.c in open loop, at `rate` requests per second regardless of the
         server's speed.
         """
-        command = self._calls(port, path, body, connections)
-        return _flawless(_output([*command, "--rate", str(rate), *map(str, options)]))
+        command = self._base_command(port, path, body, connections)
+        return _parse_successful(_output([*command, "--rate", str(rate), *map(str, options)]))
 
     @contextmanager
-    def pressing(
+    def background_load(
         self, port: int, path: str, body: bytes | Sequence[bytes], connections: int, **load: int
     ) -> Iterator["Latencies"]:
         """Runs load.c during the `with` block, at a fixed `rate` or in closed loop with `streams`.
 
         The yielded latencies are filled in when the block exits.
         """
-        command = self._calls(port, path, body, connections)
+        command = self._base_command(port, path, body, connections)
         for name, value in load.items():
             command += [f"--{name}", str(value)]
-        file = self.folder / "latencies"
+        file = self.directory / "latencies"
         latencies = Latencies()
         with subprocess.Popen(
             [*command, "--until-stdin", "--records", str(file)],
@@ -185,27 +189,32 @@ class Generators:
         ) as process:
             try:
                 yield latencies
-                out, error = process.communicate(timeout=_LIMIT_SECONDS)
+                out, error = process.communicate(timeout=_RUN_TIMEOUT_S)
             finally:
                 process.kill()
         if process.returncode:
             raise LoadError(error.decode().strip())
-        latencies.failed = _counted(out.decode()).failed
-        latencies.calls = records(file)
+        latencies.failed = _parse_summary(out.decode()).failed
+        latencies.calls = read_records(file)
 
     def echo(
         self, port: int, path: str, bodies: Sequence[bytes], connections: int, seconds: float
-    ) -> Counted:
+    ) -> LoadSummary:
         """Runs load.c with one stream per body, which is sent again after each response."""
         command = [
-            *(str(self._load), "--port", str(port), "--echo", path),
-            *("--stream-body", str(self._file(*bodies)), "--stream-connections", str(connections)),
-            *_window(seconds),
+            *(str(self._load_binary), "--port", str(port), "--echo", path),
+            *(
+                "--stream-body",
+                str(self._message_file(*bodies)),
+                "--stream-connections",
+                str(connections),
+            ),
+            *_duration_options(seconds),
         ]
-        with self._watched():
-            return _flawless(_output(command))
+        with self._track_cpu():
+            return _parse_successful(_output(command))
 
-    def watching(
+    def watch_options(
         self, path: str, bodies: Sequence[bytes], connections: int, seen_by: int | None = None
     ) -> list[str]:
         """Returns load.c options that add one watcher per body.
@@ -213,34 +222,34 @@ class Generators:
         Each event must reach `seen_by` watchers, by default all of them.
         """
         return [
-            *("--watch", path, "--stream-body", str(self._file(*bodies))),
+            *("--watch", path, "--stream-body", str(self._message_file(*bodies))),
             *("--stream-connections", str(connections), "--seen-by", str(seen_by or len(bodies))),
         ]
 
-    def _calls(
+    def _base_command(
         self, port: int, path: str, body: bytes | Sequence[bytes], connections: int
     ) -> list[str]:
-        file = self._file(*([body] if isinstance(body, bytes) else body))
+        file = self._message_file(*([body] if isinstance(body, bytes) else body))
         return [
-            *(str(self._load), "--port", str(port), "--path", path, "--body", str(file)),
+            *(str(self._load_binary), "--port", str(port), "--path", path, "--body", str(file)),
             *("--connections", str(connections)),
         ]
 
-    def _file(self, *bodies: bytes) -> Path:
+    def _message_file(self, *bodies: bytes) -> Path:
         """Returns a file that contains the messages. Identical content reuses the file."""
         content = b"".join(bodies)
-        file = self.folder / hashlib.sha256(content).hexdigest()
+        file = self.directory / hashlib.sha256(content).hexdigest()
         if not file.exists():
             file.write_bytes(content)
         return file
 
     @contextmanager
-    def _watched(self) -> Iterator[None]:
+    def _track_cpu(self) -> Iterator[None]:
         begin, before = time.monotonic(), resource.getrusage(resource.RUSAGE_CHILDREN)
         yield
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
         used = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
-        self.busiest = max(self.busiest, used / (time.monotonic() - begin))
+        self.peak_cpu_fraction = max(self.peak_cpu_fraction, used / (time.monotonic() - begin))
 
 
 @dataclass
@@ -252,25 +261,29 @@ class Latencies:
 
     def between(self, begin: int, end: int) -> list[float]:
         """Returns the latencies in ms of requests in flight between `begin` and `end` (ns)."""
-        return [took / 1e6 for due, took in self.calls if due <= end and due + took >= begin]
+        return [
+            latency / 1e6 for due, latency in self.calls if due <= end and due + latency >= begin
+        ]
 
     def rate(self, begin: int, end: int) -> float:
         """Returns the responses per second between `begin` and `end` (ns)."""
-        return sum(begin <= due + took <= end for due, took in self.calls) / (end - begin) * 1e9
+        return (
+            sum(begin <= due + latency <= end for due, latency in self.calls) / (end - begin) * 1e9
+        )
 
 
-def records(file: Path) -> list[tuple[int, int]]:
+def read_records(file: Path) -> list[tuple[int, int]]:
     """Reads the (timestamp, duration) pairs, in nanoseconds, that load.c wrote."""
     flat = array.array("q", file.read_bytes())
     return list(zip(flat[::2], flat[1::2], strict=True))
 
 
-def durations(file: Path) -> list[float]:
+def read_durations_ms(file: Path) -> list[float]:
     """Reads the durations that load.c wrote, in milliseconds."""
-    return [took / 1e6 for _, took in records(file)]
+    return [latency / 1e6 for _, latency in read_records(file)]
 
 
-def _window(seconds: float) -> list[str]:
+def _duration_options(seconds: float) -> list[str]:
     return ["--seconds", str(seconds), "--warm-up", str(_warm_up(seconds))]
 
 
@@ -284,21 +297,21 @@ def _ms(seconds: float) -> str:
 
 def _output(command: Sequence[str]) -> str:
     done = subprocess.run(
-        command, capture_output=True, text=True, timeout=_LIMIT_SECONDS, check=False
+        command, capture_output=True, text=True, timeout=_RUN_TIMEOUT_S, check=False
     )
     if done.returncode:
         raise LoadError(f"{Path(command[0]).name}: {done.stderr.strip() or done.stdout.strip()}")
     return done.stdout
 
 
-def _counted(text: str) -> Counted:
-    return Counted(**json.loads(text))
+def _parse_summary(text: str) -> LoadSummary:
+    return LoadSummary(**json.loads(text))
 
 
-def _flawless(text: str) -> Counted:
-    counted = _counted(text)
-    if counted.failed:
-        raise LoadError(f"{counted.failed} calls failed, {counted.calls} succeeded")
-    if counted.wrong_watchers:
-        raise LoadError(f"{counted.wrong_watchers} watchers did not get each event once")
-    return counted
+def _parse_successful(text: str) -> LoadSummary:
+    summary = _parse_summary(text)
+    if summary.failed:
+        raise LoadError(f"{summary.failed} calls failed, {summary.calls} succeeded")
+    if summary.wrong_watchers:
+        raise LoadError(f"{summary.wrong_watchers} watchers did not get each event once")
+    return summary

@@ -19,30 +19,30 @@ from urllib.request import urlopen
 import rusd
 from rusd.runtime import syscalls
 
-_TELLING_SECONDS = 0.2  # the kernel counts CPU time in 10 ms ticks
+_MIN_INTERVAL_S = 0.2  # the kernel counts CPU time in 10 ms ticks
 
 
-def filesystem(folder: Path) -> str:
+def filesystem(directory: Path) -> str:
     """Returns the type of the file system that contains a directory, such as ext4."""
     best, kind = -1, "unknown"
     for line in Path("/proc/mounts").read_text().splitlines():
         _, mount, type_, *_ = line.split()
-        if folder.resolve().is_relative_to(mount) and len(mount) > best:
+        if directory.resolve().is_relative_to(mount) and len(mount) > best:
             best, kind = len(mount), type_
     return kind
 
 
-def syncs_a_second(folder: Path) -> float:
+def fsyncs_per_second(directory: Path) -> float:
     """Returns the rate of 350-byte appends with fdatasync, measured for half a second."""
-    file = folder / "syncs"
+    file = directory / "syncs"
     descriptor = os.open(file, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     try:
-        begin, count = time.monotonic(), 0
-        while time.monotonic() - begin < 0.5:
+        started_at, count = time.monotonic(), 0
+        while time.monotonic() - started_at < 0.5:
             os.write(descriptor, bytes(350))
             syscalls.sync_data(descriptor)
             count += 1
-        return count / (time.monotonic() - begin)
+        return count / (time.monotonic() - started_at)
     finally:
         os.close(descriptor)
         file.unlink()
@@ -65,59 +65,61 @@ def descendants(pid: int) -> Iterator[int]:
 
 def threads(pid: int) -> Iterator[tuple[int, str, float]]:
     """Yields the ID, name and CPU seconds of each thread of a process."""
-    for folder in Path(f"/proc/{pid}/task").iterdir():
-        spent = int((folder / "schedstat").read_text().split()[0]) / 1e9
-        yield int(folder.name), (folder / "comm").read_text().strip(), spent
+    for directory in Path(f"/proc/{pid}/task").iterdir():
+        cpu_seconds = int((directory / "schedstat").read_text().split()[0]) / 1e9
+        yield int(directory.name), (directory / "comm").read_text().strip(), cpu_seconds
 
 
-class Work:
+class RequestCpuMeter:
     """Measures a member's CPU time per request: of all threads, and of the main thread (rusd's
     event loop).
     """
 
     def __init__(self, port: int, pid: int) -> None:
         self._port, self.pid = port, pid
-        self._before = self._now()
+        self._before = self._sample()
 
-    def of_a_call(self) -> tuple[float, float] | None:
+    def cpu_per_request(self) -> tuple[float, float] | None:
         """Returns both times in µs since construction, or None if there were too few requests."""
-        calls, whole, first = map(operator.sub, self._now(), self._before)
-        return (1e6 * whole / calls, 1e6 * first / calls) if calls > _TELLING_CALLS else None
+        calls, total, first = map(operator.sub, self._sample(), self._before)
+        return (1e6 * total / calls, 1e6 * first / calls) if calls > _MIN_REQUESTS else None
 
-    def _now(self) -> tuple[float, float, float]:
-        with urlopen(f"http://127.0.0.1:{self._port}/metrics") as answer:
-            lines = answer.read().decode().splitlines()
-        unary = [each for each in lines if each.startswith(_CALLS) and 'type="unary"' in each]
-        spent = {thread: seconds for thread, _, seconds in threads(self.pid)}
+    def _sample(self) -> tuple[float, float, float]:
+        with urlopen(f"http://127.0.0.1:{self._port}/metrics") as response:
+            lines = response.read().decode().splitlines()
+        unary = [
+            each for each in lines if each.startswith(_HANDLED_METRIC) and 'type="unary"' in each
+        ]
+        cpu_seconds = {thread: seconds for thread, _, seconds in threads(self.pid)}
         calls = sum(float(each.rpartition(" ")[2]) for each in unary)
-        return calls, sum(spent.values()), spent[self.pid]
+        return calls, sum(cpu_seconds.values()), cpu_seconds[self.pid]
 
 
-_CALLS = "grpc_server_handled_total"
-_TELLING_CALLS = 1000
+_HANDLED_METRIC = "grpc_server_handled_total"
+_MIN_REQUESTS = 1000
 
 
-class Others:
+class InterferenceMeter:
     """Measures the CPU share of processes that are not part of the benchmark.
 
     The benchmark consists of this process, its reaped children, and the running members.
     """
 
     def __init__(self, members: Sequence[int]) -> None:
-        self._begin, self._before = time.monotonic(), self._seconds(members)
+        self._started_at, self._before = time.monotonic(), self._foreign_cpu_seconds(members)
 
     def share(self, members: Sequence[int]) -> float:
         """Returns the share of all cores (0 to 1) since construction, or 0 if that is too short to
         measure.
         """
-        elapsed = time.monotonic() - self._begin
-        if elapsed < _TELLING_SECONDS:
+        elapsed = time.monotonic() - self._started_at
+        if elapsed < _MIN_INTERVAL_S:
             return 0.0
-        used = self._seconds(members) - self._before
+        used = self._foreign_cpu_seconds(members) - self._before
         return min(1.0, max(0.0, used / elapsed / (os.cpu_count() or 1)))
 
     @staticmethod
-    def _seconds(members: Sequence[int]) -> float:
+    def _foreign_cpu_seconds(members: Sequence[int]) -> float:
         # proc(5): user, nice and system time of all cores come first, in ticks. Of a process, its
         # own user and system time are followed by those of the children that it has reaped.
         busy = sum(map(int, Path("/proc/stat").read_text().split()[1:4]))
@@ -132,7 +134,7 @@ class Others:
         return busy / os.sysconf("SC_CLK_TCK") - ours
 
 
-def description(folder: Path, etcd: Sequence[str] | None) -> list[tuple[str, str]]:
+def description(directory: Path, etcd: Sequence[str] | None) -> list[tuple[str, str]]:
     """Returns names and values that describe the hardware, kernel, disk and software versions."""
     kind = r"family\s*: (.*)\nmodel\s*: (.*)\nmodel name\s*: (.*)"
     found = re.search(kind, Path("/proc/cpuinfo").read_text())
@@ -142,8 +144,14 @@ def description(folder: Path, etcd: Sequence[str] | None) -> list[tuple[str, str
         ("processor", f"{os.cpu_count()} cores, {model}"),
         ("memory", f"{memory / 1e9:.0f} GB"),
         ("kernel", f"{platform.system()} {platform.release()}"),
-        ("disk", f"{filesystem(folder)}, {syncs_a_second(folder):,.0f} fdatasync a second"),
-        ("Python", f"{platform.python_implementation()} {platform.python_version()}, {build()}"),
+        (
+            "disk",
+            f"{filesystem(directory)}, {fsyncs_per_second(directory):,.0f} fdatasync a second",
+        ),
+        (
+            "Python",
+            f"{platform.python_implementation()} {platform.python_version()}, {describe_python_build()}",
+        ),
         ("rusd", f"{rusd.__version__}, {'compiled' if rusd.is_compiled() else 'interpreted'}"),
     ]
     for package in ("uvloop", "rocksdict", "protobuf"):
@@ -154,19 +162,26 @@ def description(folder: Path, etcd: Sequence[str] | None) -> list[tuple[str, str
     return lines
 
 
-def build() -> str:
+def describe_python_build() -> str:
     """Describes the interpreter's build options, where known. A plain build is 5 to 10 % slower."""
-    told = " ".join(
+    build_flags = " ".join(
         str(sysconfig.get_config_var(name) or "")
         for name in ("CONFIG_ARGS", "PY_CORE_CFLAGS", "PY_CORE_LDFLAGS", "CFLAGS", "OPT")
     )
     # PGO_PROF_USE_FLAG proves nothing: builds without PGO define it too.
-    profiled = "--enable-optimizations" in told or "-fprofile-use" in told
-    linked = "--with-lto" in told or "-flto" in told
+    profiled = "--enable-optimizations" in build_flags or "-fprofile-use" in build_flags
+    linked = "--with-lto" in build_flags or "-flto" in build_flags
     # Distributions enable both through make options, which are not recorded.
-    kept = not (Path(sysconfig.get_path("stdlib")) / "EXTERNALLY-MANAGED").exists()
-    kept = kept and sys.base_prefix != "/usr" and bool(sysconfig.get_config_var("CONFIG_ARGS"))
-    words = {True: "with", False: "configured without" if kept else "unknown whether with"}
+    flags_are_complete = not (Path(sysconfig.get_path("stdlib")) / "EXTERNALLY-MANAGED").exists()
+    flags_are_complete = (
+        flags_are_complete
+        and sys.base_prefix != "/usr"
+        and bool(sysconfig.get_config_var("CONFIG_ARGS"))
+    )
+    words = {
+        True: "with",
+        False: "configured without" if flags_are_complete else "unknown whether with",
+    }
     if profiled == linked:
         lines = [f"{words[profiled]} PGO and LTO"]
     else:

@@ -10,46 +10,53 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from tests.bench import requests
-from tests.bench.large import received
+from tests.bench.large import download_snapshot
 from tests.bench.load import LoadError
-from tests.bench.testbed import STREAMS, Group, Site, Workload, one
-from tests.bench.workloads import restart, worst_compaction, worst_defrag, worst_put
+from tests.bench.testbed import STREAMS, BenchmarkTestbed, Workload, WorkloadGroup, single_row
+from tests.bench.workloads import (
+    max_latency_during_compaction,
+    max_latency_during_defrag,
+    max_put_latency_ms,
+    restart,
+)
 
 _PUT = "/etcdserverpb.KV/Put"
 
 
-def _fill(site: Site) -> None:
+def _fill(testbed: BenchmarkTestbed) -> None:
     """Writes every key once, and a third of them again."""
     for share in (1, 3):
-        count = site.sizes.millions // share
-        site.generators.closed(site.port, _PUT, requests.put("millions"), 64, STREAMS, count=count)
+        count = testbed.sizes.millions // share
+        testbed.generators.closed_loop(
+            testbed.port, _PUT, requests.put("millions"), 64, STREAMS, count=count
+        )
 
 
-def _backup(site: Site) -> Mapping[str, float]:
-    file, data = site.generators.folder / "backup", site.generators.folder / "restored"
+def _backup(testbed: BenchmarkTestbed) -> Mapping[str, float]:
+    file, data = testbed.generators.directory / "backup", testbed.generators.directory / "restored"
     # Discard the snapshot: WAL fsyncs would wait for a file written to the same disk.
-    worst = worst_put(site, lambda: received(site.member, Path(os.devnull)))
-    received(site.member, file)
-    site.member.stop()
-    command = (*site.tool("etcdutl"), "snapshot", "restore", str(file), f"--data-dir={data}")
-    begin = time.monotonic()
+    worst = max_put_latency_ms(testbed, lambda: download_snapshot(testbed.member, Path(os.devnull)))
+    download_snapshot(testbed.member, file)
+    testbed.member.stop()
+    command = (*testbed.tool("etcdutl"), "snapshot", "restore", str(file), f"--data-dir={data}")
+    started_at = time.monotonic()
     done = subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
-    took = time.monotonic() - begin
+    elapsed = time.monotonic() - started_at
     if done.returncode:
         raise LoadError(done.stderr)
     shutil.rmtree(data)
-    site.member.start()
-    return {"millions-backup": worst, "millions-restore": took}
+    testbed.member.start()
+    return {"millions-backup": worst, "millions-restore": elapsed}
 
 
-GROUPS: tuple[Group, ...] = (
-    Group(
+GROUPS: tuple[WorkloadGroup, ...] = (
+    WorkloadGroup(
         "millions",
         _fill,
         (
-            one("millions-restart", restart),
-            one("millions-compact", worst_compaction),
-            one("millions-defrag", worst_defrag),
+            single_row("millions-restart", restart),
+            single_row("millions-compact", max_latency_during_compaction),
+            single_row("millions-defrag", max_latency_during_defrag),
             Workload(("millions-backup", "millions-restore"), _backup),
         ),
         rounds=lambda _: 1,

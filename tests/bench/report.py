@@ -8,16 +8,16 @@ from pathlib import Path
 
 from tests.bench.chart import render_chart
 from tests.bench.goals import (
+    EVENT_LOOP_GOALS_US,
+    EVENT_LOOP_NOTE,
     LARGE_STORE,
-    LOOP_GOALS,
-    LOOP_TRIED,
     MILLIONS,
+    MISSED_GOAL_NOTES,
     ONE_MEMBER,
     THREE_MEMBERS,
-    TRIED,
-    Row,
+    BenchmarkRow,
 )
-from tests.bench.results import Figures, Run, load_runs
+from tests.bench.results import BenchmarkResults, SectionRun, load_runs
 
 _HEADINGS = ("workload", "etcd", "rusd", "ratio", "goal", "met?", "CPU µs per request")
 _UNEXPLAINED = "No optimization was attempted."
@@ -40,7 +40,7 @@ added about 6 MB of idle memory and 0.08 s of CPU time to an interpreted start. 
 no longer request long time slices, which had gained about 5 % in put throughput.
 """
 
-_LOADS = """\
+_METHODOLOGY = """\
 The load generators and the servers share the machine's cores. `h2load` (nghttp2) drives the rows
 that repeat one request, as `h2load -D SECONDS --warm-up-time SECONDS -c CONNECTIONS -m 16 -d BODY
 -H 'content-type: application/grpc' -H 'te: trailers' http://127.0.0.1:PORT/etcdserverpb.KV/Range`.
@@ -93,7 +93,7 @@ fixed rates, watchers and streams. With the same Put to one key and 64 connectio
   member also uses its share of the cores.
 """
 
-_LARGE = """\
+_LARGE_STORE_METHODOLOGY = """\
 * One member takes the puts, and then every tenth key is overwritten. Values are random bytes. Both
   servers use their defaults (fsync on), except for the quota.
 * Cold: the page cache was dropped before the row, if the table above says so. Requests are sent one
@@ -111,30 +111,30 @@ _LARGE = """\
 """
 
 
-def _cells(figures: Figures, row: Row) -> tuple[str, ...]:
+def _cells(results: BenchmarkResults, row: BenchmarkRow) -> tuple[str, ...]:
     """Returns the table cells of one benchmark row."""
-    etcd, rusd = figures.figure(row, "etcd"), figures.figure(row, "rusd")
+    etcd, rusd = results.combined(row, "etcd"), results.combined(row, "rusd")
     ratio = row.ratio(etcd, rusd) if etcd is not None and rusd is not None else None
-    met = row.met(etcd, rusd) if rusd is not None else None
+    met = row.meets_goal(etcd, rusd) if rusd is not None else None
     return (
-        row.work,
-        shown(etcd, row.unit),
-        shown(rusd, row.unit),
+        row.title,
+        format_value(etcd, row.unit),
+        format_value(rusd, row.unit),
         "" if ratio is None else f"{ratio:.2f}",
         str(row.goal or ""),
         "" if met is None else "yes" if met else "**no**",
-        _work(figures, row),
+        _cpu_time_cell(results, row),
     )
 
 
-def _work(figures: Figures, row: Row) -> str:
+def _cpu_time_cell(results: BenchmarkResults, row: BenchmarkRow) -> str:
     """Formats the CPU time per request, in µs: etcd's, rusd's, and that of rusd's event loop."""
-    etcd, rusd = figures.of_a_call(row, "etcd"), figures.of_a_call(row, "rusd")
+    etcd, rusd = results.cpu_per_request(row, "etcd"), results.cpu_per_request(row, "rusd")
     cells = [f"{etcd[0]:.0f}"] if etcd else []
     return "; ".join([*cells, f"{rusd[0]:.1f} ({rusd[1]:.1f})"] if rusd else cells)
 
 
-def shown(value: float | None, unit: str) -> str:
+def format_value(value: float | None, unit: str) -> str:
     """Formats a result with its unit and about three significant digits; None becomes a dash."""
     if value is None:
         return "-"
@@ -143,9 +143,9 @@ def shown(value: float | None, unit: str) -> str:
     return f"{value:,.{2 if value < 10 else 1 if value < 100 else 0}f} {unit}"
 
 
-def table(figures: Figures, rows: Sequence[Row]) -> str:
+def table(results: BenchmarkResults, rows: Sequence[BenchmarkRow]) -> str:
     """Returns the results as a Markdown table, padded so that it also reads well in a terminal."""
-    lines = [_HEADINGS, *(_cells(figures, row) for row in rows)]
+    lines = [_HEADINGS, *(_cells(results, row) for row in rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(_HEADINGS))]
     lines.insert(1, tuple("-" * width for width in widths))
     return "\n".join(
@@ -156,28 +156,28 @@ def table(figures: Figures, rows: Sequence[Row]) -> str:
     )
 
 
-def _missed(figures: Figures, rows: Sequence[Row]) -> list[str]:
+def _missed_goals(results: BenchmarkResults, rows: Sequence[BenchmarkRow]) -> list[str]:
     """Returns Markdown lines that list the missed goals, grouped by their explanation."""
     reasons: dict[str, list[str]] = {}
     for row in rows:
-        etcd, rusd = figures.figure(row, "etcd"), figures.figure(row, "rusd")
-        if rusd is not None and row.met(etcd, rusd) is False:
-            reasons.setdefault(TRIED.get(row.name, _UNEXPLAINED), []).append(row.work)
-        times, most = figures.of_a_call(row, "rusd"), LOOP_GOALS.get(row.name)
-        if times and most and times[1] > most:
-            work = f"{row.work}, {times[1]:.1f} µs of event loop time (goal: {most:g})"
-            reasons.setdefault(LOOP_TRIED, []).append(work)
-    lines = [f"* *{'; '.join(works)}:* {reason}" for reason, works in reasons.items()]
+        etcd, rusd = results.combined(row, "etcd"), results.combined(row, "rusd")
+        if rusd is not None and row.meets_goal(etcd, rusd) is False:
+            reasons.setdefault(MISSED_GOAL_NOTES.get(row.name, _UNEXPLAINED), []).append(row.title)
+        times, goal_us = results.cpu_per_request(row, "rusd"), EVENT_LOOP_GOALS_US.get(row.name)
+        if times and goal_us and times[1] > goal_us:
+            work = f"{row.title}, {times[1]:.1f} µs of event loop time (goal: {goal_us:g})"
+            reasons.setdefault(EVENT_LOOP_NOTE, []).append(work)
+    lines = [f"* *{'; '.join(titles)}:* {reason}" for reason, titles in reasons.items()]
     return ["Missed goals:", "", *lines, ""] if lines else []
 
 
-def notes(figures: Figures) -> list[str]:
+def notes(results: BenchmarkResults) -> list[str]:
     """Notes under the table: failed measurements, and reasons to doubt a figure."""
-    lines = [f"not measured: {failure}" for failure in figures.failures]
-    if figures.generator_bound:
-        rows = ", ".join(sorted(figures.generator_bound))
+    lines = [f"not measured: {failure}" for failure in results.failures]
+    if results.generator_bound:
+        rows = ", ".join(sorted(results.generator_bound))
         lines.append(f"the load generator used over 90 % of a core, which may limit: {rows}")
-    if disturbed := {label: share for label, share in figures.others.items() if share > 0.1}:
+    if disturbed := {label: share for label, share in results.others.items() if share > 0.1}:
         rows = ", ".join(f"{label} ({share:.0%})" for label, share in disturbed.items())
         lines.append(
             "other processes used over 10 % of the machine, which hurts etcd, with its many "
@@ -186,7 +186,7 @@ def notes(figures: Figures) -> list[str]:
     return lines
 
 
-def page(runs: Mapping[str, Run]) -> str:
+def page(runs: Mapping[str, SectionRun]) -> str:
     """Returns the text of docs/benchmarks.md for the latest run of each section."""
     lines = [
         *("# Benchmarks: throughput and latency compared with etcd", ""),
@@ -197,13 +197,13 @@ def page(runs: Mapping[str, Run]) -> str:
         lines += [
             *("## One member", "", f"{_origin(run)}, by `make bench`.", ""),
             *(table(run.figures, ONE_MEMBER), ""),
-            *_missed(run.figures, ONE_MEMBER),
+            *_missed_goals(run.figures, ONE_MEMBER),
             *("## Three members on one machine", "", f"{_origin(run)}, in the same run.", ""),
             *(table(run.figures, THREE_MEMBERS), ""),
-            *_missed(run.figures, THREE_MEMBERS),
+            *_missed_goals(run.figures, THREE_MEMBERS),
             *_notes(run),
             *("### Machine", "", *_machine(run), ""),
-            *("## Methodology", "", _LOADS),
+            *("## Methodology", "", _METHODOLOGY),
         ]
     if run := runs.get("millions"):
         lines += [
@@ -212,7 +212,7 @@ def page(runs: Mapping[str, Run]) -> str:
             "values of 256 bytes, a third of the keys written twice, and a background load of "
             "1,000 puts/s.",
             *("", table(run.figures, MILLIONS), ""),
-            *_missed(run.figures, MILLIONS),
+            *_missed_goals(run.figures, MILLIONS),
             *_notes(run),
             *("### Machine for three million keys", "", *_machine(run), ""),
         ]
@@ -222,25 +222,25 @@ def page(runs: Mapping[str, Run]) -> str:
             f"{_origin(run)}, by `make bench LARGE=10` (the size in GB).",
             *(f"The store had {dict(run.machine)['store']}.", ""),
             *(table(run.figures, LARGE_STORE), ""),
-            *_missed(run.figures, LARGE_STORE),
+            *_missed_goals(run.figures, LARGE_STORE),
             *_notes(run),
             *("### Machine and store", "", *_machine(run), ""),
-            *("### Methodology for the large store", "", _LARGE),
+            *("### Methodology for the large store", "", _LARGE_STORE_METHODOLOGY),
         ]
     return "\n".join(lines)
 
 
-def _origin(run: Run) -> str:
+def _origin(run: SectionRun) -> str:
     """When a section was measured, and against which etcd: sections are rerun separately."""
     return f"Measured against etcd {dict(run.machine)['etcd']} on {run.day}"
 
 
-def _notes(run: Run) -> list[str]:
+def _notes(run: SectionRun) -> list[str]:
     lines = [f"* {note}" for note in notes(run.figures)]
     return [*lines, ""] if lines else []
 
 
-def _machine(run: Run) -> list[str]:
+def _machine(run: SectionRun) -> list[str]:
     return ["| | |", "| --- | --- |", *(f"| {name} | {value} |" for name, value in run.machine)]
 
 
@@ -249,7 +249,7 @@ def write_documentation(docs: Path) -> None:
     runs = load_runs(docs / "benchmarks.json")
     (docs / "benchmarks.md").write_text(page(runs))
     if run := runs.get("members"):
-        (docs / "pictures" / "benchmarks.svg").write_text(render_chart(run, shown))
+        (docs / "pictures" / "benchmarks.svg").write_text(render_chart(run, format_value))
 
 
 if __name__ == "__main__":

@@ -21,24 +21,24 @@ def framed(message: Message) -> bytes:
     return b"\0" + struct.pack(">I", len(body)) + body
 
 
-def key(folder: str, number: int | bytes) -> bytes:
+def key(group: str, number: int | bytes) -> bytes:
     """Returns a 31-byte key: the group's prefix, then ten digits or a placeholder."""
     digits = b"%010d" % number if isinstance(number, int) else number
-    return f"/bench/{folder}/".encode().ljust(KEY_SIZE - len(digits), b"-") + digits
+    return f"/bench/{group}/".encode().ljust(KEY_SIZE - len(digits), b"-") + digits
 
 
-def put(folder: str, number: int | bytes = CALL_NUMBER, value: bytes = VALUE) -> bytes:
+def put(group: str, number: int | bytes = CALL_NUMBER, value: bytes = VALUE) -> bytes:
     """Returns a Put request, by default with a 256-byte value."""
-    return framed(rpc.PutRequest(key=key(folder, number), value=value))
+    return framed(rpc.PutRequest(key=key(group, number), value=value))
 
 
-def puts(folder: str, size: int, first: int | None = None) -> bytes:
+def puts(group: str, size: int, first: int | None = None) -> bytes:
     """Returns a Txn of `size` puts: of new keys, or of the keys numbered from `first`."""
     request = rpc.TxnRequest()
     for step in range(size):
         number = RUNNING_NUMBER if first is None else first + step
         request.success.add().request_put.CopyFrom(
-            rpc.PutRequest(key=key(folder, number), value=VALUE)
+            rpc.PutRequest(key=key(group, number), value=VALUE)
         )
     return framed(request)
 
@@ -57,18 +57,18 @@ def update(name: bytes, value: bytes, revision: int = 0) -> bytes:
     return framed(request)
 
 
-def guarded_put(folder: str, number: int | bytes, revision: int) -> bytes:
+def compare_and_put(group: str, number: int | bytes, revision: int) -> bytes:
     """Returns a Kubernetes update of a numbered key, with a 256-byte value."""
-    return update(key(folder, number), VALUE, revision)
+    return update(key(group, number), VALUE, revision)
 
 
-def get(folder: str, number: int, *, serializable: bool = False) -> bytes:
+def get(group: str, number: int, *, serializable: bool = False) -> bytes:
     """Returns a Range request for one key."""
-    return framed(rpc.RangeRequest(key=key(folder, number), serializable=serializable))
+    return framed(rpc.RangeRequest(key=key(group, number), serializable=serializable))
 
 
-def span(
-    folder: str,
+def key_range(
+    group: str,
     end: int,
     *,
     begin: int = 0,
@@ -80,8 +80,8 @@ def span(
     """Returns a Range request for the group's keys numbered from `begin` to `end` (exclusive)."""
     return framed(
         rpc.RangeRequest(
-            key=key(folder, begin),
-            range_end=key(folder, end),
+            key=key(group, begin),
+            range_end=key(group, end),
             limit=limit,
             revision=revision,
             count_only=count_only,
@@ -90,7 +90,7 @@ def span(
     )
 
 
-def after(prefix: bytes) -> bytes:
+def prefix_end(prefix: bytes) -> bytes:
     """Returns the `range_end` that selects all keys with a prefix."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
@@ -101,14 +101,14 @@ def watch(name: bytes, end: bytes = b"") -> bytes:
     return framed(rpc.WatchRequest(create_request=create))
 
 
-def watch_all(prefix: bytes) -> bytes:
+def watch_prefix(prefix: bytes) -> bytes:
     """Returns a request that watches all keys with a prefix."""
-    return watch(prefix, after(prefix))
+    return watch(prefix, prefix_end(prefix))
 
 
-def watch_folder(folder: str) -> bytes:
+def watch_group(group: str) -> bytes:
     """Returns a request that watches all keys of a group."""
-    return watch_all(f"/bench/{folder}/".encode())
+    return watch_prefix(f"/bench/{group}/".encode())
 
 
 def lease_grant() -> bytes:

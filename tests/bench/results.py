@@ -6,9 +6,9 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.bench.goals import LARGE_STORE, MILLIONS, ONE_MEMBER, THREE_MEMBERS, Row
+from tests.bench.goals import LARGE_STORE, MILLIONS, ONE_MEMBER, THREE_MEMBERS, BenchmarkRow
 
-SECTIONS: Mapping[str, tuple[Row, ...]] = {
+SECTIONS: Mapping[str, tuple[BenchmarkRow, ...]] = {
     "members": (*ONE_MEMBER, *THREE_MEMBERS),
     "millions": MILLIONS,
     "large": LARGE_STORE,
@@ -19,7 +19,7 @@ machine.
 
 
 @dataclass
-class Figures:
+class BenchmarkResults:
     """The results of each round, by row and server, and the measurements that failed.
 
     The field names are keys in docs/benchmarks.json.
@@ -38,10 +38,10 @@ class Figures:
     def add(self, name: str, subject: str, value: float) -> None:
         self.rounds.setdefault(name, {}).setdefault(subject, []).append(value)
 
-    def add_work(self, name: str, subject: str, times: tuple[float, float]) -> None:
+    def add_cpu_time(self, name: str, subject: str, times: tuple[float, float]) -> None:
         self.work.setdefault(name, {}).setdefault(subject, []).append(list(times))
 
-    def of_a_call(self, row: Row, subject: str) -> tuple[float, float] | None:
+    def cpu_per_request(self, row: BenchmarkRow, subject: str) -> tuple[float, float] | None:
         """Returns the minimum CPU µs per request over all rounds; interference can only
         raise it.
         """
@@ -50,42 +50,42 @@ class Figures:
             (min(each[0] for each in rounds), min(each[1] for each in rounds)) if rounds else None
         )
 
-    def disturb(self, label: str, share: float) -> None:
+    def record_interference(self, label: str, share: float) -> None:
         """Records the CPU share that unrelated processes used during one round."""
         self.others[label] = max(share, self.others.get(label, 0.0))
 
-    def figure(self, row: Row, subject: str) -> float | None:
+    def combined(self, row: BenchmarkRow, subject: str) -> float | None:
         """Returns the row's result combined over all rounds, or None if it was not measured."""
         values = self.rounds.get(row.name, {}).get(subject)
         return row.combine(values) if values else None
 
 
 @dataclass(frozen=True, slots=True)
-class Run:
+class SectionRun:
     """One run of a section: its date, the machine description, and its results."""
 
     day: str
     machine: list[tuple[str, str]]
-    figures: Figures
+    figures: BenchmarkResults
 
     @classmethod
-    def from_json(cls, kept: dict[str, Any]) -> "Run":
+    def from_json(cls, document: dict[str, Any]) -> "SectionRun":
         """Parses a run that `save_runs` wrote."""
-        figures = Figures(**kept["figures"])
-        figures.generator_bound = set(figures.generator_bound)
-        return cls(kept["day"], list(kept["machine"].items()), figures)
+        results = BenchmarkResults(**document["figures"])
+        results.generator_bound = set(results.generator_bound)
+        return cls(document["day"], list(document["machine"].items()), results)
 
 
-def load_runs(file: Path) -> dict[str, Run]:
+def load_runs(file: Path) -> dict[str, SectionRun]:
     """Reads the latest run of each section. Returns an empty dict if the file is missing."""
     if not file.exists():
         return {}
-    return {name: Run.from_json(run) for name, run in json.loads(file.read_text()).items()}
+    return {name: SectionRun.from_json(run) for name, run in json.loads(file.read_text()).items()}
 
 
-def save_runs(file: Path, runs: Mapping[str, Run]) -> None:
+def save_runs(file: Path, runs: Mapping[str, SectionRun]) -> None:
     """Writes the latest run of each section as JSON."""
-    kept = {name: asdict(run) | {"machine": dict(run.machine)} for name, run in runs.items()}
+    document = {name: asdict(run) | {"machine": dict(run.machine)} for name, run in runs.items()}
     file.write_text(
-        json.dumps(kept, indent=1, default=sorted) + "\n"
+        json.dumps(document, indent=1, default=sorted) + "\n"
     )  # sets are written as sorted lists

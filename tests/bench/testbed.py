@@ -15,16 +15,16 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.testing import NotReadyError
 from rusd.testing.member_process import initial_cluster
 from tests.bench import requests
-from tests.bench.load import Generators
+from tests.bench.load import LoadGenerators
 from tests.certificates import Certificates
 from tests.members import Member, free_ports, wait_for
-from tests.methods import UNARY
+from tests.methods import UNARY_METHODS
 
 STREAMS = 16
 _TXN = "/etcdserverpb.KV/Txn"
-_PUTS_A_TXN = 100
-_CALL_SECONDS = 600.0
-_READY_SECONDS = 240.0
+_PUTS_PER_TXN = 100
+_REQUEST_TIMEOUT_S = 600.0
+_READY_TIMEOUT_S = 240.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,17 +75,17 @@ SHORT = Sizes(
 )
 
 
-def not_ready(member: Member, what: str) -> NotReadyError:
+def not_ready_error(member: Member, what: str) -> NotReadyError:
     """Returns the error for a member that exited or is not serving, with the tail of its log."""
     return NotReadyError(f"{what}; log:\n{member.log[-2000:]}")
 
 
-def members_of(
-    command: Sequence[str], folder: Path, flags: Sequence[str], count: int
+def new_members(
+    command: Sequence[str], directory: Path, flags: Sequence[str], count: int
 ) -> list[Member]:
     """Returns the members of a new cluster, not yet started."""
     names = [f"infra{number}" for number in range(1, count + 1)]
-    members = [Member(command, folder / name, flags, name=name) for name in names]
+    members = [Member(command, directory / name, flags, name=name) for name in names]
     for member in members:
         member.initial_cluster = initial_cluster(members)
     return members
@@ -97,24 +97,26 @@ def status_of(member: Member) -> rpc.StatusResponse:
     return status
 
 
-def call(member: Member, request: Message, seconds: float = _CALL_SECONDS) -> Any:
+def call(member: Member, request: Message, seconds: float = _REQUEST_TIMEOUT_S) -> Any:
     """Sends one request through grpcio and returns the response. Raises grpc.RpcError."""
     with member.channel() as channel:
         # A busy machine may take longer to connect than the channel waits for one attempt.
-        return UNARY[type(request)].on(channel)(request, timeout=seconds, wait_for_ready=True)
+        return UNARY_METHODS[type(request)].bind(channel)(
+            request, timeout=seconds, wait_for_ready=True
+        )
 
 
 @dataclass
-class Site:
+class BenchmarkTestbed:
     """A cluster under measurement, and the load generators that drive it."""
 
     members: list[Member]
-    generators: Generators
+    generators: LoadGenerators
     sizes: Sizes
     start_seconds: float = 0.0
     prepare_seconds: float = 0.0
     """The time taken to load the group's initial data."""
-    prepare_others: float = 0.0
+    prepare_interference: float = 0.0
     """The CPU share of unrelated processes while the initial data was loaded."""
     tls_port: int = 0
     """The first member's TLS client port, or 0."""
@@ -147,21 +149,21 @@ class Site:
 
     def start(self) -> None:
         """Starts all members, and records the time until /health returns true."""
-        begin = time.monotonic()
+        started_at = time.monotonic()
         for member in self.members:
             member.launch()
         for member in self.members:
             while not _healthy(member):
                 self._check_running()
-                if time.monotonic() - begin > _READY_SECONDS:
-                    raise not_ready(member, f"{member.name} is not healthy")
+                if time.monotonic() - started_at > _READY_TIMEOUT_S:
+                    raise not_ready_error(member, f"{member.name} is not healthy")
                 time.sleep(0.002)
-        self.start_seconds = time.monotonic() - begin
+        self.start_seconds = time.monotonic() - started_at
 
     def _check_running(self) -> None:
         for member in self.members:
             if member not in self.running:
-                raise not_ready(member, f"{member.name} exited")
+                raise not_ready_error(member, f"{member.name} exited")
 
     def restart(self, between: Callable[[], object] = lambda: None) -> None:
         """Stop the only member, call `between`, and start the member again."""
@@ -178,7 +180,7 @@ class Site:
         """Waits until there is a leader, and returns it."""
         found: list[Member] = []
 
-        def leads() -> bool:
+        def has_leader() -> bool:
             for member in self.running:
                 with suppress(grpc.RpcError):
                     status = status_of(member)
@@ -186,7 +188,7 @@ class Site:
                         found.append(member)
             return bool(found)
 
-        wait_for(leads, _READY_SECONDS, "a leader")
+        wait_for(has_leader, _READY_TIMEOUT_S, "a leader")
         return found[0]
 
     def follower(self) -> Member:
@@ -221,18 +223,18 @@ class Site:
         """Adds a TLS client listener to the first member. Call it before `start`."""
         (self.tls_port,) = free_ports(1)
         member = self.member
-        certificates = Certificates.made(member.folder / "certificates")
+        certificates = Certificates.generate(member.directory / "certificates")
         urls = f"{member.client_url},https://{member.host}:{self.tls_port}"
         member.flags = (
             *member.flags,
             *("--listen-client-urls", urls),
-            *certificates.pair("server"),
+            *certificates.key_pair_flags("server"),
         )
 
-    def fill(self, folder: str, keys: int) -> None:
+    def fill(self, group: str, keys: int) -> None:
         """Writes `keys` distinct keys, batched in transactions."""
-        body = requests.puts(folder, _PUTS_A_TXN)
-        self.generators.closed(self.port, _TXN, body, 8, 4, count=keys // _PUTS_A_TXN)
+        body = requests.puts(group, _PUTS_PER_TXN)
+        self.generators.closed_loop(self.port, _TXN, body, 8, 4, count=keys // _PUTS_PER_TXN)
 
 
 def _healthy(member: Member) -> bool:
@@ -245,7 +247,7 @@ def _healthy(member: Member) -> bool:
     return False
 
 
-Measure = Callable[[Site], Mapping[str, float]]
+Measure = Callable[[BenchmarkTestbed], Mapping[str, float]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -257,11 +259,11 @@ class Workload:
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class WorkloadGroup:
     """Workloads that share a data set, which `prepare` loads into new members."""
 
     name: str
-    prepare: Callable[[Site], None]
+    prepare: Callable[[BenchmarkTestbed], None]
     workloads: tuple[Workload, ...]
     members: int = 1
     flags: tuple[str, ...] = ()
@@ -271,10 +273,10 @@ class Group:
     rounds: Callable[[Sizes], int] = lambda sizes: sizes.rounds
 
 
-def nothing(site: Site) -> None:
+def no_data(testbed: BenchmarkTestbed) -> None:
     """Loads no data: the `prepare` function of groups that start empty."""
 
 
-def one(name: str, measure: Callable[[Site], float]) -> Workload:
+def single_row(name: str, measure: Callable[[BenchmarkTestbed], float]) -> Workload:
     """Returns a workload that produces a single row."""
-    return Workload((name,), lambda site: {name: measure(site)})
+    return Workload((name,), lambda testbed: {name: measure(testbed)})

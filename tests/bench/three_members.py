@@ -9,168 +9,190 @@ import grpc
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.bench import requests
-from tests.bench.catch_up import catch_up, leave
+from tests.bench.catch_up import catch_up, remove_member
 from tests.bench.kubernetes import heartbeats
 from tests.bench.load import LoadError
-from tests.bench.testbed import STREAMS, Group, Site, Workload, nothing, one
-from tests.bench.workloads import one_key, updates
+from tests.bench.testbed import (
+    STREAMS,
+    BenchmarkTestbed,
+    Workload,
+    WorkloadGroup,
+    no_data,
+    single_row,
+)
+from tests.bench.workloads import put_one_key, updates
 from tests.members import Member, wait_for
-from tests.methods import UNARY
+from tests.methods import UNARY_METHODS
 
 _PUT = "/etcdserverpb.KV/Put"
 _RANGE = "/etcdserverpb.KV/Range"
 _ATTEMPTS = 3
-_PATIENCE_SECONDS = 0.2
-_FAILOVER_SECONDS = 60.0
+_WRITE_TIMEOUT_S = 0.2
+_FAILOVER_TIMEOUT_S = 60.0
 _BULK_VALUE = requests.RANDOM * 8192
 
-Aim = Callable[[Site], Member]
+MemberSelector = Callable[[BenchmarkTestbed], Member]
 
 
-def _steady(measure: Callable[[Site], float]) -> Callable[[Site], float]:
+def _with_stable_leader(
+    measure: Callable[[BenchmarkTestbed], float],
+) -> Callable[[BenchmarkTestbed], float]:
     """Wraps a measurement so that it is repeated if the leader changes, as it may on a busy
     machine.
     """
 
-    def measured(site: Site) -> float:
+    def measured(testbed: BenchmarkTestbed) -> float:
         for _ in range(_ATTEMPTS):
-            leader = site.leader()
-            figure = measure(site)
-            if site.leader() is leader:
-                return figure
+            leader = testbed.leader()
+            result = measure(testbed)
+            if testbed.leader() is leader:
+                return result
         raise LoadError(f"the leader changed, {_ATTEMPTS} times")
 
     return measured
 
 
-def _aimed(name: str, aim: Aim, measure: Callable[[Site, int], float]) -> Workload:
+def _member_workload(
+    name: str, select_member: MemberSelector, measure: Callable[[BenchmarkTestbed, int], float]
+) -> Workload:
     """Returns a workload that sends its load to the port of the member that
     `select_member` picks.
     """
-    return one(name, _steady(lambda site: measure(site, aim(site).port)))
+    return single_row(
+        name, _with_stable_leader(lambda testbed: measure(testbed, select_member(testbed).port))
+    )
 
 
-def _puts(name: str, aim: Aim, connections: int, streams: int = STREAMS) -> Workload:
-    return _aimed(
+def _puts(
+    name: str, select_member: MemberSelector, connections: int, streams: int = STREAMS
+) -> Workload:
+    return _member_workload(
         name,
-        aim,
-        lambda site, port: (
-            site.generators.closed(
-                port, _PUT, requests.put(name), connections, streams, seconds=site.sizes.seconds
+        select_member,
+        lambda testbed, port: (
+            testbed.generators.closed_loop(
+                port, _PUT, requests.put(name), connections, streams, seconds=testbed.sizes.seconds
             ).rate
         ),
     )
 
 
-def _ranges(name: str, aim: Aim, connections: int) -> Workload:
+def _ranges(name: str, select_member: MemberSelector, connections: int) -> Workload:
     body = requests.get("one", 0)
-    return _aimed(
-        name, aim, lambda site, port: site.repeat(_RANGE, body, connections, STREAMS, port)
+    return _member_workload(
+        name,
+        select_member,
+        lambda testbed, port: testbed.repeat(_RANGE, body, connections, STREAMS, port),
     )
 
 
-def _bulk(site: Site) -> None:
+def _load_bulk_data(testbed: BenchmarkTestbed) -> None:
     """Writes 1 GB to a two-member cluster."""
     body = requests.put("bulk", value=_BULK_VALUE)
-    leader = site.leader()
-    counted = site.generators.closed(
-        leader.port, _PUT, body, 8, STREAMS, count=site.sizes.bulk_keys
+    leader = testbed.leader()
+    summary = testbed.generators.closed_loop(
+        leader.port, _PUT, body, 8, STREAMS, count=testbed.sizes.bulk_keys
     )
-    assert counted.calls == site.sizes.bulk_keys
+    assert summary.calls == testbed.sizes.bulk_keys
 
 
-def _everything(site: Site) -> rpc.RangeRequest:
+def _count_all_request(testbed: BenchmarkTestbed) -> rpc.RangeRequest:
     return rpc.RangeRequest(
         key=requests.key("bulk", 0),
-        range_end=requests.key("bulk", site.sizes.bulk_keys),
+        range_end=requests.key("bulk", testbed.sizes.bulk_keys),
         count_only=True,
         serializable=True,
     )
 
 
-def _catch_up(site: Site) -> float:
+def _catch_up(testbed: BenchmarkTestbed) -> float:
     """Returns the seconds from a third member's first start until it has caught up with the
     leader.
     """
-    return catch_up(site, _everything(site), site.sizes.bulk_keys)
+    return catch_up(testbed, _count_all_request(testbed), testbed.sizes.bulk_keys)
 
 
-def _serving(site: Site) -> float:
+def _throughput_during_catch_up(testbed: BenchmarkTestbed) -> float:
     """Returns the put throughput while a new member catches up, in percent of that afterwards.
 
     The throughput before would be no fair baseline: only two members share the machine then.
     """
-    for third in site.members[2:]:
-        leave(site, third)
-    leader = site.leader()
+    for third in testbed.members[2:]:
+        remove_member(testbed, third)
+    leader = testbed.leader()
     body = requests.put("serving")
-    with site.generators.pressing(leader.port, _PUT, body, 8, streams=STREAMS) as latencies:
-        time.sleep(site.sizes.seconds / 2)  # to warm up
-        took = catch_up(site, _everything(site), site.sizes.bulk_keys)
+    with testbed.generators.background_load(
+        leader.port, _PUT, body, 8, streams=STREAMS
+    ) as latencies:
+        time.sleep(testbed.sizes.seconds / 2)  # to warm up
+        elapsed = catch_up(testbed, _count_all_request(testbed), testbed.sizes.bulk_keys)
         caught_up = time.monotonic_ns()
-        time.sleep(site.sizes.seconds / 2)  # for the entries that it still lacks
-        then = time.monotonic_ns()
-        time.sleep(site.sizes.seconds)
+        time.sleep(testbed.sizes.seconds / 2)  # for the entries that it still lacks
+        baseline_start = time.monotonic_ns()
+        time.sleep(testbed.sizes.seconds)
         end = time.monotonic_ns()
     if latencies.failed:
         raise LoadError(f"{latencies.failed} puts failed")
-    begin = caught_up - int(took * 1e9)
-    return 100 * latencies.rate(begin, caught_up) / latencies.rate(then, end)
+    begin = caught_up - int(elapsed * 1e9)
+    return 100 * latencies.rate(begin, caught_up) / latencies.rate(baseline_start, end)
 
 
-def _failover(site: Site) -> float:
+def _failover(testbed: BenchmarkTestbed) -> float:
     """Returns the median seconds from killing the leader until a follower accepts a write."""
-    return statistics.median(_one_failover(site) for _ in range(site.sizes.failovers))
+    return statistics.median(_one_failover(testbed) for _ in range(testbed.sizes.failovers))
 
 
-def _one_failover(site: Site) -> float:
-    leader, request = site.leader(), rpc.PutRequest(key=b"failover")
-    with site.follower().channel() as channel:
-        put = UNARY[rpc.PutRequest].on(channel)
+def _one_failover(testbed: BenchmarkTestbed) -> float:
+    leader, request = testbed.leader(), rpc.PutRequest(key=b"failover")
+    with testbed.follower().channel() as channel:
+        put = UNARY_METHODS[rpc.PutRequest].bind(channel)
 
-        def written() -> bool:
+        def write_succeeds() -> bool:
             with suppress(grpc.RpcError):
-                put(request, timeout=_PATIENCE_SECONDS)
+                put(request, timeout=_WRITE_TIMEOUT_S)
                 return True
             return False
 
-        wait_for(written, _FAILOVER_SECONDS, "a write before the leader is killed")
+        wait_for(write_succeeds, _FAILOVER_TIMEOUT_S, "a write before the leader is killed")
         begin = time.monotonic()
         leader.kill()
-        wait_for(written, _FAILOVER_SECONDS, "a write after the leader is killed")
-        took = time.monotonic() - begin
+        wait_for(write_succeeds, _FAILOVER_TIMEOUT_S, "a write after the leader is killed")
+        elapsed = time.monotonic() - begin
     leader.start()
-    return took
+    return elapsed
 
 
-GROUPS: tuple[Group, ...] = (
-    Group(
+GROUPS: tuple[WorkloadGroup, ...] = (
+    WorkloadGroup(
         "three-put",
-        nothing,
+        no_data,
         (
-            _puts("three-serial", Site.leader, 1, 1),
-            _puts("three-8", Site.leader, 8),
-            _puts("three-64", Site.leader, 64),
-            _puts("three-follower-64", Site.follower, 64),
-            _aimed("three-update-64", Site.leader, updates),
-            _aimed("three-heartbeats", Site.leader, heartbeats),
+            _puts("three-serial", BenchmarkTestbed.leader, 1, 1),
+            _puts("three-8", BenchmarkTestbed.leader, 8),
+            _puts("three-64", BenchmarkTestbed.leader, 64),
+            _puts("three-follower-64", BenchmarkTestbed.follower, 64),
+            _member_workload("three-update-64", BenchmarkTestbed.leader, updates),
+            _member_workload("three-heartbeats", BenchmarkTestbed.leader, heartbeats),
         ),
         members=3,
     ),
-    Group(
+    WorkloadGroup(
         "three-range",
-        one_key,
+        put_one_key,
         (
-            _ranges("three-range-64", Site.leader, 64),
-            _ranges("three-range-follower-64", Site.follower, 64),
-            one("failover", _failover),
+            _ranges("three-range-64", BenchmarkTestbed.leader, 64),
+            _ranges("three-range-follower-64", BenchmarkTestbed.follower, 64),
+            single_row("failover", _failover),
         ),
         members=3,
     ),
-    Group(
+    WorkloadGroup(
         "bulk",
-        _bulk,
-        (one("catch-up", _catch_up), one("serving", _steady(_serving))),
+        _load_bulk_data,
+        (
+            single_row("catch-up", _catch_up),
+            single_row("serving", _with_stable_leader(_throughput_during_catch_up)),
+        ),
         members=2,
         # Otherwise membership changes wait until all members have been connected for a while.
         flags=("--strict-reconfig-check=false",),

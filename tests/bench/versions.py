@@ -19,7 +19,7 @@ from pathlib import Path
 from typing import Final
 
 from tests.bench import requests
-from tests.bench.load import Generators
+from tests.bench.load import LoadGenerators
 from tests.bench.machine import threads
 from tests.bench.testbed import STREAMS
 from tests.members import Member
@@ -30,82 +30,87 @@ _WATCHERS: Final = 20
 _REPEATS: Final = 4
 
 
-def _calls(
-    path: str, body: bytes | list[bytes], connections: int, streams: int, part: int, *options: str
-) -> Callable[[Generators, int, int], int]:
+def _closed_loop_load(
+    path: str,
+    body: bytes | list[bytes],
+    connections: int,
+    streams: int,
+    count_divisor: int,
+    *options: str,
+) -> Callable[[LoadGenerators, int, int], int]:
     """Returns a function that runs a load. `count_divisor` reduces the count for slow requests."""
 
-    def run(generators: Generators, port: int, count: int) -> int:
-        return generators.closed(
-            port, _KV + path, body, connections, streams, *options, count=count // part
+    def run(generators: LoadGenerators, port: int, count: int) -> int:
+        return generators.closed_loop(
+            port, _KV + path, body, connections, streams, *options, count=count // count_divisor
         ).calls
 
     return run
 
 
-def _updates(generators: Generators, port: int, count: int) -> int:
+def _updates(generators: LoadGenerators, port: int, count: int) -> int:
     """Runs Kubernetes updates on new keys, because the load generator must know their revisions."""
     prefix = f"update{random.getrandbits(32):08x}"
-    bodies = [requests.guarded_put(prefix, number, 0) for number in range(64 * STREAMS)]
+    bodies = [requests.compare_and_put(prefix, number, 0) for number in range(64 * STREAMS)]
     calls = port, f"{_KV}Txn", bodies, 64, STREAMS
-    return generators.closed(*calls, "--guarded", count=count).calls
+    return generators.closed_loop(*calls, "--guarded", count=count).calls
 
 
-def _watched(generators: Generators, port: int, count: int) -> int:
-    watching = generators.watching(_WATCH, [requests.watch_folder("watched")] * _WATCHERS, 10)
+def _watched_puts(generators: LoadGenerators, port: int, count: int) -> int:
+    watching = generators.watch_options(_WATCH, [requests.watch_group("watched")] * _WATCHERS, 10)
     body = requests.put("watched")
-    return generators.closed(port, f"{_KV}Put", body, 8, 8, *watching, count=count).calls
+    return generators.closed_loop(port, f"{_KV}Put", body, 8, 8, *watching, count=count).calls
 
 
-KINDS: Final = {
-    "put": _calls("Put", requests.put("k"), 64, STREAMS, 1),
-    "put, one at a time": _calls("Put", requests.put("k"), 1, 1, 10),
-    "get": _calls("Range", requests.get("k", 0), 64, STREAMS, 1),
-    "range of 1,000 keys": _calls("Range", requests.span("k", 1000), 4, 1, 10),
+LOADS: Final = {
+    "put": _closed_loop_load("Put", requests.put("k"), 64, STREAMS, 1),
+    "put, one at a time": _closed_loop_load("Put", requests.put("k"), 1, 1, 10),
+    "get": _closed_loop_load("Range", requests.get("k", 0), 64, STREAMS, 1),
+    "range of 1,000 keys": _closed_loop_load("Range", requests.key_range("k", 1000), 4, 1, 10),
     "Kubernetes' update": _updates,
-    "Txn of 100 puts": _calls("Txn", requests.puts("bulk", 100), 8, 4, 50),
-    f"put, {_WATCHERS} watchers": _watched,
+    "Txn of 100 puts": _closed_loop_load("Txn", requests.puts("bulk", 100), 8, 4, 50),
+    f"put, {_WATCHERS} watchers": _watched_puts,
 }
 
 
-def command(folder: Path, python: str = sys.executable) -> tuple[str, ...]:
+def command(directory: Path, python: str = sys.executable) -> tuple[str, ...]:
     """Returns the command that runs the `rusd` package in a directory."""
-    code = f"import sys; sys.path.insert(0, {str(folder)!r}); from rusd.cli import main; main()"
+    code = f"import sys; sys.path.insert(0, {str(directory)!r}); from rusd.cli import main; main()"
     return python, "-c", code
 
 
-def loop_seconds(member: Member) -> float:
+def event_loop_cpu_seconds(member: Member) -> float:
     """Returns the CPU seconds of a member's main thread, which runs its event loop."""
     return next(spent for thread, _, spent in threads(member.pid) if thread == member.pid)
 
 
-def _compiled(commit: str, folder: Path) -> str:
+def _compile_commit(commit: str, directory: Path) -> str:
     """Compiles a commit, and returns the directory of the build. Raises CalledProcessError."""
-    folder.mkdir()
+    directory.mkdir()
     archive = subprocess.run(("git", "archive", commit), stdout=subprocess.PIPE, check=True)
-    subprocess.run(("tar", "-x"), input=archive.stdout, cwd=folder, check=True)
-    subprocess.run((sys.executable, "-m", "tests.native", "native"), cwd=folder, check=True)
-    return str(folder / "native")
+    subprocess.run(("tar", "-x"), input=archive.stdout, cwd=directory, check=True)
+    subprocess.run((sys.executable, "-m", "tests.native", "native"), cwd=directory, check=True)
+    return str(directory / "native")
 
 
 def _one_round(
-    folder: Path, generators: Generators, commands: Sequence[tuple[str, ...]], count: int
+    directory: Path, generators: LoadGenerators, commands: Sequence[tuple[str, ...]], count: int
 ) -> dict[str, list[float]]:
     """Returns the event loop's microseconds per request, for each load and version."""
     found = {}
     with ExitStack() as stack:
-        members = [Member(each, folder / str(at)) for at, each in enumerate(commands)]
+        members = [Member(each, directory / str(index)) for index, each in enumerate(commands)]
         for member in members:
             stack.callback(member.close)
             member.start()
-        for kind, run in KINDS.items():
+        for kind, run in LOADS.items():
             spent: list[list[float]] = [[] for _ in members]
             for _ in range(_REPEATS + 1):
-                for at in random.sample(range(len(members)), len(members)):
-                    before = loop_seconds(members[at])
-                    calls = run(generators, members[at].port, count)
-                    took = loop_seconds(members[at]) - before
-                    spent[at].append(1e6 * took / calls)
+                for index in random.sample(range(len(members)), len(members)):
+                    before = event_loop_cpu_seconds(members[index])
+                    calls = run(generators, members[index].port, count)
+                    elapsed = event_loop_cpu_seconds(members[index]) - before
+                    spent[index].append(1e6 * elapsed / calls)
             found[kind] = [statistics.median(times[1:]) for times in spent]  # the first warms up
     return found
 
@@ -119,20 +124,20 @@ def main() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         commands: list[tuple[str, ...]] = []
         for version in arguments.versions:
-            folder, _, python = version.partition("@")
-            if not Path(folder, "rusd", "__init__.py").exists():
-                folder = _compiled(version, Path(scratch, f"commit{len(commands)}"))
-            commands.append(command(Path(folder).resolve(), python or sys.executable))
-        generators = Generators(Path(scratch))
+            directory, _, python = version.partition("@")
+            if not Path(directory, "rusd", "__init__.py").exists():
+                directory = _compile_commit(version, Path(scratch, f"commit{len(commands)}"))
+            commands.append(command(Path(directory).resolve(), python or sys.executable))
+        generators = LoadGenerators(Path(scratch))
         rounds = [
             _one_round(Path(scratch, str(number)), generators, commands, arguments.count)
             for number in range(arguments.rounds)
         ]
     print("event loop CPU microseconds per request, and the ratio to the first version")
-    for kind in KINDS:
+    for kind in LOADS:
         print(kind)
-        for at, version in enumerate(arguments.versions):
-            times = [each[kind][at] for each in rounds]
+        for index, version in enumerate(arguments.versions):
+            times = [each[kind][index] for each in rounds]
             ratios = sorted(map(operator.truediv, times, (each[kind][0] for each in rounds)))
             print(
                 f"  {version}: {statistics.median(times):.1f}, {statistics.median(ratios):.2f} "

@@ -21,21 +21,24 @@ import rusd.testing
 from rusd.client import AsyncClient, Client, Put
 
 _VALUE: Final = b"x" * 256
-_CALLS: Final = 1600
-_TASKS: Final = 32
-_EVENTS: Final = 20_000
-Figures = dict[str, tuple[float, float]]
+_CALL_COUNT: Final = 1600
+_TASK_COUNT: Final = 32
+_EVENT_COUNT: Final = 20_000
+Throughputs = dict[str, tuple[float, float]]
 """Throughput by workload: operations per second, and per second of the client's CPU time."""
 
 
 @contextmanager
-def _measured(figures: Figures, name: str, count: int) -> Iterator[None]:
-    began, cpu = time.perf_counter(), time.process_time()
+def _measure(throughputs: Throughputs, name: str, count: int) -> Iterator[None]:
+    started_at, cpu = time.perf_counter(), time.process_time()
     yield
-    figures[name] = count / (time.perf_counter() - began), count / (time.process_time() - cpu)
+    throughputs[name] = (
+        count / (time.perf_counter() - started_at),
+        count / (time.process_time() - cpu),
+    )
 
 
-def _blocking(name: str, port: int, figures: Figures) -> None:
+def _benchmark_sync_client(name: str, port: int, throughputs: Throughputs) -> None:
     db: Any
     if name == "pyetcd":
         import pyetcd
@@ -45,19 +48,19 @@ def _blocking(name: str, port: int, figures: Figures) -> None:
         db = Client(f"127.0.0.1:{port}")
     db.put(b"k", _VALUE)
     for workload, call in (("put", lambda: db.put(b"k", _VALUE)), ("get", lambda: db.get(b"k"))):
-        with _measured(figures, workload, _CALLS):
-            for _ in range(_CALLS):
+        with _measure(throughputs, workload, _CALL_COUNT):
+            for _ in range(_CALL_COUNT):
                 call()  # type: ignore[no-untyped-call]
-    with _measured(figures, "watch", _EVENTS):
+    with _measure(throughputs, "watch", _EVENT_COUNT):
         if name == "pyetcd":
             events, _ = db.watch_prefix("w/", start_revision=1)
         else:
             events = db.watch("w/", prefix=True, start_revision=1)
-        assert all(each.key and each.value for each in islice(events, _EVENTS))
+        assert all(each.key and each.value for each in islice(events, _EVENT_COUNT))
     db.close()
 
 
-async def _asynchronous(name: str, port: int, figures: Figures) -> None:
+async def _benchmark_async_client(name: str, port: int, throughputs: Throughputs) -> None:
     db: Any
     if name == "aetcd":
         import aetcd
@@ -73,24 +76,26 @@ async def _asynchronous(name: str, port: int, figures: Figures) -> None:
     async with db:
         await db.put(b"k", _VALUE)
         for kind, call in (("put", lambda: db.put(b"k", _VALUE)), ("get", lambda: db.get(b"k"))):
-            for tasks in (1, _TASKS):
-                with _measured(figures, f"{kind}, {tasks} at a time", _CALLS):
-                    await asyncio.gather(*(repeat(call, _CALLS // tasks) for _ in range(tasks)))
-        with _measured(figures, "watch", _EVENTS):
+            for tasks in (1, _TASK_COUNT):
+                with _measure(throughputs, f"{kind}, {tasks} at a time", _CALL_COUNT):
+                    await asyncio.gather(
+                        *(repeat(call, _CALL_COUNT // tasks) for _ in range(tasks))
+                    )
+        with _measure(throughputs, "watch", _EVENT_COUNT):
             if name == "aetcd":
                 watch = await db.watch_prefix(b"w/", start_revision=1)
             else:
                 watch = await db.watch("w/", prefix=True, start_revision=1)
             events = aiter(watch)
-            for _ in range(_EVENTS):
+            for _ in range(_EVENT_COUNT):
                 event = await anext(events)
                 item = event.kv if name == "aetcd" else event
                 assert item.key
                 assert item.value
 
 
-def _compare(ours: str, theirs: str, port: int, rounds: int) -> None:
-    runs: dict[str, list[Figures]] = {ours: [], theirs: []}
+def _compare_clients(ours: str, theirs: str, port: int, rounds: int) -> None:
+    runs: dict[str, list[Throughputs]] = {ours: [], theirs: []}
     for number in range(rounds):
         for name in (ours, theirs) if number % 2 else (theirs, ours):
             command = [sys.executable, "-m", __spec__.name, "--client", name, "--port", str(port)]
@@ -113,19 +118,19 @@ def main() -> None:
     parser.add_argument("--port", type=int, help=argparse.SUPPRESS)
     arguments = parser.parse_args()
     if arguments.client:
-        figures: Figures = {}
+        throughputs: Throughputs = {}
         if arguments.client in ("Client", "pyetcd"):
-            _blocking(arguments.client, arguments.port, figures)
+            _benchmark_sync_client(arguments.client, arguments.port, throughputs)
         else:
-            asyncio.run(_asynchronous(arguments.client, arguments.port, figures))
-        print(json.dumps(figures))
+            asyncio.run(_benchmark_async_client(arguments.client, arguments.port, throughputs))
+        print(json.dumps(throughputs))
         return
     with rusd.testing.server() as member, member.client() as db:
-        for _ in range(_EVENTS // 10):
+        for _ in range(_EVENT_COUNT // 10):
             db.txn(success=[Put(f"w/{number}", _VALUE) for number in range(10)])
         print("| clients | workload | ours, per s | theirs, per s | ratio | ratio per CPU second |")
-        _compare("Client", "pyetcd", member.port, arguments.rounds)
-        _compare("AsyncClient", "aetcd", member.port, arguments.rounds)
+        _compare_clients("Client", "pyetcd", member.port, arguments.rounds)
+        _compare_clients("AsyncClient", "aetcd", member.port, arguments.rounds)
 
 
 if __name__ == "__main__":

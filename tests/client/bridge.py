@@ -9,7 +9,7 @@ from typing import Any
 from rusd.client.resource import AsyncResource
 
 
-class Loop:
+class LoopThread:
     """An event loop that runs in its own thread."""
 
     def __init__(self) -> None:
@@ -33,13 +33,13 @@ class Loop:
 
     def wrap(self, value: Any) -> Any:
         is_async = type(value).__name__.startswith("Async") or isinstance(value, AsyncGenerator)
-        return Bridge(value, self) if is_async else value
+        return BlockingBridge(value, self) if is_async else value
 
 
-class Bridge:
+class BlockingBridge:
     """A blocking wrapper that forwards calls to an asyncio object and waits for their results."""
 
-    def __init__(self, core: Any, loop: Loop) -> None:
+    def __init__(self, core: Any, loop: LoopThread) -> None:
         self._core, self._loop = core, loop
 
     def __getattr__(self, name: str) -> Any:

@@ -11,17 +11,17 @@ from typing import Any, Final, cast
 import pytest
 
 from rusd.client import AsyncClient, Client
-from tests.client.bridge import Loop
-from tests.client.proxy import Proxy
-from tests.members import Member, running, rusd_command
+from tests.client.bridge import LoopThread
+from tests.client.proxy import FaultProxy
+from tests.members import Member, running_member, rusd_command
 
 WAIT_S: Final = 60.0
 """The deadline for any event that a test expects."""
 LONG_TTL: Final = 3000
 """A lease TTL, in seconds, that is long enough to survive any stall of the machine."""
-Connect = Callable[..., Client]
+ClientFactory = Callable[..., Client]
 
-_PATIENT: Final = {"timeout": WAIT_S, "dial_timeout": WAIT_S, "keepalive_timeout": WAIT_S}
+_LONG_TIMEOUTS: Final = {"timeout": WAIT_S, "dial_timeout": WAIT_S, "keepalive_timeout": WAIT_S}
 _namespaces: Final = (f"test{number}/" for number in itertools.count())
 
 
@@ -45,13 +45,13 @@ FAST_FLAGS: Final = (
 
 @pytest.fixture(scope="session")
 def member(command: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
-    with running(command, tmp_path_factory.mktemp("client"), FAST_FLAGS) as started:
+    with running_member(command, tmp_path_factory.mktemp("client"), FAST_FLAGS) as started:
         yield started
 
 
 @pytest.fixture(scope="session")
-def loop() -> Loop:
-    return Loop()
+def loop() -> LoopThread:
+    return LoopThread()
 
 
 @pytest.fixture
@@ -60,12 +60,14 @@ def namespace() -> str:
 
 
 @pytest.fixture(params=["sync", "async"])
-def connect(request: pytest.FixtureRequest, loop: Loop, namespace: str) -> Iterator[Connect]:
+def connect(
+    request: pytest.FixtureRequest, loop: LoopThread, namespace: str
+) -> Iterator[ClientFactory]:
     """Creates clients that are closed after the test. A stall does not make them fail over."""
     with ExitStack() as clients:
 
-        def create(endpoints: Any, **given: Any) -> Client:
-            options: dict[str, Any] = {"namespace": namespace, **_PATIENT, **given}
+        def create(endpoints: Any, **overrides: Any) -> Client:
+            options: dict[str, Any] = {"namespace": namespace, **_LONG_TIMEOUTS, **overrides}
             if request.param == "sync":
                 return clients.enter_context(Client(endpoints, **options))
             client: Client = loop.wrap(AsyncClient(endpoints, **options))
@@ -77,16 +79,16 @@ def connect(request: pytest.FixtureRequest, loop: Loop, namespace: str) -> Itera
 
 
 @pytest.fixture
-def db(connect: Connect, member: Member) -> Client:
+def db(connect: ClientFactory, member: Member) -> Client:
     return connect(member.endpoint)
 
 
 @pytest.fixture
-def proxies(member: Member) -> Iterator[tuple[Proxy, Proxy]]:
+def proxies(member: Member) -> Iterator[tuple[FaultProxy, FaultProxy]]:
     """Two endpoints of the same server."""
     with (
-        closing(Proxy(member.host, member.port)) as first,
-        closing(Proxy(member.host, member.port)) as second,
+        closing(FaultProxy(member.host, member.port)) as first,
+        closing(FaultProxy(member.host, member.port)) as second,
     ):
         yield first, second
 

@@ -40,23 +40,23 @@ from rusd.client import (
 )
 from rusd.client.cache import RangeFollower
 from rusd.client.session import now
-from tests.client.bridge import Loop
+from tests.client.bridge import LoopThread
 from tests.cluster.machines import Machines
 from tests.members import Member, rusd_command, wait_for
 
-_TTL: Final = 4
-_SETTLE_S: Final = 120.0
+_TTL_S: Final = 4
+_TIMEOUT_S: Final = 120.0
 _FAULTS: Final = ("kill", "freeze", "partition", "isolate", "kill-two", "kill-all", "restart")
 
 
 def _connect(endpoints: list[str], number: int) -> Client:
     """Creates a client. Clients start at different members, and every second one uses asyncio."""
     rotated = endpoints[number % 3 :] + endpoints[: number % 3]
-    client: Client = Loop().wrap(AsyncClient(rotated)) if number % 2 else Client(rotated)
+    client: Client = LoopThread().wrap(AsyncClient(rotated)) if number % 2 else Client(rotated)
     return client
 
 
-class _Worker:
+class _ClientWorker:
     """One client process. It runs until the file "stop" appears, then writes its report to
     a file.
     """
@@ -74,34 +74,34 @@ class _Worker:
     def is_stopped(self) -> bool:
         return (self.directory / "stop").exists()
 
-    def _turns(
+    def _acquire_repeatedly(
         self,
         create: Callable[[], Lock | Leadership],
         work: Callable[[Any, Callable[[], None]], None],
     ) -> None:
         while not self.is_stopped():
             try:
-                with create() as held, self._recorded(held) as sample:
+                with create() as held, self._record_validity(held) as sample:
                     work(held, sample)
             except (SessionLostError, UnavailableError, OutcomeUnknownError) as error:
                 self.counts[type(error).__name__] += 1
 
     @contextmanager
-    def _recorded(self, held: Lock | Leadership) -> Iterator[Callable[[], None]]:
-        start, promises = now(), []
+    def _record_validity(self, held: Lock | Leadership) -> Iterator[Callable[[], None]]:
+        start, valid_until = now(), []
 
         def sample() -> None:
             checked_at = now()
             if remaining := held.remaining:
-                promises.append(checked_at + remaining)
+                valid_until.append(checked_at + remaining)
 
         try:
             sample()
             yield sample
         finally:
             sample()
-            if promises:
-                self.intervals.append((start, min(max(promises), now()), held.token))
+            if valid_until:
+                self.intervals.append((start, min(max(valid_until), now()), held.token))
 
     def increment(self) -> None:
         def work(held: Lock, sample: Callable[[], None]) -> None:
@@ -116,7 +116,7 @@ class _Worker:
             else:
                 self.counts["acknowledged" if is_applied else "fenced"] += 1
 
-        self._turns(lambda: self.db.lock("lock", _TTL), work)
+        self._acquire_repeatedly(lambda: self.db.lock("lock", _TTL_S), work)
 
     def campaign(self) -> None:
         def lead(held: Leadership, sample: Callable[[], None]) -> None:
@@ -126,7 +126,9 @@ class _Worker:
                 if self.is_stopped() or held.wait_lost(0.1):
                     return
 
-        self._turns(lambda: self.db.election("leader", _TTL).campaign(str(self.number)), lead)
+        self._acquire_repeatedly(
+            lambda: self.db.election("leader", _TTL_S).campaign(str(self.number)), lead
+        )
 
     def follow(self) -> None:
         load = RangeFollower.load
@@ -136,31 +138,31 @@ class _Worker:
             self.counts["listings"] += 1
 
         RangeFollower.load = counted  # type: ignore[method-assign, assignment]
-        with self.db.cache("", timeout=_SETTLE_S) as cache:
+        with self.db.cache("", timeout=_TIMEOUT_S) as cache:
             final = self.directory / "final"
             wait_for(final.exists, float("inf"), "the final revision")
-            assert cache.wait_for_revision(int(final.read_text()), _SETTLE_S)
-            self.items = _plain(cache.snapshot())
+            assert cache.wait_for_revision(int(final.read_text()), _TIMEOUT_S)
+            self.items = _as_tuples(cache.snapshot())
 
 
-def _plain(items: Any) -> list[tuple[str, str, int]]:
+def _as_tuples(items: Any) -> list[tuple[str, str, int]]:
     return [(each.key.decode(), each.value.decode(), each.mod_revision) for each in items]
 
 
-def _work(role: str, endpoints: list[str], directory: Path, number: int, seed: int) -> None:
-    worker = _Worker(endpoints, directory, number, seed)
+def _run_worker(role: str, endpoints: list[str], directory: Path, number: int, seed: int) -> None:
+    worker = _ClientWorker(endpoints, directory, number, seed)
     with worker.db:
         getattr(worker, role)()
     report = {"counts": worker.counts, "intervals": worker.intervals, "items": worker.items}
     (directory / f"{number}.json").write_text(json.dumps(report))
 
 
-def _collect(watch: Watch, events: list[Event]) -> None:
+def _collect_events(watch: Watch, events: list[Event]) -> None:
     for event in watch:
         events.append(event)
 
 
-def _inject(fault: str, machines: Machines, victim: Member, other: Member) -> None:
+def _inject_fault(fault: str, machines: Machines, victim: Member, other: Member) -> None:
     assert machines.network is not None
     match fault:
         case "kill":
@@ -170,9 +172,9 @@ def _inject(fault: str, machines: Machines, victim: Member, other: Member) -> No
         case "freeze":
             victim.pause()
         case "partition":  # clients still reach it
-            machines.network.cut_off(machines.hosts[victim], machines.others(victim))
+            machines.network.partition(machines.hosts[victim], machines.peer_hosts(victim))
         case "isolate":
-            machines.network.cut_off(machines.hosts[victim], [0, *machines.others(victim)])
+            machines.network.partition(machines.hosts[victim], [0, *machines.peer_hosts(victim)])
         case "kill-two":
             victim.kill()
             other.kill()
@@ -184,9 +186,9 @@ def _inject(fault: str, machines: Machines, victim: Member, other: Member) -> No
 def _check_intervals(name: str, reports: list[dict[str, Any]]) -> None:
     intervals = sorted(each for report in reports for each in report["intervals"])
     assert intervals, f"no {name}"
-    for (_, end, token), (start, _, following) in pairwise(intervals):
-        assert end <= start, f"{name} {token} and {following} overlap by {end - start:.3f} s"
-        assert token < following, f"{name}: token {following} came after {token}"
+    for (_, end, token), (start, _, next_token) in pairwise(intervals):
+        assert end <= start, f"{name} {token} and {next_token} overlap by {end - start:.3f} s"
+        assert token < next_token, f"{name}: token {next_token} came after {token}"
     print(f"{len(intervals)} {name}: no overlap, increasing tokens")
 
 
@@ -214,11 +216,13 @@ def run(command: tuple[str, ...], minutes: float, seed: int, directory: Path) ->
         db = clients[0]
         watches = [each.watch("", prefix=True, start_revision=2) for each in clients]
         logs: list[list[Event]] = [[] for _ in watches]
-        collecting = [threads.submit(_collect, *each) for each in zip(watches, logs, strict=True)]
+        collecting = [
+            threads.submit(_collect_events, *each) for each in zip(watches, logs, strict=True)
+        ]
         roles = ["increment"] * 8 + ["campaign"] * 3 + ["follow"] * 2
         context = multiprocessing.get_context("spawn")
         workers = [
-            context.Process(target=_work, args=(role, endpoints, directory, number, seed))
+            context.Process(target=_run_worker, args=(role, endpoints, directory, number, seed))
             for number, role in enumerate(roles)
         ]
         for worker in workers:
@@ -232,7 +236,7 @@ def run(command: tuple[str, ...], minutes: float, seed: int, directory: Path) ->
                     sum(each.key == b"counter" for each in logs[0][known:]) >= 15
                     or any(each.done() for each in collecting)
                 ),
-                _SETTLE_S,
+                _TIMEOUT_S,
                 "increments",
             )
             for each in collecting:
@@ -246,7 +250,7 @@ def run(command: tuple[str, ...], minutes: float, seed: int, directory: Path) ->
             victim = random.choice([leader, *cluster.members])
             other = random.choice([each for each in cluster.members if each is not victim])
             paused = [each.pid or 0 for each in workers if random.random() < 0.3]
-            seconds = random.uniform(0.5, 2.5 * _TTL)
+            seconds = random.uniform(0.5, 2.5 * _TTL_S)
             role = "leader" if victim is leader else "follower"
             print(
                 f"{fault} {victim.name} ({role}) for {seconds:.1f} s; {len(paused)} clients pause"
@@ -254,7 +258,7 @@ def run(command: tuple[str, ...], minutes: float, seed: int, directory: Path) ->
             faults[fault] += 1
             for pid in paused:
                 os.kill(pid, signal.SIGSTOP)
-            _inject(fault, machines, victim, other)
+            _inject_fault(fault, machines, victim, other)
             time.sleep(seconds)
             if fault == "freeze":
                 victim.resume()
@@ -269,16 +273,16 @@ def run(command: tuple[str, ...], minutes: float, seed: int, directory: Path) ->
 
         (directory / "stop").touch()
         for worker in workers[:-2]:
-            worker.join(_SETTLE_S)
-        wait_for(lambda: not db.leases(), _SETTLE_S, "the last leases to expire")
+            worker.join(_TIMEOUT_S)
+        wait_for(lambda: not db.leases(), _TIMEOUT_S, "the last leases to expire")
         final = db.put("final", "").revision
         (directory / "final.new").write_text(str(final))
         (directory / "final.new").rename(directory / "final")
         for worker in workers:
-            worker.join(_SETTLE_S)
+            worker.join(_TIMEOUT_S)
             assert worker.exitcode == 0, "a client process has failed"
-        wait_for(lambda: all(log[-1].revision >= final for log in logs), _SETTLE_S, "the watchers")
-        stored = _plain(db.get_prefix(""))
+        wait_for(lambda: all(log[-1].revision >= final for log in logs), _TIMEOUT_S, "the watchers")
+        stored = _as_tuples(db.get_prefix(""))
 
     reports = [json.loads((directory / f"{n}.json").read_text()) for n in range(len(roles))]
     counts = sum((Counter(each["counts"]) for each in reports), Counter[str]())

@@ -8,7 +8,7 @@ from contextlib import suppress
 from queue import SimpleQueue
 
 
-class Proxy:
+class FaultProxy:
     """Forwards connections to a server, and can delay or drop them on demand."""
 
     def __init__(self, host: str, port: int) -> None:
@@ -18,7 +18,7 @@ class Proxy:
         self._sockets: list[socket.socket] = []
         self._lock = threading.Lock()
         self._is_down = False
-        self._requests, self._responses = threading.Event(), threading.Event()
+        self._request_gate, self._response_gate = threading.Event(), threading.Event()
         self.restore()
         self.sent = bytearray()
         """All bytes that clients have sent, including those that are being delayed."""
@@ -26,12 +26,12 @@ class Proxy:
 
     def hold_responses(self) -> None:
         """Lets requests through, and delays everything in the other direction."""
-        self._responses.clear()
+        self._response_gate.clear()
 
     def freeze(self) -> None:
         """Delays everything, as a frozen member does."""
-        self._requests.clear()
-        self._responses.clear()
+        self._request_gate.clear()
+        self._response_gate.clear()
 
     def kill(self) -> None:
         """Closes all connections and rejects new ones, as a dead member does."""
@@ -40,14 +40,14 @@ class Proxy:
         for each in sockets:
             with suppress(OSError):
                 each.shutdown(socket.SHUT_RDWR)
-        self._requests.set()
-        self._responses.set()
+        self._request_gate.set()
+        self._response_gate.set()
 
     def restore(self) -> None:
         """Ends all failures, and forwards the delayed data."""
         self._is_down = False
-        self._requests.set()
-        self._responses.set()
+        self._request_gate.set()
+        self._response_gate.set()
 
     def close(self) -> None:
         self.kill()
@@ -65,8 +65,8 @@ class Proxy:
                         continue
                     server = socket.create_connection(self._target)
                     self._sockets += client, server
-                self._start_copying(client, server, self._requests)
-                self._start_copying(server, client, self._responses)
+                self._start_copying(client, server, self._request_gate)
+                self._start_copying(server, client, self._response_gate)
 
     def _start_copying(
         self, source: socket.socket, sink: socket.socket, gate: threading.Event
@@ -77,7 +77,7 @@ class Proxy:
         def read() -> None:
             with suppress(OSError):
                 while data := source.recv(1 << 16):
-                    if gate is self._requests:
+                    if gate is self._request_gate:
                         self.sent += data
                     chunks.put(data)
             chunks.put(b"")

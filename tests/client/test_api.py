@@ -14,15 +14,15 @@ from rusd.testing import Member
 from tests.client.conftest import LONG_TTL, WAIT_S
 
 
-def _public(kind: type) -> set[str]:
+def _public_names(kind: type) -> set[str]:
     return {name for name in dir(kind) if not name.startswith("_")}
 
 
 @pytest.mark.parametrize("name", [name for name in dir(rusd.client) if name.startswith("Async")])
 def test_blocking_class_has_the_api_of_its_asyncio_class(name: str) -> None:
     asynchronous, blocking = (getattr(rusd.client, each) for each in (name, name[len("Async") :]))
-    assert _public(blocking) == _public(asynchronous) - {"cancel"}
-    for member in _public(blocking):
+    assert _public_names(blocking) == _public_names(asynchronous) - {"cancel"}
+    for member in _public_names(blocking):
         assert inspect.getdoc(getattr(blocking, member)), member
 
 
@@ -67,7 +67,7 @@ def test_ambiguous_requests_are_rejected_before_they_are_sent() -> None:
             db.txn([Compare("k", "mod_revision", "==", nothing)])
 
 
-def test_fixture_is_a_client_of_the_tests_server(
+def test_rusd_client_fixture_connects_to_shared_server(
     rusd_client: Client, rusd_shared_server: Member
 ) -> None:
     rusd_client.put("k", "v", timeout=WAIT_S)

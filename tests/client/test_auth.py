@@ -8,20 +8,22 @@ import pytest
 
 from rusd.client import AuthError, Client, Permission, UnavailableError
 from tests.certificates import Certificates
-from tests.client.conftest import FAST_FLAGS, LONG_TTL, WAIT_S, Connect
-from tests.client.test_watch import values
+from tests.client.conftest import FAST_FLAGS, LONG_TTL, WAIT_S, ClientFactory
+from tests.client.test_watch import wait_for_values
 from tests.members import Member, wait_for
 
 
 @pytest.fixture(scope="session")
-def secured(command: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+def secure_member(
+    command: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory
+) -> Iterator[Member]:
     """A member with mutual TLS and authentication enabled."""
     directory = tmp_path_factory.mktemp("secured")
-    certificates = Certificates.made(directory / "certificates")
+    certificates = Certificates.generate(directory / "certificates")
     member = Member(command, directory, FAST_FLAGS, certificates=certificates)
     try:
         member.start()
-        with Client(member.client_url, timeout=WAIT_S, **_tls(member)) as db:  # type: ignore[arg-type]
+        with Client(member.client_url, timeout=WAIT_S, **_tls_options(member)) as db:  # type: ignore[arg-type]
             db.auth.add_user("root", "secret")
             db.auth.grant_role("root", "root")
             db.auth.enable()
@@ -30,19 +32,19 @@ def secured(command: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory) 
         member.close()
 
 
-def _tls(member: Member, name: str = "client") -> dict[str, str]:
+def _tls_options(member: Member, name: str = "client") -> dict[str, str]:
     files = member.certificates
     assert files is not None
     return {"cacert": files["ca.crt"], "cert": files[f"{name}.crt"], "key": files[f"{name}.key"]}
 
 
 @pytest.fixture
-def root(connect: Connect, secured: Member) -> Client:
-    return connect(secured.client_url, **_tls(secured, "user-root"))
+def root(connect: ClientFactory, secure_member: Member) -> Client:
+    return connect(secure_member.client_url, **_tls_options(secure_member, "user-root"))
 
 
 @pytest.fixture
-def user(connect: Connect, secured: Member, root: Client, namespace: str) -> Client:
+def user(connect: ClientFactory, secure_member: Member, root: Client, namespace: str) -> Client:
     """A client whose user and role are named after the namespace, with access to its prefix
     "own/".
     """
@@ -50,7 +52,9 @@ def user(connect: Connect, secured: Member, root: Client, namespace: str) -> Cli
     root.auth.grant_permission(namespace, "READWRITE", f"{namespace}own/", prefix=True)
     root.auth.add_user(namespace, "password")
     root.auth.grant_role(namespace, namespace)
-    return connect(secured.client_url, user=namespace, password="password", **_tls(secured))
+    return connect(
+        secure_member.client_url, user=namespace, password="password", **_tls_options(secure_member)
+    )
 
 
 def test_users_roles_and_permissions(root: Client, user: Client, namespace: str) -> None:
@@ -83,18 +87,23 @@ def test_calls_and_watches_authenticate_again(root: Client, user: Client, namesp
     after = user.watch("own/k")
     root.auth.change_password(namespace, "password")
     user.put("own/k", "v")
-    assert values(before, 1) == values(after, 1) == [b"v"]
+    assert wait_for_values(before, 1) == wait_for_values(after, 1) == [b"v"]
     assert [item.version for item in user.get_prefix("own/k")] == [1]
 
 
-def test_token_is_used_as_given(connect: Connect, secured: Member, root: Client) -> None:
+def test_token_is_used_as_given(
+    connect: ClientFactory, secure_member: Member, root: Client
+) -> None:
     token = root.auth.authenticate("root", "secret")
-    assert connect(secured.client_url, token=token, **_tls(secured)).get("k") is None
+    assert (
+        connect(secure_member.client_url, token=token, **_tls_options(secure_member)).get("k")
+        is None
+    )
     with pytest.raises(AuthError):
-        connect(secured.client_url, token="invalid", **_tls(secured)).get("k")
+        connect(secure_member.client_url, token="invalid", **_tls_options(secure_member)).get("k")
 
 
-def test_password_is_ignored_while_auth_is_disabled(connect: Connect, member: Member) -> None:
+def test_password_is_ignored_while_auth_is_disabled(connect: ClientFactory, member: Member) -> None:
     assert connect(member.endpoint, user="anybody", password="anything").get("k") is None
 
 
@@ -110,19 +119,24 @@ def assert_rejects(db: Client, reason: str) -> None:
 
 
 def test_server_certificate_is_verified_unless_that_is_skipped(
-    connect: Connect, secured: Member, tmp_path: Path
+    connect: ClientFactory, secure_member: Member, tmp_path: Path
 ) -> None:
-    files = {**_tls(secured, "user-root"), "cacert": Certificates.made(tmp_path)["ca.crt"]}
-    assert_rejects(connect(secured.client_url, **files), "(?i)ssl|tls|handshake|certificate")
-    assert connect(secured.client_url, insecure_skip_tls_verify=True, **files).get("k") is None
+    files = {
+        **_tls_options(secure_member, "user-root"),
+        "cacert": Certificates.generate(tmp_path)["ca.crt"],
+    }
+    assert_rejects(connect(secure_member.client_url, **files), "(?i)ssl|tls|handshake|certificate")
+    assert (
+        connect(secure_member.client_url, insecure_skip_tls_verify=True, **files).get("k") is None
+    )
 
 
 def test_empty_ca_file_does_not_mean_the_default_roots(
-    connect: Connect, secured: Member, tmp_path: Path
+    connect: ClientFactory, secure_member: Member, tmp_path: Path
 ) -> None:
     (tmp_path / "empty").touch()
-    files = {**_tls(secured, "user-root"), "cacert": tmp_path / "empty"}
-    assert_rejects(connect(secured.client_url, **files), "is empty")
+    files = {**_tls_options(secure_member, "user-root"), "cacert": tmp_path / "empty"}
+    assert_rejects(connect(secure_member.client_url, **files), "is empty")
 
 
 def test_token_with_a_newline_is_rejected_before_any_call() -> None:
@@ -130,11 +144,15 @@ def test_token_with_a_newline_is_rejected_before_any_call() -> None:
         Client("localhost:1", token="abc\n")
 
 
-def test_environment_is_read_only_without_endpoints(
-    secured: Member, monkeypatch: pytest.MonkeyPatch
+def test_environment_variables_apply_only_without_explicit_endpoints(
+    secure_member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    variables = {"endpoints": secured.endpoint, "user": "root:secret", "command_timeout": "1m"}
-    for name, value in {**variables, **_tls(secured)}.items():
+    variables = {
+        "endpoints": secure_member.endpoint,
+        "user": "root:secret",
+        "command_timeout": "1m",
+    }
+    for name, value in {**variables, **_tls_options(secure_member)}.items():
         monkeypatch.setenv(f"ETCDCTL_{name.upper()}", value)
     with Client() as db:
         assert db.auth.status().enabled

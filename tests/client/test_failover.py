@@ -6,17 +6,17 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 
 from rusd.client import Client, Get, OutcomeUnknownError, UnavailableError, transport
-from tests.client.conftest import FAST_FLAGS, WAIT_S, Connect
-from tests.client.proxy import Proxy
+from tests.client.conftest import FAST_FLAGS, WAIT_S, ClientFactory
+from tests.client.proxy import FaultProxy
 from tests.members import Member, running_cluster, rusd_command, wait_for
 
-IMPATIENT = {"keepalive_time": 0.05, "keepalive_timeout": 0.1, "dial_timeout": 0.5}
+SHORT_TIMEOUTS = {"keepalive_time": 0.05, "keepalive_timeout": 0.1, "dial_timeout": 0.5}
 
 
 def test_write_whose_response_is_lost_is_unknown_and_not_repeated(
     db: Client,
-    connect: Connect,
-    proxies: tuple[Proxy, Proxy],
+    connect: ClientFactory,
+    proxies: tuple[FaultProxy, FaultProxy],
     background: ThreadPoolExecutor,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -34,7 +34,7 @@ def test_write_whose_response_is_lost_is_unknown_and_not_repeated(
 
 
 def test_reads_are_retried_at_the_next_member(
-    connect: Connect, proxies: tuple[Proxy, Proxy], background: ThreadPoolExecutor
+    connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy], background: ThreadPoolExecutor
 ) -> None:
     first, second = proxies
     client = connect([first.endpoint, second.endpoint])
@@ -48,14 +48,16 @@ def test_reads_are_retried_at_the_next_member(
     assert txn.result(WAIT_S)
 
 
-def test_write_skips_a_dead_member(connect: Connect, proxies: tuple[Proxy, Proxy]) -> None:
+def test_write_skips_a_dead_member(
+    connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy]
+) -> None:
     first, second = proxies
     first.kill()
     assert connect([first.endpoint, second.endpoint]).put("k", "v").revision
 
 
 def test_write_is_not_sent_to_a_member_that_froze_while_the_client_was_idle(
-    connect: Connect, proxies: tuple[Proxy, Proxy], monkeypatch: pytest.MonkeyPatch
+    connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(transport, "_MAX_SILENCE_BEFORE_WRITE_S", 0)
     first, second = proxies
@@ -66,24 +68,28 @@ def test_write_is_not_sent_to_a_member_that_froze_while_the_client_was_idle(
     assert b"the-value" not in first.sent
 
 
-def test_read_leaves_a_frozen_member(connect: Connect, proxies: tuple[Proxy, Proxy]) -> None:
+def test_read_fails_over_from_a_frozen_member(
+    connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy]
+) -> None:
     first, second = proxies
-    client = connect([first.endpoint, second.endpoint], **IMPATIENT)
+    client = connect([first.endpoint, second.endpoint], **SHORT_TIMEOUTS)
     client.get("k")
     first.freeze()
     assert client.get("k", timeout=WAIT_S / 2) is None
 
 
 def test_slow_write_is_not_abandoned_unless_another_member_is_healthy(
-    connect: Connect,
-    proxies: tuple[Proxy, Proxy],
+    connect: ClientFactory,
+    proxies: tuple[FaultProxy, FaultProxy],
     background: ThreadPoolExecutor,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(transport, "_MAX_SILENCE_BEFORE_WRITE_S", WAIT_S)
     first, second = proxies
     second.freeze()
-    client = connect([first.endpoint, second.endpoint], **{**IMPATIENT, "dial_timeout": WAIT_S})
+    client = connect(
+        [first.endpoint, second.endpoint], **{**SHORT_TIMEOUTS, "dial_timeout": WAIT_S}
+    )
     client.get("k")
     first.freeze()
     put = background.submit(client.put, "k", "slow-value")
@@ -93,7 +99,7 @@ def test_slow_write_is_not_abandoned_unless_another_member_is_healthy(
 
 
 def test_unreachable_cluster_is_unavailable_with_each_reason(
-    connect: Connect, proxies: tuple[Proxy, Proxy]
+    connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy]
 ) -> None:
     for each in proxies:
         each.kill()
@@ -108,7 +114,7 @@ def test_unreachable_cluster_is_unavailable_with_each_reason(
 
 
 @pytest.fixture(scope="module")
-def leaderless(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+def leaderless_member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
     """A member that has lost its only peer."""
     directory = tmp_path_factory.mktemp("leaderless")
     flags = (*FAST_FLAGS, "--heartbeat-interval=25", "--election-timeout=250")
@@ -120,11 +126,11 @@ def leaderless(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
         yield isolated
 
 
-def test_write_and_watch_leave_a_member_without_a_leader(
-    connect: Connect, leaderless: Member, member: Member
+def test_write_and_watch_fail_over_from_a_leaderless_member(
+    connect: ClientFactory, leaderless_member: Member, member: Member
 ) -> None:
-    endpoints = [leaderless.endpoint, member.endpoint]
+    endpoints = [leaderless_member.endpoint, member.endpoint]
     watch = connect(endpoints).watch("k")
     revision = connect(endpoints).put("k", "v").revision
     assert [event.revision for event in watch.poll(WAIT_S / 2)] == [revision]
-    assert connect(leaderless.endpoint).get("k", serializable=True) is None
+    assert connect(leaderless_member.endpoint).get("k", serializable=True) is None

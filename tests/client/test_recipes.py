@@ -22,12 +22,12 @@ from rusd.client import (
 )
 from rusd.client.store import Store
 from rusd.client.watch_stream import WatchMultiplexer
-from tests.client.conftest import LONG_TTL, WAIT_S, Connect
-from tests.client.proxy import Proxy
+from tests.client.conftest import LONG_TTL, WAIT_S, ClientFactory
+from tests.client.proxy import FaultProxy
 from tests.members import Member, wait_for
 
 
-class Clock:
+class ManualSessionClock:
     """A fake clock for sessions, which only the test advances."""
 
     def __init__(self) -> None:
@@ -35,15 +35,15 @@ class Clock:
 
 
 @pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    clock = Clock()
+def clock(monkeypatch: pytest.MonkeyPatch) -> ManualSessionClock:
+    clock = ManualSessionClock()
     monkeypatch.setattr(session, "now", lambda: clock.now)
     monkeypatch.setattr(session, "_MAX_SLEEP_S", 0.02)
     return clock
 
 
 @pytest.fixture
-def unguarded(monkeypatch: pytest.MonkeyPatch) -> None:
+def without_key_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     """Hides the deletion of a contender's own key from it, as if that watch lagged."""
 
     async def nothing(*_: object) -> None:
@@ -52,13 +52,13 @@ def unguarded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(lock, "guard_key", nothing)
 
 
-def contenders(db: Client, count: int) -> list[bytes]:
+def wait_for_contenders(db: Client, count: int) -> list[bytes]:
     """Waits for `count` keys in the queue "q", and returns them in its order."""
     wait_for(lambda: db.get_prefix("q/").count == count, WAIT_S, f"{count} contenders")
     return [item.key for item in db.get_prefix("q/", sort="create")]
 
 
-def test_session_is_renewed_and_revoked_when_closed(db: Client, clock: Clock) -> None:
+def test_session_is_renewed_and_revoked_when_closed(db: Client, clock: ManualSessionClock) -> None:
     with db.session(LONG_TTL) as held:
         db.put("k", "v", lease=held.lease)
         for _ in range(3):
@@ -69,7 +69,10 @@ def test_session_is_renewed_and_revoked_when_closed(db: Client, clock: Clock) ->
 
 
 def test_session_is_lost_before_its_lease_can_expire(
-    db: Client, connect: Connect, proxies: tuple[Proxy, Proxy], clock: Clock
+    db: Client,
+    connect: ClientFactory,
+    proxies: tuple[FaultProxy, FaultProxy],
+    clock: ManualSessionClock,
 ) -> None:
     proxy, _ = proxies
     held = connect(proxy.endpoint).session(LONG_TTL)
@@ -85,7 +88,7 @@ def test_session_is_lost_before_its_lease_can_expire(
     assert db.lease_info(held.lease) is not None
 
 
-def _hold_a_renewal(proxy: Proxy, clock: Clock) -> None:
+def _hold_a_renewal(proxy: FaultProxy, clock: ManualSessionClock) -> None:
     """Makes the session send a renewal at half of its TTL, and delays the response."""
     proxy.hold_responses()
     proxy.sent.clear()
@@ -94,7 +97,7 @@ def _hold_a_renewal(proxy: Proxy, clock: Clock) -> None:
 
 
 def test_validity_counts_from_when_the_renewal_was_sent(
-    connect: Connect, proxies: tuple[Proxy, Proxy], clock: Clock
+    connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy], clock: ManualSessionClock
 ) -> None:
     proxy, _ = proxies
     held = connect(proxy.endpoint).session(LONG_TTL)
@@ -106,7 +109,7 @@ def test_validity_counts_from_when_the_renewal_was_sent(
 
 
 def test_late_renewal_does_not_revive_a_lost_session(
-    connect: Connect, proxies: tuple[Proxy, Proxy], clock: Clock
+    connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy], clock: ManualSessionClock
 ) -> None:
     proxy, _ = proxies
     held = connect(proxy.endpoint).session(LONG_TTL)
@@ -118,7 +121,7 @@ def test_late_renewal_does_not_revive_a_lost_session(
     assert not held.is_valid
 
 
-def test_session_notices_a_revoked_lease(db: Client, clock: Clock) -> None:
+def test_session_detects_a_revoked_lease(db: Client, clock: ManualSessionClock) -> None:
     held = db.session(LONG_TTL)
     db.revoke_lease(held.lease)
     clock.now = LONG_TTL / 2
@@ -126,14 +129,14 @@ def test_session_notices_a_revoked_lease(db: Client, clock: Clock) -> None:
 
 
 def test_closing_the_client_invalidates_its_lock_but_leaves_the_lease(
-    db: Client, connect: Connect, member: Member
+    db: Client, connect: ClientFactory, member: Member
 ) -> None:
     client = connect(member.endpoint)
     held = client.lock("q", LONG_TTL)
     assert held.acquire()
     client.close()
     assert not held.is_valid
-    assert contenders(db, 1) == [held.key]
+    assert wait_for_contenders(db, 1) == [held.key]
 
 
 def test_lock_is_granted_in_order_with_increasing_tokens(
@@ -144,7 +147,7 @@ def test_lock_is_granted_in_order_with_increasing_tokens(
     waiting = []
     for count, each in enumerate(locks[1:], 2):
         waiting.append(background.submit(each.acquire))
-        keys = contenders(db, count)
+        keys = wait_for_contenders(db, count)
     db.delete(keys[1])  # the third must not acquire the lock just because its predecessor left
     with pytest.raises(SessionLostError, match="deleted"):
         waiting[0].result(WAIT_S)
@@ -188,13 +191,13 @@ def test_lost_lock_is_reported_and_its_writes_are_fenced(db: Client) -> None:
         bool(held.is_owner)
 
 
-@pytest.mark.usefixtures("unguarded")
+@pytest.mark.usefixtures("without_key_guard")
 def test_waiter_whose_lease_is_gone_does_not_acquire(
     db: Client, background: ThreadPoolExecutor
 ) -> None:
     with db.lock("q", LONG_TTL):
         waiting = background.submit(db.lock("q", LONG_TTL).acquire)
-        db.revoke_lease(int(contenders(db, 2)[1].removeprefix(b"q/"), 16))
+        db.revoke_lease(int(wait_for_contenders(db, 2)[1].removeprefix(b"q/"), 16))
     with pytest.raises(SessionLostError):
         waiting.result(WAIT_S)
 
@@ -211,13 +214,16 @@ def test_waiter_acquires_even_if_its_watch_misses_the_deletion(
 
 
 def test_waiter_keeps_its_position_across_a_failover_and_compaction(
-    db: Client, connect: Connect, proxies: tuple[Proxy, Proxy], background: ThreadPoolExecutor
+    db: Client,
+    connect: ClientFactory,
+    proxies: tuple[FaultProxy, FaultProxy],
+    background: ThreadPoolExecutor,
 ) -> None:
     proxy, _ = proxies
     waiter = connect(proxy.endpoint).lock("q", LONG_TTL)
     with db.lock("q", LONG_TTL):
         waiting = background.submit(waiter.acquire)
-        keys = contenders(db, 2)
+        keys = wait_for_contenders(db, 2)
         proxy.kill()
     db.compact(db.put("k", "").revision)
     proxy.restore()
@@ -235,7 +241,7 @@ def test_observers_see_each_leader_and_its_values(
     with election.campaign("a") as first:
         assert next(observed) == b"a"
         waiting = background.submit(second.acquire)
-        contenders(db, 2)
+        wait_for_contenders(db, 2)
         first.proclaim("a2")
         assert next(observed) == b"a2"
         assert first.is_valid
@@ -246,7 +252,7 @@ def test_observers_see_each_leader_and_its_values(
     assert list(observed) == []
 
 
-@pytest.mark.usefixtures("unguarded")
+@pytest.mark.usefixtures("without_key_guard")
 def test_deposed_leader_cannot_proclaim(db: Client) -> None:
     leader = db.election("q", LONG_TTL).campaign("a")
     assert leader.acquire()
@@ -257,9 +263,9 @@ def test_deposed_leader_cannot_proclaim(db: Client) -> None:
 
 
 @contextmanager
-def _etcdctl(programs: Path, member: Member, *words: str) -> Iterator[IO[bytes]]:
+def _etcdctl(programs: Path, member: Member, *arguments: str) -> Iterator[IO[bytes]]:
     command = [str(programs / "etcdctl"), f"--endpoints={member.endpoint}"]
-    command += [f"--dial-timeout={WAIT_S}s", f"--command-timeout={WAIT_S}s", *words]
+    command += [f"--dial-timeout={WAIT_S}s", f"--command-timeout={WAIT_S}s", *arguments]
     with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
         try:
             assert process.stdout is not None
@@ -274,7 +280,7 @@ def test_lock_and_etcdctl_lock_exclude_each_other(
     held = db.lock("q", LONG_TTL)
     assert held.acquire()
     with _etcdctl(etcd_programs, member, "lock", f"--ttl={LONG_TTL}", f"{namespace}q") as output:
-        keys = contenders(db, 2)
+        keys = wait_for_contenders(db, 2)
         assert keys[0] == held.key
         held.release()
         assert output.readline().strip() == namespace.encode() + keys[1]
@@ -339,11 +345,11 @@ def test_interrupted_release_still_frees_the_lock(
     monkeypatch.setattr(Store, "revoke_lease", interrupted)
     with pytest.raises(InterruptedError), db.lock("q", ttl=LONG_TTL):
         pass
-    contenders(db, 0)
+    wait_for_contenders(db, 0)
 
 
 def test_cache_lists_again_after_compaction(
-    db: Client, connect: Connect, proxies: tuple[Proxy, Proxy]
+    db: Client, connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy]
 ) -> None:
     proxy, _ = proxies
     db.put("c/deleted", "")

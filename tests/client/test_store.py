@@ -25,7 +25,7 @@ from rusd.client import (
     Txn,
     TxnResult,
 )
-from tests.client.conftest import LONG_TTL, WAIT_S, Connect
+from tests.client.conftest import LONG_TTL, WAIT_S, ClientFactory
 from tests.members import Member, free_ports
 
 
@@ -135,7 +135,7 @@ def test_concurrent_updates_lose_nothing(db: Client, background: ThreadPoolExecu
     assert value_of(db, "n") == b"16"
 
 
-def test_leases(db: Client) -> None:
+def test_lease_grant_renew_and_revoke(db: Client) -> None:
     lease = db.grant_lease(LONG_TTL)
     db.put("k", "v", lease=lease.id)
     assert db.renew_lease(lease.id) == lease.ttl == LONG_TTL
@@ -154,7 +154,7 @@ def test_leases(db: Client) -> None:
         db.put("k", "v", lease=lease.id)
 
 
-def test_cluster_and_maintenance(db: Client, member: Member) -> None:
+def test_cluster_and_maintenance_requests(db: Client, member: Member) -> None:
     revision = db.put("k", "v").revision
     status = db.maintenance.status(member.endpoint)
     (listed,) = db.cluster.members()
@@ -188,7 +188,9 @@ def test_full_database_is_an_unknown_outcome(db: Client) -> None:
         db.maintenance.disarm_alarm(alarm)
 
 
-def test_size_limits_distinguish_request_from_response(connect: Connect, member: Member) -> None:
+def test_size_limits_distinguish_request_from_response(
+    connect: ClientFactory, member: Member
+) -> None:
     db = connect(member.endpoint, max_request_bytes=5000, max_response_bytes=1000)
     with pytest.raises(RejectedError):
         db.put("k", "x" * 5000)

@@ -15,13 +15,13 @@ from rusd.client import (
     Watch,
     watch_stream,
 )
-from tests.client.conftest import WAIT_S, Connect
-from tests.client.proxy import Proxy
-from tests.client.test_failover import IMPATIENT
+from tests.client.conftest import WAIT_S, ClientFactory
+from tests.client.proxy import FaultProxy
+from tests.client.test_failover import SHORT_TIMEOUTS
 from tests.members import Member, wait_for
 
 
-def values(watch: Watch, count: int) -> list[bytes]:
+def wait_for_values(watch: Watch, count: int) -> list[bytes]:
     """Waits for at least `count` events, and returns their values."""
     found: list[bytes] = []
     while len(found) < count:
@@ -47,7 +47,7 @@ def test_watch_reports_events_with_their_options(db: Client) -> None:
     ]
     assert [each.previous and each.previous.value for each in events] == [None, b"x", None]
     assert next(deletes).revision == last
-    assert values(db.watch("a/1", start_revision=first), 2) == [b"x", b""]
+    assert wait_for_values(db.watch("a/1", start_revision=first), 2) == [b"x", b""]
     assert watch.poll(0) == []
 
 
@@ -63,34 +63,34 @@ def test_closing_stops_a_waiting_iteration(
 
 
 def test_watch_without_events_resumes_where_it_started(
-    db: Client, connect: Connect, proxies: tuple[Proxy, Proxy]
+    db: Client, connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy]
 ) -> None:
     proxy, _ = proxies
     watch = connect(proxy.endpoint).watch("k")
     proxy.kill()
     db.put("k", "while disconnected")
     proxy.restore()
-    assert values(watch, 1) == [b"while disconnected"]
+    assert wait_for_values(watch, 1) == [b"while disconnected"]
 
 
-def test_watches_leave_a_frozen_member(
-    db: Client, connect: Connect, proxies: tuple[Proxy, Proxy]
+def test_watches_fail_over_from_a_frozen_member(
+    db: Client, connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy]
 ) -> None:
     first, second = proxies
     second.kill()  # until the first one is frozen
-    client = connect([first.endpoint, second.endpoint], **IMPATIENT)
+    client = connect([first.endpoint, second.endpoint], **SHORT_TIMEOUTS)
     watches = [client.watch("k"), client.watch("", prefix=True)]
     db.put("k", "1")
-    assert [values(watch, 1) for watch in watches] == [[b"1"]] * 2
+    assert [wait_for_values(watch, 1) for watch in watches] == [[b"1"]] * 2
     first.freeze()
     second.restore()
     db.put("k", "2")
     db.put("k", "3")
-    assert [values(watch, 2) for watch in watches] == [[b"2", b"3"]] * 2
+    assert [wait_for_values(watch, 2) for watch in watches] == [[b"2", b"3"]] * 2
 
 
 def test_compaction_raises_instead_of_skipping_events(
-    db: Client, connect: Connect, proxies: tuple[Proxy, Proxy]
+    db: Client, connect: ClientFactory, proxies: tuple[FaultProxy, FaultProxy]
 ) -> None:
     proxy, _ = proxies
     watch = connect(proxy.endpoint).watch("k")
@@ -106,7 +106,10 @@ def test_compaction_raises_instead_of_skipping_events(
 
 
 def test_quiet_watch_survives_compaction_and_a_failover(
-    db: Client, connect: Connect, proxies: tuple[Proxy, Proxy], monkeypatch: pytest.MonkeyPatch
+    db: Client,
+    connect: ClientFactory,
+    proxies: tuple[FaultProxy, FaultProxy],
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr(watch_stream, "PROGRESS_INTERVAL_S", 0.02)
     first, second = proxies
@@ -116,7 +119,7 @@ def test_quiet_watch_survives_compaction_and_a_failover(
     db.compact(revision)
     first.kill()
     db.put("quiet", "v")
-    assert values(watch, 1) == [b"v"]
+    assert wait_for_values(watch, 1) == [b"v"]
 
 
 def test_slow_consumer_has_a_bounded_buffer_and_delays_no_other(
@@ -127,11 +130,11 @@ def test_slow_consumer_has_a_bounded_buffer_and_delays_no_other(
     written = [b"%d" % number * 2000 for number in range(10, 40)]
     for value in written:
         db.put("k", value)
-        assert values(fast, 1) == [value]
+        assert wait_for_values(fast, 1) == [value]
     subscription = slow._core._subscription
     assert subscription is not None
     assert subscription.buffered_bytes < 20_000 + 6000
-    assert values(slow, len(written)) == written
+    assert wait_for_values(slow, len(written)) == written
 
 
 def test_abandoned_watch_is_cancelled(db: Client, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -140,7 +143,7 @@ def test_abandoned_watch_is_cancelled(db: Client, monkeypatch: pytest.MonkeyPatc
     wait_for(lambda: not db._core._watches._is_running, WAIT_S, "the stream to close")
     watch = db.watch("k")
     db.put("k", "v")
-    assert values(watch, 1) == [b"v"]
+    assert wait_for_values(watch, 1) == [b"v"]
 
 
 def test_watch_whose_start_was_cancelled_starts_with_the_next_iteration(

@@ -17,7 +17,7 @@ from tests.client.conftest import WAIT_S
 from tests.members import wait_for
 
 
-class Script:
+class ScriptedWatchServer:
     """A fake Watch service that confirms each watcher at revision 100 and sends what the test
     queues.
     """
@@ -73,20 +73,22 @@ class Script:
 
 
 @pytest.fixture
-def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[Script]:
+def script(monkeypatch: pytest.MonkeyPatch) -> Iterator[ScriptedWatchServer]:
     monkeypatch.setattr(watch_stream, "PROGRESS_INTERVAL_S", 0.02)
-    script = Script()
+    script = ScriptedWatchServer()
     yield script
     script.server.stop(None).wait()
 
 
 @pytest.fixture
-def client(script: Script) -> Iterator[Client]:
+def client(script: ScriptedWatchServer) -> Iterator[Client]:
     with Client(script.endpoint, timeout=WAIT_S, keepalive_timeout=WAIT_S) as client:
         yield client
 
 
-def test_lagging_member_does_not_move_a_watch_back(script: Script, client: Client) -> None:
+def test_lagging_member_does_not_move_a_watch_back(
+    script: ScriptedWatchServer, client: Client
+) -> None:
     watch = client.watch("k", start_revision=200)
     script.send(0, 150)
     script.send(0, 160, 160)
@@ -95,7 +97,7 @@ def test_lagging_member_does_not_move_a_watch_back(script: Script, client: Clien
 
 
 def test_progress_from_before_a_watch_does_not_skip_its_events(
-    script: Script, client: Client
+    script: ScriptedWatchServer, client: Client
 ) -> None:
     with client.watch("other"):
         wait_for(lambda: script.progress_requests > 0, WAIT_S, "a progress request")
@@ -106,7 +108,9 @@ def test_progress_from_before_a_watch_does_not_skip_its_events(
         assert [event.revision for event in watch.poll(WAIT_S)] == [60]
 
 
-def test_progress_does_not_fill_the_buffer_of_a_quiet_watch(script: Script, client: Client) -> None:
+def test_progress_does_not_fill_the_buffer_of_a_quiet_watch(
+    script: ScriptedWatchServer, client: Client
+) -> None:
     quiet, marker = client.watch("quiet"), client.watch("marker")
     for revision in range(101, 110):
         script.send(0, revision)
@@ -118,7 +122,7 @@ def test_progress_does_not_fill_the_buffer_of_a_quiet_watch(script: Script, clie
 
 
 def test_progress_is_not_requested_from_a_release_that_reports_it_early(
-    script: Script, client: Client
+    script: ScriptedWatchServer, client: Client
 ) -> None:
     script.version = "3.5.12"
     watches = client._core._watches

@@ -7,16 +7,16 @@ from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.members import Cluster, Member, wait_for
-from tests.methods import UNARY
+from tests.methods import UNARY_METHODS
 
-SECONDS = 3.0
+REQUEST_TIMEOUT_S = 3.0
 """The default timeout of a request."""
-AGREE_SECONDS = 60.0
+CONVERGENCE_TIMEOUT_S = 60.0
 
 M = TypeVar("M", bound=Message)
 
 
-class Connection:
+class MemberChannel:
     """A gRPC channel to one member."""
 
     def __init__(self, member: Member) -> None:
@@ -24,26 +24,32 @@ class Connection:
         self.member = member
         self.channel = member.channel()
 
-    def ask(self, request: Message, answer: type[M], seconds: float = SECONDS) -> M:
+    def call(
+        self, request: Message, response_type: type[M], seconds: float = REQUEST_TIMEOUT_S
+    ) -> M:
         """Sends a request and returns its response. Raises grpc.RpcError."""
-        response = UNARY[type(request)].on(self.channel)(request, timeout=seconds)
-        assert isinstance(response, answer)
+        response = UNARY_METHODS[type(request)].bind(self.channel)(request, timeout=seconds)
+        assert isinstance(response, response_type)
         return response
 
     def close(self) -> None:
         self.channel.close()
 
 
-def ask(member: Member, request: Message, answer: type[M], seconds: float = SECONDS) -> M:
+def call_member(
+    member: Member, request: Message, response_type: type[M], seconds: float = REQUEST_TIMEOUT_S
+) -> M:
     """Sends one request to a member on a new channel. Raises grpc.RpcError."""
-    connection = Connection(member)
+    connection = MemberChannel(member)
     try:
-        return connection.ask(request, answer, seconds)
+        return connection.call(request, response_type, seconds)
     finally:
         connection.close()
 
 
-def ask_until(cluster: Cluster, request: Message, answer: type[M], seconds: float) -> M:
+def call_any_member(
+    cluster: Cluster, request: Message, response_type: type[M], seconds: float
+) -> M:
     """Retries a request on the running members until one responds. Raises TimeoutError.
 
     Use it only for requests that may safely be executed more than once.
@@ -51,10 +57,10 @@ def ask_until(cluster: Cluster, request: Message, answer: type[M], seconds: floa
     found: list[M] = []
     errors: list[str] = []
 
-    def answered() -> bool:
+    def has_response() -> bool:
         for member in cluster.running:
             try:
-                found.append(ask(member, request, answer))
+                found.append(call_member(member, request, response_type))
             except grpc.RpcError as error:
                 errors.append(f"{member.name}: {error.code().name} {error.details()}")
             else:
@@ -62,17 +68,17 @@ def ask_until(cluster: Cluster, request: Message, answer: type[M], seconds: floa
         return False
 
     try:
-        wait_for(answered, seconds, type(request).__name__)
+        wait_for(has_response, seconds, type(request).__name__)
     except TimeoutError as error:
         raise TimeoutError(f"{error}; {errors[-3:]}") from None
     return found[0]
 
 
 def status(member: Member) -> rpc.StatusResponse:
-    return ask(member, rpc.StatusRequest(), rpc.StatusResponse)
+    return call_member(member, rpc.StatusRequest(), rpc.StatusResponse)
 
 
-def turn_auth_on(member: Member) -> None:
+def enable_auth(member: Member) -> None:
     """Creates the user root, for certificate authentication, and enables auth."""
     with member.channel() as channel:
         for request in (
@@ -80,34 +86,40 @@ def turn_auth_on(member: Member) -> None:
             rpc.AuthUserGrantRoleRequest(user="root", role="root"),
             rpc.AuthEnableRequest(),
         ):
-            UNARY[type(request)].on(channel)(request, timeout=10)
+            UNARY_METHODS[type(request)].bind(channel)(request, timeout=10)
 
 
-def await_agreement(cluster: Cluster) -> tuple[int, int]:
+def wait_hashes_agree(cluster: Cluster) -> tuple[int, int]:
     """Waits until all members respond, and asserts that their HashKV at the latest revision agrees.
 
     Returns the revision and the hash.
     """
-    revision = ask_until(
-        cluster, rpc.RangeRequest(key=b"newest"), rpc.RangeResponse, AGREE_SECONDS
+    revision = call_any_member(
+        cluster, rpc.RangeRequest(key=b"newest"), rpc.RangeResponse, CONVERGENCE_TIMEOUT_S
     ).header.revision
     hashes: dict[str, int] = {}
 
-    def hashed() -> bool:
+    def all_hashed() -> bool:
         for member in cluster.members:
             if member.name not in hashes:
                 try:
-                    answer = hash_kv(member, revision)
+                    response = hash_kv(member, revision)
                 except grpc.RpcError:  # the member is behind, or has just started
                     return False
-                hashes[member.name] = answer.hash
+                hashes[member.name] = response.hash
         return True
 
-    wait_for(hashed, AGREE_SECONDS, f"the hashes of all members at {revision}; there are {hashes}")
+    wait_for(
+        all_hashed,
+        CONVERGENCE_TIMEOUT_S,
+        f"the hashes of all members at {revision}; there are {hashes}",
+    )
     assert len(set(hashes.values())) == 1, f"hashes at revision {revision} differ: {hashes}"
     return revision, hashes.popitem()[1]
 
 
 def hash_kv(member: Member, revision: int = 0) -> rpc.HashKVResponse:
     """Returns a member's HashKV at a revision; 0 means the current one."""
-    return ask(member, rpc.HashKVRequest(revision=revision), rpc.HashKVResponse, AGREE_SECONDS)
+    return call_member(
+        member, rpc.HashKVRequest(revision=revision), rpc.HashKVResponse, CONVERGENCE_TIMEOUT_S
+    )

@@ -13,9 +13,9 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final, NamedTuple, Protocol
 
-MAX_WRITE: Final = 1 << 20
-_IN: Final = struct.Struct("<IIQQIIIHH")
-_OUT: Final = struct.Struct("<IiQ")
+MAX_WRITE_BYTES: Final = 1 << 20
+_IN_HEADER: Final = struct.Struct("<IIQQIIIHH")
+_OUT_HEADER: Final = struct.Struct("<IiQ")
 _ATTR: Final = struct.Struct("<6Q10I")
 _ENTRY_HEAD: Final = struct.Struct("<4QII")
 _ATTR_HEAD: Final = struct.Struct("<QII")
@@ -28,12 +28,12 @@ _INIT_OUT: Final = struct.Struct("<IIIIHHIIHHI28x")
 _INTERRUPT: Final = 36
 _ASYNC_READ, _BIG_WRITES, _MAX_PAGES = 1 << 0, 1 << 5, 1 << 22
 _SET_MODE, _SET_SIZE = 1 << 0, 1 << 3
-_VALID_SECONDS: Final = 3600  # only the kernel changes the files that it caches
+_CACHE_TTL_S: Final = 3600  # only the kernel changes the files that it caches
 _MS_NOSUID, _MS_NODEV, _MNT_DETACH = 2, 4, 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
-class Attributes(NamedTuple):
+class InodeAttributes(NamedTuple):
     """The attributes of a node, as stat(2) shows them."""
 
     number: int
@@ -48,7 +48,7 @@ class Filesystem(Protocol):
     """The operations that the kernel requests. Node 1 is the root; failures raise OSError."""
 
     def lookup(self, parent: int, name: bytes) -> int: ...
-    def attributes(self, node: int) -> Attributes: ...
+    def attributes(self, node: int) -> InodeAttributes: ...
     def set_mode(self, node: int, mode: int) -> None: ...
     def resize(self, node: int, size: int) -> None: ...
     def create(self, parent: int, name: bytes, mode: int) -> int: ...
@@ -82,14 +82,14 @@ def unmount(path: str, device: int) -> None:
     _libc.umount2(path.encode(), _MNT_DETACH)
 
 
-class Server:
+class FuseServer:
     """Serves the kernel's requests for one FUSE mount."""
 
     def __init__(self, device: int, files: Filesystem) -> None:
         """Prepares to serve `files`. Requests are handled only by `handle_request`."""
         self._device = device
         self._files = files
-        self._calls: dict[int, Callable[[int, bytes], bytes | None]] = {
+        self._handlers: dict[int, Callable[[int, bytes], bytes | None]] = {
             1: self._lookup,
             3: self._getattr,
             4: self._setattr,
@@ -112,43 +112,48 @@ class Server:
             43: self._fallocate,
             45: self._rename2,
         }
-        self._silent = {2, 42}  # FORGET, BATCH_FORGET
+        self._no_reply_opcodes = {2, 42}  # FORGET, BATCH_FORGET
         self._held: set[int] = set()
         """IDs of requests that get no response until their process is interrupted."""
 
-    def answer_one(self) -> None:
+    def handle_request(self) -> None:
         """Reads one request and responds to it."""
-        request = os.read(self._device, MAX_WRITE + 4096)
-        _, opcode, unique, node, *_ = _IN.unpack_from(request)
-        if opcode in self._silent:
+        request = os.read(self._device, MAX_WRITE_BYTES + 4096)
+        _, opcode, unique, node, *_ = _IN_HEADER.unpack_from(request)
+        if opcode in self._no_reply_opcodes:
             return
         if opcode == _INTERRUPT:
-            (interrupted,) = struct.unpack_from("<Q", request, _IN.size)
+            (interrupted,) = struct.unpack_from("<Q", request, _IN_HEADER.size)
             if interrupted in self._held:
                 self._held.remove(interrupted)
-                self._answer(interrupted, -errno.EINTR)
+                self._reply(interrupted, -errno.EINTR)
             return
-        call = self._calls.get(opcode)
+        call = self._handlers.get(opcode)
         if call is None:
-            self._answer(unique, -errno.ENOSYS)
+            self._reply(unique, -errno.ENOSYS)
             return
         try:
-            answer = call(node, request[_IN.size :])
+            response = call(node, request[_IN_HEADER.size :])
         except OSError as error:
-            self._answer(unique, -(error.errno or errno.EIO))
+            self._reply(unique, -(error.errno or errno.EIO))
         else:
-            if answer is None:
+            if response is None:
                 self._held.add(unique)
             else:
-                self._answer(unique, 0, answer)
+                self._reply(unique, 0, response)
 
-    def _answer(self, unique: int, code: int, answer: bytes = b"") -> None:
+    def _reply(self, unique: int, code: int, response: bytes = b"") -> None:
         with suppress(FileNotFoundError):  # the calling process was killed
-            os.write(self._device, _OUT.pack(_OUT.size + len(answer), code, unique) + answer)
+            os.write(
+                self._device,
+                _OUT_HEADER.pack(_OUT_HEADER.size + len(response), code, unique) + response,
+            )
 
     def _init(self, _node: int, _body: bytes) -> bytes:
         flags = _ASYNC_READ | _BIG_WRITES | _MAX_PAGES
-        return _INIT_OUT.pack(7, 31, 1 << 17, flags, 16, 12, MAX_WRITE, 1, MAX_WRITE >> 12, 0, 0)
+        return _INIT_OUT.pack(
+            7, 31, 1 << 17, flags, 16, 12, MAX_WRITE_BYTES, 1, MAX_WRITE_BYTES >> 12, 0, 0
+        )
 
     def _attr(self, node: int) -> bytes:
         number, mode, size, blocks, links, seconds = self._files.attributes(node)
@@ -159,13 +164,13 @@ class Server:
         )
 
     def _entry(self, node: int) -> bytes:
-        return _ENTRY_HEAD.pack(node, 0, _VALID_SECONDS, _VALID_SECONDS, 0, 0) + self._attr(node)
+        return _ENTRY_HEAD.pack(node, 0, _CACHE_TTL_S, _CACHE_TTL_S, 0, 0) + self._attr(node)
 
     def _lookup(self, node: int, body: bytes) -> bytes:
         return self._entry(self._files.lookup(node, body[:-1]))
 
     def _getattr(self, node: int, _body: bytes) -> bytes:
-        return _ATTR_HEAD.pack(_VALID_SECONDS, 0, 0) + self._attr(node)
+        return _ATTR_HEAD.pack(_CACHE_TTL_S, 0, 0) + self._attr(node)
 
     def _setattr(self, node: int, body: bytes) -> bytes:
         valid, _, _, size, *rest = _SETATTR.unpack_from(body)
@@ -242,12 +247,12 @@ class Server:
 
     def _readdir(self, node: int, body: bytes) -> bytes:
         _, offset, size, *_ = _IO.unpack_from(body)
-        answer = b""
-        for place, (name, number) in enumerate(self._files.names(node)[offset:], offset + 1):
+        response = b""
+        for next_offset, (name, number) in enumerate(self._files.names(node)[offset:], offset + 1):
             kind = self._files.attributes(number).mode >> 12
-            entry = _DIRENT.pack(number, place, len(name), kind) + name
+            entry = _DIRENT.pack(number, next_offset, len(name), kind) + name
             entry += bytes(-len(entry) % 8)
-            if len(answer) + len(entry) > size:
+            if len(response) + len(entry) > size:
                 break
-            answer += entry
-        return answer
+            response += entry
+        return response

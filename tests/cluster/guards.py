@@ -19,7 +19,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.peers import bootstrap_client
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
-from tests.cluster.calls import ask, ask_until, await_agreement, status
+from tests.cluster.calls import call_any_member, call_member, status, wait_hashes_agree
 from tests.members import Cluster, Member, free_ports, running_cluster, rusd_command, wait_for
 
 TIMEOUT_S: Final = 30.0
@@ -39,8 +39,10 @@ def cluster_with_data(root: Path, size: int = 3, flags: Sequence[str] = ()) -> I
     """
     with running_cluster(rusd_command(), root, size, flags) as cluster:
         for _ in range(3):
-            ask_until(cluster, rpc.PutRequest(key=_KEY, value=_VALUE), rpc.PutResponse, TIMEOUT_S)
-        await_agreement(cluster)
+            call_any_member(
+                cluster, rpc.PutRequest(key=_KEY, value=_VALUE), rpc.PutResponse, TIMEOUT_S
+            )
+        wait_hashes_agree(cluster)
         leader = cluster.leader()
         cluster.members.sort(key=lambda member: member is not leader)
         yield cluster
@@ -54,7 +56,7 @@ def rusd(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
 
 def assert_has_data(member: Member) -> None:
     """Asserts that a linearizable read returns the write of `cluster_with_data`."""
-    response = ask(member, rpc.RangeRequest(key=_KEY), rpc.RangeResponse, TIMEOUT_S)
+    response = call_member(member, rpc.RangeRequest(key=_KEY), rpc.RangeResponse, TIMEOUT_S)
     assert [kv.value for kv in response.kvs] == [_VALUE]
 
 
@@ -65,7 +67,7 @@ def member_id(member: Member) -> int:
 
 def voter_ids(member: Member) -> set[int]:
     """Returns the IDs of the voters in a member's own view of the membership."""
-    response = ask(member, rpc.MemberListRequest(), rpc.MemberListResponse, TIMEOUT_S)
+    response = call_member(member, rpc.MemberListRequest(), rpc.MemberListResponse, TIMEOUT_S)
     return {each.ID for each in response.members if not each.isLearner}
 
 
@@ -85,7 +87,7 @@ def impersonator(cluster: Cluster, member: Member) -> Member:
     """Adds a process, not yet launched, with a member's flags and peer URL but without its data."""
     copy = Member(
         rusd_command(),
-        Path(tempfile.mkdtemp(dir=member.folder.parent)),
+        Path(tempfile.mkdtemp(dir=member.directory.parent)),
         name=member.name,
         initial_cluster=member.initial_cluster,
     )
@@ -94,7 +96,7 @@ def impersonator(cluster: Cluster, member: Member) -> Member:
     return copy
 
 
-def listen_elsewhere(member: Member) -> int:
+def listen_on_unadvertised_port(member: Member) -> int:
     """Makes a member listen on another port than its advertised peer URL. Returns that port."""
     (port,) = free_ports(1)
     member.flags = (*member.flags, f"--listen-peer-urls=http://{member.host}:{port}")
@@ -128,7 +130,7 @@ def launch_and_settle(*members: Member) -> None:
 
     wait_for(have_started, TIMEOUT_S, "the members listen or exit")
     if any(member.is_running for member in members):
-        run_control_cluster(members[0].folder)
+        run_control_cluster(members[0].directory)
 
 
 def assert_not_bootstrapped(*members: Member) -> None:
@@ -148,7 +150,9 @@ def assert_not_serving(*members: Member) -> None:
     """Asserts that each member rejects even a serializable read."""
     for member in members:
         with suppress(grpc.RpcError):
-            response = ask(member, rpc.RangeRequest(key=_KEY, serializable=True), rpc.RangeResponse)
+            response = call_member(
+                member, rpc.RangeRequest(key=_KEY, serializable=True), rpc.RangeResponse
+            )
             raise AssertionError(f"{member.name} serves clients: {response}")
 
 
@@ -176,11 +180,11 @@ def unmounted(members: Sequence[Member], name: str) -> Iterator[None]:
     def mount(member: Member) -> None:
         member.close()
         with suppress(FileNotFoundError):
-            (member.folder / name).rename(member.folder / "mount-point")
-        (member.folder / "unmounted").rename(member.folder / name)
+            (member.directory / name).rename(member.directory / "mount-point")
+        (member.directory / "unmounted").rename(member.directory / name)
 
     with ExitStack() as stack:
         for member in members:
-            (member.folder / name).rename(member.folder / "unmounted")
+            (member.directory / name).rename(member.directory / "unmounted")
             stack.callback(mount, member)
         yield

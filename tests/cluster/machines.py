@@ -10,8 +10,8 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from tests.certificates import Certificates
-from tests.cluster.disk import Disk
-from tests.cluster.network import Network
+from tests.cluster.disk import FaultyDisk
+from tests.cluster.network import NamespaceNetwork
 from tests.members import Cluster, Member
 
 
@@ -21,7 +21,7 @@ class Machines:
     def __init__(
         self,
         command: Sequence[str],
-        folder: Path,
+        directory: Path,
         seed: int,
         network: bool = False,
         disks: bool = False,
@@ -34,45 +34,47 @@ class Machines:
         With TLS, every client uses the certificate of the user root.
         """
         self._command = command
-        self._folder = folder
+        self._directory = directory
         self._seed = seed
         self._strict = strict_disks
         self._has_disks = disks
-        self._made = 0
-        self.disks: dict[Member, Disk] = {}
+        self._member_count = 0
+        self.disks: dict[Member, FaultyDisk] = {}
         self.hosts: dict[Member, int] = {}
-        self.network = Network(3) if network else None
+        self.network = NamespaceNetwork(3) if network else None
         hosts = self.network.addresses if self.network is not None else ()
         certificates = (
-            Certificates.made(folder / "certificates", hosts, client="user-root") if tls else None
+            Certificates.generate(directory / "certificates", hosts, client="user-root")
+            if tls
+            else None
         )
-        self.cluster = Cluster(command, folder, size=0, certificates=certificates)
+        self.cluster = Cluster(command, directory, size=0, certificates=certificates)
         try:
             self.cluster.members = [self._new_member() for _ in range(3)]
         except BaseException:
             self.close()
             raise
-        self.cluster.name_members()
+        self.cluster.set_initial_cluster()
 
     def _new_member(self) -> Member:
         """Creates a member with its own host and disk."""
-        self._made += 1
-        name = f"m{self._made}"
+        self._member_count += 1
+        name = f"m{self._member_count}"
         certificates = self.cluster.certificates
         if certificates is not None:
-            certificates = certificates.copied(self._folder / name / "certificates")
-        member = Member(self._command, self._folder / name, name=name, certificates=certificates)
-        self.hosts[member] = self._made
+            certificates = certificates.copy_to(self._directory / name / "certificates")
+        member = Member(self._command, self._directory / name, name=name, certificates=certificates)
+        self.hosts[member] = self._member_count
         if self.network is not None:
-            member.command = self.network.inside(self._made, self._command)
-            member.host = self.network.addresses[self._made]
+            member.command = self.network.command_on_host(self._member_count, self._command)
+            member.host = self.network.addresses[self._member_count]
         if self._has_disks:
-            disk = self._folder / name / "disk"
-            self.disks[member] = Disk(disk, self._seed + self._made, self._strict)
+            disk = self._directory / name / "disk"
+            self.disks[member] = FaultyDisk(disk, self._seed + self._member_count, self._strict)
             member.data_dir = disk / "data"
         return member
 
-    def others(self, member: Member) -> list[int]:
+    def peer_hosts(self, member: Member) -> list[int]:
         """Returns the host numbers of the other members."""
         return [self.hosts[each] for each in self.cluster.members if each is not member]
 
@@ -82,9 +84,9 @@ class Machines:
         it.
         """
         shutil.rmtree(member.data_dir)
-        folder = os.open(member.data_dir.parent, os.O_RDONLY)
-        os.fsync(folder)
-        os.close(folder)
+        directory_fd = os.open(member.data_dir.parent, os.O_RDONLY)
+        os.fsync(directory_fd)
+        os.close(directory_fd)
 
     def close(self) -> None:
         """Stops all processes, and removes the mounts and the network."""

@@ -20,7 +20,7 @@ import subprocess
 import sys
 from collections.abc import Sequence
 
-from tests.cluster.child import Child, say
+from tests.cluster.child import HelperProcess, respond
 
 _TUNSETIFF = 0x400454CA
 _IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
@@ -28,38 +28,40 @@ _CLONE_NEWNET = 0x40000000
 _MTU = 16000
 
 
-class Network:
+class NamespaceNetwork:
     """Controls the network's helper process. Hosts are numbered from 0, the machine itself."""
 
     def __init__(self, hosts: int) -> None:
         """Creates the network. Raises HelperProcessError if namespaces are unavailable."""
-        self._child = Child("tests.cluster.network", hosts)
-        self._namespaces: list[int] = self._child.made["namespaces"]
-        self.addresses: list[str] = self._child.made["addresses"]
+        self._child = HelperProcess("tests.cluster.network", hosts)
+        self._namespaces: list[int] = self._child.resources["namespaces"]
+        self.addresses: list[str] = self._child.resources["addresses"]
 
-    def inside(self, host: int, command: Sequence[str]) -> tuple[str, ...]:
+    def command_on_host(self, host: int, command: Sequence[str]) -> tuple[str, ...]:
         """Returns a command line that executes `command` in a host's namespace, without forking."""
         namespace = f"/proc/{self._child.process.pid}/fd/{self._namespaces[host - 1]}"
         return ("nsenter", f"--net={namespace}", "--", *command)
 
-    def cut_off(self, host: int, others: Sequence[int]) -> None:
+    def partition(self, host: int, others: Sequence[int]) -> None:
         """Drops all packets between `host` and `others`, in both directions."""
-        self._child.ask([host, *others])
+        self._child.request([host, *others])
 
     def heal(self) -> None:
-        self._child.ask([])
+        self._child.request([])
 
     def close(self) -> None:
         self._child.close()
 
 
-class _Relay:
+class _PacketRelay:
     """Moves packets between the devices of all hosts."""
 
     def __init__(self, devices: list[int], subnet: bytes) -> None:
         self._devices = devices
-        self._host = {subnet + bytes([number + 1]): number for number in range(len(devices))}
-        self._cut: set[tuple[int, int]] = set()
+        self._host_by_address = {
+            subnet + bytes([number + 1]): number for number in range(len(devices))
+        }
+        self._blocked_pairs: set[tuple[int, int]] = set()
         """The (sender, receiver) pairs whose packets are dropped."""
 
     def run(self) -> None:
@@ -73,18 +75,20 @@ class _Relay:
             for ready, _ in poll.poll():
                 if ready:
                     self._read(ready)
-                elif not self._obey(sys.stdin.buffer.readline()):
+                elif not self._handle_command(sys.stdin.buffer.readline()):
                     return
 
-    def _obey(self, line: bytes) -> bool:
+    def _handle_command(self, line: bytes) -> bool:
         if not line:
             return False
         if hosts := json.loads(line):
             host, *others = hosts
-            self._cut |= {pair for other in others for pair in ((host, other), (other, host))}
+            self._blocked_pairs |= {
+                pair for other in others for pair in ((host, other), (other, host))
+            }
         else:
-            self._cut.clear()
-        say({})
+            self._blocked_pairs.clear()
+        respond({})
         return True
 
     def _read(self, device: int) -> None:
@@ -93,10 +97,13 @@ class _Relay:
                 packet = os.read(device, _MTU)
             except BlockingIOError:
                 return
-            source, destination = self._host.get(packet[12:16]), self._host.get(packet[16:20])
+            source, destination = (
+                self._host_by_address.get(packet[12:16]),
+                self._host_by_address.get(packet[16:20]),
+            )
             if packet[0] >> 4 != 4 or source is None or destination is None:
                 continue
-            if (source, destination) not in self._cut:
+            if (source, destination) not in self._blocked_pairs:
                 _write(self._devices[destination], packet)
 
 
@@ -108,7 +115,7 @@ def _write(device: int, packet: bytes) -> None:
             raise
 
 
-def _device() -> tuple[int, str]:
+def _open_tun_device() -> tuple[int, str]:
     """Open a new TUN device in the current namespace."""
     device = os.open("/dev/net/tun", os.O_RDWR)
     name = fcntl.ioctl(
@@ -123,7 +130,7 @@ def _configure(device: str, address: str) -> None:
     subprocess.run(["ip", "link", "set", "lo", "up"], check=True)
 
 
-def _make(hosts: int) -> tuple[list[int], list[int], str]:
+def _create_hosts(hosts: int) -> tuple[list[int], list[int], str]:
     """Creates host 0 and `hosts` more. Returns the devices, the namespaces and the /24 prefix.
 
     The prefix derives from the kernel-assigned device number, so concurrent networks do not
@@ -131,7 +138,7 @@ def _make(hosts: int) -> tuple[list[int], list[int], str]:
     """
     libc = ctypes.CDLL(None, use_errno=True)
     home = os.open("/proc/self/ns/net", os.O_RDONLY)
-    device, name = _device()
+    device, name = _open_tun_device()
     subnet = (
         f"198.18.{int(name.removeprefix('hosts')) % 256}"  # RFC 2544: reserved for network tests
     )
@@ -141,7 +148,7 @@ def _make(hosts: int) -> tuple[list[int], list[int], str]:
         if libc.unshare(_CLONE_NEWNET) != 0:
             raise OSError(ctypes.get_errno(), "a new network namespace")
         namespaces.append(os.open("/proc/self/ns/net", os.O_RDONLY))
-        device, name = _device()
+        device, name = _open_tun_device()
         devices.append(device)
         _configure(name, f"{subnet}.{number + 1}")
     libc.setns(home, _CLONE_NEWNET)
@@ -153,13 +160,13 @@ def main() -> None:
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the test handles Ctrl-C and stops this process
     hosts = int(sys.argv[1])
     try:
-        devices, namespaces, subnet = _make(hosts)
+        devices, namespaces, subnet = _create_hosts(hosts)
     except (OSError, subprocess.CalledProcessError) as error:
-        say({"error": f"no network namespaces: {error}"})
+        respond({"error": f"no network namespaces: {error}"})
         return
     addresses = [f"{subnet}.{number + 1}" for number in range(hosts + 1)]
-    say({"namespaces": namespaces, "addresses": addresses})
-    _Relay(devices, bytes(map(int, subnet.split(".")))).run()
+    respond({"namespaces": namespaces, "addresses": addresses})
+    _PacketRelay(devices, bytes(map(int, subnet.split(".")))).run()
 
 
 if __name__ == "__main__":

@@ -15,15 +15,17 @@ import pytest
 
 from tests.members import free_ports, rusd_command, wait_for
 
-_KEPT: Final = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "rusd-tests"
+_INSTALL_CACHE: Final = (
+    Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "rusd-tests"
+)
 _PACKAGES: Final = {"minio": "minio-server", "weed": "seaweedfs"}
 _USER, _PASSWORD, _BUCKET = "user", "not-a-secret", "backups"
-_SECONDS: Final = 180.0
+_START_TIMEOUT_S: Final = 180.0
 URL: Final = f"s3://{_BUCKET}/prod"
 
 
 @cache
-def program(name: str) -> str:
+def ensure_program(name: str) -> str:
     """Returns a program's path, installing it from conda-forge once. Skips the test if
     that fails.
     """
@@ -31,7 +33,7 @@ def program(name: str) -> str:
     if found is not None:
         return found
     package = _PACKAGES[name]
-    path = _KEPT / package
+    path = _INSTALL_CACHE / package
     if not (path / "bin" / name).exists():
         if shutil.which("micromamba") is None:
             pytest.skip(f"there is no {name}, and no micromamba to install it from conda-forge")
@@ -59,15 +61,15 @@ def archived_until(endpoints: str, *flags: str) -> float:
     return before - float(status["recovery_point_age_seconds"])
 
 
-class ObjectStore:
+class ObjectStoreServer:
     """An object store server with one bucket."""
 
-    def __init__(self, name: str, folder: Path) -> None:
+    def __init__(self, name: str, directory: Path) -> None:
         """Prepares a server. `name` is its program: `minio` or `weed`."""
-        self._program, self._folder = program(name), folder
+        self._program, self._directory = ensure_program(name), directory
         self._port, *self._extra_ports = free_ports(5)
         self._process: subprocess.Popen[bytes] | None = None
-        folder.mkdir()
+        directory.mkdir()
 
     @property
     def port(self) -> int:
@@ -88,8 +90,10 @@ class ObjectStore:
         """Starts the server and waits until it accepts objects. SeaweedFS takes up to a minute,
         even on restart.
         """
-        command = self._minio() if self._program.endswith("minio") else self._weed()
-        with (self._folder / "log").open("ab") as log:
+        command = (
+            self._minio_arguments() if self._program.endswith("minio") else self._weed_arguments()
+        )
+        with (self._directory / "log").open("ab") as log:
             self._process = subprocess.Popen(
                 (self._program, *command),
                 stdout=log,
@@ -102,22 +106,29 @@ class ObjectStore:
                     "AWS_SECRET_ACCESS_KEY": _PASSWORD,
                 },
             )
-        wait_for(self._takes_objects, _SECONDS, f"{self._program} accepts objects")
+        wait_for(self._accepts_objects, _START_TIMEOUT_S, f"{self._program} accepts objects")
 
-    def _minio(self) -> tuple[str, ...]:
+    def _minio_arguments(self) -> tuple[str, ...]:
         console = f"127.0.0.1:{self._extra_ports[0]}"
         address = f"127.0.0.1:{self._port}"
-        return "server", "--address", address, "--console-address", console, str(self._folder / "d")
+        return (
+            "server",
+            "--address",
+            address,
+            "--console-address",
+            console,
+            str(self._directory / "d"),
+        )
 
-    def _weed(self) -> tuple[str, ...]:
+    def _weed_arguments(self) -> tuple[str, ...]:
         ports = zip(("master", "volume", "filer"), self._extra_ports, strict=False)
         return (
             "server",
-            *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-volume.max=20", f"-dir={self._folder}"),
+            *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-volume.max=20", f"-dir={self._directory}"),
             *("-s3", f"-s3.port={self._port}", *(f"-{name}.port={port}" for name, port in ports)),
         )
 
-    def _takes_objects(self) -> bool:
+    def _accepts_objects(self) -> bool:
         """Creates the bucket if needed, and returns whether two non-empty objects can be written.
 
         An empty object proves nothing: SeaweedFS accepts it long before it has a volume for
@@ -146,9 +157,9 @@ class ObjectStore:
 
 
 @contextmanager
-def object_store(name: str, folder: Path) -> Iterator[ObjectStore]:
+def object_store(name: str, directory: Path) -> Iterator[ObjectStoreServer]:
     """Runs an object store for the duration of the `with` block."""
-    store = ObjectStore(name, folder)
+    store = ObjectStoreServer(name, directory)
     try:
         store.start()
         yield store

@@ -19,27 +19,27 @@ from typing import Final
 import psycopg
 
 from rusd.pb.rpc_pb2 import RangeRequest, RangeResponse
-from tests.cluster.calls import ask
+from tests.cluster.calls import call_member
 from tests.members import free_ports, running_cluster, rusd_command, wait_for
 
-_SECONDS: Final = 120.0
-_SECRET: Final = {"username": "postgres", "password": "secret"}
-_AS_DAEMON: Final = ("unshare", "--user", "--map-user=1", "--map-group=1")
+_TIMEOUT_S: Final = 120.0
+_CREDENTIALS: Final = {"username": "postgres", "password": "secret"}
+_AS_NON_ROOT: Final = ("unshare", "--user", "--map-user=1", "--map-group=1")
 """The command prefix that maps root to another user, because PostgreSQL does not run as root."""
 
 
-class Node:
+class PatroniNode:
     """A PostgreSQL server with its Patroni."""
 
-    def __init__(self, folder: Path, members: str, programs: Path) -> None:
+    def __init__(self, directory: Path, members: str, programs: Path) -> None:
         """Writes the Patroni configuration. `members` are the rusd endpoints."""
         port, api = free_ports(2)
         self.url = f"host=127.0.0.1 port={port} dbname=postgres user=postgres password=secret"
-        self._file = folder / "patroni.yml"
+        self._config_file = directory / "patroni.yml"
         self._process: subprocess.Popen[bytes] | None = None
         settings = {
             "scope": "shop",
-            "name": folder.name,
+            "name": directory.name,
             "restapi": {"listen": f"127.0.0.1:{api}", "connect_address": f"127.0.0.1:{api}"},
             "etcd3": {"hosts": members},
             "bootstrap": {
@@ -49,21 +49,29 @@ class Node:
             "postgresql": {
                 "listen": f"127.0.0.1:{port}",
                 "connect_address": f"127.0.0.1:{port}",
-                "data_dir": str(folder / "data"),
+                "data_dir": str(directory / "data"),
                 "bin_dir": str(programs),
-                "authentication": {"superuser": _SECRET, "replication": _SECRET},
-                "parameters": {"unix_socket_directories": str(folder)},
+                "authentication": {"superuser": _CREDENTIALS, "replication": _CREDENTIALS},
+                "parameters": {"unix_socket_directories": str(directory)},
             },
         }
-        folder.mkdir()
-        self._file.write_text(json.dumps(settings))
+        directory.mkdir()
+        self._config_file.write_text(json.dumps(settings))
 
     def start(self) -> None:
         """Starts Patroni without waiting for it to be ready."""
         program = Path(sys.executable).with_name("patroni")
-        with self._file.with_suffix(".log").open("wb") as log:
+        with self._config_file.with_suffix(".log").open("wb") as log:
             self._process = subprocess.Popen(
-                ("unshare", "--pid", "--fork", "--kill-child", *_AS_DAEMON, program, self._file),
+                (
+                    "unshare",
+                    "--pid",
+                    "--fork",
+                    "--kill-child",
+                    *_AS_NON_ROOT,
+                    program,
+                    self._config_file,
+                ),
                 stdout=log,
                 stderr=log,
             )
@@ -82,10 +90,10 @@ class Node:
         return False
 
 
-class Writer:
+class PostgresWriter:
     """Inserts numbers on the current primary, and records which were acknowledged."""
 
-    def __init__(self, nodes: list[Node]) -> None:
+    def __init__(self, nodes: list[PatroniNode]) -> None:
         self._nodes = nodes
         self._numbers = count()
         self.acknowledged: set[int] = set()
@@ -95,67 +103,74 @@ class Writer:
         end, before = time.monotonic() + 1, len(self.acknowledged)
 
         def written() -> bool:
-            for node in filter(Node.is_primary, self._nodes):
-                with suppress(psycopg.Error), psycopg.connect(node.url, autocommit=True) as there:
+            for node in filter(PatroniNode.is_primary, self._nodes):
+                with (
+                    suppress(psycopg.Error),
+                    psycopg.connect(node.url, autocommit=True) as connection,
+                ):
                     while time.monotonic() < end or len(self.acknowledged) == before:
                         number = next(self._numbers)
-                        there.execute("INSERT INTO orders VALUES (%s)", (number,))
+                        connection.execute("INSERT INTO orders VALUES (%s)", (number,))
                         self.acknowledged.add(number)
             return len(self.acknowledged) > before
 
-        wait_for(written, _SECONDS, "a primary that takes writes")
+        wait_for(written, _TIMEOUT_S, "a primary that takes writes")
 
     def check(self) -> None:
         """Raises AssertionError if an acknowledged number is missing."""
-        (primary,) = filter(Node.is_primary, self._nodes)
+        (primary,) = filter(PatroniNode.is_primary, self._nodes)
         with psycopg.connect(primary.url) as connection:
             found = {number for (number,) in connection.execute("SELECT * FROM orders")}
         assert self.acknowledged <= found, f"lost: {sorted(self.acknowledged - found)}"
 
 
 @contextmanager
-def told(what: str) -> Iterator[None]:
+def timed(label: str) -> Iterator[None]:
     """Prints the duration of the `with` block."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     yield
-    print(f"{what}: {time.monotonic() - began:.1f} s", flush=True)
+    print(f"{label}: {time.monotonic() - started_at:.1f} s", flush=True)
 
 
 def main() -> None:
     """Runs the test. Fails if a write is lost or no primary accepts further writes."""
     (programs,) = Path("/usr/lib/postgresql").glob("*/bin")
     with ExitStack() as stack:
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rusd-patroni-")))
-        cluster = stack.enter_context(running_cluster(rusd_command(), folder / "members"))
-        nodes = [Node(folder / name, cluster.endpoints, programs) for name in ("one", "two")]
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rusd-patroni-")))
+        cluster = stack.enter_context(running_cluster(rusd_command(), directory / "members"))
+        nodes = [
+            PatroniNode(directory / name, cluster.endpoints, programs) for name in ("one", "two")
+        ]
         for node in nodes:
             stack.callback(node.kill)
             node.start()
-        with told("two nodes"):
-            wait_for(lambda: any(map(Node.is_primary, nodes)), _SECONDS, "a primary")
-            (primary,) = filter(Node.is_primary, nodes)
+        with timed("two nodes"):
+            wait_for(lambda: any(map(PatroniNode.is_primary, nodes)), _TIMEOUT_S, "a primary")
+            (primary,) = filter(PatroniNode.is_primary, nodes)
             with psycopg.connect(primary.url, autocommit=True) as connection:
                 connection.execute("CREATE TABLE orders (number int)")
                 replicas = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync'"
                 wait_for(
-                    lambda: connection.execute(replicas).fetchone() == (1,), _SECONDS, "a replica"
+                    lambda: connection.execute(replicas).fetchone() == (1,), _TIMEOUT_S, "a replica"
                 )
 
         def is_recorded() -> bool:
             """Returns whether rusd lists the synchronous standby. Until then, Patroni does not
             promote it.
             """
-            found = ask(cluster.leader(), RangeRequest(key=b"/service/shop/sync"), RangeResponse)
+            found = call_member(
+                cluster.leader(), RangeRequest(key=b"/service/shop/sync"), RangeResponse
+            )
             return b'"sync_standby":null' not in found.kvs[0].value
 
-        wait_for(is_recorded, _SECONDS, "a replica that can be promoted")
-        writer = Writer(nodes)
+        wait_for(is_recorded, _TIMEOUT_S, "a replica that can be promoted")
+        writer = PostgresWriter(nodes)
         writer.write()
-        with told("from killing the rusd leader to the next write"):
+        with timed("from killing the rusd leader to the next write"):
             cluster.leader().kill()
             writer.write()
         assert primary.is_primary(), "the primary has changed"
-        with told("from killing the primary to the next write"):
+        with timed("from killing the primary to the next write"):
             primary.kill()
             writer.write()
         writer.check()

@@ -47,7 +47,9 @@ def error(status: int, code: str, message: str = "injected") -> Response:
     return Response(status, body.encode())
 
 
-def first(count: int, rule: Rule, matches: Callable[[Request], bool] = lambda _: True) -> Rule:
+def for_first_requests(
+    count: int, rule: Rule, matches: Callable[[Request], bool] = lambda _: True
+) -> Rule:
     """Applies `rule` to the first `count` matching requests."""
     remaining = threading.Semaphore(count)
     return lambda request: (
@@ -94,7 +96,7 @@ class StoreProxy:
         self.forward(request)
         raise ConnectionAbortedError
 
-    def pace(self, size: int) -> None:
+    def throttle(self, size: int) -> None:
         """Waits until the link has carried `size` more bytes."""
         if rate := self.bytes_per_s:
             with self._lock:
@@ -134,7 +136,7 @@ class _Handler(BaseHTTPRequestHandler):
             block = self.rfile.read(min(length - len(body), _BLOCK_BYTES))
             if not block:
                 raise ConnectionAbortedError
-            proxy.pace(len(block))
+            proxy.throttle(len(block))
             body += block
         request = Request(self.command, self.path, headers, bytes(body))
         proxy.seen.append((request.method, request.path))
@@ -154,7 +156,7 @@ class _Handler(BaseHTTPRequestHandler):
         self.end_headers()
         for offset in range(0, len(body), _BLOCK_BYTES):
             block = body[offset : offset + _BLOCK_BYTES]
-            self.server.proxy.pace(len(block))
+            self.server.proxy.throttle(len(block))
             self.wfile.write(block)
         if response.cut_at is not None:
             self.close_connection = True

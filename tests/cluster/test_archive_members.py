@@ -7,17 +7,19 @@ from pathlib import Path
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import ask_until, status
+from tests.cluster.calls import call_any_member, status
 from tests.cluster.object_stores import archive_status
 from tests.members import Cluster, Member, rusd_command, wait_for
-from tests.sim.state_oracle import state_in
-from tests.unit.backup.archive.harness import new_key
+from tests.sim.state_oracle import read_backup_state
+from tests.unit.backup.archive.harness import write_key_file
 
 _TIMEOUT_S = 60.0
 
 
 def put(cluster: Cluster, key: bytes) -> int:
-    return int(ask_until(cluster, rpc.PutRequest(key=key), rpc.PutResponse, 30).header.revision)
+    return int(
+        call_any_member(cluster, rpc.PutRequest(key=key), rpc.PutResponse, 30).header.revision
+    )
 
 
 def await_archived(cluster: Cluster, revision: int) -> None:
@@ -32,7 +34,7 @@ def restored_keys(url: str, output: Path, *flags: str) -> set[bytes]:
     command = (*rusd_command(), "archive", "restore", url, f"--output={output}", *flags)
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
-    return set(state_in(output).keys)
+    return set(read_backup_state(output).keys)
 
 
 def transfer_leadership(cluster: Cluster, member: Member) -> None:
@@ -60,7 +62,7 @@ def metric(member: Member, name: str) -> float:
 def test_member_without_flags_inherits_the_archive_and_yields_without_the_key(
     tmp_path: Path,
 ) -> None:
-    url, key = f"file://{tmp_path / 'archive'}", new_key(tmp_path / "key")
+    url, key = f"file://{tmp_path / 'archive'}", write_key_file(tmp_path / "key")
     cluster = Cluster(rusd_command(), tmp_path)
     configured, keyless, inheriting = cluster.members
     configured.flags, inheriting.flags = (f"--archive-url={url}", key), (key,)
@@ -89,7 +91,7 @@ def test_member_without_flags_inherits_the_archive_and_yields_without_the_key(
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_sigterm_to_all_members_archives_the_last_write_or_says_so(
+def test_sigterm_to_all_members_archives_the_last_write_or_logs_a_warning(
     tmp_path: Path, size: int
 ) -> None:
     url = f"file://{tmp_path / 'archive'}"

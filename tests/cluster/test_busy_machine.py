@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import Connection, ask
-from tests.members import Member, running, rusd_command, wait_for
+from tests.cluster.calls import MemberChannel, call_member
+from tests.members import Member, running_member, rusd_command, wait_for
 
-_SECONDS = 20
-_VALUE_BYTES, _PAUSE = 100_000, 0.02
+_LOAD_DURATION_S = 20
+_VALUE_BYTES, _PAUSE_S = 100_000, 0.02
 """Together, these limit the load to 5 MB per second."""
 
 
@@ -27,13 +27,13 @@ def member(tmp_path: Path) -> Iterator[Member]:
     Linux divides CPU time between sessions first, regardless of the priorities within them.
     """
     command, flags = (sys.executable, *rusd_command()), [f"--archive-url=file://{tmp_path}/store"]
-    with running(command, tmp_path, flags) as started:
+    with running_member(command, tmp_path, flags) as started:
         wait_for(lambda: "the archive has a new base" in started.log, 60, "a base")
         yield started
 
 
 @contextmanager
-def _busy_processors() -> Iterator[None]:
+def _saturated_cpus() -> Iterator[None]:
     with ExitStack() as stack:
         for _ in range(3 * (os.cpu_count() or 1)):
             process = subprocess.Popen([sys.executable, "-c", "while True: pass"])
@@ -45,8 +45,10 @@ def _busy_processors() -> Iterator[None]:
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a priority for each thread")
 def test_no_thread_has_a_lower_priority(member: Member) -> None:
     for _ in range(10):  # more than a memtable, and than an archive chunk
-        ask(member, rpc.PutRequest(key=b"k", value=random.randbytes(1 << 20)), rpc.PutResponse)
-    ask(member, rpc.DefragmentRequest(), rpc.DefragmentResponse, 60)
+        call_member(
+            member, rpc.PutRequest(key=b"k", value=random.randbytes(1 << 20)), rpc.PutResponse
+        )
+    call_member(member, rpc.DefragmentRequest(), rpc.DefragmentResponse, 60)
     priorities = set()
     for thread in Path(f"/proc/{member.pid}/task").iterdir():
         with suppress(ProcessLookupError):
@@ -56,26 +58,28 @@ def test_no_thread_has_a_lower_priority(member: Member) -> None:
 
 
 @pytest.mark.soak
-def test_puts_the_archive_and_the_end_of_a_member_do_not_wait(
+def test_puts_archiving_and_process_exit_do_not_stall_on_a_busy_machine(
     member: Member, tmp_path: Path
 ) -> None:
     revisions: dict[float, int] = {}
     slowest = 0.0
-    with _busy_processors(), closing(Connection(member)) as connection:
-        end = time.monotonic() + _SECONDS
-        while (began := time.monotonic()) < end:
+    with _saturated_cpus(), closing(MemberChannel(member)) as connection:
+        end = time.monotonic() + _LOAD_DURATION_S
+        while (started_at := time.monotonic()) < end:
             put = rpc.PutRequest(key=b"k", value=random.randbytes(_VALUE_BYTES))
-            answer = connection.ask(put, rpc.PutResponse)
-            revisions[time.monotonic()] = answer.header.revision
-            slowest = max(slowest, time.monotonic() - began)
-            time.sleep(_PAUSE)
+            response = connection.call(put, rpc.PutResponse)
+            revisions[time.monotonic()] = response.header.revision
+            slowest = max(slowest, time.monotonic() - started_at)
+            time.sleep(_PAUSE_S)
         member.kill()
-        ending = time.monotonic() - began
+        exit_s = time.monotonic() - started_at
     command = (*rusd_command(), "archive", "restore", f"file://{tmp_path}/store")
-    said = subprocess.check_output((*command, f"--data-dir={tmp_path}/restored"), text=True)
-    restored = int(said.split("revision ")[1].split(",")[0])
-    lost = began - min((at for at, each in revisions.items() if each > restored), default=began)
-    print(f"slowest put {slowest:.2f} s, the exit took {ending:.1f} s, lost {lost:.1f} s")
+    output = subprocess.check_output((*command, f"--data-dir={tmp_path}/restored"), text=True)
+    restored = int(output.split("revision ")[1].split(",")[0])
+    lost = started_at - min(
+        (at for at, each in revisions.items() if each > restored), default=started_at
+    )
+    print(f"slowest put {slowest:.2f} s, the exit took {exit_s:.1f} s, lost {lost:.1f} s")
     assert slowest < 0.5
-    assert ending < 2
+    assert exit_s < 2
     assert lost < 5

@@ -14,37 +14,37 @@ from rusd.tls.reload import check_key_pair, read_certificates, read_crl
 from rusd.tls.verify import matches_host
 
 
-def test_one_command_makes_all_that_a_lab_needs(tmp_path: Path) -> None:
+def test_tls_command_generates_all_test_certificates(tmp_path: Path) -> None:
     out = tmp_path / "certs"
     command = [sys.executable, "-m", "cluster.tls", "--out", str(out)]
-    made = subprocess.run(
+    result = subprocess.run(
         [*command, "--host", "10.9.8.7", "--host", "m1.lab", "--user", "alice"],
         capture_output=True,
         text=True,
         timeout=60,
         check=True,
     )
-    assert str(out) in made.stdout
+    assert str(out) in result.stdout
     pairs = {path.stem for path in out.glob("*.key")}
     assert pairs == {path.stem for path in out.glob("*.crt")}
-    good = {"ca", "server", "peer", "client", "user-root", "user-alice", "revoked"}
-    assert pairs == {*good, "expired", "wrong", "wrong-ca"}
+    signed_by_ca = {"ca", "server", "peer", "client", "user-root", "user-alice", "revoked"}
+    assert pairs == {*signed_by_ca, "expired", "wrong", "wrong-ca"}
     for path in out.glob("*.key"):
         assert path.stat().st_mode & 0o777 == 0o600
 
     def certificate(name: str) -> x509.Certificate:
         return read_certificates(str(out / f"{name}.crt"))[0]
 
-    authority = certificate("ca")
+    ca = certificate("ca")
     for name in pairs - {"expired"}:
         check_key_pair(str(out / f"{name}.crt"), str(out / f"{name}.key"))
-    for name in good:
-        certificate(name).verify_directly_issued_by(authority)
+    for name in signed_by_ca:
+        certificate(name).verify_directly_issued_by(ca)
     with pytest.raises(TlsError, match="expired"):
         check_key_pair(str(out / "expired.crt"), str(out / "expired.key"))
-    assert certificate("wrong").issuer == authority.subject
+    assert certificate("wrong").issuer == ca.subject
     with pytest.raises(InvalidSignature):
-        certificate("wrong").verify_directly_issued_by(authority)
+        certificate("wrong").verify_directly_issued_by(ca)
     for name in ("server", "peer"):
         for host in ("localhost", "127.0.0.1", "::1", "10.9.8.7", "m1.lab"):
             assert matches_host(certificate(name), host)

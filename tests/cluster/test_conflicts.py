@@ -14,7 +14,7 @@ import grpc
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import ask, ask_until
+from tests.cluster.calls import call_any_member, call_member
 from tests.cluster.guards import (
     TIMEOUT_S,
     assert_has_data,
@@ -56,13 +56,13 @@ def quarantined(member: Member) -> list[Path]:
 def wait_one_cluster(cluster: Cluster) -> None:
     """Waits until all members are the voters of one cluster that has the original data."""
 
-    def is_whole() -> bool:
+    def has_converged() -> bool:
         with suppress(grpc.RpcError):
             ids = {member_id(member) for member in cluster.members}
             return all(voter_ids(member) == ids for member in cluster.members)
         return False
 
-    wait_for(is_whole, 2 * TIMEOUT_S, "one cluster")
+    wait_for(has_converged, 2 * TIMEOUT_S, "one cluster")
     for member in cluster.members:
         assert_has_data(member)
 
@@ -70,14 +70,14 @@ def wait_one_cluster(cluster: Cluster) -> None:
 def start_without_volumes(cluster: Cluster) -> None:
     cluster.close()
     for member in cluster.members:
-        member.data_dir.rename(member.folder / "volume")
-    ask_until(cluster.start(TIMEOUT_S), JUNK, rpc.PutResponse, TIMEOUT_S)
+        member.data_dir.rename(member.directory / "volume")
+    call_any_member(cluster.start(TIMEOUT_S), JUNK, rpc.PutResponse, TIMEOUT_S)
 
 
 def mount_volume(member: Member) -> None:
     member.kill()
     shutil.rmtree(member.data_dir)
-    (member.folder / "volume").rename(member.data_dir)
+    (member.directory / "volume").rename(member.data_dir)
     member.launch()
 
 
@@ -88,11 +88,15 @@ def test_volumes_that_are_mounted_late_win_and_nothing_is_quarantined(tmp_path: 
         mount_volume(first)
         wait_unhealthy(first, "history conflicts")
         assert_not_serving(first)
-        assert scrape.of(first)("rusd_blocked") == 1
+        assert scrape.scrape_member(first)("rusd_blocked") == 1
 
         # The quorum keeps serving, and reports the conflict.
-        wait_for(lambda: scrape.of(second)("rusd_history_conflict") == 1, TIMEOUT_S, "the metric")
-        ask(second, JUNK, rpc.PutResponse, TIMEOUT_S)
+        wait_for(
+            lambda: scrape.scrape_member(second)("rusd_history_conflict") == 1,
+            TIMEOUT_S,
+            "the metric",
+        )
+        call_member(second, JUNK, rpc.PutResponse, TIMEOUT_S)
         doctor = rusd("doctor", "--endpoints", second.endpoint)
         assert doctor.returncode == 1
         assert "rusd conflict resolve" in doctor.stdout
@@ -121,13 +125,13 @@ def test_operator_chooses_the_only_good_copy_over_a_serving_quorum(tmp_path: Pat
         assert not any(map(quarantined, cluster.members))
         assert rusd("conflict", "resolve", "--yes", "--data-dir", good.data_dir).returncode == 0
         wait_one_cluster(cluster)
-        assert not ask(good, rpc.RangeRequest(key=JUNK.key), rpc.RangeResponse).kvs
+        assert not call_member(good, rpc.RangeRequest(key=JUNK.key), rpc.RangeResponse).kvs
         assert [len(quarantined(member)) for member in cluster.members] == [0, 1, 1]
 
         # The rejected history survives in quarantine.
         with closing(Member(rusd_command(), tmp_path / "old", ["--force-new-cluster"])) as old:
             (old.data_dir,) = quarantined(others[0])
-            assert ask(old.start(), rpc.RangeRequest(key=JUNK.key), rpc.RangeResponse).kvs
+            assert call_member(old.start(), rpc.RangeRequest(key=JUNK.key), rpc.RangeResponse).kvs
 
 
 def test_two_emptied_members_wait_for_the_third_and_for_the_operator(tmp_path: Path) -> None:
@@ -164,7 +168,7 @@ def test_first_member_of_a_grown_cluster_loses_its_disk(tmp_path: Path, others_r
             member.kill()
         shutil.rmtree(first.data_dir)
         if not others_run:  # it cannot know of them, and starts a second history
-            ask(first.start(), JUNK, rpc.PutResponse)
+            call_member(first.start(), JUNK, rpc.PutResponse)
             for member in others:
                 member.launch()
             wait_unhealthy(first, "history conflicts")
@@ -176,29 +180,31 @@ def test_first_member_of_a_grown_cluster_loses_its_disk(tmp_path: Path, others_r
         assert len(quarantined(first)) == (0 if others_run else 1)
 
 
-def test_join_refuses_the_data_of_another_cluster(tmp_path: Path) -> None:
+def test_join_rejects_the_data_of_another_cluster(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path, size=1) as cluster:
         (first,) = cluster.members
         other = Member(rusd_command(), tmp_path / "other", name="other")
         cluster.members.append(other)
-        ask(other.start(), JUNK, rpc.PutResponse)
+        call_member(other.start(), JUNK, rpc.PutResponse)
         other.stop()
         other.flags = [f"--join={first.client_url}"]
         other.launch()
         assert other.wait_exit() == 1
         assert "contains the data of another cluster" in other.log.splitlines()[-1]
-        assert len(ask(first, rpc.MemberListRequest(), rpc.MemberListResponse).members) == 1
+        assert len(call_member(first, rpc.MemberListRequest(), rpc.MemberListResponse).members) == 1
         other.flags = []
-        assert ask(other.start(), rpc.RangeRequest(key=JUNK.key), rpc.RangeResponse).kvs
+        assert call_member(other.start(), rpc.RangeRequest(key=JUNK.key), rpc.RangeResponse).kvs
 
 
 def test_join_authenticates_with_a_password(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path, size=1, flags=["--bcrypt-cost=4"]) as cluster:
         (first,) = cluster.members
-        ask(first, rpc.AuthUserAddRequest(name="root", password="se:cret"), rpc.AuthUserAddResponse)
+        call_member(
+            first, rpc.AuthUserAddRequest(name="root", password="se:cret"), rpc.AuthUserAddResponse
+        )
         grant = rpc.AuthUserGrantRoleRequest(user="root", role="root")
-        ask(first, grant, rpc.AuthUserGrantRoleResponse)
-        ask(first, rpc.AuthEnableRequest(), rpc.AuthEnableResponse)
+        call_member(first, grant, rpc.AuthUserGrantRoleResponse)
+        call_member(first, rpc.AuthEnableRequest(), rpc.AuthEnableResponse)
 
         def join(name: str, *flags: str, **environment: str) -> Member:
             member = Member(rusd_command(), tmp_path / name, flags, environment, name)
@@ -243,7 +249,7 @@ def test_members_restored_from_different_snapshots_do_not_form_a_cluster(tmp_pat
             assert not rusd(
                 "snapshot", "save", tmp_path / name, "--endpoints", first.endpoint
             ).returncode
-            ask(first, JUNK, rpc.PutResponse)
+            call_member(first, JUNK, rpc.PutResponse)
         cluster.close()
 
         def restore(member: Member, name: str) -> None:

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from rusd.runtime import syscalls
-from tests.cluster.child import ChildError
-from tests.cluster.disk import SECTOR, Disk
+from tests.cluster.child import HelperProcessError
+from tests.cluster.disk import SECTOR_BYTES, FaultyDisk
 
-StartDisk = Callable[..., tuple[Disk, Path]]
+StartDisk = Callable[..., tuple[FaultyDisk, Path]]
 
 
 @pytest.fixture
@@ -20,14 +20,14 @@ def start_disk(tmp_path: Path) -> Iterator[StartDisk]:
     """Mounts disks that are removed after the test: `start_disk(seed, strict)`."""
     with ExitStack() as disks:
 
-        def start(seed: int, strict: bool = False) -> tuple[Disk, Path]:
-            folder = tmp_path / f"disk{seed}"
+        def start(seed: int, strict: bool = False) -> tuple[FaultyDisk, Path]:
+            directory = tmp_path / f"disk{seed}"
             try:
-                disk = Disk(folder, seed, strict)
-            except ChildError as error:
+                disk = FaultyDisk(directory, seed, strict)
+            except HelperProcessError as error:
                 pytest.skip(str(error))
             disks.callback(disk.close)
-            return disk, folder
+            return disk, directory
 
         yield start
 
@@ -40,42 +40,42 @@ def write(path: Path, data: bytes, offset: int = 0, sync: bool = False) -> None:
     os.close(descriptor)
 
 
-def test_what_was_synced_stays_and_what_was_not_is_kept_lost_or_torn_by_sectors(
+def test_power_loss_keeps_synced_data_and_tears_unsynced_writes_by_sector(
     start_disk: StartDisk,
 ) -> None:
     """After an unsynced overwrite of synced data, each sector comes from one of the two writes."""
     seen = set()
-    size = 20 * SECTOR
+    size = 20 * SECTOR_BYTES
     for seed in range(12):
-        disk, folder = start_disk(seed)
-        write(folder / "file", b"s" * size, sync=True)
-        write(folder / "file", b"u" * size)
-        assert (folder / "file").read_bytes() == b"u" * size, "before the power loss"
+        disk, directory = start_disk(seed)
+        write(directory / "file", b"s" * size, sync=True)
+        write(directory / "file", b"u" * size)
+        assert (directory / "file").read_bytes() == b"u" * size, "before the power loss"
         disk.lose_power()
-        content = (folder / "file").read_bytes()
-        sectors = [content[at : at + SECTOR] for at in range(0, size, SECTOR)]
-        assert all(sector in (b"s" * SECTOR, b"u" * SECTOR) for sector in sectors)
+        content = (directory / "file").read_bytes()
+        sectors = [content[at : at + SECTOR_BYTES] for at in range(0, size, SECTOR_BYTES)]
+        assert all(sector in (b"s" * SECTOR_BYTES, b"u" * SECTOR_BYTES) for sector in sectors)
         kept = sum(sector[:1] == b"u" for sector in sectors)
         seen.add("lost" if not kept else "kept" if kept == len(sectors) else "torn")
         disk.close()
     assert seen >= {"lost", "torn"}
 
 
-def test_a_full_disk_refuses_and_a_failed_sync_never_comes_true(start_disk: StartDisk) -> None:
+def test_full_disk_rejects_writes_and_failed_fsync_never_persists(start_disk: StartDisk) -> None:
     """A later successful fsync does not persist the data of a failed one."""
-    disk, folder = start_disk(3)
-    write(folder / "file", b"before", sync=True)
+    disk, directory = start_disk(3)
+    write(directory / "file", b"before", sync=True)
     disk.fill()
-    with pytest.raises(OSError, match="No space") as refused:
-        write(folder / "file", b"reject")
-    assert refused.value.errno == errno.ENOSPC
+    with pytest.raises(OSError, match="No space") as raised:
+        write(directory / "file", b"reject")
+    assert raised.value.errno == errno.ENOSPC
     disk.fill(False)
 
     disk.fail_syncs(1)
     with pytest.raises(OSError, match="Input/output"):
-        write(folder / "file", b"failed", sync=True)
-    write(folder / "file", b"7", offset=6, sync=True)
-    assert (folder / "file").read_bytes() == b"failed7"
+        write(directory / "file", b"failed", sync=True)
+    write(directory / "file", b"7", offset=6, sync=True)
+    assert (directory / "file").read_bytes() == b"failed7"
     disk.lose_power()
-    assert (folder / "file").read_bytes() == b"before7"
+    assert (directory / "file").read_bytes() == b"before7"
     assert disk.counts()["failed"] == 1

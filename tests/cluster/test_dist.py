@@ -20,40 +20,40 @@ from tests.conftest import StartMember
 _ROOT = Path(__file__).parents[2]
 
 
-def run(*command: str | Path, folder: Path, environment: dict[str, str] | None = None) -> str:
+def run(*command: str | Path, directory: Path, environment: dict[str, str] | None = None) -> str:
     """Runs a program outside the checkout, and returns its output."""
     variables = {**os.environ, "PYTHONPATH": "", **(environment or {})}
-    done = programs.run(*command, cwd=folder, env=variables)
+    done = programs.run_command(*command, cwd=directory, env=variables)
     return done.stdout + done.stderr
 
 
 @pytest.fixture(scope="module")
-def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def dist_directory(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The directory with the source distribution and the wheel built from it.
 
     The wheel is not compiled, which would take minutes: `make native` tests a compiled wheel.
     """
-    folder = tmp_path_factory.mktemp("dist")
-    build = (sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, _ROOT)
-    run(*build, folder=folder, environment={"RUSD_COMPILE": "0"})
-    return folder
+    directory = tmp_path_factory.mktemp("dist")
+    build = (sys.executable, "-m", "build", "--no-isolation", "--outdir", directory, _ROOT)
+    run(*build, directory=directory, environment={"RUSD_COMPILE": "0"})
+    return directory
 
 
 @pytest.fixture(scope="module")
-def clean(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
+def clean_bin(dist_directory: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The `bin` directory of a virtual environment with only the wheel and its dependencies."""
-    folder = tmp_path_factory.mktemp("clean")
+    directory = tmp_path_factory.mktemp("clean")
     uv = Path(sys.executable).with_name("uv")
-    environment = {"VIRTUAL_ENV": str(folder / "venv")}
-    run(uv, "venv", "--quiet", "--python", sys.executable, folder / "venv", folder=folder)
-    (wheel,) = built.glob("*.whl")
+    environment = {"VIRTUAL_ENV": str(directory / "venv")}
+    run(uv, "venv", "--quiet", "--python", sys.executable, directory / "venv", directory=directory)
+    (wheel,) = dist_directory.glob("*.whl")
     install = (uv, "pip", "install", "--constraint", _ROOT / "requirements.lock", wheel)
-    run(*install, folder=folder, environment=environment)
-    return folder / "venv" / "bin"
+    run(*install, directory=directory, environment=environment)
+    return directory / "venv" / "bin"
 
 
-def test_the_wheel_is_typed_and_has_the_program_and_nothing_else(built: Path) -> None:
-    (path,) = built.glob("*.whl")
+def test_wheel_is_typed_and_contains_only_rusd(dist_directory: Path) -> None:
+    (path,) = dist_directory.glob("*.whl")
     with zipfile.ZipFile(path) as wheel:
         names = wheel.namelist()
         info = f"rusd-{rusd.__version__}.dist-info"
@@ -69,7 +69,7 @@ def test_the_wheel_is_typed_and_has_the_program_and_nothing_else(built: Path) ->
     assert not [each for each in needed if each.startswith("pytest")]
 
 
-def test_a_failed_compile_fails_the_build_and_names_the_way_out(tmp_path: Path) -> None:
+def test_compile_failure_fails_the_build_and_names_the_workaround(tmp_path: Path) -> None:
     if not Path(sysconfig.get_path("include"), "Python.h").exists():
         pytest.skip("Python's headers are not installed")
     for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE"):
@@ -90,8 +90,8 @@ def test_a_failed_compile_fails_the_build_and_names_the_way_out(tmp_path: Path) 
     assert not [*tmp_path.glob("dist/*.whl")]
 
 
-def test_the_source_distribution_has_what_its_tests_read(built: Path) -> None:
-    (path,) = built.glob("*.tar.gz")
+def test_source_distribution_contains_all_tracked_files(dist_directory: Path) -> None:
+    (path,) = dist_directory.glob("*.tar.gz")
     with tarfile.open(path) as source:
         names = {name.partition("/")[2] for name in source.getnames()}
     tracked = subprocess.run(
@@ -102,35 +102,35 @@ def test_the_source_distribution_has_what_its_tests_read(built: Path) -> None:
     assert {each for each in tracked.stdout.splitlines() if (_ROOT / each).exists()} <= names
 
 
-def test_it_tells_its_versions_and_its_flags(clean: Path, tmp_path: Path) -> None:
-    lines = run(clean / "rusd", "--version", folder=tmp_path).splitlines()
+def test_installed_rusd_prints_version_and_help(clean_bin: Path, tmp_path: Path) -> None:
+    lines = run(clean_bin / "rusd", "--version", directory=tmp_path).splitlines()
     assert lines[:2] == [f"rusd {rusd.__version__}", f"etcd Version: {rusd.ETCD_VERSION}"]
-    assert "--initial-cluster" in run(clean / "rusd", "--help", folder=tmp_path)
+    assert "--initial-cluster" in run(clean_bin / "rusd", "--help", directory=tmp_path)
 
 
-def test_it_serves_etcdctl(
-    clean: Path, etcd_programs: Path, start_member: StartMember, tmp_path: Path
+def test_installed_rusd_serves_etcdctl(
+    clean_bin: Path, etcd_programs: Path, start_member: StartMember, tmp_path: Path
 ) -> None:
-    member = start_member([str(clean / "rusd")])
+    member = start_member([str(clean_bin / "rusd")])
     etcdctl: Sequence[str | Path] = (etcd_programs / "etcdctl", "--endpoints", member.endpoint)
-    assert run(*etcdctl, "put", "greeting", "hello", folder=tmp_path) == "OK\n"
-    assert run(*etcdctl, "get", "greeting", folder=tmp_path) == "greeting\nhello\n"
+    assert run(*etcdctl, "put", "greeting", "hello", directory=tmp_path) == "OK\n"
+    assert run(*etcdctl, "get", "greeting", directory=tmp_path) == "greeting\nhello\n"
     assert "is healthy" in run(
-        clean / "rusd", "healthcheck", "--endpoint", member.client_url, folder=tmp_path
+        clean_bin / "rusd", "healthcheck", "--endpoint", member.client_url, directory=tmp_path
     )
-    ctl = (clean / "rusd", "ctl", "--endpoints", member.endpoint)
-    assert run(*ctl, "get", "greeting", folder=tmp_path) == "greeting\nhello\n"
-    assert "--seconds" in run(*ctl, "check", "perf", "--help", folder=tmp_path)
+    ctl = (clean_bin / "rusd", "ctl", "--endpoints", member.endpoint)
+    assert run(*ctl, "get", "greeting", directory=tmp_path) == "greeting\nhello\n"
+    assert "--seconds" in run(*ctl, "check", "perf", "--help", directory=tmp_path)
     member.stop()
 
 
-def test_it_is_a_tests_server_without_pytest(clean: Path, tmp_path: Path) -> None:
-    assert not (clean / "pytest").exists()
+def test_installed_test_server_runs_without_pytest(clean_bin: Path, tmp_path: Path) -> None:
+    assert not (clean_bin / "pytest").exists()
     program = "import rusd.testing\nwith rusd.testing.server() as m: print(m.is_running)"
-    assert run(clean / "python", "-c", program, folder=tmp_path) == "True\n"
+    assert run(clean_bin / "python", "-c", program, directory=tmp_path) == "True\n"
 
 
-def test_make_dist_is_what_is_tested_here() -> None:
+def test_make_dist_uses_the_tested_build_command() -> None:
     assert shutil.which("make")
     recipe = subprocess.run(
         ["make", "--dry-run", "VENV=none", "dist"],

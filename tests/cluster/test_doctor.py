@@ -11,9 +11,9 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Divergence
 from rusd.storage.engine import Engine
 from rusd.storage.quarantine import write_divergence
-from tests.cluster.calls import ask, status
+from tests.cluster.calls import call_member, status
 from tests.cluster.guards import rusd
-from tests.members import Cluster, Member, running, running_cluster, rusd_command, wait_for
+from tests.members import Cluster, Member, running_cluster, running_member, rusd_command, wait_for
 
 
 def doctor(*members: Member, user: str = "") -> tuple[dict[str, str], list[dict[str, Any]]]:
@@ -28,7 +28,7 @@ def doctor(*members: Member, user: str = "") -> tuple[dict[str, str], list[dict[
 
 
 def test_doctor_warns_until_there_is_a_backup_and_compaction(tmp_path: Path) -> None:
-    with running(rusd_command(), tmp_path) as member:
+    with running_member(rusd_command(), tmp_path) as member:
         _, findings = doctor(member)
         assert [(each["check"], each["severity"], each["member"]) for each in findings] == [
             ("backup", "warning", ""),
@@ -54,7 +54,7 @@ def test_doctor_reports_through_failed_diverged_and_leaderless_members(tmp_path:
     with running_cluster(rusd_command(), tmp_path, flags=["--auto-rejoin=false"]) as cluster:
         leader = cluster.leader()
         first, second = (each for each in cluster.members if each is not leader)
-        revision = ask(leader, rpc.PutRequest(key=b"k"), rpc.PutResponse).header.revision
+        revision = call_member(leader, rpc.PutRequest(key=b"k"), rpc.PutResponse).header.revision
         assert doctor(first)[0]["hashes"] == "ok"
         ids = [status(each).header.member_id for each in (first, leader)]
 
@@ -79,8 +79,8 @@ def test_doctor_reports_through_failed_diverged_and_leaderless_members(tmp_path:
 
 def test_doctor_detects_two_clusters(tmp_path: Path) -> None:
     with (
-        running(rusd_command(), tmp_path / "one") as one,
-        running(rusd_command(), tmp_path / "other") as other,
+        running_member(rusd_command(), tmp_path / "one") as one,
+        running_member(rusd_command(), tmp_path / "other") as other,
     ):
         _, (conflict, *_) = doctor(one, other)
         assert conflict["check"] == "history"
@@ -91,8 +91,8 @@ def test_doctor_detects_two_clusters(tmp_path: Path) -> None:
 def test_doctor_detects_members_with_different_data(tmp_path: Path) -> None:
     """One member has another value under valid checksums, as a bug would leave it."""
     snapshot = str(tmp_path / "backup.db")
-    with running(rusd_command(), tmp_path / "source") as source:
-        ask(source, rpc.PutRequest(key=b"k", value=b"right"), rpc.PutResponse)
+    with running_member(rusd_command(), tmp_path / "source") as source:
+        call_member(source, rpc.PutRequest(key=b"k", value=b"right"), rpc.PutResponse)
         rusd("snapshot", "save", snapshot, f"--endpoints={source.endpoint}")
     with closing(Cluster(rusd_command(), tmp_path / "cluster")) as cluster:
         for each in cluster.members:
@@ -113,7 +113,7 @@ def test_doctor_detects_members_with_different_data(tmp_path: Path) -> None:
 
 
 def test_doctor_at_a_learner_reports_the_first_members_bootstrap_flags(tmp_path: Path) -> None:
-    with running(rusd_command(), tmp_path / "first") as first:
+    with running_member(rusd_command(), tmp_path / "first") as first:
         flags = [f"--join={first.client_url}"]
         with closing(Member(rusd_command(), tmp_path / "new", flags, name="new")) as learner:
             learner.launch()

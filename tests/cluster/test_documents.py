@@ -14,7 +14,7 @@ from typing import Final
 import pytest
 import yaml
 
-from tests.members import ISOLATED
+from tests.members import UNSHARE_COMMAND
 
 _ROOT: Final = Path(__file__).parents[2]
 _DOCS: Final = _ROOT / "docs"
@@ -69,7 +69,7 @@ def _extract_commands(markdown: str) -> str:
 
 def _run_isolated(script: str, etcd_programs: Path, directory: Path) -> None:
     """Runs `script` in its own network, mount and PID namespaces, and asserts that it succeeds."""
-    if subprocess.run([*ISOLATED, "true"], capture_output=True, check=False).returncode:
+    if subprocess.run([*UNSHARE_COMMAND, "true"], capture_output=True, check=False).returncode:
         pytest.skip("cannot create namespaces")
     for name in ("Makefile", "cluster", "pyproject.toml", "requirements.lock", "tests"):
         (directory / name).symlink_to(_ROOT / name)
@@ -82,7 +82,7 @@ def _run_isolated(script: str, etcd_programs: Path, directory: Path) -> None:
     if "--command-timeout" not in script:
         environment["ETCDCTL_COMMAND_TIMEOUT"] = "1m"
     result = subprocess.run(
-        [*ISOLATED, "bash", "-c", f"source tests/cluster/documents.sh\n{script}"],
+        [*UNSHARE_COMMAND, "bash", "-c", f"source tests/cluster/documents.sh\n{script}"],
         cwd=directory,
         env=environment,
         stdin=subprocess.DEVNULL,

@@ -11,14 +11,14 @@ from rusd.raft.message import Entry, EntryKind
 from rusd.statemachine.membership import MemberAction, MemberChange
 from rusd.storage.datadir import wal_directory
 from rusd.storage.wal import Wal
-from tests.cluster.calls import ask, status
+from tests.cluster.calls import call_member, status
 from tests.compat import scrape
 from tests.members import Member, running_cluster, rusd_command, wait_for
 
 _REMOVED: Final = "permanently removed"
 
 
-def test_a_killed_leader_has_a_successor_long_before_the_election_timeout(tmp_path: Path) -> None:
+def test_failover_from_a_killed_leader_precedes_the_election_timeout(tmp_path: Path) -> None:
     flags = ("--election-timeout=40000",)
     with running_cluster(rusd_command(), tmp_path, flags=flags) as cluster:
         leader = cluster.leader()
@@ -31,35 +31,46 @@ def test_a_killed_leader_has_a_successor_long_before_the_election_timeout(tmp_pa
         leader.start()
         put = rpc.PutRequest(key=b"k", value=b"new")
         for member in (successor, leader):
-            ask(member, put, rpc.PutResponse, seconds=20)
+            call_member(member, put, rpc.PutResponse, seconds=20)
         leader.kill()
         shutil.rmtree(leader.data_dir)
         shutil.move(old, leader.data_dir)
         leader.launch()
         wait_for(lambda: "was promoted to a voter" in successor.log, 30, "the rejoin")
         leader.wait_ready()
-        answer = ask(leader, rpc.RangeRequest(key=b"k"), rpc.RangeResponse, seconds=20)
-        assert [kv.value for kv in answer.kvs] == [b"new"]
-        (aside,) = leader.data_dir.glob("aside-*")
-        assert {each.name for each in aside.iterdir()} == {"member", "FORMAT", "DIVERGED"}
+        response = call_member(leader, rpc.RangeRequest(key=b"k"), rpc.RangeResponse, seconds=20)
+        assert [kv.value for kv in response.kvs] == [b"new"]
+        (quarantine,) = leader.data_dir.glob("aside-*")
+        assert {each.name for each in quarantine.iterdir()} == {"member", "FORMAT", "DIVERGED"}
 
 
-def test_a_watch_that_comes_between_two_leaders_gets_its_events(
+def test_watch_created_during_an_election_receives_its_events(
     tmp_path: Path, etcd_programs: Path
 ) -> None:
     """`etcdctl watch` requires a leader, as Kubernetes does, and treats "no leader" as fatal."""
     flags = ("--election-timeout=40000",)
     with running_cluster(rusd_command(), tmp_path, flags=flags) as cluster:
         leader = cluster.leader()
-        asked, slow = (member for member in cluster.members if member is not leader)
-        ask(leader, rpc.PutRequest(key=b"k"), rpc.PutResponse, seconds=20)
+        watched, slow = (member for member in cluster.members if member is not leader)
+        call_member(leader, rpc.PutRequest(key=b"k"), rpc.PutResponse, seconds=20)
         slow.pause()
         leader.kill()
-        wait_for(lambda: not scrape.of(asked)("etcd_server_has_leader"), 20, "the leader's loss")
-        watch = [f"{etcd_programs}/etcdctl", "--endpoints", asked.endpoint, "watch", "--rev=1", "k"]
+        wait_for(
+            lambda: not scrape.scrape_member(watched)("etcd_server_has_leader"),
+            20,
+            "the leader's loss",
+        )
+        watch = [
+            f"{etcd_programs}/etcdctl",
+            "--endpoints",
+            watched.endpoint,
+            "watch",
+            "--rev=1",
+            "k",
+        ]
         with subprocess.Popen(watch, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
             try:
-                wait_for(lambda: _watches(asked) > 0, 20, "the watch")
+                wait_for(lambda: _watch_streams_started(watched) > 0, 20, "the watch")
                 slow.resume()
                 assert process.stdout is not None
                 assert process.stdout.readline() == b"PUT\n"
@@ -67,11 +78,11 @@ def test_a_watch_that_comes_between_two_leaders_gets_its_events(
                 process.kill()
 
 
-def _watches(member: Member) -> float:
-    return scrape.of(member)("grpc_server_started_total", grpc_method="Watch")
+def _watch_streams_started(member: Member) -> float:
+    return scrape.scrape_member(member)("grpc_server_started_total", grpc_method="Watch")
 
 
-def test_the_last_member_learns_that_the_leader_was_killed_after_it_had_removed_itself(
+def test_last_member_takes_over_from_a_leader_killed_after_removing_itself(
     tmp_path: Path,
 ) -> None:
     """The leader was killed before it announced that its own removal was committed.
@@ -100,33 +111,33 @@ def test_the_last_member_learns_that_the_leader_was_killed_after_it_had_removed_
         assert cluster.leader() is other
 
 
-def test_a_member_that_is_forced_into_a_cluster_of_its_own_harms_no_other(tmp_path: Path) -> None:
+def test_force_new_cluster_on_one_member_does_not_harm_the_others(tmp_path: Path) -> None:
     """The forced member reports the others as removed. Then it loses its disk, with the flag still
     set.
     """
     put = rpc.PutRequest(key=b"k", value=b"kept")
     with running_cluster(rusd_command(), tmp_path) as cluster:
         forced, *others = cluster.members
-        ask(forced, put, rpc.PutResponse)
+        call_member(forced, put, rpc.PutResponse)
         forced.kill()
         cluster.leader()
         forced.flags = ("--force-new-cluster",)
         forced.start()
         wait_for(lambda: all(_REMOVED in each.log for each in others), 30, "the rejections")
         others[1].kill()
-        refused = time.monotonic()
+        rejected_at = time.monotonic()
         while (
-            time.monotonic() < refused + 4
+            time.monotonic() < rejected_at + 4
         ):  # two election timeouts, and time for another rejection
             assert others[0].is_running
             time.sleep(0.1)  # poll interval
         others[1].start()
-        ask(others[0], put, rpc.PutResponse, seconds=20)
+        call_member(others[0], put, rpc.PutResponse, seconds=20)
         forced.kill()
         shutil.rmtree(forced.data_dir)
         forced.launch()
-        vote = "was promoted to a voter"
-        wait_for(lambda: any(vote in each.log for each in others), 30, "the rejoin")
+        promoted = "was promoted to a voter"
+        wait_for(lambda: any(promoted in each.log for each in others), 30, "the rejoin")
         forced.wait_ready()
-        answer = ask(forced, rpc.RangeRequest(key=b"k"), rpc.RangeResponse, seconds=20)
-        assert [kv.value for kv in answer.kvs] == [b"kept"]
+        response = call_member(forced, rpc.RangeRequest(key=b"k"), rpc.RangeResponse, seconds=20)
+        assert [kv.value for kv in response.kvs] == [b"kept"]

@@ -14,13 +14,13 @@ import grpc
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import turn_auth_on
-from tests.cluster.checked_run import Run
-from tests.cluster.child import ChildError
-from tests.cluster.faults import SERVED_SECONDS, WRITES, Faults
+from tests.cluster.calls import enable_auth
+from tests.cluster.checked_run import CheckedRun
+from tests.cluster.child import HelperProcessError
+from tests.cluster.faults import RECOVERY_TIMEOUT_S, RECOVERY_WRITES, ClusterFaultInjector
 from tests.cluster.machines import Machines
 from tests.members import Member
-from tests.methods import UNARY, WATCH
+from tests.methods import UNARY_METHODS, WATCH_METHOD
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -41,21 +41,21 @@ def start_machines(
     subject_command: Sequence[str], tmp_path: Path, seed: int
 ) -> Iterator[StartMachines]:
     """Starts three members on simulated machines that are removed after the test."""
-    with ExitStack() as ending:
+    with ExitStack() as cleanup:
 
         def start(network: bool = False, disks: bool = False, tls: bool = False) -> Machines:
             try:
                 machines = Machines(subject_command, tmp_path, seed, network, disks, True, tls)
-            except ChildError as error:
+            except HelperProcessError as error:
                 pytest.skip(str(error))
-            ending.callback(machines.close)
+            cleanup.callback(machines.close)
             machines.cluster.start()
             return machines
 
         yield start
 
 
-def test_members_that_are_killed_or_stand_still_or_lose_their_disk_lose_nothing(
+def test_killed_paused_and_wiped_members_lose_no_writes(
     start_machines: StartMachines, seed: int
 ) -> None:
     """All connections use mutual TLS, and client certificates identify users.
@@ -64,46 +64,46 @@ def test_members_that_are_killed_or_stand_still_or_lose_their_disk_lose_nothing(
     """
     machines = start_machines(tls=True)
     cluster = machines.cluster
-    turn_auth_on(cluster.members[0])
-    with closing(Run(cluster, seed)) as run:
-        faults = Faults(run, machines)
+    enable_auth(cluster.members[0])
+    with closing(CheckedRun(cluster, seed)) as run:
+        faults = ClusterFaultInjector(run, machines)
         faults.kill_all()
-        faults.pause_the_leader()
-        faults.wipe_a_member()
-        run.settle()
+        faults.pause_leader()
+        faults.wipe_member()
+        run.stop_and_verify()
     assert any("installed a snapshot" in member.log for member in cluster.members)
     for member in cluster.members:
-        assert _refused(member, "client") == "etcdserver: user name is empty"
-        assert _refused(member, "peer") == "etcdserver: permission denied"
+        assert _read_error(member, "client") == "etcdserver: user name is empty"
+        assert _read_error(member, "peer") == "etcdserver: permission denied"
 
 
-def _refused(member: Member, certificate: str) -> str:
+def _read_error(member: Member, certificate: str) -> str:
     """Returns the error message for a read with a valid certificate other than root's."""
     assert member.certificates is not None
-    credentials = member.certificates.credentials(certificate)
+    credentials = member.certificates.grpc_credentials(certificate)
     request = rpc.RangeRequest(key=b"k", serializable=True)
     with (
         grpc.secure_channel(member.endpoint, credentials) as channel,
-        pytest.raises(grpc.RpcError) as refused,
+        pytest.raises(grpc.RpcError) as raised,
     ):
-        UNARY[rpc.RangeRequest].on(channel)(request, timeout=10)
-    return str(refused.value.details())
+        UNARY_METHODS[rpc.RangeRequest].bind(channel)(request, timeout=10)
+    return str(raised.value.details())
 
 
-def test_power_losses_full_disks_and_failed_syncs_lose_nothing(
+def test_power_loss_full_disk_and_failed_fsync_lose_no_writes(
     start_machines: StartMachines, seed: int
 ) -> None:
     """Synced writes survive; unsynced ones may be lost or torn."""
     machines = start_machines(disks=True)
-    with closing(Run(machines.cluster, seed)) as run:
-        faults = Faults(run, machines)
-        faults.power_fails_everywhere()
-        faults.fill_the_leaders_disk()
-        faults.fail_a_sync()
-        run.settle()
+    with closing(CheckedRun(machines.cluster, seed)) as run:
+        faults = ClusterFaultInjector(run, machines)
+        faults.cut_all_power()
+        faults.fill_leader_disk()
+        faults.fail_fsync()
+        run.stop_and_verify()
 
 
-def test_a_leader_that_is_cut_off_loses_nothing_and_says_that_it_leads_nobody(
+def test_partitioned_leader_loses_no_writes_and_reports_no_leader(
     start_machines: StartMachines, seed: int
 ) -> None:
     """Streams that require a leader fail, while a new leader serves the load."""
@@ -111,13 +111,13 @@ def test_a_leader_that_is_cut_off_loses_nothing_and_says_that_it_leads_nobody(
     cluster, network = machines.cluster, machines.network
     assert network is not None
     leader = cluster.leader()
-    with closing(Run(cluster, seed)) as run, leader.channel() as channel:
+    with closing(CheckedRun(cluster, seed)) as run, leader.channel() as channel:
         create = rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k"))
-        watch = WATCH.on(channel)(iter([create]), metadata=[("hasleader", "true")])
+        watch = WATCH_METHOD.bind(channel)(iter([create]), metadata=[("hasleader", "true")])
         assert next(watch).created
-        network.cut_off(machines.hosts[leader], machines.others(leader))
+        network.partition(machines.hosts[leader], machines.peer_hosts(leader))
         with pytest.raises(grpc.RpcError, match="etcdserver: no leader"):
             list(watch)
-        run.workload.await_writes(WRITES, SERVED_SECONDS)
+        run.workload.await_writes(RECOVERY_WRITES, RECOVERY_TIMEOUT_S)
         network.heal()
-        run.settle()
+        run.stop_and_verify()

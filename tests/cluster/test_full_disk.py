@@ -14,10 +14,10 @@ import pytest
 
 from rusd.mvcc.backend import scan
 from rusd.storage.engine import Engine
-from tests.cluster.child import ChildError
-from tests.cluster.disk import Disk
+from tests.cluster.child import HelperProcessError
+from tests.cluster.disk import FaultyDisk
 
-FLUSHES = """
+FLUSH_SCRIPT = """
 import os, sys, time
 from pathlib import Path
 from rusd.mvcc.backend import new_batch
@@ -55,17 +55,17 @@ os._exit(0)
 """
 
 
-def test_a_flush_that_found_no_room_is_made_up_for_by_one_that_does(tmp_path: Path) -> None:
+def test_flush_succeeds_after_a_full_disk_is_freed(tmp_path: Path) -> None:
     """Otherwise the WAL, which is truncated only after a flush, would grow until a restart."""
     try:
-        disk = Disk(tmp_path / "disk", seed=1)
-    except ChildError as error:
+        disk = FaultyDisk(tmp_path / "disk", seed=1)
+    except HelperProcessError as error:
         pytest.skip(str(error))
-    folder = tmp_path / "disk" / "member"
+    directory = tmp_path / "disk" / "member"
     with (
         closing(disk),
         subprocess.Popen(
-            [sys.executable, "-c", FLUSHES, str(folder)],
+            [sys.executable, "-c", FLUSH_SCRIPT, str(directory)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             text=True,
@@ -81,7 +81,7 @@ def test_a_flush_that_found_no_room_is_made_up_for_by_one_that_does(tmp_path: Pa
         disk.fill(False)
         print(file=process.stdin, flush=True)
         assert process.stdout.readline() == "flushed\n"
-        shutil.copytree(folder, tmp_path / "crashed")
+        shutil.copytree(directory, tmp_path / "crashed")
     engine = Engine(tmp_path / "crashed")
     assert engine.tables.state.get(b"number") == b"10"
     assert sum(1 for _ in scan(engine.tables.events, b"", None)) == 10

@@ -8,7 +8,7 @@ import pytest
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.certificates import Certificates
-from tests.cluster.calls import ask
+from tests.cluster.calls import call_member
 from tests.members import Member, rusd_command
 
 
@@ -27,16 +27,18 @@ def _assert_join_fails(url: str, directory: Path, certificates: Certificates | N
 def test_join_rejects_etcd_and_adds_no_member(
     request: pytest.FixtureRequest, tmp_path: Path, program: str, tls: bool
 ) -> None:
-    certificates = Certificates.made(tmp_path) if tls else None
+    certificates = Certificates.generate(tmp_path) if tls else None
     command = request.getfixturevalue(program)
     with closing(Member(command, tmp_path / "etcd", certificates=certificates)) as etcd:
         etcd.start()
         for url in (etcd.client_url, etcd.peer_url):
             _assert_join_fails(url, tmp_path / "rusd", certificates)
-        assert len(ask(etcd, rpc.MemberListRequest(), rpc.MemberListResponse).members) == 1
+        assert len(call_member(etcd, rpc.MemberListRequest(), rpc.MemberListResponse).members) == 1
 
-        ask(etcd, rpc.AuthUserAddRequest(name="root", password="pw"), rpc.AuthUserAddResponse)
+        call_member(
+            etcd, rpc.AuthUserAddRequest(name="root", password="pw"), rpc.AuthUserAddResponse
+        )
         grant = rpc.AuthUserGrantRoleRequest(user="root", role="root")
-        ask(etcd, grant, rpc.AuthUserGrantRoleResponse)
-        ask(etcd, rpc.AuthEnableRequest(), rpc.AuthEnableResponse)
+        call_member(etcd, grant, rpc.AuthUserGrantRoleResponse)
+        call_member(etcd, rpc.AuthEnableRequest(), rpc.AuthEnableResponse)
         _assert_join_fails(etcd.client_url, tmp_path / "rusd", certificates)

@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.calls import hash_kv
-from tests.cluster.checked_run import Run
+from tests.cluster.checked_run import CheckedRun
 from tests.members import running_cluster
 
-KILLS = 8
+KILLS_PER_MEMBER = 8
 """Kills per member. Its whole history is verified afterwards."""
 
 
@@ -24,20 +24,20 @@ def test_no_acknowledged_write_is_lost_when_the_member_is_killed(
     kills: int = request.config.getoption("--kills")
     seed: int = (request.config.getoption("--seed") or [random.SystemRandom().randrange(10**6)])[0]
     print(f"--seed {seed} --kills {kills}")
-    for first in range(0, kills, KILLS):
+    for first in range(0, kills, KILLS_PER_MEMBER):
         with (
             running_cluster(subject_command, tmp_path / str(first), size=1) as cluster,
-            closing(Run(cluster, seed + first)) as run,
+            closing(CheckedRun(cluster, seed + first)) as run,
         ):
             (member,) = cluster.members
-            for _ in range(min(KILLS, kills - first)):
+            for _ in range(min(KILLS_PER_MEMBER, kills - first)):
                 time.sleep(run.random.uniform(0, 0.5))  # kill at a random time
                 if run.random.random() < 0.3:
                     run.compact()
-                revision = max(run.workload.record.acknowledged)
+                revision = max(run.workload.ledger.acknowledged)
                 before = hash_kv(member, revision).hash
                 member.kill()
                 member.start()
                 assert hash_kv(member, revision).hash == before, f"the hash at {revision}"
                 run.workload.await_writes(20)
-            run.settle()
+            run.stop_and_verify()

@@ -44,7 +44,7 @@ def kubeadm() -> dict[str, Any]:
     return document
 
 
-def test_the_members_are_one_cluster_where_kubeadm_looks_for_it(kubeadm: dict[str, Any]) -> None:
+def test_env_files_define_one_cluster_at_the_kubeadm_endpoints(kubeadm: dict[str, Any]) -> None:
     members = {name: config(name) for name in _NAMES}
     endpoints = []
     for name, each in members.items():
@@ -65,15 +65,15 @@ def test_the_members_are_one_cluster_where_kubeadm_looks_for_it(kubeadm: dict[st
     assert common[0] == common[1] == common[2]
 
 
-def test_the_unit_runs_the_server_and_hears_when_it_is_ready() -> None:
+def test_unit_runs_rusd_with_readiness_notification() -> None:
     lines = (_ROOT / "cluster" / "rusd.service").read_text().splitlines()
     unit = dict(line.split("=", 1) for line in lines if "=" in line and not line.startswith("#"))
     assert unit["Type"] == "notify"
     assert READY == "READY=1"
     assert unit["ExecStart"] == "/opt/rusd/bin/rusd"
     assert unit["User"] != "root"
-    variable, _, folder = unit["Environment"].partition("=")
-    assert load([], {variable: folder}).data_dir == f"/var/lib/{unit['StateDirectory']}"
+    variable, _, directory = unit["Environment"].partition("=")
+    assert load([], {variable: directory}).data_dir == f"/var/lib/{unit['StateDirectory']}"
 
 
 def test_unit_permits_the_documented_archive_and_wal_directories() -> None:
@@ -88,7 +88,7 @@ def test_unit_permits_the_documented_archive_and_wal_directories() -> None:
     assert [path for path in paths if not any(map(Path(path).is_relative_to, writable))] == []
 
 
-def test_systemd_finds_little_to_be_exposed() -> None:
+def test_unit_has_a_low_systemd_exposure_score() -> None:
     try:
         found = subprocess.run(
             [_ANALYZE, "security", "--offline=true", "--threshold=25", "rusd.service"],

@@ -23,18 +23,20 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.bench.machine import descendants
 from tests.certificates import Certificates
 from tests.members import wait_for
-from tests.methods import UNARY
+from tests.methods import UNARY_METHODS
 
 _ROOT = Path(__file__).parents[2]
-_SECONDS = 90.0
+_TIMEOUT_S = 90.0
 
 
 def call(port: int, request: Message, seconds: float = 30) -> Any:
     with grpc.insecure_channel(f"127.0.0.1:{port}", [("grpc.enable_http_proxy", 0)]) as channel:
-        return UNARY[type(request)].on(channel)(request, timeout=seconds, wait_for_ready=True)
+        return UNARY_METHODS[type(request)].bind(channel)(
+            request, timeout=seconds, wait_for_ready=True
+        )
 
 
-def free_pairs(count: int) -> list[int]:
+def free_port_pairs(count: int) -> list[int]:
     """Returns free ports whose successors are also free, below the range of `free_ports`."""
     found: list[int] = []
     for port in range(14000, 16000, 2):
@@ -63,7 +65,7 @@ class Launcher:
     def text(self) -> str:
         return self.output.read_text()
 
-    def latest(self) -> dict[str, list[str]]:
+    def latest_table(self) -> dict[str, list[str]]:
         """Returns the cells of the last status table, by member name."""
         rows = self.text.rpartition("NAME  ")[2].splitlines()[1:]
         cells = [re.split("  +", line) for line in rows]
@@ -74,11 +76,11 @@ class Launcher:
 
         def all_serve() -> bool:
             assert self.process.poll() is None, self.text
-            rows = self.latest().values()
+            rows = self.latest_table().values()
             roles, healths = [row[2] for row in rows], [row[3] for row in rows]
             return roles.count("leader") == 1 and healths.count("healthy") == count
 
-        wait_for(all_serve, _SECONDS, f"{count} members:\n{self.text}")
+        wait_for(all_serve, _TIMEOUT_S, f"{count} members:\n{self.text}")
 
     def members(self) -> list[int]:
         """The process ids of the running members, in order."""
@@ -130,31 +132,33 @@ def stop(launcher: Launcher, send: Callable[[int, int], None], number: int) -> N
     members = launcher.members()
     assert len(members) == 3
     send(launcher.process.pid, number)
-    assert launcher.process.wait(_SECONDS) == 0, launcher.text
+    assert launcher.process.wait(_TIMEOUT_S) == 0, launcher.text
     assert launcher.text.endswith("all members are stopped\n")
     assert "killed" not in launcher.text
     assert not any(map(exists, members))
 
 
 @pytest.mark.timeout(300)
-def test_all_connections_have_tls_if_asked(launch: Launch, tmp_path: Path) -> None:
-    ports = free_pairs(3)
+def test_launcher_tls_flag_secures_all_connections(launch: Launch, tmp_path: Path) -> None:
+    ports = free_port_pairs(3)
     launcher = launch(ports, "--tls")
     launcher.wait_for_members()
-    folder = tmp_path / "cluster" / "certificates"
-    (shown,) = re.findall(r"^  (\S+ ctl .+)$", launcher.text, re.MULTILINE)
-    told = subprocess.run(shlex.split(shown), cwd=_ROOT, capture_output=True, text=True, check=True)
-    assert all(str(port) in told.stdout for port in ports)
-    certificates = Certificates(folder)
+    directory = tmp_path / "cluster" / "certificates"
+    (suggested_command,) = re.findall(r"^  (\S+ ctl .+)$", launcher.text, re.MULTILINE)
+    result = subprocess.run(
+        shlex.split(suggested_command), cwd=_ROOT, capture_output=True, text=True, check=True
+    )
+    assert all(str(port) in result.stdout for port in ports)
+    certificates = Certificates(directory)
     with pytest.raises(grpc.RpcError):
         call(ports[0], rpc.PutRequest(key=b"a"), seconds=2)
-    with grpc.secure_channel(f"127.0.0.1:{ports[0]}", certificates.credentials()) as channel:
+    with grpc.secure_channel(f"127.0.0.1:{ports[0]}", certificates.grpc_credentials()) as channel:
         status = channel.unary_unary("/etcdserverpb.Maintenance/Status")
-        assert status(b"", timeout=_SECONDS)
+        assert status(b"", timeout=_TIMEOUT_S)
     for port in ports:
-        secured = certificates.context("peer")
+        secured = certificates.ssl_context("peer")
         with (
-            socket.create_connection(("127.0.0.1", port + 1), _SECONDS) as plain,
+            socket.create_connection(("127.0.0.1", port + 1), _TIMEOUT_S) as plain,
             secured.wrap_socket(plain, server_hostname="127.0.0.1") as connection,
         ):
             assert connection.version() is not None
@@ -162,18 +166,18 @@ def test_all_connections_have_tls_if_asked(launch: Launch, tmp_path: Path) -> No
 
 
 @pytest.mark.timeout(300)
-def test_a_signal_stops_all_members_and_the_next_start_goes_on_with_the_data(
+def test_launcher_stops_members_on_signal_and_restarts_with_their_data(
     launch: Launch,
 ) -> None:
-    ports = free_pairs(3)
+    ports = free_port_pairs(3)
     first = launch(ports)
     first.wait_for_members()
     call(ports[1], rpc.PutRequest(key=b"kept", value=b"here"))
     stop(first, os.kill, signal.SIGTERM)
     second = launch(ports)
     second.wait_for_members()
-    assert [row[-1] for row in second.latest().values()] == [
-        row[-1] for row in first.latest().values()
+    assert [row[-1] for row in second.latest_table().values()] == [
+        row[-1] for row in first.latest_table().values()
     ]
     found = call(ports[2], rpc.RangeRequest(key=b"kept"))
     assert found.kvs[0].value == b"here"
@@ -181,57 +185,57 @@ def test_a_signal_stops_all_members_and_the_next_start_goes_on_with_the_data(
 
 
 @pytest.mark.timeout(300)
-def test_changes_of_the_members_are_told_and_none_outlives_a_launcher_that_is_killed(
+def test_launcher_reports_member_changes_and_no_member_outlives_it(
     launch: Launch,
 ) -> None:
-    launcher = launch(free_pairs(3), "--", "--strict-reconfig-check=false")
+    launcher = launch(free_port_pairs(3), "--", "--strict-reconfig-check=false")
     launcher.wait_for_members()
     learner = rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True)
     call(launcher.ports[0], learner)
-    wait_for(lambda: "(added)" in launcher.latest(), _SECONDS, "the learner")
-    assert launcher.latest()["(added)"][1:4] == ["127.0.0.1:1", "-", "not started"]
+    wait_for(lambda: "(added)" in launcher.latest_table(), _TIMEOUT_S, "the learner")
+    assert launcher.latest_table()["(added)"][1:4] == ["127.0.0.1:1", "-", "not started"]
 
     members = launcher.members()
     os.kill(members[1], signal.SIGKILL)
-    wait_for(lambda: "infra2 exited (killed by SIGKILL)" in launcher.text, _SECONDS, "the report")
+    wait_for(lambda: "infra2 exited (killed by SIGKILL)" in launcher.text, _TIMEOUT_S, "the report")
     launcher.wait_for_members(2)
-    assert launcher.latest()["infra2"][2:4] == ["-", "exited: killed by SIGKILL"]
+    assert launcher.latest_table()["infra2"][2:4] == ["-", "exited: killed by SIGKILL"]
     assert launcher.members() == [members[0], members[2]], "it is not started again"
 
     os.kill(members[0], signal.SIGSTOP)
     launcher.process.kill()
     try:
-        wait_for(lambda: not any(map(exists, members)), _SECONDS, "the members exit")
+        wait_for(lambda: not any(map(exists, members)), _TIMEOUT_S, "the members exit")
     finally:
         for pid in filter(exists, members):
             os.kill(pid, signal.SIGKILL)
 
 
 @pytest.mark.parametrize("which", [2, 5], ids=["a client port", "a peer port"])
-def test_a_port_in_use_is_named_before_anything_starts(
+def test_launcher_reports_a_port_in_use_before_starting(
     launch: Launch, which: int, tmp_path: Path
 ) -> None:
-    ports = free_pairs(3)
+    ports = free_port_pairs(3)
     taken = ports[which // 2] + which % 2
     with closing(socket.socket()) as holder:
         holder.bind(("127.0.0.1", taken))
         holder.listen()
         launcher = launch(ports)
-        assert launcher.process.wait(_SECONDS) == 1
+        assert launcher.process.wait(_TIMEOUT_S) == 1
     assert f"port {taken} of 127.0.0.1 is unavailable for infra{which // 2 + 1}" in launcher.text
     assert not (tmp_path / "cluster").exists()
 
 
-def test_a_server_that_cannot_be_started_is_named(launch: Launch) -> None:
-    launcher = launch(free_pairs(1), "--command", "/no/such/server")
-    assert launcher.process.wait(_SECONDS) == 1
+def test_launcher_reports_a_missing_server_command(launch: Launch) -> None:
+    launcher = launch(free_port_pairs(1), "--command", "/no/such/server")
+    assert launcher.process.wait(_TIMEOUT_S) == 1
     assert "cannot start /no/such/server" in launcher.text
 
 
 @pytest.mark.timeout(300)
-def test_flags_reach_every_member_and_a_refusal_is_shown(launch: Launch) -> None:
-    launcher = launch(free_pairs(3), "--", "--no-such-flag")
-    assert launcher.process.wait(_SECONDS) == 1
+def test_launcher_passes_flags_to_all_members_and_shows_their_errors(launch: Launch) -> None:
+    launcher = launch(free_port_pairs(3), "--", "--no-such-flag")
+    assert launcher.process.wait(_TIMEOUT_S) == 1
     for member in ("infra1", "infra2", "infra3"):
         assert f"{member} exited (status 2)" in launcher.text
     assert "no-such-flag" in launcher.text

@@ -41,10 +41,17 @@ from rusd.storage.objectstore.s3 import S3Store
 from rusd.storage.objectstore.s3_http import BucketRequest as S3Request
 from rusd.storage.objectstore.s3_http import S3Http
 from tests.certificates import Certificates
-from tests.cluster.object_stores import ObjectStore, object_store
-from tests.cluster.store_proxy import Request, Response, StoreProxy, error, first, store_proxy
+from tests.cluster.object_stores import ObjectStoreServer, object_store
+from tests.cluster.store_proxy import (
+    Request,
+    Response,
+    StoreProxy,
+    error,
+    for_first_requests,
+    store_proxy,
+)
 from tests.members import free_ports, wait_for
-from tests.unit.storage.objectstore.environment import isolate
+from tests.unit.storage.objectstore.environment import isolate_cloud_settings
 
 _RETRY_S: Final = 120.0
 """Long enough for any stall of the test machine."""
@@ -103,13 +110,13 @@ def use_gcs(proxy: StoreProxy, monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture(scope="module")
-def minio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectStore]:
+def minio(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectStoreServer]:
     with object_store("minio", tmp_path_factory.mktemp("minio") / "store") as server:
         yield server
 
 
 @pytest.fixture(scope="module")
-def weed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectStore]:
+def weed(tmp_path_factory: pytest.TempPathFactory) -> Iterator[ObjectStoreServer]:
     with object_store("weed", tmp_path_factory.mktemp("weed") / "store") as server:
         yield server
 
@@ -147,7 +154,7 @@ def azurite(tmp_path_factory: pytest.TempPathFactory) -> Iterator[int]:
 
 @pytest.fixture(autouse=True)
 def _isolated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    isolate(monkeypatch, tmp_path)
+    isolate_cloud_settings(monkeypatch, tmp_path)
 
 
 @pytest.fixture
@@ -156,7 +163,7 @@ def prefix() -> str:
 
 
 @pytest.fixture
-def proxy(minio: ObjectStore, monkeypatch: pytest.MonkeyPatch) -> Iterator[StoreProxy]:
+def proxy(minio: ObjectStoreServer, monkeypatch: pytest.MonkeyPatch) -> Iterator[StoreProxy]:
     """A proxy in front of MinIO, which the environment names as the endpoint."""
     with store_proxy(minio.port) as proxy:
         for name, value in {**minio.variables, "AWS_ENDPOINT_URL": proxy.url}.items():
@@ -339,7 +346,7 @@ def test_transient_errors_are_retried(s3: Opener, proxy: StoreProxy, fault: Resp
     assert names(store) == []
 
 
-def test_retries_end(s3: Opener, proxy: StoreProxy) -> None:
+def test_retries_stop_at_the_deadline(s3: Opener, proxy: StoreProxy) -> None:
     proxy.rule = lambda _: _SLOW_DOWN
     with pytest.raises(StoreError, match="503 SlowDown"):
         names(s3(retry_s=0.2))
@@ -354,7 +361,7 @@ def test_permanent_error_is_not_retried(s3: Opener, proxy: StoreProxy) -> None:
 
 
 def test_stalled_request_is_retried(s3: Opener, proxy: StoreProxy) -> None:
-    proxy.rule = first(1, proxy.hang)
+    proxy.rule = for_first_requests(1, proxy.hang)
     assert names(s3(stall_s=0.5)) == []
 
 
@@ -367,21 +374,23 @@ def test_connections_are_reused(s3: Opener, proxy: StoreProxy) -> None:
 
 
 def test_create_with_a_lost_response_reports_the_object(s3: Opener, proxy: StoreProxy) -> None:
-    proxy.rule = first(1, proxy.lose_response, lambda request: request.method == "PUT")
+    proxy.rule = for_first_requests(1, proxy.lose_response, lambda request: request.method == "PUT")
     with pytest.raises(ObjectExistsError):
         s3().create("a", b"1")
     assert read(s3(), "a") == b"1"
 
 
 def test_upload_retries_only_the_failed_part(s3: Opener, proxy: StoreProxy) -> None:
-    proxy.rule = first(2, lambda _: _SLOW_DOWN, lambda request: "partNumber=2" in request.path)
+    proxy.rule = for_first_requests(
+        2, lambda _: _SLOW_DOWN, lambda request: "partNumber=2" in request.path
+    )
     write(s3(retry_s=0), "a", _LARGE)
     assert sum("partNumber=1" in path for _, path in proxy.seen) == 1
     assert read(s3(), "a") == _LARGE
 
 
 def test_upload_survives_a_lost_completion(s3: Opener, proxy: StoreProxy) -> None:
-    lose = first(1, proxy.lose_response)
+    lose = for_first_requests(1, proxy.lose_response)
     proxy.rule = lambda request: (
         lose(request) or error(404, "NoSuchUpload") if is_completion(request) else None
     )
@@ -392,7 +401,7 @@ def test_upload_survives_a_lost_completion(s3: Opener, proxy: StoreProxy) -> Non
 
 
 def test_completion_error_with_status_200_is_retried(s3: Opener, proxy: StoreProxy) -> None:
-    proxy.rule = first(1, lambda _: error(200, "InternalError"), is_completion)
+    proxy.rule = for_first_requests(1, lambda _: error(200, "InternalError"), is_completion)
     write(s3(), "a", _LARGE)
     assert names(s3()) == ["a"]
 
@@ -406,7 +415,7 @@ def test_failed_upload_is_aborted(s3: Opener, proxy: StoreProxy, prefix: str) ->
 
 @pytest.mark.usefixtures("gcs")
 def test_gcs_upload_retries_a_part_and_is_aborted(proxy: StoreProxy, prefix: str) -> None:
-    translate, fail = proxy.rule, first(1, lambda _: _SLOW_DOWN, is_part)
+    translate, fail = proxy.rule, for_first_requests(1, lambda _: _SLOW_DOWN, is_part)
     proxy.rule = lambda request: fail(request) or translate(request)
     with closing(open_store(f"gs://backups/{prefix}", _RETRY_S)) as store:
         write(store, "a", _LARGE * 2)
@@ -423,7 +432,7 @@ def test_gcs_upload_retries_a_part_and_is_aborted(proxy: StoreProxy, prefix: str
 
 def test_close_interrupts_and_aborts_an_upload(s3: Opener, proxy: StoreProxy, prefix: str) -> None:
     store = s3()
-    proxy.rule = first(1, proxy.hang, is_part)
+    proxy.rule = for_first_requests(1, proxy.hang, is_part)
     with ThreadPoolExecutor(1) as pool:
         upload = pool.submit(write, store, "a", _LARGE)
         wait_for(lambda: any("partNumber" in path for _, path in proxy.seen), _RETRY_S, "a part")
@@ -491,7 +500,7 @@ def test_download_resumes_at_its_offset(s3: Opener, proxy: StoreProxy) -> None:
 
 def test_download_does_not_mix_versions(s3: Opener, proxy: StoreProxy) -> None:
     s3().create("a", b"old content")
-    proxy.rule = first(1, lambda request: replace(proxy.forward(request), cut_at=3))
+    proxy.rule = for_first_requests(1, lambda request: replace(proxy.forward(request), cut_at=3))
     with s3().reader("a") as reader:
         write(s3(), "a", b"new content")
         with pytest.raises(StoreError, match="replaced"):
@@ -737,7 +746,7 @@ def test_role_credentials_are_fetched_and_refreshed(
     assert len(issued) > before or source == "instance"
 
 
-def test_untidy_variables_are_tolerated(
+def test_empty_and_padded_variables_are_tolerated(
     s3: Opener, proxy: StoreProxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY", "AWS_REGION"):
@@ -756,10 +765,14 @@ def test_http_proxy_is_used(s3: Opener, proxy: StoreProxy, monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("variable", ["AWS_CA_BUNDLE", "SSL_CERT_FILE"])
-def test_private_ca(
-    s3: Opener, minio: ObjectStore, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, variable: str
+def test_private_ca_is_trusted_when_configured(
+    s3: Opener,
+    minio: ObjectStoreServer,
+    monkeypatch: pytest.MonkeyPatch,
+    tmp_path: Path,
+    variable: str,
 ) -> None:
-    certificates = Certificates.made(tmp_path / "certificates")
+    certificates = Certificates.generate(tmp_path / "certificates")
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(certificates["server.crt"], certificates["server.key"])
     with store_proxy(minio.port, tls) as secure:

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import ask, ask_until, await_agreement
+from tests.cluster.calls import call_any_member, call_member, wait_hashes_agree
 from tests.cluster.guards import (
     NO_AUTO_REJOIN,
     SEPARATE_WAL,
@@ -24,7 +24,7 @@ from tests.cluster.guards import (
     corrupt_wal,
     impersonator,
     launch_and_settle,
-    listen_elsewhere,
+    listen_on_unadvertised_port,
     member_id,
     run_control_cluster,
     unmounted,
@@ -78,10 +78,10 @@ def test_force_new_cluster_left_in_the_flags_does_not_remove_members_again(tmp_p
         first.flags = ["--force-new-cluster"]
         first.start()
         add = rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True)
-        added = ask(first, add, rpc.MemberAddResponse, TIMEOUT_S).member
+        added = call_member(first, add, rpc.MemberAddResponse, TIMEOUT_S).member
         first.stop()
         first.start()
-        listed = ask(first, rpc.MemberListRequest(), rpc.MemberListResponse).members
+        listed = call_member(first, rpc.MemberListRequest(), rpc.MemberListResponse).members
         assert added.ID in {each.ID for each in listed}
 
 
@@ -100,7 +100,7 @@ def test_wiped_member_does_not_vote_or_rejoin_until_the_others_have_a_quorum(
         shutil.rmtree(wiped.data_dir)
         launch_and_settle(wiped)
         with pytest.raises(grpc.RpcError):
-            ask(survivor, PUT, rpc.PutResponse)
+            call_member(survivor, PUT, rpc.PutResponse)
         assert_not_serving(wiped)
         assert voter_ids(survivor) == voters
         down.launch()
@@ -112,11 +112,11 @@ def test_connected_member_is_not_replaced_by_a_process_at_its_peer_url(tmp_path:
         leader, follower, moved = cluster.members
         voters = voter_ids(leader)
         moved.kill()
-        listen_elsewhere(moved)
+        listen_on_unadvertised_port(moved)
         moved.start()
 
         def is_connected(member: Member) -> bool:
-            return scrape.of(member)("etcd_network_active_peers") == 2
+            return scrape.scrape_member(member)("etcd_network_active_peers") == 2
 
         wait_for(lambda: is_connected(leader) and is_connected(follower), TIMEOUT_S, "connections")
         launch_and_settle(impersonator(cluster, moved))
@@ -154,14 +154,16 @@ def test_removed_member_neither_rejoins_nor_bootstraps(tmp_path: Path) -> None:
         leader, _, removed = cluster.members
         files = wal_files(removed)
         request = rpc.MemberRemoveRequest(ID=member_id(removed))
-        ask(leader, request, rpc.MemberRemoveResponse, TIMEOUT_S)
+        call_member(leader, request, rpc.MemberRemoveResponse, TIMEOUT_S)
         removed.wait_exit()
         assert wal_files(removed) == files
 
         shutil.rmtree(removed.data_dir)
         removed.launch()
         assert removed.wait_exit() == 1
-        assert len(ask(leader, rpc.MemberListRequest(), rpc.MemberListResponse).members) == 2
+        assert (
+            len(call_member(leader, rpc.MemberListRequest(), rpc.MemberListResponse).members) == 2
+        )
 
 
 def test_learner_added_by_an_operator_keeps_its_id_and_is_not_promoted(tmp_path: Path) -> None:
@@ -172,9 +174,9 @@ def test_learner_added_by_an_operator_keeps_its_id_and_is_not_promoted(tmp_path:
         learner = Member(rusd_command(), tmp_path / "m3", name="m3")
         learner.initial_cluster_state = "existing"
         add = rpc.MemberAddRequest(peerURLs=[learner.peer_url], isLearner=True)
-        added = ask(leader, add, rpc.MemberAddResponse, TIMEOUT_S).member
+        added = call_member(leader, add, rpc.MemberAddResponse, TIMEOUT_S).member
         cluster.members.append(learner)
-        cluster.name_members()
+        cluster.set_initial_cluster()
         learner.launch()
         learner.wait_ready(healthy=False)
         run_control_cluster(tmp_path)
@@ -249,8 +251,8 @@ def test_quarantine_keeps_the_corrupt_data_and_is_not_repeated_on_the_same_day(
         assert any(is_corrupt_copy(path) for path, _ in wal_files(member))
 
         for _ in range(3):
-            ask_until(cluster, PUT, rpc.PutResponse, TIMEOUT_S)
-        await_agreement(cluster)
+            call_any_member(cluster, PUT, rpc.PutResponse, TIMEOUT_S)
+        wait_hashes_agree(cluster)
         member.kill()
         files = wal_files(member)
         corrupt_wal(member)
@@ -270,7 +272,7 @@ def test_member_on_an_old_disk_copy_is_not_quarantined_with_auto_rejoin_disabled
         member.start()
         other.kill()  # so the leader has the member's acknowledgement of each write
         for _ in range(3):
-            ask_until(cluster, PUT, rpc.PutResponse, TIMEOUT_S)
+            call_any_member(cluster, PUT, rpc.PutResponse, TIMEOUT_S)
         other.start()
         member.kill()
         shutil.rmtree(member.data_dir)

@@ -11,11 +11,11 @@ import grpc
 
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.write_ledger import Change
+from tests.cluster.write_ledger import KeyWrite
 from tests.members import Member, wait_for
-from tests.methods import WATCH
+from tests.methods import WATCH_METHOD
 
-_RETRY_SECONDS = 0.1
+_RETRY_DELAY_S = 0.1
 
 
 class WatchLog:
@@ -24,13 +24,13 @@ class WatchLog:
     def __init__(self, member: Member, key: bytes, range_end: bytes, start: int = 1) -> None:
         self.member = member
         self.events: list[kv.Event] = []
-        self.revisions: dict[int, frozenset[Change]] = {}
-        self.faults: list[str] = []
+        self.revisions: dict[int, frozenset[KeyWrite]] = {}
+        self.violations: list[str] = []
         self.start = start
         self._range = (key, range_end)
-        self._next = start
-        self._newest = 0
-        self._ended = threading.Event()
+        self._next_revision = start
+        self._last_revision = 0
+        self._stopped = threading.Event()
         self._call: grpc.Call | None = None
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
@@ -38,17 +38,17 @@ class WatchLog:
     def await_revision(self, revision: int, seconds: float) -> None:
         """Waits until the log reaches `revision`, which must change a watched key."""
         wait_for(
-            lambda: self._newest >= revision or bool(self.faults),
+            lambda: self._last_revision >= revision or bool(self.violations),
             seconds,
-            f"revision {revision} at a watcher on {self.member.name}, which is at {self._newest}",
+            f"revision {revision} at a watcher on {self.member.name}, which is at {self._last_revision}",
         )
 
     @property
-    def newest(self) -> int:
+    def last_revision(self) -> int:
         """The latest revision received."""
-        return self._newest
+        return self._last_revision
 
-    def between(self, first: int, last: int) -> dict[int, frozenset[Change]]:
+    def between(self, first: int, last: int) -> dict[int, frozenset[KeyWrite]]:
         """Returns the received changes by revision, from `first` to `last` inclusive."""
         return {
             revision: changes
@@ -57,68 +57,74 @@ class WatchLog:
         }
 
     def stop(self) -> None:
-        self._ended.set()
+        self._stopped.set()
         while self._thread.is_alive():
             if self._call is not None:
                 self._call.cancel()
             self._thread.join(0.1)
 
     def _run(self) -> None:
-        while not self._ended.is_set():
+        while not self._stopped.is_set():
             channel = self.member.channel()
-            asked = threading.Event()
+            finished = threading.Event()
             try:
-                self._read(channel, asked)
+                self._read(channel, finished)
             except grpc.RpcError:
                 pass  # resume from the next revision
             finally:
-                asked.set()
+                finished.set()
                 channel.close()
-            self._ended.wait(_RETRY_SECONDS)
+            self._stopped.wait(_RETRY_DELAY_S)
 
-    def _read(self, channel: grpc.Channel, asked: threading.Event) -> None:
+    def _read(self, channel: grpc.Channel, finished: threading.Event) -> None:
         create = rpc.WatchCreateRequest(
-            key=self._range[0], range_end=self._range[1], start_revision=self._next
+            key=self._range[0], range_end=self._range[1], start_revision=self._next_revision
         )
 
         def requests() -> Iterator[rpc.WatchRequest]:
             yield rpc.WatchRequest(create_request=create)
-            asked.wait()
+            finished.wait()
 
-        self._call = WATCH.on(channel)(requests())
+        self._call = WATCH_METHOD.bind(channel)(requests())
         for response in self._call:
             if response.canceled:
                 if response.compact_revision:
-                    self.faults.append(f"{self.member.name}: compacted at {self._next}: {response}")
+                    self.violations.append(
+                        f"{self.member.name}: compacted at {self._next_revision}: {response}"
+                    )
                 return
-            self._take(response)
+            self._record(response)
 
-    def _take(self, response: rpc.WatchResponse) -> None:
+    def _record(self, response: rpc.WatchResponse) -> None:
         self.events += response.events
-        told: dict[int, set[Change]] = {}
+        received: dict[int, set[KeyWrite]] = {}
         for event in response.events:
             revision = event.kv.mod_revision
-            if told and revision < max(told):
-                self.faults.append(f"{self.member.name}: {revision} after {max(told)}")
-            gone = event.type == kv.Event.DELETE
-            told.setdefault(revision, set()).add((event.kv.key, None if gone else event.kv.value))
-        for revision, changes in told.items():
-            if revision < self._next:
-                self.faults.append(f"{self.member.name}: revision {revision} again or late")
+            if received and revision < max(received):
+                self.violations.append(f"{self.member.name}: {revision} after {max(received)}")
+            is_delete = event.type == kv.Event.DELETE
+            received.setdefault(revision, set()).add(
+                (event.kv.key, None if is_delete else event.kv.value)
+            )
+        for revision, changes in received.items():
+            if revision < self._next_revision:
+                self.violations.append(f"{self.member.name}: revision {revision} again or late")
             self.revisions[revision] = frozenset(changes)
-        if told:
-            self._newest = max(told)
-            self._next = self._newest + 1
+        if received:
+            self._last_revision = max(received)
+            self._next_revision = self._last_revision + 1
 
 
-def check_logs(logs: list[WatchLog], newest: int) -> None:
+def check_logs(logs: list[WatchLog], last_revision: int) -> None:
     """Asserts that the logs have the same revisions and changes, up to `last_revision`."""
-    faults = [fault for log in logs for fault in log.faults]
-    assert not faults, faults
+    violations = [fault for log in logs for fault in log.violations]
+    assert not violations, violations
     first, *others = sorted(logs, key=lambda log: log.start)
     for log in others:
-        told, expected = (each.between(log.start, newest).items() for each in (log, first))
-        assert told == expected, (
+        received, expected = (
+            each.between(log.start, last_revision).items() for each in (log, first)
+        )
+        assert received == expected, (
             f"watchers on {first.member.name} and {log.member.name} received different events:"
-            f" {sorted(told ^ expected)[:4]}"
+            f" {sorted(received ^ expected)[:4]}"
         )

@@ -17,31 +17,31 @@ from google.protobuf.message import Message
 
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import Connection
-from tests.cluster.write_ledger import Change, Record
+from tests.cluster.calls import MemberChannel
+from tests.cluster.write_ledger import KeyWrite, WriteLedger
 from tests.members import Cluster, wait_for
-from tests.methods import UNARY
-from tests.sim.history import History
+from tests.methods import UNARY_METHODS
+from tests.sim.history import KeyspaceHistory
 
 PREFIX = b"w/"
 """The prefix of all keys that the workload writes."""
 CLIENTS = 6
-JOIN_SECONDS = 30.0
-_PAUSE_SECONDS = 0.02
+THREAD_JOIN_TIMEOUT_S = 30.0
+_MAX_PAUSE_S = 0.02
 
 
-class Workload:
+class RandomWorkload:
     """Client threads that send random operations, and the record of their results."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         """Starts the clients, and waits for their first writes."""
-        self.record = Record()
-        self._answers: list[tuple[float, float, Message, Any]] = []
+        self.ledger = WriteLedger()
+        self._completed: list[tuple[float, float, Message, Any]] = []
         """The end time, start time, request and response of each successful call."""
-        self._unanswered: list[tuple[float, Message]] = []
+        self._indeterminate: list[tuple[float, Message]] = []
         self._errors = Counter[str]()
         self._cluster = cluster
-        self._ended = threading.Event()
+        self._stopped = threading.Event()
         self._threads = [
             threading.Thread(
                 target=self._run, args=(number, Random(f"{seed}/{number}")), daemon=True
@@ -54,7 +54,7 @@ class Workload:
 
     def await_writes(self, count: int, seconds: float = 30.0) -> None:
         """Wait until `count` more writes are acknowledged."""
-        acknowledged = self.record.acknowledged
+        acknowledged = self.ledger.acknowledged
         known = len(acknowledged)
         wait_for(
             lambda: len(acknowledged) >= known + count,
@@ -64,50 +64,54 @@ class Workload:
 
     def stop(self) -> None:
         """Stops the clients and waits for their last responses."""
-        self._ended.set()
+        self._stopped.set()
         for thread in self._threads:
-            thread.join(JOIN_SECONDS)
+            thread.join(THREAD_JOIN_TIMEOUT_S)
             assert not thread.is_alive(), "a client got no response and no error"
 
     def check(self, events: Sequence[kv.Event]) -> None:
         """Checks all responses against the watch events of all keys. Call it after `stop`."""
         print(
-            f"{len(self._answers)} responses, {len(self.record.acknowledged)} acknowledged writes,"
-            f" {len(self._unanswered)} of unknown outcome; errors: {self._errors}"
+            f"{len(self._completed)} responses, {len(self.ledger.acknowledged)} acknowledged writes,"
+            f" {len(self._indeterminate)} of unknown outcome; errors: {self._errors}"
         )
-        history = History()
+        history = KeyspaceHistory()
         for revision, changes in itertools.groupby(events, lambda event: event.kv.mod_revision):
             history.add(revision, list(changes))
-        for ended, began, request, response in sorted(self._answers, key=lambda each: each[:2]):
-            history.judge(request, response, began, ended)
-        for began, request in self._unanswered:
+        for finished_at, started_at, request, response in sorted(
+            self._completed, key=lambda each: each[:2]
+        ):
+            history.check_response(request, response, started_at, finished_at)
+        for started_at, request in self._indeterminate:
             for _, value in changes_of(request):
-                written = history.written(value or b"")
-                assert not 0 < written <= history.known_at(began), f"{value!r} came too early"
+                written = history.revision_of_value(value or b"")
+                assert not 0 < written <= history.max_returned_revision(started_at), (
+                    f"{value!r} came too early"
+                )
 
     def _run(self, number: int, random: Random) -> None:
-        connections = [Connection(member) for member in self._cluster.members]
-        place = number
+        connections = [MemberChannel(member) for member in self._cluster.members]
+        member_index = number
         for count in itertools.count():
-            if self._ended.wait(random.uniform(0, _PAUSE_SECONDS)):
+            if self._stopped.wait(random.uniform(0, _MAX_PAUSE_S)):
                 break
             value = f"{number}/{count} ".encode() + bytes(random.randrange(200))
-            if not self._execute(connections[place % len(connections)], random, value):
-                place += 1
+            if not self._execute(connections[member_index % len(connections)], random, value):
+                member_index += 1
         for connection in connections:
             connection.close()
 
-    def _execute(self, connection: Connection, random: Random, value: bytes) -> bool:
+    def _execute(self, connection: MemberChannel, random: Random, value: bytes) -> bool:
         """Executes one random operation. Returns False if it failed."""
         pair = PREFIX + b"%d" % random.randrange(6)
         first, second = random.sample([pair + b"a", pair + b"b"], 2)
         kind = random.random()
         put, get = rpc.PutRequest(key=first, value=value), rpc.RangeRequest(key=first)
         if kind < 0.3:
-            return self._ask(connection, put) is not None
+            return self._call(connection, put) is not None
         if kind < 0.4:
-            return self._ask(connection, rpc.DeleteRangeRequest(key=first)) is not None
-        read = self._ask(connection, get)
+            return self._call(connection, rpc.DeleteRangeRequest(key=first)) is not None
+        read = self._call(connection, get)
         if read is None or kind < 0.7:
             return read is not None
         # If the key is unchanged, write it, and write, delete or read the other key.
@@ -125,27 +129,27 @@ class Workload:
             success=[rpc.RequestOp(request_put=put), change],
             failure=[rpc.RequestOp(request_range=get), other],
         )
-        return self._ask(connection, update) is not None
+        return self._call(connection, update) is not None
 
-    def _ask(self, connection: Connection, request: Message) -> Any:
+    def _call(self, connection: MemberChannel, request: Message) -> Any:
         """Sends a request and records the outcome. Returns None if it failed."""
-        self.record.attempt(changes_of(request))
-        began = time.monotonic()
+        self.ledger.attempt(changes_of(request))
+        started_at = time.monotonic()
         try:
-            response: Any = connection.ask(request, UNARY[type(request)].response)
+            response: Any = connection.call(request, UNARY_METHODS[type(request)].response)
         except grpc.RpcError as error:
             text = error.details() or ""
             self._errors[f"{error.code().name} {text.split(';')[0]}"] += 1
             if not (error.code() is grpc.StatusCode.UNAVAILABLE and "failed to connect" in text):
-                self._unanswered.append((began, request))
+                self._indeterminate.append((started_at, request))
             return None
-        self._answers.append((time.monotonic(), began, request, response))
+        self._completed.append((time.monotonic(), started_at, request, response))
         if changes := changes_of(request, response):
-            self.record.acknowledge(response.header.revision, changes)
+            self.ledger.acknowledge(response.header.revision, changes)
         return response
 
 
-def changes_of(request: Message, response: Any = None) -> frozenset[Change]:
+def changes_of(request: Message, response: Any = None) -> frozenset[KeyWrite]:
     """Returns the changes that a request made, or without a response, those that it may make."""
     match request:
         case rpc.PutRequest(key=key, value=value):
@@ -153,11 +157,13 @@ def changes_of(request: Message, response: Any = None) -> frozenset[Change]:
         case rpc.DeleteRangeRequest(key=key) if response is None or response.deleted:
             return frozenset({(key, None)})
         case rpc.TxnRequest(success=parts) if response is None or response.succeeded:
-            answers = [None] * len(parts) if response is None else response.responses
-            return frozenset[Change]().union(*map(_part, parts, answers))
+            responses = [None] * len(parts) if response is None else response.responses
+            return frozenset[KeyWrite]().union(*map(_operation_changes, parts, responses))
     return frozenset()
 
 
-def _part(operation: rpc.RequestOp, answer: rpc.ResponseOp | None) -> frozenset[Change]:
+def _operation_changes(
+    operation: rpc.RequestOp, response: rpc.ResponseOp | None
+) -> frozenset[KeyWrite]:
     ((_, request),) = operation.ListFields()
-    return changes_of(request, None if answer is None else answer.ListFields()[0][1])
+    return changes_of(request, None if response is None else response.ListFields()[0][1])

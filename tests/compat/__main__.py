@@ -16,52 +16,61 @@ from pathlib import Path
 
 import grpc
 
-from tests.compat.side_by_side import FAST, KINDS, RunFailedError, differs, run_seed, shrink
-from tests.members import running, rusd_command
+from tests.compat.side_by_side import (
+    NO_FSYNC_FLAGS,
+    RUN_KINDS,
+    RunFailedError,
+    find_difference,
+    run_seed,
+    shrink,
+)
+from tests.members import running_member, rusd_command
 
 
 def main() -> int:
-    options = argparse.ArgumentParser(prog="python -m tests.compat", description=__doc__)
-    options.add_argument("--subject", choices=("rusd", "etcd"), default="rusd")
-    options.add_argument("--kind", choices=tuple(KINDS), default="kv")
-    options.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**9))
-    options.add_argument("--steps", type=int, default=5000)
-    options.add_argument("--runs", type=int, default=1)
-    options.add_argument("--shrink", action=argparse.BooleanOptionalAction, default=True)
-    chosen = options.parse_args()
-    kind = KINDS[chosen.kind]
-    fetch = [str(Path(__file__).parent.with_name("fetch-etcd")), *kind.version.split()]
+    parser = argparse.ArgumentParser(prog="python -m tests.compat", description=__doc__)
+    parser.add_argument("--subject", choices=("rusd", "etcd"), default="rusd")
+    parser.add_argument("--kind", choices=tuple(RUN_KINDS), default="kv")
+    parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**9))
+    parser.add_argument("--steps", type=int, default=5000)
+    parser.add_argument("--runs", type=int, default=1)
+    parser.add_argument("--shrink", action=argparse.BooleanOptionalAction, default=True)
+    args = parser.parse_args()
+    kind = RUN_KINDS[args.kind]
+    fetch = [str(Path(__file__).parent.with_name("fetch-etcd")), *kind.etcd_version.split()]
     programs = subprocess.run(fetch, check=True, capture_output=True, text=True).stdout.strip()
     etcd = (f"{programs}/etcd",)
-    subject = etcd if chosen.subject == "etcd" else rusd_command()
+    subject = etcd if args.subject == "etcd" else rusd_command()
 
-    def channels(stack: ExitStack) -> tuple[grpc.Channel, grpc.Channel]:
+    def start_servers(stack: ExitStack) -> tuple[grpc.Channel, grpc.Channel]:
         """Starts two servers that stop when `stack` closes, and returns their channels."""
-        folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        flags = kind.flags(folder)
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
+        flags = kind.flags(directory)
         return (
-            stack.enter_context(running(etcd, folder / "reference", FAST + flags)).channel(),
-            stack.enter_context(running(subject, folder / "subject", flags)).channel(),
+            stack.enter_context(
+                running_member(etcd, directory / "reference", NO_FSYNC_FLAGS + flags)
+            ).channel(),
+            stack.enter_context(running_member(subject, directory / "subject", flags)).channel(),
         )
 
-    def difference(steps: Sequence[object]) -> str:
+    def replay(steps: Sequence[object]) -> str:
         with ExitStack() as stack:
-            return differs(*channels(stack), steps, kind)
+            return find_difference(*start_servers(stack), steps, kind)
 
-    for seed in range(chosen.seed, chosen.seed + chosen.runs):
+    for seed in range(args.seed, args.seed + args.runs):
         started = time.monotonic()
         try:
             with ExitStack() as stack:
-                run_seed(*channels(stack), seed, chosen.steps, kind)
+                run_seed(*start_servers(stack), seed, args.steps, kind)
         except RunFailedError as error:
             print(error, flush=True)
-            if chosen.shrink:
-                steps = shrink(error.steps, lambda steps: bool(difference(steps)))
+            if args.shrink:
+                steps = shrink(error.steps, lambda steps: bool(replay(steps)))
                 print("shrunk to:", *steps, sep="\n  ")
-                print("which gives:", difference(steps))
+                print("which gives:", replay(steps))
             return 1
         seconds = time.monotonic() - started
-        print(f"seed {seed}: {chosen.steps} steps equal, {seconds:.1f} s", flush=True)
+        print(f"seed {seed}: {args.steps} steps equal, {seconds:.1f} s", flush=True)
     return 0
 
 

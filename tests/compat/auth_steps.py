@@ -14,10 +14,10 @@ from google.protobuf.message import Message
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from tests.compat.client import one_line
-from tests.compat.steps import FOREVER, Generator, World
-from tests.methods import UNARY
+from tests.compat.steps import LONG_TTL_S, ObservedState, StepGenerator
+from tests.methods import UNARY_METHODS
 
-ROOT, ANYBODY, FORGED = "root", "", "?"
+ROOT, ANONYMOUS, FORGED = "root", "", "?"
 """The administrator; a caller without a token; a caller with a made-up token."""
 USERS = ("ann", "bob", "eve", "stranger")
 ROLES = ("reads", "writes", "both", "root")
@@ -25,7 +25,7 @@ PASSWORDS = ("one", "two")
 LEASES = (1, 2, 3)
 # Each key appears once. If two permissions of a role have the same key, etcd up to 3.7 may add a
 # duplicate for a range instead of updating it (etcd pull request 21845).
-SPANS = (
+PERMISSION_RANGES = (
     (b"\0", b"\0"),
     (b"a", b"b"),
     (b"a\0", b""),
@@ -36,11 +36,11 @@ SPANS = (
     (b"c", b""),
     (b"\xff", b"\0"),
 )
-BAD_SPANS = ((b"b", b"a"), (b"", b""), (b"", b"\0"), (b"b", b"b"))
+INVALID_PERMISSION_RANGES = ((b"b", b"a"), (b"", b""), (b"", b"\0"), (b"b", b"b"))
 
 
 @dataclass(frozen=True, slots=True)
-class Act:
+class UserCall:
     """A unary call that a user makes with their latest token."""
 
     user: str
@@ -48,14 +48,14 @@ class Act:
 
     @property
     def method(self) -> str:
-        return UNARY[type(self.request)].name
+        return UNARY_METHODS[type(self.request)].name
 
     def __str__(self) -> str:
         return f"{self.user or 'anonymous'}: {self.method} {{ {one_line(self.request)} }}"
 
 
 @dataclass(frozen=True, slots=True)
-class Login:
+class UserLogin:
     """An Authenticate call. If it fails, the user keeps their previous token."""
 
     user: str
@@ -63,7 +63,7 @@ class Login:
 
 
 @dataclass(frozen=True, slots=True)
-class KeepAliveBy:
+class UserKeepAlive:
     """One lease keep-alive by a user, on a new stream."""
 
     user: str
@@ -71,7 +71,7 @@ class KeepAliveBy:
 
 
 @dataclass(frozen=True, slots=True)
-class WatchBy:
+class UserWatch:
     """A user's watch creation, on a new stream that is closed after the response."""
 
     user: str
@@ -81,23 +81,23 @@ class WatchBy:
         return f"{self.user or 'anonymous'}: Watch {{ {one_line(self.request)} }}"
 
 
-AuthStep = Act | Login | KeepAliveBy | WatchBy
+AuthStep = UserCall | UserLogin | UserKeepAlive | UserWatch
 
 
-class AuthWorld(World, Protocol):
+class ObservedAuthState(ObservedState, Protocol):
     """The server state, including auth state, that the step generator can see."""
 
     @property
-    def enabled(self) -> bool:
+    def auth_enabled(self) -> bool:
         """True if authentication is enabled."""
 
-    def refused(self, user: str) -> bool:
+    def is_token_rejected(self, user: str) -> bool:
         """Returns True if the user's token was rejected when it was last used."""
 
 
-def beginning() -> list[AuthStep]:
+def setup_steps() -> list[AuthStep]:
     """Returns steps that create root and three users, enable auth, and log them in."""
-    made: list[Message] = [
+    requests: list[Message] = [
         rpc.AuthUserAddRequest(name=ROOT, password=PASSWORDS[0]),
         rpc.AuthRoleAddRequest(name="root"),
         rpc.AuthUserGrantRoleRequest(user=ROOT, role="root"),
@@ -108,103 +108,107 @@ def beginning() -> list[AuthStep]:
         ("both", auth.Permission.READWRITE),
     ):
         permission = auth.Permission(permType=kind, key=b"a", range_end=b"b")
-        made.append(rpc.AuthRoleAddRequest(name=role))
-        made.append(rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission))
+        requests.append(rpc.AuthRoleAddRequest(name=role))
+        requests.append(rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission))
     for user, role in (("ann", "both"), ("bob", "reads"), ("eve", "writes")):
-        made.append(rpc.AuthUserAddRequest(name=user, password=PASSWORDS[0]))
-        made.append(rpc.AuthUserGrantRoleRequest(user=user, role=role))
-    steps: list[AuthStep] = [Act(ANYBODY, each) for each in (*made, rpc.AuthEnableRequest())]
-    return steps + [Login(user, PASSWORDS[0]) for user in (ROOT, "ann", "bob", "eve")]
+        requests.append(rpc.AuthUserAddRequest(name=user, password=PASSWORDS[0]))
+        requests.append(rpc.AuthUserGrantRoleRequest(user=user, role=role))
+    steps: list[AuthStep] = [
+        UserCall(ANONYMOUS, each) for each in (*requests, rpc.AuthEnableRequest())
+    ]
+    return steps + [UserLogin(user, PASSWORDS[0]) for user in (ROOT, "ann", "bob", "eve")]
 
 
-class AuthGenerator(Generator):
+class AuthStepGenerator(StepGenerator):
     """Generates steps for several users, reproducibly for a seed and equal responses."""
 
-    def __init__(self, seed: int, world: AuthWorld) -> None:
+    def __init__(self, seed: int, state: ObservedAuthState) -> None:
         """Seeds the generator, which consults `state` before each step."""
-        super().__init__(seed, world)
-        self._auth_world = world
-        self._beginning = iter(beginning())
+        super().__init__(seed, state)
+        self._auth_state = state
+        self._setup_steps = iter(setup_steps())
 
     def auth_step(self) -> AuthStep:
-        first = next(self._beginning, None)
+        first = next(self._setup_steps, None)
         if first is not None:
             return first
-        draws: dict[Callable[[], AuthStep], float] = {
-            self._keys: 36,
-            self._login: 14,
-            self._user: 12,
-            self._role: 14,
-            self._switch: 0.6 if self._auth_world.enabled else 20,
-            self._leases: 10,
-            self._watching: 8,
-            self._maintain: 6,
+        generators: dict[Callable[[], AuthStep], float] = {
+            self._kv_step: 36,
+            self._login_step: 14,
+            self._user_step: 12,
+            self._role_step: 14,
+            self._toggle_auth_step: 0.6 if self._auth_state.auth_enabled else 20,
+            self._lease_step: 10,
+            self._user_watch_step: 8,
+            self._maintenance_step: 6,
         }
-        return self._random.choices(list(draws), list(draws.values()))[0]()
+        return self._random.choices(list(generators), list(generators.values()))[0]()
 
-    def request(self, kind: type[Any]) -> Any:
+    def random_request(self, kind: type[Any]) -> Any:
         """Generates a request that has no inverted key range.
 
         Whether etcd permits such an empty range depends on the shape of the user's permission tree.
         """
-        request = super().request(kind)
-        for each in _ranges(request):
+        request = super().random_request(kind)
+        for each in _key_ranges(request):
             if each.range_end not in (b"", b"\0") and each.range_end < each.key:
                 each.range_end = b""
         return request
 
-    def _anybody(self, administrator: float) -> str:
+    def _pick_caller(self, root_probability: float) -> str:
         """Picks a caller: root with `root_probability`, otherwise any user.
 
         Prefers users whose token has not been rejected.
         """
         for _ in range(2):
-            user = self._drawn(administrator)
-            if not self._auth_world.refused(user):
+            user = self._random_user(root_probability)
+            if not self._auth_state.is_token_rejected(user):
                 break
         return user
 
-    def _drawn(self, administrator: float) -> str:
-        if self._chance(administrator):
+    def _random_user(self, root_probability: float) -> str:
+        if self._with_probability(root_probability):
             return ROOT
-        return self._random.choice((*USERS, *USERS, *USERS, ROOT, ANYBODY, FORGED))
+        return self._random.choice((*USERS, *USERS, *USERS, ROOT, ANONYMOUS, FORGED))
 
-    def _one_of(self, administrator: float, *weighted: tuple[float, Message]) -> AuthStep:
+    def _pick_call(self, root_probability: float, *weighted: tuple[float, Message]) -> AuthStep:
         """Picks one of the weighted requests, and a caller for it."""
         weights, requests = zip(*weighted, strict=True)
-        return Act(self._anybody(administrator), self._random.choices(requests, weights)[0])
+        return UserCall(
+            self._pick_caller(root_probability), self._random.choices(requests, weights)[0]
+        )
 
-    def _keys(self) -> AuthStep:
+    def _kv_step(self) -> AuthStep:
         kinds = (
             *(rpc.RangeRequest, rpc.PutRequest, rpc.DeleteRangeRequest, rpc.TxnRequest),
             rpc.CompactionRequest,
         )
         kind = self._random.choices(kinds, (30, 30, 15, 30, 1.5))[0]
-        return Act(self._anybody(0.05), self.request(kind))
+        return UserCall(self._pick_caller(0.05), self.random_request(kind))
 
-    def _login(self) -> AuthStep:
+    def _login_step(self) -> AuthStep:
         users = (ROOT, *USERS)
-        refused = [user for user in users if self._auth_world.refused(user)]
-        return Login(self._random.choice(refused or users), self._password())
+        rejected = [user for user in users if self._auth_state.is_token_rejected(user)]
+        return UserLogin(self._random.choice(rejected or users), self._random_password())
 
-    def _password(self) -> str:
+    def _random_password(self) -> str:
         return self._random.choices((*PASSWORDS, "", "x" * 73), (60, 30, 2, 1))[0]
 
-    def _name(self, names: tuple[str, ...]) -> str:
-        return self._random.choice(("", "nobody") if self._chance(0.05) else names)
+    def _random_name(self, names: tuple[str, ...]) -> str:
+        return self._random.choice(("", "nobody") if self._with_probability(0.05) else names)
 
-    def _user(self) -> AuthStep:
-        name, role = self._name((*USERS, *USERS, ROOT)), self._name(ROLES)
-        if role == "root" and self._chance(0.7):
+    def _user_step(self) -> AuthStep:
+        name, role = self._random_name((*USERS, *USERS, ROOT)), self._random_name(ROLES)
+        if role == "root" and self._with_probability(0.7):
             role = "reads"
-        if self._chance(0.25):
-            return self._one_of(
+        if self._with_probability(0.25):
+            return self._pick_call(
                 0.4, (14, rpc.AuthUserGetRequest(name=name)), (4, rpc.AuthUserListRequest())
             )
-        options = auth.UserAddOptions(no_password=self._chance(0.03))
+        options = auth.UserAddOptions(no_password=self._with_probability(0.03))
         # Root keeps a password that the run can log in with.
-        password = PASSWORDS[0] if name == ROOT else self._password()
-        return self._one_of(
+        password = PASSWORDS[0] if name == ROOT else self._random_password()
+        return self._pick_call(
             0.85,
             (24, rpc.AuthUserAddRequest(name=name, password=password, options=options)),
             (4, rpc.AuthUserDeleteRequest(name=name)),
@@ -213,15 +217,15 @@ class AuthGenerator(Generator):
             (14, rpc.AuthUserRevokeRoleRequest(name=name, role=role)),
         )
 
-    def _role(self) -> AuthStep:
-        role, (key, end) = self._name(ROLES), self._permitted()
-        if self._chance(0.2):
-            return self._one_of(
+    def _role_step(self) -> AuthStep:
+        role, (key, end) = self._random_name(ROLES), self._random_permission_range()
+        if self._with_probability(0.2):
+            return self._pick_call(
                 0.4, (16, rpc.AuthRoleGetRequest(role=role)), (4, rpc.AuthRoleListRequest())
             )
         kinds = auth.Permission.READ, auth.Permission.WRITE, auth.Permission.READWRITE
         permission = auth.Permission(permType=self._random.choice(kinds), key=key, range_end=end)
-        return self._one_of(
+        return self._pick_call(
             0.85,
             (14, rpc.AuthRoleAddRequest(name=role)),
             (5, rpc.AuthRoleDeleteRequest(role=role)),
@@ -230,37 +234,41 @@ class AuthGenerator(Generator):
             (20, rpc.AuthRoleRevokePermissionRequest(role=role, key=key, range_end=end)),
         )
 
-    def _permitted(self) -> tuple[bytes, bytes]:
-        return self._random.choice(BAD_SPANS if self._chance(0.05) else SPANS)
+    def _random_permission_range(self) -> tuple[bytes, bytes]:
+        return self._random.choice(
+            INVALID_PERMISSION_RANGES if self._with_probability(0.05) else PERMISSION_RANGES
+        )
 
-    def _switch(self) -> AuthStep:
-        off = 1 if self._auth_world.enabled else 0
-        return self._one_of(0.8, (1, rpc.AuthEnableRequest()), (off, rpc.AuthDisableRequest()))
+    def _toggle_auth_step(self) -> AuthStep:
+        disable_weight = 1 if self._auth_state.auth_enabled else 0
+        return self._pick_call(
+            0.8, (1, rpc.AuthEnableRequest()), (disable_weight, rpc.AuthDisableRequest())
+        )
 
-    def _leases(self) -> AuthStep:
-        lease, keys = self._random.choice(LEASES), self._chance(0.7)
-        if self._chance(0.15):
-            return KeepAliveBy(self._anybody(0.1), lease)
-        return self._one_of(
+    def _lease_step(self) -> AuthStep:
+        lease, keys = self._random.choice(LEASES), self._with_probability(0.7)
+        if self._with_probability(0.15):
+            return UserKeepAlive(self._pick_caller(0.1), lease)
+        return self._pick_call(
             0.1,
-            (40, rpc.LeaseGrantRequest(TTL=FOREVER + lease % 7, ID=lease)),
+            (40, rpc.LeaseGrantRequest(TTL=LONG_TTL_S + lease % 7, ID=lease)),
             (12, rpc.LeaseRevokeRequest(ID=lease)),
             (25, rpc.LeaseTimeToLiveRequest(ID=lease, keys=keys)),
             (10, rpc.LeaseLeasesRequest()),
         )
 
-    def _watching(self) -> AuthStep:
-        create = self.request(rpc.WatchCreateRequest)
+    def _user_watch_step(self) -> AuthStep:
+        create = self.random_request(rpc.WatchCreateRequest)
         if create.range_end == b"\0":
             # etcd 3.5.30 has GHSA-xg4h-6gfc-h4m8: permission on a key extended to all later keys.
             create.ClearField("range_end")
-        return WatchBy(self._anybody(0.05), create)
+        return UserWatch(self._pick_caller(0.05), create)
 
-    def _maintain(self) -> AuthStep:
-        return self._one_of(
+    def _maintenance_step(self) -> AuthStep:
+        return self._pick_call(
             0.2,
             (2, rpc.AuthStatusRequest()),
-            (1, rpc.MemberListRequest(linearizable=self._chance(0.5))),
+            (1, rpc.MemberListRequest(linearizable=self._with_probability(0.5))),
             (1, rpc.MemberRemoveRequest(ID=5)),
             (1, rpc.MemberUpdateRequest(ID=5, peerURLs=["http://127.0.0.1:1"])),
             (1, rpc.MemberPromoteRequest(ID=5)),
@@ -272,11 +280,11 @@ class AuthGenerator(Generator):
         )
 
 
-def _ranges(message: Any) -> Iterator[Any]:
+def _key_ranges(message: Any) -> Iterator[Any]:
     """Yields every message in a request that has a key and a range end."""
     if hasattr(message, "range_end"):
         yield message
     for field, value in message.ListFields():
         if field.message_type is not None:
             for inner in (value,) if isinstance(value, Message) else value:
-                yield from _ranges(inner)
+                yield from _key_ranges(inner)

@@ -15,68 +15,68 @@ from typing import Any, Final
 
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.client import Client
-from tests.compat.store_dump import SECONDS, described
+from tests.compat.client import CompatClient
+from tests.compat.store_dump import TIMEOUT_S, dump_store
 from tests.members import Member, rusd_command
-from tests.programs import run
+from tests.programs import run_command
 
-DATA: Final = Path(__file__).with_name("data") / "backups"
-ROOT: Final = ("root", "secret")
-ANN: Final = ("ann", "hers")
-_NEW_API: Final = {"ETCDCTL_API": "3"}
+BACKUP_DIR: Final = Path(__file__).with_name("data") / "backups"
+ROOT_CREDENTIALS: Final = ("root", "secret")
+ANN_CREDENTIALS: Final = ("ann", "hers")
+_V3_API_ENV: Final = {"ETCDCTL_API": "3"}
 """Selects the v3 API in etcdctl 3.4 and older."""
 
 
-def versions() -> list[str]:
+def backup_versions() -> list[str]:
     """Returns the etcd versions for which a snapshot is checked in."""
-    return sorted(path.name.removesuffix(".db.xz") for path in DATA.glob("*.db.xz"))
+    return sorted(path.name.removesuffix(".db.xz") for path in BACKUP_DIR.glob("*.db.xz"))
 
 
-def backup_of(version: str, folder: Path) -> Path:
+def extract_backup(version: str, directory: Path) -> Path:
     """Decompresses a version's snapshot into `directory`, and returns its path."""
-    path = folder / f"{version}.db"
-    path.write_bytes(lzma.decompress((DATA / f"{version}.db.xz").read_bytes()))
+    path = directory / f"{version}.db"
+    path.write_bytes(lzma.decompress((BACKUP_DIR / f"{version}.db.xz").read_bytes()))
     return path
 
 
-def said_of(version: str) -> dict[str, Any]:
+def expected_dump(version: str) -> dict[str, Any]:
     """Returns the content dump of a version's snapshot, as that etcd reported it."""
     document: dict[str, Any] = json.loads(
-        lzma.decompress((DATA / f"{version}.json.xz").read_bytes())
+        lzma.decompress((BACKUP_DIR / f"{version}.json.xz").read_bytes())
     )
     return document
 
 
-def call(member: Member, method: str, request: Any, token: str = "") -> Any:
+def call_ok(member: Member, method: str, request: Any, token: str = "") -> Any:
     """Makes a unary call, asserts that it succeeds, and returns the response."""
-    client = Client(member.channel())
-    answer = client.call(method, request, (("token", token),) if token else ())
+    client = CompatClient(member.channel())
+    response = client.call(method, request, (("token", token),) if token else ())
     client.close()
-    assert answer.response is not None, (method, answer)
-    return answer.response
+    assert response.response is not None, (method, response)
+    return response.response
 
 
 def login(member: Member, name: str, password: str) -> str:
-    client = Client(member.channel())
-    answer, token = client.login(name, password)
+    client = CompatClient(member.channel())
+    response, token = client.login(name, password)
     client.close()
-    assert token, answer
+    assert token, response
     return token
 
 
-def fill(member: Member) -> None:
+def fill_store(member: Member) -> None:
     """Writes keys with history, deletions, leases, a transaction and a compaction."""
 
     def put(key: bytes, value: bytes = b"", lease: int = 0) -> None:
-        call(member, "Put", rpc.PutRequest(key=key, value=value, lease=lease))
+        call_ok(member, "Put", rpc.PutRequest(key=key, value=value, lease=lease))
 
     def delete(key: bytes, end: bytes = b"") -> int:
         request = rpc.DeleteRangeRequest(key=key, range_end=end)
-        return int(call(member, "DeleteRange", request).header.revision)
+        return int(call_ok(member, "DeleteRange", request).header.revision)
 
     # Avoid the largest lease ID, which etcd drops when it restarts.
     for lease, ttl in ((0x1234, 9_000_000), (2**63 - 2, 5_000_000), (5, 8_000_000)):
-        call(member, "LeaseGrant", rpc.LeaseGrantRequest(ID=lease, TTL=ttl))
+        call_ok(member, "LeaseGrant", rpc.LeaseGrantRequest(ID=lease, TTL=ttl))
     for number in range(5):
         put(b"gone/%d" % number)
         put(b"changed", b"%d" % number)
@@ -85,17 +85,17 @@ def fill(member: Member) -> None:
     compacted = delete(b"gone/", b"gone0")
     for number in range(6):
         put(b"range/%d" % number, b"value", (0, 0x1234, 5)[number % 3])
-    call(member, "Compact", rpc.CompactionRequest(revision=compacted, physical=True))
+    call_ok(member, "Compact", rpc.CompactionRequest(revision=compacted, physical=True))
     put(b"changed", b"since")
     delete(b"range/1", b"range/4")
     put(b"range/2", b"again")
     delete(b"range/2")
     put(b"range/2", b"and again", 5)
-    call(member, "LeaseRevoke", rpc.LeaseRevokeRequest(ID=5))
+    call_ok(member, "LeaseRevoke", rpc.LeaseRevokeRequest(ID=5))
     puts = [rpc.PutRequest(key=b"\x00odd\xff", value=b"\x00"), rpc.PutRequest(key=b"k" * 300)]
     ops = [rpc.RequestOp(request_put=each) for each in puts]
     ops.append(rpc.RequestOp(request_delete_range=rpc.DeleteRangeRequest(key=b"range/0")))
-    call(member, "Txn", rpc.TxnRequest(success=ops))
+    call_ok(member, "Txn", rpc.TxnRequest(success=ops))
     put(b"large", b"large" * 2000)
     delete(b"before the compaction")
 
@@ -103,8 +103,8 @@ def fill(member: Member) -> None:
 def add_users(member: Member) -> None:
     """Adds users, roles and an alarm, without enabling authentication."""
     requests: list[tuple[str, Any]] = [
-        ("UserAdd", rpc.AuthUserAddRequest(name=ROOT[0], password=ROOT[1])),
-        ("UserAdd", rpc.AuthUserAddRequest(name=ANN[0], password=ANN[1])),
+        ("UserAdd", rpc.AuthUserAddRequest(name=ROOT_CREDENTIALS[0], password=ROOT_CREDENTIALS[1])),
+        ("UserAdd", rpc.AuthUserAddRequest(name=ANN_CREDENTIALS[0], password=ANN_CREDENTIALS[1])),
         (
             "UserAdd",
             rpc.AuthUserAddRequest(name="bob", options=auth.UserAddOptions(no_password=True)),
@@ -128,93 +128,97 @@ def add_users(member: Member) -> None:
     ]
     alarm = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=7, alarm=rpc.NOSPACE)
     for method, request in (*requests, ("Alarm", alarm)):
-        call(member, method, request)
+        call_ok(member, method, request)
 
 
-def check(member: Member, wanted: dict[str, Any]) -> None:
+def check_restored(member: Member, expected: dict[str, Any]) -> None:
     """Asserts that auth is enforced and, with it briefly disabled, that the content matches."""
-    client = Client(member.channel())
+    client = CompatClient(member.channel())
     key = rpc.RangeRequest(key=b"changed")
     assert "user name is empty" in client.call("Range", key).details
-    token = login(member, *ANN)
+    token = login(member, *ANN_CREDENTIALS)
     assert client.call("Range", key, (("token", token),)).code == "OK"
-    refused = client.call("Range", rpc.RangeRequest(key=b"large"), (("token", token),))
-    assert refused.code == "PERMISSION_DENIED", refused
+    denied = client.call("Range", rpc.RangeRequest(key=b"large"), (("token", token),))
+    assert denied.code == "PERMISSION_DENIED", denied
     client.close()
-    call(member, "AuthDisable", rpc.AuthDisableRequest(), login(member, *ROOT))
-    found = described(member)
-    for name, what in found.items():
-        assert what == wanted[name], (name, what, wanted[name])
-    call(member, "AuthEnable", rpc.AuthEnableRequest())
+    call_ok(member, "AuthDisable", rpc.AuthDisableRequest(), login(member, *ROOT_CREDENTIALS))
+    actual = dump_store(member)
+    for name, value in actual.items():
+        assert value == expected[name], (name, value, expected[name])
+    call_ok(member, "AuthEnable", rpc.AuthEnableRequest())
 
 
-def start(member: Member) -> Member:
+def start_without_health_check(member: Member) -> Member:
     """Starts a member without checking /health, which fails while an alarm is active."""
     member.launch()
-    return member.wait_ready(SECONDS, healthy=False)
+    return member.wait_ready(TIMEOUT_S, healthy=False)
 
 
-def restore(program: tuple[str | Path, ...], backup: Path, member: Member, *flags: str) -> None:
+def restore_backup(
+    program: tuple[str | Path, ...], backup: Path, member: Member, *flags: str
+) -> None:
     """Creates the member's data directory with `program snapshot restore`."""
-    run(
+    run_command(
         *(*program, "snapshot", "restore", backup, "--data-dir", member.data_dir),
         *("--name", member.name, "--initial-cluster", f"{member.name}={member.peer_url}"),
         *("--initial-advertise-peer-urls", member.peer_url, *flags),
-        env=_NEW_API,
+        env=_V3_API_ENV,
     )
 
 
-def make(etcd: Path, folder: Path) -> None:
+def make_test_backup(etcd: Path, directory: Path) -> None:
     """Saves a test snapshot and a content dump from the etcd in the directory `etcd`."""
-    version = run(etcd / "etcd", "--version").stdout.split()[2]
-    member = Member((str(etcd / "etcd"), "--bcrypt-cost", "4"), folder / "etcd")
-    backup = folder / "backup"
+    version = run_command(etcd / "etcd", "--version").stdout.split()[2]
+    member = Member((str(etcd / "etcd"), "--bcrypt-cost", "4"), directory / "etcd")
+    backup = directory / "backup"
     try:
         member.start()
-        fill(member)
+        fill_store(member)
         add_users(member)
-        document = {"version": version, **described(member)}
-        call(member, "AuthEnable", rpc.AuthEnableRequest())
-        root = ("--user", ":".join(ROOT))
+        document = {"version": version, **dump_store(member)}
+        call_ok(member, "AuthEnable", rpc.AuthEnableRequest())
+        root = ("--user", ":".join(ROOT_CREDENTIALS))
         endpoint = ("--endpoints", member.client_url, *root)
-        run(etcd / "etcdctl", *endpoint, "snapshot", "save", backup, env=_NEW_API)
+        run_command(etcd / "etcdctl", *endpoint, "snapshot", "save", backup, env=_V3_API_ENV)
     finally:
         member.close()
-    DATA.mkdir(parents=True, exist_ok=True)
+    BACKUP_DIR.mkdir(parents=True, exist_ok=True)
     for suffix, data in (("db", backup.read_bytes()), ("json", json.dumps(document).encode())):
-        packed = lzma.compress(data, preset=9 | lzma.PRESET_EXTREME)
-        (DATA / f"{version}.{suffix}.xz").write_bytes(packed)
-        print(f"{version}.{suffix}.xz: {len(packed)} bytes")
+        compressed = lzma.compress(data, preset=9 | lzma.PRESET_EXTREME)
+        (BACKUP_DIR / f"{version}.{suffix}.xz").write_bytes(compressed)
+        print(f"{version}.{suffix}.xz: {len(compressed)} bytes")
 
 
-def back(etcd: Path, folder: Path, version: str) -> None:
+def check_round_trip(etcd: Path, directory: Path, version: str) -> None:
     """Restores a version's snapshot in rusd, saves it again, and checks that etcd serves it."""
     tool = etcd / "etcdutl" if (etcd / "etcdutl").exists() else etcd / "etcdctl"
-    ours = Member(rusd_command(), folder / f"rusd-{version}")
-    theirs = Member((str(etcd / "etcd"), "--bcrypt-cost", "4"), folder / f"etcd-{version}")
-    backup = folder / f"{version}.back"
+    rusd_member = Member(rusd_command(), directory / f"rusd-{version}")
+    etcd_member = Member((str(etcd / "etcd"), "--bcrypt-cost", "4"), directory / f"etcd-{version}")
+    backup = directory / f"{version}.back"
     try:
-        restore((*rusd_command(),), backup_of(version, folder), ours)
-        check(start(ours), said_of(version))
-        endpoint = ("--endpoints", ours.client_url, "--user", ":".join(ROOT))
-        run(etcd / "etcdctl", *endpoint, "snapshot", "save", backup, env=_NEW_API)
-        restore((tool,), backup, theirs)
-        check(start(theirs), said_of(version))
-        theirs.stop()
-        check(start(theirs), said_of(version))
+        restore_backup((*rusd_command(),), extract_backup(version, directory), rusd_member)
+        check_restored(start_without_health_check(rusd_member), expected_dump(version))
+        endpoint = ("--endpoints", rusd_member.client_url, "--user", ":".join(ROOT_CREDENTIALS))
+        run_command(etcd / "etcdctl", *endpoint, "snapshot", "save", backup, env=_V3_API_ENV)
+        restore_backup((tool,), backup, etcd_member)
+        check_restored(start_without_health_check(etcd_member), expected_dump(version))
+        etcd_member.stop()
+        check_restored(start_without_health_check(etcd_member), expected_dump(version))
     finally:
-        ours.close()
-        theirs.close()
+        rusd_member.close()
+        etcd_member.close()
 
 
-def all_back(etcd: Path, folder: Path) -> None:
+def check_all_round_trips(etcd: Path, directory: Path) -> None:
     """Runs the round trip through rusd for every checked-in snapshot."""
-    print(run(etcd / "etcd", "--version").stdout.splitlines()[0])
-    for version in versions():
-        back(etcd, folder, version)
+    print(run_command(etcd / "etcd", "--version").stdout.splitlines()[0])
+    for version in backup_versions():
+        check_round_trip(etcd, directory, version)
         print(f"  snapshot from {version}, saved again by rusd: OK")
 
 
 if __name__ == "__main__":
     with tempfile.TemporaryDirectory() as temporary:
-        {"make": make, "back": all_back}[sys.argv[1]](Path(sys.argv[2]).resolve(), Path(temporary))
+        {"make": make_test_backup, "back": check_all_round_trips}[sys.argv[1]](
+            Path(sys.argv[2]).resolve(), Path(temporary)
+        )

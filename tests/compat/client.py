@@ -16,16 +16,16 @@ from google.protobuf.message import Message
 
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
-from tests.methods import KEEP_ALIVE, UNARY, WATCH
+from tests.methods import KEEP_ALIVE_METHOD, UNARY_METHODS, WATCH_METHOD
 
-ANSWER_SECONDS = 30.0
+RESPONSE_TIMEOUT_S = 30.0
 
 T = TypeVar("T")
 Metadata = tuple[tuple[str, str], ...]
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class CallResult:
     """The result of a gRPC call: a response, or a status code and error message."""
 
     response: Message | None
@@ -42,7 +42,7 @@ def one_line(message: Message) -> str:
     return " ".join(str(message).split())
 
 
-def comparable(message: Message) -> Message:
+def normalize_response(message: Message) -> Message:
     """Clears or clamps the fields that differ between equivalent servers, in place."""
     if isinstance(message, rpc.ResponseHeader):
         # Nested headers may lack the IDs, so keep whether each field was set.
@@ -67,11 +67,11 @@ def comparable(message: Message) -> Message:
     for descriptor, value in message.ListFields():
         if descriptor.type == descriptor.TYPE_MESSAGE:
             for inner in (value,) if isinstance(value, Message) else value:
-                comparable(inner)
+                normalize_response(inner)
     return message
 
 
-class WatchStream:
+class WatchRecorder:
     """A Watch stream that sends requests, and sorts the responses by kind.
 
     `controls` holds the responses to creates and cancels, and `progress` the progress
@@ -83,30 +83,32 @@ class WatchStream:
     def __init__(
         self,
         channel: grpc.Channel,
-        seconds: float = ANSWER_SECONDS,
+        seconds: float = RESPONSE_TIMEOUT_S,
         metadata: Metadata = (),
     ) -> None:
         """Opens the stream. `seconds` is the default timeout for waits."""
-        self._seconds = seconds
+        self._timeout_s = seconds
         self.controls: list[rpc.WatchResponse] = []
         self.progress: list[rpc.WatchResponse] = []
         self.events: dict[int, list[kv.Event]] = {}
-        self.faults: list[str] = []
+        self.errors: list[str] = []
         self.fragments = 0
         self._fragmented: set[int] = set()
         self._changed = threading.Condition()
         self._requests: queue.SimpleQueue[rpc.WatchRequest | None] = queue.SimpleQueue()
-        self._call = WATCH.on(channel)(self._sent(), metadata=metadata)
+        self._call = WATCH_METHOD.bind(channel)(self._request_iterator(), metadata=metadata)
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
     def send(self, request: rpc.WatchRequest) -> None:
         self._requests.put(request)
 
-    def wait(self, done: Callable[[], bool], seconds: float | None = None) -> bool:
+    def wait(self, condition: Callable[[], bool], seconds: float | None = None) -> bool:
         """Waits until `condition`, checked after each response, is true. False on timeout."""
         with self._changed:
-            return self._changed.wait_for(done, self._seconds if seconds is None else seconds)
+            return self._changed.wait_for(
+                condition, self._timeout_s if seconds is None else seconds
+            )
 
     def await_controls(self, known: int, at_most: int) -> list[rpc.WatchResponse]:
         """Waits for control responses after the first `known`, and returns them.
@@ -116,23 +118,23 @@ class WatchStream:
 
         def done() -> bool:
             new = self.controls[known:]
-            return len(new) >= at_most or any(each.canceled for each in new) or bool(self.faults)
+            return len(new) >= at_most or any(each.canceled for each in new) or bool(self.errors)
 
         self.wait(done)
         return self.controls[known:]
 
     def await_events(self, watch_id: int, count: int) -> list[kv.Event]:
         """Waits for `count` events of a watcher, and returns those that arrived."""
-        self.wait(lambda: len(self.events[watch_id]) >= count or bool(self.faults))
+        self.wait(lambda: len(self.events[watch_id]) >= count or bool(self.errors))
         return list(self.events[watch_id])
 
     def close(self) -> None:
         """Cancels the call, and waits for the reader thread."""
         self._call.cancel()
         self._requests.put(None)
-        self._reader.join(self._seconds)
+        self._reader.join(self._timeout_s)
 
-    def _sent(self) -> Iterator[rpc.WatchRequest]:
+    def _request_iterator(self) -> Iterator[rpc.WatchRequest]:
         while (request := self._requests.get()) is not None:
             yield request
 
@@ -140,82 +142,84 @@ class WatchStream:
         try:
             for response in self._call:
                 with self._changed:
-                    self._take(response)
+                    self._record(response)
                     self._changed.notify_all()
         except grpc.RpcError as error:
             if error.code() is not grpc.StatusCode.CANCELLED:
                 with self._changed:
-                    self.faults.append(f"the stream ended: {error.code().name} {error.details()}")
+                    self.errors.append(f"the stream ended: {error.code().name} {error.details()}")
                     self._changed.notify_all()
 
-    def _take(self, response: rpc.WatchResponse) -> None:
+    def _record(self, response: rpc.WatchResponse) -> None:
         if response.created and not response.canceled:
             self.events[response.watch_id] = []
         if response.created or response.canceled:
-            comparable(response)
+            normalize_response(response)
             self.controls.append(response)
             if response.events:
-                self.faults.append(f"a control response has events: {one_line(response)}")
+                self.errors.append(f"a control response has events: {one_line(response)}")
         elif not response.events:
             self.progress.append(response)
         else:
-            self._take_events(response)
+            self._record_events(response)
 
-    def _take_events(self, response: rpc.WatchResponse) -> None:
-        known = self.events.get(response.watch_id)
-        if known is None:
-            self.faults.append(f"events for an unknown watcher: {one_line(response)}")
+    def _record_events(self, response: rpc.WatchResponse) -> None:
+        events = self.events.get(response.watch_id)
+        if events is None:
+            self.errors.append(f"events for an unknown watcher: {one_line(response)}")
             return
         first = response.events[0].kv.mod_revision
         if response.watch_id in self._fragmented:  # continues the previous fragment
             self._fragmented.remove(response.watch_id)
-        elif known and first <= known[-1].kv.mod_revision:
-            self.faults.append(
+        elif events and first <= events[-1].kv.mod_revision:
+            self.errors.append(
                 f"watcher {response.watch_id}: revision {first} is split or repeated"
             )
         if response.fragment:
             self._fragmented.add(response.watch_id)
             self.fragments += 1
-        known.extend(response.events)
-        if response.header.revision < known[-1].kv.mod_revision:
-            self.faults.append(f"the header is older than the events: {one_line(response)}")
+        events.extend(response.events)
+        if response.header.revision < events[-1].kv.mod_revision:
+            self.errors.append(f"the header is older than the events: {one_line(response)}")
 
 
-class Client:
+class CompatClient:
     """Calls one server over one channel, and returns normalized results."""
 
     def __init__(self, channel: grpc.Channel) -> None:
         """Takes ownership of `channel`, which `close` closes."""
         self._channel = channel
-        self._is_new = True
-        self._unary = {method.name: method.on(channel) for method in UNARY.values()}
+        self._is_first_call = True
+        self._unary = {method.name: method.bind(channel) for method in UNARY_METHODS.values()}
 
-    def begin(self, method: str, request: Message, metadata: Metadata = ()) -> Callable[[], Answer]:
+    def start_call(
+        self, method: str, request: Message, metadata: Metadata = ()
+    ) -> Callable[[], CallResult]:
         """Starts a unary call. Returns a function that waits for its result."""
         # On a busy machine, connecting may outlast the channel's timeout for one attempt.
-        is_first, self._is_new = self._is_new, False
+        is_first, self._is_first_call = self._is_first_call, False
         call = self._unary[method].future(
-            request, timeout=ANSWER_SECONDS, metadata=metadata, wait_for_ready=is_first
+            request, timeout=RESPONSE_TIMEOUT_S, metadata=metadata, wait_for_ready=is_first
         )
-        return lambda: _answer(call.result)
+        return lambda: _call_result(call.result)
 
-    def call(self, method: str, request: Message, metadata: Metadata = ()) -> Answer:
-        return self.begin(method, request, metadata)()
+    def call(self, method: str, request: Message, metadata: Metadata = ()) -> CallResult:
+        return self.start_call(method, request, metadata)()
 
-    def login(self, name: str, password: str) -> tuple[Answer, str]:
+    def login(self, name: str, password: str) -> tuple[CallResult, str]:
         """Calls Authenticate. Returns the normalized result and the token, "" on error."""
         token = ""
 
         def result() -> Message:
             nonlocal token
             response = self._unary["Authenticate"](
-                rpc.AuthenticateRequest(name=name, password=password), timeout=ANSWER_SECONDS
+                rpc.AuthenticateRequest(name=name, password=password), timeout=RESPONSE_TIMEOUT_S
             )
             token = response.token
-            answered: Message = response
-            return answered
+            message: Message = response
+            return message
 
-        return _answer(result), token
+        return _call_result(result), token
 
     def add_user(self, name: str, password: str = "") -> None:
         """Creates a user and grants it a new role of the same name, while auth is disabled.
@@ -227,33 +231,35 @@ class Client:
             ("RoleAdd", rpc.AuthRoleAddRequest(name=name)),
             ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=name)),
         ):
-            answer = self.call(method, request)
-            assert answer.code == "OK", (method, answer)
+            result = self.call(method, request)
+            assert result.code == "OK", (method, result)
 
-    def keep_alive(self, lease: int, metadata: Metadata = ()) -> Answer:
+    def keep_alive(self, lease: int, metadata: Metadata = ()) -> CallResult:
         """Sends one keep-alive for `lease` on a new stream."""
         request = rpc.LeaseKeepAliveRequest(ID=lease)
-        begin = KEEP_ALIVE.on(self._channel)
-        call = begin(iter([request]), timeout=ANSWER_SECONDS, metadata=metadata)
-        return _answer(lambda: next(call))
+        stub = KEEP_ALIVE_METHOD.bind(self._channel)
+        call = stub(iter([request]), timeout=RESPONSE_TIMEOUT_S, metadata=metadata)
+        return _call_result(lambda: next(call))
 
-    def watch_stream(self, seconds: float = ANSWER_SECONDS, metadata: Metadata = ()) -> WatchStream:
-        return WatchStream(self._channel, seconds, metadata)
+    def watch_stream(
+        self, seconds: float = RESPONSE_TIMEOUT_S, metadata: Metadata = ()
+    ) -> WatchRecorder:
+        return WatchRecorder(self._channel, seconds, metadata)
 
     def close(self) -> None:
         self._channel.close()
 
 
-def _answer(result: Callable[[], Message]) -> Answer:
+def _call_result(result: Callable[[], Message]) -> CallResult:
     try:
-        return Answer(comparable(result()))
+        return CallResult(normalize_response(result()))
     except grpc.RpcError as error:
-        return Answer(None, error.code().name, error.details())
+        return CallResult(None, error.code().name, error.details())
 
 
-def eventually(attempt: Callable[[], T | None], seconds: float, every: float) -> T | None:
+def eventually(attempt: Callable[[], T | None], seconds: float, interval_s: float) -> T | None:
     """Repeats `attempt` until it returns a value. Returns None after `seconds`."""
     deadline = time.monotonic() + seconds
-    while (found := attempt()) is None and time.monotonic() < deadline:
-        time.sleep(every)
-    return found
+    while (result := attempt()) is None and time.monotonic() < deadline:
+        time.sleep(interval_s)
+    return result

@@ -6,50 +6,59 @@ import grpc
 from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.client import ANSWER_SECONDS, Answer, Client, Metadata, comparable, one_line
-from tests.compat.pair import Pair
-from tests.compat.steps import KEYS, Call, Generator, Step
+from tests.compat.client import (
+    RESPONSE_TIMEOUT_S,
+    CallResult,
+    CompatClient,
+    Metadata,
+    normalize_response,
+    one_line,
+)
+from tests.compat.pair import ServerPair
+from tests.compat.steps import KEYS, CallStep, CompatStep, StepGenerator
 from tests.methods import METHODS
 
 
-class NewerClient(Client):
+class Etcd37Client(CompatClient):
     """A test client that also calls RangeStream, and drops fields that etcd 3.7 omits."""
 
-    def begin(self, method: str, request: Message, metadata: Metadata = ()) -> Callable[[], Answer]:
+    def start_call(
+        self, method: str, request: Message, metadata: Metadata = ()
+    ) -> Callable[[], CallResult]:
         """Starts a call. Returns a function that waits for the result, merged if streamed."""
         if method == "RangeStream":
-            answer = self._begin_stream(request, metadata)
+            wait_for_result = self._start_range_stream(request, metadata)
         else:
-            answer = super().begin(method, request, metadata)
-        return lambda: _agreed(answer(), request)
+            wait_for_result = super().start_call(method, request, metadata)
+        return lambda: _drop_known_differences(wait_for_result(), request)
 
-    def _begin_stream(self, request: Message, metadata: Metadata) -> Callable[[], Answer]:
-        begin = METHODS["/etcdserverpb.KV/RangeStream"].on(self._channel)
-        parts = begin(request, timeout=ANSWER_SECONDS, metadata=metadata)
+    def _start_range_stream(self, request: Message, metadata: Metadata) -> Callable[[], CallResult]:
+        stub = METHODS["/etcdserverpb.KV/RangeStream"].bind(self._channel)
+        parts = stub(request, timeout=RESPONSE_TIMEOUT_S, metadata=metadata)
 
-        def answer() -> Answer:
+        def wait_for_result() -> CallResult:
             try:
-                return Answer(comparable(merged(parts)))
+                return CallResult(normalize_response(merge_range_stream(parts)))
             except grpc.RpcError as error:
-                return Answer(None, error.code().name, error.details())
+                return CallResult(None, error.code().name, error.details())
 
-        return answer
+        return wait_for_result
 
 
-def merged(parts: Iterator[rpc.RangeStreamResponse]) -> rpc.RangeResponse:
+def merge_range_stream(parts: Iterator[rpc.RangeStreamResponse]) -> rpc.RangeResponse:
     """Merges the messages of a RangeStream. All but the last must contain only keys."""
-    whole = rpc.RangeResponse()
+    combined = rpc.RangeResponse()
     for part in parts:
         response = part.range_response
-        assert not whole.HasField("header"), f"after the last message: {one_line(part)}"
-        assert response.kvs or not whole.kvs, f"the last message has no keys: {one_line(part)}"
+        assert not combined.HasField("header"), f"after the last message: {one_line(part)}"
+        assert response.kvs or not combined.kvs, f"the last message has no keys: {one_line(part)}"
         assert response.HasField("header") or not (response.more or response.count), one_line(part)
-        whole.MergeFrom(response)
-    assert whole.HasField("header"), "the stream ended without a header"
-    return whole
+        combined.MergeFrom(response)
+    assert combined.HasField("header"), "the stream ended without a header"
+    return combined
 
 
-_CHECKED_BY_TXN = (
+_TXN_VALIDATION_ERRORS = (
     "etcdserver: key not found",
     "etcdserver: requested lease not found",
     "etcdserver: mvcc: required revision has been compacted",
@@ -57,42 +66,44 @@ _CHECKED_BY_TXN = (
 )
 
 
-def _agreed(answer: Answer, request: Message) -> Answer:
+def _drop_known_differences(result: CallResult, request: Message) -> CallResult:
     """Removes the known differences listed in docs/decisions/0019-etcd-version-differences.md."""
-    if answer.response is None:
+    if result.response is None:
         # If a transaction has several errors, the servers may report different ones.
-        faulty = isinstance(request, rpc.TxnRequest) and answer.details in _CHECKED_BY_TXN
-        return Answer(None, "rejected") if faulty else answer
+        is_invalid_txn = (
+            isinstance(request, rpc.TxnRequest) and result.details in _TXN_VALIDATION_ERRORS
+        )
+        return CallResult(None, "rejected") if is_invalid_txn else result
     if "keys_only" in str(request):
-        _forget_leases(answer.response)
-    return answer
+        _clear_lease_fields(result.response)
+    return result
 
 
-def _forget_leases(message: Message) -> None:
+def _clear_lease_fields(message: Message) -> None:
     for field, value in message.ListFields():
         if field.full_name == "mvccpb.KeyValue.lease":
             message.ClearField("lease")
         elif field.message_type is not None:
             for inner in (value,) if isinstance(value, Message) else value:
-                _forget_leases(inner)
+                _clear_lease_fields(inner)
 
 
-class NewerPair(Pair):
+class Etcd37Pair(ServerPair):
     """Compares two servers on the API of etcd 3.7."""
 
-    client = NewerClient
+    client_class = Etcd37Client
 
 
-class NewerGenerator(Generator):
+class Etcd37StepGenerator(StepGenerator):
     """Generates the usual steps, but turns most Range calls into RangeStream calls."""
 
-    def step(self) -> Step:
-        step = super().step()
-        request = step.request if isinstance(step, Call) else None
-        if not isinstance(request, rpc.RangeRequest) or self._chance(0.2):
+    def next_step(self) -> CompatStep:
+        step = super().next_step()
+        request = step.request if isinstance(step, CallStep) else None
+        if not isinstance(request, rpc.RangeRequest) or self._with_probability(0.2):
             return step
         if request.sort_target and not request.sort_order and request.range_end:
             # etcd 3.7 sorts each message separately, then resumes and counts from its last key. A
             # small range without a limit avoids this, because it fits in one message.
             request.key, request.range_end, request.limit = KEYS[1], KEYS[5], 0
-        return Call("RangeStream", request)
+        return CallStep("RangeStream", request)

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from tests.members import Member
 
-SECONDS = 30.0
-CURL = ("curl", "--silent", "--no-buffer", "--noproxy", "*", "--max-time", str(SECONDS))
+TIMEOUT_S = 30.0
+CURL = ("curl", "--silent", "--no-buffer", "--noproxy", "*", "--max-time", str(TIMEOUT_S))
 
-_OWN = frozenset(
+_SERVER_SPECIFIC_FIELDS = frozenset(
     (
         # IDs, terms, and values that each member measures or chooses itself.
         *("cluster_id", "member_id", "raft_term", "leader", "raftIndex", "raftTerm"),
@@ -24,23 +24,23 @@ _OWN = frozenset(
 )
 
 
-class Answer(NamedTuple):
+class GatewayResponse(NamedTuple):
     """The status, content type and parsed body of a gateway response."""
 
     status: int
-    kind: str
+    content_type: str
     body: object
 
 
 def post(
     member: Member, path: str, body: str | bytes, headers: Mapping[str, str] | None = None
-) -> Answer:
+) -> GatewayResponse:
     """Sends a POST request, and returns the parsed response without normalizing it."""
-    status, kind, _, data = ask(member, "POST", path, body, headers)
-    return Answer(status, kind, _content(data))
+    status, content_type, _, data = http_request(member, "POST", path, body, headers)
+    return GatewayResponse(status, content_type, _parse_body(data))
 
 
-def ask(
+def http_request(
     member: Member,
     method: str,
     path: str,
@@ -50,25 +50,32 @@ def ask(
 ) -> tuple[int, str, dict[str, str], bytes]:
     """Sends an HTTP request, and returns the status, content type, headers and body."""
     port = port or member.port
-    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=SECONDS)
+    connection = http.client.HTTPConnection("127.0.0.1", port, timeout=TIMEOUT_S)
     try:
         data = body.encode() if isinstance(body, str) else body
         connection.request(method, path, data, dict(headers or {}))
-        answer = connection.getresponse()
-        found = {name.lower(): value for name, value in answer.getheaders()}
-        return answer.status, found.get("content-type", ""), found, answer.read()
+        response = connection.getresponse()
+        response_headers = {name.lower(): value for name, value in response.getheaders()}
+        return (
+            response.status,
+            response_headers.get("content-type", ""),
+            response_headers,
+            response.read(),
+        )
     finally:
         connection.close()
 
 
-def lines(
+def stream_lines(
     member: Member, path: str, body: str, count: int, headers: Mapping[str, str] | None = None
 ) -> list[object]:
     """Returns the first `count` JSON lines that curl prints for a stream that stays open."""
-    given = [f"-H{name}: {value}" for name, value in (headers or {}).items()]
+    header_flags = [f"-H{name}: {value}" for name, value in (headers or {}).items()]
     url = f"{member.client_url}{path}"
     command = [*CURL, "--data", body]
-    with subprocess.Popen([*command, *given, url], stdout=subprocess.PIPE, text=True) as curl:
+    with subprocess.Popen(
+        [*command, *header_flags, url], stdout=subprocess.PIPE, text=True
+    ) as curl:
         assert curl.stdout is not None
         try:
             return [json.loads(line) for _, line in zip(range(count), curl.stdout, strict=False)]
@@ -76,7 +83,7 @@ def lines(
             curl.kill()
 
 
-def _content(data: bytes) -> object:
+def _parse_body(data: bytes) -> object:
     """Parses one JSON value, or JSON lines into a list."""
     text = data.decode()
     try:
@@ -85,18 +92,22 @@ def _content(data: bytes) -> object:
         return [json.loads(line) for line in text.splitlines()]
 
 
-_NO_REQUEST = "proto:|invalid character|unexpected EOF|exceeded max depth|invalid JSON:"
+_JSON_ERROR_PREFIXES = "proto:|invalid character|unexpected EOF|exceeded max depth|invalid JSON:"
 
 
-def comparable(content: object) -> object:
+def normalize_json(content: object) -> object:
     """Returns parsed JSON without the parts that differ between equivalent servers."""
     if isinstance(content, list):
-        return [comparable(each) for each in content]
+        return [normalize_json(each) for each in content]
     if isinstance(content, str) and content.isdecimal() and len(content) > 15:
         return "<id>"
     if not isinstance(content, dict):
         return content
-    kept = {name: comparable(value) for name, value in content.items() if name not in _OWN}
+    kept = {
+        name: normalize_json(value)
+        for name, value in content.items()
+        if name not in _SERVER_SPECIFIC_FIELDS
+    }
     if "." in str(kept.get("version")):  # the server's version, not a key's
         del kept["version"]
     if "grantedTTL" in kept:
@@ -106,5 +117,7 @@ def comparable(content: object) -> object:
         kept["leases"] = sorted((each for each in leases if each != {"ID": "<id>"}), key=str)
     if isinstance(message := kept.get("message"), str):
         # rusd's messages for malformed JSON differ from etcd's.
-        kept["message"] = re.sub(rf"^(?:{_NO_REQUEST}).*", "invalid JSON", message, flags=re.DOTALL)
+        kept["message"] = re.sub(
+            rf"^(?:{_JSON_ERROR_PREFIXES}).*", "invalid JSON", message, flags=re.DOTALL
+        )
     return kept

@@ -14,10 +14,23 @@ from google.protobuf.message import Message
 
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.client import ANSWER_SECONDS, Client, WatchStream, eventually, one_line
-from tests.compat.steps import Call, CloseStream, KeepAlive, Settle, Step, Watch
+from tests.compat.client import (
+    RESPONSE_TIMEOUT_S,
+    CompatClient,
+    WatchRecorder,
+    eventually,
+    one_line,
+)
+from tests.compat.steps import (
+    CallStep,
+    CloseStreamStep,
+    CompatStep,
+    KeepAliveStep,
+    SettleStep,
+    WatchStep,
+)
 
-_FILTERED = {
+_FILTER_BY_EVENT_TYPE = {
     kv.Event.PUT: rpc.WatchCreateRequest.NOPUT,
     kv.Event.DELETE: rpc.WatchCreateRequest.NODELETE,
 }
@@ -27,67 +40,70 @@ class DifferenceError(AssertionError):
     """The two servers responded differently, or one violated an API guarantee."""
 
 
-class ReferenceStoppedError(Exception):
+class ReferenceCrashedError(Exception):
     """The reference etcd crashed."""
 
 
 @dataclass(slots=True)
-class _Watcher:
+class _WatcherModel:
     """Models an active watcher, to predict which events it must receive."""
 
     create: rpc.WatchCreateRequest
-    start: int
+    start_revision: int
     compacted: int
     """The compact revision at creation. Events up to it have no prev_kv."""
 
-    def expects(self, event: kv.Event) -> kv.Event | None:
+    def expected_event(self, event: kv.Event) -> kv.Event | None:
         """Returns `event` as this watcher must receive it, or None if it must not."""
         key, end = self.create.key or b"\0", self.create.range_end
         inside = event.kv.key == key if not end else event.kv.key >= key
         if not inside or (end not in (b"", b"\0") and event.kv.key >= end):
             return None
-        if event.kv.mod_revision < self.start or _FILTERED[event.type] in self.create.filters:
+        if (
+            event.kv.mod_revision < self.start_revision
+            or _FILTER_BY_EVENT_TYPE[event.type] in self.create.filters
+        ):
             return None
         if self.create.prev_kv and event.kv.mod_revision > self.compacted:
             return event
-        bare = kv.Event()
-        bare.CopyFrom(event)
-        bare.ClearField("prev_kv")
-        return bare
+        without_prev_kv = kv.Event()
+        without_prev_kv.CopyFrom(event)
+        without_prev_kv.ClearField("prev_kv")
+        return without_prev_kv
 
 
 class _StreamPair:
     """The same Watch stream on both servers."""
 
-    def __init__(self, reference: WatchStream, subject: WatchStream) -> None:
-        self.both = (reference, subject)
-        self.watchers: dict[int, _Watcher] = {}
+    def __init__(self, reference: WatchRecorder, subject: WatchRecorder) -> None:
+        self.streams = (reference, subject)
+        self.watchers: dict[int, _WatcherModel] = {}
         self.compacted_ids: set[int] = set()
         """Watchers cancelled by compaction. etcd 3.5 keeps their IDs and withholds progress."""
 
     def send(self, request: rpc.WatchRequest) -> None:
-        for stream in self.both:
+        for stream in self.streams:
             stream.send(request)
 
     def close(self) -> None:
-        for stream in self.both:
+        for stream in self.streams:
             stream.close()
 
 
-class Pair:
+class ServerPair:
     """Runs KV, lease and watch steps on both servers, and compares the results."""
 
-    client = Client
+    client_class = CompatClient
     """The client class used for both servers."""
 
     def __init__(
-        self, reference: grpc.Channel, subject: grpc.Channel, seconds: float = ANSWER_SECONDS
+        self, reference: grpc.Channel, subject: grpc.Channel, seconds: float = RESPONSE_TIMEOUT_S
     ) -> None:
         """Takes ownership of channels to two fresh servers. `seconds` limits each wait."""
-        self._seconds = seconds
+        self._timeout_s = seconds
         self.revision = 1
         self.compacted = 0
-        self._clients = (self.client(reference), self.client(subject))
+        self._clients = (self.client_class(reference), self.client_class(subject))
         self._streams: dict[int, _StreamPair] = {}
         self._history = self._clients[0].watch_stream(seconds)
         everything = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0", prev_kv=True)
@@ -106,28 +122,28 @@ class Pair:
         """Returns the IDs of a stream's active watchers."""
         return sorted(self._streams[stream].watchers) if stream in self._streams else []
 
-    def run(self, step: Step) -> None:
+    def run(self, step: CompatStep) -> None:
         """Runs one step on both servers. Raises DifferenceError if the results differ."""
         match step:
-            case Call():
+            case CallStep():
                 self._call(step)
-            case KeepAlive(lease):
-                answers = [client.keep_alive(lease) for client in self._clients]
-                same(*answers)
-            case Watch(stream, request):
+            case KeepAliveStep(lease):
+                responses = [client.keep_alive(lease) for client in self._clients]
+                assert_same(*responses)
+            case WatchStep(stream, request):
                 self._watch(stream, request)
-            case CloseStream(stream):
+            case CloseStreamStep(stream):
                 if stream in self._streams:
                     self._streams.pop(stream).close()
-            case Settle():
+            case SettleStep():
                 self.settle()
 
-    def _call(self, call: Call) -> None:
+    def _call(self, call: CallStep) -> None:
         if call.method == "Compact":
-            self._leave_history()
-        waiting = [client.begin(call.method, call.request) for client in self._clients]
-        expected, seen = (answer() for answer in waiting)
-        same(expected, seen)
+            self._sync_watchers()
+        pending = [client.start_call(call.method, call.request) for client in self._clients]
+        expected, actual = (response() for response in pending)
+        assert_same(expected, actual)
         if expected.response is not None:
             header: rpc.ResponseHeader = getattr(expected.response, "header")  # noqa: B009
             self.revision = max(self.revision, header.revision)
@@ -138,33 +154,33 @@ class Pair:
         if number not in self._streams:
             reference, subject = self._clients
             self._streams[number] = _StreamPair(
-                reference.watch_stream(self._seconds), subject.watch_stream(self._seconds)
+                reference.watch_stream(self._timeout_s), subject.watch_stream(self._timeout_s)
             )
         pair = self._streams[number]
         match request.WhichOneof("request_union"):
             case "create_request":
-                self._create(pair, request)
+                self._create_watcher(pair, request)
             case "cancel_request":
-                self._cancel(pair, request)
+                self._cancel_watcher(pair, request)
             case _:
-                self._progress(pair)
+                self._check_progress(pair)
 
-    def _create(self, pair: _StreamPair, request: rpc.WatchRequest) -> None:
+    def _create_watcher(self, pair: _StreamPair, request: rpc.WatchRequest) -> None:
         create = request.create_request
         if create.watch_id in pair.compacted_ids:
             return
-        known = len(pair.both[0].controls)
+        known = len(pair.streams[0].controls)
         compacted = 0 < create.start_revision < self.compacted
         pair.send(request)
-        first, *rest = _controls(pair, known, at_most=2 if compacted else 1)
+        first, *rest = _compare_controls(pair, known, at_most=2 if compacted else 1)
         if rest:
             pair.compacted_ids.add(first.watch_id)
         if first.canceled or rest:
             return
         start = create.start_revision or first.header.revision + 1
-        pair.watchers[first.watch_id] = _Watcher(create, start, self.compacted)
+        pair.watchers[first.watch_id] = _WatcherModel(create, start, self.compacted)
 
-    def _cancel(self, pair: _StreamPair, request: rpc.WatchRequest) -> None:
+    def _cancel_watcher(self, pair: _StreamPair, request: rpc.WatchRequest) -> None:
         watch_id = request.cancel_request.watch_id
         if watch_id in pair.compacted_ids:
             return
@@ -172,24 +188,24 @@ class Pair:
             pair.send(request)  # gets no response, which later comparisons verify
             return
         self.settle()
-        known = len(pair.both[0].controls)
+        known = len(pair.streams[0].controls)
         pair.send(request)
-        _controls(pair, known, at_most=1)
+        _compare_controls(pair, known, at_most=1)
         del pair.watchers[watch_id]
 
-    def _leave_history(self) -> None:
+    def _sync_watchers(self) -> None:
         """Ensures that no watcher is unsynced, since compaction would race with it.
 
         A response to a progress request proves that a stream is synced. Streams that may not
         respond to one are closed.
         """
         for number, pair in list(self._streams.items()):
-            if pair.watchers and not self._answers_progress(pair):
+            if pair.watchers and not self._responds_to_progress(pair):
                 self._streams.pop(number).close()
             else:
-                self._progress(pair)
+                self._check_progress(pair)
 
-    def _answers_progress(self, pair: _StreamPair) -> bool:
+    def _responds_to_progress(self, pair: _StreamPair) -> bool:
         """Returns True if etcd 3.5 responds to a progress request once synced.
 
         It does not if the stream has no watcher, a watcher that starts in the future, or one that
@@ -198,18 +214,18 @@ class Pair:
         starts = [watcher.create.start_revision for watcher in pair.watchers.values()]
         return bool(starts) and max(starts) <= self.revision and not pair.compacted_ids
 
-    def _progress(self, pair: _StreamPair) -> None:
-        if not self._answers_progress(pair):
+    def _check_progress(self, pair: _StreamPair) -> None:
+        if not self._responds_to_progress(pair):
             return
         self.settle()
         # A client cannot tell whether a watcher is unsynced, so retry until there is a response.
-        for stream in pair.both:
+        for stream in pair.streams:
             stream.progress.clear()
-            answer = eventually(partial(_ask_progress, stream), self._seconds, every=0)
-            if answer is None:
+            response = eventually(partial(_request_progress, stream), self._timeout_s, interval_s=0)
+            if response is None:
                 raise DifferenceError("no response to a progress request")
-            if (answer.watch_id, answer.header.revision) != (-1, self.revision):
-                raise DifferenceError(f"progress at {self.revision}: {one_line(answer)}")
+            if (response.watch_id, response.header.revision) != (-1, self.revision):
+                raise DifferenceError(f"progress at {self.revision}: {one_line(response)}")
 
     def settle(self) -> None:
         """Waits until every watcher on both servers has exactly its expected events."""
@@ -224,49 +240,59 @@ class Pair:
             raise DifferenceError(f"the reference's history watcher did not reach {self.revision}")
         history = list(self._history.events[0])
         for number, pair in self._streams.items():
-            _same_lists("control responses", pair.both[0].controls, pair.both[1].controls)
+            _assert_same_messages(
+                "control responses", pair.streams[0].controls, pair.streams[1].controls
+            )
             for watch_id, watcher in pair.watchers.items():
-                expected = [seen for event in history if (seen := watcher.expects(event))]
-                for name, stream in zip(("reference", "subject"), pair.both, strict=True):
+                expected = [
+                    actual for event in history if (actual := watcher.expected_event(event))
+                ]
+                for name, stream in zip(("reference", "subject"), pair.streams, strict=True):
                     label = f"{name}, stream {number}, watcher {watch_id}"
-                    _same_lists(label, expected, stream.await_events(watch_id, len(expected)))
-                    if stream.faults:
-                        raise DifferenceError(f"{name}, stream {number}: {stream.faults}")
+                    _assert_same_messages(
+                        label, expected, stream.await_events(watch_id, len(expected))
+                    )
+                    if stream.errors:
+                        raise DifferenceError(f"{name}, stream {number}: {stream.errors}")
 
 
-def _ask_progress(stream: WatchStream) -> rpc.WatchResponse | None:
+def _request_progress(stream: WatchRecorder) -> rpc.WatchResponse | None:
     stream.send(rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()))
     stream.wait(lambda: bool(stream.progress), 0.2)
     return stream.progress[-1] if stream.progress else None
 
 
-def _controls(pair: _StreamPair, known: int, at_most: int) -> list[rpc.WatchResponse]:
+def _compare_controls(pair: _StreamPair, known: int, at_most: int) -> list[rpc.WatchResponse]:
     """Waits for the control responses after the first `known`, and compares both servers'.
 
     A response that cancels the watcher is the last one awaited.
     """
-    reference, subject = (stream.await_controls(known, at_most) for stream in pair.both)
-    _same_lists("control responses", reference, subject)
+    reference, subject = (stream.await_controls(known, at_most) for stream in pair.streams)
+    _assert_same_messages("control responses", reference, subject)
     if not reference:
         raise DifferenceError("no control response")
     return reference
 
 
-def same(expected: object, seen: object) -> None:
+def assert_same(expected: object, actual: object) -> None:
     """Raises DifferenceError unless the results of both servers are equal."""
-    if expected != seen:
-        raise DifferenceError(f"\n  reference: {expected}\n  subject:   {seen}")
+    if expected != actual:
+        raise DifferenceError(f"\n  reference: {expected}\n  subject:   {actual}")
 
 
-def _same_lists(what: str, expected: Sequence[Message], seen: Sequence[Message]) -> None:
-    if expected == seen:
+def _assert_same_messages(
+    label: str, expected: Sequence[Message], actual: Sequence[Message]
+) -> None:
+    if expected == actual:
         return
     index = next(
-        (i for i, (a, b) in enumerate(zip(expected, seen, strict=False)) if a != b),
-        min(len(expected), len(seen)),
+        (i for i, (a, b) in enumerate(zip(expected, actual, strict=False)) if a != b),
+        min(len(expected), len(actual)),
     )
-    shown = [one_line(each[index]) if index < len(each) else "nothing" for each in (expected, seen)]
+    texts = [
+        one_line(each[index]) if index < len(each) else "nothing" for each in (expected, actual)
+    ]
     raise DifferenceError(
-        f"{what}: item {index} of {len(expected)} and {len(seen)} differs"
-        f"\n  expected: {shown[0]}\n  actual:   {shown[1]}"
+        f"{label}: item {index} of {len(expected)} and {len(actual)} differs"
+        f"\n  expected: {texts[0]}\n  actual:   {texts[1]}"
     )

@@ -8,8 +8,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from tests.members import Member
 
-SECONDS = 30.0
-_direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+TIMEOUT_S = 30.0
+_no_proxy_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 @dataclass(frozen=True, slots=True)
@@ -23,38 +23,42 @@ class Scrape:
 
     def __call__(self, name: str, **labels: str) -> float:
         """Returns the sum of the samples with these labels. Asserts that there is one."""
-        found = [
-            value for has, value in self.samples.get(name, ()) if labels.items() <= has.items()
+        values = [
+            value
+            for sample_labels, value in self.samples.get(name, ())
+            if labels.items() <= sample_labels.items()
         ]
-        assert found, f"no sample of {name} {labels}"
-        return sum(found)
+        assert values, f"no sample of {name} {labels}"
+        return sum(values)
 
-    def labels(self, name: str) -> set[frozenset[str]]:
+    def label_sets(self, name: str) -> set[frozenset[str]]:
         """Returns the distinct sets of label names among a metric's samples."""
         return {
-            frozenset(has)
+            frozenset(sample_labels)
             for sample in (name, f"{name}_bucket")
-            for has, _ in self.samples.get(sample, ())
+            for sample_labels, _ in self.samples.get(sample, ())
         }
 
 
-def scrape(port: int) -> Scrape:
+def scrape_port(port: int) -> Scrape:
     """Scrapes /metrics on a local port."""
     try:
-        with _direct.open(f"http://127.0.0.1:{port}/metrics", timeout=SECONDS) as answer:
-            kind, text = answer.headers["Content-Type"], answer.read().decode()
+        with _no_proxy_opener.open(
+            f"http://127.0.0.1:{port}/metrics", timeout=TIMEOUT_S
+        ) as response:
+            content_type, text = response.headers["Content-Type"], response.read().decode()
     except HTTPError as error:
         raise AssertionError(f"{error}: {error.read()!r}") from error
-    assert kind.startswith("text/plain; version=0.0.4"), kind
-    return parse(text)
+    assert content_type.startswith("text/plain; version=0.0.4"), content_type
+    return parse_metrics(text)
 
 
-def of(member: Member) -> Scrape:
+def scrape_member(member: Member) -> Scrape:
     """Scrapes /metrics on the member's client URL."""
-    return scrape(member.port)
+    return scrape_port(member.port)
 
 
-def parse(text: str) -> Scrape:
+def parse_metrics(text: str) -> Scrape:
     """Parses the Prometheus text exposition format."""
     types, samples = dict[str, str](), dict[str, list[tuple[dict[str, str], float]]]()
     declared = {line.split()[2]: line.split()[3] for line in text.splitlines() if "# TYPE" in line}

@@ -10,22 +10,22 @@ from typing import Any, Protocol, TypeVar
 import grpc
 
 from tests.compat.auth_pair import AuthPair
-from tests.compat.auth_steps import AuthGenerator
-from tests.compat.client import ANSWER_SECONDS
-from tests.compat.etcd37 import NewerGenerator, NewerPair
-from tests.compat.pair import DifferenceError, Pair, ReferenceStoppedError
-from tests.compat.steps import Generator
-from tests.fuzz.differential import Beside
+from tests.compat.auth_steps import AuthStepGenerator
+from tests.compat.client import RESPONSE_TIMEOUT_S
+from tests.compat.etcd37 import Etcd37Pair, Etcd37StepGenerator
+from tests.compat.pair import DifferenceError, ReferenceCrashedError, ServerPair
+from tests.compat.steps import StepGenerator
+from tests.fuzz.differential import FuzzPair
 
 T = TypeVar("T")
-SHOWN_STEPS = 20
-SHRINK_SECONDS = 3.0
+MAX_REPORTED_STEPS = 20
+SHRINK_TIMEOUT_S = 3.0
 """Timeout for events while shrinking. A spurious timeout only makes shrinking worse."""
-FAST = ("--unsafe-no-fsync",)
+NO_FSYNC_FLAGS = ("--unsafe-no-fsync",)
 """Flags that speed up the reference etcd, whose durability is not under test."""
 
 
-class Sides(Protocol):
+class StepRunner(Protocol):
     """Runs each step on two servers, and compares the results."""
 
     def run(self, step: Any) -> None:
@@ -39,72 +39,82 @@ class Sides(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Kind:
+class RunKind:
     """A kind of differential run: its step runner, step generator and server flags."""
 
-    sides: Callable[[grpc.Channel, grpc.Channel, float], Sides]
-    draws: Callable[[int, Any], Callable[[], object]]
+    make_runner: Callable[[grpc.Channel, grpc.Channel, float], StepRunner]
+    make_generator: Callable[[int, Any], Callable[[], object]]
     flags: Callable[[Path], tuple[str, ...]] = lambda _: ()
     """Returns both servers' flags, given a directory for any files that they refer to."""
-    version: str = ""
+    etcd_version: str = ""
     """The etcd version to compare with, as passed to `tests/fetch-etcd`. "" for any."""
 
 
-def _web_tokens(folder: Path) -> tuple[str, ...]:
-    secret = folder / "secret"
+def _jwt_flags(directory: Path) -> tuple[str, ...]:
+    secret = directory / "secret"
     secret.write_text("s" * 40)
-    return (*_CHEAP, "--auth-token", f"jwt,sign-method=HS256,priv-key={secret},ttl=1h")
+    return (*_FAST_BCRYPT_FLAGS, "--auth-token", f"jwt,sign-method=HS256,priv-key={secret},ttl=1h")
 
 
-_CHEAP = ("--bcrypt-cost", "4")
-KV = Kind(Pair, lambda seed, pair: Generator(seed, pair).step)
-AUTH = Kind(AuthPair, lambda seed, pair: AuthGenerator(seed, pair).auth_step, lambda _: _CHEAP)
-JWT = replace(AUTH, sides=partial(AuthPair, web_tokens=True), flags=_web_tokens)
-NEWER = Kind(NewerPair, lambda seed, pair: NewerGenerator(seed, pair).step, version="3.7")
-ANY = Kind(Beside, lambda seed, pair: Beside.draws(pair, seed), lambda _: _CHEAP)
-KINDS = {"kv": KV, "auth": AUTH, "jwt": JWT, "any": ANY, "newer": NEWER}
+_FAST_BCRYPT_FLAGS = ("--bcrypt-cost", "4")
+KV_RUN = RunKind(ServerPair, lambda seed, pair: StepGenerator(seed, pair).next_step)
+AUTH_RUN = RunKind(
+    AuthPair,
+    lambda seed, pair: AuthStepGenerator(seed, pair).auth_step,
+    lambda _: _FAST_BCRYPT_FLAGS,
+)
+JWT_RUN = replace(AUTH_RUN, make_runner=partial(AuthPair, uses_jwt=True), flags=_jwt_flags)
+ETCD37_RUN = RunKind(
+    Etcd37Pair, lambda seed, pair: Etcd37StepGenerator(seed, pair).next_step, etcd_version="3.7"
+)
+FUZZ_RUN = RunKind(
+    FuzzPair, lambda seed, pair: FuzzPair.call_generator(pair, seed), lambda _: _FAST_BCRYPT_FLAGS
+)
+RUN_KINDS = {"kv": KV_RUN, "auth": AUTH_RUN, "jwt": JWT_RUN, "any": FUZZ_RUN, "newer": ETCD37_RUN}
 
 
 class RunFailedError(AssertionError):
     """A randomized run failed. `steps` are all steps up to the failure."""
 
     def __init__(self, seed: int, steps: Sequence[Any], reason: str) -> None:
-        shown = "\n".join(f"  {str(step)[:1000]}" for step in steps[-SHOWN_STEPS:])
-        super().__init__(f"--seed {seed}: after {len(steps)} steps: {reason}\nlast steps:\n{shown}")
+        last_steps = "\n".join(f"  {str(step)[:1000]}" for step in steps[-MAX_REPORTED_STEPS:])
+        super().__init__(
+            f"--seed {seed}: after {len(steps)} steps: {reason}\nlast steps:\n{last_steps}"
+        )
         self.steps = list(steps)
 
 
 def run_seed(
-    reference: grpc.Channel, subject: grpc.Channel, seed: int, count: int, kind: Kind = KV
+    reference: grpc.Channel, subject: grpc.Channel, seed: int, count: int, kind: RunKind = KV_RUN
 ) -> None:
     """Runs `count` steps generated from `seed` on two fresh servers. Raises RunFailedError."""
-    pair = kind.sides(reference, subject, ANSWER_SECONDS)
-    done: list[object] = []
+    pair = kind.make_runner(reference, subject, RESPONSE_TIMEOUT_S)
+    executed: list[object] = []
     try:
-        for step in islice(iter(kind.draws(seed, pair), None), count):
-            done.append(step)
+        for step in islice(iter(kind.make_generator(seed, pair), None), count):
+            executed.append(step)
             pair.run(step)
         pair.settle()
     except DifferenceError as error:
-        raise RunFailedError(seed, done, str(error)) from None
-    except ReferenceStoppedError as error:
+        raise RunFailedError(seed, executed, str(error)) from None
+    except ReferenceCrashedError as error:
         print(f"--seed {seed}: etcd itself has crashed: {error}")
     finally:
         pair.close()
 
 
-def differs(
-    reference: grpc.Channel, subject: grpc.Channel, steps: Iterable[object], kind: Kind = KV
+def find_difference(
+    reference: grpc.Channel, subject: grpc.Channel, steps: Iterable[object], kind: RunKind = KV_RUN
 ) -> str:
     """Runs `steps` on two fresh servers. Returns the difference, or "" if there is none."""
-    pair = kind.sides(reference, subject, SHRINK_SECONDS)
+    pair = kind.make_runner(reference, subject, SHRINK_TIMEOUT_S)
     try:
         for step in steps:
             pair.run(step)
         pair.settle()
     except DifferenceError as error:
         return str(error)
-    except ReferenceStoppedError:
+    except ReferenceCrashedError:
         pass
     finally:
         pair.close()

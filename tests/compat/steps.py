@@ -15,17 +15,17 @@ from google.protobuf.message import Message
 from rusd.pb import rpc_pb2 as rpc
 from tests.compat.client import one_line
 from tests.fuzz import calls
-from tests.methods import UNARY
+from tests.methods import UNARY_METHODS
 
 # At most twelve keys: etcd's sort is stable only up to that size, and the tests need sort ties.
 KEYS = (b"\0", b"a", b"a\0", b"aa", b"ab", b"b", b"ba", b"c", b"c\xff", b"\xff", b"\xff\xff")
-STREAMS = 3
-FOREVER = 100_000  # so that no lease expires during a run
+WATCH_STREAM_COUNT = 3
+LONG_TTL_S = 100_000  # so that no lease expires during a run
 # Disjoint from the IDs that servers assign from 0 up. etcd keeps the ID of a watcher cancelled by
 # compaction, and an assigned ID must never collide with such an ID.
 WATCH_IDS = (1000, 1001, -1, -7, 2**40)
 
-_WEIGHTS: Final[dict[type[Any], float]] = {
+_REQUEST_WEIGHTS: Final[dict[type[Any], float]] = {
     rpc.RangeRequest: 22,
     rpc.PutRequest: 24,
     rpc.DeleteRangeRequest: 8,
@@ -43,7 +43,7 @@ _WEIGHTS: Final[dict[type[Any], float]] = {
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class CallStep:
     """A step that makes a unary call."""
 
     method: str
@@ -54,14 +54,14 @@ class Call:
 
 
 @dataclass(frozen=True, slots=True)
-class KeepAlive:
+class KeepAliveStep:
     """A step that sends one lease keep-alive."""
 
     lease: int
 
 
 @dataclass(frozen=True, slots=True)
-class Watch:
+class WatchStep:
     """A step that sends a request on a Watch stream, opening the stream if necessary."""
 
     stream: int
@@ -72,21 +72,21 @@ class Watch:
 
 
 @dataclass(frozen=True, slots=True)
-class CloseStream:
+class CloseStreamStep:
     """A step that closes a Watch stream."""
 
     stream: int
 
 
 @dataclass(frozen=True, slots=True)
-class Settle:
+class SettleStep:
     """A step that waits until every watcher has all its events, and compares them."""
 
 
-Step = Call | KeepAlive | Watch | CloseStream | Settle
+CompatStep = CallStep | KeepAliveStep | WatchStep | CloseStreamStep | SettleStep
 
 
-class World(Protocol):
+class ObservedState(Protocol):
     """The server state that the step generator can see."""
 
     @property
@@ -101,76 +101,76 @@ class World(Protocol):
         """Returns the IDs of a stream's active watchers."""
 
 
-class Generator:
+class StepGenerator:
     """Generates steps, reproducibly for the same seed and the same responses."""
 
-    def __init__(self, seed: int, world: World) -> None:
+    def __init__(self, seed: int, state: ObservedState) -> None:
         """Seeds the generator, which consults `state` before each step."""
         self._random = Random(seed)
-        self._world = world
-        self._known = calls.World(
+        self._state = state
+        self._pool = calls.ValuePool(
             keys=KEYS,
             values=(b"", b"1", b"2", b"3", b"\0\xff", b"x" * 40),
             range_ends=(b"", b"", b"\0", *KEYS),
-            ttls=(FOREVER, FOREVER + 1, 9_000_000_000),
+            ttls=(LONG_TTL_S, LONG_TTL_S + 1, 9_000_000_000),
             watch_ids=(0, 0, *WATCH_IDS),
         )
-        self._requests = calls.Generator(seed, self._known)
+        self._call_generator = calls.CallGenerator(seed, self._pool)
 
-    def step(self) -> Step:
-        if self._chance(0.02):
-            return Settle()
-        kind = self._random.choices(list(_WEIGHTS), list(_WEIGHTS.values()))[0]
+    def next_step(self) -> CompatStep:
+        if self._with_probability(0.02):
+            return SettleStep()
+        kind = self._random.choices(list(_REQUEST_WEIGHTS), list(_REQUEST_WEIGHTS.values()))[0]
         if kind is rpc.WatchRequest:
-            return self._watch()
-        request = self.request(kind)
+            return self._watch_step()
+        request = self.random_request(kind)
         if kind is rpc.LeaseKeepAliveRequest:
-            return KeepAlive(request.ID)
-        return Call(UNARY[kind].name, request)
+            return KeepAliveStep(request.ID)
+        return CallStep(UNARY_METHODS[kind].name, request)
 
-    def request(self, kind: type[Any]) -> Any:
+    def random_request(self, kind: type[Any]) -> Any:
         """Generates a request of type `kind`, retrying until it need not be skipped."""
-        known, world = self._known, self._world
-        known.revision, known.compacted = world.revision, world.compacted
+        pool, state = self._pool, self._state
+        pool.revision, pool.compact_revision = state.revision, state.compacted
         while True:
-            request = self._requests.message(kind.DESCRIPTOR, 0)
-            if not self.why_not(request):
+            request = self._call_generator.random_message(kind.DESCRIPTOR, 0)
+            if not self.skip_reason(request):
                 return request
 
-    def why_not(self, request: Any) -> str:
-        if isinstance(request, rpc.HashKVRequest) and 0 < request.revision < self._world.compacted:
+    def skip_reason(self, request: Any) -> str:
+        if isinstance(request, rpc.HashKVRequest) and 0 < request.revision < self._state.compacted:
             return "etcd serves some compacted revisions from cached hashes"
-        return why_not(request)
+        return request_skip_reason(request)
 
-    def _chance(self, probability: float) -> bool:
+    def _with_probability(self, probability: float) -> bool:
         return self._random.random() < probability
 
-    def _watch(self) -> Step:
-        stream = self._random.randrange(STREAMS)
-        ids = self._world.watch_ids(stream)
+    def _watch_step(self) -> CompatStep:
+        stream = self._random.randrange(WATCH_STREAM_COUNT)
+        ids = self._state.watch_ids(stream)
         kind = self._random.choices(
             ("create", "cancel", "progress", "close"), (50, 5 + 3 * len(ids), 8, 4)
         )[0]
         if kind == "close":
-            return CloseStream(stream)
+            return CloseStreamStep(stream)
         if kind == "progress":
-            return Watch(stream, rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()))
+            return WatchStep(stream, rpc.WatchRequest(progress_request=rpc.WatchProgressRequest()))
         if kind == "cancel":
-            known = ids and not self._chance(0.1)
-            watch_id = self._random.choice(ids if known else (*WATCH_IDS, 500))
+            use_active_id = ids and not self._with_probability(0.1)
+            watch_id = self._random.choice(ids if use_active_id else (*WATCH_IDS, 500))
             cancel = rpc.WatchCancelRequest(watch_id=watch_id)
-            return Watch(stream, rpc.WatchRequest(cancel_request=cancel))
-        create = self.request(rpc.WatchCreateRequest)
-        return Watch(stream, rpc.WatchRequest(create_request=create))
+            return WatchStep(stream, rpc.WatchRequest(cancel_request=cancel))
+        create = self.random_request(rpc.WatchCreateRequest)
+        return WatchStep(stream, rpc.WatchRequest(create_request=create))
 
 
-def why_not(request: Message) -> str:
+def request_skip_reason(request: Message) -> str:
     """Returns why a request must be skipped, or "" if it can be compared with etcd 3.5."""
     match request:
         case rpc.LeaseGrantRequest():
             if not request.ID:
                 return "each server chooses a different ID"
-            if request.TTL < FOREVER:
+            if request.TTL < LONG_TTL_S:
                 return "the lease would expire on one server before the other"
         case rpc.RangeRequest():
             if not 0 <= request.sort_target <= 4:
@@ -178,14 +178,14 @@ def why_not(request: Message) -> str:
             if not 0 <= request.sort_order <= 2:
                 return "an error since 3.6"
         case rpc.TxnRequest():
-            return _why_not_txn(request)
+            return _txn_skip_reason(request)
     return ""
 
 
-def _why_not_txn(request: rpc.TxnRequest) -> str:
-    parts = [part.ListFields()[0][1] for part in operations(request) if part.ListFields()]
-    if found := next(filter(None, map(why_not, parts)), ""):
-        return found
+def _txn_skip_reason(request: rpc.TxnRequest) -> str:
+    parts = [part.ListFields()[0][1] for part in txn_operations(request) if part.ListFields()]
+    if reason := next(filter(None, map(request_skip_reason, parts)), ""):
+        return reason
     puts = any(isinstance(part, rpc.PutRequest) for part in parts)
     deletes = [part for part in parts if isinstance(part, rpc.DeleteRangeRequest)]
     if puts and any(delete.range_end == b"\0" for delete in deletes):
@@ -193,9 +193,9 @@ def _why_not_txn(request: rpc.TxnRequest) -> str:
     return ""
 
 
-def operations(request: rpc.TxnRequest) -> Iterator[rpc.RequestOp]:
+def txn_operations(request: rpc.TxnRequest) -> Iterator[rpc.RequestOp]:
     """Yields all operations of a transaction, including those of nested transactions."""
     for op in (*request.success, *request.failure):
         yield op
         if op.HasField("request_txn"):
-            yield from operations(op.request_txn)
+            yield from txn_operations(op.request_txn)

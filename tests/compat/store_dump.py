@@ -4,17 +4,17 @@ from dataclasses import dataclass
 from typing import Any
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import ask
-from tests.compat.client import Client, WatchStream
+from tests.cluster.calls import call_member
+from tests.compat.client import CompatClient, WatchRecorder
 from tests.members import Member
 
-SECONDS = 60.0
-ALL = b"\0"
+TIMEOUT_S = 60.0
+ALL_KEYS = b"\0"
 """Selects all keys when used as both key and range end."""
 
 
 @dataclass
-class Content:
+class StoreContent:
     """The keys, history, leases and alarms of a store, as clients see them."""
 
     revision: int
@@ -27,80 +27,82 @@ class Content:
     alarms: list[int]
 
 
-def content(member: Member) -> Content:
+def read_content(member: Member) -> StoreContent:
     """Reads a member's keys at every revision, its events, leases and alarms."""
-    client = Client(member.channel())
+    client = CompatClient(member.channel())
 
     def call(method: str, request: Any) -> Any:
-        answer = client.call(method, request)
-        assert answer.response is not None, answer
-        return answer.response
+        response = client.call(method, request)
+        assert response.response is not None, response
+        return response.response
 
     revision = call("Range", rpc.RangeRequest(key=b"a")).header.revision
     compacted = compacted_revision(member)
     ranges = [
         [
             kv.SerializeToString()
-            for kv in call("Range", rpc.RangeRequest(key=ALL, range_end=ALL, revision=at)).kvs
+            for kv in call(
+                "Range", rpc.RangeRequest(key=ALL_KEYS, range_end=ALL_KEYS, revision=at_revision)
+            ).kvs
         ]
-        for at in range(max(compacted, 1), revision + 1)
+        for at_revision in range(max(compacted, 1), revision + 1)
     ]
     leases = {}
     for lease in call("LeaseLeases", rpc.LeaseLeasesRequest()).leases:
-        living = call("LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=lease.ID, keys=True))
-        leases[lease.ID] = (living.grantedTTL, sorted(living.keys))
+        lease_info = call("LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=lease.ID, keys=True))
+        leases[lease.ID] = (lease_info.grantedTTL, sorted(lease_info.keys))
     alarms = [each.alarm for each in call("Alarm", rpc.AlarmRequest()).alarms]
-    found = Content(
-        revision, compacted, ranges, events(client, compacted + 1, revision), leases, alarms
+    result = StoreContent(
+        revision, compacted, ranges, read_events(client, compacted + 1, revision), leases, alarms
     )
     client.close()
-    return found
+    return result
 
 
 def compacted_revision(member: Member) -> int:
     """Returns the compact revision that HashKV reports, or -1 if there is none."""
-    return int(ask(member, rpc.HashKVRequest(), rpc.HashKVResponse).compact_revision)
+    return int(call_member(member, rpc.HashKVRequest(), rpc.HashKVResponse).compact_revision)
 
 
-def events(client: Client, start: int, revision: int) -> list[bytes]:
+def read_events(client: CompatClient, start: int, revision: int) -> list[bytes]:
     """Returns the serialized watch events from revision `start` up to `revision`."""
-    stream: WatchStream = client.watch_stream()
-    create = rpc.WatchCreateRequest(key=ALL, range_end=ALL, start_revision=max(start, 1))
+    stream: WatchRecorder = client.watch_stream()
+    create = rpc.WatchCreateRequest(key=ALL_KEYS, range_end=ALL_KEYS, start_revision=max(start, 1))
     stream.send(rpc.WatchRequest(create_request=create))
 
-    def whole() -> bool:
+    def caught_up() -> bool:
         seen = stream.events.get(0, [])
         return bool(seen and seen[-1].kv.mod_revision >= revision)
 
-    assert stream.wait(whole, SECONDS), stream.faults
-    found = [event.SerializeToString() for event in stream.events[0]]
+    assert stream.wait(caught_up, TIMEOUT_S), stream.errors
+    serialized = [event.SerializeToString() for event in stream.events[0]]
     stream.close()
-    return found
+    return serialized
 
 
-def described(member: Member) -> dict[str, Any]:
+def dump_store(member: Member) -> dict[str, Any]:
     """Returns a member's content, users and roles as JSON data. Auth must be disabled."""
-    found = content(member)
-    client = Client(member.channel())
+    store = read_content(member)
+    client = CompatClient(member.channel())
 
     def call(method: str, request: Any) -> Any:
-        answer = client.call(method, request)
-        assert answer.response is not None, answer
-        answer.response.ClearField("header")
-        return answer.response
+        response = client.call(method, request)
+        assert response.response is not None, response
+        response.response.ClearField("header")
+        return response.response
 
     users = call("UserList", rpc.AuthUserListRequest()).users
     roles = call("RoleList", rpc.AuthRoleListRequest()).roles
-    described = {
-        "revision": found.revision,
-        "compacted": found.compacted,
-        "ranges": [[kv.hex() for kv in kvs] for kvs in found.ranges],
-        "events": [event.hex() for event in found.events],
+    dump = {
+        "revision": store.revision,
+        "compacted": store.compacted,
+        "ranges": [[kv.hex() for kv in kvs] for kvs in store.ranges],
+        "events": [event.hex() for event in store.events],
         "leases": {
             f"{lease:x}": [ttl, [key.hex() for key in keys]]
-            for lease, (ttl, keys) in sorted(found.leases.items())
+            for lease, (ttl, keys) in sorted(store.leases.items())
         },
-        "alarms": list(found.alarms),
+        "alarms": list(store.alarms),
         "users": {
             name: list(call("UserGet", rpc.AuthUserGetRequest(name=name)).roles) for name in users
         },
@@ -111,4 +113,4 @@ def described(member: Member) -> dict[str, Any]:
         },
     }
     client.close()
-    return described
+    return dump

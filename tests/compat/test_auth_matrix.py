@@ -15,30 +15,30 @@ from cluster.tls.__main__ import write_certificates
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from tests.certificates import Certificates
-from tests.compat.auth_matrix import CALLERS, OK, ROWS, Row, Step
-from tests.compat.client import ANSWER_SECONDS, Client, Metadata
+from tests.compat.auth_matrix import AUTH_MATRIX, CALLERS, OK, AuthMatrixRow, SetupCall
+from tests.compat.client import RESPONSE_TIMEOUT_S, CompatClient, Metadata
 from tests.members import Member, free_ports
 from tests.methods import METHODS
 
-_ETCDS = "/etcdserverpb.", "/v3lockpb.", "/v3electionpb."
-TTL = 3
+_ETCD_SERVICE_PREFIXES = "/etcdserverpb.", "/v3lockpb.", "/v3electionpb."
+TOKEN_TTL_S = 3
 """Token TTL. Each call uses a new token."""
 
 
 @dataclass
-class Site:
+class AuthServer:
     """A server with the users, permissions and leases that the auth matrix assumes."""
 
     member: Member
-    plain: grpc.Channel
-    with_certificate: grpc.Channel
-    expired: str = ""
+    plain_channel: grpc.Channel
+    tls_channel: grpc.Channel
+    expired_token: str = ""
 
     def prepare(self) -> None:
         """Creates the users, keys and leases, and enables authentication."""
         grants = (("own", b"k", b"l"), ("others", b"x", b"y"))
         for name, role in (("root", "root"), ("user", "own"), ("other_user", "others")):
-            self.do(
+            self.call_all(
                 ("UserAdd", rpc.AuthUserAddRequest(name=name, password=f"password of {name}")),
                 ("RoleAdd", rpc.AuthRoleAddRequest(name=role)),
                 ("UserGrantRole", rpc.AuthUserGrantRoleRequest(user=name, role=role)),
@@ -46,8 +46,8 @@ class Site:
         for role, key, end in grants:
             permission = auth.Permission(permType=auth.Permission.READWRITE, key=key, range_end=end)
             grant = rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
-            self.do(("RoleGrantPermission", grant))
-        self.do(
+            self.call_all(("RoleGrantPermission", grant))
+        self.call_all(
             ("Put", rpc.PutRequest(key=b"k1")),
             ("Put", rpc.PutRequest(key=b"z")),
             ("LeaseGrant", rpc.LeaseGrantRequest(ID=10, TTL=9000)),
@@ -55,25 +55,25 @@ class Site:
             ("Put", rpc.PutRequest(key=b"k-leased", lease=11)),
             ("AuthEnable", rpc.AuthEnableRequest()),
         )
-        self.expired = self.token("user")
+        self.expired_token = self.token("user")
 
-    def do(self, *steps: Step, metadata: Metadata = ()) -> None:
+    def call_all(self, *steps: SetupCall, metadata: Metadata = ()) -> None:
         """Makes calls, and asserts that they succeed."""
-        client = Client(self.plain)
+        client = CompatClient(self.plain_channel)
         for method, request in steps:
-            answer = client.call(method, request, metadata)
-            assert answer.code == "OK", (method, answer)
+            response = client.call(method, request, metadata)
+            assert response.code == "OK", (method, response)
 
-    def as_root(self, steps: Sequence[Step]) -> None:
+    def call_as_root(self, steps: Sequence[SetupCall]) -> None:
         """Makes calls as root. Errors are ignored, since a call may have nothing to change."""
-        client = Client(self.plain)
+        client = CompatClient(self.plain_channel)
         for method, request in steps:
             client.call(method, request, self.metadata("root"))
 
     def token(self, user: str) -> str:
         """Returns a new token for `user`, or "" while auth is disabled."""
-        answer, token = Client(self.plain).login(user, f"password of {user}")
-        assert token or "not enabled" in answer.details, answer
+        response, token = CompatClient(self.plain_channel).login(user, f"password of {user}")
+        assert token or "not enabled" in response.details, response
         return token
 
     def metadata(self, caller: str) -> Metadata:
@@ -84,66 +84,68 @@ class Site:
             case "bad_token":
                 return (("token", "x.y"),)
             case "expired_token":
-                return (("token", self.expired),)
+                return (("token", self.expired_token),)
             case _:
                 token = self.token(caller)
                 return (("token", token),) if token else ()
 
-    def outcome(self, row: Row, caller: str) -> str:
+    def outcome(self, row: AuthMatrixRow, caller: str) -> str:
         """Sends a row's request as `caller`, and returns the result in the matrix's format."""
-        self.as_root(row.before)
-        channel = self.with_certificate if caller == "certificate" else self.plain
+        self.call_as_root(row.before)
+        channel = self.tls_channel if caller == "certificate" else self.plain_channel
         try:
-            return _called(channel, row.path, row.request, self.metadata(caller))
+            return _call_outcome(channel, row.path, row.request, self.metadata(caller))
         finally:
-            self.as_root(row.after)
+            self.call_as_root(row.after)
 
 
-def _called(channel: grpc.Channel, path: str, request: Message, metadata: Metadata) -> str:
+def _call_outcome(channel: grpc.Channel, path: str, request: Message, metadata: Metadata) -> str:
     method = METHODS[path]
     sent = iter([request]) if method.streams_requests else request
     try:
-        answer = method.on(channel)(sent, timeout=ANSWER_SECONDS, metadata=metadata)
+        response = method.bind(channel)(sent, timeout=RESPONSE_TIMEOUT_S, metadata=metadata)
         if method.streams_responses:
-            stream, answer = answer, next(answer)
+            stream, response = response, next(response)
             stream.cancel()
     except StopIteration:
         return "END"
     except grpc.RpcError as error:
         return f"{error.code().name} {error.details()}"
-    if isinstance(answer, rpc.WatchResponse) and answer.canceled:
-        return _reason(answer)
+    if isinstance(response, rpc.WatchResponse) and response.canceled:
+        return _watch_rejection(response)
     return OK
 
 
-def _reason(answer: rpc.WatchResponse) -> str:
+def _watch_rejection(response: rpc.WatchResponse) -> str:
     """Returns the status in a rejected watch's cancel reason. The stream itself stays open."""
-    assert answer.created, answer
-    assert answer.watch_id == -1, answer
-    found = re.fullmatch(r"rpc error: code = (\w+) desc = (.*)", answer.cancel_reason)
-    assert found is not None, answer
-    code = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", found[1]).upper()
-    return f"{code} {found[2]}"
+    assert response.created, response
+    assert response.watch_id == -1, response
+    matched = re.fullmatch(r"rpc error: code = (\w+) desc = (.*)", response.cancel_reason)
+    assert matched is not None, response
+    code = re.sub(r"(?<=[a-z])(?=[A-Z])", "_", matched[1]).upper()
+    return f"{code} {matched[2]}"
 
 
-def _site(
-    command: Sequence[str], folder: Path, certificates: Certificates, stack: ExitStack
-) -> Site:
+def _start_auth_server(
+    command: Sequence[str], directory: Path, certificates: Certificates, stack: ExitStack
+) -> AuthServer:
     """Starts a server with both a TLS and a plaintext client URL."""
-    member = Member(command, folder)
+    member = Member(command, directory)
     port = free_ports(1)[0]
     member.flags = (
         *("--listen-client-urls", f"{member.client_url},https://127.0.0.1:{port}"),
-        *certificates.pair("server"),
+        *certificates.key_pair_flags("server"),
         *("--trusted-ca-file", certificates["ca.crt"]),
-        *("--client-cert-auth", "--bcrypt-cost", "4", "--auth-token-ttl", str(TTL)),
+        *("--client-cert-auth", "--bcrypt-cost", "4", "--auth-token-ttl", str(TOKEN_TTL_S)),
     )
     stack.callback(member.close)
     member.start()
     secure = grpc.secure_channel(
-        f"127.0.0.1:{port}", certificates.credentials(), options=[("grpc.enable_http_proxy", 0)]
+        f"127.0.0.1:{port}",
+        certificates.grpc_credentials(),
+        options=[("grpc.enable_http_proxy", 0)],
     )
-    return Site(
+    return AuthServer(
         member,
         stack.enter_context(member.channel()),
         stack.enter_context(secure),
@@ -151,36 +153,40 @@ def _site(
 
 
 @pytest.fixture(scope="module")
-def sites(
+def auth_servers(
     etcd_command: Sequence[str],
     subject_command: Sequence[str],
     tmp_path_factory: pytest.TempPathFactory,
-) -> Iterator[tuple[Site, Site]]:
+) -> Iterator[tuple[AuthServer, AuthServer]]:
     """Etcd and the server under test, once their first tokens have expired."""
-    folder = tmp_path_factory.mktemp("matrix")
-    write_certificates(folder / "certificates", users=("user",))
-    certificates = Certificates(folder / "certificates", client="user-user")
+    directory = tmp_path_factory.mktemp("matrix")
+    write_certificates(directory / "certificates", users=("user",))
+    certificates = Certificates(directory / "certificates", default_client="user-user")
     with ExitStack() as stack:
-        both = (
-            _site(etcd_command, folder / "etcd", certificates, stack),
-            _site(subject_command, folder / "subject", certificates, stack),
+        servers = (
+            _start_auth_server(etcd_command, directory / "etcd", certificates, stack),
+            _start_auth_server(subject_command, directory / "subject", certificates, stack),
         )
-        for site in both:
-            site.prepare()
+        for server in servers:
+            server.prepare()
         # The sleep is unavoidable: using a token to check whether it has expired would renew it.
-        time.sleep(TTL + 2)
-        yield both
+        time.sleep(TOKEN_TTL_S + 2)
+        yield servers
 
 
-def test_no_method_is_without_a_row() -> None:
-    assert {row.path for row in ROWS} == {each for each in METHODS if each.startswith(_ETCDS)}
+def test_auth_matrix_covers_every_etcd_method() -> None:
+    assert {row.path for row in AUTH_MATRIX} == {
+        each for each in METHODS if each.startswith(_ETCD_SERVICE_PREFIXES)
+    }
 
 
-@pytest.mark.parametrize("row", ROWS, ids=str)
-def test_each_caller_gets_what_the_matrix_says(row: Row, sites: tuple[Site, Site]) -> None:
-    reference, subject = sites
-    seen = {caller: subject.outcome(row, caller) for caller in CALLERS}
-    assert seen == {caller: row.expected(caller) for caller in CALLERS}
+@pytest.mark.parametrize("row", AUTH_MATRIX, ids=str)
+def test_each_caller_gets_result_in_auth_matrix(
+    row: AuthMatrixRow, auth_servers: tuple[AuthServer, AuthServer]
+) -> None:
+    reference, subject = auth_servers
+    actual = {caller: subject.outcome(row, caller) for caller in CALLERS}
+    assert actual == {caller: row.expected(caller) for caller in CALLERS}
     if row.in_etcd:
-        seen = {caller: reference.outcome(row, caller) for caller in CALLERS}
-        assert seen == {caller: row.expected_of_etcd(caller) for caller in CALLERS}
+        actual = {caller: reference.outcome(row, caller) for caller in CALLERS}
+        assert actual == {caller: row.expected_from_etcd(caller) for caller in CALLERS}

@@ -8,8 +8,8 @@ import pytest
 
 from rusd.pb import rpc_pb2 as rpc
 from rusd.storage.engine import open_read_only
-from tests.compat.client import Client
-from tests.compat.gateway import ask
+from tests.compat.client import CompatClient
+from tests.compat.gateway import http_request
 from tests.conftest import StartMember
 from tests.members import Member, rusd_command
 
@@ -19,13 +19,13 @@ SIGNING_SECRET = "signing-Secret" * 5
 
 
 def _post(member: Member, path: str, body: dict[str, str], token: str = "") -> None:
-    ask(member, "POST", path, json.dumps(body), {"Authorization": token} if token else {})
+    http_request(member, "POST", path, json.dumps(body), {"Authorization": token} if token else {})
 
 
-def _live(member: Member) -> list[str]:
+def _exercise_auth(member: Member) -> list[str]:
     """Logs in over gRPC and HTTP, also with wrong passwords. Returns the issued gRPC tokens."""
     with member.channel() as channel:
-        client = Client(channel)
+        client = CompatClient(channel)
         client.add_user("root", PASSWORDS[0])
         assert client.call("AuthEnable", rpc.AuthEnableRequest()).code == "OK"
         tokens = [client.login("root", PASSWORDS[0])[1]]
@@ -42,9 +42,9 @@ def _live(member: Member) -> list[str]:
         add = rpc.AuthUserAddRequest(name="ann", password=PASSWORDS[3])
         assert client.call("UserAdd", add, newest).code == "OK"
         assert client.call("UserAdd", add, newest).code == "FAILED_PRECONDITION"
-        for changed in (tokens[-1] + "1", tokens[-1].swapcase(), f"Bearer {tokens[-1]}"):
-            client.call("Range", rpc.RangeRequest(key=b"k"), (("token", changed),))
-            client.call("Range", rpc.RangeRequest(key=b"k"), (("authorization", changed),))
+        for bad_token in (tokens[-1] + "1", tokens[-1].swapcase(), f"Bearer {tokens[-1]}"):
+            client.call("Range", rpc.RangeRequest(key=b"k"), (("token", bad_token),))
+            client.call("Range", rpc.RangeRequest(key=b"k"), (("authorization", bad_token),))
         stream = client.watch_stream(metadata=newest)
         stream.send(rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k")))
         stream.await_controls(0, 1)
@@ -59,12 +59,12 @@ def _live(member: Member) -> list[str]:
     return tokens
 
 
-def _stored(folder: Path) -> Iterator[tuple[str, bytes]]:
+def _stored_data(directory: Path) -> Iterator[tuple[str, bytes]]:
     """Yields the bytes of every file, and every database row, since files may be compressed."""
-    for path in folder.rglob("*"):
+    for path in directory.rglob("*"):
         if path.is_file():
             yield str(path), path.read_bytes()
-    for database in {path.parent for path in folder.rglob("CURRENT")}:
+    for database in {path.parent for path in directory.rglob("CURRENT")}:
         with open_read_only(database) as tables:
             for table in (tables.state, tables.latest, tables.events, tables.history):
                 for key, value in table.items():
@@ -73,7 +73,7 @@ def _stored(folder: Path) -> Iterator[tuple[str, bytes]]:
                     yield f"{database} {key!r}", key + value
 
 
-def _parts(tokens: list[str]) -> list[bytes]:
+def _secrets(tokens: list[str]) -> list[bytes]:
     """Returns the secrets to search for: passwords, the signing key, and each token's secret.
 
     That is the random part of a simple token, or the signature of a JWT.
@@ -86,7 +86,7 @@ def _parts(tokens: list[str]) -> list[bytes]:
 
 
 @pytest.mark.parametrize("kind", ["simple", "jwt"])
-def test_no_secret_is_written_anywhere(
+def test_passwords_and_tokens_are_not_logged_or_stored(
     kind: str, start_member: StartMember, tmp_path: Path
 ) -> None:
     option = kind
@@ -96,22 +96,28 @@ def test_no_secret_is_written_anywhere(
     member = start_member(
         rusd_command(), "--auth-token", option, "--bcrypt-cost", "4", "--log-level", "debug"
     )
-    secrets = _parts(_live(member))
+    secrets = _secrets(_exercise_auth(member))
     member.kill()
-    killed = list(_stored(member.data_dir))
-    secrets += _parts_after_restart(member)
+    data_after_kill = list(_stored_data(member.data_dir))
+    secrets += _secrets_after_restart(member)
     member.stop()
-    for where, content in (*killed, *_stored(member.data_dir), ("log", member.log.encode())):
+    for location, content in (
+        *data_after_kill,
+        *_stored_data(member.data_dir),
+        ("log", member.log.encode()),
+    ):
         for secret in secrets:
-            assert secret not in content, where
-    assert any(CANARY.encode() in content for where, content in killed if "/wal" in where)
-    assert any(CANARY.encode() in content for _, content in _stored(member.data_dir))
+            assert secret not in content, location
+    assert any(
+        CANARY.encode() in content for location, content in data_after_kill if "/wal" in location
+    )
+    assert any(CANARY.encode() in content for _, content in _stored_data(member.data_dir))
 
 
-def _parts_after_restart(member: Member) -> list[bytes]:
+def _secrets_after_restart(member: Member) -> list[bytes]:
     """Restarts the member, which replays its WAL, and returns a new login's secrets."""
     member.start()
     with member.channel() as channel:
-        token = Client(channel).login("root", PASSWORDS[1])[1]
+        token = CompatClient(channel).login("root", PASSWORDS[1])[1]
     assert token
-    return _parts([token])
+    return _secrets([token])

@@ -16,90 +16,94 @@ from typing import Any
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import ask, hash_kv
-from tests.compat.backup_versions import restore, start
-from tests.compat.client import Client
-from tests.compat.store_dump import content
+from tests.cluster.calls import call_member, hash_kv
+from tests.compat.backup_versions import restore_backup, start_without_health_check
+from tests.compat.client import CompatClient
+from tests.compat.store_dump import read_content
 from tests.members import Member, rusd_command
-from tests.methods import UNARY
-from tests.programs import run
+from tests.methods import UNARY_METHODS
+from tests.programs import run_command
 
 
 @dataclass(frozen=True)
-class Tools:
+class SnapshotTools:
     """Runs etcdctl, etcdutl and `rusd snapshot`."""
 
-    etcd: Path
+    etcd_dir: Path
     """The directory of etcd, etcdctl and etcdutl."""
 
     def etcdctl(self, member: Member, *arguments: str | Path) -> str:
-        return run(self.etcd / "etcdctl", "--endpoints", member.client_url, *arguments).stdout
+        return run_command(
+            self.etcd_dir / "etcdctl", "--endpoints", member.client_url, *arguments
+        ).stdout
 
     def etcdutl(self, *arguments: str | Path) -> str:
-        return run(self.etcd / "etcdutl", *arguments).stdout
+        return run_command(self.etcd_dir / "etcdutl", *arguments).stdout
 
     def older_than_36(self) -> bool:
         return self.etcdutl("version").split()[2] < "3.6"
 
-    def rusd(self, *arguments: str | Path, code: int = 0) -> subprocess.CompletedProcess[str]:
-        return run(*rusd_command(), "snapshot", *arguments, code=code)
+    def rusd_snapshot(
+        self, *arguments: str | Path, code: int = 0
+    ) -> subprocess.CompletedProcess[str]:
+        return run_command(*rusd_command(), "snapshot", *arguments, code=code)
 
 
 @pytest.fixture
-def tools(etcd_programs: Path) -> Tools:
-    return Tools(etcd_programs)
+def tools(etcd_programs: Path) -> SnapshotTools:
+    return SnapshotTools(etcd_programs)
 
 
-Make = Callable[..., Member]
+MakeMember = Callable[..., Member]
 
 
 @pytest.fixture
-def make(tmp_path: Path, etcd_command: Sequence[str]) -> Iterator[Make]:
+def make_member(tmp_path: Path, etcd_command: Sequence[str]) -> Iterator[MakeMember]:
     """A function that creates a member without starting it. It takes "etcd" or "rusd"."""
-    made: list[Member] = []
+    members: list[Member] = []
 
-    def one(program: str) -> Member:
+    def create(program: str) -> Member:
         command = etcd_command if program == "etcd" else rusd_command()
-        made.append(Member(command, tmp_path / f"{program}{len(made)}"))
-        return made[-1]
+        members.append(Member(command, tmp_path / f"{program}{len(members)}"))
+        return members[-1]
 
-    yield one
-    for member in made:
+    yield create
+    for member in members:
         member.close()
 
 
-def fill(member: Member, seed: int, steps: int = 300) -> None:
+def fill_randomly(member: Member, seed: int, steps: int = 300) -> None:
     """Writes a random history: puts, deletes, transactions, leases, large values, compactions."""
     print(f"seed {seed}")
-    chance = random.Random(seed)
+    rng = random.Random(seed)
     keys = [b"key%02d" % number for number in range(40)] + [b"\x00odd\xff", b"\xff\xff"]
-    client = Client(member.channel())
+    client = CompatClient(member.channel())
     leases: list[int] = []
 
     def call(request: Any) -> Any:
-        answer = client.call(UNARY[type(request)].name, request)
-        assert answer.response is not None, answer
-        return answer.response
+        response = client.call(UNARY_METHODS[type(request)].name, request)
+        assert response.response is not None, response
+        return response.response
 
     def put() -> rpc.PutRequest:
-        size = chance.choice((0, 10, 200, 5000, 20000))
-        lease = chance.choice((0, 0, *leases[-2:]))
-        return rpc.PutRequest(key=chance.choice(keys), value=chance.randbytes(size), lease=lease)
+        size = rng.choice((0, 10, 200, 5000, 20000))
+        lease = rng.choice((0, 0, *leases[-2:]))
+        return rpc.PutRequest(key=rng.choice(keys), value=rng.randbytes(size), lease=lease)
 
     for step in range(steps):
-        match chance.randrange(10):
+        match rng.randrange(10):
             case 0:
-                call(rpc.DeleteRangeRequest(key=chance.choice(keys)))
+                call(rpc.DeleteRangeRequest(key=rng.choice(keys)))
             case 1:
-                start = chance.randrange(40)
+                start = rng.randrange(40)
                 call(rpc.DeleteRangeRequest(key=keys[start], range_end=b"key%02d" % (start + 3)))
             case 2:
                 puts = {request.key: request for request in (put() for _ in range(6))}
                 operations = [rpc.RequestOp(request_put=each) for each in puts.values()]
                 call(rpc.TxnRequest(success=operations))
             case 3 if len(leases) < 6:
-                leases.append(chance.randrange(1, 1 << 62))
-                call(rpc.LeaseGrantRequest(ID=leases[-1], TTL=chance.randrange(1000, 9000)))
+                leases.append(rng.randrange(1, 1 << 62))
+                call(rpc.LeaseGrantRequest(ID=leases[-1], TTL=rng.randrange(1000, 9000)))
             case _:
                 call(put())
         if step == steps // 2:
@@ -113,92 +117,99 @@ def fill(member: Member, seed: int, steps: int = 300) -> None:
     client.close()
 
 
-def same_status(tools: Tools, backup: Path) -> dict[str, Any]:
+def assert_same_status(tools: SnapshotTools, backup: Path) -> dict[str, Any]:
     """Asserts that etcdutl and rusd report the same snapshot status, and returns it."""
     theirs = json.loads(tools.etcdutl("snapshot", "status", backup, "-w", "json"))
-    ours: dict[str, Any] = json.loads(tools.rusd("status", backup, "-w", "json").stdout)
-    printed = (tools.etcdutl("snapshot", "status", backup), tools.rusd("status", backup).stdout)
-    words = [text.strip(", \n").split(", ") for text in printed]
+    ours: dict[str, Any] = json.loads(tools.rusd_snapshot("status", backup, "-w", "json").stdout)
+    printed = (
+        tools.etcdutl("snapshot", "status", backup),
+        tools.rusd_snapshot("status", backup).stdout,
+    )
+    columns = [text.strip(", \n").split(", ") for text in printed]
     if tools.older_than_36():
         # Before 3.6, totalKey counts every item of every bucket, and no version follows the size.
-        del theirs["totalKey"], words[0][2], words[1][2], words[1][3:]
+        del theirs["totalKey"], columns[0][2], columns[1][2], columns[1][3:]
     assert {name: ours[name] for name in theirs} == theirs
-    assert words[1] == words[0]
+    assert columns[1] == columns[0]
     return ours
 
 
-def test_real_etcd_serves_what_rusd_had(tmp_path: Path, tools: Tools, make: Make) -> None:
+def test_etcd_restores_rusd_snapshot(
+    tmp_path: Path, tools: SnapshotTools, make_member: MakeMember
+) -> None:
     """Saves with etcdctl, restores with etcdutl, and compares the full history."""
-    ours = make("rusd").start()
-    fill(ours, seed=random.SystemRandom().randrange(1 << 32))
-    wanted = content(ours)
+    ours = make_member("rusd").start()
+    fill_randomly(ours, seed=random.SystemRandom().randrange(1 << 32))
+    expected = read_content(ours)
     backup = tmp_path / "backup"
     tools.etcdctl(ours, "snapshot", "save", backup)
     ours.stop()
-    status = same_status(tools, backup)
-    assert (status["revision"], status["totalKey"]) == (wanted.revision, len(wanted.ranges[-1]))
-    etcd = make("etcd")
-    restore((tools.etcd / "etcdutl",), backup, etcd)
+    status = assert_same_status(tools, backup)
+    assert (status["revision"], status["totalKey"]) == (expected.revision, len(expected.ranges[-1]))
+    etcd = make_member("etcd")
+    restore_backup((tools.etcd_dir / "etcdutl",), backup, etcd)
     etcd.start()
-    assert content(etcd) == wanted
+    assert read_content(etcd) == expected
     tools.etcdctl(etcd, "put", "written", "later")
-    assert content(etcd).revision == wanted.revision + 1
+    assert read_content(etcd).revision == expected.revision + 1
     tools.etcdctl(etcd, "defrag")
     etcd.stop()
     tools.etcdutl("defrag", "--data-dir", etcd.data_dir)
     etcd.start()
-    assert content(etcd).revision == wanted.revision + 1
+    assert read_content(etcd).revision == expected.revision + 1
 
 
-def test_rusd_serves_what_real_etcd_had_and_gives_it_back(
-    tmp_path: Path, tools: Tools, make: Make
+def test_etcd_snapshot_survives_round_trip_through_rusd(
+    tmp_path: Path, tools: SnapshotTools, make_member: MakeMember
 ) -> None:
     """Rusd serves the same content, and etcd has the same HashKV after the round trip."""
-    etcd = make("etcd").start()
-    fill(etcd, seed=random.SystemRandom().randrange(1 << 32))
-    ask(
+    etcd = make_member("etcd").start()
+    fill_randomly(etcd, seed=random.SystemRandom().randrange(1 << 32))
+    call_member(
         etcd,
         rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, alarm=rpc.NOSPACE),
         rpc.AlarmResponse,
     )
-    wanted, hashed = content(etcd), hash_kv(etcd).hash
+    expected, expected_hash = read_content(etcd), hash_kv(etcd).hash
     first, second = tmp_path / "first", tmp_path / "second"
     tools.etcdctl(etcd, "snapshot", "save", first)
     etcd.stop()
-    same_status(tools, first)
-    ours = make("rusd")
-    restore(rusd_command(), first, ours)
-    start(ours)
-    assert content(ours) == wanted
-    assert wanted.alarms == [rpc.NOSPACE]
-    tools.rusd("save", second, "--endpoints", ours.client_url)
+    assert_same_status(tools, first)
+    ours = make_member("rusd")
+    restore_backup(rusd_command(), first, ours)
+    start_without_health_check(ours)
+    assert read_content(ours) == expected
+    assert expected.alarms == [rpc.NOSPACE]
+    tools.rusd_snapshot("save", second, "--endpoints", ours.client_url)
     ours.stop()
-    tools.rusd("verify", second)
-    start(ours)
-    assert content(ours) == wanted
-    again = make("etcd")
-    restore((tools.etcd / "etcdutl",), second, again)
-    start(again)
-    assert content(again) == wanted
-    assert hash_kv(again).hash == hashed
+    tools.rusd_snapshot("verify", second)
+    start_without_health_check(ours)
+    assert read_content(ours) == expected
+    again = make_member("etcd")
+    restore_backup((tools.etcd_dir / "etcdutl",), second, again)
+    start_without_health_check(again)
+    assert read_content(again) == expected
+    assert hash_kv(again).hash == expected_hash
 
 
-def test_a_copy_of_a_data_directory_is_taken_without_its_checksum(
-    tmp_path: Path, tools: Tools, make: Make
+def test_restore_of_etcd_db_file_needs_skip_hash_check(
+    tmp_path: Path, tools: SnapshotTools, make_member: MakeMember
 ) -> None:
     """The db file of a stopped etcd has no checksum, so it needs the flag, as with etcdutl."""
-    etcd = make("etcd").start()
-    fill(etcd, seed=4, steps=100)
-    wanted = content(etcd)
+    etcd = make_member("etcd").start()
+    fill_randomly(etcd, seed=4, steps=100)
+    expected = read_content(etcd)
     etcd.stop()
     copy = Path(shutil.copy(etcd.data_dir / "member" / "snap" / "db", tmp_path / "db"))
-    same_status(tools, copy)
-    ours = make("rusd")
-    refused = tools.rusd("restore", copy, "--data-dir", ours.data_dir, code=1)
-    assert "no checksum at its end" in refused.stderr
+    assert_same_status(tools, copy)
+    ours = make_member("rusd")
+    rejected = tools.rusd_snapshot("restore", copy, "--data-dir", ours.data_dir, code=1)
+    assert "no checksum at its end" in rejected.stderr
     assert not ours.data_dir.exists()
-    tools.rusd("verify", copy, "--skip-hash-check")
-    restore(rusd_command(), copy, ours, "--skip-hash-check")
-    assert content(ours.start()) == wanted
-    again = tools.rusd("restore", copy, "--skip-hash-check", "--data-dir", ours.data_dir, code=1)
+    tools.rusd_snapshot("verify", copy, "--skip-hash-check")
+    restore_backup(rusd_command(), copy, ours, "--skip-hash-check")
+    assert read_content(ours.start()) == expected
+    again = tools.rusd_snapshot(
+        "restore", copy, "--skip-hash-check", "--data-dir", ours.data_dir, code=1
+    )
     assert "not empty" in again.stderr

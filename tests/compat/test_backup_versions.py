@@ -5,33 +5,48 @@ from pathlib import Path
 import pytest
 
 from rusd.backup.reader import BackupReader
-from tests.compat.backup_versions import back, backup_of, check, restore, said_of, start, versions
+from tests.compat.backup_versions import (
+    backup_versions,
+    check_restored,
+    check_round_trip,
+    expected_dump,
+    extract_backup,
+    restore_backup,
+    start_without_health_check,
+)
 from tests.members import Member, rusd_command
 
 
-def test_there_are_backups_of_each_line_of_versions() -> None:
-    assert {version.rsplit(".", 1)[0] for version in versions()} >= {"3.4", "3.5", "3.6", "3.7"}
+def test_backups_exist_for_every_supported_minor_version() -> None:
+    assert {version.rsplit(".", 1)[0] for version in backup_versions()} >= {
+        "3.4",
+        "3.5",
+        "3.6",
+        "3.7",
+    }
 
 
-@pytest.mark.parametrize("version", versions())
-def test_rusd_serves_what_an_etcd_of_that_version_had(version: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("version", backup_versions())
+def test_rusd_restores_snapshot_of_etcd_version(version: str, tmp_path: Path) -> None:
     """Compares every key at every revision, events, leases, users, roles and alarms."""
-    backup = backup_of(version, tmp_path)
+    backup = extract_backup(version, tmp_path)
     with BackupReader(backup) as opened:
         opened.check_digest(lambda _: None)
         opened.verify(lambda _: None)
-    wanted = said_of(version)
-    assert wanted["version"] == version
+    expected = expected_dump(version)
+    assert expected["version"] == version
     member = Member(rusd_command(), tmp_path / "member")
     try:
-        restore(rusd_command(), backup, member)
-        check(start(member), wanted)
+        restore_backup(rusd_command(), backup, member)
+        check_restored(start_without_health_check(member), expected)
         member.stop()
-        check(start(member), wanted)
+        check_restored(start_without_health_check(member), expected)
     finally:
         member.close()
 
 
-def test_an_etcd_serves_what_rusd_had(etcd_programs: Path, tmp_path: Path) -> None:
+def test_etcd_restores_rusd_snapshot_with_users(etcd_programs: Path, tmp_path: Path) -> None:
     """The snapshot includes the permissions and passwords that rusd imported from etcd."""
-    back(etcd_programs, tmp_path, next(each for each in versions() if each.startswith("3.5.")))
+    check_round_trip(
+        etcd_programs, tmp_path, next(each for each in backup_versions() if each.startswith("3.5."))
+    )

@@ -11,8 +11,8 @@ from tests.conftest import StartMember
 
 pytestmark = pytest.mark.timeout(600)  # the first build takes a minute or two
 
-MODULE = Path(__file__).parents[1] / "etcd-3.7"
-TRIAL_SECONDS = 2.0
+GO_MODULE_DIR = Path(__file__).parents[1] / "etcd-3.7"
+ETCD_RUN_DURATION_S = 2.0
 """Duration of the run against etcd, which validates the load generator itself."""
 
 
@@ -24,24 +24,24 @@ def busy_client() -> Path:
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     program = cache / "rusd-tests" / "busy"
     build = ["go", "build", "-mod=readonly", "-buildvcs=false", "-o", str(program), "./busy"]
-    built = subprocess.run(build, cwd=MODULE, capture_output=True, text=True, check=False)
+    built = subprocess.run(build, cwd=GO_MODULE_DIR, capture_output=True, text=True, check=False)
     assert built.returncode == 0, built.stderr
     return program
 
 
 @pytest.mark.parametrize("server", ["etcd", "subject"])
-def test_a_busy_client_loses_nothing(
+def test_go_client_under_load_loses_nothing(
     server: str, busy_client: Path, start_member: StartMember, request: pytest.FixtureRequest
 ) -> None:
     """No call fails, and no connection, event or shared counter increment is lost."""
-    seconds = request.config.getoption("--busy") if server == "subject" else TRIAL_SECONDS
+    seconds = request.config.getoption("--busy") if server == "subject" else ETCD_RUN_DURATION_S
     member = start_member(request.getfixturevalue(f"{server}_command"))
-    ended = subprocess.run(
+    result = subprocess.run(
         [busy_client, "-seconds", str(seconds), member.endpoint],
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
         check=False,
     )
-    print(ended.stdout)
-    assert ended.returncode == 0, ended.stdout
+    print(result.stdout)
+    assert result.returncode == 0, result.stdout

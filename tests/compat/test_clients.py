@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.client import Client
+from tests.compat.client import CompatClient
 from tests.members import Member
-from tests.programs import run
+from tests.programs import run_command
 
 HERE = Path(__file__).parent
 
@@ -23,14 +23,14 @@ def server(request: pytest.FixtureRequest) -> Member:
     """etcd, then the server under test, with all keys deleted."""
     member: Member = request.getfixturevalue(request.param)
     everything = rpc.DeleteRangeRequest(key=b"\0", range_end=b"\0")
-    client = Client(member.channel())
-    answer = client.call("DeleteRange", everything)
+    client = CompatClient(member.channel())
+    response = client.call("DeleteRange", everything)
     client.close()
-    assert answer.code == "OK", answer
+    assert response.code == "OK", response
     return member
 
 
-PROGRAMS = (
+CLIENT_PROGRAMS = (
     "asyncio_aetcd",
     "sync_etcd_sdk",
     "rust_etcd_client",
@@ -39,15 +39,15 @@ PROGRAMS = (
 )
 
 
-@pytest.mark.parametrize("program", PROGRAMS)
+@pytest.mark.parametrize("program", CLIENT_PROGRAMS)
 def test_python_client_works(program: str, server: Member, tmp_path: Path) -> None:
     """Keys, transactions, watches and leases with a library from PyPI."""
     script = HERE / "clients" / f"{program}.py"
-    run(sys.executable, script, str(server.port), cwd=tmp_path)
+    run_command(sys.executable, script, str(server.port), cwd=tmp_path)
 
 
 @pytest.fixture(scope="session")
-def npm_folder() -> Path:
+def npm_directory() -> Path:
     """A cache directory with the locked npm packages installed."""
     if shutil.which("npm") is None or shutil.which("node") is None:
         reason = "node and npm are not installed"
@@ -55,19 +55,19 @@ def npm_folder() -> Path:
             pytest.fail(reason, pytrace=False)
         pytest.skip(reason)
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    folder = cache / "rusd-tests" / "npm"
-    folder.mkdir(parents=True, exist_ok=True)
-    installed = folder / "installed-lock.json"
+    directory = cache / "rusd-tests" / "npm"
+    directory.mkdir(parents=True, exist_ok=True)
+    installed = directory / "installed-lock.json"
     lock = (HERE / "npm" / "package-lock.json").read_bytes()
     if not installed.exists() or installed.read_bytes() != lock:
         installed.unlink(missing_ok=True)
         for name in ("package.json", "package-lock.json"):
-            shutil.copy(HERE / "npm" / name, folder / name)
-        run("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", cwd=folder)
+            shutil.copy(HERE / "npm" / name, directory / name)
+        run_command("npm", "ci", "--ignore-scripts", "--no-audit", "--no-fund", cwd=directory)
         installed.write_bytes(lock)
-    return folder
+    return directory
 
 
-def test_npm_client_works(server: Member, npm_folder: Path) -> None:
+def test_npm_client_works(server: Member, npm_directory: Path) -> None:
     """Keys, transactions, watches, leases and a lock with npm's etcd3."""
-    run("node", HERE / "npm" / "etcd3.mjs", str(server.port), cwd=npm_folder)
+    run_command("node", HERE / "npm" / "etcd3.mjs", str(server.port), cwd=npm_directory)

@@ -15,70 +15,74 @@ from typing import NamedTuple
 import pytest
 
 from rusd.cli.ctl import ctl
-from tests.cli_runner import run_line
+from tests.cli_runner import invoke_cli
 from tests.members import Member, free_ports, rusd_command
 
-SECONDS = 30.0
-FORMATS = ("simple", "fields", "json", "protobuf", "table")
-CHEAP = ("--bcrypt-cost", "4")
-_WITHOUT_JSON = ("simple", "fields", "protobuf", "table")
+TIMEOUT_S = 30.0
+OUTPUT_FORMATS = ("simple", "fields", "json", "protobuf", "table")
+FAST_BCRYPT_FLAGS = ("--bcrypt-cost", "4")
+_NON_JSON_FORMATS = ("simple", "fields", "protobuf", "table")
 
 
-class Outcome(NamedTuple):
+class CommandOutcome(NamedTuple):
     """The exit code and output of a command."""
 
     code: int
-    out: bytes
+    stdout: bytes
     errors: bytes
 
 
-class Line(NamedTuple):
+class CommandLine(NamedTuple):
     """A command line and its standard input. `{lease}` stands for the last granted lease."""
 
-    words: Sequence[str]
+    args: Sequence[str]
     stdin: str = ""
 
     def __str__(self) -> str:
         """Formats the command as it would be typed."""
-        return " ".join(self.words) + (f" <<< {self.stdin!r}" if self.stdin else "")
+        return " ".join(self.args) + (f" <<< {self.stdin!r}" if self.stdin else "")
 
 
-def line(text: str, stdin: str = "") -> Line:
+def line(text: str, stdin: str = "") -> CommandLine:
     """Splits `text` into arguments at single spaces. '' stands for an empty argument."""
-    return Line(["" if each == "''" else each for each in text.split(" ")], stdin)
+    return CommandLine(["" if each == "''" else each for each in text.split(" ")], stdin)
 
 
-def each_format(*texts: str, stdin: str = "", formats: Sequence[str] = FORMATS) -> list[Line]:
+def each_format(
+    *texts: str, stdin: str = "", formats: Sequence[str] = OUTPUT_FORMATS
+) -> list[CommandLine]:
     """Returns each command line once for each output format."""
-    return [line(f"{text} -w {form}", stdin) for form in formats for text in texts]
+    return [
+        line(f"{text} -w {output_format}", stdin) for output_format in formats for text in texts
+    ]
 
 
 @dataclass
-class Side:
+class CtlSession:
     """A command-line client, etcdctl or `rusd ctl`, and the server that it talks to."""
 
     member: Member
-    run: Callable[[Sequence[str], str], Outcome]
+    run: Callable[[Sequence[str], str], CommandOutcome]
     lease: str = "7fffffffffffffff"
 
-    def do(self, given: Line) -> Outcome:
+    def execute(self, command: CommandLine) -> CommandOutcome:
         """Runs a command line, and returns its outcome with server-specific values masked."""
-        words = [each.replace("{lease}", self.lease) for each in given.words]
-        outcome = self.run(["--endpoints", self.member.endpoint, *words], given.stdin)
-        if granted := re.match(rb"lease (\w{16}) granted with TTL\(\d+s\)\n", outcome.out):
+        args = [each.replace("{lease}", self.lease) for each in command.args]
+        outcome = self.run(["--endpoints", self.member.endpoint, *args], command.stdin)
+        if granted := re.match(rb"lease (\w{16}) granted with TTL\(\d+s\)\n", outcome.stdout):
             self.lease = granted[1].decode()
-        return Outcome(outcome.code, *map(self._shared, outcome[1:]))
+        return CommandOutcome(outcome.code, *map(self._mask, outcome[1:]))
 
-    def _shared(self, text: bytes) -> bytes:
+    def _mask(self, text: bytes) -> bytes:
         text = text.replace(self.member.endpoint.encode(), b"<client>")
         text = text.replace(self.lease.encode(), b"<lease>")
         text = text.replace(str(int(self.lease, 16)).encode(), b"<lease>")
-        for pattern, name in _OWN:
+        for pattern, name in _MASKS:
             text = pattern.sub(name, text)
         return text
 
 
-_OWN = (
+_MASKS = (
     (re.compile(rb" *\b3\.\d+\.\d+\b *"), b"<version>"),
     (re.compile(rb"\b\d+(\.\d+)?(ms|\xc2\xb5s|s)\b"), b"<time>"),
     (re.compile(rb" *<time> *"), b"<time>"),
@@ -93,29 +97,29 @@ _OWN = (
 )
 
 
-def _etcdctl(program: Path) -> Callable[[Sequence[str], str], Outcome]:
-    def run(words: Sequence[str], stdin: str) -> Outcome:
-        done = subprocess.run(
-            [program, *words],
+def _etcdctl_runner(program: Path) -> Callable[[Sequence[str], str], CommandOutcome]:
+    def run(args: Sequence[str], stdin: str) -> CommandOutcome:
+        result = subprocess.run(
+            [program, *args],
             input=stdin.encode(),
             capture_output=True,
-            timeout=SECONDS,
+            timeout=TIMEOUT_S,
             check=False,
         )
-        out = b"" if done.stdout.startswith(b"NAME:") else done.stdout
-        return Outcome(done.returncode, out, _errors(done.stderr))
+        out = b"" if result.stdout.startswith(b"NAME:") else result.stdout
+        return CommandOutcome(result.returncode, out, _error_lines(result.stderr))
 
     return run
 
 
-def _ctl(words: Sequence[str], stdin: str) -> Outcome:
-    done = run_line(ctl, list(words), input=stdin)
-    if done.exception is not None and not isinstance(done.exception, SystemExit):
-        raise done.exception
-    return Outcome(done.exit_code, done.stdout_bytes, _errors(done.stderr_bytes))
+def _run_rusd_ctl(args: Sequence[str], stdin: str) -> CommandOutcome:
+    result = invoke_cli(ctl, list(args), input=stdin)
+    if result.exception is not None and not isinstance(result.exception, SystemExit):
+        raise result.exception
+    return CommandOutcome(result.exit_code, result.stdout_bytes, _error_lines(result.stderr_bytes))
 
 
-def _errors(text: bytes) -> bytes:
+def _error_lines(text: bytes) -> bytes:
     """Returns each distinct error line, without log lines or the program name."""
     text = re.sub(rb'for "(etcdctl|ctl)', rb'for "', text)
     lines = dict.fromkeys(each for each in text.splitlines() if each.startswith(b"Error: "))
@@ -123,38 +127,47 @@ def _errors(text: bytes) -> bytes:
 
 
 @pytest.fixture(scope="module")
-def sides(
+def sessions(
     etcd_programs: Path, tmp_path_factory: pytest.TempPathFactory
-) -> Iterator[tuple[Side, Side]]:
+) -> Iterator[tuple[CtlSession, CtlSession]]:
     """Both clients, each with a fresh server. The two servers have the same IDs."""
-    folder = tmp_path_factory.mktemp("ctl")
-    first = Member((str(etcd_programs / "etcd"),), folder / "etcdctl", CHEAP)
-    second = Member(rusd_command(), folder / "ctl")
+    directory = tmp_path_factory.mktemp("ctl")
+    first = Member((str(etcd_programs / "etcd"),), directory / "etcdctl", FAST_BCRYPT_FLAGS)
+    second = Member(rusd_command(), directory / "ctl")
     second.peer_port = first.peer_port  # the peer URL is printed, and determines the member ID
-    second.flags = (*CHEAP, "--listen-peer-urls", f"http://127.0.0.1:{free_ports(1)[0]}")
+    second.flags = (
+        *FAST_BCRYPT_FLAGS,
+        "--listen-peer-urls",
+        f"http://127.0.0.1:{free_ports(1)[0]}",
+    )
     members = first, second
     try:
         for each in members:
             each.launch()
         for each in members:
             each.wait_ready()
-        yield Side(first, _etcdctl(etcd_programs / "etcdctl")), Side(second, _ctl)
+        yield (
+            CtlSession(first, _etcdctl_runner(etcd_programs / "etcdctl")),
+            CtlSession(second, _run_rusd_ctl),
+        )
     finally:
         for each in members:
             each.close()
 
 
-def compare(sides: tuple[Side, Side], lines: Sequence[Line]) -> None:
+def assert_same_outcomes(
+    sides: tuple[CtlSession, CtlSession], lines: Sequence[CommandLine]
+) -> None:
     """Runs each command line with both clients, and reports all that differ."""
     differences = []
     for each in lines:
-        expected, seen = (side.do(each) for side in sides)
-        if expected != seen:
-            differences.append(f"{each}\n  etcdctl:  {expected}\n  rusd ctl: {seen}")
+        expected, actual = (session.execute(each) for session in sides)
+        if expected != actual:
+            differences.append(f"{each}\n  etcdctl:  {expected}\n  rusd ctl: {actual}")
     assert not differences, "\n".join(differences)
 
 
-KEYS = [
+KV_COMMANDS = [
     line("put a 1"),
     line("put a b c"),
     line("put a"),
@@ -173,7 +186,7 @@ KEYS = [
     line("put a 1 -w=json"),
     line("put a 1 -wjson"),
     line("put a 1 -w xml"),
-    Line(["put", "c\u00e4\u20ac", 'tab\t"q"\\ \u2028<&>\x7f']),
+    CommandLine(["put", "c\u00e4\u20ac", 'tab\t"q"\\ \u2028<&>\x7f']),
     *each_format("put a 2", "put a 2 --prev-kv", "put a 3 --prev-kv --hex"),
     *each_format(
         "get a",
@@ -228,7 +241,7 @@ KEYS = [
     line("del a z --range"),
 ]
 
-LEASES = [
+LEASE_COMMANDS = [
     line("lease list"),
     line("lease grant 1000"),
     line("put leased v --lease={lease}"),
@@ -257,10 +270,10 @@ LEASES = [
     line("lease list x"),
 ]
 
-MEMBERS = [
+CLUSTER_COMMANDS = [
     *each_format("member list", "endpoint health", "alarm list"),
     # A newer server has JSON fields that etcdctl 3.5 does not know.
-    *each_format("endpoint status", "endpoint hashkv", formats=_WITHOUT_JSON),
+    *each_format("endpoint status", "endpoint hashkv", formats=_NON_JSON_FORMATS),
     line("endpoint health --cluster"),
     line("endpoint status --cluster"),
     line("endpoint --cluster health"),
@@ -288,27 +301,27 @@ MEMBERS = [
 ]
 
 
-def test_keys_are_put_read_deleted_and_compacted_as_with_etcdctl(sides: tuple[Side, Side]) -> None:
+def test_kv_commands_match_etcdctl(sessions: tuple[CtlSession, CtlSession]) -> None:
     """Covers the flags, output formats and errors of `get`, `put`, `del` and `compaction`."""
-    compare(sides, KEYS)
+    assert_same_outcomes(sessions, KV_COMMANDS)
 
 
-def test_leases_live_and_end_as_with_etcdctl(sides: tuple[Side, Side]) -> None:
-    compare(sides, LEASES)
+def test_lease_commands_match_etcdctl(sessions: tuple[CtlSession, CtlSession]) -> None:
+    assert_same_outcomes(sessions, LEASE_COMMANDS)
 
 
-def test_members_and_endpoints_are_shown_as_with_etcdctl(sides: tuple[Side, Side]) -> None:
+def test_cluster_commands_match_etcdctl(sessions: tuple[CtlSession, CtlSession]) -> None:
     """Covers `member`, `endpoint`, `alarm`, `defrag` and `move-leader`."""
-    compare(sides, MEMBERS)
+    assert_same_outcomes(sessions, CLUSTER_COMMANDS)
 
 
-COMPARES = (
+TXN_WITH_COMPARES = (
     'mod("a") > "0"\ncreate("a") = "0"\nver("a") != "5"\nval("a") < "x"\n\n'
     "put a 1\nget b\n\n"
     'put q 1 --prev-kv\nget zz --prefix\nput b "x y"\ndel dd --prev-kv\n\n'
 )
-TXNS = [
-    *each_format("txn", stdin=COMPARES),
+TXN_COMMANDS = [
+    *each_format("txn", stdin=TXN_WITH_COMPARES),
     *each_format("txn", stdin='\nput c 1 \nget "a"\nget q\ndel b --prev-kv\n\n\n'),
     line("txn --hex", 'value("a") = "q"\n\n\nget q --keys-only\nget c\n\n'),
     line("txn -i", '\nput "a\\nb" "c\\td"\nget "a\\nb"\nput k \'x y\'\nget k\n\n\n'),
@@ -329,7 +342,7 @@ TXNS = [
     line("txn x"),
 ]
 
-USERS = [
+AUTH_COMMANDS = [
     *each_format("user list", "role list", "auth status"),
     line("user add"),
     line("user add alice:pw"),
@@ -414,7 +427,7 @@ USERS = [
     line("get a --user root:rp"),
 ]
 
-WATCHES = [
+LONG_RUNNING_COMMANDS = [
     line("watch"),
     line("watch -- echo"),
     line("watch a --"),
@@ -422,7 +435,7 @@ WATCHES = [
     line("lock"),
     line("lock l1 --ttl=x"),
     line("lock l1 -- true"),
-    Line(["lock", "l1", "--", "sh", "-c", "exit 7"]),
+    CommandLine(["lock", "l1", "--", "sh", "-c", "exit 7"]),
     line("elect"),
     line("elect e"),
     line("elect -l e x"),
@@ -432,16 +445,18 @@ WATCHES = [
 ]
 
 
-def test_transactions_are_read_and_shown_as_with_etcdctl(sides: tuple[Side, Side]) -> None:
+def test_txn_command_matches_etcdctl(sessions: tuple[CtlSession, CtlSession]) -> None:
     """Covers comparisons, quoted requests and syntax errors."""
-    compare(sides, TXNS)
+    assert_same_outcomes(sessions, TXN_COMMANDS)
 
 
-def test_users_and_roles_are_changed_and_shown_as_with_etcdctl(sides: tuple[Side, Side]) -> None:
+def test_auth_commands_match_etcdctl(sessions: tuple[CtlSession, CtlSession]) -> None:
     """Covers `auth`, `user` and `role`, including rejections once auth is enabled."""
-    compare(sides, USERS)
+    assert_same_outcomes(sessions, AUTH_COMMANDS)
 
 
-def test_what_runs_on_refuses_what_etcdctl_refuses(sides: tuple[Side, Side]) -> None:
+def test_usage_errors_of_long_running_commands_match_etcdctl(
+    sessions: tuple[CtlSession, CtlSession],
+) -> None:
     """Covers invocations of `watch`, `lock`, `elect`, `make-mirror` and `check` that exit early."""
-    compare(sides, WATCHES)
+    assert_same_outcomes(sessions, LONG_RUNNING_COMMANDS)

@@ -14,25 +14,25 @@ import pytest
 from click.testing import Result
 
 from rusd.cli.ctl import ctl
-from tests.cli_runner import run_line
+from tests.cli_runner import invoke_cli
 from tests.conftest import StartMember
-from tests.members import Member, free_ports, running, rusd_command, wait_for
+from tests.members import Member, free_ports, running_member, rusd_command, wait_for
 
-SECONDS = 30.0
+TIMEOUT_S = 30.0
 
 
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
-    with running(rusd_command(), tmp_path_factory.mktemp("ctl")) as member:
+    with running_member(rusd_command(), tmp_path_factory.mktemp("ctl")) as member:
         yield member
 
 
-def ctl_of(member: Member, *words: str, stdin: str = "") -> Result:
+def run_ctl(member: Member, *args: str, stdin: str = "") -> Result:
     """Runs `rusd ctl` against the member in this process, and returns the result."""
-    return run_line(ctl, ["--endpoints", member.endpoint, *words], input=stdin)
+    return invoke_cli(ctl, ["--endpoints", member.endpoint, *args], input=stdin)
 
 
-class Running:
+class CtlProcess:
     """A long-running `rusd ctl` process, whose output is read line by line."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
@@ -41,7 +41,7 @@ class Running:
     def read(self, count: int = 1) -> list[str]:
         """Returns the next `count` lines. Raises AssertionError on timeout or end of output."""
         assert self.process.stdout is not None
-        stop = threading.Timer(SECONDS, self.process.kill)
+        stop = threading.Timer(TIMEOUT_S, self.process.kill)
         stop.start()
         try:
             lines = [self.process.stdout.readline() for _ in range(count)]
@@ -50,48 +50,48 @@ class Running:
         assert all(lines), (lines, self.process.poll())
         return [each.rstrip("\n") for each in lines]
 
-    def end(self, number: int) -> int:
+    def signal_and_wait(self, signal_number: int) -> int:
         """Sends a signal, waits for the process, and returns its exit code."""
-        self.process.send_signal(number)
-        return self.process.wait(SECONDS)
+        self.process.send_signal(signal_number)
+        return self.process.wait(TIMEOUT_S)
 
 
 @contextmanager
-def started(
-    member: Member, *words: str, environment: Mapping[str, str] | None = None
-) -> Iterator[Running]:
+def ctl_process(
+    member: Member, *args: str, environment: Mapping[str, str] | None = None
+) -> Iterator[CtlProcess]:
     """Runs `rusd ctl` against the member in a subprocess, and kills it on exit."""
     with subprocess.Popen(
-        [*rusd_command(), "ctl", "--endpoints", member.endpoint, *words],
+        [*rusd_command(), "ctl", "--endpoints", member.endpoint, *args],
         stdout=subprocess.PIPE,
         stdin=subprocess.DEVNULL,
         text=True,
         env={**os.environ, **(environment or {}), "PYTHONUNBUFFERED": "1"},
     ) as process:
         try:
-            yield Running(process)
+            yield CtlProcess(process)
         finally:
             process.kill()
 
 
-def test_a_watch_prints_events_with_what_was_before(member: Member) -> None:
+def test_watch_prints_events_with_previous_values(member: Member) -> None:
     """The watch starts at a past revision, and continues with live events."""
-    first = json.loads(ctl_of(member, "put", "w1", "a", "-w", "json").output)
+    first = json.loads(run_ctl(member, "put", "w1", "a", "-w", "json").output)
     revision = first["header"]["revision"]
-    ctl_of(member, "put", "w1", "b")
-    with started(member, "watch", "w", "--prefix", "--prev-kv", f"--rev={revision}") as watch:
+    run_ctl(member, "put", "w1", "b")
+    with ctl_process(member, "watch", "w", "--prefix", "--prev-kv", f"--rev={revision}") as watch:
         assert watch.read(3) == ["PUT", "w1", "a"]
         assert watch.read(5) == ["PUT", "w1", "a", "w1", "b"]
-        ctl_of(member, "del", "w1")
+        run_ctl(member, "del", "w1")
         assert watch.read(5) == ["DELETE", "w1", "b", "w1", ""]
 
 
-def test_a_watch_runs_a_command_for_each_event(member: Member) -> None:
+def test_watch_runs_command_for_each_event(member: Member) -> None:
     """The command gets the event in environment variables. If it fails, the watch exits."""
-    put = json.loads(ctl_of(member, "put", "x1", 'q"\t', "-w", "json").output)
+    put = json.loads(run_ctl(member, "put", "x1", 'q"\t', "-w", "json").output)
     revision = put["header"]["revision"]
     script = "env | grep ^ETCD_WATCH_ | sort; exit 3"
-    with started(
+    with ctl_process(
         member,
         *("watch", f"--rev={revision}", "--", "sh", "-c", script),
         environment={"ETCDCTL_WATCH_KEY": "x1"},
@@ -105,45 +105,45 @@ def test_a_watch_runs_a_command_for_each_event(member: Member) -> None:
             f"ETCD_WATCH_REVISION={revision}",
             'ETCD_WATCH_VALUE="q\\"\\t"',
         ]
-        assert watch.process.wait(SECONDS) == 1
+        assert watch.process.wait(TIMEOUT_S) == 1
 
 
-def test_a_watch_of_what_is_compacted_ends_as_with_etcdctl(member: Member) -> None:
-    ctl_of(member, "put", "y", "1")
-    put = json.loads(ctl_of(member, "put", "y", "2", "-w", "json").output)
-    ctl_of(member, "compaction", str(put["header"]["revision"]))
-    ended = ctl_of(member, "watch", "y", "--rev=1")
-    assert ended.exit_code == 5
-    assert ended.stderr == (
+def test_watch_of_compacted_revision_fails_like_etcdctl(member: Member) -> None:
+    run_ctl(member, "put", "y", "1")
+    put = json.loads(run_ctl(member, "put", "y", "2", "-w", "json").output)
+    run_ctl(member, "compaction", str(put["header"]["revision"]))
+    result = run_ctl(member, "watch", "y", "--rev=1")
+    assert result.exit_code == 5
+    assert result.stderr == (
         "watch was canceled (etcdserver: mvcc: required revision has been compacted)\n"
         "Error: watch is canceled by the server\n"
     )
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_a_lock_is_held_until_its_holder_is_told_to_end(member: Member, number: int) -> None:
+@pytest.mark.parametrize("signal_number", [signal.SIGINT, signal.SIGTERM])
+def test_lock_is_held_until_signal(member: Member, signal_number: int) -> None:
     """A second process waits and then gets the lock. No key or lease is left behind."""
-    with started(member, "lock", "l") as first:
+    with ctl_process(member, "lock", "l") as first:
         (key,) = first.read()
         assert key.startswith("l/")
-        with started(member, "lock", "l") as second:
-            assert ctl_of(member, "get", key, "--keys-only").output.startswith(key)
-            assert first.end(number) == 0
+        with ctl_process(member, "lock", "l") as second:
+            assert run_ctl(member, "get", key, "--keys-only").output.startswith(key)
+            assert first.signal_and_wait(signal_number) == 0
             (other,) = second.read()
             assert other != key
-            assert second.end(number) == 0
-    assert ctl_of(member, "get", "l/", "--prefix").output == ""
-    assert ctl_of(member, "lease", "list").output == "found 0 leases\n"
+            assert second.signal_and_wait(signal_number) == 0
+    assert run_ctl(member, "get", "l/", "--prefix").output == ""
+    assert run_ctl(member, "lease", "list").output == "found 0 leases\n"
 
 
 @pytest.mark.parametrize("line", ["put few 1", "get few", "del few", "endpoint health"])
-def test_a_short_command_loads_only_what_it_needs(member: Member, line: str) -> None:
+def test_short_command_imports_only_what_it_needs(member: Member, line: str) -> None:
     """Imports dominate the run time. `python -X importtime` shows the cost of each."""
     program = "import sys; from rusd.cli import main\ntry: main()\nfinally: print(*sys.modules)"
-    words = ["ctl", "--endpoints", member.endpoint, *line.split()]
-    done = subprocess.run([sys.executable, "-c", program, *words], capture_output=True, text=True)
-    assert done.returncode == 0, done
-    loaded = set(done.stdout.splitlines()[-1].split())
+    args = ["ctl", "--endpoints", member.endpoint, *line.split()]
+    result = subprocess.run([sys.executable, "-c", program, *args], capture_output=True, text=True)
+    assert result.returncode == 0, result
+    loaded = set(result.stdout.splitlines()[-1].split())
     packages = {each.partition(".")[0] for each in loaded} - {"sitecustomize", "__main__"}
     third_party = {each for each in packages - sys.stdlib_module_names if each[0] != "_"}
     # grpcio imports its own optional packages if they are installed.
@@ -158,150 +158,150 @@ def test_a_short_command_loads_only_what_it_needs(member: Member, line: str) -> 
     assert not any(each.startswith(("rusd.mvcc", "rusd.server")) for each in loaded)
 
 
-def test_an_endpoint_that_nobody_is_at_is_passed_over(member: Member) -> None:
-    nobody = f"127.0.0.1:{free_ports(1)[0]}"
-    endpoints = f"--endpoints={nobody},{member.client_url}"
-    put = run_line(ctl, [endpoints, "put", "over", "1"])
+def test_unreachable_endpoint_is_skipped(member: Member) -> None:
+    unreachable = f"127.0.0.1:{free_ports(1)[0]}"
+    endpoints = f"--endpoints={unreachable},{member.client_url}"
+    put = invoke_cli(ctl, [endpoints, "put", "over", "1"])
     assert put.output == "OK\n"
-    health = run_line(ctl, [endpoints, "endpoint", "health", "--command-timeout=1s"])
+    health = invoke_cli(ctl, [endpoints, "endpoint", "health", "--command-timeout=1s"])
     assert health.exit_code == 1
-    assert f"{nobody} is unhealthy: failed to commit proposal: context" in health.stderr
+    assert f"{unreachable} is unhealthy: failed to commit proposal: context" in health.stderr
     assert f"{member.client_url} is healthy" in health.stdout
 
 
-def test_a_read_and_a_watch_go_on_at_another_endpoint(
-    member: Member, start_member: StartMember
-) -> None:
+def test_watch_fails_over_to_another_endpoint(member: Member, start_member: StartMember) -> None:
     """A watch that loses its member resumes on another one from the next revision."""
     lost = start_member(rusd_command())
-    put = json.loads(ctl_of(member, "put", "on", "1", "-w", "json").output)
+    put = json.loads(run_ctl(member, "put", "on", "1", "-w", "json").output)
     revision = put["header"]["revision"]
-    with started(
+    with ctl_process(
         lost, "watch", "on", f"--rev={revision}", f"--endpoints={lost.endpoint},{member.endpoint}"
     ) as watch:
         for each in range(1, revision):  # the last put has the watch's start revision
-            ctl_of(lost, "put", "on", str(each))
+            run_ctl(lost, "put", "on", str(each))
         assert watch.read(2) == ["PUT", "on"]
         lost.kill()
-        ctl_of(member, "put", "on", "last")
+        run_ctl(member, "put", "on", "last")
         while watch.read() != ["last"]:
             pass
 
 
-def test_nobody_at_all_is_said_at_once_and_is_an_error_in_time() -> None:
+def test_command_times_out_without_reachable_endpoint() -> None:
     """The reason is printed immediately, and again with etcdctl's error after the timeout."""
-    nobody = f"127.0.0.1:{free_ports(1)[0]}"
-    ended = run_line(ctl, ["get", "a", "--endpoints", nobody, "--command-timeout", "300ms"])
-    reason = f"{nobody}: connection refused"
+    unreachable = f"127.0.0.1:{free_ports(1)[0]}"
+    result = invoke_cli(ctl, ["get", "a", "--endpoints", unreachable, "--command-timeout", "300ms"])
+    reason = f"{unreachable}: connection refused"
     error = f"Error: context deadline exceeded ({reason})"
-    assert (ended.exit_code, ended.stderr) == (1, f"{reason}; trying again\n{error}\n")
+    assert (result.exit_code, result.stderr) == (1, f"{reason}; trying again\n{error}\n")
 
 
-def test_a_read_may_be_of_what_changed_in_some_revisions(member: Member) -> None:
+def test_get_supports_revision_filters_and_streaming(member: Member) -> None:
     """The revision filters are in etcdctl since 3.6, and --stream since 3.7."""
-    made = json.loads(ctl_of(member, "put", "r1", "a", "-w", "json").output)
-    first = made["header"]["revision"]
-    ctl_of(member, "put", "r2", "b")
-    ctl_of(member, "put", "r1", "c")
+    put_response = json.loads(run_ctl(member, "put", "r1", "a", "-w", "json").output)
+    first = put_response["header"]["revision"]
+    run_ctl(member, "put", "r2", "b")
+    run_ctl(member, "put", "r1", "c")
     get = ("get", "r", "--prefix", "--keys-only")
 
     def keys(*flags: str) -> list[str]:
-        return ctl_of(member, *get, *flags).output.split()
+        return run_ctl(member, *get, *flags).output.split()
 
     assert keys(f"--min-mod-rev={first + 2}") == ["r1"]
     assert keys(f"--max-mod-rev={first + 1}") == ["r2"]
     assert keys(f"--min-create-rev={first + 1}") == ["r2"]
     assert keys(f"--max-create-rev={first}") == ["r1"]
-    for form in ("simple", "fields", "json"):
+    for output_format in ("simple", "fields", "json"):
         whole, parts = (
-            ctl_of(member, "get", "r", "--prefix", "-w", form, *flags)
+            run_ctl(member, "get", "r", "--prefix", "-w", output_format, *flags)
             for flags in ((), ("--stream",))
         )
         assert parts.output == whole.output
-    assert ctl_of(member, *get, "--stream", "--sort-by=VALUE", "--order=DESCEND").exit_code == 1
+    assert run_ctl(member, *get, "--stream", "--sort-by=VALUE", "--order=DESCEND").exit_code == 1
 
 
-def test_messages_have_the_limits_that_are_given(member: Member) -> None:
-    ctl_of(member, "put", "large", "x" * 1000)
-    for words in (
+def test_request_and_response_size_limits_are_enforced(member: Member) -> None:
+    run_ctl(member, "put", "large", "x" * 1000)
+    for args in (
         ("put", "large", "x" * 1000, "--max-request-bytes=100"),
         ("get", "large", "--max-recv-bytes=100"),
     ):
-        ended = ctl_of(member, *words)
-        assert ended.exit_code == 1
-        assert "ResourceExhausted" in ended.stderr
+        result = run_ctl(member, *args)
+        assert result.exit_code == 1
+        assert "ResourceExhausted" in result.stderr
 
 
 @pytest.mark.parametrize(("consistency", "code"), [("l", 0), ("s", 0), ("x", 4)])
-def test_members_are_listed_by_one_or_by_all(member: Member, consistency: str, code: int) -> None:
+def test_member_list_validates_consistency_flag(
+    member: Member, consistency: str, code: int
+) -> None:
     """--consistency takes the same values as for `get`."""
-    assert ctl_of(member, "member", "list", f"--consistency={consistency}").exit_code == code
+    assert run_ctl(member, "member", "list", f"--consistency={consistency}").exit_code == code
 
 
-def test_a_mirror_has_the_keys_and_follows(member: Member, start_member: StartMember) -> None:
+def test_make_mirror_copies_keys_and_follows_changes(
+    member: Member, start_member: StartMember
+) -> None:
     """The destination uses a different prefix. Deletions are mirrored too."""
     other = start_member(rusd_command())
     for each in range(5):
-        ctl_of(member, "put", f"m/{each}", str(each))
+        run_ctl(member, "put", f"m/{each}", str(each))
     with (
-        started(other, "watch", "copy/", "--prefix", "--rev=1") as watch,
-        started(member, "make-mirror", other.endpoint, "--prefix=m/", "--dest-prefix=copy/"),
+        ctl_process(other, "watch", "copy/", "--prefix", "--rev=1") as watch,
+        ctl_process(member, "make-mirror", other.endpoint, "--prefix=m/", "--dest-prefix=copy/"),
     ):
         for each in range(5):
             assert watch.read(3) == ["PUT", f"copy/{each}", str(each)]
-        ctl_of(member, "put", "m/new", "n")
+        run_ctl(member, "put", "m/new", "n")
         assert watch.read(3) == ["PUT", "copy/new", "n"]
-        ctl_of(member, "del", "m/0")
+        run_ctl(member, "del", "m/0")
         assert watch.read(3) == ["DELETE", "copy/0", ""]
 
 
-def test_perf_loads_the_cluster_judges_it_and_cleans_up(member: Member) -> None:
+def test_check_perf_reports_result_and_cleans_up(member: Member) -> None:
     """Runs the small load, which any machine should sustain, for two seconds."""
 
     def sustains_the_load() -> bool:
         """A stall of the machine can lower the throughput of a single run."""
-        result = ctl_of(member, "check", "perf", "--seconds=2", "--auto-compact")
+        result = run_ctl(member, "check", "perf", "--seconds=2", "--auto-compact")
         lines = result.output.splitlines()
         assert result.exit_code == (0 if lines[-1] == "PASS" else 1)
-        assert ctl_of(member, "get", "/etcdctl-check-perf/", "--prefix").output == ""
+        assert run_ctl(member, "get", "/etcdctl-check-perf/", "--prefix").output == ""
         return any(each.startswith("PASS: Throughput is 1") for each in lines)
 
     wait_for(sustains_the_load, 60, "a run that passes the throughput check")
 
 
-def test_perf_touches_no_keys_that_are_there(member: Member) -> None:
+def test_check_perf_rejects_prefix_with_existing_keys(member: Member) -> None:
     """The check would delete the existing keys when it cleans up."""
-    ctl_of(member, "put", "mine/1", "1")
-    ended = ctl_of(member, "check", "perf", "--prefix=mine/")
-    assert ended.exit_code == 3
-    assert 'prefix "mine/" has keys' in ended.stderr
-    assert ctl_of(member, "get", "mine/1").output == "mine/1\n1\n"
+    run_ctl(member, "put", "mine/1", "1")
+    result = run_ctl(member, "check", "perf", "--prefix=mine/")
+    assert result.exit_code == 3
+    assert 'prefix "mine/" has keys' in result.stderr
+    assert run_ctl(member, "get", "mine/1").output == "mine/1\n1\n"
 
 
-def test_data_is_defragmented_when_no_member_has_it(
-    start_member: StartMember, tmp_path: Path
-) -> None:
+def test_offline_defrag_requires_stopped_member(start_member: StartMember, tmp_path: Path) -> None:
     """It fails while the member runs. After a SIGKILL it succeeds, and keeps all data."""
     member = start_member(rusd_command())
     for each in range(20):
-        ctl_of(member, "put", f"k{each % 2}", str(each) * 1000)
+        run_ctl(member, "put", f"k{each % 2}", str(each) * 1000)
     defrag = ["defrag", "--data-dir", str(member.data_dir), "--endpoints=127.0.0.1:1"]
-    refused = run_line(ctl, defrag)
-    assert refused.exit_code == 1
-    assert "another process uses the data directory" in refused.stderr
+    rejected = invoke_cli(ctl, defrag)
+    assert rejected.exit_code == 1
+    assert "another process uses the data directory" in rejected.stderr
     member.kill()
-    done = run_line(ctl, defrag)
-    assert (done.exit_code, done.stderr) == (0, "")
-    assert done.stdout.startswith(f"Finished defragmenting {member.data_dir}: ")
+    result = invoke_cli(ctl, defrag)
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert result.stdout.startswith(f"Finished defragmenting {member.data_dir}: ")
     member.start()
-    assert ctl_of(member, "get", "k1").output == f"k1\n{'19' * 1000}\n"
-    assert ctl_of(member, "get", "k1", "--rev=3").output == f"k1\n{'1' * 1000}\n"
-    empty = run_line(ctl, ["defrag", "--data-dir", str(tmp_path / "none")])
+    assert run_ctl(member, "get", "k1").output == f"k1\n{'19' * 1000}\n"
+    assert run_ctl(member, "get", "k1", "--rev=3").output == f"k1\n{'1' * 1000}\n"
+    empty = invoke_cli(ctl, ["defrag", "--data-dir", str(tmp_path / "none")])
     assert empty.exit_code == 1
     assert not (tmp_path / "none").exists()
 
 
-def test_any_certificate_is_trusted_where_that_is_asked_for(tmp_path: Path) -> None:
+def test_insecure_skip_tls_verify_accepts_any_certificate(tmp_path: Path) -> None:
     """Without the flag, the member's self-signed certificate is rejected."""
     (port,) = free_ports(1)
     url = f"https://127.0.0.1:{port}"
@@ -309,19 +309,19 @@ def test_any_certificate_is_trusted_where_that_is_asked_for(tmp_path: Path) -> N
     member = Member(rusd_command(), tmp_path / "tls", flags)
     member.launch()
     try:
-        words = ["put", "a", "1", "--endpoints", url]
-        trusting = [*words, "--insecure-skip-tls-verify", f"--command-timeout={SECONDS:.0f}s"]
-        deadline = 60
-        while (put := run_line(ctl, trusting)).exit_code and deadline:
-            deadline -= 1
+        args = ["put", "a", "1", "--endpoints", url]
+        insecure_args = [*args, "--insecure-skip-tls-verify", f"--command-timeout={TIMEOUT_S:.0f}s"]
+        attempts_left = 60
+        while (put := invoke_cli(ctl, insecure_args)).exit_code and attempts_left:
+            attempts_left -= 1
         assert put.stdout == "OK\n"
-        assert run_line(ctl, [*words, "--command-timeout=1s"]).exit_code == 1
+        assert invoke_cli(ctl, [*args, "--command-timeout=1s"]).exit_code == 1
     finally:
         member.close()
 
 
-def test_check_can_use_asyncio_although_ctl_defers_its_import(member: Member) -> None:
-    words = ["ctl", "--endpoints", member.endpoint, "check", "perf", "--seconds=1"]
-    done = subprocess.run([*rusd_command(), *words], capture_output=True, text=True, check=False)
-    assert "Throughput" in done.stdout, done
-    assert "Traceback" not in done.stderr
+def test_check_perf_runs_in_a_fresh_process(member: Member) -> None:
+    args = ["ctl", "--endpoints", member.endpoint, "check", "perf", "--seconds=1"]
+    result = subprocess.run([*rusd_command(), *args], capture_output=True, text=True, check=False)
+    assert "Throughput" in result.stdout, result
+    assert "Traceback" not in result.stderr

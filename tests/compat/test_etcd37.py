@@ -9,77 +9,79 @@ from google.protobuf.message import Message
 
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.etcd37 import NewerClient
-from tests.compat.pair import same
-from tests.compat.side_by_side import FAST, KINDS, run_seed
+from tests.compat.etcd37 import Etcd37Client
+from tests.compat.pair import assert_same
+from tests.compat.side_by_side import NO_FSYNC_FLAGS, RUN_KINDS, run_seed
 from tests.conftest import StartMember
 
 pytestmark = pytest.mark.timeout(900)  # the first run may have to build etcd
 
 SEEDS = (8,)
 """`make soak` runs many more seeds."""
-STEPS = 500
+STEP_COUNT = 500
 
 
 @pytest.fixture
 def clients(
     etcd37_command: Sequence[str], subject_command: Sequence[str], start_member: StartMember
-) -> list[NewerClient]:
+) -> list[Etcd37Client]:
     """Clients of a fresh etcd 3.7 and of a fresh server under test."""
-    members = start_member(etcd37_command, *FAST), start_member(subject_command)
-    return [NewerClient(member.channel()) for member in members]
+    members = start_member(etcd37_command, *NO_FSYNC_FLAGS), start_member(subject_command)
+    return [Etcd37Client(member.channel()) for member in members]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
-def test_random_calls_get_equal_answers(
+def test_random_calls_match_etcd37(
     seed: int,
     etcd37_command: Sequence[str],
     subject_command: Sequence[str],
     start_member: StartMember,
 ) -> None:
     """Runs the usual differential steps, with most Range calls as RangeStream."""
-    members = start_member(etcd37_command, *FAST), start_member(subject_command)
+    members = start_member(etcd37_command, *NO_FSYNC_FLAGS), start_member(subject_command)
     reference, subject = (member.channel() for member in members)
-    run_seed(reference, subject, seed, STEPS, KINDS["newer"])
+    run_seed(reference, subject, seed, STEP_COUNT, RUN_KINDS["newer"])
 
 
-def both(clients: list[NewerClient], method: str, request: Message, tokens: Any = ("", "")) -> None:
+def assert_same_result(
+    clients: list[Etcd37Client], method: str, request: Message, tokens: Any = ("", "")
+) -> None:
     """Calls both servers, and asserts that the results are equal."""
-    answers = [
-        client.begin(method, request, (("token", token),) if token else ())
+    responses = [
+        client.start_call(method, request, (("token", token),) if token else ())
         for client, token in zip(clients, tokens, strict=True)
     ]
-    same(*(answer() for answer in answers))
+    assert_same(*(response() for response in responses))
 
 
-def test_streams_of_many_keys_are_the_same_together(clients: list[NewerClient]) -> None:
+def test_large_range_streams_match_etcd37(clients: list[Etcd37Client]) -> None:
     """The servers split their streams differently, but the merged responses are equal."""
-    draw = random.Random(1)
+    rng = random.Random(1)
     for _ in range(20):
         puts = [
             rpc.RequestOp(
                 request_put=rpc.PutRequest(
-                    key=b"%04d" % draw.randrange(5000),
-                    value=bytes(draw.choice((0, 10, 100, 1000, 20_000))),
+                    key=b"%04d" % rng.randrange(5000),
+                    value=bytes(rng.choice((0, 10, 100, 1000, 20_000))),
                 )
             )
             for _ in range(60)
         ]
         unique = {put.request_put.key: put for put in puts}
-        both(clients, "Txn", rpc.TxnRequest(success=unique.values()))
+        assert_same_result(clients, "Txn", rpc.TxnRequest(success=unique.values()))
     for _ in range(30):
-        key, end = b"%04d" % draw.randrange(5000), b"%04d" % draw.randrange(5000)
+        key, end = b"%04d" % rng.randrange(5000), b"%04d" % rng.randrange(5000)
         request = rpc.RangeRequest(
             key=key,
-            range_end=draw.choice((end, b"\0")),
-            limit=draw.choice((0, 0, 1, 9, 10, 11, 70, 500, 1500, -1)),
-            revision=draw.choice((0, 0, 10, 19)),
-            keys_only=draw.random() < 0.2,
+            range_end=rng.choice((end, b"\0")),
+            limit=rng.choice((0, 0, 1, 9, 10, 11, 70, 500, 1500, -1)),
+            revision=rng.choice((0, 0, 10, 19)),
+            keys_only=rng.random() < 0.2,
         )
-        both(clients, "RangeStream", request)
+        assert_same_result(clients, "RangeStream", request)
 
 
-def test_streams_ask_for_the_same_rights(clients: list[NewerClient]) -> None:
+def test_range_stream_permissions_match_etcd37(clients: list[Etcd37Client]) -> None:
     """Covers no token, an invalid token, a user with permission on one range, and root."""
     for client in clients:
         client.add_user("root")
@@ -87,9 +89,9 @@ def test_streams_ask_for_the_same_rights(clients: list[NewerClient]) -> None:
     grant = rpc.AuthRoleGrantPermissionRequest(
         name="ann", perm=auth.Permission(permType=auth.Permission.READ, key=b"a", range_end=b"c")
     )
-    both(clients, "RoleGrantPermission", grant)
-    both(clients, "Put", rpc.PutRequest(key=b"b"))
-    both(clients, "AuthEnable", rpc.AuthEnableRequest())
+    assert_same_result(clients, "RoleGrantPermission", grant)
+    assert_same_result(clients, "Put", rpc.PutRequest(key=b"b"))
+    assert_same_result(clients, "AuthEnable", rpc.AuthEnableRequest())
     users = [["", ""], ["wrong"] * 2]
     users += [[client.login(name, name)[1] for client in clients] for name in ("ann", "root")]
     requests = (
@@ -104,4 +106,4 @@ def test_streams_ask_for_the_same_rights(clients: list[NewerClient]) -> None:
     )
     for tokens in users:
         for request in requests:
-            both(clients, "RangeStream", request, tokens)
+            assert_same_result(clients, "RangeStream", request, tokens)

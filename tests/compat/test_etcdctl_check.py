@@ -6,15 +6,15 @@ import pytest
 
 from tests.conftest import StartMember
 from tests.members import Member, rusd_command
-from tests.programs import run
+from tests.programs import run_command
 
 
 def etcdctl(programs: Path, member: Member, *arguments: str) -> str:
     """Runs etcdctl against the member, asserts that it succeeds, and returns its output."""
-    return run(programs / "etcdctl", "--endpoints", member.endpoint, *arguments).stdout
+    return run_command(programs / "etcdctl", "--endpoints", member.endpoint, *arguments).stdout
 
 
-def test_datascale(etcd_programs: Path, start_member: StartMember) -> None:
+def test_etcdctl_check_datascale_passes(etcd_programs: Path, start_member: StartMember) -> None:
     member = start_member(rusd_command())
     output = etcdctl(etcd_programs, member, "check", "datascale", "--load", "s")
     assert "PASS: Approximate system memory used" in output
@@ -25,7 +25,9 @@ def test_datascale(etcd_programs: Path, start_member: StartMember) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("load", ["s", "m"])
-def test_perf(load: str, etcd_programs: Path, start_member: StartMember) -> None:
+def test_etcdctl_check_perf_passes(
+    load: str, etcd_programs: Path, start_member: StartMember
+) -> None:
     """Each load runs for a minute: 150 writes/s from 50 clients, or 1,000 writes/s from 200."""
     member = start_member(rusd_command())
     output = etcdctl(etcd_programs, member, "check", "perf", "--load", load)

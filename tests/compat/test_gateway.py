@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from tests.certificates import Certificates
-from tests.compat.gateway import CURL, SECONDS, ask, comparable, lines, post
+from tests.compat.gateway import CURL, TIMEOUT_S, http_request, normalize_json, post, stream_lines
 from tests.conftest import StartMember
 from tests.members import Member, free_ports
 
@@ -23,12 +23,12 @@ def b64(text: str) -> str:
 
 
 FOO, BAR = b64("foo"), b64("bar")
-PUT = f'{{"key":"{FOO}","value":"{BAR}"}}'
+PUT_BODY = f'{{"key":"{FOO}","value":"{BAR}"}}'
 
 # The request bodies for each path, in order. Some depend on the effects of earlier paths.
-BODIES: dict[str, list[str]] = {
+BODIES_BY_PATH: dict[str, list[str]] = {
     "/v3/kv/put": [
-        PUT,
+        PUT_BODY,
         f'{{"key":"{FOO}","value":"{BAR}","prev_kv":true}}',
         f'{{"key":"{FOO}","value":"{BAR}","prevKv":true,"ignoreLease":false}}',
         f'{{"key":"{FOO}","ignore_value":true,"value":"{BAR}"}}',
@@ -149,8 +149,8 @@ BODIES: dict[str, list[str]] = {
     "/v3/election/resign": ['{"leader":{"key":"ZS8x","rev":"3","lease":"1"}}', '{"leader":{}}'],
     "/v3/election/observe": [],
 }
-DOWNGRADE = "/v3/maintenance/downgrade"
-RUSDS = {
+DOWNGRADE_PATH = "/v3/maintenance/downgrade"
+RUSD_ONLY_BODIES = {
     "/v3/insight/usage": '{"grouping":{"depth":2},"keysOnly":true}',
     "/v3/insight/top": '{"milliseconds":500}',
     "/v3/insight/history": f'{{"key":"{FOO}"}}',
@@ -162,69 +162,75 @@ RUSDS = {
     "/v3/overview/members": "{}",
 }
 """A request body for each path that is specific to rusd."""
-ARCHIVED = {"/v3/insight/keysat", "/v3/insight/archivedhistory"}
+ARCHIVE_PATHS = {"/v3/insight/keysat", "/v3/insight/archivedhistory"}
 """The rusd-specific paths that need a backup archive."""
-NONE_FITS = ["[]", "null", "{", "no JSON", '{"no_such_field":[{"a":null}]}']
-NOTHING = ["", "{}"]
+UNEXPECTED_BODIES = ["[]", "null", "{", "no JSON", '{"no_such_field":[{"a":null}]}']
+EMPTY_BODIES = ["", "{}"]
 
 # Paths on which an empty request blocks forever, returns differing IDs, or gets rusd's own error.
-WAITING = {
+PATHS_WITHOUT_EMPTY_REQUEST = {
     *("/v3/watch", "/v3/lock/lock", "/v3/election/campaign", "/v3/election/observe"),
     "/v3/maintenance/downgrade",
 }
 # etcd's gateway does not report bad JSON in a request stream: watch hangs, keepalive succeeds.
-SILENT = {"/v3/watch", "/v3/lease/keepalive"}
+REQUEST_STREAM_PATHS = {"/v3/watch", "/v3/lease/keepalive"}
 
 
-def test_every_path_of_the_gateway_is_asked() -> None:
+def test_every_gateway_route_is_covered() -> None:
     from rusd.api.http.routes import ROUTES
 
-    assert BODIES.keys() | RUSDS.keys() | ARCHIVED | {DOWNGRADE} == ROUTES.keys()
+    assert (
+        BODIES_BY_PATH.keys() | RUSD_ONLY_BODIES.keys() | ARCHIVE_PATHS | {DOWNGRADE_PATH}
+        == ROUTES.keys()
+    )
 
 
-def test_there_is_nothing_to_downgrade(subject: Member) -> None:
-    answer = post(subject, DOWNGRADE, '{"action":"ENABLE","version":"3.6"}')
-    assert answer.status == 400
-    assert isinstance(answer.body, dict)
-    assert "nothing to downgrade" in str(answer.body["message"])
+def test_gateway_rejects_downgrade(subject: Member) -> None:
+    response = post(subject, DOWNGRADE_PATH, '{"action":"ENABLE","version":"3.6"}')
+    assert response.status == 400
+    assert isinstance(response.body, dict)
+    assert "nothing to downgrade" in str(response.body["message"])
 
 
-@pytest.mark.parametrize("path", sorted(RUSDS))
-def test_rusds_own_services_are_there_too(path: str, subject: Member) -> None:
-    answer = post(subject, path, RUSDS[path])
-    assert answer.status == 200
-    assert isinstance(answer.body, dict)
-    assert answer.body.keys() & {"header", "texts"}
+@pytest.mark.parametrize("path", sorted(RUSD_ONLY_BODIES))
+def test_gateway_serves_rusd_specific_services(path: str, subject: Member) -> None:
+    response = post(subject, path, RUSD_ONLY_BODIES[path])
+    assert response.status == 200
+    assert isinstance(response.body, dict)
+    assert response.body.keys() & {"header", "texts"}
 
 
-@pytest.mark.parametrize("path", sorted(ARCHIVED))
-def test_without_an_archive_it_is_not_asked(path: str, subject: Member) -> None:
-    answer = post(subject, path, f'{{"key":"{FOO}"}}')
-    assert answer.status == 400
-    assert "no archive" in str(answer.body)
+@pytest.mark.parametrize("path", sorted(ARCHIVE_PATHS))
+def test_archive_routes_fail_without_archive(path: str, subject: Member) -> None:
+    response = post(subject, path, f'{{"key":"{FOO}"}}')
+    assert response.status == 400
+    assert "no archive" in str(response.body)
 
 
-@pytest.mark.parametrize("path", BODIES)
-def test_a_path_answers_as_etcd_does(path: str, reference: Member, subject: Member) -> None:
-    bodies = [*BODIES[path], *NONE_FITS[: 1 if path in WAITING else None]]
-    if path not in WAITING:
-        bodies += NOTHING
-    if path in SILENT:
-        bodies = [body for body in bodies if body not in NONE_FITS]
+@pytest.mark.parametrize("path", BODIES_BY_PATH)
+def test_gateway_route_responds_like_etcd(path: str, reference: Member, subject: Member) -> None:
+    bodies = [
+        *BODIES_BY_PATH[path],
+        *UNEXPECTED_BODIES[: 1 if path in PATHS_WITHOUT_EMPTY_REQUEST else None],
+    ]
+    if path not in PATHS_WITHOUT_EMPTY_REQUEST:
+        bodies += EMPTY_BODIES
+    if path in REQUEST_STREAM_PATHS:
+        bodies = [body for body in bodies if body not in UNEXPECTED_BODIES]
     for body in bodies:
         expected, seen = (post(member, path, body) for member in (reference, subject))
-        assert seen._replace(body=comparable(seen.body)) == expected._replace(
-            body=comparable(expected.body)
+        assert seen._replace(body=normalize_json(seen.body)) == expected._replace(
+            body=normalize_json(expected.body)
         ), body
 
 
-@pytest.mark.parametrize("path", sorted(SILENT))
-def test_bad_json_in_a_stream_of_requests_is_an_error(path: str, subject: Member) -> None:
-    answer = post(subject, path, "{bad")
-    assert answer.status == 400
-    assert isinstance(answer.body, dict)
-    assert answer.body["code"] == 3
-    assert str(answer.body["message"]).startswith("invalid JSON: Expecting property name")
+@pytest.mark.parametrize("path", sorted(REQUEST_STREAM_PATHS))
+def test_request_stream_rejects_invalid_json(path: str, subject: Member) -> None:
+    response = post(subject, path, "{bad")
+    assert response.status == 400
+    assert isinstance(response.body, dict)
+    assert response.body["code"] == 3
+    assert str(response.body["message"]).startswith("invalid JSON: Expecting property name")
 
 
 @pytest.mark.parametrize(
@@ -244,20 +250,20 @@ def test_bad_json_in_a_stream_of_requests_is_an_error(path: str, subject: Member
         ("OPTIONS", "/health"),
     ],
 )
-def test_other_methods_and_paths(
+def test_other_http_methods_and_paths_match_etcd(
     method: str, path: str, reference: Member, subject: Member
 ) -> None:
     body = "" if method in ("HEAD", "OPTIONS", "GET") else f'{{"key":"{b64("none")}"}}'
-    answers = []
+    responses = []
     for member in (reference, subject):
-        status, kind, _, data = ask(member, method, path, body)
-        answers.append((status, kind, _comparable(data)))
-    assert answers[0] == answers[1]
+        status, content_type, _, data = http_request(member, method, path, body)
+        responses.append((status, content_type, _normalize_body(data)))
+    assert responses[0] == responses[1]
 
 
-def _comparable(data: bytes) -> object:
+def _normalize_body(data: bytes) -> object:
     try:
-        content = comparable(json.loads(data))
+        content = normalize_json(json.loads(data))
     except ValueError:
         return data
     assert isinstance(content, dict)
@@ -267,10 +273,12 @@ def _comparable(data: bytes) -> object:
 # Streams
 
 
-def both(reference: Member, subject: Member, path: str, body: str, count: int) -> list[object]:
+def assert_same_stream(
+    reference: Member, subject: Member, path: str, body: str, count: int
+) -> list[object]:
     """Asserts that the first `count` lines of a stream match on both servers, and returns them."""
     expected, seen = (
-        comparable(lines(member, path, body, count)) for member in (reference, subject)
+        normalize_json(stream_lines(member, path, body, count)) for member in (reference, subject)
     )
     assert seen == expected
     assert isinstance(seen, list)
@@ -278,31 +286,37 @@ def both(reference: Member, subject: Member, path: str, body: str, count: int) -
     return seen
 
 
-def _comparables(content: list[object]) -> list[object]:
-    return [comparable(each) for each in content]
+def _normalize_lines(content: list[object]) -> list[object]:
+    return [normalize_json(each) for each in content]
 
 
-def test_a_watch_is_lines_of_results(reference: Member, subject: Member) -> None:
+def test_watch_streams_json_lines_like_etcd(reference: Member, subject: Member) -> None:
     for member in (reference, subject):
         created = post(member, "/v3/kv/put", f'{{"key":"{b64("w1")}","value":"MQ=="}}')
         assert isinstance(created.body, dict)
         revision = created.body["header"]["revision"]
         post(member, "/v3/kv/deleterange", f'{{"key":"{b64("w1")}"}}')
     body = f'{{"create_request":{{"key":"{b64("w1")}","start_revision":"{revision}"}}}}'
-    seen = both(reference, subject, "/v3/watch", body, 2)
+    seen = assert_same_stream(reference, subject, "/v3/watch", body, 2)
     assert "events" in str(seen[1])
-    now = '{"createRequest":{"key":"YQ=="}}'
-    progress = now + '\n{"progress_request":{}}'  # etcd may respond to it first
-    expected, seen = (lines(each, "/v3/watch", progress, 2) for each in (reference, subject))
-    assert sorted(map(str, _comparables(seen))) == sorted(map(str, _comparables(expected)))
-    both(reference, subject, "/v3/watch", now + '{"cancelRequest":{"watchId":0}}', 2)
+    create_body = '{"createRequest":{"key":"YQ=="}}'
+    progress = create_body + '\n{"progress_request":{}}'  # etcd may respond to it first
+    expected, seen = (stream_lines(each, "/v3/watch", progress, 2) for each in (reference, subject))
+    assert sorted(map(str, _normalize_lines(seen))) == sorted(map(str, _normalize_lines(expected)))
+    assert_same_stream(
+        reference, subject, "/v3/watch", create_body + '{"cancelRequest":{"watchId":0}}', 2
+    )
     for member in (reference, subject):
         post(member, "/v3/kv/compaction", f'{{"revision":"{revision}"}}')
-    both(reference, subject, "/v3/watch", '{"create_request":{"key":"YQ==","start_revision":1}}', 2)
-    both(reference, subject, "/v3/watch", '{"create_request":{"key":"YQ==","range_end":"YQ=="}}', 1)
+    assert_same_stream(
+        reference, subject, "/v3/watch", '{"create_request":{"key":"YQ==","start_revision":1}}', 2
+    )
+    assert_same_stream(
+        reference, subject, "/v3/watch", '{"create_request":{"key":"YQ==","range_end":"YQ=="}}', 1
+    )
 
 
-def test_a_watch_goes_on_until_the_client_leaves(reference: Member, subject: Member) -> None:
+def test_watch_streams_events_until_client_disconnects(reference: Member, subject: Member) -> None:
     values = ("MQ==", "A" * 400_000, "Mg==")
     for member in (reference, subject):
         body = f'{{"create_request":{{"key":"{b64("live")}"}}}}'
@@ -318,7 +332,7 @@ def test_a_watch_goes_on_until_the_client_leaves(reference: Member, subject: Mem
             curl.kill()
 
 
-def test_a_snapshot_is_lines_of_results(reference: Member, subject: Member) -> None:
+def test_snapshot_streams_json_lines(reference: Member, subject: Member) -> None:
     for member in (reference, subject):
         large = base64.b64encode(bytes(100_000)).decode()
         post(member, "/v3/kv/put", json.dumps({"key": "bGFyZ2U=", "value": large}))
@@ -333,21 +347,23 @@ def test_a_snapshot_is_lines_of_results(reference: Member, subject: Member) -> N
 # Limits and flags
 
 
-def test_a_body_beyond_all_limits_is_http_413(subject: Member) -> None:
-    assert ask(subject, "POST", "/v3/kv/put", b" " * 5_000_000)[0] == 413
+def test_oversized_body_gets_http_413(subject: Member) -> None:
+    assert http_request(subject, "POST", "/v3/kv/put", b" " * 5_000_000)[0] == 413
 
 
-def test_a_member_without_gateway(
+def test_disabled_gateway_responds_like_etcd(
     start_member: StartMember, etcd_command: tuple[str, ...], subject_command: tuple[str, ...]
 ) -> None:
     expected, seen = (
-        ask(start_member(command, "--enable-grpc-gateway=false"), "POST", "/v3/kv/range", "{}")
+        http_request(
+            start_member(command, "--enable-grpc-gateway=false"), "POST", "/v3/kv/range", "{}"
+        )
         for command in (etcd_command, subject_command)
     )
     assert (seen[0], seen[1], seen[3]) == (expected[0], expected[1], expected[3])
 
 
-def test_http_on_a_port_of_its_own(
+def test_client_http_urls_move_http_to_separate_port(
     tmp_path: Path, etcd_command: tuple[str, ...], subject_command: tuple[str, ...]
 ) -> None:
     seen = []
@@ -358,18 +374,18 @@ def test_http_on_a_port_of_its_own(
         try:
             member.launch()
             with member.channel() as channel:
-                grpc.channel_ready_future(channel).result(SECONDS)
-            answer = ask(member, "POST", "/v3/lease/leases", "{}", port=port)
-            assert ask(member, "GET", "/health", port=port)[0] == 200
+                grpc.channel_ready_future(channel).result(TIMEOUT_S)
+            response = http_request(member, "POST", "/v3/lease/leases", "{}", port=port)
+            assert http_request(member, "GET", "/health", port=port)[0] == 200
             with pytest.raises((ConnectionError, http.client.HTTPException)):
-                ask(member, "GET", "/health")
-            seen.append((answer[0], comparable(json.loads(answer[3]))))
+                http_request(member, "GET", "/health")
+            seen.append((response[0], normalize_json(json.loads(response[3]))))
         finally:
             member.close()
     assert seen[0] == seen[1]
 
 
-def test_tokens_pass(
+def test_gateway_forwards_auth_tokens_like_etcd(
     start_member: StartMember, etcd_command: tuple[str, ...], subject_command: tuple[str, ...]
 ) -> None:
     pair = [start_member(command) for command in (etcd_command, subject_command)]
@@ -383,12 +399,12 @@ def test_tokens_pass(
         ):
             assert post(member, f"/v3/auth/{path}", body).status == 200
         body = '{"name":"root","password":"r"}'
-        answer = post(member, "/v3/auth/authenticate", body).body
-        assert isinstance(answer, dict)
-        tokens.append(answer["token"])
+        response = post(member, "/v3/auth/authenticate", body).body
+        assert isinstance(response, dict)
+        tokens.append(response["token"])
     for header in ("Authorization", "Grpc-Metadata-Token", "Token", None):
         for path, body in (
-            ("/v3/kv/put", PUT),
+            ("/v3/kv/put", PUT_BODY),
             ("/v3/kv/range", f'{{"key":"{FOO}"}}'),
             ("/v3/lock/lock", f'{{"name":"{b64("l")}","lease":"5"}}'),
             ("/v3/lock/unlock", f'{{"key":"{FOO}"}}'),
@@ -398,25 +414,27 @@ def test_tokens_pass(
                 post(member, path, body, {header: token} if header else {})
                 for member, token in zip(pair, tokens, strict=True)
             )
-            assert seen._replace(body=comparable(seen.body)) == expected._replace(
-                body=comparable(expected.body)
+            assert seen._replace(body=normalize_json(seen.body)) == expected._replace(
+                body=normalize_json(expected.body)
             ), (header, path)
-    for path, body in (("/v3/kv/put", PUT), ("/v3/lease/keepalive", '{"ID":"5"}')):
-        answers = [ask(each, "POST", path, body, {"Authorization": "bad"}) for each in pair]
-        assert answers[1][0] == answers[0][0] == 401
-        assert json.loads(answers[1][3]) == json.loads(answers[0][3])
-        assert answers[1][2].get("www-authenticate") == answers[0][2].get("www-authenticate")
+    for path, body in (("/v3/kv/put", PUT_BODY), ("/v3/lease/keepalive", '{"ID":"5"}')):
+        responses = [
+            http_request(each, "POST", path, body, {"Authorization": "bad"}) for each in pair
+        ]
+        assert responses[1][0] == responses[0][0] == 401
+        assert json.loads(responses[1][3]) == json.loads(responses[0][3])
+        assert responses[1][2].get("www-authenticate") == responses[0][2].get("www-authenticate")
     watch = '{"create_request":{"key":"YQ=="}}'
-    assert comparable(lines(pair[1], "/v3/watch", watch, 1)) == comparable(
-        lines(pair[0], "/v3/watch", watch, 1)
+    assert normalize_json(stream_lines(pair[1], "/v3/watch", watch, 1)) == normalize_json(
+        stream_lines(pair[0], "/v3/watch", watch, 1)
     )
 
 
 @pytest.mark.parametrize("version", ["1.1", "2"])
-def test_json_over_tls(
+def test_gateway_over_tls_matches_etcd(
     version: str, tmp_path: Path, etcd_command: tuple[str, ...], subject_command: tuple[str, ...]
 ) -> None:
-    certificates = Certificates.made(tmp_path / "tls")
+    certificates = Certificates.generate(tmp_path / "tls")
     curl = [
         *(*CURL, f"--http{version}", "--cacert", certificates["ca.crt"]),
         *("--cert", certificates["client.crt"], "--key", certificates["client.key"]),
@@ -426,7 +444,7 @@ def test_json_over_tls(
         member = Member(command, tmp_path / str(number), certificates=certificates)
         with closing(member):
             url = member.start().client_url
-            answers = [
+            responses = [
                 subprocess.run(
                     [*curl, "--write-out", "\n%{http_version} %{http_code}", *arguments],
                     capture_output=True,
@@ -434,7 +452,7 @@ def test_json_over_tls(
                     check=True,
                 ).stdout.rsplit("\n", 1)
                 for arguments in (
-                    ["--data", PUT, f"{url}/v3/kv/put"],
+                    ["--data", PUT_BODY, f"{url}/v3/kv/put"],
                     ["--data", f'{{"key":"{FOO}"}}', f"{url}/v3/kv/range"],
                     ["--data", "{bad", f"{url}/v3/kv/range"],
                     ["--data", "", "-H", "Host: bad.example", f"{url}/v3/lease/leases"],
@@ -442,16 +460,16 @@ def test_json_over_tls(
                     [f"{url}/none"],
                 )
             ]
-            assert all(ending.startswith(version) for _, ending in answers)
-            contents = [comparable(json.loads(text)) for text, _ in answers[:5]]
-            seen.append((contents, answers[5][0], [ending for _, ending in answers]))
-            with watching(curl, f"{url}/v3/watch") as line:
+            assert all(status_line.startswith(version) for _, status_line in responses)
+            contents = [normalize_json(json.loads(text)) for text, _ in responses[:5]]
+            seen.append((contents, responses[5][0], [status_line for _, status_line in responses]))
+            with open_watch(curl, f"{url}/v3/watch") as line:
                 assert json.loads(line)["result"]["created"]
     assert seen[0] == seen[1]
 
 
 @contextmanager
-def watching(curl: list[str], url: str) -> Iterator[str]:
+def open_watch(curl: list[str], url: str) -> Iterator[str]:
     """Starts a watch with curl, and yields its first line while the stream is open."""
     body = '{"create_request":{"key":"YQ=="}}'
     command = [*curl, "--data", body, url]

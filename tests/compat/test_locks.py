@@ -12,51 +12,51 @@ from google.protobuf.message import Message
 from rusd.pb import election_pb2 as election
 from rusd.pb import lock_pb2 as lock
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.client import Answer, Client
+from tests.compat.client import CallResult, CompatClient
 from tests.members import Member, wait_for
-from tests.methods import METHODS, UNARY
+from tests.methods import METHODS, UNARY_METHODS
 
-SECONDS = 30.0
+TIMEOUT_S = 30.0
 
 
 @pytest.fixture(name="client")
-def connected(server: Member) -> Iterator[Client]:
-    client = Client(server.channel())
+def connected(server: Member) -> Iterator[CompatClient]:
+    client = CompatClient(server.channel())
     yield client
     client.close()
 
 
-class Waiting:
+class BlockingCall:
     """A gRPC call that may block, run on a separate thread and connection."""
 
     def __init__(self, server: Member, method: str, request: Message) -> None:
-        self.answer: Answer | None = None
-        self._client = Client(server.channel())
+        self.outcome: CallResult | None = None
+        self._client = CompatClient(server.channel())
         self._thread = threading.Thread(target=self._call, args=(method, request), daemon=True)
         self._thread.start()
 
     def _call(self, method: str, request: Message) -> None:
-        answer = self._client.begin(method, request)
-        self.answer = answer()
+        response = self._client.start_call(method, request)
+        self.outcome = response()
 
-    def result(self) -> Answer:
+    def result(self) -> CallResult:
         """Waits for the call to finish, and returns its result."""
-        self._thread.join(SECONDS)
-        assert self.answer is not None
+        self._thread.join(TIMEOUT_S)
+        assert self.outcome is not None
         self._client.close()
-        return self.answer
+        return self.outcome
 
-    def leave(self) -> None:
+    def disconnect(self) -> None:
         self._client.close()
 
 
-def grant(client: Client, seconds: int = 600) -> int:
-    answer = client.call("LeaseGrant", rpc.LeaseGrantRequest(TTL=seconds))
-    assert isinstance(answer.response, rpc.LeaseGrantResponse), answer
-    return answer.response.ID
+def grant_lease(client: CompatClient, seconds: int = 600) -> int:
+    response = client.call("LeaseGrant", rpc.LeaseGrantRequest(TTL=seconds))
+    assert isinstance(response.response, rpc.LeaseGrantResponse), response
+    return response.response.ID
 
 
-def keys(client: Client, name: bytes) -> list[bytes]:
+def queued_keys(client: CompatClient, name: bytes) -> list[bytes]:
     """Returns the keys of a lock or an election, oldest first."""
     request = rpc.RangeRequest(
         key=name + b"/",
@@ -64,86 +64,84 @@ def keys(client: Client, name: bytes) -> list[bytes]:
         sort_target=rpc.RangeRequest.CREATE,
         sort_order=rpc.RangeRequest.ASCEND,
     )
-    answer = client.call("Range", request)
-    assert isinstance(answer.response, rpc.RangeResponse), answer
-    return [item.key for item in answer.response.kvs]
+    response = client.call("Range", request)
+    assert isinstance(response.response, rpc.RangeResponse), response
+    return [item.key for item in response.response.kvs]
 
 
-def has_keys(client: Client, name: bytes, count: int) -> bool:
-    return len(keys(client, name)) == count
+def has_keys(client: CompatClient, name: bytes, count: int) -> bool:
+    return len(queued_keys(client, name)) == count
 
 
-def test_a_lock_passes_on_in_the_order_of_asking(server: Member, client: Client) -> None:
+def test_lock_is_granted_in_request_order(server: Member, client: CompatClient) -> None:
     name = b"order"
-    first = client.call("Lock", lock.LockRequest(name=name, lease=grant(client)))
+    first = client.call("Lock", lock.LockRequest(name=name, lease=grant_lease(client)))
     assert isinstance(first.response, lock.LockResponse), first
-    waiting = []
+    waiters = []
     for number in range(2, 5):
-        request = lock.LockRequest(name=name, lease=grant(client))
-        waiting.append(Waiting(server, "Lock", request))
-        wait_for(partial(has_keys, client, name, number), SECONDS, "the waiter's key")
-    order = keys(client, name)
+        request = lock.LockRequest(name=name, lease=grant_lease(client))
+        waiters.append(BlockingCall(server, "Lock", request))
+        wait_for(partial(has_keys, client, name, number), TIMEOUT_S, "the waiter's key")
+    order = queued_keys(client, name)
     assert order[0] == first.response.key
-    for number, (expected, waiter) in enumerate(zip(order[1:], waiting, strict=True)):
-        assert all(each.answer is None for each in waiting[number:])
-        client.call("Unlock", lock.UnlockRequest(key=keys(client, name)[0]))
-        answer = waiter.result().response
-        assert isinstance(answer, lock.LockResponse)
-        assert answer.key == expected == keys(client, name)[0]
+    for number, (expected, waiter) in enumerate(zip(order[1:], waiters, strict=True)):
+        assert all(each.outcome is None for each in waiters[number:])
+        client.call("Unlock", lock.UnlockRequest(key=queued_keys(client, name)[0]))
+        response = waiter.result().response
+        assert isinstance(response, lock.LockResponse)
+        assert response.key == expected == queued_keys(client, name)[0]
     client.call("Unlock", lock.UnlockRequest(key=order[-1]))
 
 
-def test_a_lock_is_kept_by_its_lease_and_goes_with_it(server: Member, client: Client) -> None:
+def test_lock_is_held_by_lease_and_released_on_revoke(server: Member, client: CompatClient) -> None:
     name = b"lease"
-    lease = grant(client)
+    lease = grant_lease(client)
     for _ in range(2):  # the second time, this lease already holds the lock
         held = client.call("Lock", lock.LockRequest(name=name, lease=lease))
         assert isinstance(held.response, lock.LockResponse), held
         assert held.response.key == b"lease/%x" % lease
-    waiter = Waiting(server, "Lock", lock.LockRequest(name=name, lease=grant(client)))
-    wait_for(partial(has_keys, client, name, 2), SECONDS, "the waiter's key")
+    waiter = BlockingCall(server, "Lock", lock.LockRequest(name=name, lease=grant_lease(client)))
+    wait_for(partial(has_keys, client, name, 2), TIMEOUT_S, "the waiter's key")
     client.call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=lease))
     assert waiter.result().response is not None
 
 
-def test_a_lock_without_a_lease_gets_one_of_a_minute(client: Client) -> None:
-    answer = client.call("Lock", lock.LockRequest(name=b"own"))
-    assert isinstance(answer.response, lock.LockResponse), answer
-    lease = int(answer.response.key.rpartition(b"/")[2], 16)
-    shown = client.call("LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=lease))
-    assert isinstance(shown.response, rpc.LeaseTimeToLiveResponse), shown
-    assert shown.response.grantedTTL == 60
+def test_lock_without_lease_gets_60_second_lease(client: CompatClient) -> None:
+    response = client.call("Lock", lock.LockRequest(name=b"own"))
+    assert isinstance(response.response, lock.LockResponse), response
+    lease = int(response.response.key.rpartition(b"/")[2], 16)
+    lease_info = client.call("LeaseTimeToLive", rpc.LeaseTimeToLiveRequest(ID=lease))
+    assert isinstance(lease_info.response, rpc.LeaseTimeToLiveResponse), lease_info
+    assert lease_info.response.grantedTTL == 60
 
 
-def test_who_waits_with_a_lease_that_ends_does_not_get_the_lock(
-    server: Member, client: Client
-) -> None:
+def test_waiter_with_revoked_lease_does_not_get_lock(server: Member, client: CompatClient) -> None:
     name = b"expired"
-    held = client.call("Lock", lock.LockRequest(name=name, lease=grant(client)))
-    lease = grant(client)
-    waiter = Waiting(server, "Lock", lock.LockRequest(name=name, lease=lease))
-    wait_for(partial(has_keys, client, name, 2), SECONDS, "the waiter's key")
+    held = client.call("Lock", lock.LockRequest(name=name, lease=grant_lease(client)))
+    lease = grant_lease(client)
+    waiter = BlockingCall(server, "Lock", lock.LockRequest(name=name, lease=lease))
+    wait_for(partial(has_keys, client, name, 2), TIMEOUT_S, "the waiter's key")
     client.call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=lease))
     assert isinstance(held.response, lock.LockResponse), held
     client.call("Unlock", lock.UnlockRequest(key=held.response.key))
-    assert waiter.result() == Answer(None, "UNKNOWN", "mutex: session is expired")
+    assert waiter.result() == CallResult(None, "UNKNOWN", "mutex: session is expired")
 
 
-def test_who_hangs_up_leaves_the_line(server: Member, client: Client) -> None:
+def test_disconnect_removes_waiter_from_queue(server: Member, client: CompatClient) -> None:
     for name, method, request in (
         (b"left", "Lock", lock.LockRequest(name=b"left")),
         (b"quit", "Campaign", election.CampaignRequest(name=b"quit")),
     ):
         held = client.call(method, request)
         assert held.code == "OK", held
-        waiter = Waiting(server, method, request)
-        wait_for(partial(has_keys, client, name, 2), SECONDS, "the waiter's key")
-        waiter.leave()
-        wait_for(partial(has_keys, client, name, 1), SECONDS, "deletion of the waiter's key")
+        waiter = BlockingCall(server, method, request)
+        wait_for(partial(has_keys, client, name, 2), TIMEOUT_S, "the waiter's key")
+        waiter.disconnect()
+        wait_for(partial(has_keys, client, name, 1), TIMEOUT_S, "deletion of the waiter's key")
 
 
-def test_a_deadline_ends_the_waiting(
-    client: Client, server: Member, request: pytest.FixtureRequest
+def test_deadline_removes_waiter_from_queue(
+    client: CompatClient, server: Member, request: pytest.FixtureRequest
 ) -> None:
     expected = {grpc.StatusCode.DEADLINE_EXCEEDED}
     if request.node.callspec.params["server"] == "reference":
@@ -152,49 +150,49 @@ def test_a_deadline_ends_the_waiting(
     name = b"deadline"
     assert client.call("Lock", lock.LockRequest(name=name)).code == "OK"
     with server.channel() as channel, pytest.raises(grpc.RpcError) as caught:
-        UNARY[lock.LockRequest].on(channel)(lock.LockRequest(name=name), timeout=0.5)
+        UNARY_METHODS[lock.LockRequest].bind(channel)(lock.LockRequest(name=name), timeout=0.5)
     assert caught.value.code() in expected
-    wait_for(partial(has_keys, client, name, 1), SECONDS, "deletion of the waiter's key")
+    wait_for(partial(has_keys, client, name, 1), TIMEOUT_S, "deletion of the waiter's key")
 
 
-def test_an_election_goes_from_leader_to_leader(server: Member, client: Client) -> None:
+def test_election_passes_leadership_to_next_candidate(server: Member, client: CompatClient) -> None:
     name = b"vote"
     seen: list[election.LeaderResponse] = []
     channel = server.channel()
-    begin = METHODS["/v3electionpb.Election/Observe"].on(channel)
-    observed = begin(election.LeaderRequest(name=name))
+    stub = METHODS["/v3electionpb.Election/Observe"].bind(channel)
+    observed = stub(election.LeaderRequest(name=name))
 
     def observe() -> None:
         with suppress(grpc.RpcError):
             seen.extend(observed)
 
-    def values(*wanted: bytes) -> bool:
-        return [response.kv.value for response in seen] == list(wanted)
+    def values(*expected_values: bytes) -> bool:
+        return [response.kv.value for response in seen] == list(expected_values)
 
     observer = threading.Thread(target=observe)
     observer.start()
-    campaign = election.CampaignRequest(name=name, lease=grant(client), value=b"one")
+    campaign = election.CampaignRequest(name=name, lease=grant_lease(client), value=b"one")
     first = client.call("Campaign", campaign).response
     assert isinstance(first, election.CampaignResponse)
-    wait_for(partial(values, b"one"), SECONDS, "the first leader")
+    wait_for(partial(values, b"one"), TIMEOUT_S, "the first leader")
     proclaim = election.ProclaimRequest(leader=first.leader, value=b"uno")
     assert client.call("Proclaim", proclaim).code == "OK"
-    wait_for(partial(values, b"one", b"uno"), SECONDS, "the proclaimed value")
-    request = election.CampaignRequest(name=name, lease=grant(client), value=b"two")
-    waiter = Waiting(server, "Campaign", request)
-    wait_for(partial(has_keys, client, name, 2), SECONDS, "the waiter's key")
+    wait_for(partial(values, b"one", b"uno"), TIMEOUT_S, "the proclaimed value")
+    request = election.CampaignRequest(name=name, lease=grant_lease(client), value=b"two")
+    waiter = BlockingCall(server, "Campaign", request)
+    wait_for(partial(has_keys, client, name, 2), TIMEOUT_S, "the waiter's key")
     leader = client.call("Leader", election.LeaderRequest(name=name)).response
     assert isinstance(leader, election.LeaderResponse)
     assert leader.kv.value == b"uno"
     assert client.call("Resign", election.ResignRequest(leader=first.leader)).code == "OK"
     second = waiter.result().response
     assert isinstance(second, election.CampaignResponse)
-    wait_for(partial(values, b"one", b"uno", b"two"), SECONDS, "the second leader")
+    wait_for(partial(values, b"one", b"uno", b"two"), TIMEOUT_S, "the second leader")
     again = client.call("Proclaim", election.ProclaimRequest(leader=first.leader, value=b"x"))
-    assert again == Answer(None, "UNKNOWN", "election: not leader")
+    assert again == CallResult(None, "UNKNOWN", "election: not leader")
     client.call("Resign", election.ResignRequest(leader=second.leader))
     observed.cancel()
-    observer.join(SECONDS)
+    observer.join(TIMEOUT_S)
     channel.close()
     assert [response.kv.create_revision for response in seen] == [
         first.leader.rev,
@@ -210,15 +208,15 @@ def test_an_election_goes_from_leader_to_leader(server: Member, client: Client) 
         ("Lock", lock.LockRequest(name=b"empty"), "mutex: session is expired"),
     ],
 )
-def test_who_waits_is_told_at_once_that_its_lease_has_ended(
+def test_waiter_fails_as_soon_as_its_lease_is_revoked(
     subject: Member, method: str, request_: lock.LockRequest, text: str
 ) -> None:
     """In etcd the call keeps waiting, and then reports a leader that does not exist."""
-    client = Client(subject.channel())
+    client = CompatClient(subject.channel())
     assert client.call(method, request_).code == "OK"
-    request_.lease = grant(client)
-    waiter = Waiting(subject, method, request_)
-    wait_for(partial(has_keys, client, request_.name, 2), SECONDS, "the waiter's key")
+    request_.lease = grant_lease(client)
+    waiter = BlockingCall(subject, method, request_)
+    wait_for(partial(has_keys, client, request_.name, 2), TIMEOUT_S, "the waiter's key")
     client.call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=request_.lease))
-    assert waiter.result() == Answer(None, "UNKNOWN", text)
+    assert waiter.result() == CallResult(None, "UNKNOWN", text)
     client.close()

@@ -7,12 +7,12 @@ from collections.abc import Sequence
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.client import Client
+from tests.compat.client import CompatClient
 from tests.conftest import StartMember
 from tests.members import wait_for
 
-SECONDS = 30.0
-LINES = (
+TIMEOUT_S = 30.0
+EXPECTED_LOG_PATTERNS = (
     "starting an etcd server",
     '"snapshot-catchup-entries":1000',
     "--max-snapshots is deprecated in 3.6",
@@ -31,20 +31,20 @@ LINES = (
 
 
 @pytest.mark.parametrize("server", ["etcd37", "subject"])
-def test_scripts_find_the_lines_that_they_wait_for(
+def test_log_has_etcd_lines_that_scripts_wait_for(
     server: str, request: pytest.FixtureRequest, start_member: StartMember
 ) -> None:
     command: Sequence[str] = request.getfixturevalue(f"{server}_command")
     flags = ("--snapshot-catchup-entries=1000", "--max-snapshots=10")
     member = start_member(command, *flags, "--warning-unary-request-duration=1us")
-    client = Client(member.channel())
+    client = CompatClient(member.channel())
     for _ in range(2):
         client.call("Put", rpc.PutRequest(key=b"k"))
     client.call("Compact", rpc.CompactionRequest(revision=3, physical=True))
-    wait_for(lambda: "finished scheduled compaction" in member.log, SECONDS, "the compaction")
+    wait_for(lambda: "finished scheduled compaction" in member.log, TIMEOUT_S, "the compaction")
     client.call("Defragment", rpc.DefragmentRequest())
     client.close()
     member.terminate()
-    assert member.wait_exit(SECONDS) == -signal.SIGTERM
+    assert member.wait_exit(TIMEOUT_S) == -signal.SIGTERM
     log = member.log
-    assert [line for line in LINES if not re.search(line, log)] == []
+    assert [line for line in EXPECTED_LOG_PATTERNS if not re.search(line, log)] == []

@@ -18,13 +18,13 @@ import pytest
 from rusd.testing.member_process import initial_cluster
 from tests.members import Cluster, Member, wait_for
 
-SECONDS = 60.0
+TIMEOUT_S = 60.0
 _UNHEALTHY = "etcdserver: unhealthy cluster"
 _INITIAL_CLUSTER = re.compile(r'(?<=INITIAL_CLUSTER=")[^"]*')
-_TOO_EARLY = (_UNHEALTHY, "in sync with leader")
+_RETRYABLE_ERRORS = (_UNHEALTHY, "in sync with leader")
 
 
-class Operator:
+class EtcdctlRecorder:
     """Runs etcdctl against one cluster, and records the results."""
 
     def __init__(self, etcdctl: Path, cluster: Cluster) -> None:
@@ -35,15 +35,15 @@ class Operator:
         self._ids: dict[str, str] = {}
         """The latest known member ID, by member name."""
 
-    def id(self, name: str) -> str:
+    def member_id(self, name: str) -> str:
         return self._ids[name]
 
-    def note(self, asked: str, outcome: int, text: str) -> None:
-        self.transcript.append((asked, outcome, self._named(text)))
+    def record(self, command: str, exit_code: int, text: str) -> None:
+        self.transcript.append((command, exit_code, self._replace_ids_and_urls(text)))
 
-    def members(self, through: Member) -> None:
+    def record_members(self, via: Member) -> None:
         """Records the member list, and updates the known member IDs."""
-        listing = json.loads(self._run(through, ("member", "list", "-w", "json")).stdout)
+        listing = json.loads(self._execute(via, ("member", "list", "-w", "json")).stdout)
         by_url = {member.peer_url: member.name for member in self.cluster.members}
         for member in listing["members"]:
             self._ids[by_url[member["peerURLs"][0]]] = f"{member['ID']:x}"
@@ -58,38 +58,42 @@ class Operator:
             )
             for member in listing["members"]
         ]
-        self.note(f"{through.name}: member list", 0, str(sorted(map(str, named))))
+        self.record(f"{via.name}: member list", 0, str(sorted(map(str, named))))
         assert "revision" not in listing["header"]
 
-    def do(self, through: Member, *arguments: str) -> None:
-        done = self._run(through, arguments)
-        self.note(f"{through.name}: {self._named(' '.join(arguments))}", *_outcome(done))
+    def run(self, via: Member, *arguments: str) -> None:
+        result = self._execute(via, arguments)
+        self.record(
+            f"{via.name}: {self._replace_ids_and_urls(' '.join(arguments))}", *_outcome(result)
+        )
 
-    def do_in_time(self, through: Member, *arguments: str, shown: str = "") -> None:
+    def run_with_retry(self, via: Member, *arguments: str, label: str = "") -> None:
         """Retries a command until the cluster is ready for it, and records the result.
 
         `label` replaces the name of the contacted member in the transcript, if that varies by run.
         """
-        done: list[subprocess.CompletedProcess[str]] = []
+        result: list[subprocess.CompletedProcess[str]] = []
 
-        def tried() -> bool:
-            done[:] = [self._run(through, arguments)]
-            return not any(text in done[0].stderr for text in _TOO_EARLY)
+        def attempt() -> bool:
+            result[:] = [self._execute(via, arguments)]
+            return not any(text in result[0].stderr for text in _RETRYABLE_ERRORS)
 
-        wait_for(tried, SECONDS, " ".join(arguments))
-        shown = shown or through.name
-        self.note(f"{shown}: {self._named(' '.join(arguments))}", *_outcome(done[0]))
+        wait_for(attempt, TIMEOUT_S, " ".join(arguments))
+        label = label or via.name
+        self.record(
+            f"{label}: {self._replace_ids_and_urls(' '.join(arguments))}", *_outcome(result[0])
+        )
 
-    def _run(self, through: Member, arguments: Sequence[str]) -> subprocess.CompletedProcess[str]:
+    def _execute(self, via: Member, arguments: Sequence[str]) -> subprocess.CompletedProcess[str]:
         return subprocess.run(
-            [self._etcdctl, "--endpoints", through.client_url, *arguments],
+            [self._etcdctl, "--endpoints", via.client_url, *arguments],
             capture_output=True,
             text=True,
-            timeout=SECONDS,
+            timeout=TIMEOUT_S,
             check=False,
         )
 
-    def _named(self, text: str) -> str:
+    def _replace_ids_and_urls(self, text: str) -> str:
         for name, id_ in self._ids.items():
             text = re.sub(rf" *\b{id_}\b", f" <{name}>", text)
         for member in self.cluster.members:
@@ -102,164 +106,168 @@ class Operator:
         return _INITIAL_CLUSTER.sub(lambda found: ",".join(sorted(found[0].split(","))), text)
 
 
-def _outcome(done: subprocess.CompletedProcess[str]) -> tuple[int, str]:
+def _outcome(result: subprocess.CompletedProcess[str]) -> tuple[int, str]:
     """Returns the exit code and output, without etcdctl's log lines about retries."""
-    errors = [line for line in done.stderr.splitlines() if not line.startswith("{")]
-    return done.returncode, "\n".join([done.stdout.strip(), *errors])
+    errors = [line for line in result.stderr.splitlines() if not line.startswith("{")]
+    return result.returncode, "\n".join([result.stdout.strip(), *errors])
 
 
-def fatal(member: Member) -> tuple[int, str]:
+def startup_failure(member: Member) -> tuple[int, str]:
     """Returns the exit code and error of a member that fails to start, without the member list."""
-    status = member.wait_exit(SECONDS)
+    status = member.wait_exit(TIMEOUT_S)
     (error,) = [
         json.loads(line)["error"] for line in member.log.splitlines() if '"level":"fatal"' in line
     ]
     return status, error.rpartition("]}: ")[2].rpartition("[]}: ")[2]
 
 
-def operate(operator: Operator, command: Sequence[str], folder: Path) -> None:
+def run_scenario(recorder: EtcdctlRecorder, command: Sequence[str], directory: Path) -> None:
     """Runs the whole membership scenario on a freshly started three-member cluster."""
-    cluster = operator.cluster
+    cluster = recorder.cluster
     m1, m2, m3 = cluster.members
-    etcds_way = {"ETCD_AUTO_REJOIN": "false"}
-    m3.environment = etcds_way
+    no_auto_rejoin = {"ETCD_AUTO_REJOIN": "false"}
+    m3.environment = no_auto_rejoin
     m4 = Member(
         command,
-        folder / "m4",
+        directory / "m4",
         name="m4",
         initial_cluster_state="existing",
-        environment=etcds_way,
+        environment=no_auto_rejoin,
     )
     cluster.members.append(m4)
-    operator.members(m1)
-    refusals(operator)
+    recorder.record_members(m1)
+    send_invalid_requests(recorder)
 
     # Add a learner and promote it.
-    operator.do_in_time(m2, "member", "add", "m4", "--learner", "--peer-urls", m4.peer_url)
-    operator.members(m3)
-    operator.do(m3, "member", "add", "m5", "--learner", "--peer-urls", "http://127.0.0.1:1")
+    recorder.run_with_retry(m2, "member", "add", "m4", "--learner", "--peer-urls", m4.peer_url)
+    recorder.record_members(m3)
+    recorder.run(m3, "member", "add", "m5", "--learner", "--peer-urls", "http://127.0.0.1:1")
     for member in (m1, m2, m3):
-        operator.do(member, "member", "promote", operator.id("m4"))
+        recorder.run(member, "member", "promote", recorder.member_id("m4"))
     m4.initial_cluster = initial_cluster((m1, m2, m4))
     m4.launch()
-    operator.note("m4 starts without m3 in --initial-cluster", *fatal(m4))
-    cluster.name_members()
+    recorder.record("m4 starts without m3 in --initial-cluster", *startup_failure(m4))
+    cluster.set_initial_cluster()
     m4.launch()
-    wait_for(lambda: "learner" in status(operator, m4), SECONDS, "m4 to serve as a learner")
-    operator.do(m4, "put", "key", "value")
-    operator.do(m4, "member", "add", "m5", "--peer-urls", "http://127.0.0.1:1")
-    asked = follower(operator, (m1, m2, m3))
-    operator.do_in_time(asked, "member", "promote", operator.id("m4"), shown="a follower")
+    wait_for(lambda: "learner" in member_role(recorder, m4), TIMEOUT_S, "m4 to serve as a learner")
+    recorder.run(m4, "put", "key", "value")
+    recorder.run(m4, "member", "add", "m5", "--peer-urls", "http://127.0.0.1:1")
+    contacted = find_follower(recorder, (m1, m2, m3))
+    recorder.run_with_retry(
+        contacted, "member", "promote", recorder.member_id("m4"), label="a follower"
+    )
     m4.wait_ready()
-    operator.do(m4, "member", "promote", operator.id("m4"))
-    operator.do(m4, "put", "key", "value")
+    recorder.run(m4, "member", "promote", recorder.member_id("m4"))
+    recorder.run(m4, "put", "key", "value")
     for member in cluster.members:
-        operator.members(member)
+        recorder.record_members(member)
 
     # With one of four members down, a learner can still be added.
     m4.kill()
-    operator.do_in_time(m1, "member", "add", "m5", "--learner", "--peer-urls", "http://127.0.0.1:1")
-    (m5,) = [each["ID"] for each in listed(operator, m1) if "name" not in each]
-    operator.do(m1, "member", "remove", f"{m5:x}")
+    recorder.run_with_retry(
+        m1, "member", "add", "m5", "--learner", "--peer-urls", "http://127.0.0.1:1"
+    )
+    (m5,) = [each["ID"] for each in list_members(recorder, m1) if "name" not in each]
+    recorder.run(m1, "member", "remove", f"{m5:x}")
     m4.start()
 
     # Update m4's peer URLs, then remove it.
-    both = f"{m4.peer_url},http://localhost:{m4.peer_port}"
-    operator.do(m1, "member", "update", operator.id("m4"), "--peer-urls", both)
-    operator.members(m2)
-    operator.do(m1, "member", "update", operator.id("m4"), "--peer-urls", m4.peer_url)
+    two_urls = f"{m4.peer_url},http://localhost:{m4.peer_port}"
+    recorder.run(m1, "member", "update", recorder.member_id("m4"), "--peer-urls", two_urls)
+    recorder.record_members(m2)
+    recorder.run(m1, "member", "update", recorder.member_id("m4"), "--peer-urls", m4.peer_url)
     # Remove it through m1: in etcd, m4 itself may exit before it sends the response.
-    operator.do_in_time(m1, "member", "remove", operator.id("m4"))
-    operator.note("m4 stops", m4.wait_exit(SECONDS), "")
+    recorder.run_with_retry(m1, "member", "remove", recorder.member_id("m4"))
+    recorder.record("m4 stops", m4.wait_exit(TIMEOUT_S), "")
     assert "the member has been permanently removed from the cluster" in m4.log
-    operator.do(m3, "member", "remove", operator.id("m4"))
-    operator.members(m1)
+    recorder.run(m3, "member", "remove", recorder.member_id("m4"))
+    recorder.record_members(m1)
 
     # A member that loses its data cannot return with its old ID.
     m3.kill()
     cluster.leader()
     shutil.rmtree(m3.data_dir)
     m3.launch()
-    operator.note("m3 is wiped", *fatal(m3))
-    operator.do_in_time(m1, "member", "remove", operator.id("m3"))
-    before = operator.id("m3")
-    operator.do_in_time(m2, "member", "add", "m3", "--peer-urls", m3.peer_url)
+    recorder.record("m3 is wiped", *startup_failure(m3))
+    recorder.run_with_retry(m1, "member", "remove", recorder.member_id("m3"))
+    old_id = recorder.member_id("m3")
+    recorder.run_with_retry(m2, "member", "add", "m3", "--peer-urls", m3.peer_url)
     cluster.members.remove(m4)
-    cluster.name_members()
+    cluster.set_initial_cluster()
     shutil.rmtree(m3.data_dir, ignore_errors=True)
     m3.initial_cluster_state = "existing"
     m3.start()
-    operator.members(m3)
-    assert operator.id("m3") != before
-    operator.do(m3, "get", "key")
+    recorder.record_members(m3)
+    assert recorder.member_id("m3") != old_id
+    recorder.run(m3, "get", "key")
 
     # Transfer leadership.
-    leader, other = cluster.leader(), follower(operator, cluster.members)
-    done = operator._run(leader, ("move-leader", operator.id(other.name)))
-    assert done.returncode == 0, done.stderr
-    wait_for(lambda: cluster.leader() is other, SECONDS, f"{other.name} to lead")
+    leader, other = cluster.leader(), find_follower(recorder, cluster.members)
+    result = recorder._execute(leader, ("move-leader", recorder.member_id(other.name)))
+    assert result.returncode == 0, result.stderr
+    wait_for(lambda: cluster.leader() is other, TIMEOUT_S, f"{other.name} to lead")
 
 
-def refusals(operator: Operator) -> None:
+def send_invalid_requests(recorder: EtcdctlRecorder) -> None:
     """Sends requests that every cluster rejects, whatever its health."""
-    for member in operator.cluster.members[:3]:
-        operator.do(member, "member", "promote", operator.id("m1"))
-        operator.do(member, "member", "promote", "1234")
-        operator.do(member, "member", "remove", "1234")
-        operator.do(member, "member", "update", "1234", "--peer-urls", "http://127.0.0.1:1")
-        operator.do(
+    for member in recorder.cluster.members[:3]:
+        recorder.run(member, "member", "promote", recorder.member_id("m1"))
+        recorder.run(member, "member", "promote", "1234")
+        recorder.run(member, "member", "remove", "1234")
+        recorder.run(member, "member", "update", "1234", "--peer-urls", "http://127.0.0.1:1")
+        recorder.run(
             member,
-            *("member", "update", operator.id("m1")),
-            *("--peer-urls", operator.cluster.members[1].peer_url),
+            *("member", "update", recorder.member_id("m1")),
+            *("--peer-urls", recorder.cluster.members[1].peer_url),
         )
-        operator.do(member, "member", "add", "x", "--peer-urls", "127.0.0.1:1")
-        operator.do_in_time(
-            member, "member", "add", "x", "--peer-urls", operator.cluster.members[2].peer_url
+        recorder.run(member, "member", "add", "x", "--peer-urls", "127.0.0.1:1")
+        recorder.run_with_retry(
+            member, "member", "add", "x", "--peer-urls", recorder.cluster.members[2].peer_url
         )
-        operator.members(member)
+        recorder.record_members(member)
 
 
-def listed(operator: Operator, member: Member) -> list[dict[str, Any]]:
+def list_members(recorder: EtcdctlRecorder, member: Member) -> list[dict[str, Any]]:
     """Returns the members as etcdctl lists them."""
-    listing = json.loads(operator._run(member, ("member", "list", "-w", "json")).stdout)
+    listing = json.loads(recorder._execute(member, ("member", "list", "-w", "json")).stdout)
     return list(listing["members"])
 
 
-def status(operator: Operator, member: Member) -> str:
+def member_role(recorder: EtcdctlRecorder, member: Member) -> str:
     """Returns the member's role: "learner", "voter", or "nothing" if it does not respond."""
-    done = operator._run(member, ("endpoint", "status", "-w", "json"))
-    if done.returncode:
+    result = recorder._execute(member, ("endpoint", "status", "-w", "json"))
+    if result.returncode:
         return "nothing"
-    return "learner" if json.loads(done.stdout)[0]["Status"].get("isLearner") else "voter"
+    return "learner" if json.loads(result.stdout)[0]["Status"].get("isLearner") else "voter"
 
 
-def follower(operator: Operator, members: Sequence[Member]) -> Member:
-    leader = operator.cluster.leader()
+def find_follower(recorder: EtcdctlRecorder, members: Sequence[Member]) -> Member:
+    leader = recorder.cluster.leader()
     return next(member for member in members if member is not leader)
 
 
 @pytest.mark.timeout(600)
-def test_members_change_as_in_etcd(
+def test_membership_changes_match_etcd(
     subject_command: tuple[str, ...],
     etcd_command: tuple[str, ...],
     etcd_programs: Path,
     tmp_path: Path,
 ) -> None:
-    def transcript(command: Sequence[str], folder: Path) -> list[tuple[str, int, str]]:
-        cluster = Cluster(command, folder)
-        operator = Operator(etcd_programs / "etcdctl", cluster)
-        everyone = list(cluster.members)
+    def transcript(command: Sequence[str], directory: Path) -> list[tuple[str, int, str]]:
+        cluster = Cluster(command, directory)
+        recorder = EtcdctlRecorder(etcd_programs / "etcdctl", cluster)
+        original_members = list(cluster.members)
         try:
             cluster.start()
-            operate(operator, command, folder)
+            run_scenario(recorder, command, directory)
         finally:
             cluster.close()
-            for member in everyone:
+            for member in original_members:
                 member.close()
-        return operator.transcript
+        return recorder.transcript
 
     with ThreadPoolExecutor(2) as threads:  # both wait most of the time
-        folders = tmp_path / "subject", tmp_path / "etcd"
-        transcripts = threads.map(transcript, (subject_command, etcd_command), folders)
-    for ours, theirs in zip(*transcripts, strict=True):
-        assert ours == theirs
+        directories = tmp_path / "subject", tmp_path / "etcd"
+        transcripts = threads.map(transcript, (subject_command, etcd_command), directories)
+    for actual, expected in zip(*transcripts, strict=True):
+        assert actual == expected

@@ -13,38 +13,38 @@ from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.compat.gateway import post
-from tests.compat.scrape import SECONDS, Scrape, of, scrape
-from tests.compat.test_health import ask
+from tests.compat.scrape import TIMEOUT_S, Scrape, scrape_member, scrape_port
+from tests.compat.test_health import request_health
 from tests.conftest import StartMember
 from tests.members import Member, free_ports, running_cluster, rusd_command, wait_for
-from tests.methods import WATCH
+from tests.methods import WATCH_METHOD
 
-DOCUMENT = Path(__file__).parents[2] / "docs/metrics.md"
-_ROW = re.compile(r"^\| (`[^|]+`) \|", re.MULTILINE)
+METRICS_DOC = Path(__file__).parents[2] / "docs/metrics.md"
+_TABLE_ROW = re.compile(r"^\| (`[^|]+`) \|", re.MULTILINE)
 
 
-def listed(section: str) -> list[str]:
+def documented_metrics(section: str) -> list[str]:
     """Returns the metric names, which may have wildcards, in a section of the metrics page."""
-    text = DOCUMENT.read_text().partition(f"## {section}\n")[2].partition("\n## ")[0]
-    return [name for row in _ROW.findall(text) for name in re.findall("`([^`]+)`", row)]
+    text = METRICS_DOC.read_text().partition(f"## {section}\n")[2].partition("\n## ")[0]
+    return [name for row in _TABLE_ROW.findall(text) for name in re.findall("`([^`]+)`", row)]
 
 
-def call(channel: grpc.Channel, path: str, request: Message) -> bytes:
+def raw_call(channel: grpc.Channel, path: str, request: Message) -> bytes:
     """Makes a unary call, and returns the serialized response."""
-    answer: bytes = channel.unary_unary(f"/etcdserverpb.{path}")(
-        request.SerializeToString(), timeout=SECONDS
+    response: bytes = channel.unary_unary(f"/etcdserverpb.{path}")(
+        request.SerializeToString(), timeout=TIMEOUT_S
     )
-    return answer
+    return response
 
 
-def provoke(member: Member, channel: grpc.Channel) -> None:
+def trigger_lazy_metrics(member: Member, channel: grpc.Channel) -> None:
     """Raises an alarm and causes failures, whose metrics etcd exports only after they occur."""
     alarm = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=1, alarm=rpc.NOSPACE)
-    call(channel, "Maintenance/Alarm", alarm)
+    raw_call(channel, "Maintenance/Alarm", alarm)
     with pytest.raises(grpc.RpcError):
-        call(channel, "Cluster/MemberPromote", rpc.MemberPromoteRequest(ID=1))
-    listed = call(channel, "Cluster/MemberList", rpc.MemberListRequest())
-    cluster = rpc.MemberListResponse.FromString(listed).header.cluster_id
+        raw_call(channel, "Cluster/MemberPromote", rpc.MemberPromoteRequest(ID=1))
+    member_list = raw_call(channel, "Cluster/MemberList", rpc.MemberListRequest())
+    cluster = rpc.MemberListResponse.FromString(member_list).header.cluster_id
     headers = {
         "X-Etcd-Cluster-ID": f"{cluster:x}",
         "X-Server-Version": "3.5.0",
@@ -52,35 +52,37 @@ def provoke(member: Member, channel: grpc.Channel) -> None:
     }
     request = urllib.request.Request(f"{member.peer_url}/raft", b"no message", headers)
     with pytest.raises(OSError):  # noqa: PT011 - etcd rejects the message, rusd the protocol
-        urllib.request.urlopen(request, timeout=SECONDS)
+        urllib.request.urlopen(request, timeout=TIMEOUT_S)
 
 
-def hold_to_the_document(etcds: Sequence[Scrape], served: Scrape) -> None:
+def assert_matches_etcd_and_docs(etcd_scrapes: Sequence[Scrape], served: Scrape) -> None:
     """Asserts that rusd exports each etcd metric alike, or documents its omission."""
-    names = {name for etcd in etcds for name in etcd.types}
-    left_out = {
+    names = {name for etcd in etcd_scrapes for name in etcd.types}
+    omitted = {
         pattern: fnmatch.filter(names, pattern)
-        for pattern in listed("etcd metrics that rusd omits")
+        for pattern in documented_metrics("etcd metrics that rusd omits")
     }
-    assert not [pattern for pattern, found in left_out.items() if not found], "not an etcd metric"
+    assert not [pattern for pattern, found in omitted.items() if not found], "not an etcd metric"
     missing = names - served.types.keys()
-    assert missing == {*chain(*left_out.values())}, "export it, or document why it is omitted"
-    for etcd in etcds:
+    assert missing == {*chain(*omitted.values())}, "export it, or document why it is omitted"
+    for etcd in etcd_scrapes:
         for name in etcd.types.keys() - missing:
             assert served.types[name] == etcd.types[name], name
-            labels = etcd.labels(name)
-            assert not labels or not served.labels(name) or served.labels(name) == labels, name
-    own = {
+            labels = etcd.label_sets(name)
+            assert not labels or not served.label_sets(name) or served.label_sets(name) == labels, (
+                name
+            )
+    rusd_only = {
         pattern: fnmatch.filter(served.types, pattern)
-        for pattern in listed("Metrics specific to rusd")
+        for pattern in documented_metrics("Metrics specific to rusd")
     }
-    assert not [pattern for pattern, found in own.items() if not found], "not exported"
-    beside = {name for name in served.types if not name.startswith("etcd_network_")} - names
-    assert beside == {*chain(*own.values())}, "exported but not documented"
+    assert not [pattern for pattern, found in rusd_only.items() if not found], "not exported"
+    extra = {name for name in served.types if not name.startswith("etcd_network_")} - names
+    assert extra == {*chain(*rusd_only.values())}, "exported but not documented"
 
 
 @pytest.mark.timeout(900)  # the first run may have to build etcd
-def test_the_names_and_types_are_etcds(
+def test_metric_names_and_types_match_etcd(
     start_member: StartMember, etcd_command: Sequence[str], etcd37_command: Sequence[str]
 ) -> None:
     scrapes = []
@@ -89,15 +91,15 @@ def test_the_names_and_types_are_etcds(
         url = f"http://127.0.0.1:{port}"
         member = start_member(command, "--metrics", "extensive", "--listen-metrics-urls", url)
         with member.channel() as channel:
-            call(channel, "KV/Put", rpc.PutRequest(key=b"a"))
-            call(channel, "KV/Range", rpc.RangeRequest(key=b"a"))
-            provoke(member, channel)
+            raw_call(channel, "KV/Put", rpc.PutRequest(key=b"a"))
+            raw_call(channel, "KV/Range", rpc.RangeRequest(key=b"a"))
+            trigger_lazy_metrics(member, channel)
         assert post(member, "/v3/lease/keepalive", '{"ID":"7"}').status == 200
-        assert ask(port, "/readyz").status == 200
-        scrapes.append(scrape(port))
-        assert of(member).types.keys() == scrapes[-1].types.keys()
-    *etcds, served = scrapes
-    hold_to_the_document(etcds, served)
+        assert request_health(port, "/readyz").status == 200
+        scrapes.append(scrape_port(port))
+        assert scrape_member(member).types.keys() == scrapes[-1].types.keys()
+    *etcd_scrapes, served = scrapes
+    assert_matches_etcd_and_docs(etcd_scrapes, served)
     # Bucket bounds must match too, because alerting rules may refer to them.
     for name in ("etcd_disk_wal_fsync_duration_seconds", "grpc_server_handling_seconds"):
         bounds = [
@@ -106,33 +108,39 @@ def test_the_names_and_types_are_etcds(
         ]
         assert bounds[0] == bounds[1] == bounds[2], name
     # A stream through the JSON gateway counts as a gRPC call.
-    kept = {
+    keep_alive_labels = {
         "grpc_type": "bidi_stream",
         "grpc_service": "etcdserverpb.Lease",
         "grpc_method": "LeaseKeepAlive",
     }
-    assert [each("grpc_server_handling_seconds_count", **kept) for each in scrapes] == [1, 1, 1]
+    assert [
+        each("grpc_server_handling_seconds_count", **keep_alive_labels) for each in scrapes
+    ] == [1, 1, 1]
     ours, theirs = (
         {
             (labels["grpc_type"], labels["grpc_service"], labels["grpc_method"])
             for labels, _ in each.samples["grpc_server_started_total"]
         }
-        for each in (served, etcds[-1])
+        for each in (served, etcd_scrapes[-1])
     )
     # grpc-go registers the health service's new method; see rusd/api/grpc_health.py.
     assert theirs - ours <= {("unary", "grpc.health.v1.Health", "List")}
-    codes = {labels["grpc_code"] for labels, _ in etcds[-1].samples["grpc_server_handled_total"]}
+    codes = {
+        labels["grpc_code"] for labels, _ in etcd_scrapes[-1].samples["grpc_server_handled_total"]
+    }
     assert codes == {
         labels["grpc_code"] for labels, _ in served.samples["grpc_server_handled_total"]
     }
 
 
-def test_times_of_calls_are_for_those_who_ask(start_member: StartMember) -> None:
-    assert "grpc_server_handling_seconds" not in of(start_member(rusd_command())).types
+def test_grpc_latency_histogram_is_off_by_default(start_member: StartMember) -> None:
+    assert "grpc_server_handling_seconds" not in scrape_member(start_member(rusd_command())).types
 
 
-def test_features_that_are_on_are_shown(start_member: StartMember) -> None:
-    found = of(start_member(rusd_command(), "--feature-gates", "InitialCorruptCheck=true"))
+def test_feature_gates_are_exported(start_member: StartMember) -> None:
+    found = scrape_member(
+        start_member(rusd_command(), "--feature-gates", "InitialCorruptCheck=true")
+    )
     features = {
         labels["name"]: value for labels, value in found.samples["etcd_server_feature_enabled"]
     }
@@ -145,151 +153,153 @@ def member(start_member: StartMember) -> Member:
     return start_member(rusd_command(), "--quota-backend-bytes", "1000000000")
 
 
-def difference(before: Scrape, after: Scrape) -> Callable[..., float]:
+def increase_between(before: Scrape, after: Scrape) -> Callable[..., float]:
     """Returns a function that gives a metric's increase between two scrapes."""
     return lambda name, **labels: after(name, **labels) - before(name, **labels)
 
 
-def test_what_is_done_to_keys_is_counted(member: Member) -> None:
-    before = of(member)
+def test_kv_requests_are_counted(member: Member) -> None:
+    before = scrape_member(member)
     with member.channel() as channel:
         for number in range(5):
-            call(channel, "KV/Put", rpc.PutRequest(key=b"k%d" % number, value=b"v" * 100_000))
+            raw_call(channel, "KV/Put", rpc.PutRequest(key=b"k%d" % number, value=b"v" * 100_000))
         for _ in range(3):
-            call(channel, "KV/Range", rpc.RangeRequest(key=b"k1"))
-        call(channel, "KV/DeleteRange", rpc.DeleteRangeRequest(key=b"k4"))
-        call(
+            raw_call(channel, "KV/Range", rpc.RangeRequest(key=b"k1"))
+        raw_call(channel, "KV/DeleteRange", rpc.DeleteRangeRequest(key=b"k4"))
+        raw_call(
             channel,
             "KV/Txn",
             rpc.TxnRequest(success=[rpc.RequestOp(request_put=rpc.PutRequest(key=b"t"))]),
         )
         with pytest.raises(grpc.RpcError):
-            call(channel, "KV/Put", rpc.PutRequest(key=b""))
+            raw_call(channel, "KV/Put", rpc.PutRequest(key=b""))
         with pytest.raises(grpc.RpcError):
-            call(channel, "Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=5))
-        after = of(member)
-    grown = difference(before, after)
+            raw_call(channel, "Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=5))
+        after = scrape_member(member)
+    increase = increase_between(before, after)
     put = {"grpc_service": "etcdserverpb.KV", "grpc_method": "Put", "grpc_type": "unary"}
-    assert grown("etcd_server_client_requests_total", type="unary") == 12
-    assert grown("etcd_mvcc_put_total") == 6
-    assert grown("etcd_mvcc_range_total") == grown("etcd_debugging_mvcc_range_total") == 3
-    assert grown("etcd_mvcc_delete_total") == 1
-    assert grown("etcd_mvcc_txn_total") == 1
+    assert increase("etcd_server_client_requests_total", type="unary") == 12
+    assert increase("etcd_mvcc_put_total") == 6
+    assert increase("etcd_mvcc_range_total") == increase("etcd_debugging_mvcc_range_total") == 3
+    assert increase("etcd_mvcc_delete_total") == 1
+    assert increase("etcd_mvcc_txn_total") == 1
     assert after("etcd_debugging_mvcc_keys_total") == 5
-    assert grown("etcd_debugging_mvcc_current_revision") == 7
-    assert grown("grpc_server_started_total", **put) == 6
-    assert grown("grpc_server_handled_total", grpc_code="OK", **put) == 5
-    assert grown("grpc_server_handled_total", grpc_code="InvalidArgument", **put) == 1
-    assert grown("grpc_server_handled_total", grpc_code="NotFound") == 1
-    assert grown("grpc_server_msg_received_total", **put) == 6
-    assert grown("grpc_server_msg_sent_total", **put) == 5
-    assert grown("rusd_call_batches_total", **put) == 6
-    assert grown("etcd_network_client_grpc_received_bytes_total") > 500_000
-    assert grown("etcd_network_client_grpc_sent_bytes_total") > 300_000
-    assert grown("etcd_server_proposals_committed_total") == 8
-    assert grown("etcd_server_proposals_applied_total") == 8
-    assert grown("etcd_disk_wal_fsync_duration_seconds_count") >= 8
-    assert grown("etcd_disk_wal_fsync_duration_seconds_sum") > 0
-    assert grown("etcd_disk_wal_write_bytes_total") > 500_000
-    assert grown("etcd_disk_backend_commit_duration_seconds_count") == 8
-    assert grown("rusd_batch_requests_sum") == grown("rusd_batch_requests_count") == 8
+    assert increase("etcd_debugging_mvcc_current_revision") == 7
+    assert increase("grpc_server_started_total", **put) == 6
+    assert increase("grpc_server_handled_total", grpc_code="OK", **put) == 5
+    assert increase("grpc_server_handled_total", grpc_code="InvalidArgument", **put) == 1
+    assert increase("grpc_server_handled_total", grpc_code="NotFound") == 1
+    assert increase("grpc_server_msg_received_total", **put) == 6
+    assert increase("grpc_server_msg_sent_total", **put) == 5
+    assert increase("rusd_call_batches_total", **put) == 6
+    assert increase("etcd_network_client_grpc_received_bytes_total") > 500_000
+    assert increase("etcd_network_client_grpc_sent_bytes_total") > 300_000
+    assert increase("etcd_server_proposals_committed_total") == 8
+    assert increase("etcd_server_proposals_applied_total") == 8
+    assert increase("etcd_disk_wal_fsync_duration_seconds_count") >= 8
+    assert increase("etcd_disk_wal_fsync_duration_seconds_sum") > 0
+    assert increase("etcd_disk_wal_write_bytes_total") > 500_000
+    assert increase("etcd_disk_backend_commit_duration_seconds_count") == 8
+    assert increase("rusd_batch_requests_sum") == increase("rusd_batch_requests_count") == 8
     assert after("etcd_server_has_leader") == after("etcd_server_is_leader") == 1
     assert after("etcd_server_leader_changes_seen_total") == 1
     assert after("etcd_server_proposals_pending") == 0
     assert after("etcd_server_quota_backend_bytes") == 1e9
-    assert grown("etcd_mvcc_db_total_size_in_bytes") > 500_000
+    assert increase("etcd_mvcc_db_total_size_in_bytes") > 500_000
     assert after("rusd_client_connections") == 1
     assert after("process_resident_memory_bytes") > 1 << 20
-    assert grown("process_cpu_seconds_total") >= 0
+    assert increase("process_cpu_seconds_total") >= 0
 
 
 def test_watchers_and_leases_are_counted(member: Member) -> None:
-    before = of(member)
+    before = scrape_member(member)
     with member.channel() as channel:
         create = rpc.WatchCreateRequest(key=b"w", range_end=b"x")
         requests = iter([rpc.WatchRequest(create_request=create)] * 2)
-        answers = WATCH.on(channel)(requests, timeout=SECONDS)
-        assert next(answers).created
-        assert next(answers).created
+        responses = WATCH_METHOD.bind(channel)(requests, timeout=TIMEOUT_S)
+        assert next(responses).created
+        assert next(responses).created
         puts = [rpc.RequestOp(request_put=rpc.PutRequest(key=key)) for key in (b"w1", b"w2")]
         for _ in range(4):
-            call(channel, "KV/Txn", rpc.TxnRequest(success=puts))
-        events = sum(len(next(answers).events) for _ in range(8))
-        call(channel, "Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=1, TTL=1000))
-        call(channel, "Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=2, TTL=1))
-        call(channel, "Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=1))
+            raw_call(channel, "KV/Txn", rpc.TxnRequest(success=puts))
+        events = sum(len(next(responses).events) for _ in range(8))
+        raw_call(channel, "Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=1, TTL=1000))
+        raw_call(channel, "Lease/LeaseGrant", rpc.LeaseGrantRequest(ID=2, TTL=1))
+        raw_call(channel, "Lease/LeaseRevoke", rpc.LeaseRevokeRequest(ID=1))
         wait_for(
-            lambda: of(member)("etcd_debugging_server_lease_expired_total") == 1,
-            SECONDS,
+            lambda: scrape_member(member)("etcd_debugging_server_lease_expired_total") == 1,
+            TIMEOUT_S,
             "a lease to expire",
         )
-        during = of(member)
+        during = scrape_member(member)
         watch = {"grpc_method": "Watch", "grpc_service": "etcdserverpb.Watch"}
-        grown = difference(before, during)
-        assert events == grown("etcd_debugging_mvcc_events_total") == 16
+        increase = increase_between(before, during)
+        assert events == increase("etcd_debugging_mvcc_events_total") == 16
         assert during("etcd_debugging_mvcc_watcher_total") == 2
         assert during("etcd_debugging_mvcc_watch_stream_total") == 1
         assert during("rusd_open_calls", **watch, grpc_type="bidi_stream") == 1
-        assert grown("etcd_server_client_requests_total", type="stream") == 1
-        assert grown("grpc_server_msg_received_total", **watch) == 2
-        assert grown("grpc_server_msg_sent_total", **watch) == 10
-        assert grown("grpc_server_handled_total", **watch) == 0
-        assert grown("etcd_debugging_lease_granted_total") == 2
-        assert grown("etcd_debugging_lease_revoked_total") == 2
-        assert grown("etcd_debugging_lease_ttl_total_sum") == 1002
-        answers.cancel()
+        assert increase("etcd_server_client_requests_total", type="stream") == 1
+        assert increase("grpc_server_msg_received_total", **watch) == 2
+        assert increase("grpc_server_msg_sent_total", **watch) == 10
+        assert increase("grpc_server_handled_total", **watch) == 0
+        assert increase("etcd_debugging_lease_granted_total") == 2
+        assert increase("etcd_debugging_lease_revoked_total") == 2
+        assert increase("etcd_debugging_lease_ttl_total_sum") == 1002
+        responses.cancel()
     wait_for(
-        lambda: of(member)("grpc_server_handled_total", grpc_code="Canceled", **watch) == 1,
-        SECONDS,
+        lambda: (
+            scrape_member(member)("grpc_server_handled_total", grpc_code="Canceled", **watch) == 1
+        ),
+        TIMEOUT_S,
         "the stream to end",
     )
-    assert of(member)("etcd_debugging_mvcc_watcher_total") == 0
+    assert scrape_member(member)("etcd_debugging_mvcc_watcher_total") == 0
 
 
-def test_alarms_are_shown_while_they_are_raised(member: Member) -> None:
+def test_alarm_metric_exists_only_while_alarm_is_active(member: Member) -> None:
     name, alarm = "etcd_debugging_server_alarms", rpc.AlarmRequest(memberID=0xAB, alarm=rpc.CORRUPT)
     with member.channel() as channel:
         alarm.action = rpc.AlarmRequest.ACTIVATE
-        call(channel, "Maintenance/Alarm", alarm)
-        assert of(member)(name, server_id="ab", alarm_type="CORRUPT") == 1
+        raw_call(channel, "Maintenance/Alarm", alarm)
+        assert scrape_member(member)(name, server_id="ab", alarm_type="CORRUPT") == 1
         alarm.action = rpc.AlarmRequest.DEACTIVATE
-        call(channel, "Maintenance/Alarm", alarm)
-    assert name not in of(member).samples
+        raw_call(channel, "Maintenance/Alarm", alarm)
+    assert name not in scrape_member(member).samples
 
 
-def test_what_tends_the_data_is_measured(member: Member) -> None:
-    before = of(member)
+def test_maintenance_operations_are_measured(member: Member) -> None:
+    before = scrape_member(member)
     with member.channel() as channel:
         for _ in range(10):
-            call(channel, "KV/Put", rpc.PutRequest(key=b"k", value=b"v"))
-        call(channel, "KV/Compact", rpc.CompactionRequest(revision=10, physical=True))
-        call(channel, "Maintenance/Hash", rpc.HashRequest())
-        call(channel, "Maintenance/HashKV", rpc.HashKVRequest())
-        call(channel, "Maintenance/Defragment", rpc.DefragmentRequest())
+            raw_call(channel, "KV/Put", rpc.PutRequest(key=b"k", value=b"v"))
+        raw_call(channel, "KV/Compact", rpc.CompactionRequest(revision=10, physical=True))
+        raw_call(channel, "Maintenance/Hash", rpc.HashRequest())
+        raw_call(channel, "Maintenance/HashKV", rpc.HashKVRequest())
+        raw_call(channel, "Maintenance/Defragment", rpc.DefragmentRequest())
         backup = channel.unary_stream("/etcdserverpb.Maintenance/Snapshot")
-        assert list(backup(rpc.SnapshotRequest().SerializeToString(), timeout=SECONDS))
-    after = of(member)
-    grown = difference(before, after)
+        assert list(backup(rpc.SnapshotRequest().SerializeToString(), timeout=TIMEOUT_S))
+    after = scrape_member(member)
+    increase = increase_between(before, after)
     assert after("etcd_debugging_mvcc_compact_revision") == 10
-    assert grown("etcd_debugging_mvcc_db_compaction_keys_total") == 9
-    assert grown("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count") == 1
+    assert increase("etcd_debugging_mvcc_db_compaction_keys_total") == 9
+    assert increase("etcd_debugging_mvcc_db_compaction_total_duration_milliseconds_count") == 1
     assert after("etcd_debugging_mvcc_db_compaction_last") > 1.7e9
-    assert grown("etcd_mvcc_hash_duration_seconds_count") == 1
-    assert grown("etcd_mvcc_hash_rev_duration_seconds_count") == 1
-    assert grown("etcd_disk_backend_defrag_duration_seconds_count") == 1
-    assert grown("etcd_disk_backend_snapshot_duration_seconds_count") == 1
+    assert increase("etcd_mvcc_hash_duration_seconds_count") == 1
+    assert increase("etcd_mvcc_hash_rev_duration_seconds_count") == 1
+    assert increase("etcd_disk_backend_defrag_duration_seconds_count") == 1
+    assert increase("etcd_disk_backend_snapshot_duration_seconds_count") == 1
     assert after("etcd_disk_defrag_inflight") == 0
 
 
-def test_three_members_tell_of_each_other(tmp_path: Path, etcd_command: Sequence[str]) -> None:
+def test_peer_metrics_in_three_member_cluster(tmp_path: Path, etcd_command: Sequence[str]) -> None:
     with running_cluster(rusd_command(), tmp_path / "rusd") as cluster:
         leader = cluster.leader()
         others = [member for member in cluster.members if member is not leader]
         with others[0].channel() as channel:
             for _ in range(20):
-                call(channel, "KV/Put", rpc.PutRequest(key=b"k", value=b"v" * 1000))
-                call(channel, "KV/Range", rpc.RangeRequest(key=b"k"))
-        scrapes = {member: of(member) for member in cluster.members}
+                raw_call(channel, "KV/Put", rpc.PutRequest(key=b"k", value=b"v" * 1000))
+                raw_call(channel, "KV/Range", rpc.RangeRequest(key=b"k"))
+        scrapes = {member: scrape_member(member) for member in cluster.members}
         assert [each("etcd_server_is_leader") for each in scrapes.values()].count(1) == 1
         sent = scrapes[leader].samples["etcd_network_peer_sent_bytes_total"]
         assert len(sent) == 2
@@ -299,21 +309,24 @@ def test_three_members_tell_of_each_other(tmp_path: Path, etcd_command: Sequence
         assert scrapes[leader]("etcd_network_active_peers") == 2
         assert scrapes[leader]("etcd_network_known_peers") == 2
         wait_for(
-            lambda: of(leader)("etcd_network_peer_round_trip_time_seconds_count") >= 2,
-            SECONDS,
+            lambda: scrape_member(leader)("etcd_network_peer_round_trip_time_seconds_count") >= 2,
+            TIMEOUT_S,
             "ping responses",
         )
-        assert 0 < of(leader)("etcd_network_peer_round_trip_time_seconds_sum") < 60
+        assert 0 < scrape_member(leader)("etcd_network_peer_round_trip_time_seconds_sum") < 60
         changes = {m: each("etcd_server_leader_changes_seen_total") for m, each in scrapes.items()}
         leader.kill()
         cluster.leader()
         for member in others:
-            assert of(member)("etcd_server_leader_changes_seen_total") == changes[member] + 1
-            assert of(member)("etcd_network_active_peers") == 1
-            assert of(member)("etcd_network_disconnected_peers_total") == 1
-        ours = of(others[0])
+            assert (
+                scrape_member(member)("etcd_server_leader_changes_seen_total")
+                == changes[member] + 1
+            )
+            assert scrape_member(member)("etcd_network_active_peers") == 1
+            assert scrape_member(member)("etcd_network_disconnected_peers_total") == 1
+        ours = scrape_member(others[0])
     with running_cluster(etcd_command, tmp_path / "etcd", size=2) as reference:
-        etcd = of(reference.members[0])
+        etcd = scrape_member(reference.members[0])
     for name in (name for name in etcd.types if name.startswith("etcd_network_")):
         assert ours.types[name] == etcd.types[name]
-        assert ours.labels(name) == etcd.labels(name), name
+        assert ours.label_sets(name) == etcd.label_sets(name), name

@@ -16,29 +16,29 @@ import pytest
 import yaml
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.scrape import SECONDS, Scrape, of
-from tests.compat.test_metrics import call
+from tests.compat.scrape import TIMEOUT_S, Scrape, scrape_member
+from tests.compat.test_metrics import raw_call
 from tests.conftest import StartMember
 from tests.members import running_cluster, rusd_command
 
 ROOT = Path(__file__).parents[2]
-FOLDER = ROOT / "cluster/monitoring"
-RULES, DASHBOARD = FOLDER / "rules.yml", FOLDER / "dashboard.json"
-RULES_TEST = FOLDER / "rules_test.yml"
-CONFIGURATIONS = re.findall(
+MONITORING_DIR = ROOT / "cluster/monitoring"
+RULES, DASHBOARD = MONITORING_DIR / "rules.yml", MONITORING_DIR / "dashboard.json"
+RULES_TEST = MONITORING_DIR / "rules_test.yml"
+PROMETHEUS_CONFIGS = re.findall(
     r"^```yaml\n(.*?)^```$", (ROOT / "docs/metrics.md").read_text(), re.DOTALL | re.MULTILINE
 )
 PROMTOOL = shutil.which("promtool")
 
-_NAME = re.compile(
+_METRIC_SELECTOR = re.compile(
     r"\b((?:etcd|rusd|grpc|process|os|python)_[a-z0-9_]+)(?:\{([^}]*)\})?(?=[^a-z0-9_]|$)"
 )
-_LABEL = re.compile(r"(\w+)\s*(?:=~|!~|!=|=)")
-_TARGET = frozenset(("job", "instance", "namespace", "cluster"))
+_LABEL_MATCHER = re.compile(r"(\w+)\s*(?:=~|!~|!=|=)")
+_TARGET_LABELS = frozenset(("job", "instance", "namespace", "cluster"))
 """Labels that Prometheus adds."""
 
 
-def expressions() -> list[str]:
+def promql_expressions() -> list[str]:
     """Returns every PromQL expression in the alerting rules and the dashboard."""
     groups = yaml.safe_load(RULES.read_text())["groups"]
     found = [rule["expr"] for group in groups for rule in group["rules"]]
@@ -49,53 +49,58 @@ def expressions() -> list[str]:
     return found
 
 
-def selections() -> Iterator[tuple[str, frozenset[str]]]:
+def metric_selectors() -> Iterator[tuple[str, frozenset[str]]]:
     """Yields each metric in the expressions, with the labels in its selector."""
-    for expression in expressions():
-        names = list(_NAME.finditer(expression))
+    for expression in promql_expressions():
+        names = list(_METRIC_SELECTOR.finditer(expression))
         assert names or "up{" in expression, expression
         for match in names:
-            if match[1] not in _LABELS | _WITH_TLS:
-                yield match[1], frozenset(_LABEL.findall(match[2] or ""))
+            if match[1] not in _GRPC_LABELS | _TLS_ONLY_METRICS:
+                yield match[1], frozenset(_LABEL_MATCHER.findall(match[2] or ""))
 
 
-_LABELS = frozenset(("grpc_type", "grpc_service", "grpc_method", "grpc_code"))
-_WITH_TLS = frozenset(("rusd_certificate_expiry_timestamp_seconds",))
+_GRPC_LABELS = frozenset(("grpc_type", "grpc_service", "grpc_method", "grpc_code"))
+_TLS_ONLY_METRICS = frozenset(("rusd_certificate_expiry_timestamp_seconds",))
 """Metrics that are exported only if certificates are configured."""
 
 
 @pytest.fixture(scope="module")
-def served(tmp_path_factory: pytest.TempPathFactory) -> Scrape:
+def exported(tmp_path_factory: pytest.TempPathFactory) -> Scrape:
     """A scrape of one member of a two-member cluster with `--metrics extensive`."""
-    folder = tmp_path_factory.mktemp("monitored")
-    with running_cluster(rusd_command(), folder, 2, ("--metrics", "extensive")) as cluster:
+    directory = tmp_path_factory.mktemp("monitored")
+    with running_cluster(rusd_command(), directory, 2, ("--metrics", "extensive")) as cluster:
         member = cluster.members[0]
         alarm = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, alarm=rpc.CORRUPT)
         with member.channel() as channel:
-            call(channel, "KV/Put", rpc.PutRequest(key=b"k"))
-            call(channel, "Maintenance/Alarm", alarm)
-        return of(member)
+            raw_call(channel, "KV/Put", rpc.PutRequest(key=b"k"))
+            raw_call(channel, "Maintenance/Alarm", alarm)
+        return scrape_member(member)
 
 
-def test_what_is_asked_for_is_there(served: Scrape) -> None:
-    asked = list(selections())
-    assert len({name for name, _ in asked}) > 40
-    for name, labels in asked:
-        found = served.labels(name)
+def test_queried_metrics_and_labels_are_exported(exported: Scrape) -> None:
+    selectors = list(metric_selectors())
+    assert len({name for name, _ in selectors}) > 40
+    for name, labels in selectors:
+        found = exported.label_sets(name)
         assert found, f"{name} is not served"
-        assert all(labels - _TARGET <= has for has in found), f"{name} has no labels {labels}"
+        assert all(labels - _TARGET_LABELS <= label_set for label_set in found), (
+            f"{name} has no labels {labels}"
+        )
 
 
-def test_what_is_grouped_by_is_there(served: Scrape) -> None:
-    for expression in expressions():
-        names = {match[1] for match in _NAME.finditer(expression)} - _LABELS
+def test_grouping_labels_are_exported(exported: Scrape) -> None:
+    for expression in promql_expressions():
+        names = {match[1] for match in _METRIC_SELECTOR.finditer(expression)} - _GRPC_LABELS
         for grouped in re.findall(r"\bby \(([^)]*)\)", expression):
-            wanted = {label.strip() for label in grouped.split(",")} - _TARGET
+            required = {label.strip() for label in grouped.split(",")} - _TARGET_LABELS
             for name in names:
-                assert all(wanted <= has for has in served.labels(name)), (wanted, name)
+                assert all(required <= label_set for label_set in exported.label_sets(name)), (
+                    required,
+                    name,
+                )
 
 
-def test_rules_say_what_is_wrong_and_how_bad_it_is() -> None:
+def test_alerts_have_unique_name_severity_and_summary() -> None:
     rules: list[dict[str, Any]] = [
         rule for group in yaml.safe_load(RULES.read_text())["groups"] for rule in group["rules"]
     ]
@@ -111,16 +116,16 @@ def test_rules_say_what_is_wrong_and_how_bad_it_is() -> None:
     [("check", "rules", "--lint=all", "--lint-fatal", RULES), ("test", "rules", RULES_TEST)],
     ids=["check", "test"],
 )
-def test_promtool_takes_the_rules_and_they_fire(arguments: tuple[str | Path, ...]) -> None:
+def test_alerting_rules_pass_promtool(arguments: tuple[str | Path, ...]) -> None:
     assert PROMTOOL is not None
-    done = subprocess.run([PROMTOOL, *arguments], capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run([PROMTOOL, *arguments], capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
-def test_prometheus_is_told_which_pods_are_members() -> None:
+def test_documented_scrape_config_selects_member_pods() -> None:
     (rule,) = (
         rule
-        for text in CONFIGURATIONS
+        for text in PROMETHEUS_CONFIGS
         for scraped in yaml.safe_load(text)["scrape_configs"]
         for rule in scraped.get("relabel_configs", ())
         if rule.get("action") == "keep"
@@ -133,28 +138,28 @@ def test_prometheus_is_told_which_pods_are_members() -> None:
 
 
 @pytest.mark.skipif(PROMTOOL is None, reason="promtool is not on PATH")
-@pytest.mark.parametrize("text", CONFIGURATIONS, ids=["addresses", "pods"])
-def test_promtool_takes_the_configurations_of_the_document(text: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("text", PROMETHEUS_CONFIGS, ids=["addresses", "pods"])
+def test_documented_prometheus_configs_pass_promtool(text: str, tmp_path: Path) -> None:
     assert PROMTOOL is not None
     # Debian builds promtool without Kubernetes service discovery.
     known = text.replace("kubernetes_sd_configs: [{role: pod}]", "static_configs: []")
     (tmp_path / "prometheus.yml").write_text(known)
     (tmp_path / RULES.name).symlink_to(RULES)
     command = (PROMTOOL, "check", "config", "prometheus.yml")
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stdout + done.stderr
+    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
+    assert result.returncode == 0, result.stdout + result.stderr
 
 
 @pytest.mark.skipif(PROMTOOL is None, reason="promtool is not on PATH")
-def test_promtool_finds_no_fault_with_names_of_rusds_own(start_member: StartMember) -> None:
+def test_rusd_metric_names_pass_promtool_lint(start_member: StartMember) -> None:
     """Some etcd names fail the lint: counters without `_total`, and gauges with it."""
     assert PROMTOOL is not None
     member = start_member(rusd_command(), "--metrics", "extensive")
-    with urllib.request.urlopen(f"{member.client_url}/metrics", timeout=SECONDS) as answer:
-        text = answer.read()
-    done = subprocess.run(
+    with urllib.request.urlopen(f"{member.client_url}/metrics", timeout=TIMEOUT_S) as response:
+        text = response.read()
+    result = subprocess.run(
         [PROMTOOL, "check", "metrics"], input=text, capture_output=True, check=False
     )
-    faults = (done.stdout + done.stderr).decode().splitlines()
-    assert faults, "promtool should flag some of etcd's names"
-    assert all(fault.startswith("etcd_") for fault in faults), faults
+    problems = (result.stdout + result.stderr).decode().splitlines()
+    assert problems, "promtool should flag some of etcd's names"
+    assert all(problem.startswith("etcd_") for problem in problems), problems

@@ -20,14 +20,14 @@ import pytest
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.client import Answer, Client
+from tests.compat.client import CallResult, CompatClient
 from tests.conftest import StartMember
 from tests.members import Member, running_cluster, wait_for
-from tests.methods import KEEP_ALIVE, WATCH
+from tests.methods import KEEP_ALIVE_METHOD, WATCH_METHOD
 
-SECONDS = 30.0
-CLIENTS = 5
-WINDOW = 20
+TIMEOUT_S = 30.0
+CLIENT_COUNT = 5
+REQUESTS_PER_CLIENT = 20
 """Number of concurrent requests per client."""
 
 
@@ -38,16 +38,18 @@ def each_member(request: pytest.FixtureRequest, start_member: StartMember) -> Me
     return start_member(command)
 
 
-class Writer:
+class PutLoad:
     """Puts unique keys from `REQUESTS_PER_CLIENT` threads, until a put fails."""
 
     def __init__(self, member: Member, number: int) -> None:
-        self.answers: dict[bytes, Answer] = {}
-        self._client = Client(member.channel())
-        wait_for(self._connected, SECONDS, "a connection")
+        self.results: dict[bytes, CallResult] = {}
+        self._client = CompatClient(member.channel())
+        wait_for(self._is_connected, TIMEOUT_S, "a connection")
         self._number = number
         self._failed = threading.Event()
-        self._threads = [threading.Thread(target=self._put, args=(each,)) for each in range(WINDOW)]
+        self._threads = [
+            threading.Thread(target=self._put, args=(each,)) for each in range(REQUESTS_PER_CLIENT)
+        ]
 
     def start(self) -> None:
         for thread in self._threads:
@@ -55,26 +57,26 @@ class Writer:
 
     def join(self) -> None:
         for thread in self._threads:
-            thread.join(SECONDS)
+            thread.join(TIMEOUT_S)
             assert not thread.is_alive()
         self._client.close()
 
-    def _connected(self) -> bool:
+    def _is_connected(self) -> bool:
         return self._client.call("Status", rpc.StatusRequest()).code == "OK"
 
-    def _put(self, lane: int) -> None:
+    def _put(self, thread_index: int) -> None:
         number = 0
         while not self._failed.is_set():
-            key = b"%d-%d-%d" % (self._number, lane, number)
-            answer = self._client.call("Put", rpc.PutRequest(key=key, value=b"v" * 100))
-            self.answers[key] = answer
+            key = b"%d-%d-%d" % (self._number, thread_index, number)
+            response = self._client.call("Put", rpc.PutRequest(key=key, value=b"v" * 100))
+            self.results[key] = response
             number += 1
-            if answer.code != "OK":
+            if response.code != "OK":
                 self._failed.set()
 
 
-def keys_of(member: Member) -> set[bytes]:
-    client = Client(member.channel())
+def all_keys(member: Member) -> set[bytes]:
+    client = CompatClient(member.channel())
     everything = rpc.RangeRequest(key=b"\0", range_end=b"\0", keys_only=True)
     found = client.call("Range", everything).response
     client.close()
@@ -82,44 +84,44 @@ def keys_of(member: Member) -> set[bytes]:
     return {pair.key for pair in found.kvs}
 
 
-def stopped_under_load(member: Member) -> dict[str, set[bytes]]:
+def stop_under_load(member: Member) -> dict[str, set[bytes]]:
     """Sends SIGTERM while clients write. Returns the keys of their puts by status code."""
-    writers = [Writer(member, number) for number in range(CLIENTS)]
+    writers = [PutLoad(member, number) for number in range(CLIENT_COUNT)]
     for writer in writers:
         writer.start()
-    wait_for(lambda: all(len(each.answers) > 100 for each in writers), SECONDS, "load")
-    begin = time.monotonic()
+    wait_for(lambda: all(len(each.results) > 100 for each in writers), TIMEOUT_S, "load")
+    start = time.monotonic()
     member.terminate()
-    assert member.wait_exit(SECONDS) == -signal.SIGTERM
-    print("exited after", time.monotonic() - begin, "s")
+    assert member.wait_exit(TIMEOUT_S) == -signal.SIGTERM
+    print("exited after", time.monotonic() - start, "s")
     found: defaultdict[str, set[bytes]] = defaultdict(set)
     for writer in writers:
         writer.join()
-        for key, answer in writer.answers.items():
-            found[answer.code].add(key)
+        for key, response in writer.results.items():
+            found[response.code].add(key)
     assert found.keys() == {"OK", "UNAVAILABLE"}
     return found
 
 
-def test_what_was_taken_is_answered_and_what_was_not_is_not_done(member: Member) -> None:
+def test_shutdown_applies_exactly_the_acknowledged_puts(member: Member) -> None:
     """The status of every put says whether it was applied."""
     with pytest.raises(TimeoutError, match="did not end"):
         member.wait_exit(0.01)
-    answered = stopped_under_load(member)
+    keys_by_code = stop_under_load(member)
     member.start()
-    assert keys_of(member) == answered["OK"]
+    assert all_keys(member) == keys_by_code["OK"]
 
 
-def test_a_leader_hands_over_and_answers_what_it_took(
+def test_leader_shutdown_loses_no_acknowledged_put(
     tmp_path: Path, subject_command: Sequence[str]
 ) -> None:
     """Every put gets a response despite the leader transfer, and no acknowledged put is lost."""
     with running_cluster(subject_command, tmp_path) as cluster:
-        answered = stopped_under_load(cluster.leader())
-        assert keys_of(cluster.leader()) >= answered["OK"]
+        keys_by_code = stop_under_load(cluster.leader())
+        assert all_keys(cluster.leader()) >= keys_by_code["OK"]
 
 
-def test_streams_end_with_an_error_that_clients_try_again(
+def test_shutdown_closes_streams_with_unavailable(
     start_member: StartMember, subject_command: Sequence[str]
 ) -> None:
     """Watchers get all acknowledged events, then UNAVAILABLE. Keep-alives get UNAVAILABLE too.
@@ -130,61 +132,61 @@ def test_streams_end_with_an_error_that_clients_try_again(
     member = start_member(subject_command)
     with ExitStack() as stack:
         channel = stack.enter_context(member.channel())
-        client = Client(channel)
+        client = CompatClient(channel)
         stream = client.watch_stream()
         create = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0")
         stream.send(rpc.WatchRequest(create_request=create))
         assert stream.await_controls(0, 1)
         lease = client.call("LeaseGrant", rpc.LeaseGrantRequest(TTL=600)).response
         assert isinstance(lease, rpc.LeaseGrantResponse)
-        ended: queue.Queue[grpc.RpcError] = queue.Queue()
-        keeper = threading.Thread(target=partial(_keep_alive, channel, lease.ID, ended))
-        keeper.start()
-        again = threading.Thread(target=partial(_watch_again, channel))
-        again.start()
+        errors: queue.Queue[grpc.RpcError] = queue.Queue()
+        keep_alive_thread = threading.Thread(target=partial(_keep_alive, channel, lease.ID, errors))
+        keep_alive_thread.start()
+        rewatch_thread = threading.Thread(target=partial(_rewatch_until_unreachable, channel))
+        rewatch_thread.start()
         for number in range(20):
             assert client.call("Put", rpc.PutRequest(key=b"%d" % number)).code == "OK"
-        begin = time.monotonic()
+        start = time.monotonic()
         member.terminate()
-        assert member.wait_exit(SECONDS) == -signal.SIGTERM
-        print("exited after", time.monotonic() - begin, "s")
-        assert stream.wait(lambda: bool(stream.faults), SECONDS)
+        assert member.wait_exit(TIMEOUT_S) == -signal.SIGTERM
+        print("exited after", time.monotonic() - start, "s")
+        assert stream.wait(lambda: bool(stream.errors), TIMEOUT_S)
         assert len(stream.events[0]) == 20
-        (fault,) = stream.faults
-        assert fault.startswith("the stream ended: UNAVAILABLE")
-        error = ended.get(timeout=SECONDS)
+        (stream_error,) = stream.errors
+        assert stream_error.startswith("the stream ended: UNAVAILABLE")
+        error = errors.get(timeout=TIMEOUT_S)
         assert error.code() is grpc.StatusCode.UNAVAILABLE
-        for thread in (keeper, again):
-            thread.join(SECONDS)
+        for thread in (keep_alive_thread, rewatch_thread):
+            thread.join(TIMEOUT_S)
             assert not thread.is_alive()
 
 
-def _keep_alive(channel: grpc.Channel, lease: int, ended: "queue.Queue[grpc.RpcError]") -> None:
+def _keep_alive(channel: grpc.Channel, lease: int, errors: "queue.Queue[grpc.RpcError]") -> None:
     done = threading.Event()
 
     def requests() -> Iterator[rpc.LeaseKeepAliveRequest]:
         yield rpc.LeaseKeepAliveRequest(ID=lease)
-        done.wait(SECONDS)
+        done.wait(TIMEOUT_S)
 
-    call = KEEP_ALIVE.on(channel)(requests())
+    call = KEEP_ALIVE_METHOD.bind(channel)(requests())
     try:
         for _ in call:
             pass
     except grpc.RpcError as error:
-        ended.put(error)
+        errors.put(error)
     done.set()
 
 
-def _watch_again(channel: grpc.Channel) -> None:
+def _rewatch_until_unreachable(channel: grpc.Channel) -> None:
     """Reopens a watch whenever it fails, as clients do, until the server is unreachable."""
     while True:
         done = threading.Event()
 
         def requests(done: threading.Event = done) -> Iterator[rpc.WatchRequest]:
             yield rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"again"))
-            done.wait(SECONDS)
+            done.wait(TIMEOUT_S)
 
-        call = WATCH.on(channel)(requests())
+        call = WATCH_METHOD.bind(channel)(requests())
         try:
             for _ in call:
                 pass
@@ -195,38 +197,38 @@ def _watch_again(channel: grpc.Channel) -> None:
             done.set()
 
 
-def test_the_status_is_the_signals(member: Member) -> None:
+def test_exit_status_reports_the_signal(member: Member) -> None:
     """The parent process sees which signal ended the member, as with etcd."""
     os.kill(member.pid, signal.SIGINT)
-    assert member.wait_exit(SECONDS) == -signal.SIGINT
+    assert member.wait_exit(TIMEOUT_S) == -signal.SIGINT
 
 
-def test_a_second_signal_ends_it_at_once(
+def test_second_signal_exits_immediately(
     start_member: StartMember, subject_command: Sequence[str]
 ) -> None:
     """An operator does not need SIGKILL, and acknowledged writes survive."""
     member = start_member(subject_command)
-    client = Client(member.channel())
+    client = CompatClient(member.channel())
     assert client.call("Put", rpc.PutRequest(key=b"k")).code == "OK"
     # An unresponsive client delays the graceful shutdown.
     with socket.create_connection(("127.0.0.1", member.port)) as silent:
         silent.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\4" + bytes(5))
         assert silent.recv(100)
         member.terminate()
-        wait_for(lambda: "shutting down" in member.log, SECONDS, "the first signal")
+        wait_for(lambda: "shutting down" in member.log, TIMEOUT_S, "the first signal")
         member.terminate()
-        assert member.wait_exit(SECONDS) == -signal.SIGTERM
+        assert member.wait_exit(TIMEOUT_S) == -signal.SIGTERM
         assert "closed etcd server" not in member.log, "it finished its graceful shutdown"
     client.close()
     member.start()
-    client = Client(member.channel())
-    answer = client.call("Range", rpc.RangeRequest(key=b"k")).response
-    assert isinstance(answer, rpc.RangeResponse)
-    assert answer.count == 1
+    client = CompatClient(member.channel())
+    response = client.call("Range", rpc.RangeRequest(key=b"k")).response
+    assert isinstance(response, rpc.RangeResponse)
+    assert response.count == 1
     client.close()
 
 
-def test_who_watches_hears_that_the_member_stops(
+def test_health_watch_reports_not_serving_on_shutdown(
     start_member: StartMember, subject_command: Sequence[str]
 ) -> None:
     member = start_member(subject_command)

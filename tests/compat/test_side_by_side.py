@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.compat.side_by_side import FAST, KINDS, run_seed
+from tests.compat.side_by_side import NO_FSYNC_FLAGS, RUN_KINDS, run_seed
 from tests.conftest import StartMember
 
 
@@ -23,7 +23,7 @@ from tests.conftest import StartMember
         ("any", 1, 500),
     ],
 )
-def test_random_calls_get_equal_answers(
+def test_random_calls_match_etcd(
     kind: str,
     seed: int,
     steps: int,
@@ -33,7 +33,7 @@ def test_random_calls_get_equal_answers(
     tmp_path: Path,
 ) -> None:
     """Both servers start empty. Every response and every watcher's events must be equal."""
-    flags = KINDS[kind].flags(tmp_path)
-    reference = start_member(etcd_command, *FAST, *flags)
+    flags = RUN_KINDS[kind].flags(tmp_path)
+    reference = start_member(etcd_command, *NO_FSYNC_FLAGS, *flags)
     subject = start_member(subject_command, *flags)
-    run_seed(reference.channel(), subject.channel(), seed, steps, KINDS[kind])
+    run_seed(reference.channel(), subject.channel(), seed, steps, RUN_KINDS[kind])

@@ -18,20 +18,20 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2_grpc import (
 from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.client import Client
+from tests.compat.client import CompatClient
 from tests.conftest import StartMember
 from tests.members import Member, rusd_command
 from tests.timing import time_limit
 
-SECONDS = 30.0
-TRACE = "0af7651916cd43dd8448eb211c80319c"
-PARENT = "b7ad6b7169203331"
-SAMPLED = (("traceparent", f"00-{TRACE}-{PARENT}-01"),)
-NOT_SAMPLED = (("traceparent", f"00-{TRACE}-{PARENT}-00"),)
+TIMEOUT_S = 30.0
+TRACE_ID = "0af7651916cd43dd8448eb211c80319c"
+PARENT_SPAN_ID = "b7ad6b7169203331"
+SAMPLED = (("traceparent", f"00-{TRACE_ID}-{PARENT_SPAN_ID}-01"),)
+NOT_SAMPLED = (("traceparent", f"00-{TRACE_ID}-{PARENT_SPAN_ID}-00"),)
 
 
 @dataclass
-class Collector(TraceServiceServicer):
+class SpanCollector(TraceServiceServicer):
     """An OTLP trace collector that stores the spans it receives."""
 
     port: int = 0
@@ -54,43 +54,43 @@ class Collector(TraceServiceServicer):
     def wait(self, count: int) -> list[Span]:
         """Waits until at least `count` spans have arrived, and returns all spans."""
         with self._changed:
-            assert self._changed.wait_for(lambda: len(self.spans) >= count, SECONDS)
+            assert self._changed.wait_for(lambda: len(self.spans) >= count, TIMEOUT_S)
         return self.spans
 
 
 @pytest.fixture(name="collectors")
-def two_collectors() -> Iterator[list[Collector]]:
+def two_collectors() -> Iterator[list[SpanCollector]]:
     """Two running collectors, one for each server."""
-    servers, made = [], []
+    servers, collectors = [], []
     for _ in range(2):
-        taker = Collector()
+        span_collector = SpanCollector()
         server = grpc.server(futures.ThreadPoolExecutor(2))
-        add_TraceServiceServicer_to_server(taker, server)  # type: ignore[no-untyped-call]
-        taker.port = server.add_insecure_port("127.0.0.1:0")
+        add_TraceServiceServicer_to_server(span_collector, server)  # type: ignore[no-untyped-call]
+        span_collector.port = server.add_insecure_port("127.0.0.1:0")
         server.start()
         servers.append(server)
-        made.append(taker)
-    yield made
+        collectors.append(span_collector)
+    yield collectors
     for server in servers:
         server.stop(0)
 
 
-def flags(taker: Collector, rate: int, prefix: str = "") -> list[str]:
+def tracing_flags(span_collector: SpanCollector, rate: int, prefix: str = "") -> list[str]:
     """Returns the flags that enable tracing. Before etcd 3.6, their names need a `prefix`."""
     return [
         f"--{prefix}enable-distributed-tracing",
-        f"--{prefix}distributed-tracing-address=127.0.0.1:{taker.port}",
+        f"--{prefix}distributed-tracing-address=127.0.0.1:{span_collector.port}",
         f"--{prefix}distributed-tracing-instance-id=one",
         f"--{prefix}distributed-tracing-sampling-rate={rate}",
     ]
 
 
-def some_calls(member: Member) -> int:
+def make_traced_calls(member: Member) -> int:
     """Makes successful and failing calls, one of them marked as not sampled.
 
     Returns the number of spans expected at a sampling rate of 100%.
     """
-    client = Client(member.channel())
+    client = CompatClient(member.channel())
     client.call("Put", rpc.PutRequest(key=b"k"), SAMPLED)
     client.call("Range", rpc.RangeRequest(key=b"k"), NOT_SAMPLED)
     client.call("Range", rpc.RangeRequest(key=b"k"))
@@ -106,7 +106,7 @@ def some_calls(member: Member) -> int:
     return 7
 
 
-def shown(span: Span, member: Member) -> tuple[object, ...]:
+def normalize_span(span: Span, member: Member) -> tuple[object, ...]:
     """Returns the parts of a span that must be equal on both servers."""
     attributes = {
         each.key: each.value.string_value or each.value.int_value for each in span.attributes
@@ -118,8 +118,8 @@ def shown(span: Span, member: Member) -> tuple[object, ...]:
     return span.name, span.kind, trace, parent, sorted(attributes.items())
 
 
-def test_spans_are_etcds(
-    collectors: list[Collector],
+def test_spans_match_etcd(
+    collectors: list[SpanCollector],
     start_member: StartMember,
     etcd_command: Sequence[str],
     subject_command: Sequence[str],
@@ -127,58 +127,58 @@ def test_spans_are_etcds(
 ) -> None:
     """Compares span names, parents, attributes and the service's resource attributes."""
     seen = []
-    real = request.config.getoption("--subject") == "etcd"
-    prefixes = ("experimental-", "experimental-" if real else "")
-    for taker, command, prefix in zip(
+    subject_is_etcd = request.config.getoption("--subject") == "etcd"
+    prefixes = ("experimental-", "experimental-" if subject_is_etcd else "")
+    for span_collector, command, prefix in zip(
         collectors, (etcd_command, subject_command), prefixes, strict=True
     ):
-        member = start_member(command, *flags(taker, 1_000_000, prefix))
-        count = some_calls(member)
-        spans = taker.wait(count)
+        member = start_member(command, *tracing_flags(span_collector, 1_000_000, prefix))
+        count = make_traced_calls(member)
+        spans = span_collector.wait(count)
         member.stop()
         assert len(spans) == count
-        seen.append(sorted(shown(span, member) for span in spans))
+        seen.append(sorted(normalize_span(span, member) for span in spans))
     assert seen[1] == seen[0]
     resources = [
-        {name: taker.resource[name] for name in ("service.name", "service.instance.id")}
-        for taker in collectors
+        {name: span_collector.resource[name] for name in ("service.name", "service.instance.id")}
+        for span_collector in collectors
     ]
     assert resources[0] == resources[1] == {"service.name": "etcd", "service.instance.id": "one"}
 
 
-def test_without_a_rate_only_calls_with_a_sampled_parent_are_followed(
-    collectors: list[Collector], start_member: StartMember, subject_command: Sequence[str]
+def test_zero_sampling_rate_traces_only_sampled_parents(
+    collectors: list[SpanCollector], start_member: StartMember, subject_command: Sequence[str]
 ) -> None:
     """This suits kube-apiserver, which samples itself. A server error sets the span's status."""
-    taker = collectors[0]
-    member = start_member(subject_command, *flags(taker, 0))
-    some_calls(member)
-    client = Client(member.channel())
+    span_collector = collectors[0]
+    member = start_member(subject_command, *tracing_flags(span_collector, 0))
+    make_traced_calls(member)
+    client = CompatClient(member.channel())
     stream = client.watch_stream(metadata=SAMPLED)
     stream.send(rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k")))
     assert stream.await_controls(0, 1)
-    taker.wait(5)
+    span_collector.wait(5)
     member.stop()  # it has two seconds to export the remaining spans
-    spans = taker.wait(6)
+    spans = span_collector.wait(6)
     stream.close()
     client.close()
-    assert {span.parent_span_id.hex() for span in spans} == {PARENT}
+    assert {span.parent_span_id.hex() for span in spans} == {PARENT_SPAN_ID}
     assert len(spans) == 6
-    (fault,) = [span for span in spans if span.status.code == Status.STATUS_CODE_ERROR]
-    assert fault.name == "etcdserverpb.Watch/Watch"
+    (error_span,) = [span for span in spans if span.status.code == Status.STATUS_CODE_ERROR]
+    assert error_span.name == "etcdserverpb.Watch/Watch"
 
 
-def test_a_collector_that_is_not_there_holds_up_nothing(
+def test_unreachable_collector_delays_neither_calls_nor_shutdown(
     start_member: StartMember, subject_command: Sequence[str]
 ) -> None:
-    member = start_member(subject_command, *flags(Collector(port=1), 1_000_000))
-    some_calls(member)
-    begin = time.monotonic()
+    member = start_member(subject_command, *tracing_flags(SpanCollector(port=1), 1_000_000))
+    make_traced_calls(member)
+    start = time.monotonic()
     member.stop()
-    assert time.monotonic() - begin < time_limit(10)
+    assert time.monotonic() - start < time_limit(10)
 
 
-def test_without_the_extra_the_member_says_what_to_install(tmp_path: Path) -> None:
+def test_missing_tracing_extra_reports_what_to_install(tmp_path: Path) -> None:
     """The error is one line, without a traceback."""
     hidden = tmp_path / "hidden" / "opentelemetry"
     hidden.mkdir(parents=True)
@@ -191,7 +191,7 @@ def test_without_the_extra_the_member_says_what_to_install(tmp_path: Path) -> No
         {"PYTHONPATH": os.pathsep.join(paths)},
     )
     member.launch()
-    assert member.wait_exit(SECONDS) == 1
+    assert member.wait_exit(TIMEOUT_S) == 1
     last = member.log.splitlines()[-1]
     assert last.startswith("rusd: --enable-distributed-tracing needs an extra: pip install ")
     assert "Traceback" not in member.log

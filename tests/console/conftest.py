@@ -7,27 +7,27 @@ from collections.abc import Callable, Iterator
 import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
-SECONDS = 30.0
+PAGE_TIMEOUT_S = 30.0
 """How long a test waits for a page to show the expected content."""
 
-expect.set_options(timeout=1000 * SECONDS)
+expect.set_options(timeout=1000 * PAGE_TIMEOUT_S)
 
 
 @pytest.fixture(scope="package")
 def browser() -> Iterator[Browser]:
     """Launches the system's Chromium. Without one, tests are skipped locally and fail in CI."""
-    program = shutil.which("chromium") or shutil.which("google-chrome")
-    if program is None:
+    executable = shutil.which("chromium") or shutil.which("google-chrome")
+    if executable is None:
         reason = "Chromium is not installed: apt-get install chromium"
         if os.environ.get("CI") == "true":
             pytest.fail(reason, pytrace=False)
         pytest.skip(reason)
     with sync_playwright() as playwright:
-        found = playwright.chromium.launch(
-            executable_path=program, args=["--no-sandbox", "--disable-gpu"]
+        chromium = playwright.chromium.launch(
+            executable_path=executable, args=["--no-sandbox", "--disable-gpu"]
         )
-        yield found
-        found.close()
+        yield chromium
+        chromium.close()
 
 
 OpenPage = Callable[..., Page]
@@ -42,13 +42,13 @@ def open_page(browser: Browser) -> Iterator[OpenPage]:
     errors: list[str] = []
     contexts = []
 
-    def opened(url: str, *, width: int = 1280, dark: bool = False) -> Page:
+    def open_url(url: str, *, width: int = 1280, dark: bool = False) -> Page:
         context = browser.new_context(
             viewport={"width": width, "height": 800},
             color_scheme="dark" if dark else "light",
             has_touch=width < 500,
         )
-        context.set_default_timeout(1000 * SECONDS)
+        context.set_default_timeout(1000 * PAGE_TIMEOUT_S)
         contexts.append(context)
         page = context.new_page()
         page.on("pageerror", lambda error: errors.append(str(error)))
@@ -61,7 +61,7 @@ def open_page(browser: Browser) -> Iterator[OpenPage]:
         page.goto(url)
         return page
 
-    yield opened
+    yield open_url
     for context in contexts:
         context.close()
     assert errors == []

@@ -20,8 +20,8 @@ import rusd.testing
 from rusd.testing import CallFailedError, Cluster, Member
 from tests.console.conftest import OpenPage
 
-KEYS, OPERATIONS = 100_000, 5000
-TITLE = "main h1:visible, main [role=tree]:visible"
+KEY_COUNT, MAX_TXN_OPS = 100_000, 5000
+TITLE_SELECTOR = "main h1:visible, main [role=tree]:visible"
 PAGES = ("cluster", "keys", "leases", "load", "access")
 
 
@@ -32,51 +32,53 @@ def b64(text: str) -> str:
 def put(member: Member, values: dict[str, str]) -> None:
     pairs = list(values.items())
     with member.gateway() as gateway:
-        for start in range(0, len(pairs), OPERATIONS):
+        for start in range(0, len(pairs), MAX_TXN_OPS):
             gateway.call(
                 "kv/txn",
                 success=[
                     {"request_put": {"key": b64(key), "value": b64(value)}}
-                    for key, value in pairs[start : start + OPERATIONS]
+                    for key, value in pairs[start : start + MAX_TXN_OPS]
                 ],
             )
 
 
-def value(member: Member, key: str) -> str | None:
+def get_value(member: Member, key: str) -> str | None:
     with member.gateway() as gateway:
-        found = gateway.call("kv/range", key=b64(key)).get("kvs")
-    return base64.b64decode(found[0]["value"]).decode() if found else None
+        kvs = gateway.call("kv/range", key=b64(key)).get("kvs")
+    return base64.b64decode(kvs[0]["value"]).decode() if kvs else None
 
 
-def see_all_pages(page: Page) -> None:
+def visit_all_pages(page: Page) -> None:
     """Visits every page, and checks that it finishes loading without an error."""
     for number, name in enumerate(PAGES, 1):
         page.keyboard.press(str(number))
         expect(page).to_have_url(re.compile(f"#/{name}$"))
-        expect(page.locator(TITLE).first).to_be_visible()
+        expect(page.locator(TITLE_SELECTOR).first).to_be_visible()
         expect(page.get_by_text(re.compile("Loading"))).to_have_count(0)
         expect(page.get_by_role("alert").filter(has_text=re.compile("."))).to_have_count(0)
 
 
 @pytest.fixture(scope="module")
-def full() -> Iterator[Member]:
+def populated_member() -> Iterator[Member]:
     """A member with 100,000 keys, in a thousand groups."""
-    with rusd.testing.server(f"--max-txn-ops={OPERATIONS}") as member:
-        put(member, {f"/registry/pods/ns-{n % 1000:03}/{n:06}": "{}" for n in range(KEYS)})
+    with rusd.testing.server(f"--max-txn-ops={MAX_TXN_OPS}") as member:
+        put(member, {f"/registry/pods/ns-{n % 1000:03}/{n:06}": "{}" for n in range(KEY_COUNT)})
         put(member, {"config/limits": '{"most": 12345678901234567890, "names": ["a", "b"]}'})
         yield member
 
 
-def test_it_is_light(full: Member, open_page: OpenPage) -> None:
+def test_console_assets_stay_within_size_budget(
+    populated_member: Member, open_page: OpenPage
+) -> None:
     page = open_page(
-        full.client_url
+        populated_member.client_url
     )  # browsers are redirected to the console, other clients are not
-    assert page.url == f"{full.client_url}/console"
-    assert page.request.get(full.client_url, headers={"Accept": "*/*"}).status == 404
+    assert page.url == f"{populated_member.client_url}/console"
+    assert page.request.get(populated_member.client_url, headers={"Accept": "*/*"}).status == 404
     expect(page.get_by_role("heading", level=1)).to_have_text(
         "default is up (single-member cluster)"
     )
-    see_all_pages(page)  # all scripts are loaded
+    visit_all_pages(page)  # all scripts are loaded
     # API responses are left out: their number depends on how long the test takes.
     files = page.evaluate(
         "performance.getEntries().filter(e => 'decodedBodySize' in e && /console/.test(e.name))"
@@ -86,8 +88,10 @@ def test_it_is_light(full: Member, open_page: OpenPage) -> None:
     assert sum(files) < 160_000
 
 
-def test_a_hundred_thousand_keys_are_a_tree(full: Member, open_page: OpenPage) -> None:
-    page = open_page(f"{full.client_url}/console#/keys")
+def test_key_tree_browses_and_searches_100k_keys(
+    populated_member: Member, open_page: OpenPage
+) -> None:
+    page = open_page(f"{populated_member.client_url}/console#/keys")
     rows = page.get_by_role("treeitem")
     expect(rows.filter(has_text="/registry/")).to_contain_text("100,000")
     page.get_by_role("tree").focus()
@@ -109,32 +113,32 @@ def test_a_hundred_thousand_keys_are_a_tree(full: Member, open_page: OpenPage) -
     expect(rows).to_have_count(0)
 
 
-def test_a_change_is_refused_if_the_key_was_changed_meanwhile(
-    full: Member, open_page: OpenPage
+def test_editor_detects_concurrent_modification(
+    populated_member: Member, open_page: OpenPage
 ) -> None:
-    page = open_page(f"{full.client_url}/console#/keys/config/limits")
+    page = open_page(f"{populated_member.client_url}/console#/keys/config/limits")
     expect(page.locator("pre.value")).to_contain_text('"most": 12345678901234567890,')
     page.keyboard.press("e")
     field = page.get_by_role("dialog").get_by_label("Value")
     expect(field).to_have_value('{"most": 12345678901234567890, "names": ["a", "b"]}')
     field.fill("{}")
-    put(full, {"config/limits": "theirs"})
+    put(populated_member, {"config/limits": "theirs"})
     page.get_by_role("button", name="Put").click()
     expect(page.get_by_role("alert")).to_contain_text("changed the value to: theirs")
-    assert value(full, "config/limits") == "theirs"
+    assert get_value(populated_member, "config/limits") == "theirs"
     page.get_by_role("button", name="Put").click()
     expect(page.locator("pre.value")).to_have_text("{}")
     page.get_by_role("button", name="Delete").click()
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
     expect(page.get_by_text("This key does not exist.")).to_be_visible()
-    assert value(full, "config/limits") is None
+    assert get_value(populated_member, "config/limits") is None
 
 
-def test_an_edit_changes_what_was_typed_and_no_other_byte(
-    full: Member, open_page: OpenPage
+def test_editor_preserves_line_endings_and_bom(
+    populated_member: Member, open_page: OpenPage
 ) -> None:
-    put(full, {"config/ends": '\ufeff{"a": 1,\r\n"b": 2,\n"c": 3}\r\n'})
-    page = open_page(f"{full.client_url}/console#/keys/config/ends")
+    put(populated_member, {"config/ends": '\ufeff{"a": 1,\r\n"b": 2,\n"c": 3}\r\n'})
+    page = open_page(f"{populated_member.client_url}/console#/keys/config/ends")
     expect(page.get_by_role("button", name="JSON")).to_be_visible()
     page.keyboard.press("e")
     field = page.get_by_role("dialog").get_by_label("Value")
@@ -143,24 +147,26 @@ def test_an_edit_changes_what_was_typed_and_no_other_byte(
     page.get_by_role("button", name="Put").click()
     expect(page.locator("pre.value")).to_contain_text('"c": 4')
     edited = '\ufeff{"a": 1,\r\n"new": 0,\r\n"b": 2,\n"c": 4}\r\n'
-    assert value(full, "config/ends") == edited
+    assert get_value(populated_member, "config/ends") == edited
     expect(page.get_by_role("dialog")).to_have_count(0)
 
     page.keyboard.press("e")
     field.fill('{"a": 1')
     page.get_by_role("button", name="Put").click()
     expect(page.get_by_role("alert")).to_contain_text("no longer valid JSON")
-    assert value(full, "config/ends") == edited
+    assert get_value(populated_member, "config/ends") == edited
     page.get_by_role("button", name="Put").click()
     expect(page.locator("pre.value")).to_have_text('{"a": 1')
 
 
 @pytest.mark.soak
-def test_a_megabyte_appears_within_a_second(full: Member, open_page: OpenPage) -> None:
+def test_value_view_renders_a_megabyte_quickly(
+    populated_member: Member, open_page: OpenPage
+) -> None:
     """Measures the page's CPU time. Also checks that binary values cannot be edited."""
     items = [{"id": n, "name": f"item {n}", "tags": ["a", "b"]} for n in range(20_000)]
-    put(full, {"large/json": json.dumps(items), "large/nul": "\0"})
-    page = open_page(f"{full.client_url}/console#/keys/large/nul")
+    put(populated_member, {"large/json": json.dumps(items), "large/nul": "\0"})
+    page = open_page(f"{populated_member.client_url}/console#/keys/large/nul")
     expect(page.locator("pre.value")).to_contain_text("00")
     expect(page.get_by_role("button", name="Delete")).to_be_visible()
     expect(page.get_by_role("button", name="Edit")).to_have_count(0)
@@ -170,27 +176,27 @@ def test_a_megabyte_appears_within_a_second(full: Member, open_page: OpenPage) -
     session = page.context.new_cdp_session(page)
     session.send("Performance.enable", {"timeDomain": "threadTicks"})
 
-    def spent() -> float:
+    def cpu_seconds() -> float:
         metrics = session.send("Performance.getMetrics")["metrics"]
         return float({each["name"]: each["value"] for each in metrics}["TaskDuration"])
 
-    before = spent()
+    before = cpu_seconds()
     page.evaluate("location.hash = '#/keys/large/json'")
     page.locator("pre.value .lazy").last.wait_for(state="attached")
-    assert spent() - before < 2, "one second, doubled for a busy machine"
+    assert cpu_seconds() - before < 2, "one second, doubled for a busy machine"
     expect(page.locator("pre.value")).to_contain_text('"name": "item 19999"')
 
 
 @pytest.mark.soak
-def test_a_key_that_changed_stays_away_when_another_is_shown(
-    full: Member, open_page: OpenPage
+def test_highlight_timer_does_not_redraw_previous_key(
+    populated_member: Member, open_page: OpenPage
 ) -> None:
-    put(full, {"config/one": "1", "config/two": "2"})
-    page = open_page(f"{full.client_url}/console#/keys/config/one")
+    put(populated_member, {"config/one": "1", "config/two": "2"})
+    page = open_page(f"{populated_member.client_url}/console#/keys/config/one")
     expect(page.locator("pre.value")).to_have_text("1")
-    put(full, {"config/one": "changed"})
+    put(populated_member, {"config/one": "changed"})
     expect(page.locator("pre.value")).to_have_text("changed")
-    page.goto(f"{full.client_url}/console#/keys/config/two")
+    page.goto(f"{populated_member.client_url}/console#/keys/config/two")
     expect(page.locator("pre.value")).to_have_text("2")
     # An earlier timer of less than a second clears the highlight, so it fires before this one.
     page.evaluate("new Promise(resolve => setTimeout(resolve, 1000))")
@@ -200,26 +206,30 @@ def test_a_key_that_changed_stays_away_when_another_is_shown(
 @pytest.mark.parametrize(
     ("width", "dark"), [pytest.param(1280, False, marks=pytest.mark.soak), (390, True)]
 )
-def test_it_is_accessible(full: Member, open_page: OpenPage, width: int, dark: bool) -> None:
-    with full.gateway() as gateway:
+def test_pages_have_no_serious_accessibility_violations(
+    populated_member: Member, open_page: OpenPage, width: int, dark: bool
+) -> None:
+    with populated_member.gateway() as gateway:
         lease = gateway.call("lease/grant", TTL="600")["ID"]
         gateway.call("kv/put", key=b64("config/leased"), value=b64('{"a": [1]}'), lease=lease)
-    page = open_page(f"{full.client_url}/console", width=width, dark=dark)
+    page = open_page(f"{populated_member.client_url}/console", width=width, dark=dark)
     for name in (*PAGES, "keys/config/leased"):
-        page.goto(f"{full.client_url}/console#/{name}")
-        expect(page.locator(TITLE).first).to_be_visible()
+        page.goto(f"{populated_member.client_url}/console#/{name}")
+        expect(page.locator(TITLE_SELECTOR).first).to_be_visible()
         expect(page.get_by_text(re.compile("Loading"))).to_have_count(0)
-        found = Axe().run(page).response["violations"]
+        violations = Axe().run(page).response["violations"]
         serious = [
             (violation["id"], node["html"], node["failureSummary"])
-            for violation in found
+            for violation in violations
             if violation["impact"] in ("serious", "critical")
             for node in violation["nodes"]
         ]
         assert serious == [], name
 
 
-def test_a_page_of_another_site_changes_nothing(full: Member, open_page: OpenPage) -> None:
+def test_cross_origin_page_cannot_write_or_inject_login(
+    populated_member: Member, open_page: OpenPage
+) -> None:
     """The other site sends the requests that a browser allows without a CORS preflight."""
 
     class Elsewhere(BaseHTTPRequestHandler):
@@ -238,40 +248,47 @@ def test_a_page_of_another_site_changes_nothing(full: Member, open_page: OpenPag
         for mode in ("no-cors", "cors"):
             body = json.dumps({"key": b64(mode), "value": b64("foreign")})
             send = partial(page.evaluate, "([u, o]) => fetch(u, o).then(r => r.type, e => e.name)")
-            answer = send(
-                [f"{full.client_url}/v3/kv/put", {"method": "POST", "mode": mode, "body": body}]
+            response = send(
+                [
+                    f"{populated_member.client_url}/v3/kv/put",
+                    {"method": "POST", "mode": mode, "body": body},
+                ]
             )
-            assert answer == ("opaque" if mode == "no-cors" else "TypeError")
-            assert value(full, mode) is None
+            assert response == ("opaque" if mode == "no-cors" else "TypeError")
+            assert get_value(populated_member, mode) is None
         with page.context.expect_page() as opened:  # it cannot inject a login either
             page.evaluate(
                 """url => {
                     const tab = open(url);
                     onmessage = () => tab.postMessage({ name: 'foreign', token: 'any' }, '*');
                 }""",
-                f"{full.client_url}/console?arrival",
+                f"{populated_member.client_url}/console?arrival",
             )
-        expect(opened.value).to_have_url(f"{full.client_url}/console")
+        expect(opened.value).to_have_url(f"{populated_member.client_url}/console")
         assert opened.value.evaluate("sessionStorage.length") == 0
         site.shutdown()
 
 
-def test_a_member_is_looked_after(open_page: OpenPage, tmp_path: Path) -> None:
+def test_cluster_page_compacts_disarms_and_saves_snapshot(
+    open_page: OpenPage, tmp_path: Path
+) -> None:
     with rusd.testing.server() as member, member.gateway() as gateway:
         put(member, {"a": "1"})
         put(member, {"a": "2"})
-        itself = gateway.call("maintenance/status")["header"]["member_id"]
-        gateway.call("maintenance/alarm", action="ACTIVATE", memberID=itself, alarm="NOSPACE")
+        member_id = gateway.call("maintenance/status")["header"]["member_id"]
+        gateway.call("maintenance/alarm", action="ACTIVATE", memberID=member_id, alarm="NOSPACE")
         page = open_page(f"{member.client_url}/console")
         problem = page.get_by_role("listitem").filter(has_text="has reached its quota")
 
         problem.get_by_role("button", name="Compact").click()
         dialog = page.get_by_role("dialog")
-        kept = dialog.get_by_label("History to keep")
-        expect(kept.locator("option:checked")).to_have_text("the last hour: nothing to compact")
+        retention = dialog.get_by_label("History to keep")
+        expect(retention.locator("option:checked")).to_have_text(
+            "the last hour: nothing to compact"
+        )
         dialog.get_by_role("button", name="Compact").click()
         expect(dialog.get_by_role("alert")).to_contain_text("There is nothing to compact")
-        kept.select_option("the current revision only: compact up to revision 3")
+        retention.select_option("the current revision only: compact up to revision 3")
         dialog.get_by_role("button", name="Compact").click()
         expect(page.get_by_text("History compacted.")).to_be_visible()
         with pytest.raises(CallFailedError, match="compacted"):
@@ -285,8 +302,8 @@ def test_a_member_is_looked_after(open_page: OpenPage, tmp_path: Path) -> None:
         with page.expect_download() as download:
             page.get_by_role("dialog").get_by_role("button", name="Save").click()
         download.value.save_as(tmp_path / "backup")
-        program = Path(sys.executable).with_name("rusd")
-        subprocess.run([program, "snapshot", "verify", tmp_path / "backup"], check=True)
+        executable = Path(sys.executable).with_name("rusd")
+        subprocess.run([executable, "snapshot", "verify", tmp_path / "backup"], check=True)
 
 
 # --- auth ---
@@ -299,7 +316,7 @@ def log_in(page: Page, name: str, password: str) -> None:
     dialog.get_by_role("button", name="Log in").click()
 
 
-def test_a_user_logs_in_and_sees_its_keys(open_page: OpenPage) -> None:
+def test_login_shows_only_permitted_keys_and_actions(open_page: OpenPage) -> None:
     with rusd.testing.server("--bcrypt-cost=4") as member:
         put(member, {"shop/cart": "full", "bank/account": "secret"})
         page = open_page(f"{member.client_url}/console#/access")
@@ -369,7 +386,7 @@ def test_a_user_logs_in_and_sees_its_keys(open_page: OpenPage) -> None:
             "default is up (single-member cluster)"
         )
         expect(page.get_by_role("heading", name="Maintenance")).to_have_count(0)
-        see_all_pages(page)
+        visit_all_pages(page)
         page.get_by_role("link", name="Leases").click()
         expect(page.get_by_text("some leases have keys that you cannot read")).to_be_visible()
         stored = page.evaluate("[{...localStorage}, Object.values(sessionStorage).map(JSON.parse)]")
@@ -381,14 +398,14 @@ def test_a_user_logs_in_and_sees_its_keys(open_page: OpenPage) -> None:
 
 
 @pytest.fixture
-def three() -> Iterator[Cluster]:
+def three_members() -> Iterator[Cluster]:
     with rusd.testing.cluster(3) as members:
         yield members
 
 
-def test_the_leader_is_killed_while_the_page_is_open(three: Cluster, open_page: OpenPage) -> None:
-    leader = three.leader()
-    others = [member for member in three.members if member is not leader]
+def test_open_pages_follow_leader_failover(three_members: Cluster, open_page: OpenPage) -> None:
+    leader = three_members.leader()
+    others = [member for member in three_members.members if member is not leader]
     pages = [open_page(f"{each.client_url}/console") for each in (leader, others[0])]
     for page in pages:
         title = page.get_by_role("heading", level=1)
@@ -416,7 +433,7 @@ def test_the_leader_is_killed_while_the_page_is_open(three: Cluster, open_page: 
     )
     expect(follower_page.get_by_text(f"{leader.name} is unreachable.")).to_be_visible()
     expect(follower_page.locator(".role.leader")).to_have_text("leader")
-    see_all_pages(follower_page)
+    visit_all_pages(follower_page)
     follower_page.keyboard.press("4")
     plot = follower_page.locator("figure", has_text="Requests per second")
     expect(follower_page.get_by_role("heading", level=1)).to_contain_text("on all members")
@@ -434,9 +451,11 @@ def test_the_leader_is_killed_while_the_page_is_open(three: Cluster, open_page: 
 
 
 @pytest.mark.soak
-def test_the_leadership_is_handed_over(three: Cluster, open_page: OpenPage) -> None:
-    leader = three.leader()
-    target = next(member for member in three.members if member is not leader)
+def test_cluster_page_transfers_leadership_and_hands_over_login(
+    three_members: Cluster, open_page: OpenPage
+) -> None:
+    leader = three_members.leader()
+    target = next(member for member in three_members.members if member is not leader)
     page = open_page(f"{leader.client_url}/console", width=768)
     expect(page.get_by_text(f"rusd {rusd.__version__}")).to_have_count(3)
     hidden = "parts => parts.map(each => each.scrollWidth - each.clientWidth)"
@@ -448,7 +467,7 @@ def test_the_leadership_is_handed_over(three: Cluster, open_page: OpenPage) -> N
     expect(page.get_by_role("dialog")).to_contain_text("none is lost")
     page.get_by_role("dialog").get_by_role("button", name="Transfer").click()
     expect(page.get_by_role("heading", level=1)).to_contain_text(f"{target.name} is the leader")
-    assert three.leader() is target
+    assert three_members.leader() is target
 
     with leader.gateway() as gateway:
         gateway.call("auth/user/add", name="root", password="r")

@@ -7,27 +7,27 @@ from pathlib import Path
 from playwright.sync_api import expect
 
 import rusd.testing
-from tests.console.conftest import SECONDS, OpenPage
+from tests.console.conftest import PAGE_TIMEOUT_S, OpenPage
 from tests.console.test_console import b64, put
 from tests.members import wait_for
 
 
-def test_a_deleted_key_is_seen_again(tmp_path: Path, open_page: OpenPage) -> None:
+def test_history_page_shows_deleted_and_compacted_keys(tmp_path: Path, open_page: OpenPage) -> None:
     with rusd.testing.server(f"--archive-url=file://{tmp_path}") as member:
-        wait_for(lambda: "the archive has a new base" in member.log, SECONDS, "a base")
+        wait_for(lambda: "the archive has a new base" in member.log, PAGE_TIMEOUT_S, "a base")
         put(member, {"shop/a": "first", "shop/b": "other"})
         put(member, {"shop/a": "second"})
         with member.gateway() as gateway:
-            gone = gateway.call("kv/deleterange", key=b64("shop/"), range_end=b64("shop0"))
-            revision = int(gone["header"]["revision"])
+            deletion = gateway.call("kv/deleterange", key=b64("shop/"), range_end=b64("shop0"))
+            revision = int(deletion["header"]["revision"])
             gateway.call("kv/compaction", revision=revision, physical=True)
-            ended = time.time()
+            deleted_at = time.time()
 
             def is_archived() -> bool:
-                (found,) = gateway.call("overview/members")["members"]
-                return int(found["report"]["archive"].get("complete_until", 0)) > ended
+                (state,) = gateway.call("overview/members")["members"]
+                return int(state["report"]["archive"].get("complete_until", 0)) > deleted_at
 
-            wait_for(is_archived, SECONDS, "the archive has the deletion")
+            wait_for(is_archived, PAGE_TIMEOUT_S, "the archive has the deletion")
         page = open_page(f"{member.client_url}/console#/history/shop/", width=1440)
         status = page.get_by_role("status").filter(has_text="revision")
         expect(status).to_contain_text("0 keys")

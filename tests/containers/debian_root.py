@@ -11,13 +11,13 @@ from typing import Final
 
 ROOT: Final = Path(__file__).parents[2]
 _ISOLATED: Final = ("unshare", "--mount", "--pid", "--fork", "--kill-child")
-_SETTINGS: Final = (
+_ENVIRONMENT: Final = (
     "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
     "PIP_CERT=/etc/ssl/certs/ca-certificates.crt",  # otherwise pip trusts only its bundled CAs
 )
 
 
-def bare_root(root: Path, suite: str, packages: Iterable[str]) -> Path:
+def create_debian_root(root: Path, suite: str, packages: Iterable[str]) -> Path:
     """Bootstraps a Debian suite with `packages` in `root`, using the host's DNS and CA settings."""
     include = f"--include={','.join(('ca-certificates', *packages))}"
     subprocess.run(("debootstrap", "--variant=minbase", include, suite, root), check=True)
@@ -26,11 +26,11 @@ def bare_root(root: Path, suite: str, packages: Iterable[str]) -> Path:
     return root
 
 
-def run_in(root: Path, script: str, *, alone: bool = False) -> None:
+def run_in_chroot(root: Path, script: str, *, offline: bool = False) -> None:
     """Runs a shell script as root in a chroot. If `offline`, its only network is loopback."""
-    inside = shlex.join(["chroot", str(root), "env", "-i", *_SETTINGS, "sh", "-ec", script])
+    inside = shlex.join(["chroot", str(root), "env", "-i", *_ENVIRONMENT, "sh", "-ec", script])
     prepared = (
-        f"mount -t proc proc {root}/proc; {'ip link set lo up;' if alone else ''} exec {inside}"
+        f"mount -t proc proc {root}/proc; {'ip link set lo up;' if offline else ''} exec {inside}"
     )
-    isolated = [*_ISOLATED, *(["--net"] if alone else [])]
+    isolated = [*_ISOLATED, *(["--net"] if offline else [])]
     subprocess.run([*isolated, "sh", "-ec", prepared], check=True, timeout=600)

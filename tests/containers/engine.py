@@ -9,36 +9,36 @@ from typing import Self
 
 from tests.containers.debian_root import ROOT
 
-_START_SECONDS = 30.0
+_START_TIMEOUT_S = 30.0
 
 
-class Engine:
+class DockerEngine:
     """A dockerd process, which stops with its containers when the `with` block exits. Requires
     root.
     """
 
-    def __init__(self, folder: Path, *, networks: bool) -> None:
+    def __init__(self, directory: Path, *, networks: bool) -> None:
         """Starts the engine. Engines that use the same directory share images and volumes.
 
         With `networks`, containers can reach each other but nothing outside. Without it, they can
         use only the host network, which a build needs to install packages.
         """
-        self.folder = folder
-        folder.mkdir(exist_ok=True)
-        own = ["--data-root", folder / "data", "--exec-root", folder / "run"]
-        own += ["--pidfile", folder / "pid", "--host", f"unix://{folder}/socket"]
+        self.directory = directory
+        directory.mkdir(exist_ok=True)
+        private_paths = ["--data-root", directory / "data", "--exec-root", directory / "run"]
+        private_paths += ["--pidfile", directory / "pid", "--host", f"unix://{directory}/socket"]
         flags = [] if networks else ["--bridge=none", "--iptables=false"]
-        command = shlex.join(map(str, ["dockerd", *own, *flags]))
+        command = shlex.join(map(str, ["dockerd", *private_paths, *flags]))
         isolated = ["unshare", "--mount", *(["--net"] if networks else [])]
         lines = ["ip link set lo up" if networks else ":", f"exec {command}"]
-        with (folder / "log").open("ab") as log:
+        with (directory / "log").open("ab") as log:
             self._process = subprocess.Popen(
                 [*isolated, "sh", "-ec", "\n".join(lines)], stdout=log, stderr=log
             )
 
     def __enter__(self) -> Self:
         """Waits until the engine responds."""
-        deadline = time.monotonic() + _START_SECONDS
+        deadline = time.monotonic() + _START_TIMEOUT_S
         while True:
             try:
                 self.docker("version")
@@ -46,7 +46,7 @@ class Engine:
             except RuntimeError:
                 if self._process.poll() is not None or time.monotonic() > deadline:
                     self.__exit__()
-                    raise RuntimeError((self.folder / "log").read_text()) from None
+                    raise RuntimeError((self.directory / "log").read_text()) from None
                 time.sleep(0.1)
 
     def __exit__(self, *_: object) -> None:
@@ -54,23 +54,23 @@ class Engine:
         self._process.terminate()
         self._process.wait()
 
-    def docker(self, *arguments: str | Path, shown: bool = False) -> str:
+    def docker(self, *arguments: str | Path, echo: bool = False) -> str:
         """Runs `docker` against this engine, and returns its output."""
-        return self.run("docker", *arguments, shown=shown)
+        return self.run("docker", *arguments, echo=echo)
 
-    def run(self, *command: str | Path, shown: bool = False) -> str:
+    def run(self, *command: str | Path, echo: bool = False) -> str:
         """Runs a command in the engine's network namespace, where published ports are on 127.0.0.1.
 
         Returns the output, or with `echo` prints it instead. Raises RuntimeError if the command
         fails.
         """
-        environment = {**os.environ, "DOCKER_HOST": f"unix://{self.folder}/socket"}
+        environment = {**os.environ, "DOCKER_HOST": f"unix://{self.directory}/socket"}
         inside = ["nsenter", f"--net=/proc/{self._process.pid}/ns/net", *map(str, command)]
-        output = None if shown else subprocess.PIPE
-        ended = subprocess.run(
+        output = None if echo else subprocess.PIPE
+        result = subprocess.run(
             inside, env=environment, stdout=output, stderr=output, text=True, cwd=ROOT
         )
-        said = f"{ended.stdout or ''}{ended.stderr or ''}"
-        if ended.returncode:
-            raise RuntimeError(f"{shlex.join(inside)}:\n{said}")
-        return said
+        text = f"{result.stdout or ''}{result.stderr or ''}"
+        if result.returncode:
+            raise RuntimeError(f"{shlex.join(inside)}:\n{text}")
+        return text

@@ -16,12 +16,12 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tests.containers.debian_root import bare_root
+from tests.containers.debian_root import create_debian_root
 from tests.containers.dockerfile import stages
-from tests.containers.engine import Engine
-from tests.suites.programs import printed
+from tests.containers.engine import DockerEngine
+from tests.suites.programs import path_from_script
 
-_SECONDS: Final = 60.0
+_TIMEOUT_S: Final = 60.0
 _MEMBERS: Final = {
     "127.0.0.1:2379": "rusd1", "127.0.0.1:22379": "rusd2", "127.0.0.1:32379": "rusd3"
 }  # fmt: skip
@@ -29,34 +29,36 @@ _MEMBERS: Final = {
 _ETCDCTL: Final = ("etcdctl", f"--endpoints={','.join(_MEMBERS)}", "--command-timeout=5s")
 
 
-def build(engine: Engine, folder: Path) -> None:
+def build(engine: DockerEngine, directory: Path) -> None:
     """Builds the image `rusd`, using a locally bootstrapped Debian instead of Docker Hub's base
     image.
     """
     python = dict(stages()[0])["ARG"].removeprefix("PYTHON=")
-    bare = bare_root(folder / "bare", python.rpartition("-")[2], ("python3-dev", "python3-venv"))
-    (bare / "usr/local/bin/python").symlink_to("/usr/bin/python3")
-    subprocess.run(["tar", "-C", bare, "-cf", folder / "bare.tar", "."], check=True)
-    engine.docker("import", folder / "bare.tar", f"python:{python}")
+    root = create_debian_root(
+        directory / "bare", python.rpartition("-")[2], ("python3-dev", "python3-venv")
+    )
+    (root / "usr/local/bin/python").symlink_to("/usr/bin/python3")
+    subprocess.run(["tar", "-C", root, "-cf", directory / "bare.tar", "."], check=True)
+    engine.docker("import", directory / "bare.tar", f"python:{python}")
     engine.docker(
-        "build", "--network=host", "-f", "cluster/Dockerfile", "-t", "rusd", ".", shown=True
+        "build", "--network=host", "-f", "cluster/Dockerfile", "-t", "rusd", ".", echo=True
     )
 
 
-def try_one(engine: Engine) -> None:
+def check_single_member(engine: DockerEngine) -> None:
     """Runs the example commands of cluster/Dockerfile, and checks a graceful stop and a restart."""
     engine.docker("run", "--detach", "--name=rusd", "-p=2379:2379", "-v=rusd:/var/lib/rusd", "rusd")
     state = "{{.State.Health.Status}} {{.State.ExitCode}}"
-    _until("healthy 0", lambda: engine.docker("inspect", "--format", state, "rusd"))
+    _retry_until("healthy 0", lambda: engine.docker("inspect", "--format", state, "rusd"))
     engine.docker("exec", "rusd", "rusd", "ctl", "put", "greeting", "hello")
     engine.docker("stop", "rusd")
     assert engine.docker("inspect", "--format", state, "rusd").split()[1] == "0"
     engine.docker("start", "rusd")
-    _until("hello", lambda: engine.run("etcdctl", "get", "greeting", "--print-value-only"))
+    _retry_until("hello", lambda: engine.run("etcdctl", "get", "greeting", "--print-value-only"))
     engine.docker("rm", "--force", "--volumes", "rusd")
 
 
-def try_three(engine: Engine) -> None:
+def check_compose_cluster(engine: DockerEngine) -> None:
     """Starts the Compose cluster, then kills a member, changes their addresses, and
     replaces one.
     """
@@ -73,7 +75,7 @@ def try_three(engine: Engine) -> None:
 
     add = (*_ETCDCTL, "member", "add", "rusd4", "--learner", "--peer-urls=http://rusd4:2380")
     # As in etcd, a member counts as healthy when it has been connected for five seconds.
-    added = _until("added", lambda: engine.run(*add))
+    added = _retry_until("added", lambda: engine.run(*add))
     settings = [
         *re.findall("^ETCD_.*", added.replace('"', ""), re.M),
         "ETCD_DATA_DIR=/var/lib/rusd",
@@ -85,7 +87,7 @@ def try_three(engine: Engine) -> None:
     options += [f"--env={each}" for each in settings]
     engine.docker("run", "--detach", *options, "rusd")
     (new,) = re.findall(r"Member +(\w+) added", added)
-    _until("promoted", lambda: engine.run(*_ETCDCTL, "member", "promote", new))
+    _retry_until("promoted", lambda: engine.run(*_ETCDCTL, "member", "promote", new))
     listed = engine.run(*_ETCDCTL, "member", "list")
     (old,) = re.findall(r"^(\w+), started, rusd1,", listed, re.M)
     engine.run(*_ETCDCTL, "member", "remove", old)
@@ -95,48 +97,48 @@ def try_three(engine: Engine) -> None:
     engine.docker("compose", "down", "--volumes")
 
 
-def _write(engine: Engine, value: str) -> None:
+def _write(engine: DockerEngine, value: str) -> None:
     """Writes and reads a key through the published ports."""
-    _until("OK", lambda: engine.run(*_ETCDCTL, "put", "state", value))
+    _retry_until("OK", lambda: engine.run(*_ETCDCTL, "put", "state", value))
     assert engine.run(*_ETCDCTL, "get", "state", "--print-value-only").strip() == value
     print(f"three members: {value}", flush=True)
 
 
-def _leader(engine: Engine) -> str:
+def _leader(engine: DockerEngine) -> str:
     """Returns the Compose service name of the leader."""
-    told = json.loads(engine.run(*_ETCDCTL, "endpoint", "status", "-w", "json"))
+    statuses = json.loads(engine.run(*_ETCDCTL, "endpoint", "status", "-w", "json"))
     return next(
         _MEMBERS[each["Endpoint"]]
-        for each in told
+        for each in statuses
         if each["Status"]["header"]["member_id"] == each["Status"]["leader"]
     )
 
 
-def _until(part: str, output: Callable[[], str]) -> str:
+def _retry_until(expected: str, output: Callable[[], str]) -> str:
     """Retries a command until its output contains `expected`, and returns the output."""
-    deadline = time.monotonic() + _SECONDS
+    deadline = time.monotonic() + _TIMEOUT_S
     while True:
         try:
-            said = output()
+            text = output()
         except RuntimeError as error:
-            said = str(error)
-        if part in said:
-            return said
+            text = str(error)
+        if expected in text:
+            return text
         if time.monotonic() > deadline:
-            raise TimeoutError(f"no {part!r} after {_SECONDS:.0f} s: {said}")
+            raise TimeoutError(f"no {expected!r} after {_TIMEOUT_S:.0f} s: {text}")
         time.sleep(0.1)
 
 
 def main() -> None:
     """Builds the image and tests it."""
-    os.environ["PATH"] = f"{printed('fetch-etcd')}:{os.environ['PATH']}"
+    os.environ["PATH"] = f"{path_from_script('fetch-etcd')}:{os.environ['PATH']}"
     with tempfile.TemporaryDirectory(prefix="rusd-containers-") as name:
-        folder = Path(name)
-        with Engine(folder / "docker", networks=False) as engine:
-            build(engine, folder)
-        with Engine(folder / "docker", networks=True) as engine:
-            try_one(engine)
-            try_three(engine)
+        directory = Path(name)
+        with DockerEngine(directory / "docker", networks=False) as engine:
+            build(engine, directory)
+        with DockerEngine(directory / "docker", networks=True) as engine:
+            check_single_member(engine)
+            check_compose_cluster(engine)
             for file in sys.argv[1:]:
                 engine.docker("save", "--output", Path(file).resolve(), "rusd")
     print("the image and docker-compose.yml serve")

@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from tests.containers.debian_root import ROOT, bare_root, run_in
+from tests.containers.debian_root import ROOT, create_debian_root, run_in_chroot
 
 _README: Final = (ROOT / "README.md").read_text()
 
@@ -30,12 +30,12 @@ _RUNS: Final = {
 }
 
 
-def take(suite: str, packages: list[str], python: Path | None = None) -> None:
+def run_steps(suite: str, packages: list[str], python: Path | None = None) -> None:
     """Runs the steps on one Debian suite, with its own Python or with a copy of `python`."""
     page = (ROOT / "docs" / "python.md").read_text()
     (example,) = re.findall(r"```python\n([^`]*\ndef test.*?)```", page, re.DOTALL)
-    with tempfile.TemporaryDirectory() as folder:
-        root = bare_root(Path(folder), suite, packages)
+    with tempfile.TemporaryDirectory() as directory:
+        root = create_debian_root(Path(directory), suite, packages)
         program = "python3"
         if python:
             shutil.copytree(python, f"{root}{python}", symlinks=True)
@@ -45,21 +45,21 @@ def take(suite: str, packages: list[str], python: Path | None = None) -> None:
         (home / "test_deploy.py").write_text(example)
         archive = f"git archive HEAD | tar --extract --directory {home}/rusd"
         subprocess.run(archive, shell=True, cwd=ROOT, check=True)
-        for steps, alone in ((_INSTALLS, False), (_RUNS, True)):
+        for steps, offline in ((_INSTALLS, False), (_RUNS, True)):
             for name, script in steps.items():
-                began = time.monotonic()
-                run_in(root, script.format(python=program), alone=alone)
-                took = time.monotonic() - began
-                print(f"{suite}, {python or 'its Python'}: {name}: {took:.1f} s", flush=True)
+                started_at = time.monotonic()
+                run_in_chroot(root, script.format(python=program), offline=offline)
+                elapsed = time.monotonic() - started_at
+                print(f"{suite}, {python or 'its Python'}: {name}: {elapsed:.1f} s", flush=True)
 
 
 def main() -> None:
     """Runs the steps on Debian 12 and 13, or with each Python given as an argument."""
     (packages,) = re.findall(r"`apt install (make .+)`", _README)
     for suite in () if sys.argv[1:] else ("bookworm", "trixie"):
-        take(suite, packages.split())
-    for folder in sys.argv[1:]:
-        take("trixie", ["make"], Path(folder).resolve())
+        run_steps(suite, packages.split())
+    for directory in sys.argv[1:]:
+        run_steps("trixie", ["make"], Path(directory).resolve())
 
 
 if __name__ == "__main__":

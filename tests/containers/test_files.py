@@ -31,7 +31,7 @@ def compose() -> dict[str, Any]:
     return content
 
 
-def only(stage: list[Instruction], name: str) -> str:
+def single_instruction(stage: list[Instruction], name: str) -> str:
     """Returns the arguments of an instruction that occurs exactly once in a stage."""
     (found,) = (rest for each, rest in stage if each == name)
     return found
@@ -63,7 +63,7 @@ def test_compose_has_three_members_that_agree_on_their_cluster(compose: dict[str
     assert len({config.initial_cluster_token for config in members.values()}) == 1
 
 
-def test_compose_reaches_the_members_where_they_listen(compose: dict[str, Any]) -> None:
+def test_compose_ports_and_health_checks_match_the_listeners(compose: dict[str, Any]) -> None:
     outside = set()
     for name, config in configs(compose).items():
         service = compose["services"][name]
@@ -82,7 +82,7 @@ def test_compose_reaches_the_members_where_they_listen(compose: dict[str, Any]) 
     assert outside == {2379, 22379, 32379}
 
 
-def test_compose_keeps_each_members_data_in_a_volume_of_its_own(compose: dict[str, Any]) -> None:
+def test_compose_gives_each_member_its_own_volume(compose: dict[str, Any]) -> None:
     volumes = []
     for name, config in configs(compose).items():
         (volume,) = compose["services"][name]["volumes"]
@@ -92,45 +92,54 @@ def test_compose_keeps_each_members_data_in_a_volume_of_its_own(compose: dict[st
     assert sorted(volumes) == sorted(compose["volumes"])
 
 
-def test_compose_says_nothing_that_conflicts_with_the_environment(compose: dict[str, Any]) -> None:
+def test_compose_drops_the_default_flags_of_the_image(compose: dict[str, Any]) -> None:
     for service in compose["services"].values():
         assert service["entrypoint"] == ["rusd"]  # with the image's, its flags would come too
         assert (ROOT / service["build"]["context"] / service["build"]["dockerfile"]).is_file()
 
 
-def test_the_image_serves_as_a_user_of_its_own_and_hears_sigterm() -> None:
+def test_image_runs_as_non_root_and_stops_on_sigterm() -> None:
     final = stages()[-1]
-    command = [*json.loads(only(final, "ENTRYPOINT")), *json.loads(only(final, "CMD"))]
+    command = [
+        *json.loads(single_instruction(final, "ENTRYPOINT")),
+        *json.loads(single_instruction(final, "CMD")),
+    ]
     assert command[0] == "rusd"
     config = load(command[1:], {})
-    assert config.data_dir == only(final, "VOLUME") == only(final, "WORKDIR")
-    assert only(final, "USER") == "rusd"
-    assert f"install -d -o rusd -g rusd -m 0700 {config.data_dir}" in only(final, "RUN")
+    assert (
+        config.data_dir
+        == single_instruction(final, "VOLUME")
+        == single_instruction(final, "WORKDIR")
+    )
+    assert single_instruction(final, "USER") == "rusd"
+    assert f"install -d -o rusd -g rusd -m 0700 {config.data_dir}" in single_instruction(
+        final, "RUN"
+    )
     names = [name for name, _ in final]
     assert names.index("RUN") < names.index("USER") < names.index("VOLUME")
-    exposed = set(map(int, only(final, "EXPOSE").split()))
+    exposed = set(map(int, single_instruction(final, "EXPOSE").split()))
     assert exposed == {
         *(url.port for url in config.listen_client_urls),
         *(url.port for url in config.listen_peer_urls),
     }
-    assert only(final, "STOPSIGNAL") == "SIGTERM"
-    health = json.loads(only(final, "HEALTHCHECK").partition("CMD ")[2])
+    assert single_instruction(final, "STOPSIGNAL") == "SIGTERM"
+    health = json.loads(single_instruction(final, "HEALTHCHECK").partition("CMD ")[2])
     assert health_endpoint(health) == f"http://127.0.0.1:{config.listen_client_urls[0].port}"
 
 
-def test_the_image_is_made_of_files_that_reach_the_build() -> None:
+def test_dockerignore_admits_all_files_that_the_image_copies() -> None:
     rules = (ROOT / ".dockerignore").read_text().splitlines()
     assert "*" in rules
-    let_through = [rule.removeprefix("!") for rule in rules if rule.startswith("!")]
+    admitted = [rule.removeprefix("!") for rule in rules if rule.startswith("!")]
     for stage in stages():
         for name, rest in stage:
             if name != "COPY" or rest.startswith("--from="):
                 continue
             for source in shlex.split(rest)[:-1]:
                 assert (ROOT / source).exists()
-                assert source in let_through
+                assert source in admitted
     read = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert {read["readme"], *read["license-files"], "pyproject.toml", "rusd"} <= set(let_through)
+    assert {read["readme"], *read["license-files"], "pyproject.toml", "rusd"} <= set(admitted)
 
 
 def pins(lock: Path) -> dict[str, str]:
@@ -140,7 +149,7 @@ def pins(lock: Path) -> dict[str, str]:
     return dict(part.split()[0].split("==") for part in parts)
 
 
-def test_the_image_installs_what_is_tested_and_all_that_rusd_imports() -> None:
+def test_image_pins_the_tested_versions_of_all_dependencies() -> None:
     image, tested = pins(_LOCK), pins(ROOT / "requirements.lock")
     assert image.items() <= tested.items()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]

@@ -22,8 +22,8 @@ from tests.members import Member, free_ports, rusd_command, wait_for
 _FILE = ROOT / "cluster" / "kubernetes" / "rusd.yaml"
 _NAMESPACE = "lab"
 _NAMES = ("rusd-0", "rusd-1", "rusd-2")
-_SECONDS = 30.0
-_direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+_TIMEOUT_S = 30.0
+_proxyless_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 Manifest = dict[str, Any]
 
@@ -70,7 +70,7 @@ def configs(container: Manifest) -> dict[str, Config]:
     return {name: load(arguments(container, name), {}) for name in _NAMES}
 
 
-def test_the_members_find_each_other_by_the_names_that_kubernetes_gives(
+def test_members_advertise_their_headless_service_dns_names(
     manifests: dict[tuple[str, str], Manifest], configs: dict[str, Config]
 ) -> None:
     spec = manifests["StatefulSet", "rusd"]["spec"]
@@ -98,7 +98,7 @@ def test_services_and_budget_select_the_pods(
         assert constraint["labelSelector"]["matchLabels"] == labels
 
 
-def test_ports_are_those_that_the_members_listen_on(
+def test_declared_ports_match_the_listeners(
     manifests: dict[tuple[str, str], Manifest], container: Manifest, configs: dict[str, Config]
 ) -> None:
     config = configs["rusd-0"]
@@ -115,7 +115,7 @@ def test_ports_are_those_that_the_members_listen_on(
             assert port["port"] == ports[port["name"]]
 
 
-def test_the_image_and_the_volume_fit_the_container(
+def test_pod_user_and_volume_match_the_image_and_data_directory(
     pod: Manifest, container: Manifest, configs: dict[str, Config]
 ) -> None:
     made = " ".join(rest for name, rest in stages()[-1] if name == "RUN")
@@ -131,21 +131,21 @@ class Pod(Member):
     directories.
     """
 
-    given: list[str]
+    container_arguments: list[str]
     ports: dict[str, int]
     """The local port for each named container port."""
 
     def arguments(self) -> list[str]:
         """Returns the command with only the container's arguments."""
-        return [*self.command, *self.given]
+        return [*self.command, *self.container_arguments]
 
-    def answers(self, probe: Manifest, seconds: float = 5.0) -> bool:
+    def passes_probe(self, probe: Manifest, seconds: float = 5.0) -> bool:
         """Returns whether the kubelet would consider the probe successful."""
         port = self.ports[probe["httpGet"]["port"]]
         with suppress(OSError):
             url = f"http://{self.host}:{port}{probe['httpGet']['path']}"
-            with _direct.open(url, timeout=seconds) as answer:
-                return bool(answer.status == 200)
+            with _proxyless_opener.open(url, timeout=seconds) as response:
+                return bool(response.status == 200)
         return False
 
 
@@ -161,30 +161,30 @@ def pods(container: Manifest, tmp_path: Path) -> Iterator[list[Pod]]:
         pod = Pod(rusd_command(), tmp_path / name, name=name)
         pod.host, pod.port, pod.ports = host, ports["client"], ports
         text = "\n".join(arguments(container, name))
-        text = text.replace("0.0.0.0", host).replace(mount["mountPath"], str(pod.folder))
+        text = text.replace("0.0.0.0", host).replace(mount["mountPath"], str(pod.directory))
         for each, address in hosts.items():
             text = text.replace(f"//{each}.rusd-members.{_NAMESPACE}.svc:", f"//{address}:")
         for port, number in inside.items():
             text = re.sub(rf":{number}\b", f":{ports[port]}", text)
-        pod.given = text.split("\n")
+        pod.container_arguments = text.split("\n")
         made.append(pod)
     yield made
     for pod in made:
         pod.close()
 
 
-def test_a_pod_is_alive_while_it_waits_for_the_others_and_ready_with_them(
+def test_pod_is_live_while_waiting_for_peers_and_ready_once_they_start(
     pods: list[Pod], container: Manifest
 ) -> None:
     first, *others = pods
     alive, ready = container["livenessProbe"], container["readinessProbe"]
     first.launch()
-    wait_for(lambda: first.answers(container["startupProbe"]), _SECONDS, "a started pod")
-    assert first.answers(alive)
-    assert not first.answers(ready, 0.1)
+    wait_for(lambda: first.passes_probe(container["startupProbe"]), _TIMEOUT_S, "a started pod")
+    assert first.passes_probe(alive)
+    assert not first.passes_probe(ready, 0.1)
     for pod in others:
         pod.launch()
     for pod in pods:
         pod.wait_ready()
-        assert pod.answers(alive)
-        assert pod.answers(ready)
+        assert pod.passes_probe(alive)
+        assert pod.passes_probe(ready)

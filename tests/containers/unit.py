@@ -11,10 +11,10 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.containers.debian_root import ROOT, bare_root, run_in
+from tests.containers.debian_root import ROOT, create_debian_root, run_in_chroot
 from tests.members import wait_for
 
-_SECONDS = 30.0
+_TIMEOUT_S = 30.0
 
 
 def main() -> None:
@@ -23,17 +23,20 @@ def main() -> None:
         r"```sh\n(useradd .*?)```", (ROOT / "docs/kubernetes.md").read_text(), re.DOTALL
     )
     with tempfile.TemporaryDirectory() as name:
-        root = bare_root(Path(name, "root"), "bookworm", ["python3-venv", "systemd-sysv", "dbus"])
+        root = create_debian_root(
+            Path(name, "root"), "bookworm", ["python3-venv", "systemd-sysv", "dbus"]
+        )
         subprocess.run(
             [sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", root / "root"],
             cwd=ROOT, env={**os.environ, "RUSD_COMPILE": "0"}, check=True,
         )  # fmt: skip
-        run_in(root, f"cd /root\n{install}")
+        run_in_chroot(root, f"cd /root\n{install}")
         shutil.copy(ROOT / "cluster/rusd.service", root / "etc/systemd/system")
-        run_in(root, "systemctl enable rusd")
-        apart = ["--private-network", "--register=no", "--keep-unit", "--console=pipe"]
+        run_in_chroot(root, "systemctl enable rusd")
+        isolation = ["--private-network", "--register=no", "--keep-unit", "--console=pipe"]
         system = subprocess.Popen(
-            ["systemd-nspawn", "--boot", f"--directory={root}", *apart], stdin=subprocess.DEVNULL
+            ["systemd-nspawn", "--boot", f"--directory={root}", *isolation],
+            stdin=subprocess.DEVNULL,
         )
 
         def run(*command: str) -> str:
@@ -45,18 +48,18 @@ def main() -> None:
             return run("systemctl", "show", "--value", f"--property={name}", "rusd").strip()
 
         try:
-            wait_for(lambda: state("ActiveState") == "active", _SECONDS, "an active unit")
+            wait_for(lambda: state("ActiveState") == "active", _TIMEOUT_S, "an active unit")
             assert run("/opt/rusd/bin/rusd", "ctl", "put", "greeting", "hello") == "OK\n"
             run("systemctl", "kill", "--signal=KILL", "rusd")
-            wait_for(lambda: state("NRestarts") == "1", _SECONDS, "a restart")
-            wait_for(lambda: state("ActiveState") == "active", _SECONDS, "an active unit again")
+            wait_for(lambda: state("NRestarts") == "1", _TIMEOUT_S, "a restart")
+            wait_for(lambda: state("ActiveState") == "active", _TIMEOUT_S, "an active unit again")
             assert run("/opt/rusd/bin/rusd", "ctl", "get", "greeting") == "greeting\nhello\n"
             run("systemctl", "stop", "rusd")
             assert (state("ActiveState"), state("Result")) == ("inactive", "success")
         finally:
             run("systemctl", "poweroff")
             try:
-                system.wait(_SECONDS)
+                system.wait(_TIMEOUT_S)
             finally:
                 system.kill()
     print("the unit starts, is restarted, and stops gracefully")

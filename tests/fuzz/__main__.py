@@ -11,40 +11,40 @@ import time
 from collections import Counter
 
 from tests.compat.side_by_side import RunFailedError
-from tests.fuzz.runs import run_seed, shrunk
+from tests.fuzz.runs import fuzz_seed, shrink_failure
 
-_OF_RUN = 5_000
+_CALLS_PER_RUN = 5_000
 """Number of calls that each member receives."""
 
 
 def main() -> int:
-    options = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
-    options.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**9))
-    options.add_argument("--calls", type=int, default=100_000)
-    options.add_argument("--shrink", action=argparse.BooleanOptionalAction, default=True)
-    options.add_argument("--answers", action="store_true", help="print counts by method and status")
-    chosen = options.parse_args()
-    began, left, seed = time.monotonic(), chosen.calls, chosen.seed
-    print(f"--seed {seed} --calls {left}", flush=True)
-    answers: Counter[str] = Counter()
-    while left > 0:
+    parser = argparse.ArgumentParser(prog="python -m tests.fuzz", description=__doc__)
+    parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**9))
+    parser.add_argument("--calls", type=int, default=100_000)
+    parser.add_argument("--shrink", action=argparse.BooleanOptionalAction, default=True)
+    parser.add_argument("--answers", action="store_true", help="print counts by method and status")
+    args = parser.parse_args()
+    start_time, remaining, seed = time.monotonic(), args.calls, args.seed
+    print(f"--seed {seed} --calls {remaining}", flush=True)
+    response_counts: Counter[str] = Counter()
+    while remaining > 0:
         try:
-            answers += run_seed(seed, min(left, _OF_RUN))
+            response_counts += fuzz_seed(seed, min(remaining, _CALLS_PER_RUN))
         except RunFailedError as error:
             print(error, flush=True)
-            if chosen.shrink:
-                steps, reason = shrunk(error.steps)
+            if args.shrink:
+                steps, reason = shrink_failure(error.steps)
                 print("shrunk to:", *steps, sep="\n  ")
                 print("which gives:", reason or "no failure this time")
             return 1
-        left, seed = left - _OF_RUN, seed + 1
+        remaining, seed = remaining - _CALLS_PER_RUN, seed + 1
         if seed % 20 == 0:
-            print(f"up to seed {seed - 1}, {time.monotonic() - began:.0f} s", flush=True)
-    if chosen.answers:
-        for answer, count in sorted(answers.items()):
-            print(f"{count:9} {answer}")
-    seconds = time.monotonic() - began
-    print(f"{chosen.calls} calls without a failure, {chosen.calls / seconds:.0f} per second")
+            print(f"up to seed {seed - 1}, {time.monotonic() - start_time:.0f} s", flush=True)
+    if args.answers:
+        for outcome, count in sorted(response_counts.items()):
+            print(f"{count:9} {outcome}")
+    seconds = time.monotonic() - start_time
+    print(f"{args.calls} calls without a failure, {args.calls / seconds:.0f} per second")
     return 0
 
 

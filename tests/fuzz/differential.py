@@ -19,26 +19,26 @@ from rusd.pb import overview_pb2 as overview
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.election_pb2 import CampaignRequest, ProclaimRequest, ResignRequest
 from tests.compat import steps
-from tests.compat.client import WatchStream, comparable
-from tests.compat.pair import DifferenceError, ReferenceStoppedError, same
-from tests.compat.steps import FOREVER, KEYS, operations
-from tests.fuzz.calls import Call, Generator, World, one_line
-from tests.methods import METHODS, UNARY, WATCH
+from tests.compat.client import WatchRecorder, normalize_response
+from tests.compat.pair import DifferenceError, ReferenceCrashedError, assert_same
+from tests.compat.steps import KEYS, LONG_TTL_S, txn_operations
+from tests.fuzz.calls import CallGenerator, FuzzCall, ValuePool, abbreviate_message
+from tests.methods import METHODS, UNARY_METHODS, WATCH_METHOD
 
-_WAIT: Final = 0.5
+_BLOCKING_CALL_TIMEOUT_S: Final = 0.5
 """Timeout for a call that may block indefinitely, such as Lock."""
 
-_WAITING: Final = (
+_BLOCKING_METHODS: Final = (
     "/v3lockpb.Lock/Lock",
     "/v3electionpb.Election/Campaign",
     "/v3electionpb.Election/Observe",
     "/grpc.health.v1.Health/Watch",
 )
-_STABLE: Final = 12
-_MARK: Final = 99_999
+_MAX_STABLE_SORT_KEYS: Final = 12
+_SENTINEL_WATCH_ID: Final = 99_999
 """ID of a sentinel watcher that is created last. All responses up to its own are compared."""
 
-_OTHER_IN_3_5: Final = {
+_EXCLUDED_METHODS: Final = {
     "RangeStream": "not in etcd 3.5",
     "Downgrade": "depends on the server version, which differs",
     "AuthStatus": "open to all clients since 3.6",
@@ -54,34 +54,34 @@ _OTHER_IN_3_5: Final = {
 """Methods that are not compared, and why."""
 
 
-class Side:
+class FuzzClient:
     """Sends fuzzed calls to one of the two compared servers."""
 
     def __init__(self, channel: grpc.Channel, seconds: float) -> None:
         """Uses `seconds` as the timeout of each call."""
-        self.channel, self._seconds = channel, seconds
+        self.channel, self._timeout_s = channel, seconds
 
-    def ask(self, call: Call) -> Callable[[], str]:
+    def start_call(self, call: FuzzCall) -> Callable[[], str]:
         """Starts a call. Returns a function that waits for the result, formatted as one line."""
         method = call.method
-        seconds = _WAIT if method.path in _WAITING else self._seconds
-        if method == WATCH:
-            return partial(_watched, WatchStream(self.channel, seconds), call.messages)
-        begin = method.on(self.channel)
+        seconds = _BLOCKING_CALL_TIMEOUT_S if method.path in _BLOCKING_METHODS else self._timeout_s
+        if method == WATCH_METHOD:
+            return partial(_watch_result, WatchRecorder(self.channel, seconds), call.messages)
+        stub = method.bind(self.channel)
         sent = iter(call.messages) if method.streams_requests else call.messages[0]
         if method.streams_responses:
-            return partial(_streamed, begin(sent, timeout=seconds))
-        return partial(_answered, begin.future(sent, timeout=seconds))
+            return partial(_stream_result, stub(sent, timeout=seconds))
+        return partial(_unary_result, stub.future(sent, timeout=seconds))
 
-    def everything(self) -> rpc.RangeResponse:
+    def count_keys(self) -> rpc.RangeResponse:
         """Counts all keys. The response also carries the current revision."""
-        everything = rpc.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
-        ask = UNARY[rpc.RangeRequest].on(self.channel)
-        answer: rpc.RangeResponse = ask(everything, timeout=self._seconds)
-        return answer
+        request = rpc.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
+        stub = UNARY_METHODS[rpc.RangeRequest].bind(self.channel)
+        response: rpc.RangeResponse = stub(request, timeout=self._timeout_s)
+        return response
 
 
-def _error(error: grpc.RpcError) -> str:
+def _format_error(error: grpc.RpcError) -> str:
     details = error.details()
     if details == MEMBER_EXIST.message:
         # etcd returns this error for the same URLs within one second, because it derives member IDs
@@ -90,42 +90,45 @@ def _error(error: grpc.RpcError) -> str:
     return f"{error.code().name}: {details}"
 
 
-def _answered(future: grpc.Future) -> str:
+def _unary_result(future: grpc.Future) -> str:
     try:
-        return _shown(future.result())
+        return _format_response(future.result())
     except grpc.RpcError as error:
-        return _error(error)
+        return _format_error(error)
 
 
-def _streamed(responses: Iterator[Message]) -> str:
+def _stream_result(responses: Iterator[Message]) -> str:
     """Formats all responses of a stream, sorted because their order may differ by server."""
-    found: list[str] = []
+    lines: list[str] = []
     try:
-        found.extend(_shown(response) for response in responses)
+        lines.extend(_format_response(response) for response in responses)
     except grpc.RpcError as error:
-        return " ".join((*sorted(found), _error(error)))
-    return " ".join(sorted(found))
+        return " ".join((*sorted(lines), _format_error(error)))
+    return " ".join(sorted(lines))
 
 
-def _watched(stream: WatchStream, requests: Sequence[Message]) -> str:
+def _watch_result(stream: WatchRecorder, requests: Sequence[Message]) -> str:
     """Sends watch requests, and formats the responses to creates and cancels.
 
     Cancellations caused by compaction are omitted, because their timing is not deterministic.
     """
-    mark = rpc.WatchCreateRequest(key=b"mark", watch_id=_MARK)
-    for request in (*requests, rpc.WatchRequest(create_request=mark)):
+    sentinel = rpc.WatchCreateRequest(key=b"mark", watch_id=_SENTINEL_WATCH_ID)
+    for request in (*requests, rpc.WatchRequest(create_request=sentinel)):
         stream.send(request)  # type: ignore[arg-type]
     stream.wait(
-        lambda: bool(stream.faults) or any(each.watch_id == _MARK for each in stream.controls)
+        lambda: (
+            bool(stream.errors)
+            or any(each.watch_id == _SENTINEL_WATCH_ID for each in stream.controls)
+        )
     )
-    answers = [_shown(each) for each in stream.controls if not each.compact_revision]
+    responses = [_format_response(each) for each in stream.controls if not each.compact_revision]
     stream.close()
-    return " ".join((*answers, *stream.faults))
+    return " ".join((*responses, *stream.errors))
 
 
-def _shown(response: Message) -> str:
+def _format_response(response: Message) -> str:
     """Formats a response without the fields that legitimately differ between servers."""
-    comparable(response)
+    normalize_response(response)
     if isinstance(response, rpc.StatusResponse | rpc.HashResponse):
         return "OK"
     members = getattr(response, "members", None)
@@ -138,14 +141,14 @@ def _shown(response: Message) -> str:
             del member.clientURLs[:], member.peerURLs[:]
     if isinstance(response, rpc.MemberAddResponse):
         response.member.ID = 0
-    return f"OK {one_line(response)}"
+    return f"OK {abbreviate_message(response)}"
 
 
-def why_not(call: Call) -> str:
+def call_skip_reason(call: FuzzCall) -> str:
     """Returns why a call must be skipped, or "" if it can be compared with etcd 3.5."""
     request = call.messages[0]
-    if call.method.name in _OTHER_IN_3_5:
-        return _OTHER_IN_3_5[call.method.name]
+    if call.method.name in _EXCLUDED_METHODS:
+        return _EXCLUDED_METHODS[call.method.name]
     match request:
         case lock.LockRequest() | CampaignRequest():
             if not request.lease:
@@ -162,83 +165,87 @@ def why_not(call: Call) -> str:
                 return "crashes etcd"
         case rpc.AuthRoleGetRequest(role="root"):
             return "reported with permission for all keys since 3.6"
-    return steps.why_not(request)
+    return steps.request_skip_reason(request)
 
 
-class Beside:
+class FuzzPair:
     """Runs fuzzed calls on etcd and the server under test, and compares the responses."""
 
     def __init__(self, reference: grpc.Channel, subject: grpc.Channel, seconds: float) -> None:
         """Takes ownership of channels to two fresh servers. `seconds` is the call timeout."""
-        self._sides = Side(reference, seconds), Side(subject, seconds)
-        self._seconds = seconds
-        self._world = World(members=(1, 2), keys=KEYS, ttls=(FOREVER, FOREVER + 1))
-        self._compared = 0
+        self._clients = FuzzClient(reference, seconds), FuzzClient(subject, seconds)
+        self._timeout_s = seconds
+        self._pool = ValuePool(members=(1, 2), keys=KEYS, ttls=(LONG_TTL_S, LONG_TTL_S + 1))
+        self._compared_count = 0
 
-    def draws(self, seed: int) -> Callable[[], Call]:
+    def call_generator(self, seed: int) -> Callable[[], FuzzCall]:
         """Returns a function that generates the next random call."""
-        methods = [each for each in METHODS.values() if each.name not in _OTHER_IN_3_5]
-        return Generator(seed, self._world, methods).call
+        methods = [each for each in METHODS.values() if each.name not in _EXCLUDED_METHODS]
+        return CallGenerator(seed, self._pool, methods).next_call
 
     def settle(self) -> None:
         """Does nothing, because no response is outstanding between calls."""
 
     def close(self) -> None:
-        for side in self._sides:
-            side.channel.close()
+        for client in self._clients:
+            client.channel.close()
 
-    def run(self, call: Call) -> None:
+    def run(self, call: FuzzCall) -> None:
         """Sends a call to both servers. Raises DifferenceError or ReferenceCrashedError."""
-        if why_not(call) or self._why_not_watch(call) or self._why_not_sorted(call):
+        if call_skip_reason(call) or self._watch_skip_reason(call) or self._sort_skip_reason(call):
             return
-        expected, seen = (wait() for wait in [side.ask(call) for side in self._sides])
+        expected, actual = (
+            wait() for wait in [client.start_call(call) for client in self._clients]
+        )
         if expected.startswith("UNAVAILABLE") and "etcdserver" not in expected:
-            raise ReferenceStoppedError(str(call))
-        if "DEADLINE_EXCEEDED" in expected + seen and call.method.path in _WAITING:
-            self._even_out()
+            raise ReferenceCrashedError(str(call))
+        if "DEADLINE_EXCEEDED" in expected + actual and call.method.path in _BLOCKING_METHODS:
+            self._wait_for_equal_revisions()
             return
-        same(expected, seen)
-        self._compared += 1
-        self._learn(call)
+        assert_same(expected, actual)
+        self._compared_count += 1
+        self._update_pool(call)
 
-    def _why_not_watch(self, call: Call) -> str:
+    def _watch_skip_reason(self, call: FuzzCall) -> str:
         creates = [
             request.create_request.start_revision
             for request in call.messages
             if isinstance(request, rpc.WatchRequest)
         ]
-        if len(creates) > 1 and any(0 < start < self._world.compacted for start in creates):
+        if len(creates) > 1 and any(0 < start < self._pool.compact_revision for start in creates):
             return "etcd keeps the id of a watcher that compaction has cancelled"
         return ""
 
-    def _why_not_sorted(self, call: Call) -> str:
+    def _sort_skip_reason(self, call: FuzzCall) -> str:
         request = call.messages[0]
         ranges = [request] if isinstance(request, rpc.RangeRequest) else []
-        parts = list(operations(request)) if isinstance(request, rpc.TxnRequest) else []
+        parts = list(txn_operations(request)) if isinstance(request, rpc.TxnRequest) else []
         ranges += [part.request_range for part in parts]
         if not any(each.sort_target for each in ranges):
             return ""
-        if self._sides[0].everything().count + len(parts) > _STABLE:
+        if self._clients[0].count_keys().count + len(parts) > _MAX_STABLE_SORT_KEYS:
             return "etcd's sort is stable for a few keys only"
         return ""
 
-    def _even_out(self) -> None:
+    def _wait_for_equal_revisions(self) -> None:
         """Waits until both servers have cleaned up after a call that timed out."""
-        deadline = time.monotonic() + self._seconds
-        while len(revisions := {side.everything().header.revision for side in self._sides}) > 1:
+        deadline = time.monotonic() + self._timeout_s
+        while (
+            len(revisions := {client.count_keys().header.revision for client in self._clients}) > 1
+        ):
             if time.monotonic() > deadline:
                 raise DifferenceError(f"the revisions differ: {revisions}")
             time.sleep(0.01)
 
-    def _learn(self, call: Call) -> None:
-        world, request = self._world, call.messages[0]
+    def _update_pool(self, call: FuzzCall) -> None:
+        pool, request = self._pool, call.messages[0]
         if call.method.name in ("Put", "Txn", "DeleteRange"):
-            if not self._compared % 8:
-                world.revision = self._sides[0].everything().header.revision
+            if not self._compared_count % 8:
+                pool.revision = self._clients[0].count_keys().header.revision
         elif isinstance(request, rpc.CompactionRequest):
-            if world.compacted < request.revision <= world.revision:
-                world.compacted = request.revision
+            if pool.compact_revision < request.revision <= pool.revision:
+                pool.compact_revision = request.revision
         elif isinstance(request, rpc.AlarmRequest) and request.action:
             alarm = request.memberID, int(request.alarm)
-            others = [each for each in world.alarms if each != alarm]
-            world.alarms = [*others, alarm] if request.action == request.ACTIVATE else others
+            others = [each for each in pool.alarms if each != alarm]
+            pool.alarms = [*others, alarm] if request.action == request.ACTIVATE else others

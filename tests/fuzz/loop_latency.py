@@ -41,50 +41,50 @@ from rusd.server.listeners import Listeners
 from rusd.server.member import Member, ShutdownCallbacks
 from rusd.tls.listeners import setup_tls
 from rusd.wire.http2 import frames
-from tests.fuzz.calls import Method
+from tests.fuzz.calls import GrpcMethod
 from tests.members import free_ports
-from tests.unit.running import SECONDS
+from tests.unit.running import WAIT_TIMEOUT_S
 
-_CALLS: Final = 300
+_CALLS_PER_BURST: Final = 300
 """Calls or HTTP requests per burst: more than one loop iteration should start."""
-_BODY: Final = 20_000
+_STREAM_BURST_BYTES: Final = 20_000
 """Total size of the small messages in a burst on one stream."""
-_LARGE: Final = 300_000
+_LARGE_MESSAGE_BYTES: Final = 300_000
 """Size of a large message. 2 MB would work too, but protobuf needs 30 ms to parse some."""
-_FRAMES: Final = 1000
+_FRAMES_PER_BURST: Final = 1000
 """Frames per burst from a peer."""
-_QUIET: Final = 0.001
+_IDLE_CPU_S: Final = 0.001
 """The loop counts as idle if it uses at most this much CPU time between two probes."""
-_FEW_COUNTS: Final = 0.006
+_CALIBRATION_CPU_S: Final = 0.006
 """CPU time that the loop in `cpu_slowdown` takes on an idle core."""
 
 T = TypeVar("T")
 
 
-def slowness() -> float:
+def cpu_slowdown() -> float:
     """Returns how many times slower this thread runs than on an idle core, at least 1.
 
     Load on a sibling hyperthread or elsewhere on the host slows a thread down.
     """
-    began = time.thread_time()
+    start = time.thread_time()
     counts = dict.fromkeys(range(1000), 0)
     for number in range(25_000):
         counts[number % 1000] += number
-    return max(1.0, (time.thread_time() - began) / _FEW_COUNTS)
+    return max(1.0, (time.thread_time() - start) / _CALIBRATION_CPU_S)
 
 
-class _Loop(asyncio.SelectorEventLoop):
+class _TimedLoop(asyncio.SelectorEventLoop):
     """An event loop that records the CPU time of its longest iteration."""
 
-    longest = 0.0
+    longest_iteration_s = 0.0
 
     def _run_once(self) -> None:
-        began = time.thread_time()
+        start = time.thread_time()
         super()._run_once()  # type: ignore[misc]
-        self.longest = max(self.longest, time.thread_time() - began)
+        self.longest_iteration_s = max(self.longest_iteration_s, time.thread_time() - start)
 
 
-class Steps:
+class LoopLatencyProbe:
     """Floods a server that runs on another thread, and reports its longest loop iteration.
 
     The clients never read their responses.
@@ -93,91 +93,91 @@ class Steps:
     def __init__(
         self,
         member: Member,
-        pages: Sequence[str],
+        http_paths: Sequence[str],
         ports: tuple[int, int],
-        loop: _Loop,
+        loop: _TimedLoop,
         thread: threading.Thread,
     ) -> None:
-        self.member, self.pages = member, pages
+        self.member, self.http_paths = member, http_paths
         """The member, which may only be called on its own loop, and the paths of its HTTP endpoints
         other than the JSON gateway."""
-        self.clients, self.members = ports
+        self.client_port, self.peer_port = ports
         """The client port and the peer port."""
-        self._loop, self._clock = loop, _clock(thread)
+        self._loop, self._cpu_clock_id = loop, _thread_cpu_clock(thread)
 
-    def do(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self._loop).result(SECONDS)
+    def run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(work, self._loop).result(WAIT_TIMEOUT_S)
 
-    def longest(self, port: int, sent: Sequence[bytes], connections: int = 1) -> float:
+    def measure_burst(self, port: int, chunks: Sequence[bytes], connections: int = 1) -> float:
         """Sends `chunks` in one burst on each of `connections`, then disconnects.
 
         Returns the CPU seconds of the longest loop iteration.
         """
-        data = b"".join(sent)
+        data = b"".join(chunks)
         with ExitStack() as clients:
             opened = [
                 clients.enter_context(socket.create_connection(("127.0.0.1", port)))
                 for _ in range(connections)
             ]
-            self._rest()
-            self._loop.longest = 0.0
-            with self._held() if connections > 1 else nullcontext():
+            self._wait_until_idle()
+            self._loop.longest_iteration_s = 0.0
+            with self._block_loop() if connections > 1 else nullcontext():
                 for client in opened:
                     client.settimeout(0.2)
                     with suppress(TimeoutError, ConnectionError):
                         # The server may apply backpressure, or reject the connection.
                         client.sendall(data)
-            self._rest()
-        self._rest()
-        return self._loop.longest
+            self._wait_until_idle()
+        self._wait_until_idle()
+        return self._loop.longest_iteration_s
 
-    def longest_of_parts(self, sent: Sequence[bytes]) -> float:
+    def measure_chunks(self, chunks: Sequence[bytes]) -> float:
         """Sends `chunks` one by one, and returns the longest iteration's CPU seconds.
 
         Waits after each chunk until the server has handled it and opened its flow control windows.
         """
-        with socket.create_connection(("127.0.0.1", self.clients)) as client:
-            self._rest()
-            self._loop.longest = 0.0
-            for part in sent:
+        with socket.create_connection(("127.0.0.1", self.client_port)) as client:
+            self._wait_until_idle()
+            self._loop.longest_iteration_s = 0.0
+            for part in chunks:
                 client.sendall(part)
-                self._rest()
-        self._rest()
-        return self._loop.longest
+                self._wait_until_idle()
+        self._wait_until_idle()
+        return self._loop.longest_iteration_s
 
     @contextmanager
-    def _held(self) -> Iterator[None]:
+    def _block_loop(self) -> Iterator[None]:
         """Blocks the loop, so that all data sent meanwhile arrives in one iteration."""
         released = threading.Event()
-        self._loop.call_soon_threadsafe(released.wait, SECONDS)
+        self._loop.call_soon_threadsafe(released.wait, WAIT_TIMEOUT_S)
         try:
             yield
         finally:
             released.set()
 
-    def _rest(self) -> None:
+    def _wait_until_idle(self) -> None:
         """Waits until the loop is idle."""
-        deadline, before = time.monotonic() + SECONDS, -1.0
-        while (now := self._spent()) - before > _QUIET:
+        deadline, before = time.monotonic() + WAIT_TIMEOUT_S, -1.0
+        while (now := self._loop_cpu_time()) - before > _IDLE_CPU_S:
             assert time.monotonic() < deadline, "the server did not become idle"
             before = now
             time.sleep(0.005)
 
-    def _spent(self) -> float:
+    def _loop_cpu_time(self) -> float:
         """Returns the loop thread's CPU time, once all scheduled callbacks have run."""
         reached = threading.Event()
         self._loop.call_soon_threadsafe(reached.set)
-        assert reached.wait(SECONDS)
-        return time.clock_gettime(self._clock)
+        assert reached.wait(WAIT_TIMEOUT_S)
+        return time.clock_gettime(self._cpu_clock_id)
 
 
-def _clock(thread: threading.Thread) -> int:
+def _thread_cpu_clock(thread: threading.Thread) -> int:
     assert thread.ident is not None
     return time.pthread_getcpuclockid(thread.ident)
 
 
 @contextmanager
-def measured(directory: Path) -> Iterator[Steps]:
+def measured_server(directory: Path) -> Iterator[LoopLatencyProbe]:
     """Runs a server on a separate thread, and yields a `LoopLatencyProbe` for it."""
     client, peer = free_ports(2)
     config = load(
@@ -189,7 +189,7 @@ def measured(directory: Path) -> Iterator[Steps]:
         ],
         {},
     )
-    loop, ready = _Loop(), threading.Event()
+    loop, ready = _TimedLoop(), threading.Event()
     serving: list[Any] = []
 
     async def serve() -> None:
@@ -214,107 +214,118 @@ def measured(directory: Path) -> Iterator[Steps]:
     thread.start()
     gc.disable()  # a collection would scan the objects left by earlier tests
     try:
-        assert ready.wait(SECONDS)
-        yield Steps(serving[1], serving[2], (client, peer), loop, thread)
+        assert ready.wait(WAIT_TIMEOUT_S)
+        yield LoopLatencyProbe(serving[1], serving[2], (client, peer), loop, thread)
     finally:
         gc.enable()
         loop.call_soon_threadsafe(serving[0].set)
-        thread.join(SECONDS)
+        thread.join(WAIT_TIMEOUT_S)
         loop.close()
 
 
-Attacks = Iterator[tuple[str, Sequence[bytes]]]
+Bursts = Iterator[tuple[str, Sequence[bytes]]]
 """Named bursts of data that a client or peer could send."""
 
 
-def to_methods(methods: Iterable[Method], token: str = "", calls: int = _CALLS) -> Attacks:
+def grpc_bursts(
+    methods: Iterable[GrpcMethod], token: str = "", calls: int = _CALLS_PER_BURST
+) -> Bursts:
     """Yields a burst of calls for each method, and one of messages for each client stream."""
     for method in methods:
-        yield f"calls of {method.path}", (_HELLO, *_calls(method, token, calls))
+        yield f"calls of {method.path}", (_HTTP2_PREFACE, *_call_frames(method, token, calls))
         if method.streams_requests:
-            yield f"messages to {method.path}", (_HELLO, *_messages(method, token))
+            yield f"messages to {method.path}", (_HTTP2_PREFACE, *_stream_frames(method, token))
 
 
-def to_methods_at_length(methods: Iterable[Method]) -> Attacks:
+def large_message_bursts(methods: Iterable[GrpcMethod]) -> Bursts:
     """Yields large messages that have as many elements as possible.
 
     There is one for each repeated field of each method, and one that consists of empty gzip
     members.
     """
     for method in methods:
-        for name, message in _lists(method.fields, 2):
-            yield f"{name} to {method.path}", _long_call(method, message)
+        for name, message in _long_list_messages(method.request_descriptor, 2):
+            yield f"{name} to {method.path}", _large_call_frames(method, message)
     method, empty = next(iter(methods)), gzip.compress(b"")
     yield (
         "gzip members in a compressed message",
-        _long_call(method, empty * (_LARGE // len(empty)), packed=1),
+        _large_call_frames(method, empty * (_LARGE_MESSAGE_BYTES // len(empty)), compressed=1),
     )
 
 
-def _lists(message: Descriptor, depth: int) -> Iterator[tuple[str, bytes]]:
+def _long_list_messages(message: Descriptor, depth: int) -> Iterator[tuple[str, bytes]]:
     """Yields serialized messages that each have one long repeated field, nested up to `depth`."""
     for field in message.fields:
         tag = varint(field.number << 3 | 2)
         if field.is_repeated:
-            yield field.name, (tag + b"\0") * (_LARGE // (len(tag) + 1))
+            yield field.name, (tag + b"\0") * (_LARGE_MESSAGE_BYTES // (len(tag) + 1))
         if field.message_type is None or depth == 1:
             continue
-        for name, inner in _lists(field.message_type, depth - 1):
+        for name, inner in _long_list_messages(field.message_type, depth - 1):
             yield f"{field.name}.{name}", tag + varint(len(inner)) + inner
         for part in field.message_type.fields if field.is_repeated else ():
             if part.message_type is not None:
                 element = tag + b"\2" + bytes((part.number << 3 | 2, 0))
-                yield f"{field.name} of {part.name}", element * (_LARGE // len(element))
+                yield (
+                    f"{field.name} of {part.name}",
+                    element * (_LARGE_MESSAGE_BYTES // len(element)),
+                )
 
 
-def _long_call(method: Method, message: bytes, packed: int = 0) -> Sequence[bytes]:
-    head = _opened(method.path, "", "gzip" if packed else "identity")
-    body = bytes((packed,)) + len(message).to_bytes(4, "big") + message
+def _large_call_frames(method: GrpcMethod, message: bytes, compressed: int = 0) -> Sequence[bytes]:
+    headers = _request_headers(method.path, "", "gzip" if compressed else "identity")
+    body = bytes((compressed,)) + len(message).to_bytes(4, "big") + message
     size = frames.MAX_FRAME_BYTES
-    sent = [
-        frames.encode_frame(frames.DATA, 0, 1, body[at : at + size])
-        for at in range(0, len(body), size)
+    chunks = [
+        frames.encode_frame(frames.DATA, 0, 1, body[offset : offset + size])
+        for offset in range(0, len(body), size)
     ]
-    opened = _HELLO + frames.encode_frame(frames.HEADERS, frames.END_HEADERS, 1, head)
+    opened = _HTTP2_PREFACE + frames.encode_frame(frames.HEADERS, frames.END_HEADERS, 1, headers)
     end = frames.encode_frame(frames.DATA, frames.END_STREAM, 1)
-    return opened + sent[0], b"".join(sent[1:]) + end
+    return opened + chunks[0], b"".join(chunks[1:]) + end
 
 
-def to_pages(pages: Sequence[str]) -> Attacks:
+def http_bursts(http_paths: Sequence[str]) -> Bursts:
     """Yields a burst of requests for each JSON gateway route and other HTTP endpoint."""
     for path, route in ROUTES.items():
-        yield f"POST {path}", [_request("POST", path, b"{}")] * _CALLS
+        yield f"POST {path}", [_http_request("POST", path, b"{}")] * _CALLS_PER_BURST
         if route.client_streaming:
-            yield f"messages in {path}", [_request("POST", path, b"{}" * _BODY)]
-    for path in pages:
-        yield f"GET {path}", [_request("GET", path)] * _CALLS
+            yield f"messages in {path}", [_http_request("POST", path, b"{}" * _STREAM_BURST_BYTES)]
+    for path in http_paths:
+        yield f"GET {path}", [_http_request("GET", path)] * _CALLS_PER_BURST
 
 
-def to_members(cluster: int, member: int, sender: int) -> Attacks:
+def peer_bursts(cluster: int, member: int, sender: int) -> Bursts:
     """Yields a burst of each frame type for the peer port.
 
     They come from an unidentified client, or from one that claims to be the member `sender`.
     """
     urls = ("http://127.0.0.1:1",)
 
-    def of_sender(purpose: ConnectionType) -> bytes:
+    def sender_hello(purpose: ConnectionType) -> bytes:
         return encode_hello(Hello(purpose, cluster, sender, member, peer_urls=urls))
 
-    asks = encode_hello(Hello(ConnectionType.ASK))
-    yield "HTTP requests", [_request("GET", "/members")] * _CALLS
-    yield "hellos from an unidentified client", [asks] * _CALLS
+    anonymous_hello = encode_hello(Hello(ConnectionType.ASK))
+    yield "HTTP requests", [_http_request("GET", "/members")] * _CALLS_PER_BURST
+    yield "hellos from an unidentified client", [anonymous_hello] * _CALLS_PER_BURST
     for method in PeerMethod:
         call = encode_rpc_request(RpcRequest(1, method, 1.0, b""))
-        yield f"unidentified calls of {method.name}", [asks, *[call] * _FRAMES]
-        yield f"calls of {method.name}", [of_sender(ConnectionType.CONTROL), *[call] * _FRAMES]
+        yield f"unidentified calls of {method.name}", [anonymous_hello, *[call] * _FRAMES_PER_BURST]
+        yield (
+            f"calls of {method.name}",
+            [sender_hello(ConnectionType.CONTROL), *[call] * _FRAMES_PER_BURST],
+        )
     for purpose in (ConnectionType.CONTROL, ConnectionType.BULK):
-        yield f"pings on {purpose.name}", [of_sender(purpose), *[PING_FRAME] * _FRAMES]
+        yield f"pings on {purpose.name}", [sender_hello(purpose), *[PING_FRAME] * _FRAMES_PER_BURST]
     for kind in MessageKind:
         message = encode_message(RaftMessage(kind, member, sender, term=1))
-        yield f"messages of kind {kind.name}", [of_sender(ConnectionType.BULK), *message * _FRAMES]
+        yield (
+            f"messages of kind {kind.name}",
+            [sender_hello(ConnectionType.BULK), *message * _FRAMES_PER_BURST],
+        )
 
 
-_HELLO: Final = b"".join(
+_HTTP2_PREFACE: Final = b"".join(
     (
         frames.PREFACE,
         frames.encode_settings({frames.Setting.INITIAL_WINDOW_SIZE: frames.MAX_WINDOW_BYTES}),
@@ -323,22 +334,22 @@ _HELLO: Final = b"".join(
 )
 
 
-def _small(method: Method) -> bytes:
+def _small_request(method: GrpcMethod) -> bytes:
     """Returns a serialized request in which every non-repeated field is set."""
     message = method.request()
-    for field in method.fields.fields:
+    for field in method.request_descriptor.fields:
         if not field.is_repeated and field.message_type is not None:
             part: Message = getattr(message, field.name)
             part.SetInParent()
         elif not field.is_repeated:
-            setattr(message, field.name, _VALUES.get(field.type, 1))
+            setattr(message, field.name, _SMALL_VALUES.get(field.type, 1))
     return message.SerializeToString()
 
 
-_VALUES: Final = {FieldDescriptor.TYPE_BYTES: b"a", FieldDescriptor.TYPE_STRING: "a"}
+_SMALL_VALUES: Final = {FieldDescriptor.TYPE_BYTES: b"a", FieldDescriptor.TYPE_STRING: "a"}
 
 
-def _opened(path: str, token: str, encoding: str = "identity") -> bytes:
+def _request_headers(path: str, token: str, encoding: str = "identity") -> bytes:
     fields = [(":method", "POST"), (":scheme", "http"), (":path", path), (":authority", "x")]
     fields += [("content-type", "application/grpc"), ("te", "trailers")]
     fields += [("grpc-encoding", encoding)]
@@ -346,26 +357,31 @@ def _opened(path: str, token: str, encoding: str = "identity") -> bytes:
     return Encoder().encode(fields)
 
 
-def _prefixed(message: bytes) -> bytes:
+def _length_prefixed(message: bytes) -> bytes:
     return b"\0" + len(message).to_bytes(4, "big") + message
 
 
-def _calls(method: Method, token: str, count: int) -> Iterator[bytes]:
-    head, bodies = _opened(method.path, token), (_prefixed(b""), _prefixed(_small(method)))
+def _call_frames(method: GrpcMethod, token: str, count: int) -> Iterator[bytes]:
+    headers, bodies = (
+        _request_headers(method.path, token),
+        (_length_prefixed(b""), _length_prefixed(_small_request(method))),
+    )
     for number in range(count):
         stream = 2 * number + 1
-        yield frames.encode_frame(frames.HEADERS, frames.END_HEADERS, stream, head)
+        yield frames.encode_frame(frames.HEADERS, frames.END_HEADERS, stream, headers)
         yield frames.encode_frame(frames.DATA, frames.END_STREAM, stream, bodies[number % 2])
 
 
-def _messages(method: Method, token: str) -> Iterator[bytes]:
-    body = _prefixed(b"") + _prefixed(_small(method))
-    body *= _BODY // len(body)
-    yield frames.encode_frame(frames.HEADERS, frames.END_HEADERS, 1, _opened(method.path, token))
+def _stream_frames(method: GrpcMethod, token: str) -> Iterator[bytes]:
+    body = _length_prefixed(b"") + _length_prefixed(_small_request(method))
+    body *= _STREAM_BURST_BYTES // len(body)
+    yield frames.encode_frame(
+        frames.HEADERS, frames.END_HEADERS, 1, _request_headers(method.path, token)
+    )
     for start in range(0, len(body), frames.MAX_FRAME_BYTES):
         yield frames.encode_frame(frames.DATA, 0, 1, body[start : start + frames.MAX_FRAME_BYTES])
 
 
-def _request(method: str, path: str, body: bytes = b"") -> bytes:
-    head = f"{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
-    return head.encode() + body
+def _http_request(method: str, path: str, body: bytes = b"") -> bytes:
+    headers = f"{method} {path} HTTP/1.1\r\nHost: x\r\nContent-Length: {len(body)}\r\n\r\n"
+    return headers.encode() + body

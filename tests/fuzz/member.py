@@ -30,19 +30,19 @@ from rusd.statemachine.epochs import EPOCH_PREFIX
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import InProcessPeer, InProcessStream
 from rusd.wire.service import RequestHeaders
-from tests.fuzz.calls import Call, Method, World
-from tests.unit.mvcc.keyspace_harness import finished
-from tests.unit.running import SECONDS, Running, called_inside, running, until
+from tests.fuzz.calls import FuzzCall, GrpcMethod, ValuePool
+from tests.unit.mvcc.keyspace_harness import final_result
+from tests.unit.running import WAIT_TIMEOUT_S, RunningMember, in_process_server, running, until
 
-_FLAGS: Final = (
+_MEMBER_FLAGS: Final = (
     "--compaction-sleep-interval=0s",
     "--watch-progress-notify-interval=100ms",
     "--warning-unary-request-duration=1h",
 )
-_STREAMS: Final = 8
+_MAX_OPEN_STREAMS: Final = 8
 """Limit on open streaming calls. At the limit, a new stream cancels the oldest."""
 
-_OF_ETCD: Final = {
+_ALLOWED_ERRORS: Final = {
     status.message
     for status in (
         errors.NO_PASSWORD_USER,
@@ -56,16 +56,16 @@ _OF_ETCD: Final = {
 _FOLLOWER, _INTERRUPTED, _RESTARTED = "a follower", "an interrupted member", "a restarted member"
 """The members that replay the WAL: from its start, from within an entry, and from its end."""
 
-_NEVER: Final = (Code.INTERNAL, Code.UNKNOWN, Code.UNAVAILABLE)
-_INNER: Final = ("/v3lockpb.Lock/", "/v3electionpb.Election/")
+_FAILURE_CODES: Final = (Code.INTERNAL, Code.UNKNOWN, Code.UNAVAILABLE)
+_CONCURRENCY_SERVICES: Final = ("/v3lockpb.Lock/", "/v3electionpb.Election/")
 """Services for which etcd reports errors as UNKNOWN."""
 
 
-class FaultError(AssertionError):
+class FuzzFailureError(AssertionError):
     """The member logged an error, returned an unexpected response, or diverged."""
 
 
-class ErrorLog(Logger):
+class ErrorCollector(Logger):
     """A logger that collects the lines logged at error level."""
 
     def __init__(self) -> None:
@@ -75,60 +75,60 @@ class ErrorLog(Logger):
     def write(
         self, level: str, msg: str, fields: dict[str, object], filename: str, line_number: int
     ) -> None:
-        shown = "".join(f"\n  {name}: {value}" for name, value in fields.items())
-        self.lines.append(f"{level} {filename}:{line_number} {msg}{shown}")
+        details = "".join(f"\n  {name}: {value}" for name, value in fields.items())
+        self.lines.append(f"{level} {filename}:{line_number} {msg}{details}")
 
 
-class _NoOthers(PeerTransport):
+class _DisconnectedPeers(PeerTransport):
     """A peer transport that never connects. Added members exist only in the log."""
 
     def update_members(self, *_: object) -> None:
         pass
 
 
-class _Interruptions:
+class _MidEntryCheckpointer:
     """Saves the backend as a crash in the middle of applying an entry would leave it.
 
     It takes a checkpoint at the first mid-entry flush, then at the second, the fourth and so on.
     """
 
-    def __init__(self, member: Running, folder: Path) -> None:
-        self._member, self._keyspace, self._folder = member, member.keyspace, folder
-        self._write, self._count = member.keyspace.write, 0
-        vars(member.keyspace)["write"] = self._written
+    def __init__(self, member: RunningMember, directory: Path) -> None:
+        self._member, self._keyspace, self._directory = member, member.keyspace, directory
+        self._original_write, self._flush_count = member.keyspace.write, 0
+        vars(member.keyspace)["write"] = self._write_and_checkpoint
 
-    def _written(self) -> None:
-        self._write()
+    def _write_and_checkpoint(self) -> None:
+        self._original_write()
         if not self._keyspace.consistent_index.requests:
             return
-        self._count += 1
-        if not self._count & (self._count - 1):
-            shutil.rmtree(self._folder, ignore_errors=True)
-            _checkpoint(self._member, self._folder)
+        self._flush_count += 1
+        if not self._flush_count & (self._flush_count - 1):
+            shutil.rmtree(self._directory, ignore_errors=True)
+            _checkpoint(self._member, self._directory)
 
 
-def _checkpoint(member: Running, folder: Path) -> None:
-    path = folder / member.engine.path.relative_to(member.directory)
+def _checkpoint(member: RunningMember, directory: Path) -> None:
+    path = directory / member.engine.path.relative_to(member.directory)
     path.parent.mkdir(parents=True)
     member.engine.checkpoint(path)
 
 
-class Served:
+class FuzzTarget:
     """Sends fuzzed calls to an in-process member, and checks the responses."""
 
-    def __init__(self, member: Running, log: ErrorLog) -> None:
+    def __init__(self, member: RunningMember, log: ErrorCollector) -> None:
         self.member, self.log = member, log
-        self.world = World()
-        self.counts: dict[str, int] = {}
+        self.pool = ValuePool()
+        self.response_counts: dict[str, int] = {}
         """Number of responses by method and status code."""
-        self._waiting = 0
-        self._answered = asyncio.Event()
-        self._faults: list[str] = []
+        self._pending_calls = 0
+        self._all_completed = asyncio.Event()
+        self._failures: list[str] = []
         self._streams: deque[InProcessStream] = deque()
         applier, replica, services = member.applier, member.replica, member.services
-        replica.on_failure.append(lambda _: self._answered.set())
+        replica.on_failure.append(lambda _: self._all_completed.set())
         member.keyspace.subscribe_to_corruption(
-            lambda error: self._faults.append(f"corruption: {error}")
+            lambda error: self._failures.append(f"corruption: {error}")
         )
         # Other members replay the WAL from its start, so it must not be truncated.
         member.entry_applier.after_entry.unsubscribe(member.log_truncator.check)
@@ -138,76 +138,76 @@ class Served:
         applier.auth_applier.activate_tokens(
             SimpleTokens(applier.authorizer.store, lambda: replica.applied_index, member.clock)
         )
-        self._server = called_inside(services, log)
-        self.look()
+        self._server = in_process_server(services, log)
+        self.update_pool()
 
-    def look(self) -> None:
+    def update_pool(self) -> None:
         """Updates the value pool from the member's state, for generating the next calls."""
-        applier, world = self.member.applier, self.world
-        world.revision = applier.keyspace.revision
-        world.compacted = applier.keyspace.compacted_revision
-        world.members = sorted(applier.membership.members)
-        world.auth = applier.authorizer.store.enabled
-        raised = AlarmResponse.FromString(applier.alarms.row()).alarms
-        world.alarms = [(alarm.memberID, alarm.alarm) for alarm in raised]
+        applier, pool = self.member.applier, self.pool
+        pool.revision = applier.keyspace.revision
+        pool.compact_revision = applier.keyspace.compacted_revision
+        pool.members = sorted(applier.membership.members)
+        pool.auth_enabled = applier.authorizer.store.enabled
+        active = AlarmResponse.FromString(applier.alarms.row()).alarms
+        pool.alarms = [(alarm.memberID, alarm.alarm) for alarm in active]
 
-    async def run(self, calls: Sequence[Call]) -> None:
+    async def run(self, calls: Sequence[FuzzCall]) -> None:
         """Sends calls concurrently, and waits for the responses. Raises FuzzFailureError."""
         loopback = self._server.in_process
-        self._answered.clear()
-        self._waiting = 1
+        self._all_completed.clear()
+        self._pending_calls = 1
         for call in calls:
             path = call.method.path.encode()
             messages = [message.SerializeToString() for message in call.messages]
             if not loopback.has_method(path):
-                raise FaultError(f"unknown method {call.method.path}")
+                raise FuzzFailureError(f"unknown method {call.method.path}")
             head, origin = RequestHeaders(path, {}), InProcessPeer(call.user or None)
             if path in self._server.dispatcher.batches:
-                self._waiting += 1
-                loopback.call(head, messages[0], _Answered(self, call), origin)
+                self._pending_calls += 1
+                loopback.call(head, messages[0], _ResponseCallback(self, call), origin)
                 continue
-            while len(self._streams) >= _STREAMS:
+            while len(self._streams) >= _MAX_OPEN_STREAMS:
                 self._streams.popleft().cancel()
-            stream = loopback.stream(head, _Receiver(self, call), origin)
+            stream = loopback.stream(head, _StreamCallback(self, call), origin)
             self._streams.append(stream)
             for message in messages:
                 stream.message(message)
             stream.half_close()
-        self.answered()
+        self.complete_call()
         try:
-            async with asyncio.timeout(SECONDS):
-                await self._answered.wait()
+            async with asyncio.timeout(WAIT_TIMEOUT_S):
+                await self._all_completed.wait()
         except TimeoutError:
-            self._faults.append(f"{self._waiting} calls got no response")
-        self.check()
-        self.look()
+            self._failures.append(f"{self._pending_calls} calls got no response")
+        self.raise_failures()
+        self.update_pool()
 
-    def answered(self) -> None:
+    def complete_call(self) -> None:
         """Marks one pending call as complete."""
-        self._waiting -= 1
-        if not self._waiting:
-            self._answered.set()
+        self._pending_calls -= 1
+        if not self._pending_calls:
+            self._all_completed.set()
 
-    def take(self, call: Call, answer: bytes | Status | None) -> None:
+    def record_response(self, call: FuzzCall, response: bytes | Status | None) -> None:
         """Counts a response or the end of a stream, and records it if it is a failure."""
-        code = answer.code if isinstance(answer, Status) else Code.OK
+        code = response.code if isinstance(response, Status) else Code.OK
         seen = f"{call.method.name} {Code(code).name}"
-        self.counts[seen] = self.counts.get(seen, 0) + 1
-        if isinstance(answer, bytes):
+        self.response_counts[seen] = self.response_counts.get(seen, 0) + 1
+        if isinstance(response, bytes):
             try:
-                call.method.response.FromString(answer)
+                call.method.response.FromString(response)
             except DecodeError:
-                self._faults.append(f"{call}\n  got a response that cannot be parsed")
-        elif isinstance(answer, Status) and _is_fault(call.method, answer):
-            self._faults.append(f"{call}\n  failed with {answer}")
+                self._failures.append(f"{call}\n  got a response that cannot be parsed")
+        elif isinstance(response, Status) and _is_unexpected_status(call.method, response):
+            self._failures.append(f"{call}\n  failed with {response}")
 
-    def check(self) -> None:
+    def raise_failures(self) -> None:
         """Raises FuzzFailureError with all failures so far, if there are any."""
-        faults = [*map(repr, self.member.failures), *self._faults, *self.log.lines]
-        if faults:
-            raise FaultError("\n".join(faults))
+        failures = [*map(repr, self.member.failures), *self._failures, *self.log.lines]
+        if failures:
+            raise FuzzFailureError("\n".join(failures))
 
-    async def pass_time(self, seconds: float) -> None:
+    async def advance_clock(self, seconds: float) -> None:
         """Advances the clock, and proposes the expiry of leases that are due."""
         member = self.member
         member.clock.now += seconds
@@ -218,27 +218,27 @@ class Served:
             )
         await member.proposer.wait_idle()
 
-    async def rest(self) -> None:
+    async def drain(self) -> None:
         """Cancels all streams, and waits until the member is idle."""
         for stream in self._streams:
             stream.cancel()
         self._streams.clear()
-        await _at_rest(self.member)
-        self.check()
+        await _wait_until_idle(self.member)
+        self.raise_failures()
 
 
-def _is_permanent(task: "asyncio.Task[object]") -> bool:
+def _is_long_lived(task: "asyncio.Task[object]") -> bool:
     """Returns True for the current task and for the member's long-lived tasks."""
     name = getattr(task.get_coro(), "__qualname__", "")
     return task is asyncio.current_task() or name.startswith(f"{PeriodicTask.__name__}.")
 
 
-async def _at_rest(member: Running) -> None:
+async def _wait_until_idle(member: RunningMember) -> None:
     keyspace = member.keyspace
-    async with asyncio.timeout(SECONDS):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         # For example, a cancelled Lock call still has to delete its key.
-        while under_way := {task for task in asyncio.all_tasks() if not _is_permanent(task)}:
-            await asyncio.wait(under_way)
+        while pending := {task for task in asyncio.all_tasks() if not _is_long_lived(task)}:
+            await asyncio.wait(pending)
     await member.proposer.wait_idle()
     member.compactor.start()
     await until(
@@ -247,91 +247,98 @@ async def _at_rest(member: Running) -> None:
     )
 
 
-def _is_fault(method: Method, status: Status) -> bool:
-    if status.code not in _NEVER or status.message in _OF_ETCD:
+def _is_unexpected_status(method: GrpcMethod, status: Status) -> bool:
+    if status.code not in _FAILURE_CODES or status.message in _ALLOWED_ERRORS:
         return False
     if status.message.startswith("grpc: a unary call must carry one message"):
         return False
-    return not (status.code == Code.UNKNOWN and method.path.startswith(_INNER))
+    return not (status.code == Code.UNKNOWN and method.path.startswith(_CONCURRENCY_SERVICES))
 
 
-class _Answered:
+class _ResponseCallback:
     """Callback that passes the response of a unary call to the target."""
 
-    def __init__(self, served: Served, call: Call) -> None:
-        self._served, self._call = served, call
+    def __init__(self, target: FuzzTarget, call: FuzzCall) -> None:
+        self._target, self._call = target, call
 
-    def __call__(self, answer: bytes | Status) -> None:
-        self._served.take(self._call, answer)
-        self._served.answered()
+    def __call__(self, response: bytes | Status) -> None:
+        self._target.record_response(self._call, response)
+        self._target.complete_call()
 
 
-class _Receiver:
+class _StreamCallback:
     """Passes the messages and final status of a streaming call to the target."""
 
     congested = False
 
-    def __init__(self, served: Served, call: Call) -> None:
-        self._served, self._call = served, call
+    def __init__(self, target: FuzzTarget, call: FuzzCall) -> None:
+        self._target, self._call = target, call
 
     def message(self, data: bytes, /) -> None:
-        self._served.take(self._call, data)
+        self._target.record_response(self._call, data)
 
     def finished(self, status: Status | None, /) -> None:
-        self._served.take(self._call, status)
+        self._target.record_response(self._call, status)
 
 
 @asynccontextmanager
-async def served(directory: Path) -> AsyncIterator[Served]:
+async def fuzz_target(directory: Path) -> AsyncIterator[FuzzTarget]:
     """Runs a new member under `directory`, and saves a copy of its initial data there."""
-    log = ErrorLog()
+    log = ErrorCollector()
     log_loop_exceptions(asyncio.get_running_loop(), log)
     async with running(
         directory / "member",
-        *_FLAGS,
+        *_MEMBER_FLAGS,
         log=log,
-        environment=Environment(create_peer_transport=_NoOthers),
+        environment=Environment(create_peer_transport=_DisconnectedPeers),
     ) as member:
         member.crash_copy(directory / _FOLLOWER)
-        _Interruptions(member, directory / _INTERRUPTED)
-        yield Served(member, log)
+        _MidEntryCheckpointer(member, directory / _INTERRUPTED)
+        yield FuzzTarget(member, log)
 
 
-async def compare_others(served: Served, directory: Path) -> None:
+async def check_replay(target: FuzzTarget, directory: Path) -> None:
     """Replays the WAL on other members, and compares their state with the target's.
 
     Raises FuzzFailureError if a member fails or differs.
     """
-    await served.rest()
-    expected = _state(served.member)
-    _checkpoint(served.member, directory / _RESTARTED)
+    await target.drain()
+    expected = _replicated_state(target.member)
+    _checkpoint(target.member, directory / _RESTARTED)
     for folder in (directory / name for name in (_FOLLOWER, _INTERRUPTED, _RESTARTED)):
         if not folder.exists():
             continue
-        log, wal = ErrorLog(), Path("member", "wal")
+        log, wal = ErrorCollector(), Path("member", "wal")
         shutil.rmtree(folder / wal, ignore_errors=True)
-        shutil.copytree(served.member.directory / wal, folder / wal)
+        shutil.copytree(target.member.directory / wal, folder / wal)
         async with running(
-            folder, *_FLAGS, log=log, environment=Environment(create_peer_transport=_NoOthers)
+            folder,
+            *_MEMBER_FLAGS,
+            log=log,
+            environment=Environment(create_peer_transport=_DisconnectedPeers),
         ) as member:
-            await _at_rest(member)
-            found = _state(member)
+            await _wait_until_idle(member)
+            actual = _replicated_state(member)
             # This member elected itself, which started an extra epoch.
-            del found["state"][max(row for row in found["state"] if row.startswith(EPOCH_PREFIX))]
+            del actual["state"][max(row for row in actual["state"] if row.startswith(EPOCH_PREFIX))]
             if member.failures or log.lines:
-                raise FaultError("\n".join([folder.name, *map(repr, member.failures), *log.lines]))
-        for what, value in expected.items():
-            if found[what] != value:
-                raise FaultError(f"{folder.name} differs in {what}:\n  {value}\n  {found[what]}")
+                raise FuzzFailureError(
+                    "\n".join([folder.name, *map(repr, member.failures), *log.lines])
+                )
+        for name, value in expected.items():
+            if actual[name] != value:
+                raise FuzzFailureError(
+                    f"{folder.name} differs in {name}:\n  {value}\n  {actual[name]}"
+                )
 
 
-def _state(member: Running) -> dict[str, Any]:
+def _replicated_state(member: RunningMember) -> dict[str, Any]:
     """Returns the state that must be equal on members that applied the same entries."""
     keyspace, applier = member.keyspace, member.applier
     store = applier.authorizer.store
     return {
         "revisions": (keyspace.revision, keyspace.compacted_revision),
-        "HashKV": finished(hash_history(keyspace, 0)),
+        "HashKV": final_result(hash_history(keyspace, 0)),
         "keys": [(key, keyspace.content.meta(key)) for key in sorted(keyspace.content.index)],
         "leases": sorted(
             (lease.id, lease.ttl, lease.grant_index, lease.remaining_ttl, sorted(lease.keys))

@@ -15,70 +15,70 @@ from rusd.mvcc import bulk_delete, incremental_txn, tombstone_blocks
 from rusd.statemachine import apply
 from rusd.storage import wal
 from tests.compat.side_by_side import RunFailedError, shrink
-from tests.fuzz.calls import Call, Generator, World
-from tests.fuzz.member import FaultError, compare_others, served
+from tests.fuzz.calls import CallGenerator, FuzzCall, ValuePool
+from tests.fuzz.member import FuzzFailureError, check_replay, fuzz_target
 from tests.unit.mvcc.keyspace_harness import fresh_directory
 
-_TOGETHER: Final = (1, 8, 64, 400)
+_CONCURRENCY_LEVELS: Final = (1, 8, 64, 400)
 """Choices for the number of concurrent calls, and thus roughly of requests per entry."""
 
-_PASSES: Final = 0.01
+_CLOCK_ADVANCE_PROBABILITY: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
-class Pass:
+class AdvanceClock:
     """A fuzzer step that advances the lease clock."""
 
     seconds: float
 
 
-Step = Call | Pass
-Draw = Callable[[World], Iterator[Step]]
+FuzzStep = FuzzCall | AdvanceClock
+StepSource = Callable[[ValuePool], Iterator[FuzzStep]]
 
 
-def run_seed(seed: int, calls: int) -> Counter[str]:
+def fuzz_seed(seed: int, calls: int) -> Counter[str]:
     """Sends `calls` random calls to a new member, then checks that its WAL replays equally.
 
     Returns the number of responses by method and status code. Raises RunFailedError.
     """
     random = Random(seed)
-    together = random.choice(_TOGETHER)
+    concurrency = random.choice(_CONCURRENCY_LEVELS)
 
-    def draw(world: World) -> Iterator[Step]:
-        generator = Generator(seed, world)
+    def generate_steps(pool: ValuePool) -> Iterator[FuzzStep]:
+        generator = CallGenerator(seed, pool)
         for _ in range(calls):
             yield (
-                Pass(random.choice((1, 10, 1000)))
-                if random.random() < _PASSES
-                else (generator.call())
+                AdvanceClock(random.choice((1, 10, 1000)))
+                if random.random() < _CLOCK_ADVANCE_PROBABILITY
+                else (generator.next_call())
             )
 
-    done: list[Step] = []
+    executed: list[FuzzStep] = []
     try:
-        return uvloop.run(_run(draw, together, done))
-    except FaultError as error:
-        raise RunFailedError(seed, done, f"{together} at a time: {error}") from None
+        return uvloop.run(_run_steps(generate_steps, concurrency, executed))
+    except FuzzFailureError as error:
+        raise RunFailedError(seed, executed, f"{concurrency} at a time: {error}") from None
 
 
-def fault(steps: Sequence[Step], together: int) -> str:
+def replay_steps(steps: Sequence[FuzzStep], concurrency: int) -> str:
     """Runs `steps` on a new member. Returns the failure message, or "" if there is none."""
     try:
-        uvloop.run(_run(lambda _: iter(steps), together, []))
-    except FaultError as error:
+        uvloop.run(_run_steps(lambda _: iter(steps), concurrency, []))
+    except FuzzFailureError as error:
         return str(error)
     return ""
 
 
-def shrunk(failed: Sequence[Step]) -> tuple[Sequence[Step], str]:
+def shrink_failure(failed: Sequence[FuzzStep]) -> tuple[Sequence[FuzzStep], str]:
     """Returns a minimal subsequence of `failed` that still fails, and its failure message.
 
     Returns all steps and "" if the failure does not reproduce.
     """
-    together = next((each for each in _TOGETHER if fault(failed, each)), 0)
-    if not together:
+    concurrency = next((each for each in _CONCURRENCY_LEVELS if replay_steps(failed, each)), 0)
+    if not concurrency:
         return failed, ""
-    steps = shrink(failed, lambda steps: bool(fault(steps, together)))
-    return steps, fault(steps, together)
+    steps = shrink(failed, lambda steps: bool(replay_steps(steps, concurrency)))
+    return steps, replay_steps(steps, concurrency)
 
 
 @contextmanager
@@ -93,15 +93,17 @@ def _small_limits() -> Iterator[None]:
         yield
 
 
-async def _run(draw: Draw, together: int, done: list[Step]) -> Counter[str]:
+async def _run_steps(
+    generate_steps: StepSource, concurrency: int, executed: list[FuzzStep]
+) -> Counter[str]:
     with _small_limits(), fresh_directory() as directory:
-        async with served(directory) as member:
-            steps = draw(member.world)
-            while some := list(islice(steps, together)):
-                done += some
-                for step in some:
-                    if isinstance(step, Pass):
-                        await member.pass_time(step.seconds)
-                await member.run([step for step in some if isinstance(step, Call)])
-            await compare_others(member, directory)
-            return Counter(member.counts)
+        async with fuzz_target(directory) as member:
+            steps = generate_steps(member.pool)
+            while batch := list(islice(steps, concurrency)):
+                executed += batch
+                for step in batch:
+                    if isinstance(step, AdvanceClock):
+                        await member.advance_clock(step.seconds)
+                await member.run([step for step in batch if isinstance(step, FuzzCall)])
+            await check_replay(member, directory)
+            return Counter(member.response_counts)

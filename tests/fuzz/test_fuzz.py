@@ -12,10 +12,10 @@ from rusd.mvcc.txn import WriteResult
 from rusd.pb.rpc_pb2 import DeleteRangeRequest
 from rusd.statemachine.lessor import Lessor
 from tests.compat.side_by_side import RunFailedError
-from tests.fuzz.calls import METHODS, Call, Generator, World, fields
-from tests.fuzz.runs import run_seed, shrunk
+from tests.fuzz.calls import METHODS, CallGenerator, FuzzCall, ValuePool, nested_fields
+from tests.fuzz.runs import fuzz_seed, shrink_failure
 
-_CALLS = 1000
+_CALLS_PER_SEED = 1000
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -24,60 +24,60 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
         metafunc.parametrize("seed", metafunc.config.getoption("--seed") or (1, 2))
 
 
-def test_a_member_and_those_that_apply_its_log_stand_any_calls(seed: int) -> None:
-    run_seed(seed, _CALLS)
+def test_random_calls_cause_no_failure_or_divergence(seed: int) -> None:
+    fuzz_seed(seed, _CALLS_PER_SEED)
 
 
-def test_every_field_of_every_request_is_drawn() -> None:
-    world = World(revision=100, members=(1, 2))
+def test_fuzzer_sets_every_request_field() -> None:
+    pool = ValuePool(revision=100, members=(1, 2))
     seen: Counter[str] = Counter()
     for method in METHODS.values():
-        generator = Generator(1, world, [method])
+        generator = CallGenerator(1, pool, [method])
         for _ in range(100):
-            for message in generator.call().messages:
-                _note(message, seen)
+            for message in generator.next_call().messages:
+                _count_set_fields(message, seen)
     missing = {
         field.full_name
         for method in METHODS.values()
-        for field in fields(method.fields)
+        for field in nested_fields(method.request_descriptor)
         if not seen[field.full_name]
     }
     assert not missing
 
 
-def _note(message: Message, seen: Counter[str]) -> None:
+def _count_set_fields(message: Message, seen: Counter[str]) -> None:
     for field, value in message.ListFields():
         seen[field.full_name] += 1
         if field.message_type is not None:
             for inner in (value,) if isinstance(value, Message) else value:
-                _note(inner, seen)
+                _count_set_fields(inner, seen)
 
 
-def test_an_exception_while_a_request_is_applied_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    applied = txn.delete_range
+def test_fuzzer_detects_and_shrinks_exception_during_apply(monkeypatch: pytest.MonkeyPatch) -> None:
+    original_delete_range = txn.delete_range
 
     def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult:
         if request.key == b"j":
             raise ValueError("injected failure")
-        return applied(keyspace, request)
+        return original_delete_range(keyspace, request)
 
     monkeypatch.setattr(txn, "delete_range", delete_range)
     with pytest.raises(RunFailedError, match="injected failure") as failed:
-        run_seed(1, 5000)
-    steps, reason = shrunk(failed.value.steps)
+        fuzz_seed(1, 5000)
+    steps, reason = shrink_failure(failed.value.steps)
     assert "injected failure" in reason
     # The calls of a seed depend on timing, and the one with the delete may need earlier ones.
     assert len(steps) <= 5
-    assert isinstance(steps[-1], Call)
+    assert isinstance(steps[-1], FuzzCall)
     assert '"j"' in str(steps[-1].messages[0])
 
 
-def test_a_state_that_is_not_of_the_log_alone_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    granted, numbers = Lessor.grant, count()
+def test_fuzzer_detects_nondeterministic_apply(monkeypatch: pytest.MonkeyPatch) -> None:
+    original_grant, numbers = Lessor.grant, count()
 
     def grant(lessor: Lessor, lease: int, ttl: int, position: int) -> None:
-        granted(lessor, lease, ttl + next(numbers), position)
+        original_grant(lessor, lease, ttl + next(numbers), position)
 
     monkeypatch.setattr(Lessor, "grant", grant)
     with pytest.raises(RunFailedError, match="a follower differs in leases"):
-        run_seed(1, 200)
+        fuzz_seed(1, 200)

@@ -6,10 +6,10 @@ import subprocess
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.kubernetes.api import Api, Object
+from tests.kubernetes.api import KubeApiClient, KubeObject
 
 
-class Access:
+class KubeAccess:
     """Runs kubectl, and creates API clients for work that kubectl is too slow for."""
 
     def __init__(
@@ -26,9 +26,9 @@ class Access:
         self.token = token
         """The administrator's bearer token, which `api` uses by default."""
 
-    def api(self, token: str = "", seconds: float = 30.0) -> Api:
+    def api(self, token: str = "", seconds: float = 30.0) -> KubeApiClient:
         """Returns a new API client, with the administrator's token unless another is given."""
-        return Api(self._address, self._context, token or self.token, seconds)
+        return KubeApiClient(self._address, self._context, token or self.token, seconds)
 
     def kubectl_command(self, *arguments: str) -> list[str]:
         """Returns the full kubectl command line for `arguments`."""
@@ -39,14 +39,14 @@ class Access:
             *arguments,
         ]
 
-    def kubectl(self, *arguments: str, objects: Sequence[Object] = ()) -> str:
+    def kubectl(self, *arguments: str, objects: Sequence[KubeObject] = ()) -> str:
         """Runs kubectl with `objects` on stdin, and returns its output. Raises
         CalledProcessError.
         """
-        given = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
+        document = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
         return subprocess.run(
             self.kubectl_command(*arguments),
-            input=given if objects else "",
+            input=document if objects else "",
             capture_output=True,
             text=True,
             check=True,

@@ -6,25 +6,25 @@ import ssl
 from collections.abc import Iterator
 from typing import Any
 
-Object = dict[str, Any]
+KubeObject = dict[str, Any]
 """A Kubernetes API object or response body, decoded from JSON."""
 
-MERGE = "application/merge-patch+json"
+MERGE_PATCH = "application/merge-patch+json"
 
 
-class ApiError(Exception):
+class KubeApiError(Exception):
     """The API server rejected a request. `status` is the HTTP code, and `reason` the API's
     reason.
     """
 
-    def __init__(self, answer: Object) -> None:
+    def __init__(self, response: KubeObject) -> None:
         """Creates the error from the server's Status object."""
-        super().__init__(answer.get("message"))
-        self.status: int = answer["code"]
-        self.reason: str = answer.get("reason", "")
+        super().__init__(response.get("message"))
+        self.status: int = response["code"]
+        self.reason: str = response.get("reason", "")
 
 
-class Api:
+class KubeApiClient:
     """One user's connection to the API server.
 
     A lost connection raises OSError or HTTPException, and the next call reconnects.
@@ -38,30 +38,34 @@ class Api:
         self._token = token
 
     def call(
-        self, method: str, path: str, body: Object | None = None, kind: str = "application/json"
-    ) -> Object:
-        """Sends a request and returns the response body. Raises ApiError if it is rejected."""
-        with self._request(method, path, body, kind) as answer:
-            found: Object = json.load(answer)
+        self,
+        method: str,
+        path: str,
+        body: KubeObject | None = None,
+        content_type: str = "application/json",
+    ) -> KubeObject:
+        """Sends a request and returns the response body. Raises KubeApiError if it is rejected."""
+        with self._request(method, path, body, content_type) as response:
+            found: KubeObject = json.load(response)
         return found
 
-    def get(self, path: str) -> Object:
+    def get(self, path: str) -> KubeObject:
         """Returns one object or a list."""
         return self.call("GET", path)
 
-    def pages(self, path: str, limit: int) -> Iterator[Object]:
+    def pages(self, path: str, limit: int) -> Iterator[KubeObject]:
         """Yields the pages of a paginated list."""
         page = self.get(f"{path}?limit={limit}")
         yield page
-        while more := page["metadata"].get("continue"):
-            page = self.get(f"{path}?limit={limit}&continue={more}")
+        while continue_token := page["metadata"].get("continue"):
+            page = self.get(f"{path}?limit={limit}&continue={continue_token}")
             yield page
 
-    def watch(self, path: str, revision: str) -> Iterator[Object]:
+    def watch(self, path: str, revision: str) -> Iterator[KubeObject]:
         """Yields every event after `revision`, until the server closes the stream."""
         query = f"?watch=1&allowWatchBookmarks=1&resourceVersion={revision}"
-        with self._request("GET", path + query, None, "") as answer:
-            while line := answer.readline():
+        with self._request("GET", path + query, None, "") as response:
+            while line := response.readline():
                 yield json.loads(line)
         self._connection.close()
 
@@ -70,21 +74,21 @@ class Api:
         self._connection.close()
 
     def _request(
-        self, method: str, path: str, body: Object | None, kind: str
+        self, method: str, path: str, body: KubeObject | None, content_type: str
     ) -> http.client.HTTPResponse:
-        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": kind}
+        headers = {"Authorization": f"Bearer {self._token}", "Content-Type": content_type}
         data = None if body is None else json.dumps(body)
         try:
             self._connection.request(method, path, data, headers)
-            answer = self._connection.getresponse()
-            if answer.status >= 400:
-                text = answer.read()
+            response = self._connection.getresponse()
+            if response.status >= 400:
+                text = response.read()
                 try:
-                    refusal = json.loads(text)
+                    details = json.loads(text)
                 except ValueError:
-                    refusal = {"message": text.decode(errors="replace")}
-                raise ApiError({"code": answer.status, **refusal})
+                    details = {"message": text.decode(errors="replace")}
+                raise KubeApiError({"code": response.status, **details})
         except (OSError, http.client.HTTPException):
             self._connection.close()
             raise
-        return answer
+        return response

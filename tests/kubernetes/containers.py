@@ -13,46 +13,52 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import Final
 
-from tests.kubernetes.access import Access
-from tests.kubernetes.checks import CONTAINERS
-from tests.kubernetes.report import Outcome, Run, table, worse, write_page
-from tests.kubernetes.run import tried
+from tests.kubernetes.access import KubeAccess
+from tests.kubernetes.checks import CONTAINER_CHECKS
+from tests.kubernetes.report import (
+    KubeCheckOutcome,
+    StoreSetup,
+    rusd_only_failures,
+    table,
+    write_page,
+)
+from tests.kubernetes.run import run_checks
 
-_SETTINGS: Final = Path("/etc/kubernetes")
+_CONFIG_DIRECTORY: Final = Path("/etc/kubernetes")
 _STORES: Final = ("etcd", "rusd")
 
 
-def _administrator() -> Access:
+def _administrator() -> KubeAccess:
     """Returns administrator access from kubeadm's kubeconfig, with a new API token."""
     program = shutil.which("kubectl")
     assert program is not None
-    context = ssl.create_default_context(cafile=_SETTINGS / "pki" / "ca.crt")
-    access = Access(Path(program), _SETTINGS / "admin.conf", ("k8s.lab", 6443), context)
+    context = ssl.create_default_context(cafile=_CONFIG_DIRECTORY / "pki" / "ca.crt")
+    access = KubeAccess(Path(program), _CONFIG_DIRECTORY / "admin.conf", ("k8s.lab", 6443), context)
     account = ("--namespace=kube-system", "create")
     access.kubectl(*account, "serviceaccount", "administrator")
-    rights = ("--clusterrole=cluster-admin", "--serviceaccount=kube-system:administrator")
-    access.kubectl("create", "clusterrolebinding", "administrator", *rights)
+    binding = ("--clusterrole=cluster-admin", "--serviceaccount=kube-system:administrator")
+    access.kubectl("create", "clusterrolebinding", "administrator", *binding)
     access.token = access.kubectl(*account, "token", "administrator").strip()
     return access
 
 
-def main(store: str, folder: Path) -> None:
+def main(store: str, directory: Path) -> None:
     """Runs the checks on one store. Fails if a check fails on rusd but not on etcd."""
-    checks = ((check.__name__, check) for check in CONTAINERS)
-    found = {name: asdict(each) for name, each in tried(_administrator(), checks).items()}
-    (folder / f"{store}.json").write_text(json.dumps(found))
-    outcomes: dict[Run, dict[str, Outcome]] = {}
+    checks = ((check.__name__, check) for check in CONTAINER_CHECKS)
+    found = {name: asdict(each) for name, each in run_checks(_administrator(), checks).items()}
+    (directory / f"{store}.json").write_text(json.dumps(found))
+    outcomes: dict[StoreSetup, dict[str, KubeCheckOutcome]] = {}
     for each in _STORES:
-        if (file := folder / f"{each}.json").exists():
-            told = json.loads(file.read_text())
-            outcomes[each, 3] = {name: Outcome(**fields) for name, fields in told.items()}
+        if (file := directory / f"{each}.json").exists():
+            saved = json.loads(file.read_text())
+            outcomes[each, 3] = {name: KubeCheckOutcome(**fields) for name, fields in saved.items()}
     if len(outcomes) == len(_STORES):
         print(f"\n{table(outcomes)}")
         kubelet, containerd, *stores = map(_version, ("kubelet", "containerd", *_STORES))
         versions = [kubelet, f"containerd {containerd.split()[2]}", *stores]
         write_page(table(outcomes), versions, "tests/containers/kubeadm")
-    if bad := worse(outcomes):
-        sys.exit("\n".join(["rusd fails where etcd does not:", *bad]))
+    if regressions := rusd_only_failures(outcomes):
+        sys.exit("\n".join(["rusd fails where etcd does not:", *regressions]))
 
 
 def _version(program: str) -> str:

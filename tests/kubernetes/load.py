@@ -7,26 +7,26 @@ from contextlib import closing, suppress
 from http.client import HTTPException
 from typing import Self
 
-from tests.kubernetes.api import MERGE, Api, ApiError, Object
+from tests.kubernetes.api import MERGE_PATCH, KubeApiClient, KubeApiError, KubeObject
 from tests.kubernetes.objects import config_map
 
 _WRITERS = 4
-_SILENCE_SECONDS = 5.0
-_PAUSE_SECONDS = 0.02
-_LOST = (OSError, HTTPException, ApiError, ValueError)
+_SOCKET_TIMEOUT_S = 5.0
+_RETRY_DELAY_S = 0.02
+_REQUEST_ERRORS = (OSError, HTTPException, KubeApiError, ValueError)
 
 
-class Load:
+class ConfigMapLoad:
     """Writers of ConfigMaps in a namespace, and a watcher that follows them as informers do."""
 
-    def __init__(self, connect: Callable[..., Api], path: str) -> None:
+    def __init__(self, connect: Callable[..., KubeApiClient], path: str) -> None:
         """Prepares the threads. `path` is the namespace's API path."""
         self._connect, self._path = connect, f"{path}/configmaps"
-        self._stop, self._end = threading.Event(), threading.Event()
+        self._stop_writers, self._stop_watcher = threading.Event(), threading.Event()
         self.written: dict[str, int] = {}
         """The latest acknowledged counter value, by ConfigMap name."""
         self._seen: dict[str, int] = {}
-        self.last, self.longest_gap = time.monotonic(), 0.0
+        self.last_write_at, self.longest_gap = time.monotonic(), 0.0
         self._lock = threading.Lock()
         self._watcher = threading.Thread(target=self._watch, daemon=True)
         self._writers = [
@@ -43,11 +43,11 @@ class Load:
     def __exit__(self, *_: object) -> None:
         """Stops the writers. The watcher stops when its stream next closes or times out."""
         self.stop_writing()
-        self._end.set()
+        self._stop_watcher.set()
 
     def stop_writing(self) -> None:
         """Stops the writers, and waits for their in-flight requests."""
-        self._stop.set()
+        self._stop_writers.set()
         for thread in self._writers:
             thread.join()
 
@@ -63,35 +63,37 @@ class Load:
         """Returns the acknowledged writes that the watcher has not received."""
         return self._missing(dict(self._seen))
 
-    def _missing(self, there: dict[str, int]) -> dict[str, int]:
-        return {name: count for name, count in self.written.items() if there.get(name, -1) < count}
+    def _missing(self, observed: dict[str, int]) -> dict[str, int]:
+        return {
+            name: count for name, count in self.written.items() if observed.get(name, -1) < count
+        }
 
     def _acknowledged(self, name: str, count: int) -> None:
         with self._lock:
             now = time.monotonic()
-            self.longest_gap = max(self.longest_gap, now - self.last)
-            self.last = now
+            self.longest_gap = max(self.longest_gap, now - self.last_write_at)
+            self.last_write_at = now
             self.written[name] = count
 
     def _write(self, writer: int) -> None:
         """Creates ConfigMaps and updates each once. After an error, it moves on to a new one."""
-        api, number = self._connect(seconds=_SILENCE_SECONDS), 0
-        while not self._stop.is_set():
+        api, number = self._connect(seconds=_SOCKET_TIMEOUT_S), 0
+        while not self._stop_writers.is_set():
             number += 1
             name = f"load-{writer}-{number}"
             try:
                 api.call("POST", self._path, config_map(name, n="0"))
                 self._acknowledged(name, 0)
-                api.call("PATCH", f"{self._path}/{name}", {"data": {"n": "1"}}, MERGE)
+                api.call("PATCH", f"{self._path}/{name}", {"data": {"n": "1"}}, MERGE_PATCH)
                 self._acknowledged(name, 1)
-            except _LOST:
-                self._stop.wait(_PAUSE_SECONDS)
+            except _REQUEST_ERRORS:
+                self._stop_writers.wait(_RETRY_DELAY_S)
         api.close()
 
     def _watch(self) -> None:
         revision = ""
-        while not self._end.wait(_PAUSE_SECONDS):
-            with suppress(*_LOST), closing(self._connect()) as api:
+        while not self._stop_watcher.wait(_RETRY_DELAY_S):
+            with suppress(*_REQUEST_ERRORS), closing(self._connect()) as api:
                 if not revision:
                     listed = api.get(self._path)
                     for item in listed["items"]:
@@ -107,6 +109,6 @@ class Load:
                         self._seen[metadata["name"]] = _count(event["object"])
 
 
-def _count(item: Object) -> int:
+def _count(item: KubeObject) -> int:
     """Returns a ConfigMap's counter, or -1 for the namespace's CA ConfigMap, which has none."""
     return int(item["data"].get("n", -1))

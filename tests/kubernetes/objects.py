@@ -1,16 +1,16 @@
 """Builds minimal Kubernetes objects for the checks."""
 
-from tests.kubernetes.api import Object
+from tests.kubernetes.api import KubeObject
 
-_CONTAINER: Object = {"name": "main", "image": "one", "imagePullPolicy": "IfNotPresent"}
+_CONTAINER: KubeObject = {"name": "main", "image": "one", "imagePullPolicy": "IfNotPresent"}
 
 
-def config_map(name: str, **data: str) -> Object:
+def config_map(name: str, **data: str) -> KubeObject:
     """Returns a ConfigMap with `data`."""
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}
 
 
-def workload(kind: str, name: str, **spec: object) -> Object:
+def workload(kind: str, name: str, **spec: object) -> KubeObject:
     """A Deployment, DaemonSet or StatefulSet of pods with the label app=<name>."""
     labels = {"app": name}
     template = {"metadata": {"labels": labels}, "spec": {"containers": [_CONTAINER]}}
@@ -22,12 +22,12 @@ def workload(kind: str, name: str, **spec: object) -> Object:
     }
 
 
-def pod(name: str, **container: object) -> Object:
+def pod(name: str, **container: object) -> KubeObject:
     """Returns a standalone pod. `container` adds fields to its only container."""
     return {"metadata": {"name": name}, "spec": {"containers": [_CONTAINER | container]}}
 
 
-def job(name: str, completions: int) -> Object:
+def job(name: str, completions: int) -> KubeObject:
     """Returns a Job whose pods exit successfully."""
     container = {**_CONTAINER, "command": ["true"]}
     template = {"spec": {"containers": [container], "restartPolicy": "Never"}}
@@ -39,13 +39,13 @@ def job(name: str, completions: int) -> Object:
     }
 
 
-def service(name: str) -> Object:
+def service(name: str) -> KubeObject:
     """Returns a Service for the pods labeled app=<name>."""
     spec = {"selector": {"app": name}, "ports": [{"port": 80}]}
     return {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}
 
 
-def volume(name: str, size: str = "1Gi", storage_class: str = "lab") -> Object:
+def volume(name: str, size: str = "1Gi", storage_class: str = "lab") -> KubeObject:
     """Returns a PersistentVolume for any claim of the class. The class "" matches claims without
     one.
     """
@@ -63,7 +63,7 @@ def volume(name: str, size: str = "1Gi", storage_class: str = "lab") -> Object:
     }
 
 
-def claim(name: str, storage_class: str) -> Object:
+def claim(name: str, storage_class: str) -> KubeObject:
     """Returns a PersistentVolumeClaim for the storage class."""
     spec = {
         "accessModes": ["ReadWriteOnce"],
@@ -78,20 +78,20 @@ def claim(name: str, storage_class: str) -> Object:
     }
 
 
-def stateful_set(name: str, replicas: int) -> Object:
+def stateful_set(name: str, replicas: int) -> KubeObject:
     """Returns a StatefulSet whose pods each claim a volume."""
     made = workload("StatefulSet", name, replicas=replicas)
     made["spec"] |= {"serviceName": name, "volumeClaimTemplates": [claim("disk", "lab")]}
     return made
 
 
-def event(name: str, namespace: str) -> Object:
+def event(name: str, namespace: str) -> KubeObject:
     """Returns an Event about its own namespace."""
     about = {"kind": "Namespace", "name": namespace, "namespace": namespace}
     return {"metadata": {"name": name}, "involvedObject": about, "reason": "Test"}
 
 
-def definition(plural: str, kind: str, group: str) -> Object:
+def custom_resource_definition(plural: str, kind: str, group: str) -> KubeObject:
     """Returns a CustomResourceDefinition with one field, `size`."""
     size = {"type": "object", "properties": {"size": {"type": "integer"}}}
     schema = {"openAPIV3Schema": {"type": "object", "properties": {"spec": size}}}

@@ -7,31 +7,31 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 _PAGE = Path(__file__).parents[2] / "docs" / "kubernetes.md"
-_END = "<!-- end -->\n"
-_MEMBERS = {1: "one member", 3: "three members, TLS"}
+_END_MARKER = "<!-- end -->\n"
+_SIZE_LABELS = {1: "one member", 3: "three members, TLS"}
 
 
 @dataclass(frozen=True, slots=True)
-class Outcome:
+class KubeCheckOutcome:
     """The result of one check, with its table text or error message."""
 
     passed: bool
-    told: str
+    text: str
 
 
-_PASSED = Outcome(True, "")
+_PASSED = KubeCheckOutcome(True, "")
 
-Run = tuple[str, int]
+StoreSetup = tuple[str, int]
 """A store's name and its number of members."""
 
-Outcomes = Mapping[Run, Mapping[str, Outcome]]
+Outcomes = Mapping[StoreSetup, Mapping[str, KubeCheckOutcome]]
 
 
 def table(outcomes: Outcomes) -> str:
     """Returns a padded Markdown table with one row per check and one column per run."""
     fullest_first = sorted(outcomes.values(), key=len, reverse=True)
     names = dict.fromkeys(name for each in fullest_first for name in each)
-    lines = [["check", *(f"{store}, {_MEMBERS[members]}" for store, members in outcomes)]]
+    lines = [["check", *(f"{store}, {_SIZE_LABELS[members]}" for store, members in outcomes)]]
     for name in names:
         found = [each.get(name) for each in outcomes.values()]
         lines.append([name, *(_cell(outcome) for outcome in found)])
@@ -43,16 +43,16 @@ def table(outcomes: Outcomes) -> str:
     )
 
 
-def _cell(outcome: Outcome | None) -> str:
+def _cell(outcome: KubeCheckOutcome | None) -> str:
     if outcome is None:
         return ""
-    return outcome.told if outcome.passed else "**failed**"
+    return outcome.text if outcome.passed else "**failed**"
 
 
-def worse(outcomes: Outcomes) -> list[str]:
+def rusd_only_failures(outcomes: Outcomes) -> list[str]:
     """Describes the checks that fail on rusd but not on etcd."""
     return [
-        f"{name}, {_MEMBERS[members]}: {outcome.told}"
+        f"{name}, {_SIZE_LABELS[members]}: {outcome.text}"
         for (store, members), found in outcomes.items()
         for name, outcome in found.items()
         if store == "rusd" and not outcome.passed
@@ -67,7 +67,7 @@ def write_page(table: str, versions: Iterable[str], command: str = "make kuberne
     """
     begin = f"<!-- begin: written by `{command}` -->\n"
     before, rest = _PAGE.read_text().split(begin)
-    _, after = rest.split(_END, 1)
-    place = f"On {datetime.now(UTC):%Y-%m-%d}, on a machine with {os.cpu_count()} cores"
-    said = f"{place}: {', '.join(each.splitlines()[0] for each in versions)}.\n\n{table}"
-    _PAGE.write_text(f"{before}{begin}{said}{_END}{after}")
+    _, after = rest.split(_END_MARKER, 1)
+    conditions = f"On {datetime.now(UTC):%Y-%m-%d}, on a machine with {os.cpu_count()} cores"
+    section = f"{conditions}: {', '.join(each.splitlines()[0] for each in versions)}.\n\n{table}"
+    _PAGE.write_text(f"{before}{begin}{section}{_END_MARKER}{after}")

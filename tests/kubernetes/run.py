@@ -7,67 +7,69 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing
 from functools import partial
 
-from tests.kubernetes.access import Access
-from tests.kubernetes.bulk import BULK, costing
+from tests.kubernetes.access import KubeAccess
+from tests.kubernetes.bulk import BULK_CHECKS, measure_cost
 from tests.kubernetes.checks import CHECKS
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.faults import FAULTS
-from tests.kubernetes.namespace import Site
-from tests.kubernetes.nodes import Nodes
-from tests.kubernetes.report import Outcome
-from tests.kubernetes.store_warnings import complaints
+from tests.kubernetes.namespace import CheckNamespace
+from tests.kubernetes.nodes import FakeNodes
+from tests.kubernetes.report import KubeCheckOutcome
+from tests.kubernetes.store_warnings import storage_warnings
 from tests.members import Cluster
 
-Check = Callable[[Site], str | None]
+KubeCheck = Callable[[CheckNamespace], str | None]
 """A check fails by raising. It may return text for the table, which otherwise shows its
 duration.
 """
 
 
-def checked(plane: ControlPlane, store: Cluster, only: str) -> tuple[dict[str, Outcome], set[str]]:
+def run_suite(
+    plane: ControlPlane, store: Cluster, only: str
+) -> tuple[dict[str, KubeCheckOutcome], set[str]]:
     """Runs all checks and faults whose names match the pattern `only`.
 
     Returns their outcomes, and the API server's storage warnings from before the faults.
     """
     with closing(plane):
         plane.start()
-        with closing(Nodes(plane.api).start()):
-            outcomes = tried(plane, _checks(store), only)
-            said = complaints(plane.apiserver.log)
-            return outcomes | tried(plane, _faults(plane, store), only), said
+        with closing(FakeNodes(plane.api).start()):
+            outcomes = run_checks(plane, _checks(store), only)
+            warnings = storage_warnings(plane.apiserver.log)
+            return outcomes | run_checks(plane, _faults(plane, store), only), warnings
 
 
-def _checks(store: Cluster) -> Iterator[tuple[str, Check]]:
+def _checks(store: Cluster) -> Iterator[tuple[str, KubeCheck]]:
     for check in CHECKS:
         yield check.__name__, check
-    for work in BULK:
-        yield work.__name__, partial(costing, store, work)
+    for work in BULK_CHECKS:
+        yield work.__name__, partial(measure_cost, store, work)
 
 
-def _faults(plane: ControlPlane, store: Cluster) -> Iterator[tuple[str, Check]]:
+def _faults(plane: ControlPlane, store: Cluster) -> Iterator[tuple[str, KubeCheck]]:
     for fault in FAULTS:
-        if fault.members <= len(store.members):
+        if fault.min_members <= len(store.members):
             yield fault.name, partial(fault, plane, store)
 
 
-def tried(
-    plane: Access, checks: Iterable[tuple[str, Check]], only: str = "*"
-) -> dict[str, Outcome]:
+def run_checks(
+    plane: KubeAccess, checks: Iterable[tuple[str, KubeCheck]], only: str = "*"
+) -> dict[str, KubeCheckOutcome]:
     """Runs each check in its own namespace. Returns the outcomes by display name."""
     outcomes = {}
     for function, check in checks:
         if fnmatch.fnmatch(name := function.replace("_", " "), only):
-            outcomes[name] = outcome = _outcome(plane, name, check)
-            print(f"  {name}: {'' if outcome.passed else 'FAILED: '}{outcome.told}", flush=True)
+            outcomes[name] = outcome = _run_check(plane, name, check)
+            print(f"  {name}: {'' if outcome.passed else 'FAILED: '}{outcome.text}", flush=True)
     return outcomes
 
 
-def _outcome(plane: Access, name: str, check: Check) -> Outcome:
-    begin = time.monotonic()
+def _run_check(plane: KubeAccess, name: str, check: KubeCheck) -> KubeCheckOutcome:
+    started_at = time.monotonic()
     try:
-        told = check(Site(plane, name.replace(" ", "-")))
+        text = check(CheckNamespace(plane, name.replace(" ", "-")))
     except subprocess.CalledProcessError as error:
-        return Outcome(False, f"{error}: {error.stderr}".strip())
+        return KubeCheckOutcome(False, f"{error}: {error.stderr}".strip())
     except Exception as error:
-        return Outcome(False, f"{type(error).__name__}: {error}")
-    return Outcome(True, told or f"{time.monotonic() - begin:.1f} s")
+        return KubeCheckOutcome(False, f"{type(error).__name__}: {error}")
+    return KubeCheckOutcome(True, text or f"{time.monotonic() - started_at:.1f} s")

@@ -12,13 +12,13 @@ from typing import Final
 
 import pytest
 
-from tests.mutation.mutations import Mutation
+from tests.mutation.mutations import SourceMutation
 
 ROOT: Final = Path(__file__).parents[2]
 _TEST_TIMEOUT_S: Final = 150
 
 
-def run(mutations: Mapping[str, Mutation], copy: Path) -> bool:
+def run(mutations: Mapping[str, SourceMutation], copy: Path) -> bool:
     """Returns whether the control passes and every mutation is caught. Prints a line for each.
 
     The source is copied into the empty directory `copy`; the checkout is never modified.
@@ -39,7 +39,7 @@ def run(mutations: Mapping[str, Mutation], copy: Path) -> bool:
     return not survivors
 
 
-def _is_caught(copy: Path, name: str, mutation: Mutation) -> bool:
+def _is_caught(copy: Path, name: str, mutation: SourceMutation) -> bool:
     """Returns whether a test fails with the mutation. A collection or setup error does
     not count.
     """

@@ -19,23 +19,23 @@ from rusd.storage.wal import Wal
 
 _Json = dict[str, Any]
 
-_SHORT = 20
+_MIN_HASHED_VALUE_BYTES = 20
 """The model represents values of this size or more by their FNV-1a hash."""
 
 
-def committed(folders: Iterable[Path]) -> list[Entry]:
+def committed_entries(directories: Iterable[Path]) -> list[Entry]:
     """Merges the WALs of an idle cluster into one list of committed entries."""
-    logs = [entries for folder in folders if (entries := _entries(folder))]
-    found: dict[int, Entry] = {}
+    logs = [entries for directory in directories if (entries := _read_wal(directory))]
+    by_index: dict[int, Entry] = {}
     # The most up-to-date log has every committed entry, except those replaced by a snapshot.
     for entries in sorted(logs, key=lambda entries: (entries[-1].term, entries[-1].index)):
-        found.update((entry.index, entry) for entry in entries)
-    return [found[index] for index in sorted(found)]
+        by_index.update((entry.index, entry) for entry in entries)
+    return [by_index[index] for index in sorted(by_index)]
 
 
-def _entries(folder: Path) -> list[Entry]:
+def _read_wal(directory: Path) -> list[Entry]:
     with tempfile.TemporaryDirectory() as copy:  # opening a WAL modifies it
-        source = folder / "member" / "wal"
+        source = directory / "member" / "wal"
         subprocess.run(["cp", "-r", "--sparse=always", source, copy], check=True)
         wal = Wal(Path(copy, "wal"))
         try:
@@ -44,26 +44,26 @@ def _entries(folder: Path) -> list[Entry]:
             wal.close()
 
 
-def requests(entries: Iterable[Entry]) -> Iterator[_Json]:
+def model_requests(entries: Iterable[Entry]) -> Iterator[_Json]:
     """Yields the client requests and lease expirations in `entries`, in the model's format."""
     for entry in entries:
         if entry.kind == EntryKind.NORMAL:
             for kind, message in decode(entry.data):
-                yield from _request(kind, message)
+                yield from _convert_request(kind, message)
 
 
-def _request(kind: int, message: bytes) -> Iterator[_Json]:
+def _convert_request(kind: int, message: bytes) -> Iterator[_Json]:
     match kind:
         case RequestKind.PUT:
-            yield _txn([], [_put(rpc.PutRequest.FromString(message))], [])
+            yield _model_txn([], [_model_put(rpc.PutRequest.FromString(message))], [])
         case RequestKind.DELETE_RANGE:
-            yield _txn([], [_delete(rpc.DeleteRangeRequest.FromString(message))], [])
+            yield _model_txn([], [_model_delete(rpc.DeleteRangeRequest.FromString(message))], [])
         case RequestKind.TXN:
             txn = rpc.TxnRequest.FromString(message)
-            yield _txn(
-                [_condition(compare) for compare in txn.compare],
-                [_operation(operation) for operation in txn.success],
-                [_operation(operation) for operation in txn.failure],
+            yield _model_txn(
+                [_model_condition(compare) for compare in txn.compare],
+                [_model_operation(operation) for operation in txn.success],
+                [_model_operation(operation) for operation in txn.failure],
             )
         case RequestKind.COMPACT:
             revision = rpc.CompactionRequest.FromString(message).revision
@@ -81,7 +81,7 @@ def _request(kind: int, message: bytes) -> Iterator[_Json]:
             }
 
 
-def _txn(conditions: list[_Json], success: list[_Json], failure: list[_Json]) -> _Json:
+def _model_txn(conditions: list[_Json], success: list[_Json], failure: list[_Json]) -> _Json:
     return {
         "Type": "txn",
         "Txn": {
@@ -92,7 +92,7 @@ def _txn(conditions: list[_Json], success: list[_Json], failure: list[_Json]) ->
     }
 
 
-def _condition(compare: rpc.Compare) -> _Json:
+def _model_condition(compare: rpc.Compare) -> _Json:
     if compare.result != rpc.Compare.EQUAL:
         raise ValueError(f"etcd's model supports only equality comparisons: {compare}")
     return {
@@ -102,33 +102,37 @@ def _condition(compare: rpc.Compare) -> _Json:
     }
 
 
-def _operation(operation: rpc.RequestOp) -> _Json:
+def _model_operation(operation: rpc.RequestOp) -> _Json:
     match operation.WhichOneof("request"):
         case "request_put":
-            return _put(operation.request_put)
+            return _model_put(operation.request_put)
         case "request_delete_range":
-            return _delete(operation.request_delete_range)
-    asked = operation.request_range
-    place = {"Start": asked.key.decode(), "End": asked.range_end.decode()}
+            return _model_delete(operation.request_delete_range)
+    request = operation.request_range
+    bounds = {"Start": request.key.decode(), "End": request.range_end.decode()}
     return {
         "Type": "range-operation",
-        "Range": {**place, "Limit": asked.limit, "KeysOnly": asked.keys_only},
+        "Range": {**bounds, "Limit": request.limit, "KeysOnly": request.keys_only},
     }
 
 
-def _put(put: rpc.PutRequest) -> _Json:
-    value = {"Value": put.value.decode()} if len(put.value) < _SHORT else {"Hash": _fnv(put.value)}
+def _model_put(put: rpc.PutRequest) -> _Json:
+    value = (
+        {"Value": put.value.decode()}
+        if len(put.value) < _MIN_HASHED_VALUE_BYTES
+        else {"Hash": _fnv1a(put.value)}
+    )
     return {
         "Type": "put-operation",
         "Put": {"Key": put.key.decode(), "Value": value, "LeaseID": put.lease},
     }
 
 
-def _delete(delete: rpc.DeleteRangeRequest) -> _Json:
+def _model_delete(delete: rpc.DeleteRangeRequest) -> _Json:
     return {"Type": "delete-operation", "Delete": {"Key": delete.key.decode()}}
 
 
-def _fnv(value: bytes) -> int:
+def _fnv1a(value: bytes) -> int:
     total = 0x811C9DC5
     for byte in value:
         total = (total ^ byte) * 0x01000193 % 2**32
@@ -136,4 +140,4 @@ def _fnv(value: bytes) -> int:
 
 
 if __name__ == "__main__":
-    json.dump([*requests(committed(map(Path, sys.argv[1:])))], sys.stdout)
+    json.dump([*model_requests(committed_entries(map(Path, sys.argv[1:])))], sys.stdout)

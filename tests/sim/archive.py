@@ -25,15 +25,15 @@ from rusd.storage.objectstore.interface import (
 from tests.sim.violation import require
 
 if TYPE_CHECKING:
-    from tests.sim.history import History
+    from tests.sim.history import KeyspaceHistory
     from tests.sim.machines import Machine, World
 
-URL: Final = "s3://simulated/archive"
-START: Final = 1.75e9
+ARCHIVE_URL: Final = "s3://simulated/archive"
+START_UNIX_TIME: Final = 1.75e9
 """The Unix time at which every simulation starts."""
 FIVE_MINUTES_S: Final = 30.0
 """The simulated seconds that stand for five minutes under `FAST_ARCHIVE_PATCHES`."""
-FAST_ARCHIVE: Final[tuple[tuple[Any, str, float], ...]] = (
+FAST_ARCHIVE_PATCHES: Final[tuple[tuple[Any, str, float], ...]] = (
     (status, "MAX_RECOVERY_POINT_AGE_S", FIVE_MINUTES_S),
     (leader, "_HEARTBEAT_INTERVAL_S", 6.0),
     (leader, "_CHECK_INTERVAL_S", 3.0),
@@ -61,34 +61,34 @@ class StoredObject:
     version: str
 
 
-class ObjectStore:
+class SimulatedObjectStore:
     """An in-memory object store. Checkers use it directly, members through a `StoreConnection`."""
 
     def __init__(self, world: World) -> None:
         self.world = world
         self.objects: dict[str, StoredObject] = {}
         self.down_until = 0.0
-        self.lost = 0.0
+        self.loss_rate = 0.0
         """The probability that a request gets no response."""
-        self.clock_error = 0.0
+        self.clock_offset_s = 0.0
         """The offset of the store's clock, in seconds."""
-        self.is_conditional = True
+        self.has_conditional_puts = True
         """Whether the store supports conditional puts. If not, a put overwrites."""
-        self.denied: set[str] = set()
+        self.denied_machines: set[str] = set()
         """The names of the machines whose credentials the store rejects."""
         self.on_write: Callable[[Machine, str, bytes], None] = lambda *_: None
         self.on_delete: Callable[[Machine, Sequence[str]], None] = lambda *_: None
-        self._writes = 0
+        self._write_count = 0
 
     def put(self, name: str, content: bytes) -> None:
         """Writes an object unconditionally."""
-        self._writes += 1
-        modified = int(START + self.world.now + self.clock_error)
-        self.objects[name] = StoredObject(content, modified, str(self._writes))
+        self._write_count += 1
+        modified = int(START_UNIX_TIME + self.world.now + self.clock_offset_s)
+        self.objects[name] = StoredObject(content, modified, str(self._write_count))
 
     def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
         names = [name for name in self.objects if name.startswith(prefix) and name > start_after]
-        return iter([ObjectStore.stat(self, name) for name in sorted(names)])
+        return iter([SimulatedObjectStore.stat(self, name) for name in sorted(names)])
 
     def stat(self, name: str) -> ObjectInfo:
         stored = self._get(name)
@@ -119,22 +119,22 @@ class ObjectStore:
 class StoreConnection:
     """One machine's connection to the store. Requests may be delayed, duplicated or lost."""
 
-    def __init__(self, store: ObjectStore, machine: Machine) -> None:
+    def __init__(self, store: SimulatedObjectStore, machine: Machine) -> None:
         self._store, self._machine = store, machine
 
     def _request(self, change: Callable[[], object] = lambda: None) -> None:
         store, world = self._store, self._store.world
-        self._machine.sleep(world.draw.expovariate(1 / _LATENCY_S))
-        if self._machine.name in store.denied:
+        self._machine.sleep(world.rng.expovariate(1 / _LATENCY_S))
+        if self._machine.name in store.denied_machines:
             raise StoreError("access denied")
-        if world.now < store.down_until or world.draw.random() < store.lost:
-            if world.draw.random() < 0.5:
-                world.after(world.draw.expovariate(1 / 5), change)
+        if world.now < store.down_until or world.rng.random() < store.loss_rate:
+            if world.rng.random() < 0.5:
+                world.call_later(world.rng.expovariate(1 / 5), change)
             self._machine.sleep(_TIMEOUT_S)
             raise StoreError("timeout")
         change()
-        if world.draw.random() < store.lost:
-            world.after(world.draw.expovariate(1 / 5), change)
+        if world.rng.random() < store.loss_rate:
+            world.call_later(world.rng.expovariate(1 / 5), change)
 
     def _put(self, name: str, data: bytes, is_conditional: bool) -> bool:
         """Sends a put, and returns whether its first delivery wrote the object."""
@@ -158,7 +158,7 @@ class StoreConnection:
         return self._store.stat(name)
 
     def create(self, name: str, data: bytes) -> None:
-        if not self._put(name, data, self._store.is_conditional):
+        if not self._put(name, data, self._store.has_conditional_puts):
             raise ObjectExistsError(f"{name} exists")
 
     @contextmanager
@@ -179,12 +179,14 @@ class StoreConnection:
         pass
 
 
-def judge(store: ObjectStore, timeline: str, history: History, revisions: list[int]) -> int:
+def check_archive(
+    store: SimulatedObjectStore, timeline: str, history: KeyspaceHistory, revisions: list[int]
+) -> int:
     """Checks that the archive has the correct keys at each revision, or reports it as unavailable.
 
     The latest revision must be available. Returns the number of available revisions.
     """
-    found = 0
+    available = 0
     for revision in revisions:
         target = RecoveryTarget(revision=revision)
         try:
@@ -200,5 +202,5 @@ def judge(store: ObjectStore, timeline: str, history: History, revisions: list[i
             history.range(b"", b"\xff", revision),
         )
         require(keys == expected, "at", revision, "the archive has", keys, expected)
-        found += 1
-    return found
+        available += 1
+    return available

@@ -19,104 +19,104 @@ from rusd.pb.rpc_pb2 import (
     RangeRequest,
 )
 from rusd.wire.grpc import Status
-from tests.methods import UNARY
+from tests.methods import UNARY_METHODS
 from tests.sim.violation import require
 
 if TYPE_CHECKING:
-    from tests.sim.cluster import Cluster
+    from tests.sim.cluster import SimulatedCluster
 
 
-class Guest:
+class AuthWorkload:
     """A client that checks that a revoked permission is denied immediately, on every member.
 
     When the outcome of a permission change is unknown, it switches to a new user, because the
     change may still be applied.
     """
 
-    def __init__(self, cluster: Cluster, name: str) -> None:
+    def __init__(self, cluster: SimulatedCluster, name: str) -> None:
         self._cluster, self.name = cluster, name
-        self._lives = self._count = 0
+        self._user_count = self._request_count = 0
 
-    def go_on(self) -> None:
+    def create_user(self) -> None:
         """Creates a new user with a role of its own."""
-        if self._cluster.resting:
+        if self._cluster.is_healed:
             return
-        self._lives += 1
-        self._user = f"{self.name}.{self._lives}"
+        self._user_count += 1
+        self._user = f"{self.name}.{self._user_count}"
         self._key = b"guest/" + self._user.encode()
-        self._may = False
-        self._change(
+        self._has_permission = False
+        self._send_as_root(
             AuthUserAddRequest(name=self._user, options={"no_password": True}),
             AuthRoleAddRequest(name=self._user),
             AuthUserGrantRoleRequest(user=self._user, role=self._user),
         )
 
-    def _change(self, *requests: Message) -> None:
+    def _send_as_root(self, *requests: Message) -> None:
         """Sends auth requests as root, one after another."""
-        if not requests or self._cluster.resting:
-            self._rest()
+        if not requests or self._cluster.is_healed:
+            self._schedule_next_step()
             return
 
-        def answered(answer: bytes | Status) -> None:
-            if isinstance(answer, Status):
-                self._cluster.world.after(1, self.go_on)
+        def on_response(response: bytes | Status) -> None:
+            if isinstance(response, Status):
+                self._cluster.world.call_later(1, self.create_user)
                 return
             if isinstance(requests[0], AuthRoleGrantPermissionRequest):
-                self._may = True
-            self._change(*requests[1:])
+                self._has_permission = True
+            self._send_as_root(*requests[1:])
 
-        self._call(requests[0], "root", answered)
+        self._call(requests[0], "root", on_response)
 
-    def _rest(self) -> None:
+    def _schedule_next_step(self) -> None:
         world = self._cluster.world
-        world.after(world.draw.expovariate(5), self._step)
+        world.call_later(world.rng.expovariate(5), self._step)
 
     def _step(self) -> None:
-        draw = self._cluster.world.draw
-        if self._cluster.resting:
+        rng = self._cluster.world.rng
+        if self._cluster.is_healed:
             return
-        if draw.random() > 0.2:
-            self._use()
-        elif self._may:
-            self._may = False
-            self._change(AuthRoleRevokePermissionRequest(role=self._user, key=self._key))
+        if rng.random() > 0.2:
+            self._access_key()
+        elif self._has_permission:
+            self._has_permission = False
+            self._send_as_root(AuthRoleRevokePermissionRequest(role=self._user, key=self._key))
         else:
             permission = Permission(permType=Permission.READWRITE, key=self._key)
-            self._change(AuthRoleGrantPermissionRequest(name=self._user, perm=permission))
+            self._send_as_root(AuthRoleGrantPermissionRequest(name=self._user, perm=permission))
 
-    def _use(self) -> None:
+    def _access_key(self) -> None:
         """Reads or writes the user's key, whether or not that is permitted."""
-        cluster, may = self._cluster, self._may
-        self._count += 1
-        value = f"{self._user}:{self._count}".encode()
+        cluster, has_permission = self._cluster, self._has_permission
+        self._request_count += 1
+        value = f"{self._user}:{self._request_count}".encode()
         request: Message = PutRequest(key=self._key, value=value)
-        if cluster.world.draw.random() < 0.5:
+        if cluster.world.rng.random() < 0.5:
             request = RangeRequest(key=self._key)
 
-        def answered(answer: bytes | Status) -> None:
-            if isinstance(answer, bytes):
-                require(may, self._user, "was served without permission:", request)
+        def on_response(response: bytes | Status) -> None:
+            if isinstance(response, bytes):
+                require(has_permission, self._user, "was served without permission:", request)
                 cluster.count("allowed")
-            elif answer.message == PERMISSION_DENIED.message:
-                cluster.refused.append(value)
+            elif response.message == PERMISSION_DENIED.message:
+                cluster.rejected_values.append(value)
                 cluster.count("forbidden")
-            self._rest()
+            self._schedule_next_step()
 
-        self._call(request, self._user, answered)
+        self._call(request, self._user, on_response)
 
     def _call(
-        self, request: Message, user: str, answered: Callable[[bytes | Status], None]
+        self, request: Message, user: str, on_response: Callable[[bytes | Status], None]
     ) -> None:
-        member = self._cluster.some_member()
+        member = self._cluster.random_member()
         if member is None:
-            self._cluster.world.after(0.5, self.go_on)
+            self._cluster.world.call_later(0.5, self.create_user)
             return
 
-        def take(answer: bytes | Status) -> None:
-            shown = answer if isinstance(answer, Status) else "OK"
-            self._cluster.trace(self._user, "receives", shown)
-            answered(answer)
+        def trace_response(response: bytes | Status) -> None:
+            outcome = response if isinstance(response, Status) else "OK"
+            self._cluster.trace(self._user, "receives", outcome)
+            on_response(response)
 
         self._cluster.trace(user, "sends to", member, type(request).__name__, request)
-        path = UNARY[type(request)].path
-        member.call(path, request.SerializeToString(), take, user=user)
+        path = UNARY_METHODS[type(request)].path
+        member.call(path, request.SerializeToString(), trace_response, user=user)

@@ -28,16 +28,16 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.wire.grpc import Status
 from rusd.wire.inprocess import InProcessStream
-from tests.methods import UNARY
+from tests.methods import UNARY_METHODS
 from tests.sim.violation import require
 
 if TYPE_CHECKING:
-    from tests.sim.cluster import Cluster
+    from tests.sim.cluster import SimulatedCluster
     from tests.sim.members import SimulatedMember
 
 KEYS: Final = tuple(b"key/%d" % number for number in range(10))
-_PREFIX, _END = b"key/", b"key0"
-LEASED: Final = b"lease/"
+_PREFIX, _RANGE_END = b"key/", b"key0"
+LEASED_KEY_PREFIX: Final = b"lease/"
 """The prefix of the keys that are attached to a lease."""
 _MAX_OVERDUE_WRITES: Final = 5
 """Writes, each begun a second or more after the previous one was acknowledged, that one leader may
@@ -45,115 +45,115 @@ acknowledge while it keeps a lease whose TTL has run out. Two prove that the out
 span the grace period, and one allows for a revocation that has to be proposed again."""
 
 
-class Writer:
+class KVWorkload:
     """A client that reads and writes keys which all such clients share.
 
     It sends the next request when the previous one completes or exceeds
     `Schedule.client_timeout_s`. Late responses are checked too.
     """
 
-    def __init__(self, cluster: Cluster, name: str, is_read_only: bool = False) -> None:
+    def __init__(self, cluster: SimulatedCluster, name: str, is_read_only: bool = False) -> None:
         self._cluster, self.name, self._is_read_only = cluster, name, is_read_only
-        self._count = 0
-        self._seen: dict[bytes, int] = {}
+        self._request_count = 0
+        self._seen_revisions: dict[bytes, int] = {}
         """The last mod revision that this client has seen, by key."""
 
-    def go_on(self) -> None:
+    def send_next_request(self) -> None:
         """Sends a random request to a random member."""
-        cluster, draw = self._cluster, self._cluster.world.draw
-        member = cluster.some_member()
-        if cluster.resting:
+        cluster, rng = self._cluster, self._cluster.world.rng
+        member = cluster.random_member()
+        if cluster.is_healed:
             return
         if member is None:
-            self._rest()
+            self._schedule_next_request()
             return
-        self._count += 1
-        value = f"{self.name}.{self._count}".encode()
-        key, which = draw.choice(KEYS), draw.random()
+        self._request_count += 1
+        value = f"{self.name}.{self._request_count}".encode()
+        key, roll = rng.choice(KEYS), rng.random()
         request: Any
         if self._is_read_only:
             request = RangeRequest(key=key)
-        elif which < 0.35:
+        elif roll < 0.35:
             request = PutRequest(key=key, value=value)
-        elif which < 0.6:
-            request = RangeRequest(key=key, serializable=draw.random() < 0.2)
-        elif which < 0.7:
-            request = RangeRequest(key=_PREFIX, range_end=_END)
-        elif which < 0.92:
-            request = self._update(key, value)
-        elif draw.random() < 0.3:
-            request = DeleteRangeRequest(key=_PREFIX, range_end=_END)
+        elif roll < 0.6:
+            request = RangeRequest(key=key, serializable=rng.random() < 0.2)
+        elif roll < 0.7:
+            request = RangeRequest(key=_PREFIX, range_end=_RANGE_END)
+        elif roll < 0.92:
+            request = self._compare_and_swap(key, value)
+        elif rng.random() < 0.3:
+            request = DeleteRangeRequest(key=_PREFIX, range_end=_RANGE_END)
         else:
             request = DeleteRangeRequest(key=key)
-        self.call(member, request, value, self._rest)
+        self.call(member, request, value, self._schedule_next_request)
 
-    def _update(self, key: bytes, value: bytes) -> TxnRequest:
+    def _compare_and_swap(self, key: bytes, value: bytes) -> TxnRequest:
         """Returns a compare-and-swap on the key's mod revision, as Kubernetes sends it."""
-        seen = self._seen.get(key, 0)
+        seen = self._seen_revisions.get(key, 0)
         return TxnRequest(
             compare=[Compare(key=key, target=Compare.MOD, mod_revision=seen)],
             success=[RequestOp(request_put=PutRequest(key=key, value=value))],
             failure=[RequestOp(request_range=RangeRequest(key=key))],
         )
 
-    def _rest(self) -> None:
-        pause = self._cluster.world.draw.expovariate(1 / self._cluster.schedule.client_pause_s)
-        self._cluster.world.after(pause, self.go_on)
+    def _schedule_next_request(self) -> None:
+        pause = self._cluster.world.rng.expovariate(1 / self._cluster.schedule.client_pause_s)
+        self._cluster.world.call_later(pause, self.send_next_request)
 
     def call(
-        self, member: SimulatedMember, request: Any, value: bytes, then: Callable[[], None]
+        self, member: SimulatedMember, request: Any, value: bytes, on_done: Callable[[], None]
     ) -> None:
         """Sends a request and checks its response. `value` is the value that the request may write.
 
         `on_done` is called once: at the response or at the client timeout, whichever comes first.
         """
-        cluster, began = self._cluster, self._cluster.world.now
+        cluster, sent_at = self._cluster, self._cluster.world.now
         cluster.trace(self.name, "sends to", member, type(request).__name__, request)
-        method = UNARY[type(request)]
-        following = [then]
+        method = UNARY_METHODS[type(request)]
+        callbacks = [on_done]
 
-        def go_on() -> None:
-            if following:
-                following.pop()()
+        def finish_once() -> None:
+            if callbacks:
+                callbacks.pop()()
 
-        def answered(answer: bytes | Status) -> None:
-            cluster.waits.append(cluster.world.now - began)
-            if isinstance(answer, bytes):
-                self._take(request, method.response.FromString(answer), began)
+        def on_response(response: bytes | Status) -> None:
+            cluster.latencies_s.append(cluster.world.now - sent_at)
+            if isinstance(response, bytes):
+                self._check_response(request, method.response.FromString(response), sent_at)
                 if isinstance(request, PutRequest):
-                    cluster.check_overdue_leases(member, began)
+                    cluster.check_overdue_leases(member, sent_at)
             else:
-                cluster.trace(self.name, "receives", answer)
+                cluster.trace(self.name, "receives", response)
                 cluster.count("errors")
-                if answer.message.startswith(NO_SPACE.message):
+                if response.message.startswith(NO_SPACE.message):
                     cluster.count("rejected")
-                    cluster.refused.append(value)
-                    cluster.operator.make_room()
-            go_on()
+                    cluster.rejected_values.append(value)
+                    cluster.operator.recover_from_nospace()
+            finish_once()
 
-        cluster.world.after(cluster.schedule.client_timeout_s, go_on)
-        member.call(method.path, request.SerializeToString(), answered)
+        cluster.world.call_later(cluster.schedule.client_timeout_s, finish_once)
+        member.call(method.path, request.SerializeToString(), on_response)
 
-    def _take(self, request: Any, response: Any, began: float) -> None:
+    def _check_response(self, request: Any, response: Any, sent_at: float) -> None:
         cluster = self._cluster
         cluster.trace(self.name, "receives revision", response.header.revision)
-        cluster.history.judge(request, response, began, cluster.world.now)
+        cluster.history.check_response(request, response, sent_at, cluster.world.now)
         cluster.count("responses")
         if isinstance(request, TxnRequest):
             if response.succeeded:
-                self._seen[request.compare[0].key] = response.header.revision
+                self._seen_revisions[request.compare[0].key] = response.header.revision
                 return
             request = request.failure[0].request_range
             response = response.responses[0].response_range
         if isinstance(request, RangeRequest) and not request.range_end:
-            self._seen[request.key] = response.kvs[0].mod_revision if response.kvs else 0
+            self._seen_revisions[request.key] = response.kvs[0].mod_revision if response.kvs else 0
 
 
-_PROGRESS: Final = WatchRequest(progress_request=WatchProgressRequest()).SerializeToString()
+_PROGRESS_REQUEST: Final = WatchRequest(progress_request=WatchProgressRequest()).SerializeToString()
 """A progress request, which the watch cache of kube-apiserver uses to check that it is current."""
 
 
-class Watcher:
+class WatchWorkload:
     """A client that watches a key range and checks that it gets every event once and in order.
 
     The check also covers reconnections to other members.
@@ -161,69 +161,77 @@ class Watcher:
 
     congested = False
 
-    def __init__(self, cluster: Cluster, name: str, start: bytes, end: bytes) -> None:
+    def __init__(self, cluster: SimulatedCluster, name: str, start: bytes, end: bytes) -> None:
         self._cluster, self.name = cluster, name
         self._start, self._end = start, end
-        self.next = 2
+        self.next_revision = 2
         """The first revision whose events this client may not have received yet."""
         self._stream: InProcessStream | None = None
-        self._life = 0
+        self._generation = 0
 
-    def go_on(self) -> None:
+    def connect(self) -> None:
         """Opens a watch on a random member, starting at `next_revision`."""
         cluster = self._cluster
-        member = cluster.some_member()
-        if member is None or not member.serving:
-            cluster.world.after(0.3, self.go_on)
+        member = cluster.random_member()
+        if member is None or not member.is_serving:
+            cluster.world.call_later(0.3, self.connect)
             return
-        self._life += 1
+        self._generation += 1
         self._stream = None
-        receiver = _Receiver(self, self._life)
+        receiver = _StreamReceiver(self, self._generation)
         self._member, self._machine = member, member.machine
-        cluster.trace(self.name, "watches at", member, "from", self.next)
+        cluster.trace(self.name, "watches at", member, "from", self.next_revision)
         request = WatchCreateRequest(
-            key=self._start, range_end=self._end, start_revision=self.next, progress_notify=True
+            key=self._start,
+            range_end=self._end,
+            start_revision=self.next_revision,
+            progress_notify=True,
         )
 
-        def begin() -> None:
+        def open_stream() -> None:
             self._stream = member.stream("/etcdserverpb.Watch/Watch", receiver)
             self._stream.message(WatchRequest(create_request=request).SerializeToString())
-            self._stream.message(_PROGRESS)
+            self._stream.message(_PROGRESS_REQUEST)
 
-        member.machine.post(begin)
-        cluster.world.after(0.5, self._look, self._life)
+        member.machine.post(open_stream)
+        cluster.world.call_later(0.5, self._poll_connection, self._generation)
 
-    def _look(self, life: int) -> None:
+    def _poll_connection(self, generation: int) -> None:
         """Reconnects if the member has crashed, and occasionally for no reason."""
         world = self._cluster.world
-        if life != self._life:
+        if generation != self._generation:
             return
         if not self._machine.alive:
-            self._life += 1
-            world.after(world.draw.random(), self.go_on)
-        elif world.draw.random() < 0.02 and not self._cluster.resting:
+            self._generation += 1
+            world.call_later(world.rng.random(), self.connect)
+        elif world.rng.random() < 0.02 and not self._cluster.is_healed:
             if self._stream is not None:
                 self._machine.post(self._stream.cancel)
-            self._life += 1
-            world.after(world.draw.random(), self.go_on)
+            self._generation += 1
+            world.call_later(world.rng.random(), self.connect)
         else:
-            world.after(0.5, self._look, life)
+            world.call_later(0.5, self._poll_connection, generation)
 
-    def on_message(self, life: int, data: bytes) -> None:
+    def on_message(self, generation: int, data: bytes) -> None:
         """Checks a watch response. One without events asserts that none exist up to its
         revision.
         """
-        if life != self._life:
+        if generation != self._generation:
             return
         cluster = self._cluster
         response = WatchResponse.FromString(data)
         if response.created:
             return
         if response.canceled:
-            require(response.compact_revision > self.next, self.name, "was cancelled:", response)
+            require(
+                response.compact_revision > self.next_revision,
+                self.name,
+                "was cancelled:",
+                response,
+            )
             cluster.count("watches compacted")
-            self.next = response.compact_revision
-            self.on_stream_closed(life)
+            self.next_revision = response.compact_revision
+            self.on_stream_closed(generation)
             return
         # The entry with the last of these events may still be applying a long request.
         cluster.observe(self._member)
@@ -231,195 +239,195 @@ class Watcher:
         last = events[-1].kv.mod_revision if events else response.header.revision
         expected = [
             change.event
-            for revision in range(self.next, last + 1)
+            for revision in range(self.next_revision, last + 1)
             for change in cluster.history.changes[revision]
             if self._start <= change.event.kv.key and change.event.kv.key < self._end
         ]
         require(
             events == expected,
             self.name, "at", self._member, "gets", events,
-            "after", self.next, "instead of", expected,
+            "after", self.next_revision, "instead of", expected,
         )  # fmt: skip
         cluster.count("events", len(events))
-        self.next = last + 1
+        self.next_revision = last + 1
 
-    def on_stream_closed(self, life: int) -> None:
+    def on_stream_closed(self, generation: int) -> None:
         """Reconnects after the stream has closed."""
-        if life == self._life:
-            self._life += 1
+        if generation == self._generation:
+            self._generation += 1
             world = self._cluster.world
-            world.after(world.draw.random(), self.go_on)
+            world.call_later(world.rng.random(), self.connect)
 
 
-class _Receiver:
+class _StreamReceiver:
     """Forwards a stream's messages to its client, tagged with the stream's generation."""
 
     congested = False
 
-    def __init__(self, owner: Watcher | Holder, life: int) -> None:
-        self._owner, self._life = owner, life
+    def __init__(self, owner: WatchWorkload | LeaseWorkload, generation: int) -> None:
+        self._owner, self._generation = owner, generation
 
     def message(self, data: bytes, /) -> None:
-        self._owner.on_message(self._life, data)
+        self._owner.on_message(self._generation, data)
 
     def finished(self, _status: Status | None, /) -> None:
-        self._owner.on_stream_closed(self._life)
+        self._owner.on_stream_closed(self._generation)
 
 
-class Holder:
+class LeaseWorkload:
     """A client that repeatedly grants a lease, attaches a key, renews the lease and abandons it.
 
     It checks that the key does not expire early. Each lease has its own key, because a put without
     a response may still be applied later.
     """
 
-    def __init__(self, cluster: Cluster, name: str, lease: int) -> None:
-        self._cluster, self.name, self._lease = cluster, name, lease
+    def __init__(self, cluster: SimulatedCluster, name: str, lease: int) -> None:
+        self._cluster, self.name, self._lease_id = cluster, name, lease
         self.state = "new"
         self._key = b""
-        self._life = 0
-        self._asked = 0.0
+        self._generation = 0
+        self._renewal_sent_at = 0.0
 
-    def go_on(self) -> None:
+    def grant_lease(self) -> None:
         """Requests a new lease."""
-        cluster, draw = self._cluster, self._cluster.world.draw
-        if cluster.resting:
+        cluster, rng = self._cluster, self._cluster.world.rng
+        if cluster.is_healed:
             return
-        self._lease += 1000
-        self._key = LEASED + b"%s/%d" % (self.name.encode(), self._lease)
-        cluster.holders[self._key] = self
-        self._ttl = draw.choice(cluster.schedule.lease_ttls_s)
-        self._renewals = draw.randint(0, 10)
-        self._gone = inf
+        self._lease_id += 1000
+        self._key = LEASED_KEY_PREFIX + b"%s/%d" % (self.name.encode(), self._lease_id)
+        cluster.lease_clients[self._key] = self
+        self._ttl = rng.choice(cluster.schedule.lease_ttls_s)
+        self._renewals_left = rng.randint(0, 10)
+        self._deleted_at = inf
         """The time at which the lease's key was deleted."""
-        self.promised = 0.0
+        self.valid_until = 0.0
         """The time before which the lease must not expire."""
-        self.lapses = 0.0
+        self.lapses_at = 0.0
         """The time at which the lease expires if the next renewal is scheduled too late; otherwise
         0.
         """
         self.state = "new"
-        self._unanswered = 1
+        self._in_flight_count = 1
         """The number of grants and renewals without a response. They may take effect at
         any time.
         """
         self._confirmed_at = inf
         """The time of the last successful response to a grant or renewal."""
         self._overdue_writes: list[float] = []
-        member = cluster.some_member()
+        member = cluster.random_member()
         if member is None:
-            cluster.world.after(0.5, self.go_on)
+            cluster.world.call_later(0.5, self.grant_lease)
             return
-        began = cluster.world.now
+        sent_at = cluster.world.now
 
-        def granted(answer: bytes | Status) -> None:
-            if isinstance(answer, Status):
+        def on_granted(response: bytes | Status) -> None:
+            if isinstance(response, Status):
                 self.state = "unknown"
-                cluster.world.after(1, self.go_on)
+                cluster.world.call_later(1, self.grant_lease)
                 return
-            ttl = LeaseGrantResponse.FromString(answer).TTL
+            ttl = LeaseGrantResponse.FromString(response).TTL
             require(ttl >= self._ttl, self.name, "got a shorter lease:", ttl)
             self._ttl = ttl
-            self.promised = began + ttl
-            self._unanswered, self._confirmed_at = 0, cluster.world.now
-            self._put()
+            self.valid_until = sent_at + ttl
+            self._in_flight_count, self._confirmed_at = 0, cluster.world.now
+            self._attach_key()
 
         cluster.trace(self.name, "sends to", member, "a lease grant with TTL", self._ttl)
-        request = LeaseGrantRequest(ID=self._lease, TTL=self._ttl)
-        member.call("/etcdserverpb.Lease/LeaseGrant", request.SerializeToString(), granted)
+        request = LeaseGrantRequest(ID=self._lease_id, TTL=self._ttl)
+        member.call("/etcdserverpb.Lease/LeaseGrant", request.SerializeToString(), on_granted)
 
-    def _put(self) -> None:
+    def _attach_key(self) -> None:
         cluster = self._cluster
-        member = cluster.some_member()
+        member = cluster.random_member()
         if member is None:
             self.state = "unknown"
-            cluster.world.after(1, self.go_on)
+            cluster.world.call_later(1, self.grant_lease)
             return
 
-        def written(answer: bytes | Status) -> None:
+        def on_put_response(response: bytes | Status) -> None:
             if self.state == "new":
-                self.state = "unknown" if isinstance(answer, Status) else "kept"
+                self.state = "unknown" if isinstance(response, Status) else "kept"
             self._renew()
 
-        request = PutRequest(key=self._key, value=self._key, lease=self._lease)
-        member.call("/etcdserverpb.KV/Put", request.SerializeToString(), written)
+        request = PutRequest(key=self._key, value=self._key, lease=self._lease_id)
+        member.call("/etcdserverpb.KV/Put", request.SerializeToString(), on_put_response)
 
     def _renew(self) -> None:
         """Renews the lease, often early, and sometimes at the last moment."""
         cluster, world = self._cluster, self._cluster.world
-        if not self._renewals or cluster.resting:
+        if not self._renewals_left or cluster.is_healed:
             self.state = "left" if self.state == "kept" else self.state
-            cluster.trace(self.name, "abandons its lease, valid until", round(self.promised, 3))
+            cluster.trace(self.name, "abandons its lease, valid until", round(self.valid_until, 3))
             if self.state != "left":
-                world.after(self._ttl, self.go_on)
+                world.call_later(self._ttl, self.grant_lease)
             return
-        self._renewals -= 1
-        self._life += 1
-        member = cluster.some_member()
-        pause = self._ttl * world.draw.choice((0.2, 0.3, 0.8, 1.1))
-        self.lapses = world.now + self._ttl if pause > self._ttl else 0.0
-        world.after(pause, self._renew)
-        if member is None or not member.serving:
+        self._renewals_left -= 1
+        self._generation += 1
+        member = cluster.random_member()
+        pause = self._ttl * world.rng.choice((0.2, 0.3, 0.8, 1.1))
+        self.lapses_at = world.now + self._ttl if pause > self._ttl else 0.0
+        world.call_later(pause, self._renew)
+        if member is None or not member.is_serving:
             return
-        receiver, self._asked = _Receiver(self, self._life), world.now
-        self._unanswered += 1
+        receiver, self._renewal_sent_at = _StreamReceiver(self, self._generation), world.now
+        self._in_flight_count += 1
 
-        def begin() -> None:
+        def send_keep_alive() -> None:
             stream = member.stream("/etcdserverpb.Lease/LeaseKeepAlive", receiver)
-            stream.message(LeaseKeepAliveRequest(ID=self._lease).SerializeToString())
+            stream.message(LeaseKeepAliveRequest(ID=self._lease_id).SerializeToString())
             stream.half_close()
 
-        member.machine.post(begin)
+        member.machine.post(send_keep_alive)
 
-    def on_message(self, life: int, data: bytes) -> None:
+    def on_message(self, generation: int, data: bytes) -> None:
         """Handles a keep-alive response."""
         response = LeaseKeepAliveResponse.FromString(data)
-        if self._lease == response.ID:
-            self._unanswered -= 1
+        if self._lease_id == response.ID:
+            self._in_flight_count -= 1
             if response.TTL > 0:
                 self._confirmed_at = self._cluster.world.now
-        if life == self._life and response.TTL > 0:
-            self.promised = max(self.promised, self._asked + response.TTL)
-            self._judge()
+        if generation == self._generation and response.TTL > 0:
+            self.valid_until = max(self.valid_until, self._renewal_sent_at + response.TTL)
+            self._check_not_expired_early()
             self._cluster.count("renewals")
 
-    def on_stream_closed(self, life: int) -> None:
+    def on_stream_closed(self, generation: int) -> None:
         """Ignores the end of a keep-alive stream: each renewal opens its own."""
 
-    def expired(self, key: bytes, now: float) -> None:
+    def on_key_deleted(self, key: bytes, now: float) -> None:
         """Records the deletion of a key, and checks that the lease has not expired early."""
         if key != self._key:
             return
-        self._gone = now
-        self._judge()
+        self._deleted_at = now
+        self._check_not_expired_early()
         if self.state == "left":
-            self._cluster.world.after(1, self.go_on)
+            self._cluster.world.call_later(1, self.grant_lease)
         self.state = "ended"
 
-    def check_overdue(self, inherited_at: float, began: float) -> None:
+    def check_overdue(self, inherited_at: float, sent_at: float) -> None:
         """Checks the bound on late expiry (docs/guarantees.md) after the leader acknowledges a
         write.
 
         `inherited_at` is when that leader restarted all TTLs, and `sent_at` when the write was
         sent.
         """
-        if self.state not in ("kept", "left") or self._unanswered:
+        if self.state not in ("kept", "left") or self._in_flight_count:
             return
         cluster = self._cluster
         ttl = self._ttl * (1 + 2 * cluster.schedule.clock_drift)
-        runs_out = max(self._confirmed_at, inherited_at) + ttl
-        writes = self._overdue_writes = [each for each in self._overdue_writes if each > runs_out]
-        if began > (writes[-1] + 1 if writes else runs_out):
+        expires_at = max(self._confirmed_at, inherited_at) + ttl
+        writes = self._overdue_writes = [each for each in self._overdue_writes if each > expires_at]
+        if sent_at > (writes[-1] + 1 if writes else expires_at):
             writes.append(cluster.world.now)
         require(
             len(writes) <= _MAX_OVERDUE_WRITES,
-            self.name, "still has a lease that expired at", runs_out, "despite writes at", writes,
+            self.name, "still has a lease that expired at", expires_at, "despite writes at", writes,
         )  # fmt: skip
 
-    def _judge(self) -> None:
+    def _check_not_expired_early(self) -> None:
         tolerance = self._ttl * self._cluster.schedule.clock_drift * 2 + 0.01
         require(
-            self._gone >= self.promised - tolerance,
-            self.name, "lost its lease at", self._gone,
-            "although it was valid until", self.promised,
+            self._deleted_at >= self.valid_until - tolerance,
+            self.name, "lost its lease at", self._deleted_at,
+            "although it was valid until", self.valid_until,
         )  # fmt: skip

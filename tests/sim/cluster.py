@@ -39,35 +39,35 @@ from rusd.storage import engine, wal
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import ensure_format
 from rusd.wire.grpc import Status
-from tests.files import copy_at_one_moment
-from tests.sim.archive import FAST_ARCHIVE, URL, judge
-from tests.sim.auth_clients import Guest
-from tests.sim.clients import KEYS, LEASED, Holder, Watcher, Writer
-from tests.sim.history import History
+from tests.files import copy_consistently
+from tests.sim.archive import ARCHIVE_URL, FAST_ARCHIVE_PATCHES, check_archive
+from tests.sim.auth_clients import AuthWorkload
+from tests.sim.clients import KEYS, LEASED_KEY_PREFIX, KVWorkload, LeaseWorkload, WatchWorkload
+from tests.sim.history import KeyspaceHistory
 from tests.sim.machines import Machine, World
-from tests.sim.members import SimulatedLog, SimulatedMember, one_clock
-from tests.sim.network import Network
-from tests.sim.operator import Operator
-from tests.sim.runner import Result
+from tests.sim.members import SimulatedLog, SimulatedMember, patch_monotonic_clock
+from tests.sim.network import SimulatedNetwork
+from tests.sim.operator import SimulatedOperator
+from tests.sim.runner import RunResult
 from tests.sim.violation import ViolationError, require
-from tests.unit.mvcc.keyspace_harness import finished
+from tests.unit.mvcc.keyspace_harness import final_result
 
-HEALED: Final = 30.0
+RECOVERY_TIMEOUT_S: Final = 30.0
 """The time after the last fault within which every member must serve again."""
-_BEGINNING: Final = 90
+_STARTUP_TIMEOUT_S: Final = 90
 """The time limit for starting a cluster, and for enabling auth. Each lost message costs 7 s."""
 _ELECTION_TIMEOUT_S: Final = 1.0
-_UNLISTED: Final = "the cluster serves without this member, and does not list it"
-_UNDIALED: Final = 4
+_NOT_LISTED_MESSAGE: Final = "the cluster serves without this member, and does not list it"
+_UNDIALABLE_RUN_PERIOD: Final = 4
 """In one of this many runs, the first member accepts no inbound peer connections."""
-_OVER_QUOTA: Final = 20_000
+_QUOTA_SLACK_BYTES: Final = 20_000
 """The amount by which the data may exceed the quota, before and after the NOSPACE alarm."""
-_SMALL: Final[tuple[tuple[Any, str, float], ...]] = (
+_SMALL_LIMITS: Final[tuple[tuple[Any, str, float], ...]] = (
     (wal, "SEGMENT_BYTES", 4 << 10),
     (incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", 3),
     (apply, "INCREMENTAL_THRESHOLD_KEYS", 3),
     (bulk_delete, "_KEYS_PER_STEP", 2),
-    *FAST_ARCHIVE,
+    *FAST_ARCHIVE_PATCHES,
     (log_truncation, "_MARK_INTERVAL_ENTRIES", 3),
     (log_truncation, "_RETAINED_MARKS", 1),
     (log_truncation, "_RETAINED_MARKS_DURING_SNAPSHOT", 10),
@@ -76,11 +76,11 @@ _SMALL: Final[tuple[tuple[Any, str, float], ...]] = (
 takes several steps, and a member that was down briefly needs a snapshot.
 """
 
-_EXPECTED: Final = ("the WAL's disk is full",)
+_EXPECTED_ERROR_PREFIXES: Final = ("the WAL's disk is full",)
 """The prefixes of the error messages that a member may log."""
-_DIVERGED: Final = "member has diverged from the cluster"
+_DIVERGED_MESSAGE: Final = "member has diverged from the cluster"
 """A fragment of the errors that a member with outdated data and its leader log."""
-_EXCLUDED: Final = "another member has a conflicting history"
+_CONFLICTING_HISTORY_MESSAGE: Final = "another member has a conflicting history"
 """The error that peers log while a member's outdated data has no history identity, and so needs the
 operator.
 """
@@ -134,13 +134,13 @@ class Schedule:
     """Clients that make only linearizable reads, at the writers' pace."""
 
 
-def draw_schedule(draw: Random) -> Schedule:
+def draw_schedule(rng: Random) -> Schedule:
     """Draws a schedule with a random subset of the fault kinds (swarm testing).
 
     With all kinds enabled, one could mask another in every run.
     """
     faults: list[str] = []
-    for kind, chance, most in (
+    for kind, probability, max_weight in (
         ("kill", 0.7, 4),
         ("kill all", 0.3, 2),
         ("kill while writing", 0.3, 2),
@@ -164,83 +164,88 @@ def draw_schedule(draw: Random) -> Schedule:
         ("upgrade or roll back", 0.3, 6),
         ("store outage", 0.3, 2),
     ):
-        if draw.random() < chance:
-            faults += [kind] * draw.randint(1, most)
-    seconds, writers = draw.choice((10.0, 20.0, 40.0)), draw.randint(1, 6)
+        if rng.random() < probability:
+            faults += [kind] * rng.randint(1, max_weight)
+    seconds, writers = rng.choice((10.0, 20.0, 40.0)), rng.randint(1, 6)
     return Schedule(
         seconds=seconds,
-        members=draw.choice((1, 3, 3, 3, 3, 5)),
+        members=rng.choice((1, 3, 3, 3, 3, 5)),
         writers=writers,
-        client_pause_s=seconds * writers / draw.choice((200, 500, 1500)),
-        client_timeout_s=draw.choice((0.2, 1.0, 10.0)),
-        watchers=draw.randint(0, 4),
-        lease_clients=draw.randint(0, 6),
-        lease_ttls_s=draw.choice(((2, 2, 5, 20), (12, 20))),
-        latency_s=draw.choice((0.0002, 0.001, 0.02)),
-        snapshot_latency_s=draw.choice((0.001, 0.05, 0.3)),
-        long_delay_rate=draw.choice((0.0, 0.0, 0.002, 0.01)),
-        loss_rate=draw.choice((0.0, 0.0, 0.01, 0.1)),
-        duplicate_rate=draw.choice((0.0, 0.05)),
-        fsync_s=draw.choice((0.0001, 0.002, 0.02)),
-        loop_interval_s=draw.choice((0.0, 0.0, 0.005, 0.02, 0.1)),
-        clock_drift=draw.choice((0.0, 0.0, 0.02)),
-        snapshot_count=draw.choice((20, 100, 10_000)),
+        client_pause_s=seconds * writers / rng.choice((200, 500, 1500)),
+        client_timeout_s=rng.choice((0.2, 1.0, 10.0)),
+        watchers=rng.randint(0, 4),
+        lease_clients=rng.randint(0, 6),
+        lease_ttls_s=rng.choice(((2, 2, 5, 20), (12, 20))),
+        latency_s=rng.choice((0.0002, 0.001, 0.02)),
+        snapshot_latency_s=rng.choice((0.001, 0.05, 0.3)),
+        long_delay_rate=rng.choice((0.0, 0.0, 0.002, 0.01)),
+        loss_rate=rng.choice((0.0, 0.0, 0.01, 0.1)),
+        duplicate_rate=rng.choice((0.0, 0.05)),
+        fsync_s=rng.choice((0.0001, 0.002, 0.02)),
+        loop_interval_s=rng.choice((0.0, 0.0, 0.005, 0.02, 0.1)),
+        clock_drift=rng.choice((0.0, 0.0, 0.02)),
+        snapshot_count=rng.choice((20, 100, 10_000)),
         starts_on_previous_version="upgrade or roll back" in faults,
-        quota_bytes=draw.choice((0, 0, 10_000, 50_000)),
-        has_small_limits=draw.random() < 0.7,
-        fault_interval_s=draw.choice((0.5, 2.0, 4.0, 8.0)),
+        quota_bytes=rng.choice((0, 0, 10_000, 50_000)),
+        has_small_limits=rng.random() < 0.7,
+        fault_interval_s=rng.choice((0.5, 2.0, 4.0, 8.0)),
         faults=tuple(faults),
-        auth_clients=draw.choice((0, 0, 1, 3)),
-        has_archive=draw.random() < 0.3,
+        auth_clients=rng.choice((0, 0, 1, 3)),
+        has_archive=rng.random() < 0.3,
     )
 
 
-class Cluster:
+class SimulatedCluster:
     """One simulation run: the members, the nemesis, the clients and the final checks."""
 
-    def __init__(self, seed: int, show: Callable[[str], None] | None = None, **given: Any) -> None:
+    def __init__(
+        self, seed: int, on_trace: Callable[[str], None] | None = None, **overrides: Any
+    ) -> None:
         """`on_trace` receives each trace line. `overrides` replaces fields of the drawn
         schedule.
         """
-        self.seed, self._show = seed, show
+        self.seed, self._on_trace = seed, on_trace
         self.world = world = World(seed)
-        self.schedule = replace(draw_schedule(world.draw), **given)
-        self.network = network = Network(world)
-        network.delay, network.lost = self.schedule.latency_s, self.schedule.loss_rate
-        network.stream_delay = self.schedule.snapshot_latency_s
-        network.repeated, network.late = self.schedule.duplicate_rate, self.schedule.long_delay_rate
-        self.history = History()
+        self.schedule = replace(draw_schedule(world.rng), **overrides)
+        self.network = network = SimulatedNetwork(world)
+        network.mean_latency_s, network.loss_rate = self.schedule.latency_s, self.schedule.loss_rate
+        network.stream_latency_s = self.schedule.snapshot_latency_s
+        network.duplicate_rate, network.long_delay_rate = (
+            self.schedule.duplicate_rate,
+            self.schedule.long_delay_rate,
+        )
+        self.history = KeyspaceHistory()
         self.counts: Counter[str] = Counter()
-        self.waits: list[float] = []
+        self.latencies_s: list[float] = []
         """The latency of each completed request, in seconds."""
-        self.resting = False
+        self.is_healed = False
         """Whether the faults have healed. Clients then start no new operations."""
         self._heals_at = 0.0
         """The time at which all faults heal."""
-        self.refused: list[bytes] = []
+        self.rejected_values: list[bytes] = []
         """The values of writes that were definitely rejected, and so must never be applied."""
         self._digest = hashlib.sha256()
-        self._folder = Path("no directory yet")
-        self._seen: dict[str, int] = {}
-        self._names = 0
+        self._directory = Path("no directory yet")
+        self._checked_revisions: dict[str, int] = {}
+        self._member_count = 0
         self.members: dict[str, SimulatedMember] = {}
         self._retired: list[SimulatedMember] = []
-        self._lost: SimulatedMember | None = None
+        self._member_with_lost_disk: SimulatedMember | None = None
         """The member whose disk was last wiped or rolled back, until it is a voter again."""
-        self._promised = 0
+        self._max_acknowledged_index = 0
         """The highest log index that that member may have acknowledged before it lost its data."""
-        self._emptied = 0
+        self._wiped_member_id = 0
         """That member's previous ID if its disk was wiped; otherwise 0."""
-        self._is_unidentified = False
+        self._lacks_history_identity = False
         """Whether that member's outdated data predates the finalization of the upgrade
         from 0.1.0.
         """
-        self._upgraded: SimulatedMember | None = None
+        self._last_upgraded: SimulatedMember | None = None
         """The member that was upgraded last, unless it was rolled back."""
-        self.holders: dict[bytes, Holder] = {}
+        self.lease_clients: dict[bytes, LeaseWorkload] = {}
         """The lease clients, by the keys attached to their leases."""
-        self._starved: set[Machine] = set()
-        self._led_since: dict[str, float] = {}
+        self._starved_machines: set[Machine] = set()
+        self._leader_since: dict[str, float] = {}
         """When each member last became the leader."""
 
     # Trace and statistics.
@@ -248,11 +253,11 @@ class Cluster:
     def trace(self, who: object, *what: object) -> None:
         """Appends a line to the trace, and adds it to the run's digest."""
         text = " ".join(" ".join(str(each) for each in (who, *what)).split())
-        text = text.replace(str(self._folder), "")  # the path differs between runs
+        text = text.replace(str(self._directory), "")  # the path differs between runs
         line = f"{self.world.now:10.4f} {text}"
         self._digest.update(line.encode())
-        if self._show is not None:
-            self._show(line[:400])
+        if self._on_trace is not None:
+            self._on_trace(line[:400])
 
     def count(self, what: str, times: int = 1) -> None:
         self.counts[what] += times
@@ -263,93 +268,99 @@ class Cluster:
 
     # The run.
 
-    def run(self) -> Result:
+    def run(self) -> RunResult:
         """Runs the simulation to completion. Raises ViolationError if an invariant is violated."""
         world, schedule = self.world, self.schedule
         self.trace("schedule", schedule)
         ViolationError.first = None
-        world.failed = lambda: ViolationError.first
+        world.get_failure = lambda: ViolationError.first
         with (
             tempfile.TemporaryDirectory(
-                prefix="rusd-sim-", dir=_fast_folder(), ignore_cleanup_errors=True
-            ) as folder,
-            one_clock(lambda: world.current),
-            patch.object(Engine, "size", _size),
+                prefix="rusd-sim-", dir=_tmpfs_directory(), ignore_cleanup_errors=True
+            ) as directory,
+            patch_monotonic_clock(lambda: world.current_machine),
+            patch.object(Engine, "size", _total_row_bytes),
             # Do not lower the priority of RocksDB's threads: the whole simulation waits for them.
             patch.object(engine, "_low_io_priority_env", Env),
-            patch.object(OpenBackup, "start", self._begin_slowly),
+            patch.object(OpenBackup, "start", self._slow_backup_begin),
             ExitStack() as limits,
         ):
-            for module, name, value in _SMALL if schedule.has_small_limits else _SMALL[:1]:
+            for module, name, value in (
+                _SMALL_LIMITS if schedule.has_small_limits else _SMALL_LIMITS[:1]
+            ):
                 limits.enter_context(patch.object(module, name, value))
             try:
-                self._start(Path(folder))
-                self._begin_clients()
+                self._start(Path(directory))
+                self._start_clients()
                 if schedule.faults:
-                    world.after(self._until_fault(), self._fault)
+                    world.call_later(self._draw_fault_delay(), self._inject_fault)
                 self._heals_at = world.now + schedule.seconds
                 world.run(self._heals_at)
                 self._heal()
-                self._compare()
+                self._check_final_state()
             finally:
                 self.count("seconds", int(world.now))
                 for member in (*self.members.values(), *self._retired):
                     member.close()
                 self.operator.close()
         digest = int.from_bytes(self._digest.digest()[:8], "big")
-        return Result(self.seed, self.steps, self.counts, digest)
+        return RunResult(self.seed, self.steps, self.counts, digest)
 
     @property
-    def _begin_slowly(self) -> Callable[[OpenBackup], None]:
+    def _slow_backup_begin(self) -> Callable[[OpenBackup], None]:
         """A replacement for `OpenBackup.start` that lets writes happen just before and after it."""
         begin, world = OpenBackup.start, self.world
 
-        def slowly(backup: OpenBackup) -> None:
-            assert world.current is not None
-            world.current.sleep(world.draw.expovariate(2))
+        def begin_with_delays(backup: OpenBackup) -> None:
+            assert world.current_machine is not None
+            world.current_machine.sleep(world.rng.expovariate(2))
             begin(backup)
-            world.current.sleep(world.draw.expovariate(2))
+            world.current_machine.sleep(world.rng.expovariate(2))
 
-        return slowly
+        return begin_with_delays
 
-    def _start(self, folder: Path) -> None:
-        self._folder = folder
-        self.operator = Operator(self)
+    def _start(self, directory: Path) -> None:
+        self._directory = directory
+        self.operator = SimulatedOperator(self)
         names = [self.new_name() for _ in range(self.schedule.members)]
-        known = ",".join(f"{name}={self.url(name)}" for name in names)
+        initial_cluster = ",".join(f"{name}={self.peer_url(name)}" for name in names)
         for name in names:
-            self.add(name, known)
+            self.add_member(name, initial_cluster)
         require(
-            self.world.run_until(lambda: all(map(_serves, self.members.values())), _BEGINNING),
+            self.world.run_until(
+                lambda: all(map(_is_serving, self.members.values())), _STARTUP_TIMEOUT_S
+            ),
             "the cluster does not start",
         )
         if self.schedule.auth_clients:
-            self.operator.turn_auth_on()
-            is_on = self.world.run_until(lambda: not self.operator.under_way, _BEGINNING)
-            require(is_on, "auth cannot be enabled")
+            self.operator.enable_auth()
+            is_enabled = self.world.run_until(
+                lambda: not self.operator.pending_task_count, _STARTUP_TIMEOUT_S
+            )
+            require(is_enabled, "auth cannot be enabled")
 
     def new_name(self) -> str:
         """Returns a member name that has not been used in this run."""
-        self._names += 1
-        return f"m{self._names}"
+        self._member_count += 1
+        return f"m{self._member_count}"
 
     @staticmethod
-    def url(name: str) -> str:
+    def peer_url(name: str) -> str:
         """Returns a member's peer URL."""
         return f"http://127.0.0.1:{2000 + int(name[1:])}"
 
     @staticmethod
-    def name_at(url: str) -> str:
+    def name_for_peer_url(url: str) -> str:
         """Returns the name of the member that has the given peer URL."""
         return f"m{int(url.rpartition(':')[2]) - 2000}"
 
-    def add(self, name: str, known: str, *more: str) -> None:
+    def add_member(self, name: str, initial_cluster: str, *extra_flags: str) -> None:
         """Creates and starts a member. `initial_cluster` is the value of its --initial-cluster."""
-        url = self.url(name)
+        url = self.peer_url(name)
         flags = [
-            *more,
+            *extra_flags,
             f"--name={name}",
-            f"--initial-cluster={known}",
+            f"--initial-cluster={initial_cluster}",
             f"--initial-advertise-peer-urls={url}",
             f"--listen-peer-urls={url}",
             f"--snapshot-count={self.schedule.snapshot_count}",
@@ -360,7 +371,11 @@ class Cluster:
             "--upgrade-finalize=3s",
         ]
         if self.schedule.has_archive:
-            flags += [f"--archive-url={URL}", "--archive-base-interval=15s", "--archive-keep=40s"]
+            flags += [
+                f"--archive-url={ARCHIVE_URL}",
+                "--archive-base-interval=15s",
+                "--archive-keep=40s",
+            ]
 
         def log(level: str, text: str) -> None:
             self.trace(name, level, text)
@@ -369,23 +384,32 @@ class Cluster:
             match text.split():
                 case ["raft.node:", candidate, "elected", "leader", leader, *_]:
                     self.count("elections", candidate == leader)
-            if text.startswith(_UNLISTED) and self._is_removed(member):
+            if text.startswith(_NOT_LISTED_MESSAGE) and self._is_removed(member):
                 return  # correct: the member was partitioned when it was removed
-            if level in ("error", "panic", "fatal") and not text.startswith(_EXPECTED):
-                is_told = text.startswith("a member ") or (self._lost and self._lost.name == name)
-                is_excluded = self._is_unidentified and text.startswith(_EXCLUDED)
-                if not (self._lost and ((_DIVERGED in text and is_told) or is_excluded)):
+            if level in ("error", "panic", "fatal") and not text.startswith(
+                _EXPECTED_ERROR_PREFIXES
+            ):
+                is_expected_reporter = text.startswith("a member ") or (
+                    self._member_with_lost_disk and self._member_with_lost_disk.name == name
+                )
+                is_excluded = self._lacks_history_identity and text.startswith(
+                    _CONFLICTING_HISTORY_MESSAGE
+                )
+                if not (
+                    self._member_with_lost_disk
+                    and ((_DIVERGED_MESSAGE in text and is_expected_reporter) or is_excluded)
+                ):
                     raise ViolationError(f"{name} logs: {text}")
                 self.count("diverged")
 
-        member = SimulatedMember(self.network, name, self._folder, flags, SimulatedLog(log))
-        member.turn = 0.0 if self.resting else self.schedule.loop_interval_s
-        if self.schedule.starts_on_previous_version and not self.resting:
-            member.level = MAX_FEATURE_LEVEL - 1
-        member.rate = 1 + self.schedule.clock_drift * self.world.draw.uniform(-1, 1)
-        member.on_open.append(self._opened)
-        member.on_answer.append(self.observe)
-        member.on_end.append(lambda: self.world.after(1, self._restart, member))
+        member = SimulatedMember(self.network, name, self._directory, flags, SimulatedLog(log))
+        member.loop_interval_s = 0.0 if self.is_healed else self.schedule.loop_interval_s
+        if self.schedule.starts_on_previous_version and not self.is_healed:
+            member.feature_level = MAX_FEATURE_LEVEL - 1
+        member.clock_rate = 1 + self.schedule.clock_drift * self.world.rng.uniform(-1, 1)
+        member.on_open.append(self._on_member_open)
+        member.on_response.append(self.observe)
+        member.on_exit.append(lambda: self.world.call_later(1, self._restart, member))
         self.members[name] = member
         member.start()
 
@@ -398,206 +422,223 @@ class Cluster:
     def retire(self, name: str) -> None:
         """Stops tracking a removed member, and kills it within 5 s unless it exits first."""
         member = self.members.pop(name)
-        if self._lost is member:
-            self._lost = None
-        if self._upgraded is member:
-            self._upgraded = None
+        if self._member_with_lost_disk is member:
+            self._member_with_lost_disk = None
+        if self._last_upgraded is member:
+            self._last_upgraded = None
         self._retired.append(member)
-        self.world.after(self.world.draw.random() * 5, self._end, member)
+        self.world.call_later(self.world.rng.random() * 5, self._kill_if_running, member)
 
-    def _end(self, member: SimulatedMember) -> None:
-        if member.up:
+    def _kill_if_running(self, member: SimulatedMember) -> None:
+        if member.is_running:
             member.kill()
 
-    def _opened(self, simulated: SimulatedMember) -> None:
+    def _on_member_open(self, simulated: SimulatedMember) -> None:
         """Starts checking the entries that a newly opened member applies."""
         member = simulated.member
         assert member is not None
-        if simulated is self._lost:
-            require(member.replica.id != self._emptied, simulated, "votes again without its data")
+        if simulated is self._member_with_lost_disk:
+            require(
+                member.replica.id != self._wiped_member_id,
+                simulated,
+                "votes again without its data",
+            )
             if (
-                not self._emptied
+                not self._wiped_member_id
                 and member.raw_node.commit
                 and not member.raw_node.position().epoch
             ):
-                self._is_unidentified = True
-                self._empty_when_stopped(simulated, member.replica.id)
-        self._seen[simulated.name] = max(1, member.keyspace.compacted_revision)
+                self._lacks_history_identity = True
+                self._wipe_when_stopped(simulated, member.replica.id)
+        self._checked_revisions[simulated.name] = max(1, member.keyspace.compacted_revision)
         member.entry_applier.after_entry.subscribe(
             AfterEntryPhase.OBSERVE, partial(self.observe, simulated)
         )
         self.observe(simulated)
 
-        def note_leadership() -> None:
-            self._led_since[simulated.name] = self.world.now
+        def record_leadership() -> None:
+            self._leader_since[simulated.name] = self.world.now
 
-        note_leadership()  # the only voter is the leader already
-        member.replica.on_ready_leader.append(note_leadership)
+        record_leadership()  # the only voter is the leader already
+        member.replica.on_ready_leader.append(record_leadership)
 
-    def _empty_when_stopped(self, simulated: SimulatedMember, id_: int) -> None:
+    def _wipe_when_stopped(self, simulated: SimulatedMember, id_: int) -> None:
         """Wipes a member's data directory once it has stopped, as its log tells the operator to do.
 
         Outdated data without a history identity is never quarantined automatically.
         """
         member = simulated.member
-        if simulated is not self._lost or self._emptied:
+        if simulated is not self._member_with_lost_disk or self._wiped_member_id:
             return
         if simulated.was_removed or (member is not None and member.replica.divergence is not None):
             self.trace("operator", "empties", simulated)
-            self._end(simulated)
+            self._kill_if_running(simulated)
             shutil.rmtree(simulated.directory)
-            self._emptied, simulated.was_removed = id_, False
+            self._wiped_member_id, simulated.was_removed = id_, False
             self._restart(simulated)
         else:
-            self.world.after(1, self._empty_when_stopped, simulated, id_)
+            self.world.call_later(1, self._wipe_when_stopped, simulated, id_)
 
-    def check_overdue_leases(self, simulated: SimulatedMember, began: float) -> None:
+    def check_overdue_leases(self, simulated: SimulatedMember, sent_at: float) -> None:
         """Checks for overdue leases after a member has acknowledged a write sent at `sent_at`."""
         if simulated.member is not None and simulated.member.replica.is_ready_leader:
-            inherited_at = self._led_since[simulated.name] + _ELECTION_TIMEOUT_S
-            for holder in dict.fromkeys(self.holders.values()):
-                holder.check_overdue(inherited_at, began)
+            inherited_at = self._leader_since[simulated.name] + _ELECTION_TIMEOUT_S
+            for holder in dict.fromkeys(self.lease_clients.values()):
+                holder.check_overdue(inherited_at, sent_at)
 
     def observe(self, simulated: SimulatedMember) -> None:
         member, history = simulated.member, self.history
         assert member is not None
         level = member.applier.level.number
-        require(level <= simulated.level, simulated, "has applied unsupported feature level", level)
+        require(
+            level <= simulated.feature_level,
+            simulated,
+            "has applied unsupported feature level",
+            level,
+        )
         before = history.revision
-        seen = self._seen[simulated.name]
-        self._seen[simulated.name] = history.observe(member, seen, self.world.now)
+        seen = self._checked_revisions[simulated.name]
+        self._checked_revisions[simulated.name] = history.observe(member, seen, self.world.now)
         for revision in range(before + 1, history.revision + 1):
             for change in history.changes[revision]:
                 key = change.event.kv.key
-                if change.event.type and key in self.holders:
-                    self.holders[key].expired(key, self.world.now)
+                if change.event.type and key in self.lease_clients:
+                    self.lease_clients[key].on_key_deleted(key, self.world.now)
 
-    def _begin_clients(self) -> None:
+    def _start_clients(self) -> None:
         world, schedule = self.world, self.schedule
-        if self.seed % _UNDIALED == 1:
-            self.network.undialed.add(self.url("m1"))
+        if self.seed % _UNDIALABLE_RUN_PERIOD == 1:
+            self.network.undialable_urls.add(self.peer_url("m1"))
         for number in range(schedule.writers):
-            world.after(world.draw.random(), Writer(self, f"writer{number}").go_on)
+            world.call_later(
+                world.rng.random(), KVWorkload(self, f"writer{number}").send_next_request
+            )
         for number in range(schedule.readers):
-            reader = Writer(self, f"reader{number}", is_read_only=True)
-            world.after(world.draw.random(), reader.go_on)
+            reader = KVWorkload(self, f"reader{number}", is_read_only=True)
+            world.call_later(world.rng.random(), reader.send_next_request)
         for number in range(schedule.auth_clients):
-            world.after(world.draw.random(), Guest(self, f"guest{number}").go_on)
+            world.call_later(world.rng.random(), AuthWorkload(self, f"guest{number}").create_user)
         self._watchers = [
-            Watcher(self, f"watcher{number}", *world.draw.choice(((b"\0", b"\xff"), KEYS[1:3])))
+            WatchWorkload(
+                self, f"watcher{number}", *world.rng.choice(((b"\0", b"\xff"), KEYS[1:3]))
+            )
             for number in range(schedule.watchers)
         ]
         for watcher in self._watchers:
-            world.after(world.draw.random(), watcher.go_on)
+            world.call_later(world.rng.random(), watcher.connect)
         for number in range(schedule.lease_clients):
-            holder = Holder(self, f"holder{number}", 1000 + number)
-            world.after(world.draw.random() * schedule.seconds / 2, holder.go_on)
+            holder = LeaseWorkload(self, f"holder{number}", 1000 + number)
+            world.call_later(world.rng.random() * schedule.seconds / 2, holder.grant_lease)
 
-    def some_member(self) -> SimulatedMember | None:
+    def random_member(self) -> SimulatedMember | None:
         """Returns a random member that is serving, or None."""
-        running = [member for member in self.members.values() if member.serving]
-        return self.world.draw.choice(running) if running else None
+        running = [member for member in self.members.values() if member.is_serving]
+        return self.world.rng.choice(running) if running else None
 
-    # The nemesis. `_fault` finds each fault's method by its name in the schedule.
+    # The nemesis. `_inject_fault` finds each fault's method by its name in the schedule.
 
-    def _until_fault(self) -> float:
-        return self.world.draw.expovariate(1 / self.schedule.fault_interval_s)
+    def _draw_fault_delay(self) -> float:
+        return self.world.rng.expovariate(1 / self.schedule.fault_interval_s)
 
-    def _fault(self) -> None:
-        if self.resting:
+    def _inject_fault(self) -> None:
+        if self.is_healed:
             return
-        world, draw = self.world, self.world.draw
-        world.after(self._until_fault(), self._fault)
-        kind = draw.choice(self.schedule.faults)
-        running = [member for member in self.members.values() if member.up]
+        world, rng = self.world, self.world.rng
+        world.call_later(self._draw_fault_delay(), self._inject_fault)
+        kind = rng.choice(self.schedule.faults)
+        running = [member for member in self.members.values() if member.is_running]
         if not running:
             return
-        leaders = [each for each in running if _leads(each)]
-        member = draw.choice(leaders if leaders and draw.random() < 0.4 else running)
-        seconds = draw.expovariate(1 / draw.choice((0.3, 3, 8)))
+        leaders = [each for each in running if _is_leader(each)]
+        member = rng.choice(leaders if leaders and rng.random() < 0.4 else running)
+        seconds = rng.expovariate(1 / rng.choice((0.3, 3, 8)))
         self.count(kind)
         self.trace("fault:", kind, member, round(seconds, 3))
         getattr(self, "_" + kind.replace(" ", "_"))(member, seconds)
 
     def _kill(self, member: SimulatedMember, seconds: float) -> None:
         member.kill()
-        self.world.after(seconds, self._restart, member)
+        self.world.call_later(seconds, self._restart, member)
 
     def _restart(self, member: SimulatedMember) -> None:
-        if member.up or member.was_removed or member in self._retired:
+        if member.is_running or member.was_removed or member in self._retired:
             return
-        if member is self._lost and not self._keep_promises():
-            self.world.after(0.2, self._restart, member)
+        if member is self._member_with_lost_disk and not self._peers_have_acknowledged_entries():
+            self.world.call_later(0.2, self._restart, member)
             return
         self.trace(member, "restarts")
         member.start()
 
     def _kill_while_writing(self, member: SimulatedMember, seconds: float) -> None:
         """Kills a quorum of the members while one of them is writing to its WAL."""
-        draw, members = self.world.draw, [each for each in self.members.values() if each.up]
+        rng, members = self.world.rng, [each for each in self.members.values() if each.is_running]
         others = [each for each in members if each is not member]
-        dying = [member, *draw.sample(others, min(len(others), len(self.members) // 2))]
+        dying = [member, *rng.sample(others, min(len(others), len(self.members) // 2))]
 
         def kill() -> None:
             for each in dying:
-                if each.up and not self.resting:
-                    self._kill(each, draw.random() * seconds)
+                if each.is_running and not self.is_healed:
+                    self._kill(each, rng.random() * seconds)
 
-        member.machine.disk.when_writing = kill
+        member.machine.disk.on_next_fsync = kill
 
     def _kill_all(self, _member: SimulatedMember, seconds: float) -> None:
         for member in self.members.values():
-            if member.up:
-                self._kill(member, seconds * self.world.draw.random())
+            if member.is_running:
+                self._kill(member, seconds * self.world.rng.random())
 
-    def _cut(self, pairs: set[tuple[int, int]], seconds: float) -> None:
-        if self.resting:  # this fault was scheduled before the healing
+    def _cut_links(self, pairs: set[tuple[int, int]], seconds: float) -> None:
+        if self.is_healed:  # this fault was scheduled before the healing
             return
-        added = pairs - self.network.cut
-        self.network.cut |= added
-        self.world.after(seconds, self.network.cut.difference_update, added)
+        added = pairs - self.network.cut_links
+        self.network.cut_links |= added
+        self.world.call_later(seconds, self.network.cut_links.difference_update, added)
 
-    def _ids(self, member: SimulatedMember) -> tuple[int, list[int]]:
+    def _own_and_peer_ids(self, member: SimulatedMember) -> tuple[int, list[int]]:
         if member.member is None:
             return 0, []
         id_ = member.member.replica.id
-        return id_, sorted(set(self.network.hosts.values()) - {id_})
+        return id_, sorted(set(self.network.member_id_by_url.values()) - {id_})
 
     def _isolate(self, member: SimulatedMember, seconds: float) -> None:
-        id_, others = self._ids(member)
-        self._cut({pair for each in others for pair in ((id_, each), (each, id_))}, seconds)
+        id_, others = self._own_and_peer_ids(member)
+        self._cut_links({pair for each in others for pair in ((id_, each), (each, id_))}, seconds)
 
     def _drop_inbound(self, member: SimulatedMember, seconds: float) -> None:
         """Drops all messages to a member. Its outbound messages still arrive."""
-        id_, others = self._ids(member)
-        self._cut({(each, id_) for each in others}, seconds)
+        id_, others = self._own_and_peer_ids(member)
+        self._cut_links({(each, id_) for each in others}, seconds)
 
     def _drop_inbound_and_fail_over(self, member: SimulatedMember, _seconds: float) -> None:
         """Lets a follower's proposals commit without its knowledge, then kills the leader."""
-        draw = self.world.draw
-        followers = [each for each in self.members.values() if each.serving and not _leads(each)]
-        member = draw.choice(followers) if followers else member
-        deaf = draw.uniform(0.3, 1.5)
-        self._drop_inbound(member, deaf)
-        self.world.after(deaf + draw.uniform(0.05, 2), self._depose)
+        rng = self.world.rng
+        followers = [
+            each for each in self.members.values() if each.is_serving and not _is_leader(each)
+        ]
+        member = rng.choice(followers) if followers else member
+        duration_s = rng.uniform(0.3, 1.5)
+        self._drop_inbound(member, duration_s)
+        self.world.call_later(duration_s + rng.uniform(0.05, 2), self._kill_leader)
 
     def _lag(self, member: SimulatedMember, _seconds: float) -> None:
         """Drops the messages to one follower at a time, just long enough that it needs a
         snapshot.
         """
-        if not (self.network.cut or _leads(member)):
-            self._drop_inbound(member, self.world.draw.uniform(1.5, 2.5))
+        if not (self.network.cut_links or _is_leader(member)):
+            self._drop_inbound(member, self.world.rng.uniform(1.5, 2.5))
 
-    def _depose(self) -> None:
+    def _kill_leader(self) -> None:
         for member in list(self.members.values()):
-            if _leads(member) and not self.resting:
-                self._kill(member, self.world.draw.random())
+            if _is_leader(member) and not self.is_healed:
+                self._kill(member, self.world.rng.random())
 
     def _cut_one_way(self, member: SimulatedMember, seconds: float) -> None:
-        id_, others = self._ids(member)
+        id_, others = self._own_and_peer_ids(member)
         if others:
-            other = self.world.draw.choice(others)
-            self._cut({(id_, other) if self.world.draw.random() < 0.5 else (other, id_)}, seconds)
+            other = self.world.rng.choice(others)
+            self._cut_links(
+                {(id_, other) if self.world.rng.random() < 0.5 else (other, id_)}, seconds
+            )
 
     def _store_outage(self, _member: SimulatedMember, seconds: float) -> None:
         self.network.store.down_until = self.world.now + seconds
@@ -607,37 +648,37 @@ class Cluster:
 
     def _starve(self, member: SimulatedMember, _seconds: float) -> None:
         """Lets a process run for only 0.1 s at a time, until it exits or all faults heal."""
-        machine, stall_s = member.machine, self.world.draw.uniform(0.3, 0.8)
+        machine, stall_s = member.machine, self.world.rng.uniform(0.3, 0.8)
 
         def stall() -> None:
-            if not self.resting and machine.alive:
+            if not self.is_healed and machine.alive:
                 machine.paused_until = self.world.now + stall_s
-                self.world.after(stall_s + 0.1, stall)
+                self.world.call_later(stall_s + 0.1, stall)
 
-        if machine not in self._starved:
-            self._starved.add(machine)
+        if machine not in self._starved_machines:
+            self._starved_machines.add(machine)
             stall()
 
     def _stall_disk(self, member: SimulatedMember, seconds: float) -> None:
         # An event loop that is blocked on its disk cannot be woken early when faults heal.
-        member.machine.disk.still_until = min(self.world.now + seconds, self._heals_at)
+        member.machine.disk.stalled_until = min(self.world.now + seconds, self._heals_at)
 
     def _stall_and_fail_over(self, _member: SimulatedMember, _seconds: float) -> None:
         """Stalls the leader's disk and partitions the leader just as a lease expires.
 
         The revocation waits for that disk while another member becomes the leader.
         """
-        draw, now = self.world.draw, self.world.now
-        ends = [each.lapses for each in self.holders.values() if each.lapses > now]
-        moment = min(ends, default=now) - draw.uniform(0.1, 0.3)
+        rng, now = self.world.rng, self.world.now
+        ends = [each.lapses_at for each in self.lease_clients.values() if each.lapses_at > now]
+        at_time = min(ends, default=now) - rng.uniform(0.1, 0.3)
 
         def stall() -> None:
             for member in self.members.values():
-                if _leads(member) and not self.resting:
-                    self._stall_disk(member, draw.uniform(1, 4))
-                    self.world.after(0.1, self._isolate, member, draw.uniform(1.5, 3))
+                if _is_leader(member) and not self.is_healed:
+                    self._stall_disk(member, rng.uniform(1, 4))
+                    self.world.call_later(0.1, self._isolate, member, rng.uniform(1.5, 3))
 
-        self.world.at(moment, stall)
+        self.world.call_at(at_time, stall)
 
     def _write_fails(self, member: SimulatedMember, _seconds: float) -> None:
         member.machine.disk.failure = OSError(errno.EIO, "Input/output error")
@@ -645,43 +686,47 @@ class Cluster:
     def _disk_is_full(self, member: SimulatedMember, seconds: float) -> None:
         disk = member.machine.disk
         disk.is_full = True
-        self.world.after(seconds, setattr, disk, "is_full", False)
+        self.world.call_later(seconds, setattr, disk, "is_full", False)
 
     def _clock_jumps(self, member: SimulatedMember, _seconds: float) -> None:
         """Steps a member's wall clock by up to three seconds, or by up to a day."""
-        draw = self.world.draw
-        member.wall = member.machine.wall = draw.uniform(-1, 1) * draw.choice((3, 86_400))
-        self.trace(member, "has a clock offset of", round(member.wall, 3))
+        rng = self.world.rng
+        member.wall_clock_offset_s = member.machine.wall_clock_offset_s = rng.uniform(
+            -1, 1
+        ) * rng.choice((3, 86_400))
+        self.trace(member, "has a clock offset of", round(member.wall_clock_offset_s, 3))
 
     def _move_leader(self, member: SimulatedMember, _seconds: float) -> None:
-        _, others = self._ids(member)
-        if member.serving and others:
-            request = MoveLeaderRequest(targetID=self.world.draw.choice(others))
-            self._ask(member, "/etcdserverpb.Maintenance/MoveLeader", request)
+        _, others = self._own_and_peer_ids(member)
+        if member.is_serving and others:
+            request = MoveLeaderRequest(targetID=self.world.rng.choice(others))
+            self._send_request(member, "/etcdserverpb.Maintenance/MoveLeader", request)
 
     def _compact(self, member: SimulatedMember, _seconds: float) -> None:
-        if member.serving and self.history.revision > 2:
-            revision = self.world.draw.randint(1, self.history.revision)
-            self._ask(member, "/etcdserverpb.KV/Compact", CompactionRequest(revision=revision))
+        if member.is_serving and self.history.revision > 2:
+            revision = self.world.rng.randint(1, self.history.revision)
+            self._send_request(
+                member, "/etcdserverpb.KV/Compact", CompactionRequest(revision=revision)
+            )
 
-    def _ask(self, member: SimulatedMember, path: str, request: Any) -> None:
-        def answered(answer: bytes | Status) -> None:
-            self.trace(member, path, "responds", answer if isinstance(answer, Status) else "")
+    def _send_request(self, member: SimulatedMember, path: str, request: Any) -> None:
+        def on_response(response: bytes | Status) -> None:
+            self.trace(member, path, "responds", response if isinstance(response, Status) else "")
 
-        member.call(path, request.SerializeToString(), answered)
+        member.call(path, request.SerializeToString(), on_response)
 
     def _replace(self, member: SimulatedMember, _seconds: float) -> None:
-        if self.world.draw.random() < 0.5 and len(self.members) > 2:
+        if self.world.rng.random() < 0.5 and len(self.members) > 2:
             member.kill()  # its disk is gone
         self.operator.replace(member.name)
 
     def _empty_disk(self, member: SimulatedMember, seconds: float) -> None:
         """Restarts a member with an empty data directory, without any operator action."""
-        id_, _ = self._ids(member)
-        if self._lose(member):
+        id_, _ = self._own_and_peer_ids(member)
+        if self._destroy_data(member):
             self.count("emptied")
-            self._emptied = id_
-            self.world.after(seconds, self._restart, member)
+            self._wiped_member_id = id_
+            self.world.call_later(seconds, self._restart, member)
 
     def _old_disk(self, member: SimulatedMember, _seconds: float) -> None:
         """Copies a member's data now and rolls it back to that copy later, without any operator
@@ -689,74 +734,87 @@ class Cluster:
         """
         if not member.directory.exists():  # the member has not created it yet
             return
-        copy = self._folder / f"{member}.copy{self.counts['old disk']}"
-        copy_at_one_moment(member.directory, copy)
+        copy = self._directory / f"{member}.copy{self.counts['old disk']}"
+        copy_consistently(member.directory, copy)
 
         def replace_disk() -> None:
-            if not self.resting and member in self.members.values() and self._lose(member):
+            if (
+                not self.is_healed
+                and member in self.members.values()
+                and self._destroy_data(member)
+            ):
                 self.count("has old data")
                 copy.rename(member.directory)
                 self._restart(member)
 
-        self.world.after(self.world.draw.uniform(0, self.schedule.seconds), replace_disk)
+        self.world.call_later(self.world.rng.uniform(0, self.schedule.seconds), replace_disk)
 
-    def _lose(self, member: SimulatedMember) -> bool:
+    def _destroy_data(self, member: SimulatedMember) -> bool:
         """Kills a member and deletes its data, if the cluster can tolerate that. Returns whether it
         did.
 
         Raft tolerates few lost disks, so the next one is lost only when all members are voters
         again.
         """
-        if len(self.members) < 3 or self.operator.under_way or not self.has_votes():
+        if len(self.members) < 3 or self.operator.pending_task_count or not self.are_all_voters():
             return False
         if not any(
-            self.url(name) in " ".join(member.flags) for name in {*self.members} - {member.name}
+            self.peer_url(name) in " ".join(member.flags)
+            for name in {*self.members} - {member.name}
         ):
             return False  # its flags name no current member through which it could rejoin
-        self._lost, self._emptied, self._is_unidentified = member, 0, False
-        self._promised = max(
+        self._member_with_lost_disk, self._wiped_member_id, self._lacks_history_identity = (
+            member,
+            0,
+            False,
+        )
+        self._max_acknowledged_index = max(
             each.member.raw_node.last_index for each in self.members.values() if each.member
         )
         member.kill()
         shutil.rmtree(member.directory)
         return True
 
-    def _keep_promises(self) -> bool:
+    def _peers_have_acknowledged_entries(self) -> bool:
         """Returns whether the other members agree on a leader and have applied every entry that the
         member with the lost disk may have acknowledged.
 
         Before that, an outdated disk could vote twice, and for a candidate that lacks committed
         entries. No member could detect this.
         """
-        others = [each.member for each in self.members.values() if each is not self._lost]
+        others = [
+            each.member for each in self.members.values() if each is not self._member_with_lost_disk
+        ]
         if any(each is None for each in others):
             return False
         members = [each for each in others if each is not None]
-        end = min(self._promised, max(each.raw_node.last_index for each in members))
+        end = min(self._max_acknowledged_index, max(each.raw_node.last_index for each in members))
         return (
             len({(each.raw_node.term, each.raw_node.leader) for each in members}) == 1
             and any(each.raw_node.leader == each.replica.id for each in members)
             and all(each.replica.applied_index >= end for each in members)
         )
 
-    def comes_back(self) -> bool:
+    def is_member_rejoining(self) -> bool:
         """Returns whether a member that lost its data is not yet a voter again."""
-        lost = self._lost
-        if lost is not None and lost.serving and lost.member is not None:
+        lost = self._member_with_lost_disk
+        if lost is not None and lost.is_serving and lost.member is not None:
             membership = lost.member.membership
             if any(membership.local_id == row.ID for row in membership.voters):
-                self._lost = None
-        return self._lost is not None
+                self._member_with_lost_disk = None
+        return self._member_with_lost_disk is not None
 
-    def has_votes(self) -> bool:
+    def are_all_voters(self) -> bool:
         """Returns whether all members serve, and each lists all of them as started voters."""
         for each in self.members.values():
-            if each.member is None or not each.serving:
+            if each.member is None or not each.is_serving:
                 return False
             voters = [row for row in each.member.membership.voters if row.clientURLs]
-            if {url for row in voters for url in row.peerURLs} != set(map(self.url, self.members)):
+            if {url for row in voters for url in row.peerURLs} != set(
+                map(self.peer_url, self.members)
+            ):
                 return False
-        return not self.comes_back()
+        return not self.is_member_rejoining()
 
     def _grow(self, _member: SimulatedMember, _seconds: float) -> None:
         self.operator.grow()
@@ -766,24 +824,24 @@ class Cluster:
 
     def _upgrade_or_roll_back(self, member: SimulatedMember, seconds: float) -> None:
         """Upgrades the next member, or rolls back the last upgraded one while that is possible."""
-        older = [each for each in self.members.values() if each.level < MAX_FEATURE_LEVEL]
-        last, goes_back = self._upgraded, self.world.draw.random() < 0.5
-        if goes_back and last is not None and last.serving:
-            self._upgraded = None
-            self._change_release(last, MAX_FEATURE_LEVEL - 1, min(seconds, 1.0))
+        older = [each for each in self.members.values() if each.feature_level < MAX_FEATURE_LEVEL]
+        last, should_roll_back = self._last_upgraded, self.world.rng.random() < 0.5
+        if should_roll_back and last is not None and last.is_serving:
+            self._last_upgraded = None
+            self._change_version(last, MAX_FEATURE_LEVEL - 1, min(seconds, 1.0))
         elif older:
-            self._upgraded = member if member in older else older[0]
-            self._change_release(self._upgraded, MAX_FEATURE_LEVEL, min(seconds, 1.0))
+            self._last_upgraded = member if member in older else older[0]
+            self._change_version(self._last_upgraded, MAX_FEATURE_LEVEL, min(seconds, 1.0))
 
-    def _change_release(self, member: SimulatedMember, level: int, seconds: float) -> None:
-        self._end(member)
+    def _change_version(self, member: SimulatedMember, level: int, seconds: float) -> None:
+        self._kill_if_running(member)
         try:
             ensure_format(member.directory, level)
         except OSError:
             level = MAX_FEATURE_LEVEL
         self.trace(member, "now supports feature level", level)
-        member.level = level
-        self.world.after(seconds, self._restart, member)
+        member.feature_level = level
+        self.world.call_later(seconds, self._restart, member)
 
     # Healing and final checks.
 
@@ -791,74 +849,83 @@ class Cluster:
         """Ends all faults, and requires that every member serves again."""
         world = self.world
         self.trace("all faults heal")
-        self.resting = True
-        self.network.cut.clear()
-        self.network.undialed.clear()
-        self.network.lost = self.network.repeated = self.network.late = 0.0
-        self.network.store.down_until = self.network.store.lost = 0.0
-        self.network.delay = min(self.network.delay, 0.001)
-        self.network.stream_delay = 0.001
+        self.is_healed = True
+        self.network.cut_links.clear()
+        self.network.undialable_urls.clear()
+        self.network.loss_rate = self.network.duplicate_rate = self.network.long_delay_rate = 0.0
+        self.network.store.down_until = self.network.store.loss_rate = 0.0
+        self.network.mean_latency_s = min(self.network.mean_latency_s, 0.001)
+        self.network.stream_latency_s = 0.001
         for member in self.members.values():
             member.machine.paused_until = 0.0
-            member.turn = member.machine.turn = 0.0
-            if member.level < MAX_FEATURE_LEVEL:
-                self._change_release(member, MAX_FEATURE_LEVEL, 0.0)
+            member.loop_interval_s = member.machine.loop_interval_s = 0.0
+            if member.feature_level < MAX_FEATURE_LEVEL:
+                self._change_version(member, MAX_FEATURE_LEVEL, 0.0)
             disk = member.machine.disk
-            disk.still_until, disk.failure, disk.is_full = 0.0, None, False
+            disk.stalled_until, disk.failure, disk.is_full = 0.0, None, False
             self._restart(member)
         if self.schedule.quota_bytes:
             self._require_quota()
-            self.operator.make_room()
+            self.operator.recover_from_nospace()
         require(
-            world.run_until(self._is_whole, HEALED),
-            "not all members serve", HEALED,
-            "s after the last fault:", self._looks(),
+            world.run_until(self._has_recovered, RECOVERY_TIMEOUT_S),
+            "not all members serve", RECOVERY_TIMEOUT_S,
+            "s after the last fault:", self._describe_members(),
         )  # fmt: skip
         # Let in-flight requests complete.
-        world.run_until(lambda: not any(each.unanswered for each in self.members.values()), 10)
+        world.run_until(lambda: not any(each.in_flight for each in self.members.values()), 10)
         for member in self.members.values():
             self._require_service(member)
 
     def _require_quota(self) -> None:
         """Requires that no member's data exceeds the quota by `_QUOTA_SLACK_BYTES` or more."""
-        most = self.schedule.quota_bytes + _OVER_QUOTA
+        max_bytes = self.schedule.quota_bytes + _QUOTA_SLACK_BYTES
         for member in self.members.values():
             size = member.member.engine.size() if member.member is not None else 0
             require(
-                size < most, member, "has", size, "bytes, and a quota of", self.schedule.quota_bytes
+                size < max_bytes,
+                member,
+                "has",
+                size,
+                "bytes, and a quota of",
+                self.schedule.quota_bytes,
             )
 
-    def _is_whole(self) -> bool:
-        return not self.operator.under_way and self.has_votes()
+    def _has_recovered(self) -> bool:
+        return not self.operator.pending_task_count and self.are_all_voters()
 
     def _require_service(self, member: SimulatedMember) -> None:
         for number in range(5):
             value = f"last of {member}.{number}".encode()
             put = PutRequest(key=KEYS[0], value=value)
-            Writer(self, f"last of {member}").call(member, put, value, lambda: None)
+            KVWorkload(self, f"last of {member}").call(member, put, value, lambda: None)
             if self.world.run_until(partial(self._is_written, value), 2):
                 return
             # The operator may be recovering from NOSPACE, or a thread may still be paused.
-            self.world.run_until(lambda: not self.operator.under_way, 20)
-        raise ViolationError(f"{member} does not accept a put: {self._looks()}")
+            self.world.run_until(lambda: not self.operator.pending_task_count, 20)
+        raise ViolationError(f"{member} does not accept a put: {self._describe_members()}")
 
     def _is_written(self, value: bytes) -> bool:
-        return self.history.written(value) > 0
+        return self.history.revision_of_value(value) > 0
 
-    def _compare(self) -> None:
+    def _check_final_state(self) -> None:
         world, members = self.world, list(self.members.values())
-        require(world.run_until(lambda: not self._leased(), 30), "unexpired keys:", self._leased())
+        require(
+            world.run_until(lambda: not self._leased_keys(), 30),
+            "unexpired keys:",
+            self._leased_keys(),
+        )
         require(world.run_until(self._is_finalized, 30), "the upgrade is not finalized")
         # Wait for physical compactions, and for watchers to reach the latest revision.
-        world.run_until(self._is_settled, 60)
-        done = [value for value in self.refused if self.history.written(value)]
-        require(not done, "rejected writes were applied:", done)
+        world.run_until(self._has_converged, 60)
+        applied = [value for value in self.rejected_values if self.history.revision_of_value(value)]
+        require(not applied, "rejected writes were applied:", applied)
         revisions = {each.member.keyspace.revision for each in members if each.member}
-        require(revisions == {self.history.revision}, "revisions differ:", self._looks())
-        rights = {_rights(each.member) for each in members if each.member}
-        require(len(rights) == 1, "the users' permissions differ:", rights)
+        require(revisions == {self.history.revision}, "revisions differ:", self._describe_members())
+        auth_states = {_describe_auth_state(each.member) for each in members if each.member}
+        require(len(auth_states) == 1, "the users' permissions differ:", auth_states)
         hashes = {
-            finished(hash_history(each.member.keyspace, 0)) for each in members if each.member
+            final_result(hash_history(each.member.keyspace, 0)) for each in members if each.member
         }
         require(len(hashes) == 1, "the members' data differ:", hashes)
         if self.schedule.has_archive:
@@ -868,53 +935,57 @@ class Cluster:
                 world.run_until(partial(self._is_archived, world.now), 60), "the archive is behind"
             )
             last = self.history.revision
-            moments = [last, *(self.world.draw.randint(1, last) for _ in range(3))]
-            self.count("archived revisions", self._judge_archive(moments))
+            sampled_revisions = [last, *(self.world.rng.randint(1, last) for _ in range(3))]
+            self.count("archived revisions", self._check_archive(sampled_revisions))
         for watcher in self._watchers:
             require(
-                watcher.next == self.history.revision + 1,
-                watcher.name, "has events until", watcher.next - 1,
+                watcher.next_revision == self.history.revision + 1,
+                watcher.name, "has events until", watcher.next_revision - 1,
                 "of", self.history.revision,
             )  # fmt: skip
 
-    def _leased(self) -> list[KeyValue]:
+    def _leased_keys(self) -> list[KeyValue]:
         """Returns the keys that are attached to leases. With no renewals, all of them must
         expire.
         """
-        return self.history.range(LEASED, LEASED + b"\xff", self.history.revision)
+        return self.history.range(
+            LEASED_KEY_PREFIX, LEASED_KEY_PREFIX + b"\xff", self.history.revision
+        )
 
-    def _is_settled(self) -> bool:
+    def _has_converged(self) -> bool:
         keyspaces = [each.member.keyspace for each in self.members.values() if each.member]
         revision = self.history.revision
         return all(
             each.revision == revision
             and each.physically_compacted_revision == each.compacted_revision
             for each in keyspaces
-        ) and all(watcher.next == revision + 1 for watcher in self._watchers)
+        ) and all(watcher.next_revision == revision + 1 for watcher in self._watchers)
 
-    def _is_archived(self, moment: float) -> bool:
+    def _is_archived(self, at_time: float) -> bool:
         """Returns whether the archive's recovery point is later than the given simulated time."""
-        leaders = [each.member for each in self.members.values() if each.member and _leads(each)]
+        leaders = [
+            each.member for each in self.members.values() if each.member and _is_leader(each)
+        ]
         reports = [each.archiver.report() for each in leaders]
         return any(
-            report and not report.failure and self.world.now - recovery_point_age(report) > moment
+            report and not report.failure and self.world.now - recovery_point_age(report) > at_time
             for report in reports
         )
 
-    def _judge_archive(self, revisions: list[int]) -> int:
-        member = next(each.member for each in self.members.values() if _leads(each))
+    def _check_archive(self, revisions: list[int]) -> int:
+        member = next(each.member for each in self.members.values() if _is_leader(each))
         assert member is not None
-        return judge(self.network.store, member.archiver.timeline, self.history, revisions)
+        return check_archive(self.network.store, member.archiver.timeline, self.history, revisions)
 
     def _is_finalized(self) -> bool:
         levels = [each.member.applier.level for each in self.members.values() if each.member]
         return all(level.number == MAX_FEATURE_LEVEL for level in levels)
 
-    def _looks(self) -> str:
-        return "; ".join(map(_look, self.members.values()))
+    def _describe_members(self) -> str:
+        return "; ".join(map(_describe_member, self.members.values()))
 
 
-def _size(engine: Engine) -> int:
+def _total_row_bytes(engine: Engine) -> int:
     """Returns the total size of the rows. It replaces RocksDB's file sizes, which differ between
     runs.
     """
@@ -926,34 +997,34 @@ def _size(engine: Engine) -> int:
     )
 
 
-def _rights(member: Member) -> str:
+def _describe_auth_state(member: Member) -> str:
     store = member.applier.authorizer.store
     users = {user: store.roles_of(user) for user in store.users()}
     roles = {role: store.permissions(role) for role in store.roles()}
     return f"{store.enabled} {store.revision} {users} {roles}"
 
 
-def _serves(member: SimulatedMember) -> bool:
-    return member.serving
+def _is_serving(member: SimulatedMember) -> bool:
+    return member.is_serving
 
 
-def _leads(member: SimulatedMember) -> bool:
+def _is_leader(member: SimulatedMember) -> bool:
     return member.member is not None and member.member.replica.is_leader
 
 
-def _look(simulated: SimulatedMember) -> str:
+def _describe_member(simulated: SimulatedMember) -> str:
     member = simulated.member
     if member is None:
         return f"{simulated} is down"
     if member.replica.divergence is not None:
         return f"{simulated} has diverged"
     raw, applied = member.raw_node, member.replica.applied_index
-    serves = "serves" if simulated.serving else "does not serve"
+    serves = "serves" if simulated.is_serving else "does not serve"
     return (
         f"{simulated} {serves}, {raw.role.name} of term {raw.term}, commit {raw.commit}, applied "
         f"{applied}, log to {raw.last_index}, revision {member.keyspace.revision}"
     )
 
 
-def _fast_folder() -> str | None:
+def _tmpfs_directory() -> str | None:
     return "/dev/shm" if Path("/dev/shm").is_dir() else None

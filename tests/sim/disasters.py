@@ -19,73 +19,73 @@ from rusd.mvcc.backend import CorruptBackendError
 from tests.sim.members import SimulatedMember
 from tests.sim.runner import Simulation, main
 from tests.sim.safety import serves
-from tests.sim.testbed import Image, Site, Snapshot, corrupted, join_flag
+from tests.sim.testbed import ClusterTestbed, DiskImage, SnapshotImage, join_flag, with_bit_flip
 from tests.sim.violation import require
 
 _FAULTS: Final = (
     *("crash", "crash all", "partition", "empty disks", "old disks", "late volumes"),
     *("flip bit", "join", "force new cluster", "restore", "resolve"),
 )
-_FORCE: Final = "--force-new-cluster"
+_FORCE_NEW_CLUSTER_FLAG: Final = "--force-new-cluster"
 _MAX_MEMBERS: Final = 5
 _SETTLE_S: Final = 8.0
 
 
-class Disaster(Site):
+class DisasterRun(ClusterTestbed):
     """One run of the disaster simulation."""
 
-    def __init__(self, seed: int, show: Callable[[str], None] | None = None) -> None:
-        super().__init__(seed, show)
-        self._images: dict[str, list[Image]] = {}
+    def __init__(self, seed: int, on_trace: Callable[[str], None] | None = None) -> None:
+        super().__init__(seed, on_trace)
+        self._images: dict[str, list[DiskImage]] = {}
         """Earlier states of each machine's disk."""
-        self._snapshots: list[Snapshot] = []
+        self._snapshots: list[SnapshotImage] = []
         self._is_healing = False
 
-    def play(self) -> None:
-        draw = self.world.draw
-        self.network.delay = draw.choice((0.0002, 0.001, 0.02))
-        self.network.stream_delay = draw.choice((0.001, 0.1))
-        self.network.lost = draw.choice((0.0, 0.0, 0.02))
-        size = draw.choice((2, 3, 3, 3, 3, 5))
+    def run_scenario(self) -> None:
+        rng = self.world.rng
+        self.network.mean_latency_s = rng.choice((0.0002, 0.001, 0.02))
+        self.network.stream_latency_s = rng.choice((0.001, 0.1))
+        self.network.loss_rate = rng.choice((0.0, 0.0, 0.02))
+        size = rng.choice((2, 3, 3, 3, 3, 5))
         flags = ["--scrub-interval=4s"]
-        if draw.random() < 0.2:
+        if rng.random() < 0.2:
             flags.append("--initial-cluster-bootstrap=quorum")
-        self.form(size, draw.random() < 0.4, *flags)
-        faults = draw.sample(_FAULTS, draw.randint(2, 6))
+        self.add_cluster(size, rng.random() < 0.4, *flags)
+        faults = rng.sample(_FAULTS, rng.randint(2, 6))
         self.trace("schedule", size, self.members["m2"].flags[-2:], faults)
         for name in self.members:
             self.start(name)
-        for _ in range(draw.randint(3, 8)):
-            self.run_with_writes(draw.choice((0.1, 1.0, 2.0, 5.0)) * draw.uniform(0.5, 1.5))
-            self._take_copies()
-            fault = draw.choice(faults)
+        for _ in range(rng.randint(3, 8)):
+            self.run_with_writes(rng.choice((0.1, 1.0, 2.0, 5.0)) * rng.uniform(0.5, 1.5))
+            self._save_images_and_snapshot()
+            fault = rng.choice(faults)
             self.counts[fault] += 1
             self.trace("fault:", fault)
             getattr(self, "_" + fault.replace(" ", "_"))()
         self._heal()
 
-    def _take_copies(self) -> None:
-        name = self.world.draw.choice(list(self.members))
+    def _save_images_and_snapshot(self) -> None:
+        name = self.world.rng.choice(list(self.members))
         for each in self.members:
-            self._images.setdefault(each, []).append(self.save(each))
-        if self.members[name].serving:
+            self._images.setdefault(each, []).append(self.save_disk(each))
+        if self.members[name].is_serving:
             with suppress(CorruptBackendError, OSError):
                 self._snapshots.append(self.snapshot(name))
 
-    def _some(self) -> list[str]:
+    def _random_machines(self) -> list[str]:
         """Returns the names of one or more random machines."""
-        draw = self.world.draw
-        return draw.sample(list(self.members), draw.choice((1, 1, 2, 2, len(self.members))))
+        rng = self.world.rng
+        return rng.sample(list(self.members), rng.choice((1, 1, 2, 2, len(self.members))))
 
     def _start_later(self, name: str) -> None:
-        self.world.after(self.world.draw.expovariate(1 / 1.5), self.start, name)
+        self.world.call_later(self.world.rng.expovariate(1 / 1.5), self.start, name)
 
     # The nemesis. Each fault's method is found by its name in `_FAULTS`.
 
     def _crash(self) -> None:
-        for name in self._some():
+        for name in self._random_machines():
             self.crash(name)
-            self.world.after(self.world.draw.expovariate(1 / 4), self.start, name)
+            self.world.call_later(self.world.rng.expovariate(1 / 4), self.start, name)
 
     def _crash_all(self) -> None:
         for name in self.members:
@@ -93,76 +93,80 @@ class Disaster(Site):
             self._start_later(name)
 
     def _partition(self) -> None:
-        draw = self.world.draw
-        side = set(self._some())
+        rng = self.world.rng
+        side = set(self._random_machines())
         pairs = {frozenset(pair) for pair in combinations(self.members, 2)}
         cut = {pair for pair in pairs if len(pair & side) == 1}
         self.network.partitions |= cut
-        self.world.after(draw.uniform(1, 12), self.network.partitions.difference_update, cut)
+        self.world.call_later(rng.uniform(1, 12), self.network.partitions.difference_update, cut)
 
     def _empty_disks(self) -> None:
-        for name in self._some():
-            self.load(name, Image({}))
+        for name in self._random_machines():
+            self.load_disk(name, DiskImage({}))
             self._start_later(name)
 
     def _old_disks(self) -> None:
-        for name in self._some():
-            self.load(name, self.world.draw.choice(self._images.get(name) or [Image({})]))
+        for name in self._random_machines():
+            self.load_disk(name, self.world.rng.choice(self._images.get(name) or [DiskImage({})]))
             self._start_later(name)
 
     def _late_volumes(self) -> None:
         """Starts machines with empty disks, and mounts their real disks later, one by one."""
-        for name in self._some() if self.world.draw.random() < 0.5 else list(self.members):
-            image = self.save(name)
-            self.load(name, Image({}))
+        for name in (
+            self._random_machines() if self.world.rng.random() < 0.5 else list(self.members)
+        ):
+            image = self.save_disk(name)
+            self.load_disk(name, DiskImage({}))
             self._start_later(name)
-            self.world.after(self.world.draw.uniform(1, 10), self._mount, name, image)
+            self.world.call_later(self.world.rng.uniform(1, 10), self._mount, name, image)
 
-    def _mount(self, name: str, image: Image) -> None:
+    def _mount(self, name: str, image: DiskImage) -> None:
         if not self._is_healing:
             self.trace("mount", name)
-            self.load(name, image)
+            self.load_disk(name, image)
             self.start(name)
 
     def _flip_bit(self) -> None:
-        draw = self.world.draw
-        for name in self._some():
+        rng = self.world.rng
+        for name in self._random_machines():
             member = self.members[name].member
             if member is not None:
                 with suppress(OSError):
                     member.engine.flush()
-            self.load(name, corrupted(self.save(name), draw.random() < 0.3, draw.randrange))
+            self.load_disk(
+                name, with_bit_flip(self.save_disk(name), rng.random() < 0.3, rng.randrange)
+            )
             self._start_later(name)
 
     def _join(self) -> None:
         if len(self.members) < _MAX_MEMBERS:
             name = f"m{len(self.members) + 1}"
-            self.add(name, join_flag(*self._some()), "--scrub-interval=4s")
+            self.add_machine(name, join_flag(*self._random_machines()), "--scrub-interval=4s")
             self.start(name)
 
     def _force_new_cluster(self) -> None:
-        name = self._some()[0]
+        name = self._random_machines()[0]
         self.crash(name)
         member = self.members[name]
-        member.flags.append(_FORCE)
+        member.flags.append(_FORCE_NEW_CLUSTER_FLAG)
         self.start(name)
         self.world.run(self.world.now + 0.01)
-        member.flags.remove(_FORCE)
+        member.flags.remove(_FORCE_NEW_CLUSTER_FLAG)
 
     def _restore(self) -> None:
         """Restores some or all members, not necessarily from the same snapshot."""
-        draw = self.world.draw
+        rng = self.world.rng
         if self._snapshots:
-            common = draw.choice(self._snapshots)
-            for name in self._some() if draw.random() < 0.5 else list(self.members):
-                snapshot = common if draw.random() < 0.8 else draw.choice(self._snapshots)
-                self.load(name, self.restored(name, snapshot))
+            common = rng.choice(self._snapshots)
+            for name in self._random_machines() if rng.random() < 0.5 else list(self.members):
+                snapshot = common if rng.random() < 0.8 else rng.choice(self._snapshots)
+                self.load_disk(name, self.restored_disk(name, snapshot))
                 self._start_later(name)
 
     def _resolve(self) -> None:
         reporting = [name for name, each in self.members.items() if _reports_conflict(each)]
         if reporting:
-            self.trace("resolve:", self.resolve(self.world.draw.choice(reporting)))
+            self.trace("resolve:", self.resolve(self.world.rng.choice(reporting)))
 
     # Healing and final checks.
 
@@ -170,20 +174,20 @@ class Disaster(Site):
         self.trace("all faults heal")
         self._is_healing = True
         self.network.partitions.clear()
-        self.network.lost = 0.0
+        self.network.loss_rate = 0.0
         for _ in range(2):
             for name in self.members:
                 self.start(name)
-            self.run_with_writes(_SETTLE_S, self.is_whole)
+            self.run_with_writes(_SETTLE_S, self.is_healthy)
             self.world.run(self.world.now + 1)
             is_settled = self.world.run_until(self._is_settled, 30)
             require(is_settled, "a member neither serves nor says why:", self.describe())
-            self.judge.check_settled(list(self.members.values()))
-            if self.is_whole():
+            self.checker.check_settled(list(self.members.values()))
+            if self.is_healthy():
                 self.counts["whole"] += 1
                 return
             self._resolve()
-            self.run_with_writes(_SETTLE_S, self.is_whole)
+            self.run_with_writes(_SETTLE_S, self.is_healthy)
 
     def _is_settled(self) -> bool:
         """Returns whether invariant 4 holds: each member serves, or reports why it does not.
@@ -191,12 +195,16 @@ class Disaster(Site):
         A member may also be waiting for a peer that has exited, or that reports corruption and so
         sends no snapshot.
         """
-        is_held_up = any(
-            not each.up or (each.member and each.member.corruption_reporter.found)
+        is_blocked_by_peer = any(
+            not each.is_running or (each.member and each.member.corruption_reporter.found)
             for each in self.members.values()
         )
         return all(
-            serves(each) or each.waiting or each.failure or is_held_up or _reports_conflict(each)
+            serves(each)
+            or each.startup_wait
+            or each.failure
+            or is_blocked_by_peer
+            or _reports_conflict(each)
             for each in self.members.values()
         )
 
@@ -208,7 +216,7 @@ def _reports_conflict(simulated: SimulatedMember) -> bool:
     )
 
 
-SIMULATION: Final = Simulation("tests.sim.disasters", Disaster, {}, {})
+SIMULATION: Final = Simulation("tests.sim.disasters", DisasterRun, {}, {})
 
 if __name__ == "__main__":
     from tests.sim import disasters  # worker processes cannot import `__main__`

@@ -27,15 +27,15 @@ from greenlet import GreenletExit, getcurrent, greenlet
 
 T = TypeVar("T")
 
-_PRECISION: Final = 1e-6
+_TIMER_PRECISION_S: Final = 1e-6
 """The time by which a timer may fire early, to allow for rounding in drifting clocks."""
-_SECTOR: Final = 512
+_SECTOR_BYTES: Final = 512
 """The unit that a disk writes atomically."""
-_STILL: Final = 0.05
+_STALL_POLL_INTERVAL_S: Final = 0.05
 """The interval at which a blocked write checks whether a disk stall is over."""
-_LARGE: Final = 1 << 40
+_DISK_CAPACITY_BYTES: Final = 1 << 40
 """The capacity of a simulated disk."""
-_LOOK: Final = 1e-6
+_CLOCK_READ_COST_S: Final = 1e-6
 """The time that passes with each clock read, so that busy-wait loops terminate."""
 
 
@@ -45,56 +45,56 @@ class World:
     def __init__(self, seed: int) -> None:
         self.now = 0.0
         """The seconds since the start of the run, as seen by the step that is running."""
-        self.draw = Random(seed)
+        self.rng = Random(seed)
         self.machines: list[Machine] = []
         self.steps = 0
-        self.failed: Callable[[], Exception | None] = lambda: None
+        self.get_failure: Callable[[], Exception | None] = lambda: None
         """Returns the exception that aborts the run, if any. Members catch exceptions, including
         those of checkers, so the scheduler polls for it.
         """
-        self.current: Machine | None = None
+        self.current_machine: Machine | None = None
         """The machine whose code is running."""
         self._events: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
-        self._count = 0
+        self._event_sequence = 0
 
-    def at(self, when: float, action: Callable[..., Any], *arguments: Any) -> None:
+    def call_at(self, when: float, action: Callable[..., Any], *arguments: Any) -> None:
         """Schedules an action at a simulated time."""
-        self._count += 1
-        heapq.heappush(self._events, (max(when, self.now), self._count, action, arguments))
+        self._event_sequence += 1
+        heapq.heappush(self._events, (max(when, self.now), self._event_sequence, action, arguments))
 
-    def after(self, seconds: float, action: Callable[..., Any], *arguments: Any) -> None:
-        self.at(self.now + seconds, action, *arguments)
+    def call_later(self, seconds: float, action: Callable[..., Any], *arguments: Any) -> None:
+        self.call_at(self.now + seconds, action, *arguments)
 
     def run(self, until: float) -> None:
         """Runs all events and machines up to the simulated time `until`."""
         queue = self._events
         while True:
-            if (failure := self.failed()) is not None:
+            if (failure := self.get_failure()) is not None:
                 raise failure
             due, machine = until, None
             for each in self.machines:
-                if (when := each.due()) < due:
+                if (when := each.next_due_time()) < due:
                     due, machine = when, each
             self.steps += 1
             if queue and queue[0][0] <= due:
                 when, _, action, arguments = heapq.heappop(queue)
-                self.now = began = max(self.now, when)
+                self.now = started_at = max(self.now, when)
                 action(*arguments)
-                self.now = began
+                self.now = started_at
             elif machine is not None:
-                self.now = began = max(self.now, due)
+                self.now = started_at = max(self.now, due)
                 machine.step()
-                self.now = began
+                self.now = started_at
             else:
                 self.now = until
                 return
 
-    def run_until(self, done: Callable[[], bool], seconds: float) -> bool:
+    def run_until(self, condition: Callable[[], bool], seconds: float) -> bool:
         """Runs until `condition()` is true, for at most `seconds`. Returns whether it
         became true.
         """
         until = self.now + seconds
-        while not done():
+        while not condition():
             if self.now >= until:
                 return False
             self.run(min(until, self.now + 0.05))
@@ -107,47 +107,47 @@ class Machine:
     def __init__(self, world: World, name: str) -> None:
         self.world, self.name = world, name
         self.alive = True
-        self.disk = Disk(self)
-        self.rate, self.offset = 1.0, 0.0
+        self.disk = SimulatedDisk(self)
+        self.clock_rate, self.clock_offset_s = 1.0, 0.0
         """The monotonic clock's speed relative to simulated time, and its initial value."""
-        self.wall = 0.0
+        self.wall_clock_offset_s = 0.0
         """The error of the machine's wall clock, in seconds."""
-        self.turn = 0.0
+        self.loop_interval_s = 0.0
         """The interval between event loop iterations. A longer one makes batches larger."""
-        self.free_at = 0.0
+        self.busy_until = 0.0
         """The time at which the current step of the event loop or of a thread finishes."""
         self.paused_until = 0.0
-        self._next_turn = 0.0
-        self.is_looping = False
+        self._next_iteration_at = 0.0
+        self.is_loop_running = False
         self._fibers: list[Fiber] = []
-        self.loop = _Loop(self)
+        self.loop = _SimulatedLoop(self)
         world.machines.append(self)
 
     # Time.
 
     def clock(self) -> float:
         """Returns the machine's monotonic time, in seconds."""
-        self.world.now += _LOOK
-        return self.offset + self.world.now * self.rate
+        self.world.now += _CLOCK_READ_COST_S
+        return self.clock_offset_s + self.world.now * self.clock_rate
 
     def spend(self, seconds: float) -> None:
         """Keeps the event loop busy or blocked for the given time."""
         self.world.now += seconds
 
-    def due(self) -> float:
+    def next_due_time(self) -> float:
         """Returns the time at which the event loop next has work; infinity if it has none."""
         # Called for each machine before each step, so it avoids function calls.
         loop = self.loop
         if loop._ready:
-            when = self._next_turn
+            when = self._next_iteration_at
         elif loop._scheduled:
-            when = (loop._scheduled[0]._when - self.offset) / self.rate
-            if when < self._next_turn:
-                when = self._next_turn
+            when = (loop._scheduled[0]._when - self.clock_offset_s) / self.clock_rate
+            if when < self._next_iteration_at:
+                when = self._next_iteration_at
         else:
             return inf
-        if when < self.free_at:
-            when = self.free_at
+        if when < self.busy_until:
+            when = self.busy_until
         return when if when > self.paused_until else self.paused_until
 
     # Running.
@@ -155,15 +155,15 @@ class Machine:
     def step(self) -> None:
         """Runs one iteration of the event loop."""
         world = self.world
-        self._next_turn = world.now + self.turn
-        self.is_looping, world.current = True, self
+        self._next_iteration_at = world.now + self.loop_interval_s
+        self.is_loop_running, world.current_machine = True, self
         events._set_running_loop(self.loop)
         try:
-            self.loop.turn()
+            self.loop.run_iteration()
         finally:
             events._set_running_loop(None)
-            self.is_looping = False
-            self.free_at = world.now
+            self.is_loop_running = False
+            self.busy_until = world.now
 
     def post(self, action: Callable[..., Any], *arguments: Any) -> None:
         """Schedules a callback on the event loop, unless the process is dead."""
@@ -174,7 +174,7 @@ class Machine:
         """Kills the process immediately, as a power loss would."""
         self.alive = False
         self.loop.set_exception_handler(lambda *_: None)
-        self.disk.cut_off()
+        self.disk.lose_power()
         self.world.machines.remove(self)
 
     def close(self) -> None:
@@ -198,19 +198,19 @@ class Machine:
 
     def wake(self, fiber: Fiber, seconds: float = 0.0) -> None:
         """Resumes a blocked thread after `seconds`."""
-        fiber.ticket += 1
-        self.world.after(seconds, self._resume, fiber, fiber.ticket)
+        fiber.wakeup_id += 1
+        self.world.call_later(seconds, self._resume, fiber, fiber.wakeup_id)
 
-    def _resume(self, fiber: Fiber, ticket: int) -> None:
-        if not self.alive or fiber.ticket != ticket or fiber.dead:
+    def _resume(self, fiber: Fiber, wakeup_id: int) -> None:
+        if not self.alive or fiber.wakeup_id != wakeup_id or fiber.dead:
             return
         world = self.world
-        if world.now < (free := max(self.paused_until, self.free_at)):
-            world.at(free, self._resume, fiber, ticket)
+        if world.now < (free := max(self.paused_until, self.busy_until)):
+            world.call_at(free, self._resume, fiber, wakeup_id)
             return
-        world.current = self
-        fiber.go_on()
-        self.free_at = world.now
+        world.current_machine = self
+        fiber.resume()
+        self.busy_until = world.now
 
     def block(self, seconds: float | None = None) -> None:
         """Blocks the current thread until it is woken, or until `seconds` have passed."""
@@ -220,7 +220,7 @@ class Machine:
             raise GreenletExit
         if seconds is not None:
             self.wake(fiber, seconds)
-        fiber.leave()
+        fiber.suspend()
         if not self.alive:
             raise GreenletExit
 
@@ -232,10 +232,10 @@ class Machine:
             self.spend(seconds)
 
     def executor(self, threads: int, name: str) -> Executor:  # noqa: ARG002
-        return Threads(self, threads)
+        return SimulatedExecutor(self, threads)
 
     def queue(self) -> Any:
-        return Queue(self)
+        return SimulatedQueue(self)
 
 
 class Fiber(greenlet):
@@ -243,48 +243,48 @@ class Fiber(greenlet):
 
     def __init__(self, machine: Machine, run: Callable[[], None]) -> None:
         super().__init__(run)
-        self.machine, self.ticket = machine, 0
-        self._back: greenlet | None = None
-        self._joining: list[Fiber] = []
+        self.machine, self.wakeup_id = machine, 0
+        self._scheduler: greenlet | None = None
+        self._joiners: list[Fiber] = []
 
-    def go_on(self) -> None:
+    def resume(self) -> None:
         """Runs the thread until it blocks or exits."""
-        self._back = getcurrent()
+        self._scheduler = getcurrent()
         self.switch()
         if self.dead:
-            for each in self._joining:
+            for each in self._joiners:
                 self.machine.wake(each)
 
-    def leave(self) -> None:
+    def suspend(self) -> None:
         """Switches from this thread back to the scheduler."""
-        assert self._back is not None
-        self._back.switch()
+        assert self._scheduler is not None
+        self._scheduler.switch()
 
     def join(self) -> None:
         """Blocks the calling thread until this one exits."""
         while not self.dead:
-            self._joining.append(getcurrent())
+            self._joiners.append(getcurrent())
             self.machine.block()
 
 
-class Queue:
+class SimulatedQueue:
     """A simulated `queue.SimpleQueue` with a single consumer."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine, self._items = machine, deque[Any]()
-        self._taker: Fiber | None = None
+        self._consumer: Fiber | None = None
 
     def put(self, item: Any) -> None:
         self._items.append(item)
-        if self._taker is not None:
-            self._machine.wake(self._taker, self._machine.world.draw.random() * 0.0001)
-            self._taker = None
+        if self._consumer is not None:
+            self._machine.wake(self._consumer, self._machine.world.rng.random() * 0.0001)
+            self._consumer = None
 
     def get(self, timeout: float | None = None) -> Any:
         if not self._items:
-            self._taker = getcurrent()
+            self._consumer = getcurrent()
             self._machine.block(timeout)
-            self._taker = None
+            self._consumer = None
         if not self._items:
             raise Empty
         return self._items.popleft()
@@ -293,58 +293,58 @@ class Queue:
         return len(self._items)
 
 
-class _Result(Future[T]):
+class _JobFuture(Future[T]):
     """The future of a simulated thread's job. Waiting for it lets the job run."""
 
     def __init__(self, machine: Machine) -> None:
         super().__init__()
         self._machine = machine
-        self._waiting: list[Fiber] = []
+        self._waiting_threads: list[Fiber] = []
         self.run_now: Callable[[], None] | None = None
 
     def result(self, timeout: float | None = None) -> T:
         fiber = getcurrent()
         if isinstance(fiber, Fiber):
             while not self.done():
-                self._waiting.append(fiber)
+                self._waiting_threads.append(fiber)
                 self._machine.block(timeout)
         elif not self.done() and self.run_now is not None:
             self.run_now()
         return super().result(0)
 
-    def told(self) -> None:
-        for each in self._waiting:
+    def wake_waiters(self) -> None:
+        for each in self._waiting_threads:
             self._machine.wake(each)
 
 
-class Threads(Executor):
+class SimulatedExecutor(Executor):
     """A simulated `ThreadPoolExecutor`."""
 
-    def __init__(self, machine: Machine, most: int) -> None:
-        self._machine, self._free = machine, most
-        self._jobs: deque[tuple[_Result[Any], Callable[[], Any]]] = deque()
+    def __init__(self, machine: Machine, max_workers: int) -> None:
+        self._machine, self._idle_thread_count = machine, max_workers
+        self._jobs: deque[tuple[_JobFuture[Any], Callable[[], Any]]] = deque()
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
-        result: _Result[T] = _Result(self._machine)
+        result: _JobFuture[T] = _JobFuture(self._machine)
         job = result, lambda: fn(*args, **kwargs)
         self._jobs.append(job)
-        result.run_now = lambda: self._take(job)
-        if self._free:
-            self._free -= 1
-            self._machine.spawn(self._work)
+        result.run_now = lambda: self._run_inline(job)
+        if self._idle_thread_count:
+            self._idle_thread_count -= 1
+            self._machine.spawn(self._run_worker)
         return result
 
-    def _take(self, job: tuple[_Result[Any], Callable[[], Any]]) -> None:
+    def _run_inline(self, job: tuple[_JobFuture[Any], Callable[[], Any]]) -> None:
         """Runs a job inline, because the event loop waits for it and no thread has started it."""
         self._jobs.remove(job)
-        self._do(*job)
+        self._run_job(*job)
 
-    def _work(self) -> None:
+    def _run_worker(self) -> None:
         while self._jobs:
-            self._do(*self._jobs.popleft())
-        self._free += 1
+            self._run_job(*self._jobs.popleft())
+        self._idle_thread_count += 1
 
-    def _do(self, result: _Result[Any], run: Callable[[], Any]) -> None:
+    def _run_job(self, result: _JobFuture[Any], run: Callable[[], Any]) -> None:
         result.run_now = None
         if not result.set_running_or_notify_cancel():
             return
@@ -354,44 +354,44 @@ class Threads(Executor):
             result.set_exception(error)
         else:
             result.set_result(value)
-        result.told()
+        result.wake_waiters()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         pass
 
 
-class Disk:
+class SimulatedDisk:
     """The simulated disk of a machine's WAL. Writes take time, and a crash during one tears it."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
-        self.seconds = 0.0005
+        self.mean_fsync_s = 0.0005
         """The mean fsync latency."""
-        self.still_until = 0.0
+        self.stalled_until = 0.0
         """The time before which no fsync completes."""
         self.is_full = False
         self.failure: OSError | None = None
         """The error with which the next fsync fails."""
-        self.when_writing: Callable[[], None] | None = None
+        self.on_next_fsync: Callable[[], None] | None = None
         """A callback that runs once, during the next fsync on a thread."""
-        self._under_way: list[tuple[int, bytes, int]] = []
+        self._in_flight_writes: list[tuple[int, bytes, int]] = []
 
     def write_synced(self, descriptor: int, data: bytes, offset: int) -> None:
         """Simulates a write followed by fsync."""
-        machine, draw = self._machine, self._machine.world.draw
-        took = draw.expovariate(1 / self.seconds)
+        machine, rng = self._machine, self._machine.world.rng
+        latency_s = rng.expovariate(1 / self.mean_fsync_s)
         if isinstance(getcurrent(), Fiber):
             writing = (descriptor, data, offset)
-            self._under_way.append(writing)
-            if self.when_writing is not None:
-                machine.world.after(took * draw.random(), self.when_writing)
-                self.when_writing = None
-            machine.block(took)
-            while machine.world.now < self.still_until:
-                machine.block(_STILL)
-            self._under_way.remove(writing)
+            self._in_flight_writes.append(writing)
+            if self.on_next_fsync is not None:
+                machine.world.call_later(latency_s * rng.random(), self.on_next_fsync)
+                self.on_next_fsync = None
+            machine.block(latency_s)
+            while machine.world.now < self.stalled_until:
+                machine.block(_STALL_POLL_INTERVAL_S)
+            self._in_flight_writes.remove(writing)
         else:
-            machine.spend(took + max(0.0, self.still_until - machine.world.now))
+            machine.spend(latency_s + max(0.0, self.stalled_until - machine.world.now))
         if self.failure is not None:
             failure, self.failure = self.failure, None
             raise failure
@@ -403,23 +403,23 @@ class Disk:
 
     def space(self, _: Path) -> tuple[int, int]:
         """Returns the free and the total bytes of the disk."""
-        return 0 if self.is_full else _LARGE, _LARGE
+        return 0 if self.is_full else _DISK_CAPACITY_BYTES, _DISK_CAPACITY_BYTES
 
-    def cut_off(self) -> None:
+    def lose_power(self) -> None:
         """Simulates a power loss: a random subset of the sectors of in-flight writes reaches the
         disk.
         """
-        draw = self._machine.world.draw
-        for descriptor, data, offset in self._under_way:
+        rng = self._machine.world.rng
+        for descriptor, data, offset in self._in_flight_writes:
             at = 0
             while at < len(data):
-                end = at + _SECTOR - (offset + at) % _SECTOR
-                if draw.random() < 0.5:
+                end = at + _SECTOR_BYTES - (offset + at) % _SECTOR_BYTES
+                if rng.random() < 0.5:
                     os.pwrite(descriptor, data[at:end], offset + at)
                 at = end
 
 
-class _Loop(asyncio.BaseEventLoop):
+class _SimulatedLoop(asyncio.BaseEventLoop):
     """The event loop of a machine."""
 
     _ready: deque[asyncio.Handle]
@@ -429,14 +429,14 @@ class _Loop(asyncio.BaseEventLoop):
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         super().__init__()
-        self._threads = Threads(machine, 8)
+        self._threads = SimulatedExecutor(machine, 8)
 
-    def turn(self) -> None:
+    def run_iteration(self) -> None:
         """Runs one iteration, like asyncio's `_run_once` but without sockets."""
         ready, scheduled = self._ready, self._scheduled
         while scheduled and scheduled[0]._cancelled:
             heapq.heappop(scheduled)
-        end = self.time() + _PRECISION
+        end = self.time() + _TIMER_PRECISION_S
         while scheduled and scheduled[0]._when < end:
             ready.append(heapq.heappop(scheduled))
         for _ in range(len(ready)):
@@ -454,7 +454,7 @@ class _Loop(asyncio.BaseEventLoop):
         """Never raises: finalizers of a killed process's objects may still call the loop."""
 
     def is_running(self) -> bool:
-        return self._machine.is_looping
+        return self._machine.is_loop_running
 
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Callable[..., Any], *args: Any

@@ -23,15 +23,15 @@ from typing import Final
 
 from tests.sim.runner import Simulation, main
 from tests.sim.safety import extends, serves
-from tests.sim.testbed import Image, Site, corrupted, join_flag
+from tests.sim.testbed import ClusterTestbed, DiskImage, join_flag, with_bit_flip
 from tests.sim.violation import require
 
 _START_GAP_S: Final = 3.0
 _SETTLE_S: Final = 6.0
-_RECOVERY_S: Final = 60.0
+_RECOVERY_TIMEOUT_S: Final = 60.0
 
 
-class Disk(StrEnum):
+class DiskState(StrEnum):
     """The state of a member's disk."""
 
     INTACT = "intact"
@@ -48,162 +48,180 @@ class Disk(StrEnum):
 
 
 @dataclass(frozen=True)
-class Case:
+class MatrixCase:
     """One combination of disk states, in the order in which the members start."""
 
     is_grown: bool
-    disks: tuple[tuple[str, Disk], ...]
+    disks: tuple[tuple[str, DiskState], ...]
 
     def __str__(self) -> str:
         origin = "grown from m1" if self.is_grown else "bootstrapped"
         return f"{origin}: {', '.join(f'{name} {disk}' for name, disk in self.disks)}"
 
-    def count(self, *kinds: Disk) -> int:
+    def count(self, *kinds: DiskState) -> int:
         return sum(disk in kinds for _, disk in self.disks)
 
 
-_ORDERS: Final = (
+_START_ORDERS: Final = (
     (False, ("m1", "m2", "m3")),
     (True, ("m1", "m2", "m3")),
     (True, ("m2", "m1", "m3")),
     (True, ("m2", "m3", "m1")),
 )
 CASES: Final = [
-    Case(is_grown, tuple(zip(order, disks, strict=True)))
-    for is_grown, order in _ORDERS
-    for disks in product(Disk, repeat=3)
+    MatrixCase(is_grown, tuple(zip(order, disks, strict=True)))
+    for is_grown, order in _START_ORDERS
+    for disks in product(DiskState, repeat=3)
 ]
-EXHAUSTIVE: Final = len(CASES)
-SAMPLED: Final = 120
+EXHAUSTIVE_CASE_COUNT: Final = len(CASES)
+SAMPLED_CASE_COUNT: Final = 120
 """The number of random cases with two or five members that a run without arguments adds."""
 
 
-def case_of(seed: int) -> Case:
+def case_of(seed: int) -> MatrixCase:
     """Returns the case that a seed stands for."""
-    if seed < EXHAUSTIVE:
+    if seed < EXHAUSTIVE_CASE_COUNT:
         return CASES[seed]
-    draw = Random(seed)
-    size = draw.choice((2, 5, 5))
-    names = draw.sample([f"m{number}" for number in range(1, size + 1)], size)
-    disks = draw.choices(list(Disk), weights=(6, 1, 1, 1, 1, 1, 1), k=size)
-    return Case(size > 2 and draw.random() < 0.5, tuple(zip(names, disks, strict=True)))
+    rng = Random(seed)
+    size = rng.choice((2, 5, 5))
+    names = rng.sample([f"m{number}" for number in range(1, size + 1)], size)
+    disks = rng.choices(list(DiskState), weights=(6, 1, 1, 1, 1, 1, 1), k=size)
+    return MatrixCase(size > 2 and rng.random() < 0.5, tuple(zip(names, disks, strict=True)))
 
 
-def _form(site: Site, size: int, is_grown: bool, *flags: str) -> None:
-    site.form(size, is_grown, *flags)
-    for name in site.members:
-        site.start(name)
-    require(site.world.run_until(site.is_whole, 60), "the cluster does not start:", site.describe())
+def _start_cluster(testbed: ClusterTestbed, size: int, is_grown: bool, *flags: str) -> None:
+    testbed.add_cluster(size, is_grown, *flags)
+    for name in testbed.members:
+        testbed.start(name)
+    require(
+        testbed.world.run_until(testbed.is_healthy, 60),
+        "the cluster does not start:",
+        testbed.describe(),
+    )
 
 
-def _write(site: Site, count: int) -> None:
+def _write(testbed: ClusterTestbed, count: int) -> None:
     for _ in range(count):
-        require(site.takes_write("m1", 10), "m1 does not accept a write")
-    site.world.run(site.world.now + 0.3)
+        require(testbed.accepts_write("m1", 10), "m1 does not accept a write")
+    testbed.world.run(testbed.world.now + 0.3)
 
 
-def _restart_all(site: Site) -> None:
-    for name in site.members:
-        site.crash(name)
-    for name in site.members:
-        site.start(name)
-    require(site.world.run_until(site.is_whole, 60), "the cluster does not start:", site.describe())
+def _restart_all(testbed: ClusterTestbed) -> None:
+    for name in testbed.members:
+        testbed.crash(name)
+    for name in testbed.members:
+        testbed.start(name)
+    require(
+        testbed.world.run_until(testbed.is_healthy, 60),
+        "the cluster does not start:",
+        testbed.describe(),
+    )
 
 
 @cache
-def _own_images(size: int, is_grown: bool) -> tuple[dict[Disk, dict[str, Image]], frozenset[bytes]]:
+def _own_images(
+    size: int, is_grown: bool
+) -> tuple[dict[DiskState, dict[str, DiskImage]], frozenset[bytes]]:
     """Runs a cluster, and returns its disk images from several stages and its acknowledged keys."""
-    site, images = Site(1), dict[Disk, dict[str, Image]]()
-    site.key_prefix = "own"
-    with site.running():
-        _form(site, size, is_grown)
-        _write(site, 5)
-        images[Disk.OLD] = {name: site.save(name) for name in site.members}
-        _restart_all(site)
-        _write(site, 5)
-        snapshot = site.snapshot("m1")
-        images[Disk.RESTORED] = {name: site.restored(name, snapshot) for name in site.members}
-        _write(site, 60)
-        images[Disk.LAGGING] = {name: site.save(name) for name in site.members}
-        _write(site, 3)
-        for each in site.members.values():
+    testbed, images = ClusterTestbed(1), dict[DiskState, dict[str, DiskImage]]()
+    testbed.key_prefix = "own"
+    with testbed.running():
+        _start_cluster(testbed, size, is_grown)
+        _write(testbed, 5)
+        images[DiskState.OLD] = {name: testbed.save_disk(name) for name in testbed.members}
+        _restart_all(testbed)
+        _write(testbed, 5)
+        snapshot = testbed.snapshot("m1")
+        images[DiskState.RESTORED] = {
+            name: testbed.restored_disk(name, snapshot) for name in testbed.members
+        }
+        _write(testbed, 60)
+        images[DiskState.LAGGING] = {name: testbed.save_disk(name) for name in testbed.members}
+        _write(testbed, 3)
+        for each in testbed.members.values():
             assert each.member is not None
             each.member.engine.flush()
-        images[Disk.INTACT] = {name: site.save(name) for name in site.members}
-    return images, frozenset(site.acknowledged)
+        images[DiskState.INTACT] = {name: testbed.save_disk(name) for name in testbed.members}
+    return images, frozenset(testbed.acknowledged_keys)
 
 
 @cache
-def _foreign_images(size: int, is_grown: bool, has_same_ids: bool) -> dict[str, Image]:
-    site = Site(2)
-    site.key_prefix = "foreign"
-    with site.running():
-        _form(site, size, is_grown, *(() if has_same_ids else ("--initial-cluster-token=other",)))
+def _foreign_images(size: int, is_grown: bool, has_same_ids: bool) -> dict[str, DiskImage]:
+    testbed = ClusterTestbed(2)
+    testbed.key_prefix = "foreign"
+    with testbed.running():
+        _start_cluster(
+            testbed, size, is_grown, *(() if has_same_ids else ("--initial-cluster-token=other",))
+        )
         for _ in range(3):
-            _restart_all(site)
-            _write(site, 3)
-        return {name: site.save(name) for name in site.members}
+            _restart_all(testbed)
+            _write(testbed, 3)
+        return {name: testbed.save_disk(name) for name in testbed.members}
 
 
-class MatrixRun(Site):
+class MatrixRun(ClusterTestbed):
     """The simulation of one case of the disk matrix."""
 
-    def __init__(self, seed: int, show: Callable[[str], None] | None = None) -> None:
-        super().__init__(seed, show)
+    def __init__(self, seed: int, on_trace: Callable[[str], None] | None = None) -> None:
+        super().__init__(seed, on_trace)
         self.case = case = case_of(seed)
-        size, draw = len(case.disks), self.world.draw
+        size, rng = len(case.disks), self.world.rng
         own, self._earlier_keys = _own_images(size, case.is_grown)
         # Two foreign disks are from one cluster, so that they can form a quorum.
-        foreign = _foreign_images(size, case.is_grown, draw.random() < 0.7)
-        self._images: dict[str, Image] = {}
+        foreign = _foreign_images(size, case.is_grown, rng.random() < 0.7)
+        self._images: dict[str, DiskImage] = {}
         for name, disk in case.disks:
-            if disk is Disk.EMPTY:
-                self._images[name] = Image({})
-            elif disk is Disk.FOREIGN:
+            if disk is DiskState.EMPTY:
+                self._images[name] = DiskImage({})
+            elif disk is DiskState.FOREIGN:
                 self._images[name] = foreign[name]
-            elif disk is Disk.CORRUPT:
-                in_wal = draw.random() < 0.5
-                choose: Callable[[int], int] = draw.randrange if in_wal else lambda _: 0
-                self._images[name] = corrupted(own[Disk.INTACT][name], in_wal, choose)
+            elif disk is DiskState.CORRUPT:
+                in_wal = rng.random() < 0.5
+                choose: Callable[[int], int] = rng.randrange if in_wal else lambda _: 0
+                self._images[name] = with_bit_flip(own[DiskState.INTACT][name], in_wal, choose)
             else:
                 self._images[name] = own[disk][name]
 
-    def play(self) -> None:
+    def run_scenario(self) -> None:
         case = self.case
         self.trace("case", case)
-        self.form(len(case.disks), case.is_grown)
+        self.add_cluster(len(case.disks), case.is_grown)
         for name, image in self._images.items():
-            self.load(name, image)
+            self.load_disk(name, image)
         for name, _ in case.disks:
             self.start(name)
             self.run_with_writes(_START_GAP_S)
         if self._has_intact_quorum():
             self._require_automatic_recovery()
         else:
-            self.run_with_writes(_SETTLE_S, self.is_whole)
+            self.run_with_writes(_SETTLE_S, self.is_healthy)
         self.world.run(self.world.now + 0.3)
-        self.judge.check_settled(list(self.members.values()))
-        if self.is_whole():
+        self.checker.check_settled(list(self.members.values()))
+        if self.is_healthy():
             self.counts["healed"] += 1
         else:
-            self._require_loud_stop()
+            self._require_reported_reasons()
             self._require_resolution()
 
     def _has_intact_quorum(self) -> bool:
         """Whether a quorum has every acknowledged write, and no outdated disks can outvote it."""
         case, quorum = self.case, len(self.case.disks) // 2 + 1
-        outdated = case.count(Disk.LAGGING, Disk.OLD)
-        return case.count(Disk.INTACT) >= quorum or (
-            case.count(Disk.INTACT, Disk.LAGGING) >= quorum and outdated < quorum
+        outdated = case.count(DiskState.LAGGING, DiskState.OLD)
+        return case.count(DiskState.INTACT) >= quorum or (
+            case.count(DiskState.INTACT, DiskState.LAGGING) >= quorum and outdated < quorum
         )
 
     def _require_automatic_recovery(self) -> None:
-        strays = [name for name, disk in self.case.disks if disk in (Disk.FOREIGN, Disk.RESTORED)]
+        conflicting = [
+            name
+            for name, disk in self.case.disks
+            if disk in (DiskState.FOREIGN, DiskState.RESTORED)
+        ]
         first = self.case.disks[0]
         # A grown cluster's first member cannot know of the others if they are down when it starts.
-        if self.case.is_grown and first == ("m1", Disk.EMPTY):
-            strays.append("m1")
-        healing = [each for name, each in self.members.items() if name not in strays]
+        if self.case.is_grown and first == ("m1", DiskState.EMPTY):
+            conflicting.append("m1")
+        recovering = [each for name, each in self.members.items() if name not in conflicting]
 
         def has_recovered() -> bool:
             return all(
@@ -211,31 +229,31 @@ class MatrixRun(Site):
                 and serves(each)
                 and not each.member.membership.is_learner
                 and not each.member.corruption_reporter.found
-                and not self.judge.copies[each.name].is_unreadable
-                and self._earlier_keys <= set(self.judge.copies[each.name].applied)
-                for each in healing
+                and not self.checker.copies[each.name].is_unreadable
+                and self._earlier_keys <= set(self.checker.copies[each.name].applied)
+                for each in recovering
             )
 
-        self._read_everything()
-        recovered = self.run_with_writes(_RECOVERY_S, has_recovered)
+        self._scrub_corrupted_members()
+        recovered = self.run_with_writes(_RECOVERY_TIMEOUT_S, has_recovered)
         require(recovered, "no automatic recovery despite an intact quorum:", self.describe())
-        self.run_with_writes(2.0 if strays else 0.0)
-        for each in healing:
-            require(self.takes_write(each.name, 10), each, "accepts no write:", self.describe())
-        for name in strays:
-            copy, image = self.judge.copies[name], self._images[name]
+        self.run_with_writes(2.0 if conflicting else 0.0)
+        for each in recovering:
+            require(self.accepts_write(each.name, 10), each, "accepts no write:", self.describe())
+        for name in conflicting:
+            copy, image = self.checker.copies[name], self._images[name]
             require(not serves(self.members[name]), name, "serves beside the intact quorum")
             is_kept = not copy.quarantined and extends(copy.committed, image.committed)
             require(is_kept, name, "did not wait for the operator")
         self.counts["intact quorum"] += 1
 
-    def _read_everything(self) -> None:
+    def _scrub_corrupted_members(self) -> None:
         """Requests a scrub now, rather than waiting a minute for the first periodic one."""
         for each in self.members.values():
-            if each.member is not None and self.judge.copies[each.name].is_flipped:
+            if each.member is not None and self.checker.copies[each.name].has_bit_flip:
                 each.machine.post(each.member.scrubber.request_urgent_pass)
 
-    def _require_loud_stop(self) -> None:
+    def _require_reported_reasons(self) -> None:
         """Checks invariant 4: every member that does not serve reports why."""
 
         def silent() -> list[str]:
@@ -246,12 +264,12 @@ class MatrixRun(Site):
                 and not (
                     each.member.history_monitor.blocking_problem
                     if each.member
-                    else each.waiting or each.failure
+                    else each.startup_wait or each.failure
                 )
             ]
 
-        is_loud = self.run_with_writes(_RECOVERY_S, lambda: not silent())
-        require(is_loud, silent(), "neither serves nor says why:", self.describe())
+        all_reported = self.run_with_writes(_RECOVERY_TIMEOUT_S, lambda: not silent())
+        require(all_reported, silent(), "neither serves nor says why:", self.describe())
 
     def _require_resolution(self) -> None:
         """Resolves the conflict in favour of a random member, and requires that all serve its
@@ -260,29 +278,29 @@ class MatrixRun(Site):
         candidates = [
             name
             for name, each in self.members.items()
-            if each.member is not None and not self.judge.copies[name].is_flipped
+            if each.member is not None and not self.checker.copies[name].has_bit_flip
         ]
         if not candidates:
             self.counts["no usable copy"] += 1
             return
-        self.world.draw.shuffle(candidates)
+        self.world.rng.shuffle(candidates)
         errors = {}
         for name in candidates:
-            kept = self.judge.copies[name].applied
+            kept = self.checker.copies[name].applied
             errors[name] = self.resolve(name)
             if not errors[name]:
                 self._restart_exited(name)
-                is_whole = self.run_with_writes(_RECOVERY_S, self.is_whole)
-                require(is_whole, "keeping the history of", name, "fails:", self.describe())
+                is_healthy = self.run_with_writes(_RECOVERY_TIMEOUT_S, self.is_healthy)
+                require(is_healthy, "keeping the history of", name, "fails:", self.describe())
                 self.world.run(self.world.now + 0.3)
-                for other, copy in self.judge.copies.items():
+                for other, copy in self.checker.copies.items():
                     require(copy.is_unreadable or extends(copy.applied, kept), other, "lacks it")
-                self.judge.check_settled(list(self.members.values()))
+                self.checker.check_settled(list(self.members.values()))
                 self.counts["resolved"] += 1
                 return
         self._restart_exited(candidates[0])
-        is_whole = self.run_with_writes(_RECOVERY_S, self.is_whole)
-        require(is_whole, "the conflict cannot be resolved:", errors, self.describe())
+        is_healthy = self.run_with_writes(_RECOVERY_TIMEOUT_S, self.is_healthy)
+        require(is_healthy, "the conflict cannot be resolved:", errors, self.describe())
         self.counts["healed late"] += 1
 
     def _restart_exited(self, keeper: str) -> None:
@@ -290,10 +308,10 @@ class MatrixRun(Site):
         advise.
         """
         for name, each in self.members.items():
-            if not each.up:
+            if not each.is_running:
                 self.trace("operator empties", name, "after:", each.failure)
                 self.counts["exited"] += 1
-                self.load(name, Image({}))
+                self.load_disk(name, DiskImage({}))
                 each.flags = [flag for flag in each.flags if not flag.startswith(_CLUSTER_FLAGS)]
                 each.flags.append(join_flag(keeper))
                 self.start(name)
@@ -305,5 +323,7 @@ SIMULATION: Final = Simulation("tests.sim.matrix", MatrixRun, {}, {})
 if __name__ == "__main__":
     from tests.sim import matrix  # worker processes cannot import `__main__`
 
-    sys.argv += [] if sys.argv[1:] else ["--seeds", f"0..{EXHAUSTIVE + SAMPLED}"]
+    sys.argv += (
+        [] if sys.argv[1:] else ["--seeds", f"0..{EXHAUSTIVE_CASE_COUNT + SAMPLED_CASE_COUNT}"]
+    )
     sys.exit(main(matrix.SIMULATION))

@@ -29,21 +29,21 @@ from rusd.server.services import Services
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import InProcessPeer, InProcessStream, ResponseObserver
 from rusd.wire.service import RequestHeaders
-from tests.files import copy_at_one_moment
-from tests.sim.archive import START, StoreConnection
+from tests.files import copy_consistently
+from tests.sim.archive import START_UNIX_TIME, StoreConnection
 from tests.sim.machines import Machine
-from tests.sim.network import Network, SimulatedPeers
+from tests.sim.network import SimulatedNetwork, SimulatedPeerTransport
 from tests.sim.violation import require
-from tests.unit.running import called_inside
+from tests.unit.running import in_process_server
 
-_MAX_LIVES: Final = 200
-_VARYING: Final = ("bytes", "path", "size")
+_MAX_INCARNATIONS: Final = 200
+_NONDETERMINISTIC_FIELDS: Final = ("bytes", "path", "size")
 """Log fields that differ between runs, because RocksDB's file sizes vary by a few bytes."""
-_SIZE: Final = re.compile(r"\d+ bytes|[\d.]+ MiB")
+_SIZE_PATTERN: Final = re.compile(r"\d+ bytes|[\d.]+ MiB")
 """Matches sizes in log messages, which vary for the same reason."""
 
 UNAVAILABLE: Final = Status(Code.UNAVAILABLE, "the member has exited")
-Answered = Callable[[bytes | Status], None]
+ResponseCallback = Callable[[bytes | Status], None]
 
 
 @dataclass(frozen=True)
@@ -59,19 +59,19 @@ class SimulatedEnvironment(Environment):
         return self.machine.spawn(run, name)
 
 
-def environment_of(machine: Machine, network: Network, level: int) -> SimulatedEnvironment:
+def environment_of(machine: Machine, network: SimulatedNetwork, level: int) -> SimulatedEnvironment:
     return SimulatedEnvironment(
         now=machine.clock,
         lease_clock=machine.clock,
-        time=lambda: START + machine.world.now + machine.wall,
+        time=lambda: START_UNIX_TIME + machine.world.now + machine.wall_clock_offset_s,
         thread_time=lambda: 0.0,
         sleep=machine.sleep,
-        random=machine.world.draw,
+        random=machine.world.rng,
         write=machine.disk.write,
         write_synced=machine.disk.write_synced,
         disk_space=machine.disk.space,
-        create_peer_transport=cast(Any, partial(SimulatedPeers, network, machine)),
-        call_peer=partial(network.ask, machine),
+        create_peer_transport=cast(Any, partial(SimulatedPeerTransport, network, machine)),
+        call_peer=partial(network.call_as_non_member, machine),
         connect_client=lambda options: _ClientConnection(network, machine, options.endpoints[0]),
         create_queue=machine.queue,
         put_and_yield=lambda queue, item: queue.put(item),
@@ -84,10 +84,14 @@ def environment_of(machine: Machine, network: Network, level: int) -> SimulatedE
 class _ClientConnection:
     """Replaces `SingleConnection` of `rusd.client` for the thread of a joining member."""
 
-    def __init__(self, network: Network, machine: Machine, endpoint: str) -> None:
+    def __init__(self, network: SimulatedNetwork, machine: Machine, endpoint: str) -> None:
         port = int(endpoint.rpartition(":")[2])
         member: SimulatedMember | None = network.client_ports.get(port)
-        if member is None or not member.serving or not network.reaches(machine, member.machine):
+        if (
+            member is None
+            or not member.is_serving
+            or not network.can_reach(machine, member.machine)
+        ):
             raise ConnectionRefusedError("connection refused")
         self._member, self._machine = member, machine
 
@@ -114,63 +118,75 @@ class SimulatedLog(Logger):
 
     def __init__(self, write: Callable[[str, str], None]) -> None:
         super().__init__("info")
-        self._take = write
+        self._sink = write
 
     def write(
         self, level: str, msg: str, fields: dict[str, object], _filename: str, _line: int
     ) -> None:
-        shown = " ".join(
-            f"{name}={str(value)[:300]}" for name, value in fields.items() if name not in _VARYING
+        formatted_fields = " ".join(
+            f"{name}={str(value)[:300]}"
+            for name, value in fields.items()
+            if name not in _NONDETERMINISTIC_FIELDS
         )
         if not msg.startswith("reclaimed "):  # whether this is logged depends on file sizes
-            self._take(level, _SIZE.sub("some bytes", f"{msg} {shown}".strip()))
+            self._sink(level, _SIZE_PATTERN.sub("some bytes", f"{msg} {formatted_fields}".strip()))
 
-    def of(self, machine: Machine) -> SimulatedLog:
+    def for_machine(self, machine: Machine) -> SimulatedLog:
         """Returns a logger that goes silent when the machine is killed.
 
         The coroutines of a killed process may still log while they are garbage collected.
         """
-        return SimulatedLog(lambda *line: self._take(*line) if machine.alive else None)
+        return SimulatedLog(lambda *line: self._sink(*line) if machine.alive else None)
 
 
 class SimulatedMember:
     """One cluster member across restarts. Each incarnation is a process on a new `Machine`."""
 
     def __init__(
-        self, network: Network, name: str, folder: Path, flags: list[str], log: SimulatedLog
+        self,
+        network: SimulatedNetwork,
+        name: str,
+        parent_directory: Path,
+        flags: list[str],
+        log: SimulatedLog,
     ) -> None:
-        self.network, self.name, self.folder, self.log = network, name, folder, log
+        self.network, self.name, self.parent_directory, self.log = (
+            network,
+            name,
+            parent_directory,
+            log,
+        )
         self.flags = flags
         """The command-line flags, which are read at each start."""
-        self.level = MAX_FEATURE_LEVEL
+        self.feature_level = MAX_FEATURE_LEVEL
         """The highest feature level that the member supports; lower when it simulates the previous
         version.
         """
-        self.turn, self.rate, self.wall = 0.0, 1.0, 0.0
+        self.loop_interval_s, self.clock_rate, self.wall_clock_offset_s = 0.0, 1.0, 0.0
         """The `Machine` settings of the same names, which apply to every incarnation."""
-        self.lives = 0
+        self.incarnation = 0
         self.machine: Machine
         self.member: Member | None = None
-        self.serving = False
-        self.up = False
+        self.is_serving = False
+        self.is_running = False
         self.failure: Exception | None = None
         self.was_removed = False
-        self.waiting: Wait | None = None
+        self.startup_wait: Wait | None = None
         """What the process is waiting for before it can open the member."""
         self.on_open: list[Callable[[SimulatedMember], None]] = []
         """Callbacks that run when the member has opened its data, before it starts."""
-        self.on_answer: list[Callable[[SimulatedMember], None]] = []
+        self.on_response: list[Callable[[SimulatedMember], None]] = []
         """Callbacks that run when the member responds to a unary request. A read may reveal part of
         an entry that is being applied incrementally.
         """
-        self.on_end: list[Callable[[], None]] = []
+        self.on_exit: list[Callable[[], None]] = []
         """Callbacks that run when the process exits without being killed, so that a supervisor can
         restart it.
         """
-        self.unanswered: dict[int, Answered] = {}
+        self.in_flight: dict[int, ResponseCallback] = {}
         """The callbacks of in-flight requests, by request number."""
-        self._last = 0
-        self._graves: list[tuple[Member | None, object, Machine]] = []
+        self._last_request_number = 0
+        self._dead_incarnations: list[tuple[Member | None, object, Machine]] = []
         """The member, main task and machine of each killed process, which `close` frees."""
 
     def __str__(self) -> str:
@@ -178,53 +194,62 @@ class SimulatedMember:
 
     @property
     def directory(self) -> Path:
-        return self.folder / f"{self.name}.{self.lives}"
+        return self.parent_directory / f"{self.name}.{self.incarnation}"
 
     def start(self, restart: RestartRequest | None = None) -> None:
         """Starts the process. With `restart`, the same process opens the member again."""
         self.machine = Machine(self.network.world, self.name)
-        self.machine.turn, self.machine.rate = self.turn, self.rate
-        self.machine.wall = self.wall
-        self.up, self.serving, self.failure, self.waiting = True, False, None, None
-        require(self.lives < _MAX_LIVES, self, "restarts in a loop")
-        self.machine.post(self._begin, restart)
+        self.machine.loop_interval_s, self.machine.clock_rate = (
+            self.loop_interval_s,
+            self.clock_rate,
+        )
+        self.machine.wall_clock_offset_s = self.wall_clock_offset_s
+        self.is_running, self.is_serving, self.failure, self.startup_wait = True, False, None, None
+        require(self.incarnation < _MAX_INCARNATIONS, self, "restarts in a loop")
+        self.machine.post(self._create_main_task, restart)
 
-    def _begin(self, restart: RestartRequest | None) -> None:
+    def _create_main_task(self, restart: RestartRequest | None) -> None:
         loop = self.machine.loop
-        log_loop_exceptions(loop, self.log.of(self.machine))
+        log_loop_exceptions(loop, self.log.for_machine(self.machine))
         self._task = loop.create_task(self._run(self.machine, restart))
 
     async def _run(self, machine: Machine, restart: RestartRequest | None) -> None:
         """Opens and starts the member, as `rusd.server.run` does."""
-        log = self.log.of(machine)
+        log = self.log.for_machine(machine)
 
         async def waiting(wait: Wait) -> None:
-            self.waiting = wait
+            self.startup_wait = wait
 
         try:
             config = load([f"--data-dir={self.directory}", "--bcrypt-cost=4", *self.flags], {})
-            reopen = partial(self.network.world.after, 0.0, self._reopen, machine)
-            ends = ShutdownCallbacks(
-                partial(self._failed, machine), partial(self._removed, machine), reopen
+            reopen = partial(self.network.world.call_later, 0.0, self._reopen, machine)
+            shutdown_callbacks = ShutdownCallbacks(
+                partial(self._on_failure, machine), partial(self._on_removed, machine), reopen
             )
-            environment = environment_of(machine, self.network, self.level)
+            environment = environment_of(machine, self.network, self.feature_level)
             hooks = StartupHooks(on_wait=waiting)
             self.member = member = await Member.open(
-                config, log, ends, status_of, environment=environment, hooks=hooks, restart=restart
+                config,
+                log,
+                shutdown_callbacks,
+                status_of,
+                environment=environment,
+                hooks=hooks,
+                restart=restart,
             )
-            self.waiting = None
+            self.startup_wait = None
             services = Services(member, config, log)
-            self.server = called_inside(services, log)
-            for follow_up in self.on_open:
-                follow_up(self)
+            self.server = in_process_server(services, log)
+            for callback in self.on_open:
+                callback(self)
             member.start()
             with suppress(DivergedError):  # the process stays, to report why it does not serve
                 await member.wait_until_ready()
-                self.serving = True
+                self.is_serving = True
         except Exception as error:
-            self._failed(machine, error)
+            self._on_failure(machine, error)
 
-    def _failed(self, machine: Machine, error: Exception) -> None:
+    def _on_failure(self, machine: Machine, error: Exception) -> None:
         if machine is self.machine and self.failure is None:
             self.failure = error
             self.log.write("warn", f"exits: {type(error).__name__}: {error}", {}, "", 0)
@@ -232,50 +257,50 @@ class SimulatedMember:
                 error, self.member.history_monitor.summary() if self.member else None
             )
             if restart is None:
-                self.network.world.after(0.0, self._exit, machine)
+                self.network.world.call_later(0.0, self._exit, machine)
             else:
-                self.network.world.after(0.0, self._reopen, machine, restart)
+                self.network.world.call_later(0.0, self._reopen, machine, restart)
 
-    def _removed(self, machine: Machine) -> None:
+    def _on_removed(self, machine: Machine) -> None:
         if machine is self.machine:
             self.was_removed = True
-            self.network.world.after(0.0, self._exit, machine)
+            self.network.world.call_later(0.0, self._exit, machine)
 
     def _reopen(self, machine: Machine, restart: RestartRequest) -> None:
         """Closes the member and opens it again. Closing is simulated as a crash."""
-        if machine is self.machine and self.up:
+        if machine is self.machine and self.is_running:
             self.kill()
             self.start(restart)
 
     def _exit(self, machine: Machine) -> None:
-        if machine is self.machine and self.up:
+        if machine is self.machine and self.is_running:
             self.kill()
-            for follow_up in self.on_end:
-                follow_up()
+            for callback in self.on_exit:
+                callback()
 
     def kill(self) -> None:
         """Kills the process immediately. The next incarnation gets a copy of its files."""
         machine, member = self.machine, self.member
         machine.kill()
-        self.up = self.serving = False
+        self.is_running = self.is_serving = False
         for peers in list(self.network.members.values()):
             if peers.machine is machine:
-                peers.leave()
+                peers.unregister()
         before = self.directory
-        self.lives += 1
+        self.incarnation += 1
         if before.exists():  # it may have exited before creating its directory
-            copy_at_one_moment(before, self.directory)
-        self._graves.append((member, getattr(self, "_task", None), machine))
+            copy_consistently(before, self.directory)
+        self._dead_incarnations.append((member, getattr(self, "_task", None), machine))
         self.member = None
-        unanswered, self.unanswered = self.unanswered, {}
-        for answered in unanswered.values():
-            self.network.world.after(self.network.way(), answered, UNAVAILABLE)
+        in_flight, self.in_flight = self.in_flight, {}
+        for on_response in in_flight.values():
+            self.network.world.call_later(self.network.draw_latency(), on_response, UNAVAILABLE)
 
     def close(self) -> None:
         """Closes the databases of all incarnations."""
-        if self.up:
-            self._graves.append((self.member, self._task, self.machine))
-        for member, _, machine in self._graves:
+        if self.is_running:
+            self._dead_incarnations.append((self.member, self._task, self.machine))
+        for member, _, machine in self._dead_incarnations:
             machine.close()
             if member is not None:
                 member._resources.close()
@@ -286,7 +311,7 @@ class SimulatedMember:
         self,
         path: str,
         message: bytes,
-        answered: Answered,
+        on_response: ResponseCallback,
         timeout: float = 7.0,
         user: str = "root",
         metadata: dict[bytes, bytes] | None = None,
@@ -295,28 +320,28 @@ class SimulatedMember:
         error.
         """
         world = self.network.world
-        self._last = number = self._last + 1
-        self.unanswered[number] = answered
+        self._last_request_number = number = self._last_request_number + 1
+        self.in_flight[number] = on_response
 
-        def finish(answer: bytes | Status) -> None:
-            take = self.unanswered.pop(number, None)
-            if take is not None:
-                if isinstance(answer, bytes):
-                    for follow_up in self.on_answer:
-                        follow_up(self)
-                world.after(self.network.way(), take, answer)
+        def finish(response: bytes | Status) -> None:
+            deliver = self.in_flight.pop(number, None)
+            if deliver is not None:
+                if isinstance(response, bytes):
+                    for callback in self.on_response:
+                        callback(self)
+                world.call_later(self.network.draw_latency(), deliver, response)
 
         def begin() -> None:
             head = RequestHeaders(path.encode(), metadata or {}, timeout)
             self.server.in_process.call(head, message, finish, InProcessPeer(user))
 
         def arrive(machine: Machine) -> None:
-            if self.serving and machine is self.machine:
+            if self.is_serving and machine is self.machine:
                 machine.post(begin)
             else:
                 finish(UNAVAILABLE)
 
-        world.after(self.network.way(), arrive, self.machine)
+        world.call_later(self.network.draw_latency(), arrive, self.machine)
 
     def stream(self, path: str, receiver: ResponseObserver) -> InProcessStream:
         """Opens a gRPC stream as root. It must be called on the member's event loop."""
@@ -325,11 +350,11 @@ class SimulatedMember:
 
 
 @contextmanager
-def one_clock(machines: Callable[[], Machine | None]) -> Iterator[None]:
+def patch_monotonic_clock(current_machine: Callable[[], Machine | None]) -> Iterator[None]:
     """Patches `monotonic` in all rusd modules to return the current machine's simulated time."""
 
     def now() -> float:
-        machine = machines()
+        machine = current_machine()
         return 0.0 if machine is None else machine.clock()
 
     replaced: list[tuple[Any, Any]] = [

@@ -23,132 +23,132 @@ from rusd.node.wal_writer import WalWriter
 from rusd.raft.core import RaftCore
 from rusd.server.member import Member
 from rusd.statemachine.lessor import Lessor
-from tests.sim.cluster import Cluster
-from tests.sim.runner import Mutation, Simulation
+from tests.sim.cluster import SimulatedCluster
+from tests.sim.runner import FunctionMutation, Simulation
 from tests.sim.scenarios import SCENARIOS
 
-MUTATIONS: Final[dict[str, Mutation]] = {
-    "promise-before-the-sync": Mutation(
+MUTATIONS: Final[dict[str, FunctionMutation]] = {
+    "promise-before-the-sync": FunctionMutation(
         Replica._handle_ready,
         "is_inline = (",
         "self._network.send(ready.messages_after_sync); is_inline = (",
         "power-loss-during-fsync",
     ),
-    "read-before-the-snapshot-is-in-place": Mutation(
+    "read-before-the-snapshot-is-in-place": FunctionMutation(
         ReadIndexBatcher._release_applied,
         "self._replica.applied_index",
         "self._replica.raw.applied",
         "reads-during-snapshot-install",
     ),
-    "propose-batches-of-the-present-term-again": Mutation(
+    "propose-batches-of-the-present-term-again": FunctionMutation(
         Proposer._requeue_lost_batches,
         "batch.term < self._applied_term",
         "batch.term <= self._applied_term",
         "crashes-under-load",
     ),
-    "propose-again-what-a-snapshot-may-hold": Mutation(
+    "propose-again-what-a-snapshot-may-hold": FunctionMutation(
         Proposer.on_snapshot_installed,
         "batches[number] = batch._replace(term=UNCERTAIN_TERM)",
         "pass",
         "failover-after-snapshot",
     ),
-    "keep-expiries-of-an-earlier-leader": Mutation(
+    "keep-expiries-of-an-earlier-leader": FunctionMutation(
         Proposer._on_leader_change,
         "not _is_leader_only(request)",
         "True",
         "failover-as-leases-expire",
     ),
-    "apply-behind-a-long-entry": Mutation(
+    "apply-behind-a-long-entry": FunctionMutation(
         Replica._can_apply, " or self._large_entry_task is not None", "", "crashes-under-load"
     ),
-    "say-done-before-the-sync": Mutation(
+    "say-done-before-the-sync": FunctionMutation(
         WalWriter._run_thread,
         "done.append(item[1])",
         "self._loop.call_soon_threadsafe(item[1])",
         "power-loss-during-fsync",
     ),
-    "drop-the-log-before-the-flush": Mutation(
+    "drop-the-log-before-the-flush": FunctionMutation(
         LogTruncator.check, "self._flush)", "lambda: None)", "crashes-under-load"
     ),
-    "renew-before-the-log-promises-it": Mutation(
+    "renew-before-the-log-promises-it": FunctionMutation(
         LeaseRenewer._serve_renew,
         "if found.is_full_ttl_logged:",
         "if True:",
         "failover-after-lease-checkpoints",
     ),
-    "lead-without-giving-leases-time": Mutation(
+    "lead-without-giving-leases-time": FunctionMutation(
         LeaseExpirer._restart_leases,
         "self._lessor.restart_all(",
         "abs(",
         "failover-after-lease-checkpoints",
     ),
-    "let-leases-run-out-early-after-a-renewal": Mutation(
+    "let-leases-run-out-early-after-a-renewal": FunctionMutation(
         Lessor.renew,
         "max(found.expires_at, now + found.ttl)",
         "found.expires_at",
         "failover-after-lease-checkpoints",
     ),
-    "live-watchers-miss-what-came-meanwhile": Mutation(
+    "live-watchers-miss-what-came-meanwhile": FunctionMutation(
         WatchHub.add,
         "watcher.next_revision > self._dispatched_revision",
         "watcher.next_revision >= self._dispatched_revision",
         "watches-resumed-when-idle",
     ),
-    "lagging-watchers-get-a-batch-twice": Mutation(
+    "lagging-watchers-get-a-batch-twice": FunctionMutation(
         WatchHub._sync_one_batch,
         "watcher.next_revision = batch.last_revision + 1",
         "watcher.next_revision = batch.first_revision",
         "crashes-under-load",
     ),
-    "watchers-miss-what-a-snapshot-brought": Mutation(
+    "watchers-miss-what-a-snapshot-brought": FunctionMutation(
         WatchHub.on_snapshot_installed,
         "previous_revision < self._keyspace.revision",
         "False",
         "watches-and-leases-across-snapshots",
     ),
-    "keep-the-leases-of-before-a-snapshot": Mutation(
+    "keep-the-leases-of-before-a-snapshot": FunctionMutation(
         SnapshotReceiver._swap,
         "self._applier.restore_snapshot(prepared.keyspace, prepared.lessor)",
         "self._applier.restore_snapshot(prepared.keyspace, self._applier.lessor)",
         "watches-and-leases-across-snapshots",
     ),
-    "finalize-an-upgrade-that-can-be-undone": Mutation(
+    "finalize-an-upgrade-that-can-be-undone": FunctionMutation(
         UpgradeFinalizer._prepare_data_dir,
         "partial(raise_format, self._data_dir, level)",
         "lambda: None",
         "upgrade-and-rollback",
     ),
-    "take-newer-tables-under-an-older-format": Mutation(
+    "take-newer-tables-under-an-older-format": FunctionMutation(
         StagingDir._check_level,
         "raise_format(self.directory.parent.parent, level)",
         "pass",
         "member-replaced-during-upgrade",
     ),
-    "measure-leases-by-the-time-of-day": Mutation(
+    "measure-leases-by-the-time-of-day": FunctionMutation(
         Member.open, "Lessor(environment.lease_clock)", "Lessor(environment.time)", "clock-jumps"
     ),
-    "raise-no-alarm-when-the-quota-is-used-up": Mutation(
+    "raise-no-alarm-when-the-quota-is-used-up": FunctionMutation(
         QuotaMonitor._raise_alarm,
         "self._proposer.raise_alarm(NOSPACE, self._replica.id)",
         "pass",
         "quota-exceeded",
     ),
-    "refuse-writes-when-the-disk-has-room-again": Mutation(
+    "refuse-writes-when-the-disk-has-room-again": FunctionMutation(
         DiskFullHandler._on_disk_space_change,
         "self._proposer.resume_requests()",
         "pass",
         "full-disk",
     ),
-    "serve-from-old-data": Mutation(
+    "serve-from-old-data": FunctionMutation(
         RaftCore._on_heartbeat,
         "self._diverge(message, commit, is_loss=True)",
         "pass",
         "outdated-disk",
     ),
-    "rights-from-before-the-snapshot": Mutation(
+    "rights-from-before-the-snapshot": FunctionMutation(
         AuthStore.reload, "self._mark_changed()", "pass", "permissions-across-snapshots"
     ),
-    "defer-lease-expiry-without-bound": Mutation(
+    "defer-lease-expiry-without-bound": FunctionMutation(
         Lessor.defer_expiry,
         "now = self._now()",
         "now = self._now()\n    for lease in self: lease.expires_at += outage_s + 0.2",
@@ -157,4 +157,4 @@ MUTATIONS: Final[dict[str, Mutation]] = {
 }
 
 
-SIMULATION: Final = Simulation("tests.sim", Cluster, MUTATIONS, SCENARIOS)
+SIMULATION: Final = Simulation("tests.sim", SimulatedCluster, MUTATIONS, SCENARIOS)

@@ -26,66 +26,77 @@ from rusd.peers.stats import PeerStats
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
-from tests.sim.archive import ObjectStore
+from tests.sim.archive import SimulatedObjectStore
 from tests.sim.machines import Fiber, Machine, World
 
 Handler = Callable[[int, bytes], Awaitable[bytes]]
 
-_HEAD: Final = 5
+_FRAME_HEADER_BYTES: Final = 5
 """The size of a frame's header."""
-_NOTICED: Final = 0.5
+_FAILURE_DETECTION_S: Final = 0.5
 """The time that a member takes to detect that a peer is unreachable."""
 
 
-class Network:
+class SimulatedNetwork:
     """Routes messages and RPCs between simulated members, by member ID and peer URL."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.store = ObjectStore(world)
+        self.store = SimulatedObjectStore(world)
         self.client_ports: dict[int, Any] = {}
         """The `SimulatedMember` at each client port, for `--join`."""
-        self.members: dict[int, SimulatedPeers] = {}
+        self.members: dict[int, SimulatedPeerTransport] = {}
         """The transports of the running members, by member ID."""
-        self.hosts: dict[str, int] = {}
+        self.member_id_by_url: dict[str, int] = {}
         """Member IDs by peer URL."""
-        self.cut: set[tuple[int, int]] = set()
+        self.cut_links: set[tuple[int, int]] = set()
         """The (sender, receiver) pairs of member IDs whose messages are dropped."""
         self.partitions: set[frozenset[str]] = set()
         """Pairs of machine names between which nothing arrives, whatever runs on them."""
-        self.shaken: set[frozenset[SimulatedPeers]] = set()
+        self.connected_pairs: set[frozenset[SimulatedPeerTransport]] = set()
         """Pairs of processes that have completed the handshake and have stayed connected since."""
-        self.undialed: set[str] = set()
+        self.undialable_urls: set[str] = set()
         """Peer URLs that cannot be dialed. Their members dial out and offer reverse connections."""
-        self.delay, self.lost, self.repeated, self.late = 0.0005, 0.0, 0.0, 0.0
-        self.stream_delay = 0.0005
+        self.mean_latency_s, self.loss_rate, self.duplicate_rate, self.long_delay_rate = (
+            0.0005,
+            0.0,
+            0.0,
+            0.0,
+        )
+        self.stream_latency_s = 0.0005
         """The latency of the byte streams that carry snapshots, in seconds."""
-        self._last: defaultdict[tuple[int, int, bool], float] = defaultdict(float)
-        self.sent = 0
+        self._last_arrival_times: defaultdict[tuple[int, int, bool], float] = defaultdict(float)
+        self.sent_count = 0
 
-    def passes(self, sender: int, receiver: int) -> bool:
-        if (sender, receiver) in self.cut or receiver not in self.members:
+    def can_deliver(self, sender: int, receiver: int) -> bool:
+        if (sender, receiver) in self.cut_links or receiver not in self.members:
             return False
         one, other = self.members.get(sender), self.members[receiver]
         if one is None:
             # The message was sent on a connection, so only a restarted receiver could conflict.
-            return any(other in pair and sender in {p.id for p in pair} for pair in self.shaken)
-        return one.level >= other.needed and other.level >= one.needed and self._shakes(one, other)
+            return any(
+                other in pair and sender in {p.id for p in pair} for pair in self.connected_pairs
+            )
+        return (
+            one.level >= other.cluster_level
+            and other.level >= one.cluster_level
+            and self._handshake(one, other)
+        )
 
-    def reaches(self, one: Machine, other: Machine) -> bool:
+    def can_reach(self, one: Machine, other: Machine) -> bool:
         """Whether no partition separates two machines."""
         return not self.partitions or frozenset((one.name, other.name)) not in self.partitions
 
-    def _shakes(self, one: SimulatedPeers, other: SimulatedPeers) -> bool:
+    def _handshake(self, one: SimulatedPeerTransport, other: SimulatedPeerTransport) -> bool:
         """Returns whether two processes are connected, performing the handshake if necessary.
 
         As in `Peers`, histories are compared only when a connection is opened.
         """
         pair = frozenset((one, other))
-        if not self.reaches(one.machine, other.machine):
-            self.shaken.discard(pair)
+        if not self.can_reach(one.machine, other.machine):
+            self.connected_pairs.discard(pair)
             return False
-        if pair in self.shaken:
+        if pair in self.connected_pairs:
             return True
         if one.cluster_id != other.cluster_id or one.history is None or other.history is None:
             return False
@@ -94,38 +105,42 @@ class Network:
             check_history(other.history, one.history.position())
         except HandshakeRejectedError:
             return False
-        self.shaken.add(pair)
+        self.connected_pairs.add(pair)
         return True
 
     def connected(self, one: int, other: int) -> bool:
-        return self.passes(one, other) and self.passes(other, one)
+        return self.can_deliver(one, other) and self.can_deliver(other, one)
 
-    def way(self) -> float:
+    def draw_latency(self) -> float:
         """Draws the latency of one message, in seconds."""
-        return self.world.draw.expovariate(1 / self.delay)
+        return self.world.rng.expovariate(1 / self.mean_latency_s)
 
-    def send(self, sender: SimulatedPeers, message: Message) -> None:
+    def send(self, sender: SimulatedPeerTransport, message: Message) -> None:
         """Sends one Raft message, which may be delayed, lost or duplicated."""
-        draw, world = self.world.draw, self.world
-        self.sent += 1
-        if not self.passes(sender.id, message.to) or draw.random() < self.lost:
-            if draw.random() < 0.5:
+        rng, world = self.world.rng, self.world
+        self.sent_count += 1
+        if not self.can_deliver(sender.id, message.to) or rng.random() < self.loss_rate:
+            if rng.random() < 0.5:
                 sender.machine.post(sender.report_unreachable, message.to)
             return
-        lane = (sender.id, message.to, message.kind in BULK_KINDS)
-        way = self.way() + (draw.expovariate(2) if draw.random() < self.late else 0.0)
-        when = self._last[lane] = max(self._last[lane], world.now + way)
-        data = b"".join(encode_message(message))[_HEAD:]
-        world.at(when, self._arrive, sender.id, message.to, data)
-        if message.kind != MessageKind.PROPOSE and draw.random() < self.repeated:
-            world.at(when + self.way(), self._arrive, sender.id, message.to, data)
+        stream_key = (sender.id, message.to, message.kind in BULK_KINDS)
+        latency_s = self.draw_latency() + (
+            rng.expovariate(2) if rng.random() < self.long_delay_rate else 0.0
+        )
+        when = self._last_arrival_times[stream_key] = max(
+            self._last_arrival_times[stream_key], world.now + latency_s
+        )
+        data = b"".join(encode_message(message))[_FRAME_HEADER_BYTES:]
+        world.call_at(when, self._deliver, sender.id, message.to, data)
+        if message.kind != MessageKind.PROPOSE and rng.random() < self.duplicate_rate:
+            world.call_at(when + self.draw_latency(), self._deliver, sender.id, message.to, data)
 
-    def _arrive(self, sender: int, receiver: int, data: bytes) -> None:
-        if self.passes(sender, receiver):
+    def _deliver(self, sender: int, receiver: int, data: bytes) -> None:
+        if self.can_deliver(sender, receiver):
             member = self.members[receiver]
-            if sender in member.refused:
+            if sender in member.removed_ids:
                 if sender in self.members:
-                    self.members[sender].tell_removed(receiver)
+                    self.members[sender].notify_removed(receiver)
                 return
             member.machine.post(member.receive, [decode_message(memoryview(data))])
 
@@ -133,34 +148,34 @@ class Network:
         self, caller: Machine, sender: int, receiver: int, method: int, body: bytes, timeout: float
     ) -> bytes:
         """Performs a peer RPC from the event loop of `caller`, and returns the response."""
-        answer: asyncio.Future[bytes] = caller.loop.create_future()
+        response: asyncio.Future[bytes] = caller.loop.create_future()
 
         def finish(result: bytes | Exception) -> None:
-            if answer.done():
+            if response.done():
                 return
             if isinstance(result, bytes):
-                answer.set_result(result)
+                response.set_result(result)
             else:
-                answer.set_exception(result)
+                response.set_exception(result)
 
         def unreachable() -> None:
             caller.post(finish, PeerUnreachableError(f"member {receiver:x} cannot be reached"))
 
         def arrive() -> None:
             if (sender and not self.connected(sender, receiver)) or receiver not in self.members:
-                self.world.after(_NOTICED, unreachable)
+                self.world.call_later(_FAILURE_DETECTION_S, unreachable)
                 return
             callee = self.members[receiver]
             callee.machine.post(handle, callee)
 
-        def handle(callee: SimulatedPeers) -> None:
+        def handle(callee: SimulatedPeerTransport) -> None:
             callee.machine.loop.create_task(work(callee))
 
-        async def work(callee: SimulatedPeers) -> None:
+        async def work(callee: SimulatedPeerTransport) -> None:
             result: bytes | Exception
-            handler = callee.methods.get(method)
+            handler = callee.rpc_handlers.get(method)
             try:
-                if handler is None or (not sender and method not in callee.public):
+                if handler is None or (not sender and method not in callee.public_methods):
                     raise PeerCallError("there is no such method")
                 result = await handler(sender, body)
             except PeerCallError as error:
@@ -169,15 +184,15 @@ class Network:
                 callee.log.error("call of remote peer failed", method=method, error=repr(error))
                 result = PeerCallError("internal error")
             if not sender or self.connected(sender, receiver):
-                self.world.after(self.way(), caller.post, finish, result)
+                self.world.call_later(self.draw_latency(), caller.post, finish, result)
             else:
-                self.world.after(_NOTICED, unreachable)
+                self.world.call_later(_FAILURE_DETECTION_S, unreachable)
 
-        self.world.after(self.way(), arrive)
+        self.world.call_later(self.draw_latency(), arrive)
         async with asyncio.timeout(timeout):
-            return await answer
+            return await response
 
-    async def ask(
+    async def call_as_non_member(
         self,
         machine: Machine,
         urls: Sequence[str],
@@ -190,20 +205,20 @@ class Network:
         does.
         """
         for url in urls:
-            member = self.hosts.get(url.rstrip("/"))
-            if member in self.members and url not in self.undialed:
-                if self.reaches(machine, self.members[member].machine):
+            member = self.member_id_by_url.get(url.rstrip("/"))
+            if member in self.members and url not in self.undialable_urls:
+                if self.can_reach(machine, self.members[member].machine):
                     return await self.call(machine, 0, member, method, body, timeout)
-                await asyncio.sleep(_NOTICED)
+                await asyncio.sleep(_FAILURE_DETECTION_S)
         raise PeerUnreachableError(f"{urls}: no member is reachable")
 
 
-class SimulatedPeers:
+class SimulatedPeerTransport:
     """One member's peer transport on the simulated network. It mirrors the interface of `Peers`."""
 
     def __init__(
         self,
-        network: Network,
+        network: SimulatedNetwork,
         machine: Machine,
         cluster_id: int,
         local_id: int,
@@ -222,90 +237,95 @@ class SimulatedPeers:
     ) -> None:
         self.cluster_id, self.history, self.on_contact = cluster_id, history, on_contact
         self._own_urls = tuple(peer_urls)
-        self.level, self.needed = level, 1
+        self.level, self.cluster_level = level, 1
         self.network, self.machine, self.id = network, machine, local_id
-        self.receive, self._unreachable, self.log = receive, unreachable, log
+        self.receive, self._on_unreachable, self.log = receive, unreachable, log
         self._on_removed, self._on_connect, self.on_end = on_removed, on_connect, on_end
-        self.methods: dict[int, Handler] = {}
-        self.public: set[int] = set()
-        self._streams: dict[int, Callable[[int, Any, Any], Awaitable[None]]] = {}
-        self._others: set[int] = set()
+        self.rpc_handlers: dict[int, Handler] = {}
+        self.public_methods: set[int] = set()
+        self._stream_handlers: dict[int, Callable[[int, Any, Any], Awaitable[None]]] = {}
+        self._peer_ids: set[int] = set()
         self.urls: list[str] = []
         """The other members' peer URLs."""
-        self.refused: set[int] = set()
-        self._since: dict[int, float] = {}
-        self.traffic: dict[int, PeerStats] = {}
+        self.removed_ids: set[int] = set()
+        self._connected_since: dict[int, float] = {}
+        self.stats: dict[int, PeerStats] = {}
         network.members[local_id] = self
-        network.hosts.update(dict.fromkeys(peer_urls, local_id))
-        self._look()
+        network.member_id_by_url.update(dict.fromkeys(peer_urls, local_id))
+        self._poll_peers()
 
-    def _look(self) -> None:
+    def _poll_peers(self) -> None:
         """Periodically updates which peers are reachable."""
-        for other in sorted(self._others):
+        for other in sorted(self._peer_ids):
             if not self.network.connected(self.id, other):
-                self._since.pop(other, None)
-            elif other not in self._since:
-                self._since[other] = self.machine.loop.time()
+                self._connected_since.pop(other, None)
+            elif other not in self._connected_since:
+                self._connected_since[other] = self.machine.loop.time()
                 self._on_connect(other)
         for url in self.urls:
             # The URL may now belong to a member that this one does not know.
-            there = self.network.members.get(self.network.hosts[url])
-            if there is None or not self.network.reaches(self.machine, there.machine):
+            peer = self.network.members.get(self.network.member_id_by_url[url])
+            if peer is None or not self.network.can_reach(self.machine, peer.machine):
                 continue
-            if not self.network.cut.isdisjoint(((self.id, there.id), (there.id, self.id))):
+            if not self.network.cut_links.isdisjoint(((self.id, peer.id), (peer.id, self.id))):
                 continue
-            if not there.cluster_id:
-                there.machine.post(there.on_contact, self._own_urls)
-            elif there.cluster_id == self.cluster_id and self.id in there.refused:
-                self.tell_removed(there.id)
+            if not peer.cluster_id:
+                peer.machine.post(peer.on_contact, self._own_urls)
+            elif peer.cluster_id == self.cluster_id and self.id in peer.removed_ids:
+                self.notify_removed(peer.id)
         if self.cluster_id:
-            self.machine.loop.call_later(_NOTICED, self._look)
+            self.machine.loop.call_later(_FAILURE_DETECTION_S, self._poll_peers)
 
-    def tell_removed(self, member: int) -> None:
+    def notify_removed(self, member: int) -> None:
         self.machine.post(self._on_removed, member)
 
     def report_unreachable(self, member: int) -> None:
-        if member in self._others:
-            self._unreachable(member)
+        if member in self._peer_ids:
+            self._on_unreachable(member)
 
-    def update(self, members: Mapping[int, Sequence[str]], removed: Iterable[int]) -> None:
-        self._others, self.refused = set(members), set(removed)
+    def update_members(self, members: Mapping[int, Sequence[str]], removed: Iterable[int]) -> None:
+        self._peer_ids, self.removed_ids = set(members), set(removed)
         self.urls = [url for urls in members.values() for url in urls]
         for member, urls in members.items():
-            self.traffic.setdefault(member, PeerStats())
+            self.stats.setdefault(member, PeerStats())
             for url in urls:
-                self.network.hosts.setdefault(url, member)
+                self.network.member_id_by_url.setdefault(url, member)
 
     def send(self, messages: Iterable[Message]) -> None:
         for message in messages:
             self.network.send(self, message)
 
-    def serve(self, method: int, handler: Handler, *, public: bool = False) -> None:
-        self.methods[method] = handler
+    def register_rpc_handler(self, method: int, handler: Handler, *, public: bool = False) -> None:
+        self.rpc_handlers[method] = handler
         if public:
-            self.public.add(method)
+            self.public_methods.add(method)
 
     async def call(self, member: int, method: int, body: bytes, timeout: float) -> bytes:
         return await self.network.call(self.machine, self.id, member, method, body, timeout)
 
-    def accept(self, purpose: int, handler: Callable[[int, Any, Any], Awaitable[None]]) -> None:
-        self._streams[purpose] = handler
+    def register_stream_handler(
+        self, purpose: int, handler: Callable[[int, Any, Any], Awaitable[None]]
+    ) -> None:
+        self._stream_handlers[purpose] = handler
 
-    async def open(self, member: int, purpose: int) -> tuple[asyncio.StreamReader, Any]:
+    async def open_stream(self, member: int, purpose: int) -> tuple[asyncio.StreamReader, Any]:
         """Opens a stream to a member."""
-        await asyncio.sleep(self.network.way())
+        await asyncio.sleep(self.network.draw_latency())
         if not self.network.connected(self.id, member):
             raise PeerUnreachableError(f"member {member:x} cannot be reached")
         other = self.network.members[member]
-        here, there = Stream(self.network, self, other), Stream(self.network, other, self)
+        here, there = (
+            SimulatedStream(self.network, self, other),
+            SimulatedStream(self.network, other, self),
+        )
         here.other, there.other = there, here
-        other.machine.post(other._accepted, purpose, there)
+        other.machine.post(other._on_stream_accepted, purpose, there)
         return here.reader, here
 
-    def _accepted(self, purpose: int, stream: Stream) -> None:
+    def _on_stream_accepted(self, purpose: int, stream: SimulatedStream) -> None:
         async def handle() -> None:
             try:
-                await self._streams[purpose](stream.peer.id, stream.reader, stream)
+                await self._stream_handlers[purpose](stream.peer.id, stream.reader, stream)
             finally:
                 stream.close()
 
@@ -314,58 +334,62 @@ class SimulatedPeers:
     def disconnect(self, member: int, _reason: str) -> None:
         other = self.network.members.get(member)
         if other is not None:
-            self.network.shaken.discard(frozenset((self, other)))
+            self.network.connected_pairs.discard(frozenset((self, other)))
 
-    def need(self, level: int) -> None:
-        self.needed = level
+    def set_cluster_level(self, level: int) -> None:
+        self.cluster_level = level
 
-    def level_of(self, member: int) -> int | None:
+    def supported_level(self, member: int) -> int | None:
         other = self.network.members.get(member)
-        return other.level if other is not None and member in self._since else None
+        return other.level if other is not None and member in self._connected_since else None
 
     def active_since(self, member: int) -> float | None:
-        return self._since.get(member)
+        return self._connected_since.get(member)
 
-    def unsent(self, _member: int) -> int:
+    def unsent_bytes(self, _member: int) -> int:
         return 0
 
     async def stop(self) -> None:
-        self.leave()
+        self.unregister()
 
-    def leave(self) -> None:
+    def unregister(self) -> None:
         """Unregisters an exited process. Its peers notice that its connections have closed."""
         if self.network.members.get(self.id) is self:
             del self.network.members[self.id]
             for other in self.network.members.values():
-                if (self.id, other.id) not in self.network.cut:
-                    self.network.world.after(
-                        self.network.way(), other.machine.post, other.on_end, self.id
+                if (self.id, other.id) not in self.network.cut_links:
+                    self.network.world.call_later(
+                        self.network.draw_latency(), other.machine.post, other.on_end, self.id
                     )
 
 
-class Stream:
+class SimulatedStream:
     """One end of a byte stream. It acts as a StreamWriter and its transport, and later as a
     socket.
     """
 
-    def __init__(self, network: Network, owner: SimulatedPeers, peer: SimulatedPeers) -> None:
+    def __init__(
+        self, network: SimulatedNetwork, owner: SimulatedPeerTransport, peer: SimulatedPeerTransport
+    ) -> None:
         self._network, self.owner, self.peer = network, owner, peer
-        self.other: Stream
+        self.other: SimulatedStream
         self.reader = asyncio.StreamReader(limit=1 << 30, loop=owner.machine.loop)
         self.transport = self
-        self._is_taken = self.closed = self._ended = False
+        self._is_detached = self.closed = self._at_eof = False
         self._received = bytearray()
-        self._waiting: Fiber | None = None
+        self._waiting_thread: Fiber | None = None
         self._timeout: float | None = None
-        self._arrives = 0.0
+        self._last_arrival_at = 0.0
 
     # The writer.
 
     def write(self, data: bytes | memoryview) -> None:
         world = self._network.world
         # The delay is neither random nor per byte: RocksDB's file sizes vary between runs.
-        self._arrives = max(self._arrives, world.now + self._network.stream_delay)
-        world.at(self._arrives, self.other._arrive, bytes(data))
+        self._last_arrival_at = max(
+            self._last_arrival_at, world.now + self._network.stream_latency_s
+        )
+        world.call_at(self._last_arrival_at, self.other._deliver, bytes(data))
 
     async def drain(self) -> None:
         await asyncio.sleep(0)
@@ -377,35 +401,38 @@ class Stream:
         if not self.closed:
             self.closed = True
             world = self._network.world
-            world.at(max(self._arrives, world.now + self._network.stream_delay), self.other._end)
+            world.call_at(
+                max(self._last_arrival_at, world.now + self._network.stream_latency_s),
+                self.other._deliver_eof,
+            )
 
-    def _arrive(self, data: bytes) -> None:
+    def _deliver(self, data: bytes) -> None:
         if not self._network.connected(self.owner.id, self.peer.id):
-            self._end()
-        elif self._is_taken:
+            self._deliver_eof()
+        elif self._is_detached:
             self._received += data
             self._wake()
-        elif not self._ended:
+        elif not self._at_eof:
             self.reader.feed_data(data)
 
-    def _end(self) -> None:
-        self._ended = True
-        if not self._is_taken and not self.reader.at_eof():
+    def _deliver_eof(self) -> None:
+        self._at_eof = True
+        if not self._is_detached and not self.reader.at_eof():
             self.reader.feed_eof()
         self._wake()
 
     def _wake(self) -> None:
-        if self._waiting is not None:
-            self.owner.machine.wake(self._waiting)
-            self._waiting = None
+        if self._waiting_thread is not None:
+            self.owner.machine.wake(self._waiting_thread)
+            self._waiting_thread = None
 
     # The socket, for a thread.
 
-    def take_over(self) -> Stream:
+    def to_blocking_socket(self) -> SimulatedStream:
         """Detaches the stream from the event loop, as a TLS transport does, so that a thread can
         read it.
         """
-        self._is_taken = True
+        self._is_detached = True
         return self
 
     def settimeout(self, seconds: float | None, /) -> None:
@@ -417,20 +444,20 @@ class Stream:
         return len(data)
 
     def sendall(self, data: bytes | memoryview, /) -> None:
-        if self._ended or self.closed or not self._network.connected(self.owner.id, self.peer.id):
+        if self._at_eof or self.closed or not self._network.connected(self.owner.id, self.peer.id):
             raise BrokenPipeError(errno.EPIPE, "Broken pipe")
         self.owner.machine.block(0.0)
         self.write(data)
 
     def recv_into(self, buffer: memoryview, /) -> int:
-        if not self._received and not self._ended:
+        if not self._received and not self._at_eof:
             fiber = getcurrent()
             assert isinstance(fiber, Fiber)
-            self._waiting = fiber
+            self._waiting_thread = fiber
             self.owner.machine.block(self._timeout)
-            self._waiting = None
+            self._waiting_thread = None
         if not self._received:
-            if self._ended:
+            if self._at_eof:
                 return 0
             raise TimeoutError("timed out")
         size = min(len(buffer), len(self._received))
@@ -439,5 +466,5 @@ class Stream:
         return size
 
     def shutdown(self, _how: int, /) -> None:
-        self._end()
-        self.other._end()
+        self._deliver_eof()
+        self.other._deliver_eof()

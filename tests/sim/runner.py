@@ -22,10 +22,10 @@ from typing import Any, NamedTuple
 from rusd import is_compiled
 from tests.sim.violation import ViolationError
 
-_AT_ONCE = 8
+_SEEDS_PER_BATCH = 8
 
 
-class Mutation(NamedTuple):
+class FunctionMutation(NamedTuple):
     """A bug to plant in rusd: replaces `before`, which occurs once in `function`, with `after`."""
 
     function: Callable[..., Any]
@@ -40,14 +40,14 @@ class Simulation(NamedTuple):
 
     module: str
     """The module that `python -m` runs for this simulation."""
-    cluster: Callable[..., Any]
+    create_run: Callable[..., Any]
     """Creates a run from a seed, a trace callback and schedule overrides."""
-    mutations: Mapping[str, Mutation]
+    mutations: Mapping[str, FunctionMutation]
     """The planted bugs that the simulation must detect, by name."""
     scenarios: Mapping[str, Mapping[str, Any]]
     """Schedule overrides by scenario name. The other fields are drawn from the seed."""
 
-    def schedule(self, scenario: str | None) -> Mapping[str, Any]:
+    def schedule_overrides(self, scenario: str | None) -> Mapping[str, Any]:
         """Returns a scenario's schedule overrides, which are empty if `scenario` is None."""
         return {} if scenario is None else self.scenarios[scenario]
 
@@ -62,17 +62,20 @@ class Simulation(NamedTuple):
         function, before, after, _ = self.mutations[name]
         source = textwrap.dedent(inspect.getsource(function))
         assert source.count(before) == 1, f"{function.__qualname__} must contain once: {before}"
-        changed: dict[str, Any] = dict(_plain(function).__globals__)
+        changed: dict[str, Any] = dict(_underlying_function(function).__globals__)
         exec("from __future__ import annotations\n" + source.replace(before, after), changed)
-        original: Any = _plain(function)
-        code, original.__code__ = original.__code__, _plain(changed[function.__name__]).__code__
+        original: Any = _underlying_function(function)
+        code, original.__code__ = (
+            original.__code__,
+            _underlying_function(changed[function.__name__]).__code__,
+        )
         try:
             yield
         finally:
             original.__code__ = code
 
 
-def _plain(function: Any) -> Any:
+def _underlying_function(function: Any) -> Any:
     """Returns the function that underlies a bound or class method, or else the function itself."""
     return getattr(function, "__func__", function)
 
@@ -83,7 +86,7 @@ def find_violation(
     """Runs one seed, and returns the invariant violation, if any. Other exceptions propagate."""
     with simulation.mutated(mutation), _ignore_killed_coroutines():
         try:
-            simulation.cluster(seed, **simulation.schedule(scenario)).run()
+            simulation.create_run(seed, **simulation.schedule_overrides(scenario)).run()
         except ViolationError as error:
             return str(error)
     return None
@@ -92,7 +95,7 @@ def find_violation(
 @contextmanager
 def _ignore_killed_coroutines() -> Iterator[None]:
     """Collects the coroutines that killed processes leave behind, without warnings about them."""
-    hook, sys.unraisablehook = sys.unraisablehook, _say_unraisable
+    hook, sys.unraisablehook = sys.unraisablehook, _report_unraisable
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         try:
@@ -104,7 +107,7 @@ def _ignore_killed_coroutines() -> Iterator[None]:
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class RunResult:
     """The result of one run: its number of steps, its event counts and the digest of its trace."""
 
     seed: int
@@ -114,13 +117,13 @@ class Result:
 
 
 @dataclass
-class Report:
+class SeedReport:
     """The combined outcome of several seeds. `failures` maps each failed seed to its error."""
 
     seeds: int = 0
     steps: int = 0
     seconds: float = 0.0
-    processor: float = 0.0
+    cpu_seconds: float = 0.0
     """The CPU time of all runs."""
     slowest: tuple[float, int] = (0.0, 0)
     """The CPU seconds and the seed of the slowest run."""
@@ -129,10 +132,10 @@ class Report:
     command: str = ""
     """The command that replays a seed when `--seed` is appended."""
 
-    def add(self, part: "Report") -> None:
+    def add(self, part: "SeedReport") -> None:
         self.seeds += part.seeds
         self.steps += part.steps
-        self.processor += part.processor
+        self.cpu_seconds += part.cpu_seconds
         self.counts += part.counts
         self.slowest = max(self.slowest, part.slowest)
         self.failures |= part.failures
@@ -140,9 +143,9 @@ class Report:
     def __str__(self) -> str:
         lines = [
             f"{self.seeds} seeds, {self.steps / 1e6:.2f} million steps, {self.seconds:.0f} s, "
-            f"{self.processor:.0f} s of CPU time; the slowest took {self.slowest[0]:.1f} s: "
+            f"{self.cpu_seconds:.0f} s of CPU time; the slowest took {self.slowest[0]:.1f} s: "
             f"{self.slowest[1]}",
-            _shown(self.counts),
+            _format_counts(self.counts),
         ]
         for seed, text in sorted(self.failures.items()):
             lines.append(f"FAILED seed {seed}: {text}")
@@ -150,7 +153,7 @@ class Report:
         return "\n".join(lines)
 
 
-def _shown(counts: Counter[str]) -> str:
+def _format_counts(counts: Counter[str]) -> str:
     return ", ".join(f"{what} {count}" for what, count in sorted(counts.items()))
 
 
@@ -161,28 +164,28 @@ def run_seeds(
     seconds: float | None,
     processes: int,
     mutation: str | None = None,
-    most_failures: int = 1,
+    max_failures: int = 1,
     scenario: str | None = None,
-) -> Report:
+) -> SeedReport:
     """Runs seeds from `first` until `count` are done, `seconds` have passed or `max_failures`
     failed.
     """
     started = time.monotonic()
-    report = Report(command=f"python -m {simulation.module}")
+    report = SeedReport(command=f"python -m {simulation.module}")
     if scenario is not None:
         report.command += f" --scenario {scenario}"
     end = None if count is None else first + count
 
-    def pieces() -> Iterator[tuple[Simulation, int, int, str | None, str | None]]:
+    def batches() -> Iterator[tuple[Simulation, int, int, str | None, str | None]]:
         seed = first
-        while len(report.failures) < most_failures and (end is None or seed < end):
+        while len(report.failures) < max_failures and (end is None or seed < end):
             if seconds is not None and time.monotonic() - started > seconds:
                 return
-            stop = seed + _AT_ONCE if end is None else min(seed + _AT_ONCE, end)
+            stop = seed + _SEEDS_PER_BATCH if end is None else min(seed + _SEEDS_PER_BATCH, end)
             yield simulation, seed, stop, mutation, scenario
             seed = stop
 
-    def add(part: Report) -> None:
+    def add(part: SeedReport) -> None:
         if (report.seeds + part.seeds) // 100 > report.seeds // 100:
             print(f"{report.seeds + part.seeds} seeds", file=sys.stderr, flush=True)
         report.add(part)
@@ -191,9 +194,9 @@ def run_seeds(
 
     context = multiprocessing.get_context("spawn")
     with context.Pool(processes, maxtasksperchild=20) as pool:
-        waiting: deque[AsyncResult[Report]] = deque()
-        for piece in pieces():
-            waiting.append(pool.apply_async(_run_piece, piece))
+        waiting: deque[AsyncResult[SeedReport]] = deque()
+        for batch in batches():
+            waiting.append(pool.apply_async(_run_batch, batch))
             while len(waiting) > processes:
                 add(waiting.popleft().get())
         for each in waiting:
@@ -202,29 +205,31 @@ def run_seeds(
     return report
 
 
-def _run_piece(
+def _run_batch(
     simulation: Simulation, first: int, stop: int, mutation: str | None, scenario: str | None
-) -> Report:
-    report = Report()
+) -> SeedReport:
+    report = SeedReport()
     # A killed process leaves coroutines to the garbage collector.
     warnings.filterwarnings("ignore", "coroutine .* was never awaited")
-    sys.unraisablehook = _say_unraisable
+    sys.unraisablehook = _report_unraisable
     with simulation.mutated(mutation):
         for seed in range(first, stop):
             started = time.process_time()
-            cluster = simulation.cluster(seed, **simulation.schedule(scenario))
+            cluster = simulation.create_run(seed, **simulation.schedule_overrides(scenario))
             try:
                 cluster.run()
             except Exception as error:
                 report.failures[seed] = f"{type(error).__name__}: {error}"[:2000]
-            took = time.process_time() - started
-            part = Report(1, cluster.steps, 0.0, took, (took, seed), cluster.counts)
+            cpu_seconds = time.process_time() - started
+            part = SeedReport(
+                1, cluster.steps, 0.0, cpu_seconds, (cpu_seconds, seed), cluster.counts
+            )
             report.add(part)
     gc.collect()
     return report
 
 
-def _say_unraisable(error: "sys.UnraisableHookArgs") -> None:
+def _report_unraisable(error: "sys.UnraisableHookArgs") -> None:
     if not isinstance(error.exc_value, RuntimeError):  # cleanup that needs a dead event loop
         sys.__unraisablehook__(error)
 
@@ -253,7 +258,7 @@ def main(simulation: Simulation) -> int:
     )
     options = parser.parse_args()
     if options.compiled and not is_compiled():
-        _become_compiled(simulation)
+        _exec_compiled(simulation)
     mutation, scenario = options.mutation, options.scenario
     if scenario is None and mutation is not None:
         scenario = simulation.mutations[mutation].scenario
@@ -274,11 +279,11 @@ def main(simulation: Simulation) -> int:
     return 1 if report.failures else 0
 
 
-def _become_compiled(simulation: Simulation) -> None:
+def _exec_compiled(simulation: Simulation) -> None:
     """Builds the compiled form of rusd, and re-executes this command with it."""
-    checkout, folder = Path.cwd(), Path(sys.prefix, "simulated")
-    subprocess.run([sys.executable, "-m", "tests.native", str(folder)], check=True)
-    os.chdir(folder)  # the first entry of sys.path
+    checkout, directory = Path.cwd(), Path(sys.prefix, "simulated")
+    subprocess.run([sys.executable, "-m", "tests.native", str(directory)], check=True)
+    os.chdir(directory)  # the first entry of sys.path
     environment = {**os.environ, "PYTHONPATH": str(checkout)}
     command = [sys.executable, "-m", simulation.module, *sys.argv[1:]]
     os.execve(sys.executable, command, environment)
@@ -288,17 +293,17 @@ def _run_one(
     simulation: Simulation, seed: int, trace: bool, mutation: str | None, scenario: str | None
 ) -> int:
     tail: deque[str] = deque(maxlen=60)
-    given = simulation.schedule(scenario)
+    overrides = simulation.schedule_overrides(scenario)
     with simulation.mutated(mutation):
-        cluster = simulation.cluster(seed, print if trace else tail.append, **given)
+        cluster = simulation.create_run(seed, print if trace else tail.append, **overrides)
         try:
-            result: Result = cluster.run()
+            result: RunResult = cluster.run()
         except Exception as error:
             print(*tail, sep="\n")
             if not isinstance(error, ViolationError):
                 traceback.print_exception(error, file=sys.stdout)
             print(f"seed {seed}: {type(error).__name__}: {error}")
             return 1
-    shown = _shown(result.counts)
-    print(f"seed {seed}: {result.steps} steps, digest {result.digest:016x}: {shown}")
+    counts_text = _format_counts(result.counts)
+    print(f"seed {seed}: {result.steps} steps, digest {result.digest:016x}: {counts_text}")
     return 0

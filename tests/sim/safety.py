@@ -17,80 +17,82 @@ from rusd.mvcc.encoding import REVISION
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import Event
 from rusd.server.member import Member
-from tests.sim.history import _EVENT
+from tests.sim.history import _EVENT_OFFSET
 from tests.sim.machines import World
 from tests.sim.members import SimulatedMember
 from tests.sim.violation import require
 
-Tip = tuple[bytes, ...]
+KeySequence = tuple[bytes, ...]
 """The keys of a state, in the order of their revisions."""
 
-_RECENT_S: Final = 15.0
+_DESTROYED_COPY_GRACE_S: Final = 15.0
 """A fault may destroy a copy after a member has verified it, and before that member has acted."""
 
 
-def extends(longer: Tip, shorter: Tip) -> bool:
+def extends(longer: KeySequence, shorter: KeySequence) -> bool:
     """Whether one state has all the writes of another, in the same order."""
     return longer[: len(shorter)] == shorter
 
 
-def conflict(one: Tip, other: Tip) -> bool:
+def conflict(one: KeySequence, other: KeySequence) -> bool:
     """Whether each of two states has a write that the other lacks."""
     return not extends(one, other) and not extends(other, one)
 
 
 @dataclass
-class Copy:
+class DataRecord:
     """The checker's record of the data on one machine."""
 
-    committed: Tip = ()
+    committed: KeySequence = ()
     """The state up to the durable commit index. No automatic action may lose it."""
-    is_flipped: bool = False
+    has_bit_flip: bool = False
     """Whether a fault has corrupted a file."""
     is_unreadable: bool = False
     """Whether that corruption was there when the member opened its data."""
-    applied: Tip = ()
-    undurable: deque[tuple[int, Tip]] = field(default_factory=deque)
+    applied: KeySequence = ()
+    not_yet_durable: deque[tuple[int, KeySequence]] = field(default_factory=deque)
     """The log index and state of each applied entry beyond the durable commit index."""
     quarantined: list[str] = field(default_factory=list)
     """The names of the machine's quarantine directories."""
 
 
-class Judge:
+class SafetyChecker:
     """The invariant checker that observes all members of a simulation. It raises ViolationError."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self.copies: dict[str, Copy] = {}
+        self.copies: dict[str, DataRecord] = {}
         """The record of each machine's data, by machine name."""
-        self.chosen: set[str] = set()
+        self.approved_quarantines: set[str] = set()
         """The machines whose data an operator has agreed to quarantine."""
         self.reproposed: Counter[bytes] = Counter()
         """By key, how often a member has proposed a pending write again. Each proposal is its own
         log entry, and a fork may commit one in each history.
         """
         self._parents: dict[bytes, set[bytes]] = {}
-        self._destroyed: list[tuple[float, Tip]] = []
+        self._destroyed_copies: list[tuple[float, KeySequence]] = []
 
-    def replace_disk(self, name: str, copy: Copy) -> None:
+    def replace_disk(self, name: str, copy: DataRecord) -> None:
         """Records that a fault or an operator has replaced a machine's data."""
         if name in self.copies:
-            self._destroyed.append((self._world.now, self.copies[name].applied))
+            self._destroyed_copies.append((self._world.now, self.copies[name].applied))
         self.copies[name] = copy
-        self.chosen.discard(name)
+        self.approved_quarantines.discard(name)
 
     def watch(self, simulated: SimulatedMember) -> None:
         """Observes a member that has just opened its data."""
         member, copy = simulated.member, self.copies[simulated.name]
         assert member is not None
         copy.applied = ()
-        copy.undurable.clear()
+        copy.not_yet_durable.clear()
         copy.is_unreadable = not _is_readable(member)
-        require(copy.is_flipped or not copy.is_unreadable, simulated, "opens corrupt data")
+        require(copy.has_bit_flip or not copy.is_unreadable, simulated, "opens corrupt data")
         member.entry_applier.after_entry.subscribe(
             AfterEntryPhase.OBSERVE, lambda: self._observe(simulated, member)
         )
-        member.snapshot_receiver.on_swap.insert(0, lambda _: self._installed(simulated, member))
+        member.snapshot_receiver.on_swap.insert(
+            0, lambda _: self._check_installed_snapshot(simulated, member)
+        )
         self._observe(simulated, member)
 
     def _observe(self, simulated: SimulatedMember, member: Member) -> None:
@@ -98,17 +100,20 @@ class Judge:
         was made.
         """
         copy = self.copies[simulated.name]
-        if not simulated.up or simulated.member is not member:
+        if not simulated.is_running or simulated.member is not member:
             return
         try:
             # Revision 1 is the empty state, and every later revision is one put.
             start = REVISION.pack(len(copy.applied) + 2, 0)
             values = [value for _, value in scan(member.keyspace.backend.events, start, None)]
         except CorruptBackendError:
-            require(copy.is_flipped, simulated, "has corrupt data that no fault has put there")
+            require(copy.has_bit_flip, simulated, "has corrupt data that no fault has put there")
             return
         for value in values:
-            key, parent = Event.FromString(value[_EVENT:]).kv.key, (copy.applied or (b"",))[-1]
+            key, parent = (
+                Event.FromString(value[_EVENT_OFFSET:]).kv.key,
+                (copy.applied or (b"",))[-1],
+            )
             known = self._parents.setdefault(key, set())
             is_possible = parent in known or len(known) <= self.reproposed[key]
             require(is_possible, simulated, "applies", key, "after", parent, "and not", known)
@@ -119,11 +124,11 @@ class Judge:
             not conflict(copy.applied, copy.committed),
             simulated, "has replaced its committed", copy.committed[-1:], "by", copy.applied[-1:],
         )  # fmt: skip
-        copy.undurable.append((member.keyspace.consistent_index.position, copy.applied))
-        while copy.undurable and copy.undurable[0][0] <= member.wal.hard_state.commit:
-            copy.committed = max(copy.committed, copy.undurable.popleft()[1], key=len)
+        copy.not_yet_durable.append((member.keyspace.consistent_index.position, copy.applied))
+        while copy.not_yet_durable and copy.not_yet_durable[0][0] <= member.wal.hard_state.commit:
+            copy.committed = max(copy.committed, copy.not_yet_durable.popleft()[1], key=len)
 
-    def _installed(self, simulated: SimulatedMember, member: Member) -> None:
+    def _check_installed_snapshot(self, simulated: SimulatedMember, member: Member) -> None:
         """Checks invariants 2 and 3: an installed snapshot is intact, and extends the state it
         replaces.
         """
@@ -137,21 +142,25 @@ class Judge:
             simulated, "has installed a snapshot that lacks its write", before[-1:],
         )  # fmt: skip
 
-    def quarantines(self, name: str, directory: Path) -> None:
+    def check_quarantine(self, name: str, directory: Path) -> None:
         """Checks invariant 2: data is quarantined only on request, or if an intact copy
         covers it.
         """
         copy = self.copies[name]
         others = [each for other, each in self.copies.items() if other != name]
         covering = [each.applied for each in others if not each.is_unreadable]
-        covering += [tip for at, tip in self._destroyed if at > self._world.now - _RECENT_S]
+        covering += [
+            tip
+            for at, tip in self._destroyed_copies
+            if at > self._world.now - _DESTROYED_COPY_GRACE_S
+        ]
         is_covered = any(extends(tip, copy.committed) for tip in covering)
         require(
-            name in self.chosen or is_covered,
+            name in self.approved_quarantines or is_covered,
             name, "quarantines the only good copy of", copy.committed[-1:],
         )  # fmt: skip
-        self.copies[name] = Copy(quarantined=[*copy.quarantined, directory.name])
-        self.chosen.discard(name)
+        self.copies[name] = DataRecord(quarantined=[*copy.quarantined, directory.name])
+        self.approved_quarantines.discard(name)
 
     def check_settled(self, members: list[SimulatedMember]) -> None:
         """Checks the state after all members have been running and connected for a while."""
@@ -160,7 +169,7 @@ class Judge:
             for name in copy.quarantined:
                 files = list((each.directory / name).rglob("*.*"))
                 require(bool(files), each, "has deleted its quarantined data", name)
-            if each.member is not None and not copy.is_flipped:
+            if each.member is not None and not copy.has_bit_flip:
                 require(extends(copy.applied, copy.committed), each, "has lost committed writes")
         opened = [(each, each.member) for each in members if each.member is not None]
         for one, member in opened:
@@ -190,7 +199,7 @@ def serves(simulated: SimulatedMember) -> bool:
     """
     member = simulated.member
     return (
-        simulated.serving
+        simulated.is_serving
         and member is not None
         and member.replica.divergence is None
         and bool(member.replica.leader)

@@ -30,7 +30,7 @@ SEEDS: Final[Mapping[str, tuple[int, ...]]] = {
 }
 """For each scenario, seeds that together expose all of its mutations."""
 
-_BASE: Final = {
+_BASE_SCHEDULE: Final = {
     "members": 3,
     "seconds": 30.0,
     "fault_interval_s": 2.0,
@@ -56,8 +56,8 @@ _BASE: Final = {
 }
 """A cheap, healthy cluster. The keys are fields of `cluster.Schedule`."""
 
-_LAGGING: Final = {
-    **_BASE,
+_LAGGING_SCHEDULE: Final = {
+    **_BASE_SCHEDULE,
     "faults": ("drop inbound", "isolate"),
     "fault_interval_s": 3.0,
     "writers": 6,
@@ -65,12 +65,12 @@ _LAGGING: Final = {
 }
 """A base schedule in which members often need a snapshot while clients read from them."""
 
-_UPGRADING: Final = {**_BASE, "starts_on_previous_version": True, "seconds": 40.0}
+_UPGRADE_SCHEDULE: Final = {**_BASE_SCHEDULE, "starts_on_previous_version": True, "seconds": 40.0}
 """A base schedule in which members are upgraded, rolled back and upgraded again."""
 
 SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
     "power-loss-during-fsync": {
-        **_BASE,
+        **_BASE_SCHEDULE,
         "faults": ("kill while writing",),
         "seconds": 60.0,
         "fault_interval_s": 1.0,
@@ -79,7 +79,7 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "fsync_s": 0.05,
     },
     "crashes-under-load": {
-        **_BASE,
+        **_BASE_SCHEDULE,
         "faults": ("kill", "kill all"),
         "seconds": 15.0,
         "writers": 6,
@@ -88,7 +88,7 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "loop_interval_s": 0.005,
     },
     "reads-during-snapshot-install": {
-        **_BASE,
+        **_BASE_SCHEDULE,
         "faults": ("lag",),
         "seconds": 60.0,
         "fault_interval_s": 1.5,
@@ -99,27 +99,32 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "loop_interval_s": 0.03,
     },
     "failover-after-snapshot": {
-        **_LAGGING,
+        **_LAGGING_SCHEDULE,
         "faults": ("drop inbound and fail over",),
         "client_pause_s": 0.05,
     },
     "watches-and-leases-across-snapshots": {
-        **_LAGGING,
+        **_LAGGING_SCHEDULE,
         "watchers": 6,
         "lease_clients": 6,
         "lease_ttls_s": (2, 5),
     },
     "permissions-across-snapshots": {
-        **_LAGGING,
+        **_LAGGING_SCHEDULE,
         "faults": ("lag",),
         "seconds": 60.0,
         "fault_interval_s": 0.5,
         "writers": 2,
         "auth_clients": 1,
     },
-    "watches-resumed-when-idle": {**_BASE, "faults": ("kill",), "writers": 2, "watchers": 12},
+    "watches-resumed-when-idle": {
+        **_BASE_SCHEDULE,
+        "faults": ("kill",),
+        "writers": 2,
+        "watchers": 12,
+    },
     "failover-as-leases-expire": {
-        **_BASE,
+        **_BASE_SCHEDULE,
         "faults": ("stall and fail over",),
         "seconds": 40.0,
         "fault_interval_s": 3.0,
@@ -129,7 +134,7 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "lease_ttls_s": (5,),
     },
     "failover-after-lease-checkpoints": {
-        **_BASE,
+        **_BASE_SCHEDULE,
         "faults": ("kill", "move leader"),
         "seconds": 60.0,
         "fault_interval_s": 4.0,
@@ -137,7 +142,7 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "lease_ttls_s": (12, 20),
     },
     "starved-leader": {
-        **_BASE,
+        **_BASE_SCHEDULE,
         "faults": ("starve",),
         "members": 1,
         "client_pause_s": 0.1,
@@ -145,18 +150,18 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "lease_ttls_s": (2, 3),
     },
     "clock-jumps": {
-        **_BASE,
+        **_BASE_SCHEDULE,
         "faults": ("clock jumps",),
         "lease_clients": 6,
         "lease_ttls_s": (5, 12),
     },
-    "upgrade-and-rollback": {**_UPGRADING, "faults": ("upgrade or roll back",)},
+    "upgrade-and-rollback": {**_UPGRADE_SCHEDULE, "faults": ("upgrade or roll back",)},
     "member-replaced-during-upgrade": {
-        **_UPGRADING,
+        **_UPGRADE_SCHEDULE,
         "faults": ("upgrade or roll back", "upgrade or roll back", "replace"),
     },
     "quota-exceeded": {
-        **_BASE,
+        **_BASE_SCHEDULE,
         "faults": ("kill",),
         "members": 1,
         "fault_interval_s": 8.0,
@@ -164,6 +169,16 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "client_pause_s": 0.1,
         "quota_bytes": 10_000,
     },
-    "full-disk": {**_BASE, "faults": ("disk is full",), "writers": 2, "client_pause_s": 0.2},
-    "outdated-disk": {**_BASE, "faults": ("old disk",), "writers": 2, "client_pause_s": 0.2},
+    "full-disk": {
+        **_BASE_SCHEDULE,
+        "faults": ("disk is full",),
+        "writers": 2,
+        "client_pause_s": 0.2,
+    },
+    "outdated-disk": {
+        **_BASE_SCHEDULE,
+        "faults": ("old disk",),
+        "writers": 2,
+        "client_pause_s": 0.2,
+    },
 }

@@ -21,7 +21,7 @@ from tests.sim.machines import World
 
 
 @dataclass(frozen=True)
-class State:
+class RestorableState:
     """The keys, leases and auth state that a restore must reproduce."""
 
     keys: dict[bytes, KeyValue]
@@ -33,19 +33,19 @@ class State:
 
 
 @dataclass(frozen=True)
-class Applied:
+class AppliedEntry:
     """The time at which a log entry was first applied, and the revision and state after it."""
 
     time: float
     revision: int
-    state: State
+    state: RestorableState
 
 
-def state_of(applier: Applier) -> State:
+def state_of(applier: Applier) -> RestorableState:
     """Returns a member's state from its memory, also in the middle of an entry."""
     keyspace, auth = applier.keyspace, applier.auth_applier.store
     items = {key: keyspace.get(key) or b"" for key in list(keyspace.live_keys(b"", None))}
-    return State(
+    return RestorableState(
         {key: Event.FromString(item).kv for key, item in items.items()},
         {lease.id: lease.ttl for lease in applier.lessor},
         {name: User.FromString(each.SerializeToString()) for name, each in auth._users.items()},
@@ -54,7 +54,7 @@ def state_of(applier: Applier) -> State:
     )
 
 
-def state_in(path: Path) -> State:
+def read_backup_state(path: Path) -> RestorableState:
     """Returns the state in a backup file."""
     keys: dict[bytes, KeyValue] = {}
     with BackupReader(path) as backup:
@@ -65,7 +65,7 @@ def state_in(path: Path) -> State:
                     keys.pop(kv.key, None)
                 elif kv.key:
                     keys[kv.key] = kv
-        return State(
+        return RestorableState(
             keys,
             {lease.ID: lease.TTL for lease in backup.leases()},
             {name.decode(): User.FromString(row) for name, row in backup.users()},
@@ -74,7 +74,7 @@ def state_in(path: Path) -> State:
         )
 
 
-class Truth:
+class StateOracle:
     """The states of all members by log position. A position is a log index and the ID of
     its epoch.
     """
@@ -82,10 +82,10 @@ class Truth:
     def __init__(self, world: World) -> None:
         self._world = world
         self._appliers: dict[int, Applier] = {}
-        self._within: dict[int, dict[int, State]] = {}
+        self._partial_entry_states: dict[int, dict[int, RestorableState]] = {}
         """By applier, the state after each revision of the entry that it is applying."""
-        self.entries: dict[tuple[int, bytes], Applied] = {}
-        self.revisions: dict[tuple[int, bytes], dict[int, State]] = {}
+        self.entries: dict[tuple[int, bytes], AppliedEntry] = {}
+        self.revisions: dict[tuple[int, bytes], dict[int, RestorableState]] = {}
         """The state right after each revision that an entry has written."""
 
     @contextmanager
@@ -101,16 +101,18 @@ class Truth:
             before, revision = keyspace.revision, end(keyspace)
             if revision != before:
                 applier = self._appliers[id(keyspace)]
-                self._within.setdefault(id(applier), {})[revision] = state_of(applier)
+                self._partial_entry_states.setdefault(id(applier), {})[revision] = state_of(applier)
             return revision
 
         def finished(applier: Applier, term: int, index: int, *more: Any) -> None:
             finish(applier, term, index, *more)
             position = index, history_of(applier).epoch_at(index)
-            self.revisions.setdefault(position, {}).update(self._within.pop(id(applier), {}))
+            self.revisions.setdefault(position, {}).update(
+                self._partial_entry_states.pop(id(applier), {})
+            )
             if position not in self.entries:
                 revision = applier.keyspace.revision
-                self.entries[position] = Applied(self._world.now, revision, state_of(applier))
+                self.entries[position] = AppliedEntry(self._world.now, revision, state_of(applier))
 
         with (
             patch.object(Applier, "__init__", initialized),
@@ -119,14 +121,14 @@ class Truth:
         ):
             yield
 
-    def at(self, history: History, index: int) -> Applied | None:
+    def entry_at(self, history: History, index: int) -> AppliedEntry | None:
         """Returns the entry at `index` of a history; None if no member has applied it."""
         return self.entries.get((index, history.epoch_at(index)))
 
-    def changes_after(self, history: History, index: int) -> Iterator[Applied]:
+    def changes_after(self, history: History, index: int) -> Iterator[AppliedEntry]:
         """Yields the entries of a history after `index` that change the state."""
-        previous = self.at(history, index)
-        while (entry := self.at(history, index := index + 1)) is not None:
+        previous = self.entry_at(history, index)
+        while (entry := self.entry_at(history, index := index + 1)) is not None:
             if previous is None or entry.state != previous.state:
                 yield entry
             previous = entry

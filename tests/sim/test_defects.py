@@ -58,7 +58,7 @@ from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
 from tests.unit.mvcc.keyspace_harness import fresh_directory
 
-TRACED: Final = tuple(
+TRACED_PATH_PREFIXES: Final = tuple(
     f"{Path(rusd.__file__).parent}/{path}"
     for path in ("mvcc", "statemachine/lessor.py", "auth", "node")
 )
@@ -67,11 +67,11 @@ same.
 """
 
 
-class DefectiveError(Exception):
+class InjectedError(Exception):
     """The injected exception."""
 
 
-class StateMachine:
+class StandaloneStateMachine:
     """One member's state machine, with its own database."""
 
     def __init__(self, directory: Path) -> None:
@@ -102,25 +102,25 @@ class StateMachine:
         self.open()
 
     def apply(
-        self, position: int, requests: list[tuple[int, bytes]], defect: "Defect | None" = None
+        self, position: int, requests: list[tuple[int, bytes]], fault: "LineFault | None" = None
     ) -> list[Exception]:
         """Applies an entry, injecting the fault into its second-to-last request. Returns the
         errors.
         """
         batch = [EntryRequest(kind, message) for kind, message in requests]
         work = self.applier.decode_entry(1, position, encode(batch, 1, position))
-        if defect is not None:
-            kind, defective = work.requests[-2].kind, work.requests[-2].parsed
+        if fault is not None:
+            kind, faulty_request = work.requests[-2].kind, work.requests[-2].parsed
             handle = self.applier.handlers[kind]
             self.applier.handlers[kind] = lambda request: (
-                defect.meet(handle, request) if request is defective else handle(request)
+                fault.run_handler(handle, request) if request is faulty_request else handle(request)
             )
         for _ in self.applier.apply(work):
             pass
         self.applier._select_handlers()  # restores the original handler
         return [error for _, _, error in work.failures]
 
-    def memory(self) -> dict[str, Any]:
+    def memory_state(self) -> dict[str, Any]:
         """Returns the in-memory state, without the tables."""
         applier = self.applier
         keyspace, store = applier.keyspace, applier.auth_applier.store
@@ -150,11 +150,11 @@ class StateMachine:
         return {
             "state": state,
             "latest": dict(scan(tables.latest, b"", None)),
-            "events": self.past(tables.events),
-            "history": self.past(tables.history),
+            "events": self.visible_rows(tables.events),
+            "history": self.visible_rows(tables.history),
         }
 
-    def past(self, table: Any) -> dict[bytes, bytes]:
+    def visible_rows(self, table: Any) -> dict[bytes, bytes]:
         """Returns a history table's rows, except those that a large delete has written ahead."""
         last = self.applier.keyspace.revision
         of_event = table is self.applier.keyspace.backend.events
@@ -165,13 +165,13 @@ class StateMachine:
         }
 
 
-class Defect:
+class LineFault:
     """Raises an exception at the nth line that a request executes."""
 
     def __init__(self, line: int) -> None:
-        self.left, self.met = line, False
+        self.lines_left, self.has_fired = line, False
 
-    def meet(self, handle: RequestHandler, request: Any) -> WriteResult:
+    def run_handler(self, handle: RequestHandler, request: Any) -> WriteResult:
         sys.settrace(self._trace)
         try:
             return handle(request)
@@ -194,13 +194,13 @@ class Defect:
             yield write
 
     def _trace(self, frame: FrameType, event: str, _: object) -> Any:
-        if not frame.f_code.co_filename.startswith(TRACED):
+        if not frame.f_code.co_filename.startswith(TRACED_PATH_PREFIXES):
             return None
         if event == "line":
-            self.left -= 1
-            if not self.left:
-                self.met = True
-                raise DefectiveError
+            self.lines_left -= 1
+            if not self.lines_left:
+                self.has_fired = True
+                raise InjectedError
         return self._trace
 
 
@@ -208,7 +208,7 @@ def op(**request: Any) -> RequestOp:
     return RequestOp(**request)
 
 
-def script(lessor: Lessor) -> Iterator[tuple[int, bytes]]:
+def requests_of_every_kind(lessor: Lessor) -> Iterator[tuple[int, bytes]]:
     """Yields requests of every kind, in an order in which each finds the data that it needs."""
 
     def put(key: bytes, **more: Any) -> PutRequest:
@@ -257,8 +257,8 @@ def script(lessor: Lessor) -> Iterator[tuple[int, bytes]]:
         yield RequestKind.USER_GRANT_ROLE, granted.SerializeToString()
     permission = Permission(key=b"a", range_end=b"z", permType=Permission.READWRITE)
     yield RequestKind.ROLE_ADD, AuthRoleAddRequest(name="r").SerializeToString()
-    right = AuthRoleGrantPermissionRequest(name="r", perm=permission)
-    yield RequestKind.ROLE_GRANT_PERMISSION, right.SerializeToString()
+    grant = AuthRoleGrantPermissionRequest(name="r", perm=permission)
+    yield RequestKind.ROLE_GRANT_PERMISSION, grant.SerializeToString()
     yield RequestKind.AUTH_ENABLE, AuthEnableRequest().SerializeToString()
     yield RequestKind.PUT, put(b"k").SerializeToString()
     yield RequestKind.USER_DELETE, AuthUserDeleteRequest(name="alice").SerializeToString()
@@ -278,44 +278,44 @@ def directory() -> Iterator[Path]:
 
 @pytest.mark.timeout(600)  # about 4,000 injections, each with a comparison
 @pytest.mark.parametrize(("large", "stride"), [(10**6, 1), (1, 5)], ids=["one step", "incremental"])
-def test_a_request_that_meets_a_defect_at_any_line_changes_nothing_on_any_member(
+def test_exception_at_any_line_of_a_request_changes_no_state(
     large: int, stride: int, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", large)
     monkeypatch.setattr(apply, "INCREMENTAL_THRESHOLD_KEYS", large)
     monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 2)
-    first, second, other = members = [StateMachine(directory / name) for name in "abc"]
+    first, second, other = members = [StandaloneStateMachine(directory / name) for name in "abc"]
     identity = RequestKind.IDENTITY, encode_identity(AuthIdentity("root", 99))
     before, after = (
         (RequestKind.PUT, PutRequest(key=key, value=b"1").SerializeToString())
         for key in (b"b", b"a")
     )
     position = 1
-    for request in script(other.applier.lessor):
-        line, met = 1 - stride, True
-        while met:
+    for request in requests_of_every_kind(other.applier.lessor):
+        line, has_fired = 1 - stride, True
+        while has_fired:
             line += stride
             position += 1
             # Most entries have no other requests, so that there is little to compare.
             neighbours = [before] if line % 150 == 1 else []
             entry = [identity, *neighbours, request, after if neighbours else identity]
-            defects = Defect(line), Defect(line)
-            for member, defect in zip((first, second), defects, strict=True):
-                refusals = member.apply(position, entry, defect)
+            faults = LineFault(line), LineFault(line)
+            for member, fault in zip((first, second), faults, strict=True):
+                errors = member.apply(position, entry, fault)
                 # The other requests are rejected once an alarm is active.
-                own = [type(each) for each in refusals if type(each) is not NoSpaceError]
-                assert own == [InternalError] * defect.met
-            met = defects[0].met
-            other.apply(position, [each for each in entry if each is not request or not met])
+                own = [type(each) for each in errors if type(each) is not NoSpaceError]
+                assert own == [InternalError] * fault.has_fired
+            has_fired = faults[0].has_fired
+            other.apply(position, [each for each in entry if each is not request or not has_fired])
             where = RequestKind(request[0]).name, line
-            assert first.memory() == second.memory() == other.memory(), where
-            if neighbours or not met:
+            assert first.memory_state() == second.memory_state() == other.memory_state(), where
+            if neighbours or not has_fired:
                 assert first.tables() == second.tables() == other.tables(), where
             for member in members:
                 member.applier.keyspace.undelivered_txns.clear()
     for member in members:
         member.restart()
-    assert first.memory() == second.memory() == other.memory()
+    assert first.memory_state() == second.memory_state() == other.memory_state()
     assert first.tables() == second.tables() == other.tables()
     hashes = {run_to_completion(hash_history(member.applier.keyspace, 0)) for member in members}
     assert len(hashes) == 1

@@ -16,6 +16,6 @@ def test_restores_are_exact_or_fail(scenario: str) -> None:
 
 @pytest.mark.soak
 @pytest.mark.parametrize("mutation", SIMULATION.mutations)
-def test_judge_notices_a_planted_bug(mutation: str) -> None:
+def test_archive_simulation_detects_mutation(mutation: str) -> None:
     scenario = SIMULATION.mutations[mutation].scenario
     assert any(find_violation(SIMULATION, scenario, seed, mutation) for seed in range(40))

@@ -4,7 +4,7 @@ import pytest
 
 from rusd import is_compiled
 from tests.sim import disasters, matrix
-from tests.sim.matrix import CASES, EXHAUSTIVE, Case, Disk
+from tests.sim.matrix import CASES, EXHAUSTIVE_CASE_COUNT, DiskState, MatrixCase
 from tests.sim.runner import find_violation
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
@@ -33,14 +33,16 @@ _SAMPLE = (
 @pytest.mark.parametrize("text", _SAMPLE)
 def test_disk_matrix_holds_the_safety_invariants(text: str) -> None:
     pairs = [each.split() for each in text.removeprefix("grown ").split(", ")]
-    case = Case(text.startswith("grown"), tuple((name, Disk(disk)) for name, disk in pairs))
+    case = MatrixCase(
+        text.startswith("grown"), tuple((name, DiskState(disk)) for name, disk in pairs)
+    )
     seed = CASES.index(case)
     print(f"replay: python -m tests.sim.matrix --seed {seed} --trace")
     assert find_violation(matrix.SIMULATION, None, seed) is None
 
 
 def test_disk_matrix_has_every_combination_and_order() -> None:
-    assert len(set(CASES)) == EXHAUSTIVE == 4 * 7**3
+    assert len(set(CASES)) == EXHAUSTIVE_CASE_COUNT == 4 * 7**3
 
 
 @pytest.mark.parametrize("seed", range(8))

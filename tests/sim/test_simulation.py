@@ -9,17 +9,17 @@ import sys
 import pytest
 
 from rusd import is_compiled
-from tests.sim.cluster import Cluster
+from tests.sim.cluster import SimulatedCluster
 from tests.sim.machines import Machine, World
 from tests.sim.mutations import SIMULATION
 from tests.sim.runner import run_seeds
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
-_SEEDS = 24
+_SEED_COUNT = 24
 """Enough seeds for every fault to occur, in under a minute. `make soak` runs fresh seeds."""
 
-_FAULTS = (
+_REQUIRED_EVENTS = (
     "added",
     "compact",
     "isolate",
@@ -40,35 +40,35 @@ _FAULTS = (
 
 
 @pytest.mark.timeout(400)
-def test_clusters_hold_under_faults(
+def test_cluster_invariants_hold_under_random_faults(
     request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for seed in request.config.getoption("--seed") or ():
-        Cluster(seed).run()
-    report = run_seeds(SIMULATION, 0, _SEEDS, None, processes=1)
+        SimulatedCluster(seed).run()
+    report = run_seeds(SIMULATION, 0, _SEED_COUNT, None, processes=1)
     with capsys.disabled():
         print(f"\nsimulation: {report}")
     assert not report.failures, str(report)
-    missing = [fault for fault in _FAULTS if not report.counts[fault]]
+    missing = [fault for fault in _REQUIRED_EVENTS if not report.counts[fault]]
     assert not missing, f"never happened in {report.seeds} seeds: {missing}"
 
 
-def test_what_a_blocked_event_loop_sends_leaves_when_it_goes_on() -> None:
+def test_blocked_event_loop_delays_only_its_own_events() -> None:
     world = World(0)
     machine, seen = Machine(world, "m"), list[tuple[str, float]]()
 
     def work() -> None:
         machine.spend(3)
-        world.after(1, lambda: seen.append(("arrives", round(world.now, 3))))
+        world.call_later(1, lambda: seen.append(("arrives", round(world.now, 3))))
 
     machine.post(work)
-    world.after(2, lambda: seen.append(("other", round(world.now, 3))))
+    world.call_later(2, lambda: seen.append(("other", round(world.now, 3))))
     world.run(5)
     machine.close()
     assert seen == [("other", 2.0), ("arrives", 4.0)]
 
 
-def _simulated(*arguments: str, hash_seed: str = "0") -> "subprocess.CompletedProcess[str]":
+def _run_simulator(*arguments: str, hash_seed: str = "0") -> "subprocess.CompletedProcess[str]":
     return subprocess.run(
         [sys.executable, "-m", "tests.sim", *arguments],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
@@ -78,18 +78,18 @@ def _simulated(*arguments: str, hash_seed: str = "0") -> "subprocess.CompletedPr
     )
 
 
-def test_a_seed_is_the_same_run_every_time() -> None:
-    one, other = (_simulated("--seed", "14", hash_seed=each).stdout for each in "12")
+def test_seed_is_deterministic_across_hash_seeds() -> None:
+    one, other = (_run_simulator("--seed", "14", hash_seed=each).stdout for each in "12")
     digest = one.partition("digest ")[2].partition(":")[0]
     assert len(digest) == 16
     assert f"digest {digest}" in other
 
 
-def test_a_failure_comes_with_the_command_that_replays_it() -> None:
+def test_failure_report_includes_working_replay_command() -> None:
     mutation = ("--mutation", "lagging-watchers-get-a-batch-twice")
-    run = _simulated("--seeds", "0..4", "--processes", "1", *mutation)
+    run = _run_simulator("--seeds", "0..4", "--processes", "1", *mutation)
     assert run.returncode == 1, run.stdout + run.stderr
     command = next(line for line in run.stdout.splitlines() if "replay it" in line).split()[5:]
-    again = _simulated(*command, *mutation)
+    again = _run_simulator(*command, *mutation)
     assert again.returncode == 1
     assert "ViolationError" in again.stdout

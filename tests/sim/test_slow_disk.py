@@ -3,27 +3,27 @@
 import pytest
 
 from rusd import is_compiled
-from tests.sim.cluster import Cluster
+from tests.sim.cluster import SimulatedCluster
 from tests.sim.members import SimulatedMember
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
-_QUIET = 0.006
+_BASELINE_P99_S = 0.006
 """The p99 latency without disk stalls."""
 
 
-class OneSlowDisk(Cluster):
+class SlowDiskCluster(SimulatedCluster):
     """A cluster in which one member's disk stalls repeatedly, for up to ten seconds."""
 
     def _stall_disk(self, _member: SimulatedMember, seconds: float) -> None:
         members = list(self.members.values())
-        slow = members[self.seed % len(members)]
-        super()._stall_disk(slow, min(seconds, 10.0))
+        p99 = members[self.seed % len(members)]
+        super()._stall_disk(p99, min(seconds, 10.0))
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_disk_that_stands_still_is_not_noticed(seed: int) -> None:
-    cluster = OneSlowDisk(
+def test_one_stalled_disk_does_not_affect_clients(seed: int) -> None:
+    cluster = SlowDiskCluster(
         seed,
         faults=("stall disk",),
         members=3,
@@ -47,10 +47,10 @@ def test_a_disk_that_stands_still_is_not_noticed(seed: int) -> None:
         auth_clients=0,
     )
     counts = cluster.run().counts
-    waits = sorted(cluster.waits)
-    slow = waits[-len(waits) // 100]
-    print(f"{len(waits)} calls, p99 {slow:.4f} s, longest {waits[-1]:.3f} s")
+    latencies = sorted(cluster.latencies_s)
+    p99 = latencies[-len(latencies) // 100]
+    print(f"{len(latencies)} calls, p99 {p99:.4f} s, longest {latencies[-1]:.3f} s")
     assert counts["stall disk"] > 3
     assert not counts["errors"]
-    assert slow < 2 * _QUIET
-    assert waits[-1] < 0.2
+    assert p99 < 2 * _BASELINE_P99_S
+    assert latencies[-1] < 0.2

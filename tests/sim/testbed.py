@@ -33,17 +33,17 @@ from rusd.storage import engine, wal
 from rusd.storage import quarantine as divergence
 from rusd.storage.engine import Engine
 from rusd.wire.grpc import Status
-from tests.files import copy_at_one_moment
-from tests.sim.archive import START
-from tests.sim.cluster import _fast_folder
+from tests.files import copy_consistently
+from tests.sim.archive import START_UNIX_TIME
+from tests.sim.cluster import _tmpfs_directory
 from tests.sim.machines import World
-from tests.sim.members import SimulatedLog, SimulatedMember, one_clock
-from tests.sim.network import Network
-from tests.sim.runner import Result
-from tests.sim.safety import Copy, Judge, Tip, serves
+from tests.sim.members import SimulatedLog, SimulatedMember, patch_monotonic_clock
+from tests.sim.network import SimulatedNetwork
+from tests.sim.runner import RunResult
+from tests.sim.safety import DataRecord, KeySequence, SafetyChecker, serves
 from tests.sim.violation import ViolationError, require
 
-_LIMITS: Final = (
+_PATCHES: Final = (
     (wal, "SEGMENT_BYTES", 4 << 10),
     (log_truncation, "_MARK_INTERVAL_ENTRIES", 3),
     (log_truncation, "_RETAINED_MARKS", 1),
@@ -55,30 +55,30 @@ _LIMITS: Final = (
 """Patches that keep logs short, so that a lagging member needs a snapshot, and sizes
 deterministic.
 """
-_BUGS: Final = ("call of remote peer failed", "unhandled exception")
-_CLIENT_PORT, _PEER_PORT = 3000, 2000
+_BUG_LOG_FRAGMENTS: Final = ("call of remote peer failed", "unhandled exception")
+_CLIENT_BASE_PORT, _PEER_BASE_PORT = 3000, 2000
 
 
 @dataclass(frozen=True)
-class Image:
+class DiskImage:
     """The content of a data directory."""
 
     files: dict[str, bytes]
     """The file contents, by relative path."""
-    committed: Tip = ()
-    is_flipped: bool = False
+    committed: KeySequence = ()
+    has_bit_flip: bool = False
 
 
 @dataclass(frozen=True)
-class Snapshot:
+class SnapshotImage:
     """The content of a snapshot backup file, and the state that it holds."""
 
     content: bytes
-    tip: Tip
+    keys: KeySequence
 
 
 def peer_url(name: str) -> str:
-    return f"http://127.0.0.1:{_PEER_PORT + int(name[1:])}"
+    return f"http://127.0.0.1:{_PEER_BASE_PORT + int(name[1:])}"
 
 
 def initial_cluster(names: Sequence[str]) -> str:
@@ -90,66 +90,66 @@ def join_flag(*names: str) -> str:
     return "--join=" + ",".join(map(peer_url, names))
 
 
-class Site:
+class ClusterTestbed:
     """The machines, network and safety checker of one run. Subclasses implement `run_scenario`."""
 
-    def __init__(self, seed: int, show: Callable[[str], None] | None = None) -> None:
+    def __init__(self, seed: int, on_trace: Callable[[str], None] | None = None) -> None:
         """`on_trace` receives each trace line."""
-        self.seed, self._show = seed, show
+        self.seed, self._on_trace = seed, on_trace
         self.world = World(seed)
-        self.network = Network(self.world)
-        self.judge = Judge(self.world)
+        self.network = SimulatedNetwork(self.world)
+        self.checker = SafetyChecker(self.world)
         self.members: dict[str, SimulatedMember] = {}
         self.counts: Counter[str] = Counter()
-        self.acknowledged: set[bytes] = set()
+        self.acknowledged_keys: set[bytes] = set()
         self.key_prefix = "k"
-        self._writes = 0
-        self._pending: dict[bytes, str] = {}
+        self._write_count = 0
+        self._in_flight_writes: dict[bytes, str] = {}
         """For each in-flight write, by key, the machine that received it."""
         self._digest = hashlib.sha256()
-        self._folder = Path()
+        self._directory = Path()
 
     @property
     def steps(self) -> int:
         return self.world.steps
 
     def trace(self, *what: object) -> None:
-        text = " ".join(map(str, what)).replace(str(self._folder), "")
+        text = " ".join(map(str, what)).replace(str(self._directory), "")
         line = f"{self.world.now:10.4f} {text}"
         self._digest.update(line.encode())
-        if self._show is not None:
-            self._show(line[:600])
+        if self._on_trace is not None:
+            self._on_trace(line[:600])
 
-    def play(self) -> None:
+    def run_scenario(self) -> None:
         raise NotImplementedError
 
-    def run(self) -> Result:
+    def run(self) -> RunResult:
         """Runs the simulation to completion. Raises ViolationError if an invariant is violated."""
         with self.running():
-            self.play()
+            self.run_scenario()
         digest = int.from_bytes(self._digest.digest()[:8], "big")
-        return Result(self.seed, self.steps, self.counts, digest)
+        return RunResult(self.seed, self.steps, self.counts, digest)
 
     @contextmanager
     def running(self) -> Iterator[None]:
         """Provides the directories and the patches that members need in simulated time."""
-        put_aside = divergence.move_to_quarantine
+        original_quarantine = divergence.move_to_quarantine
 
         def quarantine(data: Path, wal_dir: str, now: float) -> Path:
-            directory = put_aside(data, wal_dir, now)
+            directory = original_quarantine(data, wal_dir, now)
             self.counts["quarantines"] += 1
-            self.judge.quarantines(data.name.partition(".")[0], directory)
+            self.checker.check_quarantine(data.name.partition(".")[0], directory)
             return directory
 
         ViolationError.first = None
-        self.world.failed = lambda: ViolationError.first
+        self.world.get_failure = lambda: ViolationError.first
         with ExitStack() as stack:
-            folder = tempfile.TemporaryDirectory(
-                prefix="rusd-sim-", dir=_fast_folder(), ignore_cleanup_errors=True
+            directory = tempfile.TemporaryDirectory(
+                prefix="rusd-sim-", dir=_tmpfs_directory(), ignore_cleanup_errors=True
             )
-            self._folder = Path(stack.enter_context(folder))
-            stack.enter_context(one_clock(lambda: self.world.current))
-            for owner, name, value in (*_LIMITS, (divergence, "move_to_quarantine", quarantine)):
+            self._directory = Path(stack.enter_context(directory))
+            stack.enter_context(patch_monotonic_clock(lambda: self.world.current_machine))
+            for owner, name, value in (*_PATCHES, (divergence, "move_to_quarantine", quarantine)):
                 stack.enter_context(patch.object(owner, name, value))
             try:
                 yield
@@ -159,9 +159,9 @@ class Site:
 
     # Machines.
 
-    def add(self, name: str, *flags: str) -> SimulatedMember:
+    def add_machine(self, name: str, *flags: str) -> SimulatedMember:
         """Adds a machine with an empty disk. `flags` say how its member finds the cluster."""
-        port = _CLIENT_PORT + int(name[1:])
+        port = _CLIENT_BASE_PORT + int(name[1:])
         own = [
             f"--name={name}",
             *(f"--{flag}-peer-urls={peer_url(name)}" for flag in ("listen", "initial-advertise")),
@@ -171,37 +171,43 @@ class Site:
 
         def log(level: str, text: str) -> None:
             self.trace(name, level, text)
-            require(not any(sign in text for sign in _BUGS), name, "logs", text)
+            require(
+                not any(fragment in text for fragment in _BUG_LOG_FRAGMENTS), name, "logs", text
+            )
             if text.startswith("requeued requests"):
-                self.judge.reproposed.update(k for k, at in self._pending.items() if at == name)
+                self.checker.reproposed.update(
+                    k for k, at in self._in_flight_writes.items() if at == name
+                )
 
         member = SimulatedMember(
-            self.network, name, self._folder, [*own, *flags], SimulatedLog(log)
+            self.network, name, self._directory, [*own, *flags], SimulatedLog(log)
         )
-        member.on_open.append(self.judge.watch)
+        member.on_open.append(self.checker.watch)
         self.members[name] = self.network.client_ports[port] = member
-        self.judge.replace_disk(name, Copy())
+        self.checker.replace_disk(name, DataRecord())
         return member
 
-    def form(self, size: int, is_grown: bool, *flags: str) -> None:
+    def add_cluster(self, size: int, is_grown: bool, *flags: str) -> None:
         """Adds the machines m1, m2 and so on. They bootstrap together, or join m1 if `is_grown`."""
         names = [f"m{number}" for number in range(1, size + 1)]
         for name in names:
             if not is_grown:
-                self.add(name, initial_cluster(names), *flags)
+                self.add_machine(name, initial_cluster(names), *flags)
             else:
-                self.add(name, initial_cluster([name]) if name == "m1" else join_flag("m1"), *flags)
+                self.add_machine(
+                    name, initial_cluster([name]) if name == "m1" else join_flag("m1"), *flags
+                )
 
     def start(self, name: str) -> None:
-        if not self.members[name].up:
+        if not self.members[name].is_running:
             self.trace("start", name)
             self.members[name].start()
 
     def crash(self, name: str) -> None:
-        if self.members[name].up:
+        if self.members[name].is_running:
             self.members[name].kill()
 
-    def is_whole(self) -> bool:
+    def is_healthy(self) -> bool:
         """Whether all machines serve as one cluster, and at most one is a learner."""
         members = [each.member for each in self.members.values() if each.member and serves(each)]
         if len(members) < len(self.members):
@@ -220,19 +226,19 @@ class Site:
 
     # Disks.
 
-    def save(self, name: str) -> Image:
+    def save_disk(self, name: str) -> DiskImage:
         """Returns a machine's disk as a crash would leave it now."""
-        directory, copy = self.members[name].directory, self.judge.copies[name]
+        directory, copy = self.members[name].directory, self.checker.copies[name]
         if not directory.exists():
-            return Image({})
-        with tempfile.TemporaryDirectory(dir=self._folder) as scratch:
+            return DiskImage({})
+        with tempfile.TemporaryDirectory(dir=self._directory) as scratch:
             root = Path(scratch, "copy")
-            copy_at_one_moment(directory, root)
+            copy_consistently(directory, root)
             paths = [path for path in root.rglob("*") if path.is_file()]
             files = {str(path.relative_to(root)): path.read_bytes() for path in paths}
-        return Image(files, copy.committed, copy.is_flipped)
+        return DiskImage(files, copy.committed, copy.has_bit_flip)
 
-    def load(self, name: str, image: Image) -> None:
+    def load_disk(self, name: str, image: DiskImage) -> None:
         """Crashes a machine and replaces its disk."""
         self.crash(name)
         directory = self.members[name].directory
@@ -244,22 +250,24 @@ class Site:
             (directory / "member" / pointer.read_text().strip()).mkdir(exist_ok=True)
         if image.files:
             directory.chmod(0o700)
-        self.judge.replace_disk(name, Copy(image.committed, image.is_flipped))
+        self.checker.replace_disk(name, DataRecord(image.committed, image.has_bit_flip))
 
-    def snapshot(self, name: str) -> Snapshot:
+    def snapshot(self, name: str) -> SnapshotImage:
         """Returns a backup of a running member. Raises CorruptBackendError and OSError."""
         member = self.members[name].member
         assert member is not None
-        with tempfile.TemporaryDirectory(dir=self._folder) as scratch:
+        with tempfile.TemporaryDirectory(dir=self._directory) as scratch:
             member.engine.checkpoint(Path(scratch, "checkpoint"))
             with Path(scratch, "backup").open("xb") as file:
                 export(Path(scratch, "checkpoint"), file, int)
-            return Snapshot(Path(scratch, "backup").read_bytes(), self.judge.copies[name].applied)
+            return SnapshotImage(
+                Path(scratch, "backup").read_bytes(), self.checker.copies[name].applied
+            )
 
-    def restored(self, name: str, snapshot: Snapshot) -> Image:
+    def restored_disk(self, name: str, snapshot: SnapshotImage) -> DiskImage:
         """Returns the disk that `rusd snapshot restore` creates for one member of this cluster."""
         flags = [f"--name={name}", initial_cluster(list(self.members))]
-        with tempfile.TemporaryDirectory(dir=self._folder) as scratch:
+        with tempfile.TemporaryDirectory(dir=self._directory) as scratch:
             path, root = Path(scratch, "backup"), Path(scratch, "data")
             path.write_bytes(snapshot.content)
             with BackupReader(path) as backup:
@@ -273,31 +281,31 @@ class Site:
                 )
             paths = [each for each in root.rglob("*") if each.is_file()]
             files = {str(each.relative_to(root)): each.read_bytes() for each in paths}
-        return Image(files, snapshot.tip)
+        return DiskImage(files, snapshot.keys)
 
     # Clients and the operator.
 
     def write(self, name: str) -> bytes:
         """Starts a put of a new key at a member, and returns the key."""
-        self._writes += 1
-        key = f"{self.key_prefix}{self._writes}".encode()
+        self._write_count += 1
+        key = f"{self.key_prefix}{self._write_count}".encode()
 
-        self._pending[key] = name
+        self._in_flight_writes[key] = name
 
         def done(response: bytes | Status) -> None:
-            del self._pending[key]
+            del self._in_flight_writes[key]
             if isinstance(response, bytes):
-                self.acknowledged.add(key)
+                self.acknowledged_keys.add(key)
                 self.counts["writes"] += 1
 
         request = PutRequest(key=key, value=key * 20).SerializeToString()
         self.members[name].call("/etcdserverpb.KV/Put", request, done)
         return key
 
-    def takes_write(self, name: str, seconds: float = 3.0) -> bool:
+    def accepts_write(self, name: str, seconds: float = 3.0) -> bool:
         """Returns whether a member acknowledges a put in time."""
         key = self.write(name)
-        return self.world.run_until(partial(self.acknowledged.__contains__, key), seconds)
+        return self.world.run_until(partial(self.acknowledged_keys.__contains__, key), seconds)
 
     def run_with_writes(self, seconds: float, until: Callable[[], bool] = bool) -> bool:
         """Writes to every serving member once a second, for `seconds` or until `until()`, which it
@@ -306,29 +314,34 @@ class Site:
         end = self.world.now + seconds
         while self.world.now < end and not until():
             for name, member in self.members.items():
-                if member.serving:
+                if member.is_serving:
                     self.write(name)
             self.world.run(min(end, self.world.now + 1.0))
         return until()
 
     def resolve(self, name: str) -> str:
         """Runs `rusd conflict resolve --yes` on a machine. Returns the error, or "" on success."""
-        plan = self._exchange(name, None)
+        plan = self._send_control_request(name, None)
         while plan is not None and plan.is_verifying:
-            plan = self._exchange(name, None)
+            plan = self._send_control_request(name, None)
         if plan is None or plan.obstacle:
             return plan.obstacle if plan else "no response"
         self.trace("operator keeps the history of", name, plan.steps)
         # The operator has agreed to quarantine exactly the members that the plan names.
-        self.judge.chosen |= {step.split()[0] for step in plan.steps if "quarantine" in step}
-        result = self._exchange(name, plan.steps)
+        self.checker.approved_quarantines |= {
+            step.split()[0] for step in plan.steps if "quarantine" in step
+        }
+        result = self._send_control_request(name, plan.steps)
         self.counts["resolutions"] += 1
         return "" if result is not None and result.is_applied else "the situation has changed"
 
-    def _exchange(
+    def _send_control_request(
         self, name: str, steps: tuple[str, ...] | None
     ) -> control.ConflictResponse | None:
-        member, request = self.members[name], control.ConflictRequest(START + self.world.now, steps)
+        member, request = (
+            self.members[name],
+            control.ConflictRequest(START_UNIX_TIME + self.world.now, steps),
+        )
         control.send_request(member.directory, request)
         for _ in range(60):
             self.world.run(self.world.now + 0.1)
@@ -338,7 +351,7 @@ class Site:
         return None
 
 
-def corrupted(image: Image, in_wal: bool, choose: Callable[[int], int]) -> Image:
+def with_bit_flip(image: DiskImage, in_wal: bool, choose: Callable[[int], int]) -> DiskImage:
     """Returns a disk with one bit flipped: in the log's newest file, or in a table file.
 
     `choose(n)` returns a number below n. The log's last frame is spared, because corruption there
@@ -359,15 +372,15 @@ def corrupted(image: Image, in_wal: bool, choose: Callable[[int], int]) -> Image
         offset = len(image.files[path]) * (1 + choose(9)) // 10 // 4
     content = bytearray(image.files[path])
     content[offset] ^= 1
-    return Image({**image.files, path: bytes(content)}, image.committed, is_flipped=True)
+    return DiskImage({**image.files, path: bytes(content)}, image.committed, has_bit_flip=True)
 
 
 def _describe(simulated: SimulatedMember) -> str:
     member = simulated.member
-    if not simulated.up:
+    if not simulated.is_running:
         return f"has exited: {simulated.failure}"
     if member is None:
-        return f"waits: {simulated.waiting}"
+        return f"waits: {simulated.startup_wait}"
     role = "learner" if member.membership.is_learner else member.raw_node.role.name.lower()
     state = (
         "serves" if serves(simulated) else f"does not serve ({member.history_monitor.verdict.name})"

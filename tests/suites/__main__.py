@@ -14,14 +14,14 @@ from pathlib import Path
 
 import click
 
-from tests.suites.exceptions import KNOWN, LEFT_OUT, NEED_BOOTSTRAP_BY_QUORUM
-from tests.suites.programs import printed, rusd_as_etcd
-from tests.suites.run import Test, all_tests, passes
+from tests.suites.exceptions import EXCLUDED_TESTS, KNOWN_FAILURES, NEED_BOOTSTRAP_BY_QUORUM
+from tests.suites.programs import path_from_script, rusd_as_etcd
+from tests.suites.run import SuiteTest, all_tests, run_suite_test
 
-_BY_ETCD_ALONE = (True, False)
-_PASSED_BY = {
+_PASSED_BY_ETCD_ONLY = (True, False)
+_OUTCOME_LABELS = {
     (True, True): "both",
-    _BY_ETCD_ALONE: "etcd only",
+    _PASSED_BY_ETCD_ONLY: "etcd only",
     (False, True): "rusd only",
     (False, False): "neither (most skip themselves: they need failpoints, or an older etcd)",
 }
@@ -33,33 +33,37 @@ _PASSED_BY = {
 @click.option("--quick", is_flag=True, help="Assume that etcd passes the tests that rusd passes.")
 def main(only: str, jobs: int, quick: bool) -> None:
     """Print the pass counts. Fail if rusd has a failure that is not listed as known."""
-    suites, etcd = printed("suites/build"), printed("fetch-etcd", "3.7")
-    folder = Path(tempfile.mkdtemp(prefix="rusd-suites-"))
-    print(f"logs: {folder}", flush=True)
-    default = rusd_as_etcd(folder / "programs", etcd)
-    by_quorum = rusd_as_etcd(folder / "by-quorum", etcd, "ETCD_INITIAL_CLUSTER_BOOTSTRAP=quorum")
-    found = defaultdict[tuple[bool, bool], list[str]](list)
+    suites, etcd = path_from_script("suites/build"), path_from_script("fetch-etcd", "3.7")
+    directory = Path(tempfile.mkdtemp(prefix="rusd-suites-"))
+    print(f"logs: {directory}", flush=True)
+    default = rusd_as_etcd(directory / "programs", etcd)
+    by_quorum = rusd_as_etcd(directory / "by-quorum", etcd, "ETCD_INITIAL_CLUSTER_BOOTSTRAP=quorum")
+    results = defaultdict[tuple[bool, bool], list[str]](list)
 
-    def compare(test: Test) -> None:
+    def compare(test: SuiteTest) -> None:
         rusd = by_quorum if test.name in NEED_BOOTSTRAP_BY_QUORUM else default
-        by_rusd = passes(test, suites, rusd, folder / f"{test.name}.rusd")
-        by_etcd = (quick and by_rusd) or passes(test, suites, etcd, folder / f"{test.name}.etcd")
+        by_rusd = run_suite_test(test, suites, rusd, directory / f"{test.name}.rusd")
+        by_etcd = (quick and by_rusd) or run_suite_test(
+            test, suites, etcd, directory / f"{test.name}.etcd"
+        )
         passed = by_etcd, by_rusd
-        found[passed].append(test.name)
-        print(f"{test.name}: passed by {_PASSED_BY[passed]}", flush=True)
+        results[passed].append(test.name)
+        print(f"{test.name}: passed by {_OUTCOME_LABELS[passed]}", flush=True)
 
     tests = [test for test in all_tests(suites) if re.search(only, test.name)]
     with ThreadPoolExecutor(jobs) as pool:
-        list(pool.map(compare, (test for test in tests if test.name not in LEFT_OUT)))
-    print(f"\n{len(LEFT_OUT)} excluded:\n{_listed(LEFT_OUT)}\n")
-    for passed, who in _PASSED_BY.items():
-        print(f"{len(found[passed])} passed by {who}")
-    missed = {name: KNOWN.get(name, "UNEXPECTED") for name in found[_BY_ETCD_ALONE]}
-    print(f"\nPassed by etcd only:\n{_listed(missed)}" if missed else "")
-    sys.exit(bool(missed.keys() - KNOWN))
+        list(pool.map(compare, (test for test in tests if test.name not in EXCLUDED_TESTS)))
+    print(f"\n{len(EXCLUDED_TESTS)} excluded:\n{_format_reasons(EXCLUDED_TESTS)}\n")
+    for passed, label in _OUTCOME_LABELS.items():
+        print(f"{len(results[passed])} passed by {label}")
+    rusd_failures = {
+        name: KNOWN_FAILURES.get(name, "UNEXPECTED") for name in results[_PASSED_BY_ETCD_ONLY]
+    }
+    print(f"\nPassed by etcd only:\n{_format_reasons(rusd_failures)}" if rusd_failures else "")
+    sys.exit(bool(rusd_failures.keys() - KNOWN_FAILURES))
 
 
-def _listed(reasons: Mapping[str, str]) -> str:
+def _format_reasons(reasons: Mapping[str, str]) -> str:
     return "\n".join(f"  {name}: {reason}" for name, reason in reasons.items())
 
 

@@ -3,27 +3,27 @@
 from collections.abc import Mapping
 from typing import Final
 
-_FILES = "opens etcd's bbolt backend file"
-_PROXY = "starts etcd's gRPC proxy, which rusd does not have"
+_OPENS_BACKEND_FILE = "opens etcd's bbolt backend file"
+_NEEDS_GRPC_PROXY = "starts etcd's gRPC proxy, which rusd does not have"
 
-LEFT_OUT: Final[Mapping[str, str]] = {
+EXCLUDED_TESTS: Final[Mapping[str, str]] = {
     "TestAuthority": "reads the debug output of Go's HTTP/2 library",
     "TestBootstrapDefragFlag": "defragments etcd's bbolt backend file at startup",
-    "TestBreakConsistentIndexNewerThanSnapshot": _FILES,
-    "TestCompactHashCheckDetectCorruption": _FILES,
-    "TestCompactHashCheckDetectCorruptionWithFeatureGate": _FILES,
-    "TestCtlV3DefragOffline": _FILES,
-    "TestEtcdCorruptHash": _FILES,
+    "TestBreakConsistentIndexNewerThanSnapshot": _OPENS_BACKEND_FILE,
+    "TestCompactHashCheckDetectCorruption": _OPENS_BACKEND_FILE,
+    "TestCompactHashCheckDetectCorruptionWithFeatureGate": _OPENS_BACKEND_FILE,
+    "TestCtlV3DefragOffline": _OPENS_BACKEND_FILE,
+    "TestEtcdCorruptHash": _OPENS_BACKEND_FILE,
     "TestEtcdExampleConfig": "reads a file that is not in the Go module",
-    "TestEtctlutlMigrate": _FILES,
-    "TestForceNewCluster_BackendConsistentIndexAheadOfWAL": _FILES,
-    "TestForceNewCluster_MemberCount": _FILES,
-    "TestGrpcProxyAutoSync": _PROXY,
-    "TestGrpcProxyTLSVersions": _PROXY,
-    "TestGrpcproxyAndCommonName": _PROXY,
-    "TestGrpcproxyAndListenCipherSuite": _PROXY,
-    "TestHTTPLivezReadyzHandler/corrupt": _FILES,
-    "TestPeriodicCheckDetectsCorruption": _FILES,
+    "TestEtctlutlMigrate": _OPENS_BACKEND_FILE,
+    "TestForceNewCluster_BackendConsistentIndexAheadOfWAL": _OPENS_BACKEND_FILE,
+    "TestForceNewCluster_MemberCount": _OPENS_BACKEND_FILE,
+    "TestGrpcProxyAutoSync": _NEEDS_GRPC_PROXY,
+    "TestGrpcProxyTLSVersions": _NEEDS_GRPC_PROXY,
+    "TestGrpcproxyAndCommonName": _NEEDS_GRPC_PROXY,
+    "TestGrpcproxyAndListenCipherSuite": _NEEDS_GRPC_PROXY,
+    "TestHTTPLivezReadyzHandler/corrupt": _OPENS_BACKEND_FILE,
+    "TestPeriodicCheckDetectsCorruption": _OPENS_BACKEND_FILE,
 }
 """Tests and subtests that are not run, with the reasons."""
 
@@ -32,7 +32,7 @@ NEED_BOOTSTRAP_BY_QUORUM: Final = frozenset(
 )
 """Tests in which an initial member never joins. They get `--initial-cluster-bootstrap=quorum`."""
 
-KNOWN: Final[Mapping[str, str]] = {
+KNOWN_FAILURES: Final[Mapping[str, str]] = {
     "TestCtlV3SnapshotVersion": "snapshots report 3.6, not 3.7, so that etcd 3.6 can restore them",
     "TestCurlV3MaintenanceDowngrade": "the error says that there is nothing to downgrade",
     "TestEtcdPeerCNAuth": "when two members reject each other's certificates, each logs its own "

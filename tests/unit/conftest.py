@@ -17,8 +17,8 @@ from hypothesis import Phase, settings
 from rusd.storage import wal
 
 if TYPE_CHECKING:
-    from tests.unit.dns_server import Zone
-    from tests.unit.trio import Stage, Trio
+    from tests.unit.dns_server import SrvZone
+    from tests.unit.trio import SharedTrio, Trio
 
 PHASES = (Phase.explicit, Phase.reuse, Phase.generate, Phase.target, Phase.shrink)
 settings.register_profile("short", deadline=None, max_examples=60, print_blob=True, phases=PHASES)
@@ -27,7 +27,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "short"))
 
 
 @pytest.fixture(scope="session", autouse=True)
-def _short_logs() -> Iterator[None]:
+def _small_wal_segments() -> Iterator[None]:
     """Shrinks WAL segments from 64 MiB to 1 MiB, because many tests create or copy a WAL."""
     with pytest.MonkeyPatch.context() as patch:
         # Not `setattr`, for which tests/compiled.py would skip every test. Compiled code reads
@@ -37,35 +37,35 @@ def _short_logs() -> Iterator[None]:
 
 
 @pytest.fixture(scope="module")
-def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Stage"]:
+def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator["SharedTrio"]:
     """The three-member cluster behind `trio` with its event loop, shared by a module's tests."""
-    from tests.unit.trio import Stage
+    from tests.unit.trio import SharedTrio
 
-    opened = Stage(tmp_path_factory.mktemp("trio"))
+    opened = SharedTrio(tmp_path_factory.mktemp("trio"))
     yield opened
     opened.close()
 
 
 @pytest.fixture
-def trio(stage: "Stage") -> "Trio":
+def trio(stage: "SharedTrio") -> "Trio":
     """A healthy three-member cluster with member 1 as the leader, shared by a module's tests."""
     return stage.trio
 
 
 @pytest.fixture
-def zone(monkeypatch: pytest.MonkeyPatch) -> Iterator["Callable[[Zone], None]"]:
+def zone(monkeypatch: pytest.MonkeyPatch) -> Iterator["Callable[[SrvZone], None]"]:
     """A function that makes this process resolve the SRV records of a zone, and no other names."""
     import dns.resolver
 
-    from tests.unit.dns_server import answering, resolver
+    from tests.unit.dns_server import loopback_resolver, serving_dns
 
-    with ExitStack() as ending:
+    with ExitStack() as stack:
 
-        def know(zone: "Zone") -> None:
-            port = ending.enter_context(answering(zone))
-            monkeypatch.setattr(dns.resolver, "default_resolver", resolver(port))
+        def serve_zone(zone: "SrvZone") -> None:
+            port = stack.enter_context(serving_dns(zone))
+            monkeypatch.setattr(dns.resolver, "default_resolver", loopback_resolver(port))
 
-        yield know
+        yield serve_zone
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -11,17 +11,17 @@ import dns.rcode
 import dns.resolver
 import dns.rrset
 
-Zone = Mapping[str, Sequence[str]]
+SrvZone = Mapping[str, Sequence[str]]
 """SRV records by name."""
 
 
 @contextmanager
-def answering(zone: Zone) -> Iterator[int]:
+def serving_dns(zone: SrvZone) -> Iterator[int]:
     """Runs a DNS server for `zone`, and yields its port. Other names get NXDOMAIN."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
         server.bind(("127.0.0.1", 0))
 
-        def answer() -> None:
+        def serve() -> None:
             while (datagram := server.recvfrom(4096))[0]:
                 data, client = datagram
                 query = dns.message.from_wire(data)
@@ -37,7 +37,7 @@ def answering(zone: Zone) -> Iterator[int]:
                     )
                 server.sendto(response.to_wire(), client)
 
-        thread = threading.Thread(target=answer)
+        thread = threading.Thread(target=serve)
         thread.start()
         try:
             yield server.getsockname()[1]
@@ -46,9 +46,9 @@ def answering(zone: Zone) -> Iterator[int]:
             thread.join()
 
 
-def resolver(port: int) -> dns.resolver.Resolver:
+def loopback_resolver(port: int) -> dns.resolver.Resolver:
     """Returns a resolver that queries only the loopback server at `port`."""
-    made = dns.resolver.Resolver(configure=False)
-    made.nameservers = ["127.0.0.1"]
-    made.port = port
-    return made
+    created = dns.resolver.Resolver(configure=False)
+    created.nameservers = ["127.0.0.1"]
+    created.port = port
+    return created

@@ -8,7 +8,7 @@ from types import CoroutineType, FrameType, GeneratorType
 
 
 @contextmanager
-def uncollected() -> Iterator[Counter[str]]:
+def find_cyclic_garbage() -> Iterator[Counter[str]]:
     """Yields a counter that, after the block, has the names of rusd's objects and frames that only
     the garbage collector could free.
     """
@@ -19,22 +19,22 @@ def uncollected() -> Iterator[Counter[str]]:
         yield found
         gc.set_debug(gc.DEBUG_SAVEALL)
         gc.collect()
-        found.update(name for thing in gc.garbage if (name := _name(thing)))
+        found.update(name for obj in gc.garbage if (name := _rusd_name_of(obj)))
     finally:
         gc.set_debug(0)
         gc.garbage.clear()
         gc.enable()
 
 
-def _name(thing: object) -> str | None:
-    match thing:
+def _rusd_name_of(obj: object) -> str | None:
+    match obj:
         case CoroutineType():
-            code = thing.cr_code
+            code = obj.cr_code
         case GeneratorType():
-            code = thing.gi_code
+            code = obj.gi_code
         case FrameType():
-            code = thing.f_code
+            code = obj.f_code
         case _:
-            kind = type(thing)
+            kind = type(obj)
             return kind.__qualname__ if kind.__module__.startswith("rusd.") else None
     return code.co_qualname if "/rusd/" in code.co_filename else None

@@ -24,17 +24,17 @@ from rusd.wire.grpc import Status
 from rusd.wire.limits import ServerLimits
 from rusd.wire.server import Server
 from rusd.wire.service import RequestHeaders, UnaryCall, UnaryMethod
-from tests.files import copy_at_one_moment
-from tests.methods import UNARY
+from tests.files import copy_consistently
+from tests.methods import UNARY_METHODS
 
-SECONDS = 30.0
+WAIT_TIMEOUT_S = 30.0
 """How long a test waits for an expected event before it fails."""
 
 CLUSTER_ID, MEMBER_ID = 0xCDF818194E3A8C32, 0x8E9E05C52164694D
 """The cluster and member IDs of a member that is started without flags, as in etcd."""
 
 
-class Clock:
+class ManualClock:
     """A clock in seconds that only the test advances."""
 
     def __init__(self) -> None:
@@ -44,11 +44,11 @@ class Clock:
         return self.now
 
 
-class Recorder:
+class ResponseRecorder:
     """A fake client connection that records the responses to its calls, by tag."""
 
     def __init__(self) -> None:
-        self.answers: dict[int, bytes | Status] = {}
+        self.responses: dict[int, bytes | Status] = {}
         self._arrived = asyncio.Event()
 
     common_name: str | None = None
@@ -63,57 +63,59 @@ class Recorder:
         return True
 
     def reply(self, tag: int, message: bytes, /) -> None:
-        assert tag not in self.answers, "responded twice"
-        self.answers[tag] = message
+        assert tag not in self.responses, "responded twice"
+        self.responses[tag] = message
         self._arrived.set()
 
     def fail(self, tag: int, status: Status, /) -> None:
-        assert tag not in self.answers, "responded twice"
-        self.answers[tag] = status
+        assert tag not in self.responses, "responded twice"
+        self.responses[tag] = status
         self._arrived.set()
 
-    async def answer(self, tag: int = 1) -> bytes | Status:
+    async def wait_response(self, tag: int = 1) -> bytes | Status:
         """Waits for the response to the call with `tag`, and returns it."""
-        async with asyncio.timeout(SECONDS):
-            while tag not in self.answers:
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while tag not in self.responses:
                 self._arrived.clear()
                 await self._arrived.wait()
-        return self.answers[tag]
+        return self.responses[tag]
 
 
-def call(recorder: Recorder, tag: int, request: Any) -> UnaryCall:
+def unary_call(recorder: ResponseRecorder, tag: int, request: Any) -> UnaryCall:
     """Returns a unary call with `request`, which is a protobuf message or raw bytes."""
     message = request if isinstance(request, bytes) else request.SerializeToString()
     return recorder, tag, RequestHeaders(b"", {}), message
 
 
-class Running(Member):
+class RunningMember(Member):
     """A member with its services, and helpers to send it requests."""
 
     config: Config
     log: Logger
-    clock: Clock
+    clock: ManualClock
     failures: list[Exception]
     """The errors that would have stopped the member."""
     services: Services
 
     @classmethod
-    async def at(
+    async def open_at(
         cls,
         directory: Path,
         *flags: str,
         log: Logger | None = None,
         environment: Environment = REAL_ENVIRONMENT,
-        **parts: Any,
+        **open_options: Any,
     ) -> Self:
         """Opens a member in a new or existing data directory, with command-line flags.
         `open_options` are passed to `Member.open`.
         """
         config = load([f"--data-dir={directory}", "--bcrypt-cost=4", *flags], {})
-        log, clock, failures = log or Logger(outputs=()), Clock(), list[Exception]()
+        log, clock, failures = log or Logger(outputs=()), ManualClock(), list[Exception]()
         ends = ShutdownCallbacks(failures.append, lambda: None)
         environment = replace(environment, lease_clock=clock)
-        member = await cls.open(config, log, ends, status_of, environment=environment, **parts)
+        member = await cls.open(
+            config, log, ends, status_of, environment=environment, **open_options
+        )
         member.config, member.log, member.clock, member.failures = config, log, clock, failures
         member.services = Services(member, config, log)
         return member
@@ -124,59 +126,65 @@ class Running(Member):
 
     async def propose(self, kind: int, request: Any) -> bytes | Status:
         """Proposes a request, and waits for its response."""
-        caller = Recorder()
+        caller = ResponseRecorder()
         self.submit(kind, request, caller, 1)
-        return await caller.answer()
+        return await caller.wait_response()
 
     def submit(self, kind: int, request: Any, caller: Any = MEMBER_CALLER, tag: int = 0) -> bool:
         """Proposes a request without waiting. Returns False if it is rejected immediately."""
         message = request.SerializeToString()
         return self.proposer.propose(kind, message, request, caller, tag)
 
-    def put(self, caller: Recorder, tag: int, key: bytes = b"k", value: bytes = b"v") -> bool:
+    def put(
+        self, caller: ResponseRecorder, tag: int, key: bytes = b"k", value: bytes = b"v"
+    ) -> bool:
         return self.submit(RequestKind.PUT, PutRequest(key=key, value=value), caller, tag)
 
     async def renew(self, lease: int) -> int | Exception:
         """Renews a lease. Returns its TTL in seconds, 0 if it has expired, or the error."""
         done: asyncio.Future[int | Exception] = asyncio.get_running_loop().create_future()
         self.lease_renewer.renew(lease, done.set_result)
-        async with asyncio.timeout(SECONDS):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             return await done
 
-    async def ask(self, request: Any, caller: Recorder | None = None) -> Any:
+    async def request(self, request: Any, caller: ResponseRecorder | None = None) -> Any:
         """Calls the unary method for the request's type. Returns the response, or the error
         status.
         """
-        (answer,) = await self.ask_all(request, caller=caller)
-        return answer
+        (response,) = await self.request_all(request, caller=caller)
+        return response
 
-    async def ask_all(self, *requests: Any, caller: Recorder | None = None) -> list[Any]:
+    async def request_all(
+        self, *requests: Any, caller: ResponseRecorder | None = None
+    ) -> list[Any]:
         """Sends requests of one method as a batch, and returns the responses. Bytes are sent
         unchanged.
         """
-        caller = caller or Recorder()
-        asked = UNARY[type(requests[0])]
-        (method,) = [each for each in self.services.methods if each.path == asked.path]
+        caller = caller or ResponseRecorder()
+        rpc_method = UNARY_METHODS[type(requests[0])]
+        (method,) = [each for each in self.services.methods if each.path == rpc_method.path]
         assert isinstance(method, UnaryMethod)
-        method.handle([call(caller, tag, each) for tag, each in enumerate(requests)])
-        answers = [await caller.answer(tag) for tag in range(len(requests))]
+        method.handle([unary_call(caller, tag, each) for tag, each in enumerate(requests)])
+        responses = [await caller.wait_response(tag) for tag in range(len(requests))]
         return [
-            self._read(asked.response.FromString(each)) if isinstance(each, bytes) else each
-            for each in answers
+            self._check_header(rpc_method.response.FromString(each))
+            if isinstance(each, bytes)
+            else each
+            for each in responses
         ]
 
-    def _read(self, read: Any) -> Any:
+    def _check_header(self, response: Any) -> Any:
         """Checks the header of a response, and returns the response."""
-        if not isinstance(read, DefragmentResponse):
-            header, membership = read.header, self.membership
+        if not isinstance(response, DefragmentResponse):
+            header, membership = response.header, self.membership
             assert header.cluster_id == membership.cluster_id
             assert header.member_id == membership.local_id
             assert header.raft_term == self.raw_node.term
-        return read
+        return response
 
     def crash_copy(self, target: Path) -> Path:
         """Copies the data directory to `target` as a kill at this instant would leave it."""
-        copy_at_one_moment(self.directory, target)
+        copy_consistently(self.directory, target)
         return target
 
     async def stop(self) -> None:
@@ -187,7 +195,7 @@ class Running(Member):
         await self.services.stop()
         self.stop_background_jobs()
         if not has_failed:
-            await self.drain(SECONDS)
+            await self.drain(WAIT_TIMEOUT_S)
         await self.disconnect()
         self.services.close()
         await self.close(has_failed)
@@ -198,7 +206,7 @@ class Running(Member):
         self.log.close()
 
 
-def called_inside(services: Services, log: Logger) -> Server:
+def in_process_server(services: Services, log: Logger) -> Server:
     """Returns a server without listeners, whose services are called through its in-process
     channel.
     """
@@ -212,20 +220,22 @@ def called_inside(services: Services, log: Logger) -> Server:
     )
 
 
-async def until(done: Any, what: str) -> None:
+async def until(condition: Any, description: str) -> None:
     """Polls `condition` until it is true. Fails the test with `description` after the timeout."""
     try:
-        async with asyncio.timeout(SECONDS):
-            while not done():
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
+            while not condition():
                 await asyncio.sleep(0.01)
     except TimeoutError:
-        raise AssertionError(f"not within {SECONDS} s: {what}") from None
+        raise AssertionError(f"not within {WAIT_TIMEOUT_S} s: {description}") from None
 
 
 @asynccontextmanager
-async def running(directory: Path, *flags: str, **parts: Any) -> AsyncIterator[Running]:
+async def running(
+    directory: Path, *flags: str, **open_options: Any
+) -> AsyncIterator[RunningMember]:
     """Runs a single-member cluster. Takes the parameters of `RunningMember.open_at`."""
-    member = await Running.at(directory, *flags, **parts)
+    member = await RunningMember.open_at(directory, *flags, **open_options)
     try:
         member.start()
         await member.wait_until_ready()

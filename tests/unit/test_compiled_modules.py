@@ -17,7 +17,7 @@ from pathlib import Path
 import rusd
 
 ROOT = Path(__file__).parents[2]
-LAZY = {
+LAZY_CONSUMERS = {
     "chain",
     "enumerate",
     "filter",
@@ -39,7 +39,7 @@ def compiled_modules() -> list[Path]:
     return sorted(files - {ROOT / each for each in settings["interpreted"]})
 
 
-def kept_generators(source: str) -> Iterator[str]:
+def lazy_generator_expressions(source: str) -> Iterator[str]:
     """Yields the generator expressions in `source` that are not consumed immediately."""
     for node in ast.walk(ast.parse(source)):
         for child in ast.iter_child_nodes(node):
@@ -50,7 +50,7 @@ def kept_generators(source: str) -> Iterator[str]:
                 name = (
                     function.attr if isinstance(function, ast.Attribute) else ast.unparse(function)
                 )
-                kept = name in LAZY
+                kept = name in LAZY_CONSUMERS
             else:
                 unpacked = isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Tuple)
                 kept = not (unpacked or isinstance(node, ast.Starred))
@@ -58,7 +58,7 @@ def kept_generators(source: str) -> Iterator[str]:
                 yield f"line {child.lineno}: {ast.unparse(child)}"
 
 
-def derived_from_compiled() -> Iterator[str]:
+def subclasses_of_compiled_classes() -> Iterator[str]:
     """Yields the interpreted classes with a compiled base class. Instantiating one raises
     TypeError.
     """
@@ -77,7 +77,7 @@ def derived_from_compiled() -> Iterator[str]:
 
 
 def test_no_interpreted_class_has_a_compiled_base() -> None:
-    assert not [*derived_from_compiled()]
+    assert not [*subclasses_of_compiled_classes()]
 
 
 def test_no_compiled_object_has_a_weak_reference() -> None:
@@ -93,14 +93,16 @@ def test_no_compiled_object_has_a_weak_reference() -> None:
     }
 
 
-def test_each_generator_expression_is_consumed_where_it_stands() -> None:
+def test_compiled_modules_have_no_lazy_generator_expression() -> None:
     modules = compiled_modules()
     assert len(modules) > 40
-    kept = {file.name: [*kept_generators(file.read_text())] for file in modules}
+    kept = {file.name: [*lazy_generator_expressions(file.read_text())] for file in modules}
     assert not {name: lines for name, lines in kept.items() if lines}
 
 
-def test_a_kept_generator_expression_is_found() -> None:
-    assert [*kept_generators("def f(a):\n    return (b for b in a)")]
-    assert [*kept_generators("first = next(b for b in a)")]
-    assert not [*kept_generators("first, second = (b for b in a)\ntotal = sum(b for b in a)")]
+def test_lazy_generator_expression_is_detected() -> None:
+    assert [*lazy_generator_expressions("def f(a):\n    return (b for b in a)")]
+    assert [*lazy_generator_expressions("first = next(b for b in a)")]
+    assert not [
+        *lazy_generator_expressions("first, second = (b for b in a)\ntotal = sum(b for b in a)")
+    ]

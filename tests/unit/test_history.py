@@ -19,7 +19,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from tests.sim.history import History
+from tests.sim.history import KeyspaceHistory
 from tests.sim.violation import ViolationError
 
 ONE = KeyValue(key=b"k", value=b"1", create_revision=2, mod_revision=2, version=1)
@@ -33,17 +33,17 @@ UPDATE = TxnRequest(
 WRITTEN, OLD = ResponseOp(response_put=PutResponse()), RangeResponse(kvs=[ONE])
 
 
-def judged(request: Any, response: Any, revision: int, known: int = 1) -> None:
+def check_response(request: Any, response: Any, revision: int, known: int = 1) -> None:
     """Checks a response at `revision`, after another client has already seen the revision
     `known`.
     """
-    history = History()
+    history = KeyspaceHistory()
     for each in (ONE, TWO):
         history.add(each.mod_revision, [Event(kv=each)])
     history.add(4, [Event(type=Event.DELETE, kv=KeyValue(key=b"k", mod_revision=4))])
-    history.answered(known, 1.0)
+    history.record_response(known, 1.0)
     response.header.CopyFrom(ResponseHeader(revision=revision))
-    history.judge(request, response, 2.0, 3.0)
+    history.check_response(request, response, 2.0, 3.0)
 
 
 @pytest.mark.parametrize(
@@ -57,8 +57,8 @@ def judged(request: Any, response: Any, revision: int, known: int = 1) -> None:
         (UPDATE, TxnResponse(succeeded=True, responses=[WRITTEN]), 3),
     ],
 )
-def test_what_happened_is_explained(request_: Any, response: Any, revision: int) -> None:
-    judged(request_, response, revision)
+def test_checker_accepts_valid_responses(request_: Any, response: Any, revision: int) -> None:
+    check_response(request_, response, revision)
 
 
 @pytest.mark.parametrize(
@@ -81,15 +81,15 @@ def test_what_happened_is_explained(request_: Any, response: Any, revision: int)
         ),
     ],
 )  # fmt: skip
-def test_what_did_not_happen_is_not(
+def test_checker_rejects_invalid_responses(
     request_: Any, response: Any, revision: int, known: int
 ) -> None:
     with pytest.raises(ViolationError):
-        judged(request_, response, revision, known)
+        check_response(request_, response, revision, known)
 
 
-def test_a_value_is_written_once() -> None:
-    history = History()
+def test_checker_rejects_write_applied_twice() -> None:
+    history = KeyspaceHistory()
     history.add(2, [Event(kv=ONE)])
     with pytest.raises(ViolationError, match="applied twice"):
         history.add(3, [Event(kv=ONE)])

@@ -11,7 +11,7 @@ from typing import Final
 
 import rusd
 
-ROOMS: Final = """
+LAYERS: Final = """
     testing cli
     server
     console
@@ -31,14 +31,14 @@ ROOMS: Final = """
 """
 """The packages by layer, from the top down. Packages on one line may import each other."""
 
-LEVELS: Final = {
-    name: layer for layer, line in enumerate(ROOMS.strip().splitlines()) for name in line.split()
+LAYER_BY_PACKAGE: Final = {
+    name: layer for layer, line in enumerate(LAYERS.strip().splitlines()) for name in line.split()
 }
-SIMULATED: Final = {"membership", "node", "maintenance", "statemachine.lessor", "mvcc"}
+SIMULATED_PACKAGES: Final = {"membership", "node", "maintenance", "statemachine.lessor", "mvcc"}
 """The packages that get clocks, randomness and threads from their caller, so that the simulator can
 replace them.
 """
-OUTSIDE: Final = {
+NONDETERMINISTIC_NAMES: Final = {
     *(f"time.{name}" for name in ("monotonic", "perf_counter", "time", "time_ns", "sleep")),
     *("random.SystemRandom", "random.random", "random.randrange", "random.uniform"),
     *("secrets.token_hex", "secrets.token_bytes", "secrets.randbits", "os.urandom"),
@@ -53,7 +53,7 @@ MODULES: Final = {
 }
 
 
-def imported(node: ast.AST, *, at_start: bool) -> Iterator[str]:
+def imported_modules(node: ast.AST, *, at_start: bool) -> Iterator[str]:
     """Yields the rusd modules that an AST node imports.
 
     With `at_start`, it skips imports under TYPE_CHECKING and inside functions, which do not run at
@@ -71,37 +71,40 @@ def imported(node: ast.AST, *, at_start: bool) -> Iterator[str]:
             pass
         case _:
             for child in ast.iter_child_nodes(node):
-                yield from imported(child, at_start=at_start)
+                yield from imported_modules(child, at_start=at_start)
 
 
-def room(module: str) -> str:
+def package_of(module: str) -> str:
     return module.split(".")[1]
 
 
-def test_every_room_has_its_place_in_the_order() -> None:
-    found = {room(module) for module in MODULES if module != "rusd"}
-    assert found == LEVELS.keys(), "update the list of layers in this file"
+def test_every_package_belongs_to_a_layer() -> None:
+    found = {package_of(module) for module in MODULES if module != "rusd"}
+    assert found == LAYER_BY_PACKAGE.keys(), "update the list of layers in this file"
 
 
-def test_imports_go_downward() -> None:
+def test_no_package_imports_from_a_higher_layer() -> None:
     upward = {
         f"{module} uses {name}"
         for module, tree in MODULES.items()
-        for name in imported(tree, at_start=False)
-        if "rusd" not in (module, name) and LEVELS[room(name)] < LEVELS[room(module)]
+        for name in imported_modules(tree, at_start=False)
+        if "rusd" not in (module, name)
+        and LAYER_BY_PACKAGE[package_of(name)] < LAYER_BY_PACKAGE[package_of(module)]
     }
     assert upward == set()
 
 
-def test_no_modules_need_each_other_to_be_loaded() -> None:
-    needed = {module: set(imported(tree, at_start=True)) for module, tree in MODULES.items()}
+def test_modules_have_no_import_cycle() -> None:
+    needed = {
+        module: set(imported_modules(tree, at_start=True)) for module, tree in MODULES.items()
+    }
     try:
         TopologicalSorter(needed).prepare()
     except CycleError as error:
         raise AssertionError(" needs ".join(reversed(error.args[1]))) from None
 
 
-def taken_from_outside(tree: ast.AST) -> Iterator[str]:
+def nondeterministic_uses(tree: ast.AST) -> Iterator[str]:
     """Yields the nondeterministic functions that a module uses. Parameter defaults are allowed,
     because a caller can override them.
     """
@@ -119,19 +122,19 @@ def taken_from_outside(tree: ast.AST) -> Iterator[str]:
         match node:
             case _ if node in defaults:
                 pass
-            case ast.Name(id=name) if names.get(name) in OUTSIDE:
+            case ast.Name(id=name) if names.get(name) in NONDETERMINISTIC_NAMES:
                 yield names[name]
             case ast.Attribute(value=ast.Name(id=module), attr=name):
-                if (full := f"{names.get(module)}.{name}") in OUTSIDE:
+                if (full := f"{names.get(module)}.{name}") in NONDETERMINISTIC_NAMES:
                     yield full
 
 
-def test_what_is_simulated_has_clocks_chance_and_threads_from_its_caller() -> None:
+def test_simulated_code_gets_clocks_randomness_and_threads_from_its_caller() -> None:
     found = {
         f"{module} uses {name}"
         for module, tree in MODULES.items()
         if module != "rusd.node.environment"
-        and module.startswith(tuple(f"rusd.{name}" for name in SIMULATED))
-        for name in taken_from_outside(tree)
+        and module.startswith(tuple(f"rusd.{name}" for name in SIMULATED_PACKAGES))
+        for name in nondeterministic_uses(tree)
     }
     assert found == set(), "take it from rusd/node/environment.py"

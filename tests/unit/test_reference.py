@@ -19,22 +19,24 @@ Pages = dict[str, list[list[str]]]
 @pytest.fixture(scope="module")
 def pages(tmp_path_factory: pytest.TempPathFactory) -> Pages:
     """The rows of each page's tables, by the page's name."""
-    folder = tmp_path_factory.mktemp("reference")
-    subprocess.run([sys.executable, _ROOT / "docs/site/reference.py", folder], check=True)
-    return {path.stem: [*map(cells, rows(path.read_text()))] for path in folder.iterdir()}
+    directory = tmp_path_factory.mktemp("reference")
+    subprocess.run([sys.executable, _ROOT / "docs/site/reference.py", directory], check=True)
+    return {
+        path.stem: [*map(row_cells, table_rows(path.read_text()))] for path in directory.iterdir()
+    }
 
 
-def rows(page: str) -> list[str]:
+def table_rows(page: str) -> list[str]:
     """Returns the rows of a page's Markdown tables, without the headers."""
     return re.findall(r"^\| (`.+) \|$", page, re.MULTILINE)
 
 
-def cells(row: str) -> list[str]:
+def row_cells(row: str) -> list[str]:
     """Returns the text of each cell in a table row."""
     return [text.strip(" `").replace("\\|", "|") for text in re.split(r"(?<!\\)\|", row)]
 
 
-def test_each_flag_is_there_once_with_its_default_and_help(pages: Pages) -> None:
+def test_reference_lists_each_flag_once_with_its_default_and_help(pages: Pages) -> None:
     shown = [row for row in pages["flags"] if len(row) == 3]
     assert sorted(shown) == sorted(
         [f"--{name} {flag.value_type.metavar}", flag.default, flag.help]
@@ -42,13 +44,13 @@ def test_each_flag_is_there_once_with_its_default_and_help(pages: Pages) -> None
     )
 
 
-def test_each_documented_metric_of_rusd_is_there(pages: Pages) -> None:
+def test_reference_lists_each_documented_metric(pages: Pages) -> None:
     documented = re.findall(r"^\| `(rusd_\w+)` \|", (_ROOT / "docs/metrics.md").read_text(), re.M)
     assert documented
     assert {row[0] for row in pages["metrics"]}.issuperset([*documented, "etcd_server_has_leader"])
 
 
-def test_each_method_is_there_with_its_paths_in_the_gateway(pages: Pages) -> None:
+def test_reference_lists_each_method_with_its_gateway_paths(pages: Pages) -> None:
     shown = {(row[0], path) for row in pages["api"] for path in row[1].split("` `")}
     methods = ((route.method.decode().rpartition("/")[2], path) for path, route in ROUTES.items())
     assert shown.issuperset(methods)

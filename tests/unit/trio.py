@@ -32,25 +32,25 @@ from rusd.statemachine.entry import RequestKind
 from rusd.storage.wal import Wal
 from rusd.wire.grpc import Status
 from tests.members import free_ports
-from tests.unit.running import CLUSTER_ID, SECONDS, Running, until
+from tests.unit.running import CLUSTER_ID, WAIT_TIMEOUT_S, RunningMember, until
 
-IDS = (1, 2, 3)
-ELECTION = 10
+MEMBER_IDS = (1, 2, 3)
+ELECTION_TICKS = 10
 """The election timeout in ticks, after which a follower grants votes to another candidate."""
 
-_NEVER = 1_000_000
+_NEVER_TICKS = 1_000_000
 
 
-class _Never(Random):
+class _NoElectionRandom(Random):
     """A random source whose election timeouts never expire, so that no member campaigns
     automatically.
     """
 
     def randrange(self, start: int, stop: int | None = None, step: int = 1) -> int:  # noqa: ARG002
-        return _NEVER
+        return _NEVER_TICKS
 
 
-class Disk:
+class BlockableDisk:
     """Lets a test block a member's WAL writes."""
 
     def __init__(self, wal: Wal) -> None:
@@ -60,19 +60,19 @@ class Disk:
 
     def _put(self, descriptor: int, data: bytes, offset: int) -> None:
         self.waiting.set()
-        assert self._gate.wait(SECONDS)
+        assert self._gate.wait(WAIT_TIMEOUT_S)
         self._wal_put(descriptor, data, offset)
 
-    def stop(self) -> None:
+    def block(self) -> None:
         """Blocks WAL writes from now on. The next one sets `waiting`."""
         self.waiting.clear()
         self._gate.clear()
 
-    def go_on(self) -> None:
+    def unblock(self) -> None:
         self._gate.set()
 
 
-class Link(PeerTransport):
+class FaultyTransport(PeerTransport):
     """The real peer transport, with the test's partitions and message drops applied."""
 
     def __init__(
@@ -102,11 +102,11 @@ class Link(PeerTransport):
         return await super().call(member, method, body, timeout)
 
 
-class Member(Running):
+class TrioMember(RunningMember):
     """A member of the three-member test cluster."""
 
-    peers: Link
-    disk: Disk
+    peers: FaultyTransport
+    disk: BlockableDisk
 
     @property
     def id(self) -> int:
@@ -119,22 +119,22 @@ class Member(Running):
         return log.last_term, log.last_index
 
     @property
-    def leads(self) -> bool:
+    def is_ready_leader(self) -> bool:
         return self.replica.is_ready_leader
 
     async def read(self) -> Exception | None:
         """Waits for a linearizable read barrier. Returns the error if it fails."""
         passed: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         self.reads.wait(passed.set_result)
-        async with asyncio.timeout(SECONDS):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             return await passed
 
-    def hold_up(self) -> None:
+    def stall_apply(self) -> None:
         """Blocks the WAL, and applies only entries that are in it, as below feature level 2."""
         self.raw_node._core.log.applies_unwritten = False
-        self.disk.stop()
+        self.disk.block()
 
-    def has(self, key: bytes) -> bool:
+    def has_key(self, key: bytes) -> bool:
         """Returns whether a key exists in this member's applied state."""
         return self.keyspace.get(key) is not None
 
@@ -145,7 +145,7 @@ class Member(Running):
 
     async def write(self, key: bytes) -> None:
         """Puts a key, and waits for the acknowledgement."""
-        revision(await self.propose(RequestKind.PUT, PutRequest(key=key)))
+        put_revision(await self.propose(RequestKind.PUT, PutRequest(key=key)))
 
     def tick(self, count: int = 1) -> None:
         for _ in range(count):
@@ -163,32 +163,34 @@ class Trio:
 
     def __init__(self, limits: ProposalLimits) -> None:
         self._limits = limits
-        self.members: dict[int, Member] = {}
-        self.rows = {
+        self.members: dict[int, TrioMember] = {}
+        self.member_rows = {
             id_: MemberRow(ID=id_, name=f"m{id_}", peerURLs=[f"http://127.0.0.1:{port}"])
-            for id_, port in zip(IDS, free_ports(len(IDS)), strict=True)
+            for id_, port in zip(MEMBER_IDS, free_ports(len(MEMBER_IDS)), strict=True)
         }
         self._cut: set[tuple[int, int]] = set()
-        self._lost: frozenset[tuple[int, int]] = frozenset()
+        self._drop_rules: frozenset[tuple[int, int]] = frozenset()
         self.dropped: list[Message] = []
         """The messages that were dropped since the last `heal`."""
 
-    def __iter__(self) -> Iterator[Member]:
+    def __iter__(self) -> Iterator[TrioMember]:
         return iter(self.members.values())
 
-    def __getitem__(self, member: int) -> Member:
+    def __getitem__(self, member: int) -> TrioMember:
         return self.members[member]
 
     def is_cut(self, sender: int, to: int) -> bool:
         return (sender, to) in self._cut
 
     def passes(self, message: Message) -> bool:
-        if (message.kind, message.to) in self._lost or self.is_cut(message.sender, message.to):
+        if (message.kind, message.to) in self._drop_rules or self.is_cut(
+            message.sender, message.to
+        ):
             self.dropped.append(message)
             return False
         return True
 
-    async def intercepted(self, kind: int, count: int = 1) -> Message:
+    async def wait_for_dropped(self, kind: int, count: int = 1) -> Message:
         """Waits until `count` messages of a kind were dropped, and returns the first."""
 
         def found() -> list[Message]:
@@ -197,33 +199,33 @@ class Trio:
         await until(lambda: len(found()) >= count, "the messages are dropped")
         return found()[0]
 
-    def lose(self, kind: int, *receivers: int, also: int | None = None) -> None:
+    def drop_messages(self, kind: int, *receivers: int, also: int | None = None) -> None:
         """Drops messages of a kind, or two, to some members. Replaces the previous rule."""
         kinds = (kind,) if also is None else (kind, also)
-        self._lost = frozenset((each, receiver) for each in kinds for receiver in receivers)
+        self._drop_rules = frozenset((each, receiver) for each in kinds for receiver in receivers)
 
-    def cut_off(self, member: int) -> None:
+    def isolate(self, member: int) -> None:
         """Partitions a member from the others, in both directions."""
-        for other in set(IDS) - {member}:
+        for other in set(MEMBER_IDS) - {member}:
             self._cut |= {(member, other), (other, member)}
 
     def heal(self) -> None:
         self._cut.clear()
         self.dropped.clear()
-        self.lose(0)
+        self.drop_messages(0)
 
-    async def start(self, id_: int, directory: Path, level: int = MAX_FEATURE_LEVEL) -> Member:
+    async def start(self, id_: int, directory: Path, level: int = MAX_FEATURE_LEVEL) -> TrioMember:
         """Starts a member on a data directory, which is empty for a new member. `level` is the
         highest feature level that it supports.
         """
-        self.members[id_] = member = await _start(self, id_, directory, self._limits, level)
+        self.members[id_] = member = await _start_member(self, id_, directory, self._limits, level)
         return member
 
-    async def come_back(self, id_: int, directory: Path) -> Member:
+    async def rejoin_empty(self, id_: int, directory: Path) -> TrioMember:
         """Starts a member that has lost its data with its original flags, as an operator would. It
         rejoins with a new member ID.
         """
-        url, ids = self.rows[id_].peerURLs[0], self.rows.items()
+        url, ids = self.member_rows[id_].peerURLs[0], self.member_rows.items()
         flags = (
             f"--name=m{id_}",
             "--initial-cluster-state=existing",
@@ -236,33 +238,37 @@ class Trio:
             await peers.listen("127.0.0.1", port)
 
         environment = Environment(
-            has_tick_timer=False, random=_Never(), create_peer_transport=partial(Link, self)
+            has_tick_timer=False,
+            random=_NoElectionRandom(),
+            create_peer_transport=partial(FaultyTransport, self),
         )
-        member = await Member.at(
+        member = await TrioMember.open_at(
             directory, *flags, environment=environment, hooks=StartupHooks(listen)
         )
-        member.disk = Disk(member.wal)
+        member.disk = BlockableDisk(member.wal)
         self.members[id_] = member
         await listen(member.peers)
         return member
 
-    async def restart(self, id_: int, directory: Path, level: int = MAX_FEATURE_LEVEL) -> Member:
+    async def restart(
+        self, id_: int, directory: Path, level: int = MAX_FEATURE_LEVEL
+    ) -> TrioMember:
         """Stops a member, and starts it on the same or another data directory."""
-        await stop(self[id_])
+        await stop_member(self[id_])
         return await self.start(id_, directory, level)
 
-    async def elect(self, id_: int) -> Member:
+    async def elect(self, id_: int) -> TrioMember:
         """Makes a member the leader of all members that it reaches, by expiring their election
         timeouts.
         """
         member, loop = self[id_], asyncio.get_running_loop()
-        again, attempts = loop.time(), count()
+        next_attempt_at, attempts = loop.time(), count()
 
         def leads() -> bool:
-            nonlocal again
+            nonlocal next_attempt_at
             # Late messages from the previous leader may still arrive and disrupt an election.
-            if not member.replica.is_leader and loop.time() >= again:
-                again = loop.time() + 0.2
+            if not member.replica.is_leader and loop.time() >= next_attempt_at:
+                next_attempt_at = loop.time() + 0.2
                 leaders = [other for other in self if other.replica.is_leader]
                 if next(attempts) % 2:
                     # The member may lack entries that were lost: only a leader sends them again.
@@ -271,9 +277,9 @@ class Trio:
                 else:
                     for other in self:
                         if other is not member and other not in leaders:
-                            other.tick(ELECTION)
+                            other.tick(ELECTION_TICKS)
                     member.replica.campaign()
-            return member.leads
+            return member.is_ready_leader
 
         def all_know() -> bool:
             member.tick()
@@ -284,14 +290,14 @@ class Trio:
         await until(all_know, f"all know that {id_} leads")
         return member
 
-    async def depose(self, id_: int) -> Member:
+    async def depose(self, id_: int) -> TrioMember:
         """Partitions the leader, and ticks it until it steps down."""
-        self.cut_off(id_)
-        self[id_].tick(2 * ELECTION)
+        self.isolate(id_)
+        self[id_].tick(2 * ELECTION_TICKS)
         assert self[id_].replica.leader == NO_MEMBER
         return self[id_]
 
-    async def level(self) -> None:
+    async def wait_until_synced(self) -> None:
         """Waits until all members have the same commit index and applied index."""
 
         def is_level() -> bool:
@@ -307,13 +313,13 @@ class Trio:
         leader = self[1]
         leader.raw_node.compact(leader.raw_node.applied)
         leader.replica.report_unreachable(id_)
-        await self.level()
+        await self.wait_until_synced()
 
     async def reset(self) -> None:
         """Heals all faults, and makes member 1 the leader."""
         self.heal()
         for member in self:
-            member.disk.go_on()
+            member.disk.unblock()
             assert member.failures == []
 
         def one_leads() -> bool:
@@ -327,50 +333,50 @@ class Trio:
             # Member 1 can only be elected when its log is as long as the others'.
             if not any(member.replica.is_leader for member in self):
                 await self.elect(max(self, key=lambda member: member.last_entry).id)
-            await self.level()
+            await self.wait_until_synced()
             await self.elect(1)
-        await self.level()
+        await self.wait_until_synced()
 
 
-async def _start(
+async def _start_member(
     trio: Trio, id_: int, directory: Path, limits: ProposalLimits, level: int
-) -> Member:
-    local = trio.rows[id_]
-    others = tuple(row for row in trio.rows.values() if row is not local)
+) -> TrioMember:
+    local = trio.member_rows[id_]
+    others = tuple(row for row in trio.member_rows.values() if row is not local)
     identity = (
         None if (directory / "member").exists() else MemberIdentity(CLUSTER_ID, local, others)
     )
     with patch.object(StartupProcedure, "run", AsyncMock(return_value=identity)):
-        member = await Member.at(
+        member = await TrioMember.open_at(
             directory,
             f"--initial-advertise-peer-urls={local.peerURLs[0]}",
             environment=Environment(
                 has_tick_timer=False,
-                random=_Never(),
-                create_peer_transport=partial(Link, trio),
+                random=_NoElectionRandom(),
+                create_peer_transport=partial(FaultyTransport, trio),
                 max_feature_level=level,
             ),
             limits=limits,
         )
     # The members share an event loop, which must not wait for a disk that the test has blocked.
     member.replica.max_inline_sync_bytes = -1
-    member.disk = Disk(member.wal)
+    member.disk = BlockableDisk(member.wal)
     await member.peers.listen("127.0.0.1", int(local.peerURLs[0].rpartition(":")[2]))
     return member
 
 
 async def _stop_all(trio: Trio) -> None:
     for member in trio:
-        await stop(member)
+        await stop_member(member)
 
 
-async def stop(member: Member) -> None:
-    member.disk.go_on()
+async def stop_member(member: TrioMember) -> None:
+    member.disk.unblock()
     member.proposer.fail_all()
     await member.stop()
 
 
-async def joined(leader: Member, member: Member) -> None:
+async def wait_until_member_ready(leader: TrioMember, member: TrioMember) -> None:
     """Waits until `member` is ready to serve, while ticking the leader."""
     joining = asyncio.create_task(member.wait_until_ready())
 
@@ -383,21 +389,23 @@ async def joined(leader: Member, member: Member) -> None:
 
 
 @asynccontextmanager
-async def three(directory: Path, limits: ProposalLimits | None = None) -> AsyncIterator[Trio]:
+async def running_trio(
+    directory: Path, limits: ProposalLimits | None = None
+) -> AsyncIterator[Trio]:
     """Runs three connected members with member 1 as the leader. Timeouts are long unless `limits`
     is given.
     """
-    limits = limits or ProposalLimits(request_timeout_s=SECONDS)
+    limits = limits or ProposalLimits(request_timeout_s=WAIT_TIMEOUT_S)
     trio = Trio(limits)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(_stop_all, trio)
-        for id_ in IDS:
+        for id_ in MEMBER_IDS:
             await trio.start(id_, directory / str(id_))
         await until(
             lambda: all(
                 member.raft_transport.is_reachable(other)
                 for member in trio
-                for other in set(IDS) - {member.id}
+                for other in set(MEMBER_IDS) - {member.id}
             ),
             "all are connected",
         )
@@ -407,12 +415,12 @@ async def three(directory: Path, limits: ProposalLimits | None = None) -> AsyncI
             assert member.failures == []
 
 
-class Stage:
+class SharedTrio:
     """A three-member cluster with its own event loop, which several tests use in sequence."""
 
     def __init__(self, directory: Path, limits: ProposalLimits | None = None) -> None:
         self._runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
-        self._members = three(directory, limits)
+        self._members = running_trio(directory, limits)
         self._unhandled: list[dict[str, Any]] = []
         self.trio: Trio = self._run(self._members.__aenter__())
 
@@ -423,7 +431,7 @@ class Stage:
         assert self._unhandled == []
         return result
 
-    def play(self, test: Coroutine[Any, Any, None]) -> None:
+    def run_test(self, test: Coroutine[Any, Any, None]) -> None:
         """Resets the cluster to healthy with member 1 as the leader, and runs a test on it."""
 
         async def played() -> None:
@@ -437,7 +445,7 @@ class Stage:
         self._runner.close()
 
 
-def revision(answer: bytes | Status) -> int:
+def put_revision(response: bytes | Status) -> int:
     """Returns the header revision of a serialized put response."""
-    assert isinstance(answer, bytes), answer
-    return PutResponse.FromString(answer).header.revision
+    assert isinstance(response, bytes), response
+    return PutResponse.FromString(response).header.revision

@@ -19,22 +19,22 @@ from rusd.pb.rpc_pb2 import (
 from rusd.statemachine.apply import PARSERS
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
-from tests.unit.running import Recorder, Running
+from tests.unit.running import ResponseRecorder, RunningMember
 
-READ, WRITE, BOTH = Permission.READ, Permission.WRITE, Permission.READWRITE
+READ, WRITE, READ_WRITE = Permission.READ, Permission.WRITE, Permission.READWRITE
 
-RIGHTS: dict[str, list[tuple[Permission.Type, bytes, bytes]]] = {
+USER_PERMISSIONS: dict[str, list[tuple[Permission.Type, bytes, bytes]]] = {
     "nobody": [],
     "reader": [(READ, b"a", b""), (READ, b"p", b"q")],
     "writer": [(WRITE, b"a", b""), (WRITE, b"p", b"q")],
-    "both": [(BOTH, b"a", b""), (BOTH, b"p", b"q")],
+    "both": [(READ_WRITE, b"a", b""), (READ_WRITE, b"p", b"q")],
 }
 """The permissions of each test user, who has a role of the same name. The user root exists
 as well.
 """
 
 
-def knows(tokens: TokenProvider, token: str) -> bool:
+def accepts_token(tokens: TokenProvider, token: str) -> bool:
     """Returns whether the provider accepts a token."""
     try:
         tokens.resolve(token)
@@ -43,7 +43,7 @@ def knows(tokens: TokenProvider, token: str) -> bool:
     return True
 
 
-class Calling(Recorder):
+class IdentifiedClient(ResponseRecorder):
     """A test client with a user's identity, or anonymous if that is None."""
 
     remote = ""
@@ -53,70 +53,72 @@ class Calling(Recorder):
         self.identity = identity
 
 
-class Users:
+class AuthUsers:
     """Manages a member's users, and proposes requests on their behalf."""
 
-    def __init__(self, member: Running) -> None:
+    def __init__(self, member: RunningMember) -> None:
         self.member, self.store = member, member.applier.authorizer.store
 
     async def set_up(self) -> None:
         """Creates the users and roles, and enables authentication."""
-        for user, permissions in RIGHTS.items():
+        for user, permissions in USER_PERMISSIONS.items():
             await self.add(user)
-            await self._do(RequestKind.ROLE_ADD, AuthRoleAddRequest(name=user))
+            await self._request_as_root(RequestKind.ROLE_ADD, AuthRoleAddRequest(name=user))
             for each in permissions:
                 await self.grant(user, *each)
-            await self._do(
+            await self._request_as_root(
                 RequestKind.USER_GRANT_ROLE, AuthUserGrantRoleRequest(user=user, role=user)
             )
         await self.add("root")
-        await self._do(
+        await self._request_as_root(
             RequestKind.USER_GRANT_ROLE, AuthUserGrantRoleRequest(user="root", role="root")
         )
         await self.enable()
 
     async def enable(self) -> None:
-        await self._do(RequestKind.AUTH_ENABLE, AuthEnableRequest())
+        await self._request_as_root(RequestKind.AUTH_ENABLE, AuthEnableRequest())
 
     async def disable(self) -> None:
-        await self._do(RequestKind.AUTH_DISABLE, AuthDisableRequest())
+        await self._request_as_root(RequestKind.AUTH_DISABLE, AuthDisableRequest())
 
     async def add(self, user: str) -> None:
-        await self._do(RequestKind.USER_ADD, AuthUserAddRequest(name=user, hashedPassword="none"))
+        await self._request_as_root(
+            RequestKind.USER_ADD, AuthUserAddRequest(name=user, hashedPassword="none")
+        )
 
     async def delete(self, user: str) -> None:
-        await self._do(RequestKind.USER_DELETE, AuthUserDeleteRequest(name=user))
+        await self._request_as_root(RequestKind.USER_DELETE, AuthUserDeleteRequest(name=user))
 
     async def grant(self, role: str, kind: Permission.Type, key: bytes, end: bytes = b"") -> None:
         permission = Permission(permType=kind, key=key, range_end=end)
-        await self._do(
+        await self._request_as_root(
             RequestKind.ROLE_GRANT_PERMISSION,
             AuthRoleGrantPermissionRequest(name=role, perm=permission),
         )
 
     async def revoke(self, role: str, key: bytes, end: bytes = b"") -> None:
         request = AuthRoleRevokePermissionRequest(role=role, key=key, range_end=end)
-        await self._do(RequestKind.ROLE_REVOKE_PERMISSION, request)
+        await self._request_as_root(RequestKind.ROLE_REVOKE_PERMISSION, request)
 
     def identity(self, user: str | None) -> AuthIdentity | None:
         return None if user is None else self.store.identity(user)
 
-    async def ask(self, user: str | None, kind: int, request: Any) -> bytes | Status:
+    async def request(self, user: str | None, kind: int, request: Any) -> bytes | Status:
         """Proposes a request as `user`, and returns the response."""
-        return await self.ask_as(self.identity(user), kind, request)
+        return await self.request_as(self.identity(user), kind, request)
 
-    async def ask_as(
+    async def request_as(
         self, identity: AuthIdentity | None, kind: int, request: Any
     ) -> bytes | Status:
-        return await self.propose(identity, kind, request).answer()
+        return await self.propose(identity, kind, request).wait_response()
 
-    def propose(self, identity: AuthIdentity | None, kind: int, request: Any) -> Calling:
+    def propose(self, identity: AuthIdentity | None, kind: int, request: Any) -> IdentifiedClient:
         """Proposes a request with tag 1, and returns the client that will get the response."""
-        caller = Calling(identity)
+        caller = IdentifiedClient(identity)
         message = request.SerializeToString()
         self.member.proposer.propose(kind, message, PARSERS[kind](message), caller, 1)
         return caller
 
-    async def _do(self, kind: int, request: Any) -> None:
-        answer = await self.ask("root", kind, request)
-        assert not isinstance(answer, Status), answer
+    async def _request_as_root(self, kind: int, request: Any) -> None:
+        response = await self.request("root", kind, request)
+        assert not isinstance(response, Status), response

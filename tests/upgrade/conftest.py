@@ -12,7 +12,7 @@ def release(request: pytest.FixtureRequest) -> Release:
     """Each published release in turn, installed in its own virtual environment."""
     wanted: Release = request.param
     try:
-        wanted.installed()
+        wanted.ensure_installed()
     except MissingReleaseError as error:
         pytest.fail(str(error), pytrace=False)
     return wanted

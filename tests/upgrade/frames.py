@@ -30,7 +30,7 @@ from rusd.peers.protocol import (
 from rusd.raft.message import ConfState, Entry, EntryKind, Message, MessageKind, Snapshot
 
 
-def frames(level: int | None = None) -> Iterator[tuple[str, Any, bytes]]:
+def sample_frames(level: int | None = None) -> Iterator[tuple[str, Any, bytes]]:
     """Yields the name, value and encoding of each sample. `level` overrides the release's feature
     level.
     """
@@ -38,9 +38,9 @@ def frames(level: int | None = None) -> Iterator[tuple[str, Any, bytes]]:
     yield "PONG", None, PONG_FRAME
     for purpose in ConnectionType:
         hello = Hello(purpose, 2**63 + 1, 2**63 + 2, 3, "0.0.9", ("http://a:1", "http://b:2"))
-        hello = _at(level, hello)
+        hello = _with_level(level, hello)
         yield f"Hello {purpose.name}", hello, encode_hello(hello)
-    welcome = _at(level, HelloResponse(2**63 + 1, 2**63 + 2, "0.0.9"))
+    welcome = _with_level(level, HelloResponse(2**63 + 1, 2**63 + 2, "0.0.9"))
     yield "Welcome", welcome, encode_hello_response(welcome)
     for reason in RejectReason:
         yield (
@@ -51,8 +51,8 @@ def frames(level: int | None = None) -> Iterator[tuple[str, Any, bytes]]:
     for method in PeerMethod:
         call = RpcRequest(2**40, method, 1.5, b"body")
         yield f"Call {method.name}", call, encode_rpc_request(call)
-    for answer in (RpcResponse(2**40, b"body"), RpcResponse(2**40, b"", "an error")):
-        yield f"Answer {answer.error}", answer, encode_rpc_response(answer)
+    for response in (RpcResponse(2**40, b"body"), RpcResponse(2**40, b"", "an error")):
+        yield f"Answer {response.error}", response, encode_rpc_response(response)
     kinds = EntryKind.NORMAL, EntryKind.CONF_CHANGE  # those that every release knows
     entries = tuple(Entry(6, 7 + kind, b"data %d" % kind, kind) for kind in kinds)
     snapshot = Snapshot(8, 5, ConfState((1, 2), (3,), (1, 4), (4,), True))
@@ -61,13 +61,13 @@ def frames(level: int | None = None) -> Iterator[tuple[str, Any, bytes]]:
         yield f"Message {kind.name}", message, b"".join(encode_message(message))
 
 
-def _at(level: int | None, greeting: Any) -> Any:
+def _with_level(level: int | None, greeting: Any) -> Any:
     """Returns a copy of a handshake message with another feature level. 0.1.0 sends none."""
-    known = {each.name: getattr(greeting, each.name) for each in fields(greeting)}
+    values = {each.name: getattr(greeting, each.name) for each in fields(greeting)}
     if level is not None:
-        known["level"] = level
-    return type(greeting)(**known)
+        values["level"] = level
+    return type(greeting)(**values)
 
 
 if __name__ == "__main__":
-    print(json.dumps({name: encoded.hex() for name, _, encoded in frames()}, indent=0))
+    print(json.dumps({name: encoded.hex() for name, _, encoded in sample_frames()}, indent=0))

@@ -24,8 +24,12 @@ class KnownErrors:
     """Attributes the errors that clients get to the members of a cluster. Thread-safe."""
 
     def __init__(self, cluster: Cluster, release: Release) -> None:
-        self._cluster, self._errors, self._command = cluster, release.known, release.command()
-        self._forgiven = Counter[tuple[int, str]]()
+        self._cluster, self._errors, self._command = (
+            cluster,
+            release.known_errors,
+            release.command(),
+        )
+        self._tolerated_counts = Counter[tuple[int, str]]()
         """The number of tolerated errors, by process ID and method. Each error that a member
         counted excuses only one failure.
         """
@@ -35,7 +39,7 @@ class KnownErrors:
         """Returns the members that run the old release now."""
         return {member for member in self._cluster.members if member.command == self._command}
 
-    def forgive(self, method: str, error: str, old_before: Set[Member] = frozenset()) -> bool:
+    def tolerate(self, method: str, error: str, old_before: Set[Member] = frozenset()) -> bool:
         """Returns whether an error that a client has just got is a known one from an old member.
 
         `method` is a gRPC method such as "Range". `old_before` is `old_members()` from before the
@@ -61,11 +65,11 @@ class KnownErrors:
                     # stops, so the count of an old member still excuses the error.
                     stopped.add(member)
                     old_before = old_before - {member}
-                elif count > self._forgiven[key]:
+                elif count > self._tolerated_counts[key]:
                     counted.append(key)
                 elif member in old_before and not is_old:
                     stopped.add(member)  # and upgraded since
-            self._forgiven.update(counted[:1])
+            self._tolerated_counts.update(counted[:1])
             return bool(counted) or (bool(stopped) and stopped <= old_before)
 
 

@@ -38,81 +38,88 @@ from rusd.storage.datadir import wal_directory
 from rusd.storage.wal import Wal
 from rusd.testing.member_process import initial_cluster
 from tests.cluster.object_stores import archived_until
-from tests.compat.backup_versions import ROOT, add_users, call, fill, login
-from tests.compat.store_dump import described
+from tests.compat.backup_versions import ROOT_CREDENTIALS, add_users, call_ok, fill_store, login
+from tests.compat.store_dump import dump_store
 from tests.members import Member, rusd_command, wait_for
 from tests.upgrade.releases import RELEASES, Release
 
-_FRAMES: Final = Path(__file__).with_name("frames.py")
-_SECONDS: Final = 30.0
-ARCHIVES: Final = Path(__file__).with_name("archives")
+_FRAMES_SCRIPT: Final = Path(__file__).with_name("frames.py")
+_TIMEOUT_S: Final = 30.0
+ARCHIVE_FIXTURES: Final = Path(__file__).with_name("archives")
 
 
 def main() -> None:
     """Records the fixtures of the newest release."""
     release = RELEASES[-1]
-    release.kept.mkdir(parents=True, exist_ok=True)
-    with _changed(release.version, release.command()) as (member, content):
-        _keep(release, member, content)
-    for file in sorted(release.kept.iterdir()):
+    release.fixture_directory.mkdir(parents=True, exist_ok=True)
+    with _populated_member(release.version, release.command()) as (member, content):
+        _record_release(release, member, content)
+    for file in sorted(release.fixture_directory.iterdir()):
         print(f"{file.name}: {file.stat().st_size} bytes")
 
 
 @contextmanager
-def _changed(version: str, command: Sequence[str]) -> Iterator[tuple[Member, bytes]]:
+def _populated_member(version: str, command: Sequence[str]) -> Iterator[tuple[Member, bytes]]:
     """Yields a member that has applied every kind of change, and its content. Records its
     archive.
     """
     with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        member = Member(command, folder / "m1", ("--bcrypt-cost=4",), name="m1")
+        directory = Path(name)
+        member = Member(command, directory / "m1", ("--bcrypt-cost=4",), name="m1")
         try:
             member.start()
-            _change_members(member, folder)
+            _change_members(member, directory)
             _delete_many(member)
-            call(member, "Put", rpc.PutRequest(key=b"old", value=b"as the archive"))
+            call_ok(member, "Put", rpc.PutRequest(key=b"old", value=b"as the archive"))
             member.stop()
-            member.flags = (*member.flags, f"--archive-url=file://{folder / 'archive'}")
+            member.flags = (*member.flags, f"--archive-url=file://{directory / 'archive'}")
             member.start()
-            wait_for(lambda: "the archive has a new base" in member.log, _SECONDS, "a base")
-            fill(member)
+            wait_for(lambda: "the archive has a new base" in member.log, _TIMEOUT_S, "a base")
+            fill_store(member)
             _change_users(member)
-            _use_up(member)
+            _expire_lease(member)
             add_users(member)
-            content = json.dumps({"version": version, **described(member)}).encode()
-            call(member, "AuthEnable", rpc.AuthEnableRequest())
-            _keep_archive(version, member, folder, content)
+            content = json.dumps({"version": version, **dump_store(member)}).encode()
+            call_ok(member, "AuthEnable", rpc.AuthEnableRequest())
+            _record_archive(version, member, directory, content)
             yield member, content
         finally:
             member.close()
 
 
-def _keep_archive(version: str, member: Member, folder: Path, content: bytes) -> None:
-    ended, user = time.time(), ("--user", ":".join(ROOT))
-    wait_for(lambda: archived_until(member.endpoint, *user) > ended, _SECONDS, "the archive")
-    (folder / "content.json").write_bytes(content)
-    ARCHIVES.mkdir(exist_ok=True)
-    kept = ARCHIVES / f"{version}.tar.xz"
-    with tarfile.open(kept, "w:xz", preset=9) as packed:
+def _record_archive(version: str, member: Member, directory: Path, content: bytes) -> None:
+    finished_at, user = time.time(), ("--user", ":".join(ROOT_CREDENTIALS))
+    wait_for(
+        lambda: archived_until(member.endpoint, *user) > finished_at, _TIMEOUT_S, "the archive"
+    )
+    (directory / "content.json").write_bytes(content)
+    ARCHIVE_FIXTURES.mkdir(exist_ok=True)
+    fixture_path = ARCHIVE_FIXTURES / f"{version}.tar.xz"
+    with tarfile.open(fixture_path, "w:xz", preset=9) as packed:
         for part in ("archive", "content.json"):
-            packed.add(folder / part, part)
-    print(f"{kept.name}: {kept.stat().st_size} bytes")
+            packed.add(directory / part, part)
+    print(f"{fixture_path.name}: {fixture_path.stat().st_size} bytes")
 
 
-def _keep(release: Release, member: Member, content: bytes) -> None:
-    folder = member.data_dir.parent
-    backup = folder / "backup"
+def _record_release(release: Release, member: Member, content: bytes) -> None:
+    directory = member.data_dir.parent
+    backup = directory / "backup"
     save = ("snapshot", "save", str(backup), "--endpoints", member.client_url)
-    subprocess.run([*release.command(), *save, "--user", ":".join(ROOT)], check=True)
+    subprocess.run([*release.command(), *save, "--user", ":".join(ROOT_CREDENTIALS)], check=True)
     member.stop()
-    python = str(release.installed() / "bin" / "python")
-    (release.kept / "frames").write_bytes(subprocess.check_output([python, _FRAMES], cwd=folder))
-    words = {
-        line.split(" = ")[0] for line in (release.kept / "vocabulary").read_text().splitlines()
+    python = str(release.ensure_installed() / "bin" / "python")
+    (release.fixture_directory / "frames").write_bytes(
+        subprocess.check_output([python, _FRAMES_SCRIPT], cwd=directory)
+    )
+    vocabulary_items = {
+        line.split(" = ")[0]
+        for line in (release.fixture_directory / "vocabulary").read_text().splitlines()
     }
-    wanted = {each for each in words if each.startswith(("entry ", "raft entry ", "change "))}
+    wanted = {
+        each for each in vocabulary_items if each.startswith(("entry ", "raft entry ", "change "))
+    }
     # Only 0.1.0 has written downgrades.
-    missing = wanted - {"entry BATCH", "entry DOWNGRADE", *kinds(member.data_dir)}
+    missing = wanted - {"entry BATCH", "entry DOWNGRADE", *logged_kinds(member.data_dir)}
     assert not missing, f"the log has no {missing}"
     packed = io.BytesIO()
     with tarfile.open(fileobj=packed, mode="w") as archive:
@@ -122,33 +129,35 @@ def _keep(release: Release, member: Member, content: bytes) -> None:
         ("backup.db", backup.read_bytes()),
         ("content.json", content),
     ):
-        (release.kept / f"{name}.xz").write_bytes(lzma.compress(data, preset=9))
+        (release.fixture_directory / f"{name}.xz").write_bytes(lzma.compress(data, preset=9))
 
 
-def _change_members(member: Member, folder: Path) -> None:
+def _change_members(member: Member, directory: Path) -> None:
     """Adds and removes a voter; then adds, promotes, updates and removes a learner."""
     for name, is_learner in (("m2", False), ("m3", True)):
-        other = Member(member.command, folder / name, name=name)
+        other = Member(member.command, directory / name, name=name)
         other.initial_cluster_state = "existing"
         other.initial_cluster = initial_cluster([member, other])
         add = rpc.MemberAddRequest(peerURLs=[other.peer_url], isLearner=is_learner)
-        added = call(member, "MemberAdd", add).member.ID
+        added = call_ok(member, "MemberAdd", add).member.ID
         try:
             other.start()
             if is_learner:
                 promote = rpc.MemberPromoteRequest(ID=added)
-                wait_for(partial(_is_done, member, "MemberPromote", promote), _SECONDS, "a voter")
+                wait_for(
+                    partial(_try_call, member, "MemberPromote", promote), _TIMEOUT_S, "a voter"
+                )
                 update = rpc.MemberUpdateRequest(ID=added, peerURLs=[other.peer_url, "http://a:1"])
-                call(member, "MemberUpdate", update)
+                call_ok(member, "MemberUpdate", update)
             remove = rpc.MemberRemoveRequest(ID=added)
-            wait_for(partial(_is_done, member, "MemberRemove", remove), _SECONDS, "the removal")
+            wait_for(partial(_try_call, member, "MemberRemove", remove), _TIMEOUT_S, "the removal")
         finally:
             other.close()
 
 
-def _is_done(member: Member, method: str, request: Any) -> bool:
+def _try_call(member: Member, method: str, request: Any) -> bool:
     try:
-        call(member, method, request)
+        call_ok(member, method, request)
     except AssertionError:  # too early
         return False
     return True
@@ -160,8 +169,8 @@ def _delete_many(member: Member) -> None:
     for start in range(0, count, size):
         puts = [rpc.PutRequest(key=b"many/%d" % each) for each in range(start, start + size)]
         operations = [rpc.RequestOp(request_put=each) for each in puts]
-        call(member, "Txn", rpc.TxnRequest(success=operations))
-    call(member, "DeleteRange", rpc.DeleteRangeRequest(key=b"many/", range_end=b"many0"))
+        call_ok(member, "Txn", rpc.TxnRequest(success=operations))
+    call_ok(member, "DeleteRange", rpc.DeleteRangeRequest(key=b"many/", range_end=b"many0"))
 
 
 def _change_users(member: Member) -> None:
@@ -190,22 +199,22 @@ def _change_users(member: Member) -> None:
     ]
     token = ""
     for method, request in requests:
-        call(member, method, request, token)
+        call_ok(member, method, request, token)
         if method == "AuthEnable":
             token = login(member, "root", "r")
         elif method == "AuthDisable":
             token = ""
 
 
-def _use_up(member: Member) -> None:
+def _expire_lease(member: Member) -> None:
     """Grants a lease, and waits until it has expired."""
-    call(member, "LeaseGrant", rpc.LeaseGrantRequest(ID=99, TTL=2))
-    call(member, "Put", rpc.PutRequest(key=b"short", lease=99))
+    call_ok(member, "LeaseGrant", rpc.LeaseGrantRequest(ID=99, TTL=2))
+    call_ok(member, "Put", rpc.PutRequest(key=b"short", lease=99))
     short = rpc.RangeRequest(key=b"short")
-    wait_for(lambda: not call(member, "Range", short).count, _SECONDS, "the lease's expiry")
+    wait_for(lambda: not call_ok(member, "Range", short).count, _TIMEOUT_S, "the lease's expiry")
 
 
-def kinds(data: Path) -> Iterator[str]:
+def logged_kinds(data: Path) -> Iterator[str]:
     """Yields the kinds of entries, requests and membership changes in a WAL, as the vocabulary
     names them.
     """
@@ -225,7 +234,7 @@ def kinds(data: Path) -> Iterator[str]:
 
 if __name__ == "__main__":
     if sys.argv[1:] == ["archive"]:
-        with _changed(rusd.__version__, rusd_command()):
+        with _populated_member(rusd.__version__, rusd_command()):
             pass
     else:
         main()

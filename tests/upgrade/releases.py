@@ -14,7 +14,9 @@ from pathlib import Path
 from typing import Final
 
 _HERE: Final = Path(__file__).parent
-_CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rusd-tests")
+_CACHE_DIRECTORY: Final = Path(
+    os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rusd-tests"
+)
 
 
 class MissingReleaseError(RuntimeError):
@@ -27,11 +29,11 @@ class Release:
 
     version: str
     commit: str
-    known: tuple[str, ...] = ()
+    known_errors: tuple[str, ...] = ()
     """The errors that its members return during a leader transfer. Only they may return them."""
 
     @property
-    def kept(self) -> Path:
+    def fixture_directory(self) -> Path:
         """The directory with this release's recorded fixtures."""
         return _HERE / "releases" / self.version
 
@@ -39,28 +41,28 @@ class Release:
         """Returns the command that runs this release. The first call installs it, which takes
         seconds.
         """
-        return (str(self.installed() / "bin" / "rusd"),)
+        return (str(self.ensure_installed() / "bin" / "rusd"),)
 
-    def installed(self) -> Path:
+    def ensure_installed(self) -> Path:
         """Returns this release's virtual environment, creating it if needed. Raises
         MissingReleaseError.
         """
         # An environment belongs to the Python that it was made with.
         python = hashlib.sha256(f"{sys.version} {sys.base_prefix}".encode()).hexdigest()[:8]
-        folder = _CACHE / "releases" / f"{self.version}-{self.commit[:12]}-{python}"
-        folder.parent.mkdir(parents=True, exist_ok=True)
-        ready = folder / "ready"
-        with open(f"{folder}.lock", "w") as lock:
+        directory = _CACHE_DIRECTORY / "releases" / f"{self.version}-{self.commit[:12]}-{python}"
+        directory.parent.mkdir(parents=True, exist_ok=True)
+        ready = directory / "ready"
+        with open(f"{directory}.lock", "w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)  # another run may be installing it
             if not ready.exists():
-                shutil.rmtree(folder, ignore_errors=True)
-                self._install(folder)
+                shutil.rmtree(directory, ignore_errors=True)
+                self._install(directory)
                 ready.touch()
-        return folder
+        return directory
 
-    def _install(self, folder: Path) -> None:
+    def _install(self, directory: Path) -> None:
         """Installs the release, interpreted, with the packages that its own lock files name."""
-        sources = folder / "sources"
+        sources = directory / "sources"
         sources.mkdir(parents=True)
         git = ("git", "-C", str(_HERE))
         top = subprocess.run(
@@ -79,20 +81,20 @@ class Release:
                 f" (git: {packed.stderr.decode(errors='replace').strip()})"
             )
         subprocess.run(["tar", "-x", "-C", str(sources)], input=packed.stdout, check=True)
-        _run(sys.executable, "-m", "venv", "--without-pip", str(folder))
+        _run(sys.executable, "-m", "venv", "--without-pip", str(directory))
         locks = [sources / "cluster" / name for name in ("requirements.lock", "build.lock")]
         wanted = [part for lock in locks for part in ("-r", str(lock))]
-        _pip(folder, "--require-hashes", *wanted)
-        _pip(folder, "--no-deps", "--no-build-isolation", str(sources))
+        _pip_install(directory, "--require-hashes", *wanted)
+        _pip_install(directory, "--no-deps", "--no-build-isolation", str(sources))
         shutil.rmtree(sources)
 
 
-def _pip(folder: Path, *arguments: str) -> None:
+def _pip_install(directory: Path, *arguments: str) -> None:
     """Installs packages into a virtual environment with uv, or with pip if that fails.
 
     uv is faster because it links cached files. pip also finds an index that only pip.conf names.
     """
-    python = str(folder / "bin" / "python")
+    python = str(directory / "bin" / "python")
     try:
         _run("uv", "pip", "install", "-q", "--compile-bytecode", "--python", python, *arguments)
     except (OSError, subprocess.CalledProcessError):
@@ -110,7 +112,7 @@ RELEASES: Final = (
     Release(
         "0.1.0",
         "d8a01bdb4cdcfc61bcf3b83780c09489f63a29b0",
-        known=(
+        known_errors=(
             "UNAVAILABLE etcdserver: leader changed",  # for a read; etcd's clients retry it
             "watch was canceled (etcdserver: no leader)",  # if opened during the transfer
         ),

@@ -5,7 +5,7 @@ from pathlib import Path
 from tests.cluster.test_doctor import doctor
 from tests.members import running_cluster, rusd_command
 from tests.upgrade.releases import Release
-from tests.upgrade.test_finalization import restart
+from tests.upgrade.test_finalization import restart_with
 
 
 def test_doctor_does_not_pass_checks_that_an_older_member_lacks(
@@ -13,7 +13,7 @@ def test_doctor_does_not_pass_checks_that_an_older_member_lacks(
 ) -> None:
     with running_cluster(release.command(), tmp_path) as cluster:
         upgraded, older, _ = cluster.members
-        restart(upgraded, rusd_command())
+        restart_with(upgraded, rusd_command())
         for endpoints in [older], [upgraded, older]:
             checks, _ = doctor(*endpoints)
             assert checks["endpoints"] == checks["hashes"] == "ok"

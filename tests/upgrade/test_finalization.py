@@ -12,17 +12,17 @@ import pytest
 
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.testing import NotReadyError
-from tests.cluster.calls import await_agreement
-from tests.members import Cluster, Member, running, running_cluster, rusd_command, wait_for
+from tests.cluster.calls import wait_hashes_agree
+from tests.members import Cluster, Member, running_cluster, running_member, rusd_command, wait_for
 from tests.upgrade.releases import Release
-from tests.upgrade.test_next_release import lead
+from tests.upgrade.test_next_release import transfer_leadership
 
-SECONDS: Final = 30.0
+TIMEOUT_S: Final = 30.0
 
 
-def upgrade(member: Member, *words: str) -> str:
+def run_upgrade_command(member: Member, *arguments: str) -> str:
     """Runs `rusd upgrade` against a member, and returns its stdout and stderr."""
-    command = [*rusd_command(), "upgrade", *words, "--endpoints", member.endpoint]
+    command = [*rusd_command(), "upgrade", *arguments, "--endpoints", member.endpoint]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     return done.stdout + done.stderr
 
@@ -32,25 +32,25 @@ def format_of(member: Member) -> str:
     return (member.data_dir / "FORMAT").read_text().splitlines()[0]
 
 
-def restart(member: Member, command: Sequence[str]) -> None:
+def restart_with(member: Member, command: Sequence[str]) -> None:
     """Restarts a member with another version's command."""
     member.stop()
     member.command = command
     member.start()
 
 
-def has_base(cluster: Cluster) -> bool:
+def has_base_backup(cluster: Cluster) -> bool:
     """Returns whether any member has logged a new base backup."""
     return any("the archive has a new base" in member.log for member in cluster.members)
 
 
-def test_a_start_that_fails_leaves_the_way_back_open(release: Release, tmp_path: Path) -> None:
-    with running(release.command(), tmp_path) as member, socket.socket() as taken:
+def test_failed_start_still_allows_rollback(release: Release, tmp_path: Path) -> None:
+    with running_member(release.command(), tmp_path) as member, socket.socket() as occupied:
         member.stop()
         before, port = format_of(member), member.port
-        taken.bind((member.host, 0))
-        taken.listen()
-        member.command, member.port = rusd_command(), taken.getsockname()[1]
+        occupied.bind((member.host, 0))
+        occupied.listen()
+        member.command, member.port = rusd_command(), occupied.getsockname()[1]
         with pytest.raises(NotReadyError, match="in use"):
             member.start()
         assert format_of(member) == before
@@ -58,9 +58,7 @@ def test_a_start_that_fails_leaves_the_way_back_open(release: Release, tmp_path:
         member.start()
 
 
-def test_an_upgrade_is_finalized_when_all_members_are_upgraded(
-    release: Release, tmp_path: Path
-) -> None:
+def test_finalization_requires_all_members_to_be_upgraded(release: Release, tmp_path: Path) -> None:
     """The archive starts only then, because the previous version cannot record its settings."""
     archive = tmp_path / "archive"
     with running_cluster(release.command(), tmp_path) as cluster:
@@ -68,18 +66,22 @@ def test_an_upgrade_is_finalized_when_all_members_are_upgraded(
         before = format_of(first)
         for member in cluster.members:
             member.flags = (f"--archive-url=file://{archive}",)  # takes effect at the next start
-        restart(first, rusd_command())
-        restart(second, rusd_command())
-        lead(cluster, first)
-        wait_for(lambda: "starts when the upgrade is finalized" in first.log, SECONDS, "a reason")
-        assert "m3 must be upgraded first" in upgrade(first, "finalize")
-        restart(third, rusd_command())
+        restart_with(first, rusd_command())
+        restart_with(second, rusd_command())
+        transfer_leadership(cluster, first)
+        wait_for(lambda: "starts when the upgrade is finalized" in first.log, TIMEOUT_S, "a reason")
+        assert "m3 must be upgraded first" in run_upgrade_command(first, "finalize")
+        restart_with(third, rusd_command())
         assert {format_of(member) for member in cluster.members} == {before}
         assert not archive.exists()
 
-        wait_for(lambda: "is finalized" in upgrade(first, "finalize"), SECONDS, "the finalization")
-        assert "is finalized" in upgrade(second, "status")
-        wait_for(lambda: has_base(cluster), SECONDS, "the archive")
+        wait_for(
+            lambda: "is finalized" in run_upgrade_command(first, "finalize"),
+            TIMEOUT_S,
+            "the finalization",
+        )
+        assert "is finalized" in run_upgrade_command(second, "status")
+        wait_for(lambda: has_base_backup(cluster), TIMEOUT_S, "the archive")
         assert {format_of(member) for member in cluster.members} == {
             f"format {MAX_FEATURE_LEVEL + 1}"
         }
@@ -89,13 +91,13 @@ def test_an_upgrade_is_finalized_when_all_members_are_upgraded(
             first.start()
         first.command = rusd_command()
         first.start()
-        await_agreement(cluster)
+        wait_hashes_agree(cluster)
 
 
-def test_an_upgrade_is_finalized_by_itself(release: Release, tmp_path: Path) -> None:
+def test_upgrade_is_finalized_automatically(release: Release, tmp_path: Path) -> None:
     """Finalization follows the last member's upgrade after the delay of --upgrade-finalize."""
-    with running(release.command(), tmp_path) as member:
+    with running_member(release.command(), tmp_path) as member:
         before = format_of(member)
         member.flags = ("--upgrade-finalize=1s",)
-        restart(member, rusd_command())
-        wait_for(lambda: format_of(member) != before, SECONDS, "the finalization")
+        restart_with(member, rusd_command())
+        wait_for(lambda: format_of(member) != before, TIMEOUT_S, "the finalization")

@@ -27,25 +27,25 @@ from rusd.statemachine.feature_level import FeatureLevel, level_row
 from rusd.statemachine.membership import Membership
 from rusd.storage.datadir import current_database
 from rusd.storage.engine import open_read_only
-from tests.compat.backup_versions import check, restore, start
+from tests.compat.backup_versions import check_restored, restore_backup, start_without_health_check
 from tests.members import Member, rusd_command
 from tests.unit.running import running, until
-from tests.upgrade.frames import frames
+from tests.upgrade.frames import sample_frames
 from tests.upgrade.releases import RELEASES, Release
 
 pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda release: release.version)
 
 
-def unpacked(release: Release, name: str) -> bytes:
+def read_fixture(release: Release, name: str) -> bytes:
     """Returns the decompressed content of a fixture file."""
-    return lzma.decompress((release.kept / f"{name}.xz").read_bytes())
+    return lzma.decompress((release.fixture_directory / f"{name}.xz").read_bytes())
 
 
-def data_of(release: Release, folder: Path) -> Path:
+def extract_data_directory(release: Release, directory: Path) -> Path:
     """Extracts a release's recorded data directory into `directory`, and returns its path."""
-    with tarfile.open(fileobj=io.BytesIO(unpacked(release, "data.tar"))) as archive:
-        archive.extractall(folder, filter="data")
-    return folder / "data"
+    with tarfile.open(fileobj=io.BytesIO(read_fixture(release, "data.tar"))) as archive:
+        archive.extractall(directory, filter="data")
+    return directory / "data"
 
 
 def level_of(release: Release) -> int:
@@ -53,42 +53,48 @@ def level_of(release: Release) -> int:
     return {version: level for level, version in LEVELS.items()}[release.version]
 
 
-def test_a_data_directory_opens_with_all_data(release: Release, tmp_path: Path) -> None:
+def test_released_data_directory_opens_with_all_data(release: Release, tmp_path: Path) -> None:
     member = Member(rusd_command(), tmp_path, name="m1")
-    data_of(release, tmp_path)
+    extract_data_directory(release, tmp_path)
     try:
-        check(start(member), json.loads(unpacked(release, "content.json")))
+        check_restored(
+            start_without_health_check(member), json.loads(read_fixture(release, "content.json"))
+        )
         member.stop()
-        check(start(member), json.loads(unpacked(release, "content.json")))
+        check_restored(
+            start_without_health_check(member), json.loads(read_fixture(release, "content.json"))
+        )
     finally:
         member.close()
 
 
-def test_a_backup_is_restored(release: Release, tmp_path: Path) -> None:
+def test_released_backup_is_restored(release: Release, tmp_path: Path) -> None:
     backup, member = tmp_path / "backup", Member(rusd_command(), tmp_path / "m1", name="m1")
-    backup.write_bytes(unpacked(release, "backup.db"))
-    restore(rusd_command(), backup, member)
+    backup.write_bytes(read_fixture(release, "backup.db"))
+    restore_backup(rusd_command(), backup, member)
     try:
-        check(start(member), json.loads(unpacked(release, "content.json")))
+        check_restored(
+            start_without_health_check(member), json.loads(read_fixture(release, "content.json"))
+        )
     finally:
         member.close()
 
 
-_POSITION: Final = b"applied"
+_APPLIED_ROW: Final = b"applied"
 """The row with the last applied term and index. It differs because a starting member appends
 entries.
 """
-_SWEPT: Final = b"swept"
+_SWEPT_ROW: Final = b"swept"
 
 
-def content(tables: Backend) -> set[tuple[str, bytes, bytes]]:
+def all_rows(tables: Backend) -> set[tuple[str, bytes, bytes]]:
     """Returns all rows except the applied index, as (table, name, value)."""
     names = ("state", "latest", "events", "history")
     found = {(name, *row) for name in names for row in scan(getattr(tables, name), b"", None)}
-    return {row for row in found if row[:2] != ("state", _POSITION)}
+    return {row for row in found if row[:2] != ("state", _APPLIED_ROW)}
 
 
-def test_the_log_gives_the_same_rows_again(
+def test_replaying_released_wal_gives_identical_rows(
     release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """All members must have the same state, whichever release has applied an entry."""
@@ -96,18 +102,18 @@ def test_the_log_gives_the_same_rows_again(
     monkeypatch.setattr(
         "rusd.server.member.inspect_data_dir", lambda *_: LocalState(DataDirState.EMPTY)
     )
-    kept = data_of(release, tmp_path)
+    recorded = extract_data_directory(release, tmp_path)
     level = level_of(release)
-    with open_read_only(current_database(kept / "member")) as tables:
-        wanted, swept = content(tables), tables.state.get(_SWEPT)
+    with open_read_only(current_database(recorded / "member")) as tables:
+        expected, swept = all_rows(tables), tables.state.get(_SWEPT_ROW)
         membership = Membership.load(tables.state)
         if tables.state.get(FeatureLevel.ROW) is None:  # as 0.1.0 leaves it
-            wanted.add(("state", *level_row(1)))
+            expected.add(("state", *level_row(1)))
     assert membership is not None
     local = membership.members[membership.local_id]
-    again = tmp_path / "again"
-    shutil.copytree(kept / "member" / "wal", again / "member" / "wal")
-    shutil.copy(kept / "FORMAT", again)
+    replayed = tmp_path / "again"
+    shutil.copytree(recorded / "member" / "wal", replayed / "member" / "wal")
+    shutil.copy(recorded / "FORMAT", replayed)
     flags = (
         f"--name={local.name}",
         f"--initial-advertise-peer-urls={local.peerURLs[0]}",
@@ -117,12 +123,12 @@ def test_the_log_gives_the_same_rows_again(
 
     async def replay() -> None:
         async with running(
-            again, *flags, environment=replace(REAL_ENVIRONMENT, max_feature_level=level)
+            replayed, *flags, environment=replace(REAL_ENVIRONMENT, max_feature_level=level)
         ) as member:
             tables = member.keyspace.backend
-            await until(lambda: tables.state.get(_SWEPT) == swept, "the physical compaction")
-            found = content(tables)
-            assert not wanted ^ found, f"only {release.version} has {wanted - found}"
+            await until(lambda: tables.state.get(_SWEPT_ROW) == swept, "the physical compaction")
+            found = all_rows(tables)
+            assert not expected ^ found, f"only {release.version} has {expected - found}"
 
     asyncio.run(replay())
 
@@ -137,26 +143,26 @@ DECODERS: Final[dict[int, Callable[[memoryview], Any]]] = {
 }
 
 
-def test_messages_between_members_are_the_same(release: Release) -> None:
+def test_peer_frames_are_compatible_with_each_release(release: Release) -> None:
     """Each frame is encoded to the same bytes, and decoded to the same value."""
-    kept = {
+    recorded = {
         name: bytes.fromhex(frame)
-        for name, frame in json.loads((release.kept / "frames").read_text()).items()
+        for name, frame in json.loads((release.fixture_directory / "frames").read_text()).items()
     }
     level = level_of(release)
-    told = 0 if level == 1 else level  # 0.1.0 sends no feature level
-    today = {name: frame for name, _, frame in frames(told)}
-    assert kept == {name: today[name] for name in kept}
-    for name, meant, _ in frames(level):
-        if name in kept and meant is not None:
-            ((kind, payload),) = _cut(kept[name])
+    sent_level = 0 if level == 1 else level  # 0.1.0 sends no feature level
+    current_frames = {name: frame for name, _, frame in sample_frames(sent_level)}
+    assert recorded == {name: current_frames[name] for name in recorded}
+    for name, expected_value, _ in sample_frames(level):
+        if name in recorded and expected_value is not None:
+            ((kind, payload),) = _split_frames(recorded[name])
             read = DECODERS[kind](payload)
             if isinstance(read, protocol.RpcRequest):
-                read = replace(read, timeout=meant.timeout)  # it is rounded up
-            assert read == meant, name
+                read = replace(read, timeout=expected_value.timeout)  # it is rounded up
+            assert read == expected_value, name
 
 
-def _cut(frame: bytes) -> list[tuple[int, memoryview]]:
+def _split_frames(frame: bytes) -> list[tuple[int, memoryview]]:
     reader = protocol.FrameReader(len(frame))
     reader.feed(frame)
     return list(reader.frames())

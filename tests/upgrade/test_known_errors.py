@@ -23,7 +23,7 @@ def is_watch_rejected(member: Member) -> bool:
 
 
 @pytest.mark.parametrize("sender_is_old", [True, False])
-def test_no_leader_is_forgiven_only_from_an_old_member(
+def test_no_leader_error_is_tolerated_only_from_an_old_member(
     tmp_path: Path, release: Release, sender_is_old: bool
 ) -> None:
     error = "watch was canceled (etcdserver: no leader)"
@@ -33,11 +33,11 @@ def test_no_leader_is_forgiven_only_from_an_old_member(
         new.command = rusd_command()
         new.start()
         known = KnownErrors(cluster, release)
-        assert not known.forgive("Watch", error, known.old_members()), "no member has sent it"
+        assert not known.tolerate("Watch", error, known.old_members()), "no member has sent it"
         for member in others:
             member.kill()
         wait_for(lambda: is_watch_rejected(old if sender_is_old else new), 30, "no leader")
-        assert not known.forgive("Watch", "another error")
-        assert known.forgive("Watch", error) == sender_is_old
-        assert not known.forgive("Watch", error), "it was sent once"
-        assert known.forgive("Watch", error, known.old_members()) == sender_is_old
+        assert not known.tolerate("Watch", "another error")
+        assert known.tolerate("Watch", error) == sender_is_old
+        assert not known.tolerate("Watch", error), "it was sent once"
+        assert known.tolerate("Watch", error, known.old_members()) == sender_is_old

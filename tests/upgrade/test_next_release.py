@@ -16,16 +16,18 @@ import pytest
 import rusd
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
-from tests.cluster.calls import ask, await_agreement, status
+from tests.cluster.calls import call_member, status, wait_hashes_agree
 from tests.members import Cluster, Member, running_cluster, rusd_command
 
 ROOT: Final = Path(__file__).parents[2]
-_PUT: Final = "/etcdserverpb.KV/Put"
-_TAGGED: Final = rpc.PutRequest(key=b"a", value=b"value").SerializeToString() + b"\xa2\x01\x03tag"
+_PUT_PATH: Final = "/etcdserverpb.KV/Put"
+_TAGGED_PUT: Final = (
+    rpc.PutRequest(key=b"a", value=b"value").SerializeToString() + b"\xa2\x01\x03tag"
+)
 """A put with a field that the current version does not know."""
 
 
-class Change(NamedTuple):
+class ProtocolChange(NamedTuple):
     """A protocol change: source edits as (file, old, new), and its feature level key."""
 
     edits: tuple[tuple[str, str, str], ...]
@@ -33,7 +35,7 @@ class Change(NamedTuple):
 
 
 CHANGES: Final = {
-    "entry": Change(
+    "entry": ProtocolChange(
         (
             ("rusd/statemachine/entry.py", "    LEVEL = 25\n", "    LEVEL = 25\n    TAG = 26\n"),
             (
@@ -56,7 +58,7 @@ CHANGES: Final = {
         ),
         "entry TAG",
     ),
-    "field": Change(
+    "field": ProtocolChange(
         (
             (
                 "protos/rpc.proto",
@@ -72,7 +74,7 @@ CHANGES: Final = {
         ),
         "field etcdserverpb.PutRequest.tag",
     ),
-    "message": Change(
+    "message": ProtocolChange(
         (
             (
                 "rusd/raft/message.py",
@@ -92,12 +94,12 @@ CHANGES: Final = {
 }
 
 
-def next_release(folder: Path, change: Change, line: str) -> tuple[str, ...]:
+def build_next_release(directory: Path, change: ProtocolChange, line: str) -> tuple[str, ...]:
     """Builds a future release with `change` in `directory`, and returns the command that
     runs it.
     """
     for part in ("rusd", "protos", "tests/upgrade", "tests/unit/runtime/test_feature_levels.py"):
-        source, target = ROOT / part, folder / part
+        source, target = ROOT / part, directory / part
         target.parent.mkdir(parents=True, exist_ok=True)
         if source.is_dir():
             shutil.copytree(source, target, ignore=shutil.ignore_patterns("*.so", "__pycache__"))
@@ -123,12 +125,14 @@ def next_release(folder: Path, change: Change, line: str) -> tuple[str, ...]:
         ),
     )
     for name, before, after in edits:
-        text = (folder / name).read_text()
+        text = (directory / name).read_text()
         assert text.count(before) == 1, f"{name} must contain once: {before}"
-        (folder / name).write_text(text.replace(before, after))
+        (directory / name).write_text(text.replace(before, after))
     if any(name.startswith("protos/") for name, _, _ in change.edits):
-        subprocess.run([sys.executable, folder / "protos" / "generate.py"], check=True)
-    program = f"import sys; sys.path.insert(0, {str(folder)!r}); from rusd.cli import main; main()"
+        subprocess.run([sys.executable, directory / "protos" / "generate.py"], check=True)
+    program = (
+        f"import sys; sys.path.insert(0, {str(directory)!r}); from rusd.cli import main; main()"
+    )
     return sys.executable, "-P", "-c", program
 
 
@@ -136,26 +140,26 @@ def put_everywhere(cluster: Cluster) -> None:
     """Sends the put with the new field through each member."""
     for member in cluster.members:
         with member.channel() as channel:
-            call = channel.unary_unary(_PUT, response_deserializer=rpc.PutResponse.FromString)
-            call(_TAGGED, timeout=5)
+            call = channel.unary_unary(_PUT_PATH, response_deserializer=rpc.PutResponse.FromString)
+            call(_TAGGED_PUT, timeout=5)
 
 
-def lead(cluster: Cluster, member: Member) -> None:
+def transfer_leadership(cluster: Cluster, member: Member) -> None:
     """Transfers leadership to a member, so that its version drives the cluster."""
     leader = cluster.leader()
     if leader is not member:
         target = status(member).header.member_id
-        ask(leader, rpc.MoveLeaderRequest(targetID=target), rpc.MoveLeaderResponse, 10)
+        call_member(leader, rpc.MoveLeaderRequest(targetID=target), rpc.MoveLeaderResponse, 10)
 
 
-def value(member: Member) -> bytes:
-    return ask(member, rpc.RangeRequest(key=b"a"), rpc.RangeResponse, 5).kvs[0].value
+def read_value(member: Member) -> bytes:
+    return call_member(member, rpc.RangeRequest(key=b"a"), rpc.RangeResponse, 5).kvs[0].value
 
 
 @pytest.mark.soak
 def test_new_entry_kind_is_gated_until_upgrade_is_finalized(tmp_path: Path) -> None:
     change = CHANGES["entry"]
-    upgraded = next_release(
+    upgraded = build_next_release(
         tmp_path / "next", change, f'    "{change.line}": {MAX_FEATURE_LEVEL + 1},\n'
     )
     with running_cluster(rusd_command(), tmp_path) as cluster:
@@ -163,21 +167,21 @@ def test_new_entry_kind_is_gated_until_upgrade_is_finalized(tmp_path: Path) -> N
             member.stop()
             member.command = upgraded
             member.start()
-            lead(cluster, member)
+            transfer_leadership(cluster, member)
             put_everywhere(cluster)
-            await_agreement(cluster)
-            assert value(member) == b"value"
+            wait_hashes_agree(cluster)
+            assert read_value(member) == b"value"
         assert '"level":"error"' not in "".join(member.log for member in cluster.members)
         command = [*rusd_command(), "upgrade", "finalize", "--endpoints", cluster.endpoints]
         subprocess.run(command, check=True)
         put_everywhere(cluster)
-        await_agreement(cluster)
-        assert value(cluster.members[0]) == b"value"
+        wait_hashes_agree(cluster)
+        assert read_value(cluster.members[0]) == b"value"
 
 
 @pytest.mark.parametrize("kind", CHANGES)
-def test_without_its_line_a_test_names_the_change(tmp_path: Path, kind: str) -> None:
-    next_release(tmp_path, CHANGES[kind], "")
+def test_ungated_change_fails_the_feature_level_test(tmp_path: Path, kind: str) -> None:
+    build_next_release(tmp_path, CHANGES[kind], "")
     program = (
         f"import sys; sys.path.insert(0, {str(tmp_path)!r}); "
         "import pytest; pytest.main(['-q', 'tests/unit/runtime/test_feature_levels.py'])"

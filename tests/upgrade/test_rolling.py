@@ -12,22 +12,22 @@ import pytest
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.certificates import Certificates
-from tests.cluster.calls import ask_until, await_agreement, status
-from tests.cluster.chaos import whole
+from tests.cluster.calls import call_any_member, status, wait_hashes_agree
+from tests.cluster.chaos import health_problem
 from tests.members import Cluster, Member, running_cluster, rusd_command, wait_for
 from tests.upgrade.releases import Release
-from tests.upgrade.workload import run
+from tests.upgrade.workload import run_under_load
 
 MIN_READY_SECONDS: Final = 1.5
 """The pause before a restart. Load-balancing clients reconnect to a restarted member
 within 1.2 s.
 """
 
-_PUTS: Final = 100
+_PUT_COUNT: Final = 100
 """The number of puts that write 50 MB. Members retain 32 MB of log for lagging peers."""
 
 
-def restart(members: Iterable[Member], command: Sequence[str]) -> None:
+def rolling_restart(members: Iterable[Member], command: Sequence[str]) -> None:
     """Restarts members one by one with another version, as a StatefulSet with minReadySeconds does.
 
     The current version needs no pause: it delays its exit until clients have found the other
@@ -47,42 +47,46 @@ def leader_first(cluster: Cluster) -> list[Member]:
     return [leader, *(member for member in cluster.members if member is not leader)]
 
 
-def test_no_client_notices_an_upgrade(tmp_path: Path, release: Release, etcdctl: Path) -> None:
+def test_rolling_upgrade_does_not_affect_clients(
+    tmp_path: Path, release: Release, etcdctl: Path
+) -> None:
     with running_cluster(release.command(), tmp_path) as cluster:
         members = leader_first(cluster)
-        run(cluster, release, etcdctl, lambda: restart(members, rusd_command()))
+        run_under_load(cluster, release, etcdctl, lambda: rolling_restart(members, rusd_command()))
 
 
-def test_no_client_notices_the_way_back(tmp_path: Path, release: Release, etcdctl: Path) -> None:
+def test_rollback_does_not_affect_clients(tmp_path: Path, release: Release, etcdctl: Path) -> None:
     """Two members have been upgraded, one of them is the leader, and then both are rolled back."""
     with running_cluster(release.command(), tmp_path) as cluster:
-        restart(leader_first(cluster)[::-1][:2], rusd_command())
-        run(cluster, release, etcdctl, lambda: restart(cluster.members, release.command()))
+        rolling_restart(leader_first(cluster)[::-1][:2], rusd_command())
+        run_under_load(
+            cluster, release, etcdctl, lambda: rolling_restart(cluster.members, release.command())
+        )
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("order", [*permutations(range(3))])
-def test_no_client_notices_an_upgrade_in_any_order(
+def test_upgrade_in_any_order_does_not_affect_clients(
     tmp_path: Path, release: Release, etcdctl: Path, order: Sequence[int]
 ) -> None:
     """Uses TLS. Two members are upgraded and rolled back, and then all are upgraded."""
-    certificates = Certificates.made(tmp_path / "certificates")
+    certificates = Certificates.generate(tmp_path / "certificates")
     with running_cluster(release.command(), tmp_path, certificates=certificates) as cluster:
         by_role = leader_first(cluster)
         members = [by_role[number] for number in order]
 
         def work() -> None:
-            restart(members[:2], rusd_command())
-            restart(members[1::-1], release.command())
-            restart(members, rusd_command())
+            rolling_restart(members[:2], rusd_command())
+            rolling_restart(members[1::-1], release.command())
+            rolling_restart(members, rusd_command())
 
-        run(cluster, release, etcdctl, work)
+        run_under_load(cluster, release, etcdctl, work)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-def test_no_client_notices_an_upgrade_during_which_a_member_joins(
+def test_member_join_during_upgrade_does_not_affect_clients(
     tmp_path: Path, release: Release, etcdctl: Path
 ) -> None:
     with running_cluster(release.command(), tmp_path) as cluster:
@@ -93,20 +97,20 @@ def test_no_client_notices_an_upgrade_during_which_a_member_joins(
         add += ["--peer-urls", joining.peer_url]
 
         def work() -> None:
-            restart([first], rusd_command())
+            rolling_restart([first], rusd_command())
             # Members must have been connected for a while.
             wait_for(lambda: subprocess.run(add, check=False).returncode == 0, 30, "a member")
             cluster.members.append(joining)
-            cluster.name_members()
+            cluster.set_initial_cluster()
             joining.start()
-            restart(others, rusd_command())
+            rolling_restart(others, rusd_command())
 
-        run(cluster, release, etcdctl, work)
+        run_under_load(cluster, release, etcdctl, work)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(600)
-def test_an_upgrade_while_a_member_is_down_only_makes_clients_wait(
+def test_upgrade_with_a_member_down_only_delays_clients(
     tmp_path: Path, release: Release, etcdctl: Path
 ) -> None:
     """Without a quorum, writes wait until the restarted member is back."""
@@ -115,42 +119,44 @@ def test_an_upgrade_while_a_member_is_down_only_makes_clients_wait(
         down.kill()
 
         def work() -> None:
-            restart(others, rusd_command())
+            rolling_restart(others, rusd_command())
             down.command = rusd_command()
             down.start()
 
-        run(cluster, release, etcdctl, work, outage=5.0)
+        run_under_load(cluster, release, etcdctl, work, outage=5.0)
 
 
-def test_a_lost_disk_comes_back_beside_the_release_before(tmp_path: Path, release: Release) -> None:
+def test_wiped_member_rejoins_a_mixed_version_cluster(tmp_path: Path, release: Release) -> None:
     """The previous version applies the membership change, restarts with it, and supports a
     rollback.
     """
     with running_cluster(release.command(), tmp_path) as cluster:
         lost, other, old = cluster.members
-        restart([lost, other], rusd_command())
+        rolling_restart([lost, other], rusd_command())
         before = status(lost).header.member_id
         lost.kill()
         shutil.rmtree(lost.data_dir)
         lost.start()
-        wait_for(lambda: not whole(cluster), 60, "three voters")
+        wait_for(lambda: not health_problem(cluster), 60, "three voters")
         assert status(lost).header.member_id != before
         old.kill()
         old.start()
-        restart([lost, other], release.command())
-        wait_for(lambda: not whole(cluster), 60, "three voters of the previous version")
-        await_agreement(cluster)
+        rolling_restart([lost, other], release.command())
+        wait_for(lambda: not health_problem(cluster), 60, "three voters of the previous version")
+        wait_hashes_agree(cluster)
 
 
-def test_a_member_of_the_release_before_takes_a_snapshot(tmp_path: Path, release: Release) -> None:
+def test_previous_version_installs_a_snapshot_from_the_current_one(
+    tmp_path: Path, release: Release
+) -> None:
     """The member was down for so long that its peers have truncated the entries that it lacks."""
     with running_cluster(release.command(), tmp_path) as cluster:
-        away, *others = cluster.members
-        restart(others, rusd_command())
-        away.kill()
-        for number in range(_PUTS):
+        lagging, *others = cluster.members
+        rolling_restart(others, rusd_command())
+        lagging.kill()
+        for number in range(_PUT_COUNT):
             put = rpc.PutRequest(key=b"%d" % number, value=bytes(500_000))
-            ask_until(cluster, put, rpc.PutResponse, 30)
-        away.start()
-        wait_for(lambda: "installed a snapshot" in away.log, 60, "a snapshot")
-        await_agreement(cluster)
+            call_any_member(cluster, put, rpc.PutResponse, 30)
+        lagging.start()
+        wait_for(lambda: "installed a snapshot" in lagging.log, 60, "a snapshot")
+        wait_hashes_agree(cluster)

@@ -6,64 +6,64 @@ They compact SST files differently, and copy values up to different sizes.
 from pathlib import Path
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.backup_versions import call
+from tests.compat.backup_versions import call_ok
 from tests.members import Member, rusd_command
 from tests.upgrade.releases import Release
 
-_LARGE = bytes(500_000)
+_LARGE_VALUE = bytes(500_000)
 """A value large enough that a few puts fill a memtable, so that ten files soon trigger a
 compaction.
 """
-_PUTS = 90
+_PUT_COUNT = 90
 
 
-def test_merged_history_goes_back_and_forth(release: Release, tmp_path: Path) -> None:
-    before, present = release.command(), rusd_command()
-    member = Member(before, tmp_path)
+def test_compacted_sst_files_survive_upgrade_and_rollback(release: Release, tmp_path: Path) -> None:
+    previous, current = release.command(), rusd_command()
+    member = Member(previous, tmp_path)
     written: list[int] = []
     try:
-        for command in (before, present, before, present):
+        for command in (previous, current, previous, current):
             member.command = command
             member.start()
             for revision in written[::10]:
                 request = rpc.RangeRequest(key=b"k", revision=revision, keys_only=True)
-                (found,) = call(member, "Range", request).kvs
+                (found,) = call_ok(member, "Range", request).kvs
                 assert found.mod_revision == revision
-            for _ in range(_PUTS):
-                put = call(member, "Put", rpc.PutRequest(key=b"k", value=_LARGE))
+            for _ in range(_PUT_COUNT):
+                put = call_ok(member, "Put", rpc.PutRequest(key=b"k", value=_LARGE_VALUE))
                 written.append(put.header.revision)
             member.stop()
             logs = [log.read_text(errors="replace") for log in member.data_dir.rglob("LOG*")]
-            if command == present:
+            if command == current:
                 assert any("[history] compacted to" in log for log in logs)
     finally:
         member.close()
 
 
-def test_values_of_all_sizes_go_back_and_forth(release: Release, tmp_path: Path) -> None:
-    before, present = release.command(), rusd_command()
-    member = Member(before, tmp_path)
+def test_values_of_all_sizes_survive_upgrade_and_rollback(release: Release, tmp_path: Path) -> None:
+    previous, current = release.command(), rusd_command()
+    member = Member(previous, tmp_path)
     written: dict[bytes, bytes] = {}
     try:
-        for number, command in enumerate((before, present, before, present)):
+        for number, command in enumerate((previous, current, previous, current)):
             member.command = command
             member.start()
             for size in (100, 1000, 2000, 4000, 5000):
                 for name in (b"own-%d" % number, b"shared"):
                     key, value = b"%s-%d" % (name, size), bytes([number]) * size
-                    call(member, "Put", rpc.PutRequest(key=key, value=value))
+                    call_ok(member, "Put", rpc.PutRequest(key=key, value=value))
                     written[key] = value
             # The values leave memory, so that the next `Range` reads the tables.
             member.stop()
             member.start()
-            found = call(member, "Range", rpc.RangeRequest(key=b"\0", range_end=b"\0")).kvs
+            found = call_ok(member, "Range", rpc.RangeRequest(key=b"\0", range_end=b"\0")).kvs
             assert {each.key: each.value for each in found} == written
             member.stop()
     finally:
         member.close()
 
 
-def test_a_log_with_zeros_ahead_goes_back(release: Release, tmp_path: Path) -> None:
+def test_zero_filled_wal_survives_rollback(release: Release, tmp_path: Path) -> None:
     """After the first 64 KiB, the WAL is pre-filled with zeros beyond short frames."""
     member = Member(release.command(), tmp_path)
     try:
@@ -72,10 +72,10 @@ def test_a_log_with_zeros_ahead_goes_back(release: Release, tmp_path: Path) -> N
         member.command = rusd_command()
         member.start()
         for number in range(20):
-            call(member, "Put", rpc.PutRequest(key=b"%d" % number, value=b"v" * 5000))
+            call_ok(member, "Put", rpc.PutRequest(key=b"%d" % number, value=b"v" * 5000))
         member.kill()
         member.command = release.command()
         member.start()
-        assert call(member, "Range", rpc.RangeRequest(key=b"\0", range_end=b"\0")).count == 20
+        assert call_ok(member, "Range", rpc.RangeRequest(key=b"\0", range_end=b"\0")).count == 20
     finally:
         member.close()

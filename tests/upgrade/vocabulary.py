@@ -29,7 +29,7 @@ from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import ROW_PREFIX
 from rusd.statemachine.membership import CLUSTER_ROW, MemberAction
 
-NUMBERED: Final = {
+WIRE_ENUMS: Final = {
     "entry": RequestKind,
     "raft entry": EntryKind,
     "change": MemberAction,
@@ -41,7 +41,7 @@ NUMBERED: Final = {
     "snapshot frame": SnapshotFrame,
     "snapshot refusal": RefusalCode,
 }
-STORED: Final = (
+STORED_MESSAGES: Final = (
     rpc_pb2.PutRequest,
     rpc_pb2.DeleteRangeRequest,
     rpc_pb2.TxnRequest,
@@ -65,7 +65,7 @@ STORED: Final = (
 """The protobuf messages that are stored in the log or in the tables."""
 
 
-ROWS: Final = (
+STATE_ROWS: Final = (
     *(
         CONSISTENT_INDEX_ROW,
         REVISION_ROW,
@@ -92,22 +92,22 @@ ROWS: Final = (
 
 def vocabulary() -> Iterator[str]:
     """Yields one line for each item that the current version may store or send."""
-    for sort, numbers in NUMBERED.items():
-        yield from (f"{sort} {each.name} = {each.value}" for each in numbers)
+    for category, numbers in WIRE_ENUMS.items():
+        yield from (f"{category} {each.name} = {each.value}" for each in numbers)
     yield from (f"table {name}" for name in (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE))
-    yield from (f"row {name.decode()}" for name in ROWS)
-    known: dict[str, None] = {}
-    waiting = [each.DESCRIPTOR for each in STORED]
-    waiting += peer_pb2.DESCRIPTOR.message_types_by_name.values()
-    while waiting:
-        message = waiting.pop(0)
-        if message.full_name not in known:
-            known[message.full_name] = None
+    yield from (f"row {name.decode()}" for name in STATE_ROWS)
+    visited: dict[str, None] = {}
+    pending = [each.DESCRIPTOR for each in STORED_MESSAGES]
+    pending += peer_pb2.DESCRIPTOR.message_types_by_name.values()
+    while pending:
+        message = pending.pop(0)
+        if message.full_name not in visited:
+            visited[message.full_name] = None
             for field in message.fields:
                 repeated = "repeated " if field.is_repeated else ""
                 yield f"field {field.full_name} = {field.number} {repeated}{field.type}"
                 if field.message_type is not None:
-                    waiting.append(field.message_type)
+                    pending.append(field.message_type)
 
 
 if __name__ == "__main__":

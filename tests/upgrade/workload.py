@@ -23,54 +23,54 @@ import grpc
 from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import await_agreement
-from tests.cluster.write_ledger import Change, Record, check, history
+from tests.cluster.calls import wait_hashes_agree
+from tests.cluster.write_ledger import KeyWrite, WriteLedger, check_history, read_history
 from tests.members import Cluster, wait_for
 from tests.timing import time_limit
 from tests.upgrade.known_errors import KnownErrors
 from tests.upgrade.releases import Release
 
 PREFIX: Final = "/load/"
-_LEASED: Final = "/leased"
-TTL: Final = 5
+_LEASED_KEY: Final = "/leased"
+LEASE_TTL_S: Final = 5
 """The TTL of the lease that `etcdctl` keeps alive."""
-_LANES: Final = 8
+_CONCURRENCY: Final = 8
 """The number of concurrent requests of each grpcio client."""
-_CALM_CALLS: Final = 200
+_BASELINE_REQUEST_COUNT: Final = 200
 """The number of requests before the first restart, and after the last one."""
-_NOTICED: Final = time_limit(0.5)
+_MAX_EXTRA_LATENCY_S: Final = time_limit(0.5)
 """The longest acceptable extra latency of a request."""
-_LOOK: Final = 0.05
-_PAUSE: Final = 0.02
+_POLL_INTERVAL_S: Final = 0.05
+_REQUEST_INTERVAL_S: Final = 0.02
 """The pause between two rounds of requests of one grpcio worker."""
-_SECONDS: Final = 30.0
+_TIMEOUT_S: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class RequestRecord:
     """The timing and outcome of one client request."""
 
     client: str
-    begun: float
-    seconds: float
+    started_at: float
+    latency_s: float
     error: str = ""
-    is_forgiven: bool = False
+    is_tolerated: bool = False
     """Whether the error is a known one of the previous release, and came from such a member."""
 
 
 @dataclass
-class Load:
+class UpgradeWorkload:
     """The clients of the workload, and the record of their requests and failures."""
 
     cluster: Cluster
     etcdctl: Path
-    known: KnownErrors
-    record: Record = field(default_factory=Record)
-    calls: list[Call] = field(default_factory=list)
-    faults: list[str] = field(default_factory=list)
-    ended: threading.Event = field(default_factory=threading.Event)
+    known_errors: KnownErrors
+    record: WriteLedger = field(default_factory=WriteLedger)
+    calls: list[RequestRecord] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+    stop_event: threading.Event = field(default_factory=threading.Event)
 
-    def ctl(self, *arguments: str) -> list[str]:
+    def etcdctl_command(self, *arguments: str) -> list[str]:
         """Returns an etcdctl command line with all endpoints."""
         return [str(self.etcdctl), "--endpoints", self.cluster.endpoints, *arguments]
 
@@ -78,11 +78,11 @@ class Load:
     def environment(self) -> dict[str, str]:
         """The environment variables that give etcdctl its certificates."""
         certificates = self.cluster.certificates
-        return certificates.etcdctl if certificates is not None else {}
+        return certificates.etcdctl_env if certificates is not None else {}
 
-    def do(self, *arguments: str) -> str:
+    def run_etcdctl(self, *arguments: str) -> str:
         """Runs an etcdctl command, and returns what it prints."""
-        command = self.ctl(*arguments)
+        command = self.etcdctl_command(*arguments)
         return subprocess.check_output(command, env=self.environment, text=True)
 
     # The clients.
@@ -90,21 +90,23 @@ class Load:
     def put_with_etcdctl(self) -> None:
         """Puts keys in a loop, each with a new etcdctl process."""
         for number in itertools.count():
-            if self.ended.is_set():
+            if self.stop_event.is_set():
                 return
             key, value = f"{PREFIX}etcdctl/{number % 50}", str(number)
             changes = frozenset({(key.encode(), value.encode())})
             self.record.attempt(changes)
-            begun = time.monotonic()
+            started_at = time.monotonic()
             done = subprocess.run(
-                self.ctl("put", key, value, "-w", "json"),
+                self.etcdctl_command("put", key, value, "-w", "json"),
                 env=self.environment,
                 capture_output=True,
                 text=True,
                 check=False,
             )
             error = "" if done.returncode == 0 else done.stderr.strip().splitlines()[-1]
-            self.calls.append(Call("etcdctl put", begun, time.monotonic() - begun, error))
+            self.calls.append(
+                RequestRecord("etcdctl put", started_at, time.monotonic() - started_at, error)
+            )
             if not error:
                 self.record.acknowledge(json.loads(done.stdout)["header"]["revision"], changes)
 
@@ -124,12 +126,14 @@ class Load:
         if certificates is None:
             channel = grpc.insecure_channel(target, options)
         else:
-            channel = grpc.secure_channel(target, certificates.credentials(), options)
-        with channel, ThreadPoolExecutor(_LANES) as lanes:
-            for done in [lanes.submit(self._call, channel, name, each) for each in range(_LANES)]:
+            channel = grpc.secure_channel(target, certificates.grpc_credentials(), options)
+        with channel, ThreadPoolExecutor(_CONCURRENCY) as pool:
+            for done in [
+                pool.submit(self._put_and_read, channel, name, each) for each in range(_CONCURRENCY)
+            ]:
                 done.result()
 
-    def _call(self, channel: grpc.Channel, name: str, lane: int) -> None:
+    def _put_and_read(self, channel: grpc.Channel, name: str, worker: int) -> None:
         """Puts this worker's keys in a loop, and reads each one back."""
         put = channel.unary_unary(
             "/etcdserverpb.KV/Put",
@@ -142,73 +146,87 @@ class Load:
             response_deserializer=rpc.RangeResponse.FromString,
         )
         for number in itertools.count():
-            if self.ended.wait(_PAUSE):
+            if self.stop_event.wait(_REQUEST_INTERVAL_S):
                 return
-            key, value = f"{PREFIX}{name}/{lane}/{number % 9}".encode(), str(number).encode()
-            changes: frozenset[Change] = frozenset({(key, value)})
+            key, value = f"{PREFIX}{name}/{worker}/{number % 9}".encode(), str(number).encode()
+            changes: frozenset[KeyWrite] = frozenset({(key, value)})
             self.record.attempt(changes)
-            answer = self._ask(f"{name} put", put, rpc.PutRequest(key=key, value=value))
-            if answer is not None:
-                self.record.acknowledge(answer.header.revision, changes)
-                found = self._ask(f"{name} read", read, rpc.RangeRequest(key=key))
+            response = self._send_request(f"{name} put", put, rpc.PutRequest(key=key, value=value))
+            if response is not None:
+                self.record.acknowledge(response.header.revision, changes)
+                found = self._send_request(f"{name} read", read, rpc.RangeRequest(key=key))
                 if found is not None and [each.value for each in found.kvs] != [value]:
-                    self.faults.append(f"{name} put {value!r}, and read {found}")
+                    self.failures.append(f"{name} put {value!r}, and read {found}")
 
-    def _ask(self, client: str, method: grpc.UnaryUnaryMultiCallable, request: Message) -> Any:
-        begun, answer, error, old = time.monotonic(), None, "", self.known.old_members()
+    def _send_request(
+        self, client: str, method: grpc.UnaryUnaryMultiCallable, request: Message
+    ) -> Any:
+        started_at, response, error, old = (
+            time.monotonic(),
+            None,
+            "",
+            self.known_errors.old_members(),
+        )
         try:
-            answer = method(request, timeout=_SECONDS)
+            response = method(request, timeout=_TIMEOUT_S)
         except grpc.RpcError as failure:
             error = f"{failure.code().name} {failure.details()}"
-        seconds, name = time.monotonic() - begun, type(request).__name__.removesuffix("Request")
-        self.calls.append(Call(client, begun, seconds, error, self.known.forgive(name, error, old)))
-        return answer
+        seconds, name = (
+            time.monotonic() - started_at,
+            type(request).__name__.removesuffix("Request"),
+        )
+        self.calls.append(
+            RequestRecord(
+                client, started_at, seconds, error, self.known_errors.tolerate(name, error, old)
+            )
+        )
+        return response
 
 
-class Watch:
+class EtcdctlWatch:
     """An `etcdctl watch` process that runs throughout the workload.
 
     After a known error of the old release, it is restarted from the next revision.
     """
 
-    def __init__(self, load: Load) -> None:
-        self.seen: dict[int, frozenset[Change]] = {}
-        self.faults: list[str] = []
+    def __init__(self, load: UpgradeWorkload) -> None:
+        self.changes_by_revision: dict[int, frozenset[KeyWrite]] = {}
+        self.failures: list[str] = []
         self._load = load
-        self._process = self._started()
-        self._thread = threading.Thread(target=self._follow)
+        self._process = self._start_process()
+        self._thread = threading.Thread(target=self._run_with_restarts)
         self._thread.start()
 
-    def _started(self) -> "subprocess.Popen[str]":
-        first = str(max(self.seen, default=0) + 1)
+    def _start_process(self) -> "subprocess.Popen[str]":
+        first = str(max(self.changes_by_revision, default=0) + 1)
         return subprocess.Popen(
-            self._load.ctl("watch", "--prefix", PREFIX, "--rev", first, "-w", "json"),
+            self._load.etcdctl_command("watch", "--prefix", PREFIX, "--rev", first, "-w", "json"),
             env=self._load.environment,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
         )
 
-    def _follow(self) -> None:
-        known = self._load.known
-        while (said := self._read()) and known.forgive("Watch", said[0]):
-            print(f"etcdctl watch is restarted after: {said[0]}")
-            self._process = self._started()
-        self.faults += [f"etcdctl watch printed: {line}" for line in said]
+    def _run_with_restarts(self) -> None:
+        known = self._load.known_errors
+        while (output := self._read()) and known.tolerate("Watch", output[0]):
+            print(f"etcdctl watch is restarted after: {output[0]}")
+            self._process = self._start_process()
+        self.failures += [f"etcdctl watch printed: {line}" for line in output]
 
     def _read(self) -> list[str]:
         """Records events until the process exits. Returns the other lines that it printed."""
-        said = []
+        output = []
         with self._process as process:
             for line in process.stdout or ():
                 if line.startswith("{"):
-                    self._note(line)
+                    self._record_events(line)
                 else:
-                    said.append(line.strip())
-        return said
+                    output.append(line.strip())
+        return output
 
-    def _note(self, line: str) -> None:
-        changes: dict[int, set[Change]] = {}
+    def _record_events(self, line: str) -> None:
+        changes: dict[int, set[KeyWrite]] = {}
         for event in json.loads(line).get("Events") or ():
             item = event["kv"]
             value = None if event.get("type") else base64.b64decode(item.get("value", ""))
@@ -216,37 +234,41 @@ class Watch:
                 (base64.b64decode(item["key"]), value)
             )
         for revision, changed in changes.items():
-            if self.seen and revision <= max(self.seen):
-                self.faults.append(f"etcdctl watch: revision {revision} again, or late")
-            self.seen[revision] = frozenset(changed)
+            if self.changes_by_revision and revision <= max(self.changes_by_revision):
+                self.failures.append(f"etcdctl watch: revision {revision} again, or late")
+            self.changes_by_revision[revision] = frozenset(changed)
 
     def await_revision(self, revision: int) -> None:
         """Waits for an event at `revision`. Raises AssertionError, with etcdctl's output, if none
         arrives.
         """
         with suppress(TimeoutError):
-            wait_for(lambda: revision in self.seen or not self._thread.is_alive(), _SECONDS, "")
-        assert revision in self.seen, (
-            f"etcdctl watch has seen revision {max(self.seen, default=0)},"
-            f" not {revision}; its exit status is {self._process.poll()}; {self.faults}"
+            wait_for(
+                lambda: revision in self.changes_by_revision or not self._thread.is_alive(),
+                _TIMEOUT_S,
+                "",
+            )
+        assert revision in self.changes_by_revision, (
+            f"etcdctl watch has seen revision {max(self.changes_by_revision, default=0)},"
+            f" not {revision}; its exit status is {self._process.poll()}; {self.failures}"
         )
 
     def close(self) -> None:
         """Terminates the process."""
         while self._thread.is_alive():  # it may just be starting another process
             self._process.terminate()
-            self._thread.join(_LOOK)
+            self._thread.join(_POLL_INTERVAL_S)
 
 
-class KeepAlive:
+class EtcdctlKeepAlive:
     """An `etcdctl lease keep-alive` process, and a key that is attached to its lease."""
 
-    def __init__(self, load: Load) -> None:
-        self.lease = load.do("lease", "grant", str(TTL)).split()[1]
-        self.faults: list[str] = []
-        load.do("put", _LEASED, "", "--lease", self.lease)
+    def __init__(self, load: UpgradeWorkload) -> None:
+        self.lease = load.run_etcdctl("lease", "grant", str(LEASE_TTL_S)).split()[1]
+        self.failures: list[str] = []
+        load.run_etcdctl("put", _LEASED_KEY, "", "--lease", self.lease)
         self._process = subprocess.Popen(
-            load.ctl("lease", "keep-alive", self.lease),
+            load.etcdctl_command("lease", "keep-alive", self.lease),
             env=load.environment,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
@@ -256,52 +278,52 @@ class KeepAlive:
     def close(self) -> None:
         """Terminates the process, and records any output other than renewals as a failure."""
         if self._process.poll() is not None:
-            self.faults.append("etcdctl lease keep-alive has exited")
+            self.failures.append("etcdctl lease keep-alive has exited")
         self._process.terminate()
-        said, _ = self._process.communicate()
-        renewed = f"lease {self.lease} keepalived with TTL({TTL})"
-        self.faults += [f"etcdctl: {each}" for each in said.splitlines() if each != renewed]
+        output, _ = self._process.communicate()
+        renewed = f"lease {self.lease} keepalived with TTL({LEASE_TTL_S})"
+        self.failures += [f"etcdctl: {each}" for each in output.splitlines() if each != renewed]
 
 
-class Starved:
+class CpuStarvationMonitor:
     """Measures how long the members and this process were runnable but waiting for a CPU."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
-        self._seen: dict[int, int] = {}
+        self._run_queue_ns: dict[int, int] = {}
         self._times, self._sums = [time.monotonic()], [0.0]
-        self._ended = threading.Event()
-        self._thread = threading.Thread(target=self._look)
+        self._stop_event = threading.Event()
+        self._thread = threading.Thread(target=self._sample)
         self._thread.start()
 
-    def _look(self) -> None:
-        while not self._ended.wait(_LOOK):
+    def _sample(self) -> None:
+        while not self._stop_event.wait(_POLL_INTERVAL_S):
             now = time.monotonic()
             passed = now - self._times[-1]
-            late = max(0.0, passed - _LOOK)
+            late = max(0.0, passed - _POLL_INTERVAL_S)
             for member in self._cluster.members:
                 with suppress(OSError, RuntimeError):  # it is being restarted
                     # The run queue time of the main thread, which runs the event loop, in ns.
                     pid = member.pid
                     waited = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1])
-                    late += (waited - self._seen.get(pid, 0)) / 1e9
-                    self._seen[pid] = waited
+                    late += (waited - self._run_queue_ns.get(pid, 0)) / 1e9
+                    self._run_queue_ns[pid] = waited
             self._times.append(now)
             self._sums.append(self._sums[-1] + min(late, passed))
 
-    def between(self, begun: float, seconds: float) -> float:
+    def between(self, started_at: float, seconds: float) -> float:
         """Returns the seconds of CPU starvation during a request."""
-        first = max(0, bisect(self._times, begun) - 1)
-        last = min(len(self._times) - 1, bisect(self._times, begun + seconds))
+        first = max(0, bisect(self._times, started_at) - 1)
+        last = min(len(self._times) - 1, bisect(self._times, started_at + seconds))
         return self._sums[last] - self._sums[first]
 
     def close(self) -> None:
         """Stops sampling."""
-        self._ended.set()
+        self._stop_event.set()
         self._thread.join()
 
 
-def run(
+def run_under_load(
     cluster: Cluster, release: Release, etcdctl: Path, work: Callable[[], None], outage: float = 0.0
 ) -> None:
     """Runs `work` under the client workload, and raises AssertionError if clients were affected.
@@ -310,84 +332,100 @@ def run(
     lacks an acknowledged write. Members that run `release` may return its known errors, and
     requests may wait for another `outage` seconds.
     """
-    load = Load(cluster, etcdctl, KnownErrors(cluster, release))
+    load = UpgradeWorkload(cluster, etcdctl, KnownErrors(cluster, release))
     clients = [
         threading.Thread(target=load.put_with_etcdctl),
         threading.Thread(target=load.call_with_grpcio, args=("balanced", "round_robin")),
         threading.Thread(target=load.call_with_grpcio, args=("sticky", "pick_first")),
     ]
-    with ExitStack() as ending:
-        starved = Starved(cluster)
-        ending.callback(starved.close)
-        watch = Watch(load)
-        ending.callback(watch.close)
-        keeper = KeepAlive(load)
-        ending.callback(keeper.close)
+    with ExitStack() as stack:
+        starvation = CpuStarvationMonitor(cluster)
+        stack.callback(starvation.close)
+        watch = EtcdctlWatch(load)
+        stack.callback(watch.close)
+        keep_alive = EtcdctlKeepAlive(load)
+        stack.callback(keep_alive.close)
         for client in clients:
             client.start()
-            ending.callback(client.join)
-        ending.callback(load.ended.set)
-        wait_for(lambda: len(load.calls) > _CALM_CALLS, _SECONDS, "load")
-        begun = time.monotonic()
+            stack.callback(client.join)
+        stack.callback(load.stop_event.set)
+        wait_for(lambda: len(load.calls) > _BASELINE_REQUEST_COUNT, _TIMEOUT_S, "load")
+        started_at = time.monotonic()
         work()
-        over = time.monotonic()
-        wait_for(lambda: load.calls[-_CALM_CALLS].begun > over, _SECONDS, "load")
-        load.ended.set()
+        finished_at = time.monotonic()
+        wait_for(
+            lambda: load.calls[-_BASELINE_REQUEST_COUNT].started_at > finished_at,
+            _TIMEOUT_S,
+            "load",
+        )
+        load.stop_event.set()
         for client in clients:
             client.join()
         newest = max(load.record.acknowledged)
         watch.await_revision(newest)
-        assert load.do("get", _LEASED, "--keys-only").strip() == _LEASED, "the lease was lost"
-    faults = load.faults + watch.faults + keeper.faults
-    assert not faults, faults
-    _compare(cluster, load, watch, newest)
-    await_agreement(cluster)
-    _judge(load.calls, begun, outage, starved)
+        assert load.run_etcdctl("get", _LEASED_KEY, "--keys-only").strip() == _LEASED_KEY, (
+            "the lease was lost"
+        )
+    failures = load.failures + watch.failures + keep_alive.failures
+    assert not failures, failures
+    _check_histories(cluster, load, watch, newest)
+    wait_hashes_agree(cluster)
+    _check_requests(load.calls, started_at, outage, starvation)
 
 
-def _judge(calls: list[Call], begun: float, outage: float, starved: Starved) -> None:
+def _check_requests(
+    calls: list[RequestRecord], started_at: float, outage: float, starvation: CpuStarvationMonitor
+) -> None:
     """Raises AssertionError if a request failed, or was slow for a reason other than CPU
     starvation.
     """
-    usual = {
-        client: median(each.seconds for each in calls if each.client == client)
+    median_latency = {
+        client: median(each.latency_s for each in calls if each.client == client)
         for client in {call.client for call in calls}
     }
     waits = {
-        call: call.seconds - usual[call.client] - starved.between(call.begun, call.seconds)
+        call: call.latency_s
+        - median_latency[call.client]
+        - starvation.between(call.started_at, call.latency_s)
         for call in calls
     }
-    most = _NOTICED + outage
-    noticed = [
-        call for call in calls if waits[call] > most or (call.error and not call.is_forgiven)
+    max_wait_s = _MAX_EXTRA_LATENCY_S + outage
+    affected = [
+        call for call in calls if waits[call] > max_wait_s or (call.error and not call.is_tolerated)
     ]
-    report = f"{_report(calls, begun)}\nlongest wait: {max(waits.values()):.3f} s"
+    report = f"{_format_report(calls, started_at)}\nlongest wait: {max(waits.values()):.3f} s"
     print(report)
-    assert not noticed, f"{_report(noticed, begun)}\nof {report}"
+    assert not affected, f"{_format_report(affected, started_at)}\nof {report}"
 
 
-def _compare(cluster: Cluster, load: Load, watch: Watch, newest: int) -> None:
+def _check_histories(
+    cluster: Cluster, load: UpgradeWorkload, watch: EtcdctlWatch, newest: int
+) -> None:
     """Checks the events that etcdctl received, and each member's history, against the acknowledged
     writes.
     """
-    check(load.record, watch.seen, 1)
+    check_history(load.record, watch.changes_by_revision, 1)
     for member in cluster.running:
         with member.channel() as channel:
-            told = {
+            member_history = {
                 revision: changes
-                for revision, changes in history(channel, 1, newest)
+                for revision, changes in read_history(channel, 1, newest)
                 if any(key.startswith(PREFIX.encode()) for key, _ in changes)
             }
-        assert told == watch.seen, f"{member.name} has another history than etcdctl watch has seen"
+        assert member_history == watch.changes_by_revision, (
+            f"{member.name} has another history than etcdctl watch has seen"
+        )
 
 
-def _report(calls: list[Call], begun: float) -> str:
+def _format_report(calls: list[RequestRecord], started_at: float) -> str:
     """Formats the failed and the slowest requests."""
     failed = [call for call in calls if call.error]
-    slowest = sorted(calls, key=lambda call: -call.seconds)
+    slowest = sorted(calls, key=lambda call: -call.latency_s)
     slowest = [call for call in slowest if "ctl" not in call.client][:12] + slowest[:4]
     lines = [f"{len(calls)} calls, {len(failed)} failed"]
     for call in failed[:20] + slowest:
-        took = f"{call.seconds * 1000:.0f} ms"
-        lines.append(f"  at {call.begun - begun:6.2f} s: {call.client} {took} {call.error}")
+        latency = f"{call.latency_s * 1000:.0f} ms"
+        lines.append(
+            f"  at {call.started_at - started_at:6.2f} s: {call.client} {latency} {call.error}"
+        )
     return "\n".join(lines)

@@ -248,10 +248,10 @@ class CallTable:
         call = self._calls.get(stream_id)
         return self.transport is not None and (call is None or call.state != ABANDONED)
 
-    def defer(self, stream_id: int, again: Callable[[], None]) -> None:
+    def defer(self, stream_id: int, retry: Callable[[], None]) -> None:
         """Calls `resume` once enough other responses have been built and read by the client."""
         if self.transport is not None:
-            self.backpressure.deferred_calls[stream_id] = again
+            self.backpressure.deferred_calls[stream_id] = retry
 
     @property
     def common_name(self) -> str | None:

@@ -6,7 +6,7 @@ import sys
 import aetcd
 
 
-async def keys(client: aetcd.Client) -> None:
+async def check_keys(client: aetcd.Client) -> None:
     """Checks put, get, ranges, delete."""
     await client.put(b"aetcd/a", b"1")
     replaced = await client.put(b"aetcd/a", b"2", prev_kv=True)
@@ -21,23 +21,23 @@ async def keys(client: aetcd.Client) -> None:
     assert deleted.deleted == 2, deleted
 
 
-async def transactions(client: aetcd.Client) -> None:
+async def check_transactions(client: aetcd.Client) -> None:
     """Checks both branches of a transaction, and compare-and-replace."""
     tx = client.transactions
     await client.put(b"aetcd/t", b"1")
     for expected, value in ((True, b"1"), (False, b"x")):
-        succeeded, answers = await client.transaction(
+        succeeded, responses = await client.transaction(
             compare=[tx.value(b"aetcd/t") == value, tx.version(b"aetcd/t") > 0],
             success=[tx.put(b"aetcd/t", b"2"), tx.get(b"aetcd/t")],
             failure=[tx.get(b"aetcd/t")],
         )
-        assert succeeded is expected, answers
-        assert answers[-1][0][0] == b"2", answers
+        assert succeeded is expected, responses
+        assert responses[-1][0][0] == b"2", responses
     assert await client.replace(b"aetcd/t", b"2", b"3")
     assert not await client.replace(b"aetcd/t", b"2", b"4")
 
 
-async def watches(client: aetcd.Client) -> None:
+async def check_watches(client: aetcd.Client) -> None:
     """Checks a watch from a past revision, live events, and cancellation."""
     first = await client.put(b"aetcd/w", b"0")
     watch = await client.watch(b"aetcd/w", start_revision=first.header.revision, prev_kv=True)
@@ -52,7 +52,7 @@ async def watches(client: aetcd.Client) -> None:
     assert seen == [("PUT", b"0"), ("PUT", b"1"), ("DELETE", b"")], seen
 
 
-async def leases(client: aetcd.Client) -> None:
+async def check_leases(client: aetcd.Client) -> None:
     """Checks that revoking a lease deletes its key, and that locks work."""
     lease = await client.lease(600)
     await client.put(b"aetcd/l", b"1", lease=lease)
@@ -67,10 +67,10 @@ async def leases(client: aetcd.Client) -> None:
 
 async def main() -> None:
     async with aetcd.Client(host="127.0.0.1", port=int(sys.argv[1])) as client:
-        await keys(client)
-        await transactions(client)
-        await watches(client)
-        await leases(client)
+        await check_keys(client)
+        await check_transactions(client)
+        await check_watches(client)
+        await check_leases(client)
         assert (await client.status()).version.startswith("3.")
         assert [member.name async for member in client.members()] == ["default"]
 

@@ -7,7 +7,7 @@ import etcd3gw
 from etcd3gw.exceptions import InternalServerError
 
 
-def keys(client: etcd3gw.Etcd3Client) -> None:
+def check_keys(client: etcd3gw.Etcd3Client) -> None:
     """Checks put, get, prefixes, compare and replace, delete."""
     assert client.put("gw/a", "1")
     assert client.create("gw/b", "2")
@@ -23,7 +23,7 @@ def keys(client: etcd3gw.Etcd3Client) -> None:
     assert client.delete_prefix("gw/")
 
 
-def watches(client: etcd3gw.Etcd3Client) -> None:
+def check_watches(client: etcd3gw.Etcd3Client) -> None:
     """Checks a live watch, and `watch_once` with a timeout."""
     events, cancel = client.watch("gw/w")
     client.put("gw/w", "1")
@@ -46,7 +46,7 @@ def watches(client: etcd3gw.Etcd3Client) -> None:
     writer.join()
 
 
-def leases(client: etcd3gw.Etcd3Client) -> None:
+def check_leases(client: etcd3gw.Etcd3Client) -> None:
     """Checks leases, locks, and how a method error is reported."""
     lease = client.lease(ttl=600)
     client.put("gw/l", "1", lease=lease)
@@ -67,9 +67,9 @@ def leases(client: etcd3gw.Etcd3Client) -> None:
     assert "election: no leader" in text, text
 
 
-connected = etcd3gw.client(host="127.0.0.1", port=int(sys.argv[1]))
-keys(connected)
-watches(connected)
-leases(connected)
-assert connected.status()["version"].startswith("3.")
-assert [member["name"] for member in connected.members()] == ["default"]
+etcd_client = etcd3gw.client(host="127.0.0.1", port=int(sys.argv[1]))
+check_keys(etcd_client)
+check_watches(etcd_client)
+check_leases(etcd_client)
+assert etcd_client.status()["version"].startswith("3.")
+assert [member["name"] for member in etcd_client.members()] == ["default"]

@@ -9,10 +9,10 @@ import time
 from patroni.dcs import Leader, get_dcs
 
 
-def until(what: str, done: bool) -> bool:
+def poll_once(description: str, done: bool) -> bool:
     """Returns `done`, after a short sleep if it is false. Fails once the deadline has passed."""
     if not done:
-        assert time.monotonic() < DEADLINE, what
+        assert time.monotonic() < DEADLINE, description
         time.sleep(0.05)
     return done
 
@@ -35,7 +35,7 @@ assert store.set_config_value('{"ttl":30}')
 assert store.touch_member({"conn_url": "postgres://one:5432", "role": "primary"})
 assert store.attempt_to_acquire_leader()
 cluster = store.get_cluster()
-while not until("the leader is seen", cluster.leader is not None):
+while not poll_once("the leader is seen", cluster.leader is not None):
     cluster = store.get_cluster()
 assert isinstance(cluster.leader, Leader)
 assert cluster.leader.name == "one"
@@ -44,12 +44,12 @@ assert [member.name for member in cluster.members] == ["one"]
 assert store.update_leader(cluster, 123, None, None)
 store.refresh_lease()
 assert store.manual_failover("one", "two")
-while not until("the failover is seen", store.get_cluster().failover is not None):
+while not poll_once("the failover is seen", store.get_cluster().failover is not None):
     pass
 failover = store.get_cluster().failover
 assert failover is not None
 assert failover.candidate == "two"
 assert store.delete_leader(store.get_cluster().leader)
-while not until("the leader is gone", store.get_cluster().leader is None):
+while not poll_once("the leader is gone", store.get_cluster().leader is None):
     pass
 assert store.delete_cluster()

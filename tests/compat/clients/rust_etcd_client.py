@@ -9,7 +9,7 @@ import sys
 from etcd_client import Client, Communicator, Compare, CompareOp, CondVar, Txn, TxnOp
 
 
-async def keys(client: Communicator) -> None:
+async def check_keys(client: Communicator) -> None:
     """Checks put, get, prefixes, delete."""
     await client.put(b"rust/a", b"1")
     await client.put(b"rust/b", b"2")
@@ -21,7 +21,7 @@ async def keys(client: Communicator) -> None:
     assert await client.get(b"rust/a") is None
 
 
-async def transactions(client: Communicator) -> None:
+async def check_transactions(client: Communicator) -> None:
     """Checks both branches of a transaction."""
     await client.put(b"rust/t", b"1")
     for expected in (True, False):
@@ -35,7 +35,7 @@ async def transactions(client: Communicator) -> None:
     assert bytes(await client.get(b"rust/t")) == b"3"
 
 
-async def watches(client: Communicator) -> None:
+async def check_watches(client: Communicator) -> None:
     """Checks a live watch on a prefix."""
     ready = CondVar()
     seen: list[tuple[bytes, bytes]] = []
@@ -57,9 +57,9 @@ async def watches(client: Communicator) -> None:
 
 async def main() -> None:
     async with Client([f"http://127.0.0.1:{sys.argv[1]}"]).connect() as client:
-        await keys(client)
-        await transactions(client)
-        await watches(client)
+        await check_keys(client)
+        await check_transactions(client)
+        await check_watches(client)
         await client.lease_grant(600)  # returns no ID, so the lease cannot be used
 
 

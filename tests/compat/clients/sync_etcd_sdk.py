@@ -5,7 +5,7 @@ import sys
 import pyetcd
 
 
-def keys(client: pyetcd.Etcd3Client) -> None:
+def check_keys(client: pyetcd.Etcd3Client) -> None:
     """Checks put, get, ranges, delete."""
     client.put("sdk/a", "1")
     assert client.put("sdk/a", "2", prev_kv=True).prev_kv.value == b"1"
@@ -19,23 +19,23 @@ def keys(client: pyetcd.Etcd3Client) -> None:
     assert client.delete_prefix("sdk/").deleted == 2
 
 
-def transactions(client: pyetcd.Etcd3Client) -> None:
+def check_transactions(client: pyetcd.Etcd3Client) -> None:
     """Checks both branches of a transaction, and compare-and-replace."""
     tx = client.transactions
     client.put("sdk/t", "1")
     for expected, value in ((True, "1"), (False, "x")):
-        succeeded, answers = client.transaction(
+        succeeded, responses = client.transaction(
             compare=[tx.value("sdk/t") == value, tx.version("sdk/t") > 0],
             success=[tx.put("sdk/t", "2"), tx.get("sdk/t")],
             failure=[tx.get("sdk/t")],
         )
-        assert succeeded is expected, answers
-        assert answers[-1][0][0] == b"2", answers
+        assert succeeded is expected, responses
+        assert responses[-1][0][0] == b"2", responses
     assert client.replace("sdk/t", "2", "3")
     assert not client.replace("sdk/t", "2", "4")
 
 
-def watches(client: pyetcd.Etcd3Client) -> None:
+def check_watches(client: pyetcd.Etcd3Client) -> None:
     """Checks a watch from a past revision, live events, and cancellation."""
     first = client.put("sdk/w", "0").header.revision
     events, cancel = client.watch("sdk/w", start_revision=first)
@@ -46,7 +46,7 @@ def watches(client: pyetcd.Etcd3Client) -> None:
     assert seen == [("PutEvent", b"0"), ("PutEvent", b"1"), ("DeleteEvent", b"")], seen
 
 
-def leases(client: pyetcd.Etcd3Client) -> None:
+def check_leases(client: pyetcd.Etcd3Client) -> None:
     """Checks that revoking a lease deletes its key, and that locks work."""
     lease = client.lease(600)
     client.put("sdk/l", "1", lease=lease)
@@ -60,9 +60,9 @@ def leases(client: pyetcd.Etcd3Client) -> None:
 
 
 with pyetcd.client(host="127.0.0.1", port=int(sys.argv[1])) as connected:
-    keys(connected)
-    transactions(connected)
-    watches(connected)
-    leases(connected)
+    check_keys(connected)
+    check_transactions(connected)
+    check_watches(connected)
+    check_leases(connected)
     assert connected.status().version.startswith("3.")
     assert [member.name for member in connected.members] == ["default"]

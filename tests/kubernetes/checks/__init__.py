@@ -3,9 +3,9 @@
 from collections.abc import Callable
 
 from tests.kubernetes.checks import containers, reading, resources, workloads
-from tests.kubernetes.namespace import Site
+from tests.kubernetes.namespace import CheckNamespace
 
-CHECKS: tuple[Callable[[Site], None], ...] = (
+CHECKS: tuple[Callable[[CheckNamespace], None], ...] = (
     resources.config_maps_and_secrets,
     resources.service_accounts_and_rbac,
     resources.server_side_apply,
@@ -26,7 +26,7 @@ CHECKS: tuple[Callable[[Site], None], ...] = (
     reading.compaction,
 )
 
-CONTAINERS: tuple[Callable[[Site], None], ...] = (
+CONTAINER_CHECKS: tuple[Callable[[CheckNamespace], None], ...] = (
     resources.create_patch_label_delete,
     resources.config_maps_and_secrets,
     resources.service_accounts_and_rbac,

@@ -5,81 +5,93 @@ import time
 from contextlib import closing
 
 from tests.kubernetes import objects
-from tests.kubernetes.api import MERGE, ApiError
-from tests.kubernetes.control_plane import COMPACTION_SECONDS, EVENT_SECONDS
-from tests.kubernetes.namespace import Site
+from tests.kubernetes.api import MERGE_PATCH, KubeApiError
+from tests.kubernetes.control_plane import COMPACTION_INTERVAL_S, EVENT_TTL_S
+from tests.kubernetes.namespace import CheckNamespace
 from tests.members import wait_for
 
 
-def watches(site: Site) -> None:
+def watches(namespace: CheckNamespace) -> None:
     """`kubectl get --watch` shows every change, once and in order."""
     changes = 200
-    site.apply(objects.config_map("counter", n="0"))
-    counter = f"{site.core}/configmaps/counter"
-    shown = ("--watch", "-o=jsonpath={.data.n}{'\\n'}")
-    command = site.plane.kubectl_command("get", "configmap/counter", "-n", site.name, *shown)
+    namespace.apply(objects.config_map("counter", n="0"))
+    counter = f"{namespace.api_path}/configmaps/counter"
+    watch_options = ("--watch", "-o=jsonpath={.data.n}{'\\n'}")
+    command = namespace.plane.kubectl_command(
+        "get", "configmap/counter", "-n", namespace.name, *watch_options
+    )
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as watch:
         assert watch.stdout is not None
         seen = [watch.stdout.readline()]
         for number in range(1, changes + 1):
-            site.api.call("PATCH", counter, {"data": {"n": str(number)}}, MERGE)
+            namespace.api.call("PATCH", counter, {"data": {"n": str(number)}}, MERGE_PATCH)
         seen += [watch.stdout.readline() for _ in range(changes)]
         watch.terminate()
     assert [int(line) for line in seen] == list(range(changes + 1))
 
 
-def pages(site: Site) -> None:
+def pages(namespace: CheckNamespace) -> None:
     """A paginated list is complete and at a single revision, despite concurrent writes."""
     names = [f"item-{number:04}" for number in range(1200)]
-    site.create("configmaps", (objects.config_map(name) for name in names))
-    begun = {*names, "kube-root-ca.crt"}
+    namespace.create("configmaps", (objects.config_map(name) for name in names))
+    initial_names = {*names, "kube-root-ca.crt"}
     read: list[str] = []
     revisions = set()
-    with closing(site.plane.api()) as writer:
-        for page in site.api.pages(f"{site.core}/configmaps", limit=100):
+    with closing(namespace.plane.api()) as writer:
+        for page in namespace.api.pages(f"{namespace.api_path}/configmaps", limit=100):
             read += [item["metadata"]["name"] for item in page["items"]]
             revisions.add(page["metadata"]["resourceVersion"])
-            writer.call("POST", f"{site.core}/configmaps", objects.config_map(f"z-{len(read)}"))
-    assert read == sorted(begun)
+            writer.call(
+                "POST", f"{namespace.api_path}/configmaps", objects.config_map(f"z-{len(read)}")
+            )
+    assert read == sorted(initial_names)
     assert len(revisions) == 1
-    by_kubectl = site.kubectl("get", "configmaps", "--chunk-size=100", "-o=name").split()
-    assert len(by_kubectl) == len(begun) + 13
+    by_kubectl = namespace.kubectl("get", "configmaps", "--chunk-size=100", "-o=name").split()
+    assert len(by_kubectl) == len(initial_names) + 13
 
 
-def pages_of_events(site: Site) -> None:
+def pages_of_events(namespace: CheckNamespace) -> None:
     """Events, which bypass the API server's watch cache, can be listed in pages."""
-    site.create("events", (objects.event(f"event-{n:04}", site.name) for n in range(400)))
-    pages = site.api.pages(f"{site.core}/events", limit=50)
+    namespace.create("events", (objects.event(f"event-{n:04}", namespace.name) for n in range(400)))
+    pages = namespace.api.pages(f"{namespace.api_path}/events", limit=50)
     read = [item["metadata"]["name"] for page in pages for item in page["items"]]
     assert read == [f"event-{number:04}" for number in range(400)]
 
 
-def events_expire(site: Site) -> None:
+def events_expire(namespace: CheckNamespace) -> None:
     """An event expires after the API server's --event-ttl, and not before."""
-    begin = time.monotonic()
-    site.api.call("POST", f"{site.core}/events", objects.event("short", site.name))
-    wait_for(lambda: not site.api.get(f"{site.core}/events")["items"], 3 * EVENT_SECONDS, "expiry")
-    assert time.monotonic() - begin > EVENT_SECONDS
+    started_at = time.monotonic()
+    namespace.api.call(
+        "POST", f"{namespace.api_path}/events", objects.event("short", namespace.name)
+    )
+    wait_for(
+        lambda: not namespace.api.get(f"{namespace.api_path}/events")["items"],
+        3 * EVENT_TTL_S,
+        "expiry",
+    )
+    assert time.monotonic() - started_at > EVENT_TTL_S
 
 
-def compaction(site: Site) -> None:
+def compaction(namespace: CheckNamespace) -> None:
     """After the API server compacts the store, an old continue token and an old watch expire."""
-    site.create("configmaps", (objects.config_map(f"item-{number}") for number in range(20)))
-    first = site.api.get(f"{site.core}/configmaps?limit=5")
-    more = f"{site.core}/configmaps?limit=5&continue={first['metadata']['continue']}"
+    namespace.create("configmaps", (objects.config_map(f"item-{number}") for number in range(20)))
+    first = namespace.api.get(f"{namespace.api_path}/configmaps?limit=5")
+    next_page = f"{namespace.api_path}/configmaps?limit=5&continue={first['metadata']['continue']}"
 
     def expired() -> bool:
-        site.api.call("PATCH", f"{site.core}/configmaps/item-0", {"data": {"n": "1"}}, MERGE)
+        namespace.api.call(
+            "PATCH", f"{namespace.api_path}/configmaps/item-0", {"data": {"n": "1"}}, MERGE_PATCH
+        )
         time.sleep(0.5)
         try:
-            site.api.get(more)
-        except ApiError as error:
+            namespace.api.get(next_page)
+        except KubeApiError as error:
             if (error.status, error.reason) != (410, "Expired"):
                 raise
             return True
         return False
 
-    wait_for(expired, 5 * COMPACTION_SECONDS, "410 for an old page")
+    wait_for(expired, 5 * COMPACTION_INTERVAL_S, "410 for an old page")
     revision = first["metadata"]["resourceVersion"]
-    event = next(site.api.watch(f"{site.core}/events", revision))
+    event = next(namespace.api.watch(f"{namespace.api_path}/events", revision))
     assert (event["type"], event["object"]["code"]) == ("ERROR", 410)

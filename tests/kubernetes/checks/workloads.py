@@ -3,78 +3,84 @@
 from pathlib import Path
 
 from tests.kubernetes import objects
-from tests.kubernetes.namespace import SECONDS, TIMEOUT, Site
+from tests.kubernetes.namespace import CHECK_TIMEOUT_S, TIMEOUT_FLAG, CheckNamespace
 from tests.kubernetes.nodes import NODES
 from tests.members import wait_for
 
 _MANIFESTS = Path(__file__).parents[3] / "cluster" / "kubernetes"
 
 
-def deployments(site: Site) -> None:
+def deployments(namespace: CheckNamespace) -> None:
     """A Deployment can be created, scaled, updated and rolled back."""
-    site.apply(objects.workload("Deployment", "web", replicas=4))
-    site.rollout("deployment/web")
-    site.kubectl("scale", "deployment/web", "--replicas=12")
-    site.rollout("deployment/web")
-    site.kubectl("set", "image", "deployment/web", "main=two")
-    site.rollout("deployment/web")
-    site.kubectl("rollout", "undo", "deployment/web")
-    site.rollout("deployment/web")
+    namespace.apply(objects.workload("Deployment", "web", replicas=4))
+    namespace.wait_for_rollout("deployment/web")
+    namespace.kubectl("scale", "deployment/web", "--replicas=12")
+    namespace.wait_for_rollout("deployment/web")
+    namespace.kubectl("set", "image", "deployment/web", "main=two")
+    namespace.wait_for_rollout("deployment/web")
+    namespace.kubectl("rollout", "undo", "deployment/web")
+    namespace.wait_for_rollout("deployment/web")
     image = ".spec.containers[0].image"
-    wait_for(lambda: site.find("pods", image) == ["one"] * 12, SECONDS, "12 pods of the old image")
+    wait_for(
+        lambda: namespace.find("pods", image) == ["one"] * 12,
+        CHECK_TIMEOUT_S,
+        "12 pods of the old image",
+    )
 
 
-def daemon_sets(site: Site) -> None:
+def daemon_sets(namespace: CheckNamespace) -> None:
     """A DaemonSet runs one pod on every node."""
-    site.apply(objects.workload("DaemonSet", "agent"))
-    site.rollout("daemonset/agent")
-    nodes = sorted(site.find("nodes", ".metadata.name"))
-    assert sorted(site.find("pods", ".spec.nodeName")) == nodes
+    namespace.apply(objects.workload("DaemonSet", "agent"))
+    namespace.wait_for_rollout("daemonset/agent")
+    nodes = sorted(namespace.find("nodes", ".metadata.name"))
+    assert sorted(namespace.find("pods", ".spec.nodeName")) == nodes
 
 
-def jobs(site: Site) -> None:
+def jobs(namespace: CheckNamespace) -> None:
     """A Job reaches all its completions, three pods at a time."""
-    site.apply(objects.job("sum", completions=9))
-    site.kubectl("wait", "--for=condition=complete", "job/sum", TIMEOUT)
-    assert site.find("jobs", ".status.succeeded") == ["9"]
+    namespace.apply(objects.job("sum", completions=9))
+    namespace.kubectl("wait", "--for=condition=complete", "job/sum", TIMEOUT_FLAG)
+    assert namespace.find("jobs", ".status.succeeded") == ["9"]
 
 
-def stateful_sets_and_volumes(site: Site) -> None:
+def stateful_sets_and_volumes(namespace: CheckNamespace) -> None:
     """A StatefulSet's pods each get a bound volume claim, and a deleted pod is recreated."""
-    site.apply(*(objects.volume(f"volume-{number}") for number in range(3)))
-    site.apply(objects.stateful_set("db", replicas=3))
-    site.rollout("statefulset/db")
-    assert site.find("pvc", ".status.phase") == ["Bound"] * 3
-    site.kubectl("delete", "pod", "db-1")
-    site.rollout("statefulset/db")
-    assert site.find("pods", ".metadata.name") == ["db-0", "db-1", "db-2"]
+    namespace.apply(*(objects.volume(f"volume-{number}") for number in range(3)))
+    namespace.apply(objects.stateful_set("db", replicas=3))
+    namespace.wait_for_rollout("statefulset/db")
+    assert namespace.find("pvc", ".status.phase") == ["Bound"] * 3
+    namespace.kubectl("delete", "pod", "db-1")
+    namespace.wait_for_rollout("statefulset/db")
+    assert namespace.find("pods", ".metadata.name") == ["db-0", "db-1", "db-2"]
 
 
-def rusd_manifests(site: Site) -> None:
+def rusd_manifests(namespace: CheckNamespace) -> None:
     """cluster/kubernetes passes strict validation and restricted pod security, with one pod per
     node.
     """
     strictest = "pod-security.kubernetes.io/enforce=restricted"
-    site.kubectl("label", "namespace", site.name, strictest)
-    site.apply(*(objects.volume(f"member-{number}", "10Gi", "") for number in range(3)))
-    site.kubectl("apply", "-k", str(_MANIFESTS), "--validate=strict", "--warnings-as-errors")
-    site.rollout("statefulset/rusd")
-    assert sorted(site.find("pods", ".spec.nodeName")) == sorted(NODES)
+    namespace.kubectl("label", "namespace", namespace.name, strictest)
+    namespace.apply(*(objects.volume(f"member-{number}", "10Gi", "") for number in range(3)))
+    namespace.kubectl("apply", "-k", str(_MANIFESTS), "--validate=strict", "--warnings-as-errors")
+    namespace.wait_for_rollout("statefulset/rusd")
+    assert sorted(namespace.find("pods", ".spec.nodeName")) == sorted(NODES)
 
 
-def services(site: Site) -> None:
+def services(namespace: CheckNamespace) -> None:
     """Each Service gets its own cluster IP, and its ready pods as endpoints."""
-    site.apply(objects.workload("Deployment", "web", replicas=3))
-    site.apply(*(objects.service(name) for name in ("web", "other", "third")))
-    assert len(set(site.find("services", ".spec.clusterIP"))) == 3
+    namespace.apply(objects.workload("Deployment", "web", replicas=3))
+    namespace.apply(*(objects.service(name) for name in ("web", "other", "third")))
+    assert len(set(namespace.find("services", ".spec.clusterIP"))) == 3
     ready = "{.items[*].endpoints[?(@.conditions.ready==true)].addresses[0]}"
     slices = ("get", "endpointslices", "-l=kubernetes.io/service-name=web", f"-o=jsonpath={ready}")
-    wait_for(lambda: len(site.kubectl(*slices).split()) == 3, SECONDS, "three endpoints")
+    wait_for(
+        lambda: len(namespace.kubectl(*slices).split()) == 3, CHECK_TIMEOUT_S, "three endpoints"
+    )
 
 
-def garbage_collection(site: Site) -> None:
+def garbage_collection(namespace: CheckNamespace) -> None:
     """Objects that a deleted object owned are deleted with it."""
-    site.apply(objects.workload("Deployment", "web", replicas=5))
-    site.rollout("deployment/web")
-    site.kubectl("delete", "deployment/web", "--cascade=foreground", TIMEOUT)
-    assert site.kubectl("get", "replicasets,pods", "-o=name") == ""
+    namespace.apply(objects.workload("Deployment", "web", replicas=5))
+    namespace.wait_for_rollout("deployment/web")
+    namespace.kubectl("delete", "deployment/web", "--cascade=foreground", TIMEOUT_FLAG)
+    assert namespace.kubectl("get", "replicasets,pods", "-o=name") == ""

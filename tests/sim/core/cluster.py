@@ -29,56 +29,60 @@ from rusd.raft.confchange import (
     Transition,
 )
 from rusd.raft.message import ConfState, Message, MessageKind, Role, Snapshot
-from tests.sim.core.clients import Clients, Read, Write
-from tests.sim.core.disk import FIRST_INDEX, Disk
-from tests.sim.core.invariants import Invariants
-from tests.sim.core.member import REFUSED, Member
-from tests.sim.core.network import LONG_DELAY, Network
+from tests.sim.core.clients import ClientWorkload, ReadOperation, WriteOperation
+from tests.sim.core.disk import FIRST_INDEX, CoreDisk
+from tests.sim.core.invariants import InvariantChecker
+from tests.sim.core.member import REJECTED_CONTEXT, CoreMember
+from tests.sim.core.network import MAX_DELAY_MILLITICKS, CoreNetwork
 from tests.sim.core.schedule import TICK, draw_schedule
-from tests.sim.runner import Result
+from tests.sim.runner import RunResult
 from tests.sim.violation import ViolationError, require
 
-_MOST_MEMBERS: Final = 9
+_MAX_MEMBERS: Final = 9
 """The maximum number of members that a run creates."""
 
-_HEARTBEATS: Final = {MessageKind.HEARTBEAT, MessageKind.HEARTBEAT_REPLY}
+_HEARTBEAT_KINDS: Final = {MessageKind.HEARTBEAT, MessageKind.HEARTBEAT_REPLY}
 
-_DIGEST: Final = (1 << 61) - 1
+_DIGEST_MODULUS: Final = (1 << 61) - 1
 
 
-class Cluster:
+class CoreCluster:
     """One run of the Raft core simulation."""
 
-    def __init__(self, seed: int, trace: Callable[[str], None] | None = None, **given: Any) -> None:
+    def __init__(
+        self, seed: int, trace: Callable[[str], None] | None = None, **overrides: Any
+    ) -> None:
         """`overrides` replaces fields of the schedule that is drawn from the seed."""
         self.seed = seed
-        self.draw = Random(seed)
-        self.schedule = schedule = replace(draw_schedule(self.draw), **given)
+        self.rng = Random(seed)
+        self.schedule = schedule = replace(draw_schedule(self.rng), **overrides)
         self.tracing = trace is not None
         self._trace = trace
         self.now = self.steps = 0
         self._digest = self._sequence = 0
         self._events: list[tuple[int, int, Callable[..., Any], tuple[Any, ...]]] = []
         self.counts: Counter[str] = Counter()
-        self.healed = False
+        self.is_healed = False
         # Disturbances that `_heal` ends.
         self.drift, self.sync_delay = schedule.drift, schedule.sync_delay
         self.sync_failure_rate = schedule.sync_failure_rate
         self.apply_delay, self.settle_delay = schedule.apply_delay, schedule.settle_delay
         self._slow_until: dict[int, int] = {}
         first = Snapshot(FIRST_INDEX, 1, ConfState(tuple(range(1, schedule.members + 1))))
-        self.invariants = Invariants(first)
-        self.network = Network(self)
-        self.clients = Clients(self)
+        self.invariants = InvariantChecker(first)
+        self.network = CoreNetwork(self)
+        self.clients = ClientWorkload(self)
         self.removed: dict[int, int] = {}
         """For each removed member, the log index of its removal."""
         self._retired: set[int] = set()
-        self._configured_to = FIRST_INDEX
-        self.members = {number: Member(self, number, first) for number in first.conf_state.voters}
+        self._last_configured_index = FIRST_INDEX
+        self.members = {
+            number: CoreMember(self, number, first) for number in first.conf_state.voters
+        }
 
     # Events.
 
-    def at(self, delay: int, action: Callable[..., Any], *args: Any) -> None:
+    def call_later(self, delay: int, action: Callable[..., Any], *args: Any) -> None:
         """Schedules an action after `delay` thousandths of a tick."""
         self._sequence += 1
         heapq.heappush(self._events, (self.now + delay, self._sequence, action, args))
@@ -87,7 +91,7 @@ class Cluster:
         events, pop, digest = self._events, heapq.heappop, self._digest
         while events and events[0][0] <= until:
             self.now, sequence, action, args = pop(events)
-            digest = (digest * 1000003 + self.now * 31 + sequence) % _DIGEST
+            digest = (digest * 1000003 + self.now * 31 + sequence) % _DIGEST_MODULUS
             action(*args)
         self._digest = digest
         self.now = until
@@ -110,108 +114,112 @@ class Cluster:
 
     # The run.
 
-    def run(self) -> Result:
+    def run(self) -> RunResult:
         """Runs the simulation to completion. Raises the error of the first check that fails."""
         schedule = self.schedule
         self.log("{}", "schedule", schedule)
         for member in self.members.values():
             member.start()
         for client in range(schedule.clients):
-            self.at(int(self.draw.random() * 5 * TICK), self.clients.begin, client)
+            self.call_later(
+                int(self.rng.random() * 5 * TICK), self.clients.send_next_request, client
+            )
         if schedule.faults:
-            self.at(self._until_fault(), self._fault)
+            self.call_later(self._draw_fault_delay(), self._inject_fault)
         self._run(schedule.ticks * TICK)
         self._heal()
         self._require_progress()
-        self._disturb()
+        self._check_leader_stability()
         self._replace_disk()
-        digest = self._digest ^ crc32(repr(self.clients.answered).encode())
-        return Result(self.seed, self.steps, self.counts, digest)
+        digest = self._digest ^ crc32(repr(self.clients.completed).encode())
+        return RunResult(self.seed, self.steps, self.counts, digest)
 
     # The nemesis.
 
-    def _until_fault(self) -> int:
-        return 1 + int(self.draw.expovariate(1 / self.schedule.fault_gap))
+    def _draw_fault_delay(self) -> int:
+        return 1 + int(self.rng.expovariate(1 / self.schedule.fault_gap))
 
-    def _fault(self) -> None:
-        if self.healed:
+    def _inject_fault(self) -> None:
+        if self.is_healed:
             return
-        self.at(self._until_fault(), self._fault)
-        kind = self.draw.choice(self.schedule.faults)
-        member = self._some_leader() if self.draw.random() < 0.4 else None
-        member = member or self.some_member()
+        self.call_later(self._draw_fault_delay(), self._inject_fault)
+        kind = self.rng.choice(self.schedule.faults)
+        member = self._latest_leader() if self.rng.random() < 0.4 else None
+        member = member or self.random_member()
         if member is None:
             return
         self.count(kind)
         self.log("fault: {}", member, kind)
-        ticks = int(self.draw.expovariate(1 / (10 * TICK)))
+        ticks = int(self.rng.expovariate(1 / (10 * TICK)))
         if kind == "crash":
-            self.stop_for_a_while(member)
+            self.crash_and_restart(member)
         elif kind == "crash all":
             for each in self.members.values():
                 if each.up:
-                    self.stop_for_a_while(each)
+                    self.crash_and_restart(each)
         elif kind == "pause":
             member.paused_until = self.now + ticks
         elif kind == "slow disk":
             self._slow_until[member.id] = self.now + ticks
         elif kind == "transfer":
-            member.transfer_leader(self.draw.choice(sorted(self.members)))
+            member.transfer_leader(self.rng.choice(sorted(self.members)))
         elif kind == "campaign":
             member.campaign()
         elif kind == "forget leader":
             for each in self.members.values():
-                if each.up and self.draw.random() < 0.7:
+                if each.up and self.rng.random() < 0.7:
                     each.forget_leader()
         elif kind == "membership":
             self._change_membership(member)
         else:
-            self._cut(kind, member.id, ticks)
+            self._partition(kind, member.id, ticks)
 
-    def _cut(self, kind: str, member: int, ticks: int) -> None:
+    def _partition(self, kind: str, member: int, ticks: int) -> None:
         others = [each for each in self.members if each != member]
         if not others:
             return
-        draw = self.draw
-        inbound, outbound = draw.choice(((True, True), (True, True), (True, False), (False, True)))
-        before = set(self.network.cut)
+        rng = self.rng
+        inbound, outbound = rng.choice(((True, True), (True, True), (True, False), (False, True)))
+        before = set(self.network.cut_links)
         if kind == "isolate":
             self.network.isolate(member, others, inbound, outbound)
         elif kind == "one way":
-            self.network.cut.add((member, draw.choice(others)))
+            self.network.cut_links.add((member, rng.choice(others)))
         else:
-            half = {member, *draw.sample(others, draw.randint(0, len(others) - 1))}
+            half = {member, *rng.sample(others, rng.randint(0, len(others) - 1))}
             for each in sorted(half):
                 away = [other for other in self.members if other not in half]
                 self.network.isolate(each, away, inbound, outbound)
-        self.at(ticks, self.network.cut.difference_update, self.network.cut - before)
+        self.call_later(
+            ticks, self.network.cut_links.difference_update, self.network.cut_links - before
+        )
 
-    def stop_for_a_while(self, member: Member) -> None:
+    def crash_and_restart(self, member: CoreMember) -> None:
         """Crashes a member, and restarts it after a random delay."""
         member.crash()
-        self.at(int(self.draw.expovariate(1 / (10 * TICK))), self._restart, member)
+        self.call_later(int(self.rng.expovariate(1 / (10 * TICK))), self._restart, member)
 
-    def _restart(self, member: Member) -> None:
+    def _restart(self, member: CoreMember) -> None:
         if not member.up and member.id not in self._retired:
             member.start()
 
-    def is_slow(self, member: Member) -> bool:
+    def has_slow_disk(self, member: CoreMember) -> bool:
         """Returns whether a "slow disk" fault currently affects the member."""
         return self._slow_until.get(member.id, 0) > self.now
 
-    def some_member(self) -> Member | None:
+    def random_member(self) -> CoreMember | None:
         """Returns a random running member, usually one in the current configuration; None if all
         are down.
         """
-        draw = self.draw
+        rng = self.rng
         known = confchange.members(self.invariants.conf_states[-1])
         members = [each for each in self.members.values() if each.up]
         inside = [each for each in members if each.id in known]
-        if inside and draw.random() < 0.95:
+        if inside and rng.random() < 0.95:
             members = inside
-        return draw.choice(members) if members else None
+        return rng.choice(members) if members else None
 
-    def _some_leader(self) -> Member | None:
+    def _latest_leader(self) -> CoreMember | None:
         """Returns the running member that led the highest term, if any. Faults there
         matter most.
         """
@@ -230,15 +238,15 @@ class Cluster:
 
     # Membership.
 
-    def _change_membership(self, member: Member) -> None:
-        draw, conf = self.draw, self.invariants.conf_states[-1]
+    def _change_membership(self, member: CoreMember) -> None:
+        rng, conf = self.rng, self.invariants.conf_states[-1]
         if confchange.is_joint(conf):
-            if not conf.auto_leave or draw.random() < 0.1:
-                member.change(LEAVE_JOINT)
+            if not conf.auto_leave or rng.random() < 0.1:
+                member.propose_conf_change(LEAVE_JOINT)
             return
-        changes = [self._some_change(conf)]
-        while draw.random() < 0.3:
-            changes.append(self._some_change(conf))
+        changes = [self._random_change(conf)]
+        while rng.random() < 0.3:
+            changes.append(self._random_change(conf))
         left = set(conf.voters)
         for change in changes:
             if change.kind == ConfChangeKind.ADD_VOTER:
@@ -247,46 +255,46 @@ class Cluster:
                 left.discard(change.member)
         if not left:
             return
-        transition = draw.choice(
+        transition = rng.choice(
             (Transition.AUTO, Transition.AUTO, Transition.IMPLICIT, Transition.EXPLICIT)
         )
-        context = REFUSED if draw.random() < 0.05 else b""
+        context = REJECTED_CONTEXT if rng.random() < 0.05 else b""
         self.log("proposes {}", member, changes)
-        member.change(ConfChange(tuple(changes), transition, context))
+        member.propose_conf_change(ConfChange(tuple(changes), transition, context))
 
-    def _some_change(self, conf: ConfState) -> ConfChangeSingle:
-        draw = self.draw
+    def _random_change(self, conf: ConfState) -> ConfChangeSingle:
+        rng = self.rng
         kinds = [ConfChangeKind.ADD_VOTER]
         if conf.learners:
             kinds.append(ConfChangeKind.ADD_VOTER)
-        if len(self.members) < _MOST_MEMBERS:
+        if len(self.members) < _MAX_MEMBERS:
             kinds.append(ConfChangeKind.ADD_LEARNER)
         if len(conf.voters) > 1:
             kinds += [ConfChangeKind.REMOVE, ConfChangeKind.REMOVE]
-        kind = draw.choice(kinds)
+        kind = rng.choice(kinds)
         known = sorted(confchange.members(conf))
         if kind == ConfChangeKind.REMOVE:
-            return ConfChangeSingle(kind, draw.choice(known))
-        if kind == ConfChangeKind.ADD_VOTER and conf.learners and draw.random() < 0.7:
-            return ConfChangeSingle(kind, draw.choice(conf.learners))
-        if kind == ConfChangeKind.ADD_LEARNER and len(conf.voters) > 1 and draw.random() < 0.3:
-            return ConfChangeSingle(kind, draw.choice(conf.voters))
-        if len(self.members) >= _MOST_MEMBERS:
-            return ConfChangeSingle(kind, draw.choice(known))
+            return ConfChangeSingle(kind, rng.choice(known))
+        if kind == ConfChangeKind.ADD_VOTER and conf.learners and rng.random() < 0.7:
+            return ConfChangeSingle(kind, rng.choice(conf.learners))
+        if kind == ConfChangeKind.ADD_LEARNER and len(conf.voters) > 1 and rng.random() < 0.3:
+            return ConfChangeSingle(kind, rng.choice(conf.voters))
+        if len(self.members) >= _MAX_MEMBERS:
+            return ConfChangeSingle(kind, rng.choice(known))
         return ConfChangeSingle(kind, self._new_member())
 
     def _new_member(self) -> int:
         """Creates and starts a member with a new ID and an empty disk. Returns its ID."""
         number = len(self.members) + 1
-        self.members[number] = Member(self, number, Snapshot())
+        self.members[number] = CoreMember(self, number, Snapshot())
         self.members[number].start()
         return number
 
-    def configured(self, member: Member) -> None:
+    def on_configuration_applied(self, member: CoreMember) -> None:
         """Updates the set of removed members after `member` has applied a configuration change."""
         states = self.invariants.conf_states
-        while self._configured_to < len(states) - 1:
-            self._configured_to = index = self._configured_to + 1
+        while self._last_configured_index < len(states) - 1:
+            self._last_configured_index = index = self._last_configured_index + 1
             before, after = (confchange.members(states[each]) for each in (index - 1, index))
             for each in before - after:
                 self.removed[each] = index
@@ -299,11 +307,11 @@ class Cluster:
                 self.count("configurations")
         removal = self.removed.get(member.id, member.applied + 1)
         if removal <= member.applied and self.schedule.stops_removed:
-            self.at(2 * TICK + int(self.draw.random() * 20 * TICK), self._retire, member)
+            self.call_later(2 * TICK + int(self.rng.random() * 20 * TICK), self._retire, member)
 
-    def _retire(self, member: Member) -> None:
+    def _retire(self, member: CoreMember) -> None:
         """Stops a member that has applied its own removal."""
-        if not self.healed and member.id in self.removed and member.id not in self._retired:
+        if not self.is_healed and member.id in self.removed and member.id not in self._retired:
             self._retired.add(member.id)
             if member.up:
                 member.crash()
@@ -311,7 +319,7 @@ class Cluster:
     # Healing.
 
     def _heal(self) -> None:
-        self.healed = True
+        self.is_healed = True
         self.log("", "all faults heal")
         self.network.heal()
         self.sync_delay, self.sync_failure_rate = min(self.sync_delay, TICK // 5), 0.0
@@ -335,47 +343,57 @@ class Cluster:
         entries.
         """
         election = self.schedule.election_ticks
-        if not self.schedule.is_calming:
+        if not self.schedule.prevents_disruption:
             # A removed member that does not know of its removal keeps disrupting the others.
             election *= 5
         started = self.now
         require(
-            self._run_until(self._is_settled, 60 + 12 * election),
-            "no progress:", self._looks(),
+            self._run_until(self._has_converged, 60 + 12 * election),
+            "no progress:", self._describe_members(),
         )  # fmt: skip
         self.counts["ticks to settle"] = (self.now - started) // TICK
         for member in self._configured_members():
-            self._ask(member, Write("probe", b"%d" % member.id), 10 * election)
-            self._ask(member, Read("probe"), 10 * election)
+            self._require_response(
+                member, WriteOperation("probe", b"%d" % member.id), 10 * election
+            )
+            self._require_response(member, ReadOperation("probe"), 10 * election)
         require(
-            self._run_until(self._is_settled, 2 * election + 10),
-            "not settled again:", self._looks(),
+            self._run_until(self._has_converged, 2 * election + 10),
+            "not settled again:", self._describe_members(),
         )  # fmt: skip
 
-    def _ask(self, member: Member, request: Read | Write, ticks: int) -> None:
+    def _require_response(
+        self, member: CoreMember, request: ReadOperation | WriteOperation, ticks: int
+    ) -> None:
         """Retries a request until it completes, which must be within `ticks`. A failover may lose a
         request.
         """
-        client = -(len(self.clients.answered) + 1)
+        client = -(len(self.clients.completed) + 1)
         deadline = self.now + ticks * TICK
         retry = self.now
-        while not self.clients.is_answered(client) and member in self._configured_members():
-            require(self.now < deadline, member, "does not respond to", request, self._looks())
-            if self.now >= retry and self.clients.ask(client, member, request):
+        while not self.clients.has_response(client) and member in self._configured_members():
+            require(
+                self.now < deadline,
+                member,
+                "does not respond to",
+                request,
+                self._describe_members(),
+            )
+            if self.now >= retry and self.clients.send_request(client, member, request):
                 retry = self.now + 5 * TICK
             self._run(self.now + TICK // 4)
 
-    def _configured_members(self) -> list[Member]:
+    def _configured_members(self) -> list[CoreMember]:
         conf = self.invariants.conf_states[-1]
         return [self.members[each] for each in sorted(confchange.members(conf))]
 
-    def _is_settled(self) -> bool:
+    def _has_converged(self) -> bool:
         conf, commit = self.invariants.conf_states[-1], self.invariants.commit
         members = self._configured_members()
         if confchange.is_joint(conf) and not conf.auto_leave:
             for member in members:
                 if member.raw.role is Role.LEADER:
-                    member.change(LEAVE_JOINT)
+                    member.propose_conf_change(LEAVE_JOINT)
         return (
             not confchange.is_joint(conf)
             and len(self.invariants.conf_states) == commit + 1
@@ -388,13 +406,13 @@ class Cluster:
         in flight.
         """
         leader = self._leader()
-        if leader is None or not self._is_settled():
+        if leader is None or not self._has_converged():
             return False
         sent = {each.kind for *_, args in self._events for each in args if type(each) is Message}
         matches = {each.match for each in leader.raw.progress().values()}
-        return sent <= _HEARTBEATS and matches == {leader.raw.last_index}
+        return sent <= _HEARTBEAT_KINDS and matches == {leader.raw.last_index}
 
-    def _leader(self) -> Member | None:
+    def _leader(self) -> CoreMember | None:
         """Returns the member that all voters follow, or None."""
         conf = self.invariants.conf_states[-1]
         leaders = {self.members[each].raw.leader for each in conf.voters}
@@ -402,7 +420,7 @@ class Cluster:
             return self.members[leader]
         return None
 
-    def _looks(self) -> str:
+    def _describe_members(self) -> str:
         return (
             "; ".join(
                 f"{each}: {each.raw.role.name} in {each.raw.term}, commit {each.raw.commit}, "
@@ -416,34 +434,36 @@ class Cluster:
 
     # Failover and disruption checks.
 
-    def _disturb(self) -> None:
+    def _check_leader_stability(self) -> None:
         """Checks that a crashed leader is replaced quickly, or that a returning member causes no
         election.
         """
         schedule = self.schedule
-        if not schedule.is_calming:
+        if not schedule.prevents_disruption:
             return
         # Let delayed messages arrive, including leader transfer requests.
-        self._run(self.now + LONG_DELAY)
+        self._run(self.now + MAX_DELAY_MILLITICKS)
         voters = self.invariants.conf_states[-1].voters
         if len(voters) < 3:
             return
         leader = self._leader()
         if leader is None:
-            raise ViolationError(f"no leader in a healthy cluster: {self._looks()}")
+            raise ViolationError(f"no leader in a healthy cluster: {self._describe_members()}")
         others = [each for each in self._configured_members() if each is not leader]
-        other = self.draw.choice(others)
+        other = self.rng.choice(others)
         if schedule.disturbance == "leader":
-            self._lose_leader(leader, other)
+            self._check_failover(leader, other)
         else:
-            self._return(other, leader)
+            self._check_member_return(other, leader)
 
-    def _lose_leader(self, leader: Member, other: Member) -> None:
+    def _check_failover(self, leader: CoreMember, other: CoreMember) -> None:
         self.count("failover")
         leader.crash()
-        self._ask(other, Write("probe", b"successor"), 8 * self.schedule.election_ticks)
+        self._require_response(
+            other, WriteOperation("probe", b"successor"), 8 * self.schedule.election_ticks
+        )
 
-    def _return(self, member: Member, leader: Member) -> None:
+    def _check_member_return(self, member: CoreMember, leader: CoreMember) -> None:
         """Isolates or crashes a follower for several election timeouts, and checks that its return
         is harmless.
         """
@@ -455,18 +475,22 @@ class Cluster:
         else:
             peers = [each for each in self.members if each != member.id]
             self.network.isolate(member.id, peers, True, schedule.disturbance == "both")
-        self._ask(leader, Write("probe", b"meanwhile"), 10)
+        self._require_response(leader, WriteOperation("probe", b"meanwhile"), 10)
         self._run(self.now + 5 * schedule.election_ticks * TICK)
         self.log("returns", member)
-        self.network.cut.clear()
+        self.network.cut_links.clear()
         self._restart(member)
         self._run(self.now + 4 * schedule.election_ticks * TICK)
         require(
             leader.raw.role is Role.LEADER and leader.raw.term == term,
             leader, "of term", term, "was deposed by the return of", member,
-            self._looks(),
+            self._describe_members(),
         )  # fmt: skip
-        require(self._run_until(self._is_settled, 10), "not settled after it:", self._looks())
+        require(
+            self._run_until(self._has_converged, 10),
+            "not settled after it:",
+            self._describe_members(),
+        )
 
     def _replace_disk(self) -> None:
         """Restarts a follower with an outdated or empty disk. It must stop participating; the rest
@@ -479,33 +503,39 @@ class Cluster:
         leader, first = self._leader(), self.invariants.conf_states[FIRST_INDEX]
         voters = self.invariants.conf_states[-1].voters
         followers = [each for each in members if each.id in voters and each is not leader]
-        is_whole = leader is not None and all(each.up for each in members)
-        if not (self.schedule.is_calming and is_whole) or len(followers) < 2:
+        is_healthy = leader is not None and all(each.up for each in members)
+        if not (self.schedule.prevents_disruption and is_healthy) or len(followers) < 2:
             return
         assert leader is not None
-        member = self.draw.choice(followers)
+        member = self.rng.choice(followers)
         copy = member.disk.copy()
-        self._ask(leader, Write("probe", b"after the copy"), 10 * election)
-        require(self._run_until(self._is_settled, 10), "not settled before a loss:", self._looks())
+        self._require_response(leader, WriteOperation("probe", b"after the copy"), 10 * election)
+        require(
+            self._run_until(self._has_converged, 10),
+            "not settled before a loss:",
+            self._describe_members(),
+        )
         # An append or snapshot that is still in flight would restore the lost entry.
-        require(self._run_until(self._is_idle, 10), "not idle before a loss:", self._looks())
+        require(
+            self._run_until(self._is_idle, 10), "not idle before a loss:", self._describe_members()
+        )
         for each in self.members.values():
             if each.up and each not in members:
                 each.crash()
         self.count("disk replaced")
         self.log("has another disk", member)
         member.crash()
-        member.loses_disk = True
-        if self.draw.random() < 0.5:
-            copy = Disk(
+        member.has_lost_disk = True
+        if self.rng.random() < 0.5:
+            copy = CoreDisk(
                 Snapshot(FIRST_INDEX, 1, first) if member.id in first.voters else Snapshot()
             )
         member.disk = copy
         member.start()
         require(
             self._run_until(lambda: member.raw.divergence is not None, 3 * election),
-            member, "does not detect its data loss:", self._looks(),
+            member, "does not detect its data loss:", self._describe_members(),
         )  # fmt: skip
         require(not member.read(b"any"), member, "accepts a read after its data loss")
-        self._ask(leader, Write("probe", b"without it"), 10 * election)
-        self._ask(leader, Read("probe"), 10 * election)
+        self._require_response(leader, WriteOperation("probe", b"without it"), 10 * election)
+        self._require_response(leader, ReadOperation("probe"), 10 * election)

@@ -15,67 +15,67 @@ FIRST_INDEX: Final = 1
 """A new cluster's members begin as if they had installed a snapshot of this index and term 1."""
 
 
-class Disk:
+class CoreDisk:
     """The durable state of one Raft core.
 
-    `base` is the index before the first entry of `log`.
+    `base_index` is the index before the first entry of `log`.
     `state` is the flushed position of the state machine.
     """
 
     def __init__(self, state: Snapshot) -> None:
         self.hard_state = HardState(state.term, 0, state.index)
         self.state = state
-        self.base, self.base_term = state.index, state.term
+        self.base_index, self.base_term = state.index, state.term
         self.log: list[Entry] = []
-        self.waiting: deque[Ready] = deque()
-        self.syncing: list[Ready] = []
+        self.queued_writes: deque[Ready] = deque()
+        self.syncing_writes: list[Ready] = []
 
-    def copy(self) -> "Disk":
+    def copy(self) -> "CoreDisk":
         """Returns a copy of the synced content, without in-flight writes."""
-        copy = Disk(self.state)
+        copy = CoreDisk(self.state)
         copy.hard_state = self.hard_state
-        copy.base, copy.base_term, copy.log = self.base, self.base_term, self.log.copy()
+        copy.base_index, copy.base_term, copy.log = self.base_index, self.base_term, self.log.copy()
         return copy
 
     @property
     def last_index(self) -> int:
         """The last index of the synced log."""
-        return self.base + len(self.log)
+        return self.base_index + len(self.log)
 
     def term(self, index: int) -> int:
         """Returns the term of a synced entry: 0 if there is none, and -1 if it is committed and
         compacted.
         """
-        if index <= self.base:
-            return self.base_term if index == self.base else -1
-        position = index - self.base - 1
+        if index <= self.base_index:
+            return self.base_term if index == self.base_index else -1
+        position = index - self.base_index - 1
         return self.log[position].term if position < len(self.log) else 0
 
     def begin_sync(self) -> None:
         """Begins to sync all waiting writes."""
-        self.syncing.extend(self.waiting)
-        self.waiting.clear()
+        self.syncing_writes.extend(self.queued_writes)
+        self.queued_writes.clear()
 
     def end_sync(self) -> list[Ready]:
         """Makes the writes that were being synced durable, and returns them."""
-        done, self.syncing = self.syncing, []
+        done, self.syncing_writes = self.syncing_writes, []
         for ready in done:
-            self._keep(ready)
+            self._persist(ready)
         return done
 
-    def crash(self, draw: Random) -> None:
+    def crash(self, rng: Random) -> None:
         """Simulates a power loss: only a prefix of the writes that were being synced may
         survive.
         """
-        if self.syncing and draw.random() < 0.5:
-            for ready in self.syncing[: draw.randint(0, len(self.syncing))]:
-                if ready.snapshot is not None and draw.random() < 0.5:
+        if self.syncing_writes and rng.random() < 0.5:
+            for ready in self.syncing_writes[: rng.randint(0, len(self.syncing_writes))]:
+                if ready.snapshot is not None and rng.random() < 0.5:
                     # The hard state is written before the snapshot is put in place.
                     self.hard_state = ready.hard_state or self.hard_state
                     break
-                self._keep(ready)
-        self.syncing.clear()
-        self.waiting.clear()
+                self._persist(ready)
+        self.syncing_writes.clear()
+        self.queued_writes.clear()
 
     def flush(self, state: Snapshot) -> None:
         """Records that the state machine is flushed up to `state`."""
@@ -84,30 +84,30 @@ class Disk:
     def drop_before(self, index: int) -> None:
         """Discards the entries below `index` that the flushed state covers."""
         base = min(index - 1, self.state.index)
-        if base > self.base:
+        if base > self.base_index:
             self.base_term = self.term(base)
-            del self.log[: base - self.base]
-            self.base = base
+            del self.log[: base - self.base_index]
+            self.base_index = base
 
     def read(self, with_earlier: bool) -> InitialState:
         """The state that a member starts from. The log may overlap with the flushed state.
 
         A crash in the middle of installing a snapshot may leave a commit index past the log.
         """
-        skip = 0 if with_earlier else self.state.index - self.base
+        skip = 0 if with_earlier else self.state.index - self.base_index
         term, vote, commit = self.hard_state
         self.hard_state = HardState(term, vote, min(commit, max(self.last_index, self.state.index)))
         return InitialState(self.state, self.hard_state, tuple(self.log[skip:]))
 
-    def _keep(self, ready: Ready) -> None:
+    def _persist(self, ready: Ready) -> None:
         if ready.snapshot is not None:
             self.state = ready.snapshot
-            self.base, self.base_term = ready.snapshot.index, ready.snapshot.term
+            self.base_index, self.base_term = ready.snapshot.index, ready.snapshot.term
             self.log.clear()
         if ready.entries:
             first = ready.entries[0].index
-            assert self.base < first <= self.last_index + 1, "a gap in what is written"
-            del self.log[first - self.base - 1 :]
+            assert self.base_index < first <= self.last_index + 1, "a gap in what is written"
+            del self.log[first - self.base_index - 1 :]
             self.log.extend(ready.entries)
         if ready.hard_state is not None:
             self.hard_state = ready.hard_state

@@ -28,14 +28,14 @@ from tests.sim.core.disk import FIRST_INDEX
 from tests.sim.violation import require
 
 if TYPE_CHECKING:
-    from tests.sim.core.member import Member
+    from tests.sim.core.member import CoreMember
 
 
-class Invariants:
+class InvariantChecker:
     """Records what all members have done so far, and checks each new observation against it."""
 
     def __init__(self, first: Snapshot) -> None:
-        self._first = first
+        self._initial_snapshot = first
         self.leaders: dict[int, int] = {}
         """The leader's ID by term."""
         self._durable_votes: defaultdict[int, dict[int, int]] = defaultdict(dict)
@@ -58,7 +58,7 @@ class Invariants:
 
     # Logs and hard states.
 
-    def handed_out(self, member: Member, ready: Ready) -> None:
+    def check_ready(self, member: CoreMember, ready: Ready) -> None:
         """Checks the entries and the hard state that a `Ready` asks to persist."""
         if ready.entries:
             before = ready.entries[0].index - 1
@@ -83,10 +83,10 @@ class Invariants:
                         member, "appends a second change of the configuration:", entry,
                     )  # fmt: skip
         if ready.hard_state is not None:
-            self._hard_state(member, member.handed_hard_state, ready.hard_state)
-            member.handed_hard_state = ready.hard_state
+            self._check_hard_state(member, member.last_ready_hard_state, ready.hard_state)
+            member.last_ready_hard_state = ready.hard_state
 
-    def _hard_state(self, member: Member, before: HardState, after: HardState) -> None:
+    def _check_hard_state(self, member: CoreMember, before: HardState, after: HardState) -> None:
         require(after.term >= before.term, member, "term decreases:", before, after)
         require(
             after.term > before.term or before.vote in (NO_MEMBER, after.vote),
@@ -94,14 +94,14 @@ class Invariants:
         )  # fmt: skip
         require(after.commit >= before.commit, member, "commit index decreases:", before, after)
 
-    def synced(self, member: Member, hard_state: HardState | None) -> None:
+    def check_synced_vote(self, member: CoreMember, hard_state: HardState | None) -> None:
         """Records a synced hard state, and checks that the member votes only once per term."""
         if hard_state is not None and hard_state.vote != NO_MEMBER:
             term, vote, _ = hard_state
             durable = self._durable_votes[term].setdefault(member.id, vote)
             require(durable == vote, member, "votes for", vote, "and", durable, "in term", term)
 
-    def started(self, member: Member) -> None:
+    def check_restart(self, member: CoreMember) -> None:
         """Checks that a restarted member has recovered everything on its disk."""
         raw, disk = member.raw, member.disk
         require(raw.term >= disk.hard_state.term, member, "forgot its term")
@@ -109,7 +109,7 @@ class Invariants:
         require(raw.commit >= disk.hard_state.commit, member, "forgot what is committed")
         require(raw.role is Role.FOLLOWER, member, "starts as", raw.role)
 
-    def _changes_between(self, member: Member, after: int, last: int) -> list[int]:
+    def _changes_between(self, member: CoreMember, after: int, last: int) -> list[int]:
         """Returns the indexes of the configuration changes in (after, last] of a member's log."""
         known, term = self._entries, member.raw.log_term
         return [
@@ -118,7 +118,7 @@ class Invariants:
             if known[index, term(index)][0].kind == EntryKind.CONF_CHANGE
         ]
 
-    def written(self, member: Member) -> None:
+    def check_persisted_index(self, member: CoreMember) -> None:
         """Checks that the index which the core considers persisted really is on disk."""
         persisted = member.raw.persisted_index
         require(
@@ -128,7 +128,7 @@ class Invariants:
 
     # Messages that may be sent only after fsync.
 
-    def sent(self, member: Member, message: Message) -> None:
+    def check_sent_message(self, member: CoreMember, message: Message) -> None:
         """Checks that the vote, term or entries that an outgoing message asserts are durable."""
         if message.reject:
             return
@@ -158,12 +158,12 @@ class Invariants:
 
     # Roles, commitment, configurations: after every step.
 
-    def stepped(self, member: Member) -> None:
+    def check_step(self, member: CoreMember) -> None:
         """Checks a core's term, role, commit index and configuration after a step."""
         raw = member.raw
         term, commit, conf = raw.term, raw.commit, raw.conf_state
         require(
-            raw.divergence is None or member.loses_disk,
+            raw.divergence is None or member.has_lost_disk,
             member, "wrongly reports divergence:", raw.divergence,
         )  # fmt: skip
         if term != member.seen_term:
@@ -172,15 +172,15 @@ class Invariants:
             member.seen_leader = NO_MEMBER
         if raw.role is Role.LEADER and member.led_term != term:
             member.led_term = term
-            self._elected(member)
+            self._check_election(member)
         if raw.leader != member.seen_leader:
             member.seen_leader = raw.leader
             require(
                 raw.leader in (NO_MEMBER, self.leaders.get(term)),
                 member, "follows", raw.leader, "in term", term, "not", self.leaders.get(term),
             )  # fmt: skip
-        if raw.role is Role.CANDIDATE and member.stood_term != term:
-            member.stood_term = term
+        if raw.role is Role.CANDIDATE and member.campaign_term != term:
+            member.campaign_term = term
             # It may be two configurations behind, with majorities that share no member.
             require(
                 not self._changes_between(member, member.applied, commit),
@@ -188,7 +188,7 @@ class Invariants:
             )  # fmt: skip
         if commit != member.seen_commit:
             require(commit > member.seen_commit, member, "commit index decreases to", commit)
-            self._committed(member, commit)
+            self._check_commit(member, commit)
             member.seen_commit = commit
         if conf is not member.seen_conf:
             member.seen_conf = conf
@@ -198,27 +198,27 @@ class Invariants:
                 member, "has at", applied, conf, "not", self.conf_states[applied],
             )  # fmt: skip
 
-    def _elected(self, member: Member) -> None:
+    def _check_election(self, member: CoreMember) -> None:
         raw = member.raw
         term = raw.term
         other = self.leaders.setdefault(term, member.id)
         require(other == member.id, member, "and", other, "lead in term", term)
         votes = self._durable_votes[term]
-        for half in _halves(raw.conf_state):
+        for half in _voter_sets(raw.conf_state):
             granted = [voter for voter in half if votes.get(voter) == member.id]
             require(
                 2 * len(granted) > len(half),
                 member, "leads in term", term, "with votes of", granted, "of", half,
             )  # fmt: skip
-        place = bisect_left(self._commits, (term, 0)) - 1
-        if place >= 0:
-            index = self._commits[place][1]
+        position = bisect_left(self._commits, (term, 0)) - 1
+        if position >= 0:
+            index = self._commits[position][1]
             require(
                 index < raw.first_index or raw.log_term(index) == self.committed_terms[index],
                 "leader completeness:", member, "leads in term", term, "without", index,
             )  # fmt: skip
 
-    def _committed(self, member: Member, commit: int) -> None:
+    def _check_commit(self, member: CoreMember, commit: int) -> None:
         raw, terms = member.raw, self.committed_terms
         if commit < len(terms):
             require(
@@ -230,11 +230,11 @@ class Invariants:
         term = raw.log_term(commit)
         require(member.led_term == raw.term, member, "commits", commit, "and does not lead")
         require(term == raw.term, member, "commits", commit, "of an earlier term:", term)
-        for half in _halves(raw.conf_state):
-            having = [each for each in half if member.world.durable_term(each, commit) == term]
+        for half in _voter_sets(raw.conf_state):
+            holders = [each for each in half if member.world.durable_term(each, commit) == term]
             require(
-                2 * len(having) > len(half),
-                member, "commits", commit, "that only", having, "of", half, "have on disk",
+                2 * len(holders) > len(half),
+                member, "commits", commit, "that only", holders, "of", half, "have on disk",
             )  # fmt: skip
         for index in range(len(terms), commit + 1):
             terms.append(raw.log_term(index))
@@ -242,7 +242,7 @@ class Invariants:
 
     # Applying.
 
-    def applying(self, member: Member, entry: Entry) -> bool:
+    def check_apply(self, member: CoreMember, entry: Entry) -> bool:
         """Checks an entry that is about to be applied. Returns whether no member has applied it
         before.
         """
@@ -263,7 +263,7 @@ class Invariants:
         self.applied.append(entry)
         return True
 
-    def configured(self, member: Member, index: int, conf: ConfState) -> None:
+    def check_configuration(self, member: CoreMember, index: int, conf: ConfState) -> None:
         """Checks and records a member's configuration after it has applied `index`."""
         if index < len(self.conf_states):
             require(
@@ -272,15 +272,15 @@ class Invariants:
             )  # fmt: skip
             return
         before = self.conf_states[-1]
-        require(_is_safe(before, conf), "quorums do not overlap:", before, conf)
+        require(_quorums_overlap(before, conf), "quorums do not overlap:", before, conf)
         self.conf_states.append(conf)
 
 
-def _halves(conf: ConfState) -> list[tuple[int, ...]]:
+def _voter_sets(conf: ConfState) -> list[tuple[int, ...]]:
     return [half for half in (conf.voters, conf.outgoing) if half]
 
 
-def _is_safe(before: ConfState, after: ConfState) -> bool:
+def _quorums_overlap(before: ConfState, after: ConfState) -> bool:
     """Returns whether every old quorum overlaps every new quorum (thesis, 4.1 and 4.3)."""
     if before.outgoing:
         return after.voters == before.voters

@@ -10,131 +10,135 @@ from rusd.raft.leader import Leader
 from rusd.raft.log import RaftLog
 from rusd.raft.raw_node import RawNode
 from rusd.raft.read_index import ReadIndexQueue
-from tests.sim.core.cluster import Cluster
+from tests.sim.core.cluster import CoreCluster
 from tests.sim.core.schedule import TICK
-from tests.sim.runner import Mutation, Simulation
+from tests.sim.runner import FunctionMutation, Simulation
 
-_STALE: Final = "elif self.is_stale(message)"
+_STALE_CHECK_SOURCE: Final = "elif self.is_stale(message)"
 
-MUTATIONS: Final[dict[str, Mutation]] = {
-    "count-unsynced-own-vote": Mutation(
+MUTATIONS: Final[dict[str, FunctionMutation]] = {
+    "count-unsynced-own-vote": FunctionMutation(
         RaftCore.own_vote_counts, "self.durable_vote == (self.term, self.id)", "True"
     ),
-    "count-unsynced-own-log": Mutation(
+    "count-unsynced-own-log": FunctionMutation(
         Leader.prepare_messages,
         "if self._heartbeat_due:",
         "self.log.persisted = self.log.last_index; self.on_own_log_durable()\n"
         "    if self._heartbeat_due:",
     ),
-    "commit-entries-of-earlier-terms": Mutation(
+    "commit-entries-of-earlier-terms": FunctionMutation(
         Leader.may_commit, "self.log.term(index) == self.term", "True"
     ),
-    "take-replies-of-earlier-terms": Mutation(
+    "take-replies-of-earlier-terms": FunctionMutation(
         RaftCore.step,
-        _STALE,
-        f"{_STALE} and kind not in (MessageKind.APPEND_REPLY, MessageKind.VOTE_REPLY)",
+        _STALE_CHECK_SOURCE,
+        f"{_STALE_CHECK_SOURCE} and kind not in (MessageKind.APPEND_REPLY, MessageKind.VOTE_REPLY)",
     ),
-    "take-messages-of-earlier-leaders": Mutation(
-        RaftCore.step, _STALE, f"{_STALE} and kind != MessageKind.APPEND"
+    "take-messages-of-earlier-leaders": FunctionMutation(
+        RaftCore.step, _STALE_CHECK_SOURCE, f"{_STALE_CHECK_SOURCE} and kind != MessageKind.APPEND"
     ),
-    "stand-without-pre-vote": Mutation(
+    "stand-without-pre-vote": FunctionMutation(
         RaftCore._start_election, "self.become_pre_candidate()", "self.become_candidate()"
     ),
-    "grant-pre-votes-while-there-is-a-leader": Mutation(
+    "grant-pre-votes-while-there-is-a-leader": FunctionMutation(
         RaftCore._on_newer_term,
         "return False",
         "self.messages.append(self._vote_reply(\n"
         "            MessageKind.PRE_VOTE_REPLY, message.sender, message.term, True))\n"
         "        return False",
     ),
-    "apply-changes-when-appended": Mutation(
+    "apply-changes-when-appended": FunctionMutation(
         Leader.propose,
         "self._append(data, kind)",
         "self._append(data, kind)\n"
         "    if kind == _CONF_CHANGE: self.core.apply_conf_change(ConfChange.decode(data[0]))",
     ),
-    "several-changes-at-a-time": Mutation(
+    "several-changes-at-a-time": FunctionMutation(
         Leader.has_pending_conf_change, "self.last_conf_index > self.log.applied", "False"
     ),
-    "promise-before-the-sync": Mutation(
+    "promise-before-the-sync": FunctionMutation(
         RawNode.ready,
         "_drain(core.messages)",
         "_drain(core.messages) + _drain(core.messages_after_sync)",
     ),
-    "forget-the-vote": Mutation(
+    "forget-the-vote": FunctionMutation(
         RaftCore.__init__,
         "self.term, self.vote, _ = initial_state.hard_state",
         "self.term, self.vote = initial_state.hard_state.term, NO_MEMBER",
     ),
-    "vote-twice-in-a-term": Mutation(
+    "vote-twice-in-a-term": FunctionMutation(
         RaftCore.may_vote_for, "self.vote == NO_MEMBER and self.leader == NO_MEMBER", "True"
     ),
-    "vote-for-logs-that-are-behind": Mutation(
+    "vote-for-logs-that-are-behind": FunctionMutation(
         RaftLog.is_up_to_date, "return term >", "return 1 or term >"
     ),
-    "answer-reads-unconfirmed": Mutation(
+    "answer-reads-unconfirmed": FunctionMutation(
         ReadIndexQueue.take_confirmed,
         "self._waiting[0].number <= agreed",
         "True",
         "reads-during-partition",
     ),
-    "read-before-a-commit-in-the-term": Mutation(
+    "read-before-a-commit-in-the-term": FunctionMutation(
         Leader.read_index, "self.log.term(self.log.commit) != self.term", "False"
     ),
-    "keep-entries-that-conflict": Mutation(
+    "keep-entries-that-conflict": FunctionMutation(
         RaftLog.merge,
         "self._truncate(first - 1)",
         "known += self.last_index - first + 1",
     ),
-    "accept-entries-after-others": Mutation(RaftLog.matches, " and self.term(index) == term", ""),
-    "take-snapshots-of-what-is-committed": Mutation(
+    "accept-entries-after-others": FunctionMutation(
+        RaftLog.matches, " and self.term(index) == term", ""
+    ),
+    "take-snapshots-of-what-is-committed": FunctionMutation(
         RaftCore._on_snapshot,
         "elif snapshot.index <= log.commit",
         "elif snapshot.index <= log.commit and self._restore(snapshot)",
     ),
-    "tell-the-commit-index-to-all": Mutation(
+    "tell-the-commit-index-to-all": FunctionMutation(
         Leader._send_heartbeats, "min(progress.match, commit)", "commit"
     ),
-    "apply-before-the-sync": Mutation(
+    "apply-before-the-sync": FunctionMutation(
         RaftLog.take_committed, "self._last_to_apply()", "self.commit"
     ),
-    "take-a-write-for-one-of-what-replaced-it": Mutation(
+    "take-a-write-for-one-of-what-replaced-it": FunctionMutation(
         RaftLog._truncate, "write[1] = min(write[1], last)", "pass"
     ),
-    "commit-with-half-of-a-joint-configuration": Mutation(
+    "commit-with-half-of-a-joint-configuration": FunctionMutation(
         quorum.quorum_index, "if not config.outgoing", "if True"
     ),
-    "elect-with-half-of-a-joint-configuration": Mutation(
+    "elect-with-half-of-a-joint-configuration": FunctionMutation(
         quorum.vote_result, "(config.voters, config.outgoing)", "(config.voters,)"
     ),
-    "learners-count": Mutation(
+    "learners-count": FunctionMutation(
         quorum.quorum_index, "reached, config.voters", "reached, config.voters + config.learners"
     ),
-    "stay-leader-in-a-newer-term": Mutation(
+    "stay-leader-in-a-newer-term": FunctionMutation(
         RaftCore.become_follower,
         "self.term, self.vote = term, NO_MEMBER",
         "self.term, self.vote = term, NO_MEMBER\n        if self.leader_state: return",
     ),
-    "begin-a-term-with-nothing": Mutation(
+    "begin-a-term-with-nothing": FunctionMutation(
         Leader.begin_term, 'self._append((b"",), _NORMAL)', "self._heartbeat_due = True"
     ),
-    "never-hear-that-a-snapshot-was-lost": Mutation(
+    "never-hear-that-a-snapshot-was-lost": FunctionMutation(
         Leader.report_snapshot, "if progress is None", "if not ok or progress is None"
     ),
-    "never-probe-again": Mutation(
+    "never-probe-again": FunctionMutation(
         Leader._on_heartbeat_reply, "progress.probe_sent = False", "pass"
     ),
-    "transfer-for-ever": Mutation(
+    "transfer-for-ever": FunctionMutation(
         Leader._end_transfer,
         "self.transferee = NO_MEMBER",
         "return",
         "interrupted-transfers",
     ),
-    "lead-after-removal": Mutation(Leader.on_conf_change, "if not core.is_voter", "if False"),
-    "stand-while-a-change-is-not-applied": Mutation(
+    "lead-after-removal": FunctionMutation(
+        Leader.on_conf_change, "if not core.is_voter", "if False"
+    ),
+    "stand-while-a-change-is-not-applied": FunctionMutation(
         RaftLog.has_unapplied_conf_change, "return any", "return False and any"
     ),
-    "ask-for-votes-before-the-sync": Mutation(
+    "ask-for-votes-before-the-sync": FunctionMutation(
         RaftCore.become_candidate, "self.messages_after_sync +=", "self.messages +="
     ),
 }
@@ -156,4 +160,4 @@ SCENARIOS: Final[dict[str, dict[str, object]]] = {
     },
 }
 
-SIMULATION: Final = Simulation("tests.sim.core", Cluster, MUTATIONS, SCENARIOS)
+SIMULATION: Final = Simulation("tests.sim.core", CoreCluster, MUTATIONS, SCENARIOS)

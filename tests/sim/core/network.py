@@ -13,22 +13,22 @@ from rusd.raft.message import Message, MessageKind
 from tests.sim.core.schedule import TICK
 
 if TYPE_CHECKING:
-    from tests.sim.core.cluster import Cluster
-    from tests.sim.core.member import Member
+    from tests.sim.core.cluster import CoreCluster
+    from tests.sim.core.member import CoreMember
 
-LONG_DELAY: Final = 20 * TICK
+MAX_DELAY_MILLITICKS: Final = 20 * TICK
 """The maximum latency of a message."""
 
 
-class Network:
+class CoreNetwork:
     """Delivers messages between Raft cores, except for the (sender, receiver) pairs in
     `cut_links`.
     """
 
-    def __init__(self, world: Cluster) -> None:
+    def __init__(self, world: CoreCluster) -> None:
         schedule = world.schedule
-        self._world, self._draw = world, world.draw
-        self.cut: set[tuple[int, int]] = set()
+        self._world, self._rng = world, world.rng
+        self.cut_links: set[tuple[int, int]] = set()
         self.delay, self.long_delay_rate = schedule.delay, schedule.long_delay_rate
         self.drop_rate, self.duplicate_rate = schedule.drop_rate, schedule.duplicate_rate
         self.snapshot_delay = schedule.snapshot_delay
@@ -36,7 +36,7 @@ class Network:
 
     def heal(self) -> None:
         """Ends all network faults."""
-        self.cut.clear()
+        self.cut_links.clear()
         self.delay = min(self.delay, TICK // 5)
         self.long_delay_rate = self.drop_rate = self.duplicate_rate = 0.0
         self.snapshot_delay, self.snapshot_loss_rate = min(self.snapshot_delay, 2 * TICK), 0.0
@@ -45,69 +45,73 @@ class Network:
         """Cuts a member off from others."""
         for other in others:
             if inbound:
-                self.cut.add((other, member))
+                self.cut_links.add((other, member))
             if outbound:
-                self.cut.add((member, other))
+                self.cut_links.add((member, other))
 
-    def send(self, sender: Member, message: Message) -> None:
+    def send(self, sender: CoreMember, message: Message) -> None:
         """Sends a message, which may be delayed, dropped or duplicated."""
-        world, draw = self._world, self._draw
+        world, rng = self._world, self._rng
         if message.kind == MessageKind.SNAPSHOT:
             self._send_snapshot(sender, message)
             return
-        if (message.sender, message.to) in self.cut or draw.random() < self.drop_rate:
+        if (message.sender, message.to) in self.cut_links or rng.random() < self.drop_rate:
             world.count("dropped")
-            if draw.random() < 0.2:
-                world.at(TICK // 10, sender.unreachable, sender.incarnation, message.to)
+            if rng.random() < 0.2:
+                world.call_later(
+                    TICK // 10, sender.report_unreachable, sender.incarnation, message.to
+                )
             return
-        world.at(self._way(), self._arrive, message)
-        if message.kind != MessageKind.PROPOSE and draw.random() < self.duplicate_rate:
+        world.call_later(self._draw_latency(), self._deliver, message)
+        if message.kind != MessageKind.PROPOSE and rng.random() < self.duplicate_rate:
             world.count("duplicated")
-            world.at(self._way(), self._arrive, message)
+            world.call_later(self._draw_latency(), self._deliver, message)
 
-    def _way(self) -> int:
-        draw = self._draw
-        if self.long_delay_rate and draw.random() < self.long_delay_rate:
+    def _draw_latency(self) -> int:
+        rng = self._rng
+        if self.long_delay_rate and rng.random() < self.long_delay_rate:
             self._world.count("delayed")
-            return int(draw.random() * LONG_DELAY)
-        return 1 + int(draw.random() * self.delay)
+            return int(rng.random() * MAX_DELAY_MILLITICKS)
+        return 1 + int(rng.random() * self.delay)
 
-    def _arrive(self, message: Message) -> None:
+    def _deliver(self, message: Message) -> None:
         receiver = self._world.members.get(message.to)
-        if receiver is not None and (message.sender, message.to) not in self.cut:
+        if receiver is not None and (message.sender, message.to) not in self.cut_links:
             receiver.receive(message)
 
     # Snapshots: the content travels on its own.
 
-    def _send_snapshot(self, sender: Member, message: Message) -> None:
-        delay = int(self._draw.random() * self.snapshot_delay)
-        self._world.at(delay // 4, self._read_snapshot, sender, sender.incarnation, message)
+    def _send_snapshot(self, sender: CoreMember, message: Message) -> None:
+        delay = int(self._rng.random() * self.snapshot_delay)
+        self._world.call_later(delay // 4, self._read_snapshot, sender, sender.incarnation, message)
 
-    def _read_snapshot(self, sender: Member, incarnation: int, message: Message) -> None:
+    def _read_snapshot(self, sender: CoreMember, incarnation: int, message: Message) -> None:
         """Reads the sender's state machine, which may have advanced since the core requested a
         snapshot.
         """
         if not sender.is_up(incarnation):
             return
         content = replace(message, snapshot=sender.state())
-        delay = 1 + int(self._draw.random() * self.snapshot_delay)
-        if self._draw.random() < self.snapshot_loss_rate:
+        delay = 1 + int(self._rng.random() * self.snapshot_delay)
+        if self._rng.random() < self.snapshot_loss_rate:
             self._world.count("snapshots lost")
-            self._world.at(delay, sender.snapshot_sent, incarnation, message.to, False)
+            self._world.call_later(delay, sender.report_snapshot, incarnation, message.to, False)
             return
-        self._world.at(delay, self._deliver_snapshot, sender, incarnation, content)
-        if self._draw.random() < self.duplicate_rate:
-            self._world.at(delay + self._way() + TICK, self._arrive_snapshot, content)
+        self._world.call_later(delay, self._deliver_snapshot, sender, incarnation, content)
+        if self._rng.random() < self.duplicate_rate:
+            self._world.call_later(
+                delay + self._draw_latency() + TICK, self._try_deliver_snapshot, content
+            )
 
-    def _deliver_snapshot(self, sender: Member, incarnation: int, message: Message) -> None:
+    def _deliver_snapshot(self, sender: CoreMember, incarnation: int, message: Message) -> None:
         if not sender.is_up(incarnation):
             return
-        arrived = self._arrive_snapshot(message)
-        sender.snapshot_sent(incarnation, message.to, arrived)
+        arrived = self._try_deliver_snapshot(message)
+        sender.report_snapshot(incarnation, message.to, arrived)
 
-    def _arrive_snapshot(self, message: Message) -> bool:
+    def _try_deliver_snapshot(self, message: Message) -> bool:
         receiver = self._world.members.get(message.to)
-        if receiver is None or (message.sender, message.to) in self.cut:
+        if receiver is None or (message.sender, message.to) in self.cut_links:
             return False
         self._world.count("snapshots")
         return receiver.receive_snapshot(message)

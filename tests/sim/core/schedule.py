@@ -12,7 +12,7 @@ TICK: Final = 1000
 
 
 @dataclass(frozen=True, slots=True)
-class Schedule:
+class CoreSchedule:
     """The faults, Raft settings and workload of one run. Each `_rate` is a probability per
     opportunity.
     """
@@ -65,25 +65,25 @@ class Schedule:
     """
 
     @property
-    def is_calming(self) -> bool:
+    def prevents_disruption(self) -> bool:
         """Whether PreVote and CheckQuorum protect a healthy leader from disruption (thesis, 4.2.3
         and 9.6).
         """
         return self.pre_vote and self.check_quorum
 
 
-def draw_schedule(draw: Random) -> Schedule:
+def draw_schedule(rng: Random) -> CoreSchedule:
     """Draws a run's schedule."""
 
-    def sometimes(chance: float, low: float, high: float) -> float:
-        return low + (high - low) * draw.random() if draw.random() < chance else 0.0
+    def sometimes(probability: float, low: float, high: float) -> float:
+        return low + (high - low) * rng.random() if rng.random() < probability else 0.0
 
     def between(low: int, high: int) -> int:
-        return draw.randint(low, high)
+        return rng.randint(low, high)
 
-    heartbeat_ticks, election_ticks = draw.choice(((1, 10), (1, 5), (2, 10), (1, 4), (3, 10)))
+    heartbeat_ticks, election_ticks = rng.choice(((1, 10), (1, 5), (2, 10), (1, 4), (3, 10)))
     faults: list[str] = []
-    for kind, chance, most in (
+    for kind, probability, max_weight in (
         ("crash", 0.6, 4),
         ("crash all", 0.15, 1),
         ("isolate", 0.5, 3),
@@ -96,41 +96,41 @@ def draw_schedule(draw: Random) -> Schedule:
         ("campaign", 0.2, 2),
         ("forget leader", 0.3, 4),
     ):
-        if draw.random() < chance:
-            faults += [kind] * between(1, most)
-    safe = draw.random() < 0.85
-    return Schedule(
-        members=draw.choice((3, 3, 3, 3, 5, 5, 5, 1, 2, 4)),
+        if rng.random() < probability:
+            faults += [kind] * between(1, max_weight)
+    safe = rng.random() < 0.85
+    return CoreSchedule(
+        members=rng.choice((3, 3, 3, 3, 5, 5, 5, 1, 2, 4)),
         ticks=between(80, 240),
         heartbeat_ticks=heartbeat_ticks,
         election_ticks=election_ticks,
-        pre_vote=safe or draw.random() < 0.5,
-        check_quorum=safe or draw.random() < 0.5,
-        max_message_bytes=draw.choice((0, 60, 300, 1 << 20)),
-        max_inflight_messages=draw.choice((1, 2, 4, 256)),
-        max_inflight_bytes=draw.choice((1, 200, 64 << 20)),
-        max_uncommitted_bytes=draw.choice((100, 64 << 20, 64 << 20)),
-        max_committed_bytes=draw.choice((0, 100, 64 << 20)),
+        pre_vote=safe or rng.random() < 0.5,
+        check_quorum=safe or rng.random() < 0.5,
+        max_message_bytes=rng.choice((0, 60, 300, 1 << 20)),
+        max_inflight_messages=rng.choice((1, 2, 4, 256)),
+        max_inflight_bytes=rng.choice((1, 200, 64 << 20)),
+        max_uncommitted_bytes=rng.choice((100, 64 << 20, 64 << 20)),
+        max_committed_bytes=rng.choice((0, 100, 64 << 20)),
         drift=sometimes(0.6, 0.0, 0.4),
-        delay=between(50, draw.choice((200, 600, 3000))),
+        delay=between(50, rng.choice((200, 600, 3000))),
         long_delay_rate=sometimes(0.4, 0.0, 0.05),
-        drop_rate=sometimes(0.5, 0.0, draw.choice((0.05, 0.3))),
+        drop_rate=sometimes(0.5, 0.0, rng.choice((0.05, 0.3))),
         duplicate_rate=sometimes(0.4, 0.0, 0.1),
-        sync_delay=between(20, draw.choice((100, 1000, 5000))),
+        sync_delay=between(20, rng.choice((100, 1000, 5000))),
         sync_failure_rate=sometimes(0.3, 0.0, 0.01),
-        apply_delay=draw.choice((0, 0, 300, 3000)),
-        settle_delay=draw.choice((0, 0, 100, 1000)),
+        apply_delay=rng.choice((0, 0, 300, 3000)),
+        settle_delay=rng.choice((0, 0, 100, 1000)),
         flush_rate=sometimes(0.7, 0.0, 0.5),
         compact_rate=sometimes(0.7, 0.0, 0.5),
-        kept_entries=draw.choice((0, 0, 3, 20)),
-        snapshot_delay=draw.choice((500, 3000, 20000)),
+        kept_entries=rng.choice((0, 0, 3, 20)),
+        snapshot_delay=rng.choice((500, 3000, 20000)),
         snapshot_loss_rate=sometimes(0.5, 0.0, 0.5),
-        fault_gap=draw.choice((2, 5, 10, 20)) * TICK,
+        fault_gap=rng.choice((2, 5, 10, 20)) * TICK,
         faults=tuple(faults),
-        rejects_removed=draw.random() < 0.5,
-        stops_removed=draw.random() < 0.5,
+        rejects_removed=rng.random() < 0.5,
+        stops_removed=rng.random() < 0.5,
         clients=between(1, 5),
-        client_pause=draw.choice((100, 1000, 5000)),
-        value_bytes=draw.choice((0, 0, 50, 500)),
-        disturbance=draw.choice(("leader", "both", "in", "crash")),
+        client_pause=rng.choice((100, 1000, 5000)),
+        value_bytes=rng.choice((0, 0, 50, 500)),
+        disturbance=rng.choice(("leader", "both", "in", "crash")),
     )

@@ -7,14 +7,14 @@ import time
 
 import pytest
 
-from tests.sim.core.cluster import Cluster
+from tests.sim.core.cluster import CoreCluster
 from tests.sim.core.mutations import SIMULATION
 from tests.sim.runner import run_seeds
 
-_SEEDS = 150
+_SEED_COUNT = 150
 """Enough seeds for every fault to occur, in a few seconds. `make soak` runs many more."""
 
-_FAULTS = (
+_REQUIRED_EVENTS = (
     "responses",
     "compactions",
     "configurations",
@@ -43,7 +43,7 @@ _FAULTS = (
 
 _REMOVED_LEADER = "the remaining member needed the vote of a leader that had removed itself"
 _UNKNOWN_REMOVAL = "a remaining member needed a vote from one that a peer knew to be removed"
-_KEPT = {
+_REGRESSION_SEEDS = {
     15: "the checker mistook a vote of a past term for one that was not durable",
     775: "a member that was paused did not wake up",
     1599: _REMOVED_LEADER,
@@ -63,40 +63,40 @@ _KEPT = {
 
 
 @pytest.mark.timeout(300)
-def test_fresh_seeds_run_clean(
+def test_fresh_seeds_violate_no_invariant(
     request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]
 ) -> None:
     for seed in request.config.getoption("--seed") or ():
-        Cluster(seed).run()
+        CoreCluster(seed).run()
     first = time.time_ns() // 1000
-    report = run_seeds(SIMULATION, first, _SEEDS, None, processes=1)
+    report = run_seeds(SIMULATION, first, _SEED_COUNT, None, processes=1)
     with capsys.disabled():
         print(f"\nsimulation: seeds from {first}: {report}")
     assert not report.failures, str(report)
-    missing = [fault for fault in _FAULTS if not report.counts[fault]]
+    missing = [fault for fault in _REQUIRED_EVENTS if not report.counts[fault]]
     assert not missing, f"never happened in {report.seeds} seeds: {missing}"
 
 
-@pytest.mark.parametrize("seed", _KEPT)
-def test_a_seed_that_once_failed_runs_clean(seed: int) -> None:
-    Cluster(seed).run()
+@pytest.mark.parametrize("seed", _REGRESSION_SEEDS)
+def test_regression_seed_violates_no_invariant(seed: int) -> None:
+    CoreCluster(seed).run()
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3, 5])
-def test_a_seed_is_the_same_run_every_time(seed: int) -> None:
-    here = Cluster(seed).run()
-    assert Cluster(seed).run() == here
-    assert Cluster(seed, trace=lambda _: None).run() == here
+def test_seed_is_deterministic(seed: int) -> None:
+    here = CoreCluster(seed).run()
+    assert CoreCluster(seed).run() == here
+    assert CoreCluster(seed, trace=lambda _: None).run() == here
     for hash_seed in ("1", "2"):
-        shown = subprocess.run(
+        process = subprocess.run(
             [sys.executable, "-m", "tests.sim.core", "--seed", str(seed)],
             env={**os.environ, "PYTHONHASHSEED": hash_seed},
             capture_output=True,
             text=True,
             check=True,
         )
-        assert f"{here.steps} steps, digest {here.digest:016x}" in shown.stdout
+        assert f"{here.steps} steps, digest {here.digest:016x}" in process.stdout
 
 
-def test_seeds_differ() -> None:
-    assert len({Cluster(seed).run().digest for seed in range(10)}) == 10
+def test_different_seeds_give_different_runs() -> None:
+    assert len({CoreCluster(seed).run().digest for seed in range(10)}) == 10

@@ -7,7 +7,7 @@ from typing import Any, cast
 from rusd.wire.grpc import Status
 from rusd.wire.http2.streams import Stream
 from rusd.wire.service import RequestHeaders
-from tests.unit.running import SECONDS, Recorder
+from tests.unit.running import WAIT_TIMEOUT_S, ResponseRecorder
 
 
 class RecordedStream:
@@ -22,11 +22,11 @@ class RecordedStream:
         certificate.
         """
         self.head = RequestHeaders(b"", metadata or {})
-        self.connection = Recorder()
+        self.connection = ResponseRecorder()
         self.connection.common_name = common_name
         self.closed = False
         self.sent: list[bytes] = []
-        self.ended: list[Status | None] = []
+        self.final_statuses: list[Status | None] = []
         self.congested = False
         self._changed = asyncio.Event()
 
@@ -34,7 +34,7 @@ class RecordedStream:
         """Records a message. Like the real transport, it ignores messages after the stream has
         ended.
         """
-        if not self.ended:
+        if not self.final_statuses:
             self.sent.append(b"".join(parts))
             self._changed.set()
 
@@ -43,13 +43,13 @@ class RecordedStream:
             self.send(start, rest)
 
     def finish(self, status: Status | None = None) -> None:
-        if not self.ended:
-            self.ended.append(status)
+        if not self.final_statuses:
+            self.final_statuses.append(status)
             self._changed.set()
 
     async def messages(self, count: int) -> list[bytes]:
         """Waits until `count` messages are recorded, and returns all of them."""
-        async with asyncio.timeout(SECONDS):
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             while len(self.sent) < count:
                 self._changed.clear()
                 await self._changed.wait()
@@ -61,23 +61,23 @@ class RecordedStream:
 
     @property
     def ending(self) -> bytes | None:
-        return b"trailers" if self.ended else None
+        return b"trailers" if self.final_statuses else None
 
 
-class Handler:
+class RecordingStreamHandler:
     """A stream handler that records its callbacks."""
 
     def __init__(self) -> None:
-        self.heard: list[Any] = []
+        self.events: list[Any] = []
 
     def message(self, data: bytes) -> None:
-        self.heard.append(data)
+        self.events.append(data)
 
     def half_closed(self) -> None:
-        self.heard.append("half closed")
+        self.events.append("half closed")
 
     def closed(self) -> None:
-        self.heard.append("closed")
+        self.events.append("closed")
 
     def writable(self) -> None:
-        self.heard.append("writable")
+        self.events.append("writable")

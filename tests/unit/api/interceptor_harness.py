@@ -14,44 +14,44 @@ from rusd.wire.service import (
     UnaryCall,
     UnaryMethod,
 )
-from tests.unit.api.fakes import Handler, RecordedStream
-from tests.unit.running import Recorder, Running
+from tests.unit.api.fakes import RecordedStream, RecordingStreamHandler
+from tests.unit.running import ResponseRecorder, RunningMember
 
 PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
 STATUS = "/etcdserverpb.Maintenance/Status"
 DEFRAGMENT = "/etcdserverpb.Maintenance/Defragment"
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
-SECRET = "/etcdserverpb.Later/NotInTheTable"
+UNLISTED_METHOD = "/etcdserverpb.Later/NotInTheTable"
 WATCH, SNAPSHOT = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Maintenance/Snapshot"
 
-WITHOUT: Final[dict[bytes, bytes]] = {}
+NO_METADATA: Final[dict[bytes, bytes]] = {}
 """The metadata of a call without a token that does not require a leader."""
 SERVED: Final = b"served"
 """The stub methods' response to an anonymous caller."""
-ELECTION_TIMEOUT: Final = 0.05
+ELECTION_TIMEOUT_S: Final = 0.05
 
 
-class Gated:
+class InterceptorHarness:
     """Stub methods behind a member's admission interceptor."""
 
-    def __init__(self, member: Running) -> None:
-        self.opened: list[Handler] = []
-        paths = (PUT, RANGE, STATUS, DEFRAGMENT, AUTHENTICATE, SECRET)
-        self.turn = BatchDispatcher(
+    def __init__(self, member: RunningMember) -> None:
+        self.opened_handlers: list[RecordingStreamHandler] = []
+        paths = (PUT, RANGE, STATUS, DEFRAGMENT, AUTHENTICATE, UNLISTED_METHOD)
+        self.dispatcher = BatchDispatcher(
             [UnaryMethod(path, self._handle) for path in paths], logging.getLogger()
         )
-        self.identities = Authenticator(
-            member.authorizer, member.auth_applier, member.replica, self.turn.requeue
+        self.authenticator = Authenticator(
+            member.authorizer, member.auth_applier, member.replica, self.dispatcher.requeue
         )
-        self.gate = AdmissionInterceptor(
+        self.interceptor = AdmissionInterceptor(
             member.replica,
             member.reads,
             member.membership,
-            self.identities,
-            self.turn,
-            ELECTION_TIMEOUT,
+            self.authenticator,
+            self.dispatcher,
+            ELECTION_TIMEOUT_S,
         )
-        streams = self.gate.intercept_streams(
+        streams = self.interceptor.intercept_streams(
             [StreamMethod(path, self._open) for path in (WATCH, SNAPSHOT)]
         )
         self.streams = {each.path: cast(StreamMethod, each) for each in streams}
@@ -63,8 +63,8 @@ class Gated:
             connection.reply(tag, SERVED if identity is None else identity.user.encode())
 
     def _open(self, _: ServerStream) -> StreamHandler:
-        self.opened.append(Handler())
-        return self.opened[-1]
+        self.opened_handlers.append(RecordingStreamHandler())
+        return self.opened_handlers[-1]
 
     def open(self, path: str, metadata: dict[bytes, bytes]) -> tuple[RecordedStream, StreamHandler]:
         client = RecordedStream(metadata)
@@ -72,16 +72,16 @@ class Gated:
 
     def start(
         self, path: str, message: bytes, *metadata: dict[bytes, bytes], name: str | None = None
-    ) -> Recorder:
+    ) -> ResponseRecorder:
         """Starts one call per metadata in a single batch. `name` is the client
         certificate's name.
         """
-        recorder = Recorder()
+        recorder = ResponseRecorder()
         recorder.common_name = name
         for tag, each in enumerate(metadata):
             call = cast(UnaryCall, (recorder, tag, RequestHeaders(path.encode(), each), message))
-            self.turn.batches[path.encode()].append(call)
-        self.turn.wake()
+            self.dispatcher.batches[path.encode()].append(call)
+        self.dispatcher.wake()
         return recorder
 
     async def call(
@@ -89,4 +89,4 @@ class Gated:
     ) -> list[Any]:
         """Makes a batch of calls like `start`, and returns their results."""
         recorder = self.start(path, message, *metadata, name=name)
-        return [await recorder.answer(tag) for tag in range(len(metadata))]
+        return [await recorder.wait_response(tag) for tag in range(len(metadata))]

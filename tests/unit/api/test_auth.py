@@ -30,20 +30,20 @@ from rusd.pb.rpc_pb2 import (
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import UnaryMethod
-from tests.unit.auth.test_password_hasher import held
-from tests.unit.running import Running, call, running, until
-from tests.unit.trio import three
-from tests.unit.users import Calling, knows
+from tests.unit.auth.test_password_hasher import suspended_worker
+from tests.unit.running import RunningMember, running, unary_call, until
+from tests.unit.trio import running_trio
+from tests.unit.users import IdentifiedClient, accepts_token
 
-CHEAP = 4
+CHEAP_COST = 4
 PREFIX = "/etcdserverpb.Auth/"
-TOO_LONG = "p" * 73
+TOO_LONG_PASSWORD = "p" * 73
 
 
-class Service:
+class AuthHarness:
     """The Auth service of a running member."""
 
-    def __init__(self, member: Running) -> None:
+    def __init__(self, member: RunningMember) -> None:
         self.member, self.passwords = member, member.services.password_hasher
         self.authority = member.applier.auth_applier
         self.store = self.authority.store
@@ -56,37 +56,37 @@ class Service:
             if method.path.startswith(PREFIX) and isinstance(method, UnaryMethod)
         }
 
-    async def ask(self, request: Any, user: str | None = None) -> Any:
+    async def call(self, request: Any, user: str | None = None) -> Any:
         """Makes a call, as `user` if given, and returns the response or the error status."""
-        caller = Calling(None if user is None else self.store.identity(user))
-        answer = await self.member.ask(request, caller)
-        if not isinstance(answer, Status):
-            assert answer.header.revision == self.member.keyspace.revision
-            answer.ClearField("header")
-        return answer
+        caller = IdentifiedClient(None if user is None else self.store.identity(user))
+        response = await self.member.request(request, caller)
+        if not isinstance(response, Status):
+            assert response.header.revision == self.member.keyspace.revision
+            response.ClearField("header")
+        return response
 
-    async def do(self, *requests: Any, user: str | None = None) -> None:
+    async def call_all_ok(self, *requests: Any, user: str | None = None) -> None:
         for request in requests:
-            answer = await self.ask(request, user)
-            assert not isinstance(answer, Status), (request, answer)
+            response = await self.call(request, user)
+            assert not isinstance(response, Status), (request, response)
 
     async def log_in(self, name: str, password: str) -> Any:
-        return await self.ask(AuthenticateRequest(name=name, password=password))
+        return await self.call(AuthenticateRequest(name=name, password=password))
 
 
 @asynccontextmanager
-async def serving(directory: Path) -> AsyncIterator[Service]:
+async def auth_service(directory: Path) -> AsyncIterator[AuthHarness]:
     log = Logger(outputs=(str(directory / "log"),))
     async with running(directory / "data", log=log) as member:
-        yield Service(member)
+        yield AuthHarness(member)
 
 
-ROOT = (
+CREATE_ROOT = (
     AuthUserAddRequest(name="root", password="root"),
     AuthRoleAddRequest(name="root"),
     AuthUserGrantRoleRequest(user="root", role="root"),
 )
-ALICE = (
+CREATE_ALICE = (
     AuthUserAddRequest(name="alice", password="secret"),
     AuthRoleAddRequest(name="r"),
     AuthRoleGrantPermissionRequest(name="r", perm=Permission(key=b"a", range_end=b"c")),
@@ -95,16 +95,16 @@ ALICE = (
 ENABLE = AuthEnableRequest()
 
 
-async def test_a_password_is_hashed_here_and_a_clients_own_hash_is_not_taken(
+async def test_auth_hashes_passwords_and_ignores_client_supplied_hash(
     tmp_path: Path,
 ) -> None:
     """Etcd 3.5 accepts the client's hash if the password is empty, contrary to its
     documentation.
     """
-    async with serving(tmp_path) as service:
-        planted = bcrypt.hashpw(b"planted", bcrypt.gensalt(CHEAP)).decode()
-        await service.do(
-            *ROOT,
+    async with auth_service(tmp_path) as service:
+        planted = bcrypt.hashpw(b"planted", bcrypt.gensalt(CHEAP_COST)).decode()
+        await service.call_all_ok(
+            *CREATE_ROOT,
             AuthUserAddRequest(name="alice", password="real", hashedPassword=planted),
             AuthUserAddRequest(
                 name="bob", hashedPassword=planted, options=UserAddOptions(no_password=True)
@@ -127,19 +127,19 @@ async def test_a_password_is_hashed_here_and_a_clients_own_hash_is_not_taken(
             assert await service.log_in("erin", password) == errors.AUTH_FAILED, "it was emptied"
         too_long = Status(Code.UNKNOWN, "bcrypt: password length exceeds 72 bytes")
         for request in (
-            AuthUserAddRequest(password=TOO_LONG),
-            AuthUserAddRequest(name="root", password=TOO_LONG),
-            AuthUserChangePasswordRequest(name="nobody", password=TOO_LONG),
+            AuthUserAddRequest(password=TOO_LONG_PASSWORD),
+            AuthUserAddRequest(name="root", password=TOO_LONG_PASSWORD),
+            AuthUserChangePasswordRequest(name="nobody", password=TOO_LONG_PASSWORD),
         ):
             for user in (None, "root"):
-                assert await service.ask(request, user) == too_long, "the length is checked first"
+                assert await service.call(request, user) == too_long, "the length is checked first"
 
 
-async def test_only_who_may_set_a_password_has_it_hashed(
+async def test_unauthorized_password_change_does_not_run_bcrypt(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with serving(tmp_path) as service:
-        await service.do(*ROOT, *ALICE, ENABLE)
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, *CREATE_ALICE, ENABLE)
         hashed: list[str] = []
 
         async def hash_(password: str) -> bytes:
@@ -152,15 +152,15 @@ async def test_only_who_may_set_a_password_has_it_hashed(
                 AuthUserAddRequest(name="new", password="x"),
                 AuthUserChangePasswordRequest(name="alice", password="x"),
             ):
-                assert isinstance(await service.ask(request, user), Status)
+                assert isinstance(await service.call(request, user), Status)
         assert not hashed
 
 
-async def test_logins_that_fail(tmp_path: Path) -> None:
-    async with serving(tmp_path) as service:
+async def test_failed_logins_return_etcd_errors_and_are_logged(tmp_path: Path) -> None:
+    async with auth_service(tmp_path) as service:
         assert await service.log_in("root", "root") == errors.AUTH_NOT_ENABLED
-        await service.do(
-            *ROOT,
+        await service.call_all_ok(
+            *CREATE_ROOT,
             AuthUserAddRequest(name="np", options=UserAddOptions(no_password=True)),
             ENABLE,
         )
@@ -178,78 +178,78 @@ async def test_logins_that_fail(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("signs", [False, True])
-async def test_a_login_with_a_password_that_changes_meanwhile_fails(
+async def test_login_fails_if_user_is_deleted_during_password_check(
     signs: bool, tmp_path: Path
 ) -> None:
-    async with serving(tmp_path) as service:
-        await service.do(*ROOT, *ALICE, ENABLE)
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, *CREATE_ALICE, ENABLE)
         if signs:
-            service.authority.activate_tokens(Signing("key"))
-        with held(service.passwords):
+            service.authority.activate_tokens(FakeSigningTokens("key"))
+        with suspended_worker(service.passwords):
             login = asyncio.ensure_future(service.log_in("alice", "secret"))
             while not service.passwords._futures:
                 await asyncio.sleep(0.001)
-            await service.do(AuthUserDeleteRequest(name="alice"), user="root")
+            await service.call_all_ok(AuthUserDeleteRequest(name="alice"), user="root")
         assert await login == errors.AUTH_FAILED
 
 
-async def test_beyond_what_bcrypt_gets_through_logins_are_refused_at_once(tmp_path: Path) -> None:
-    async with serving(tmp_path) as service:
-        await service.do(*ROOT, ENABLE)
+async def test_login_flood_is_rejected_without_blocking_others(tmp_path: Path) -> None:
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, ENABLE)
         service.passwords._max_jobs = 5 * THREAD_COUNT
-        with held(service.passwords):
-            guesser = Calling(None)
+        with suspended_worker(service.passwords):
+            guesser = IdentifiedClient(None)
             guesser.remote = "10.0.0.1:4711"
             guess = AuthenticateRequest(name="root", password="guessed")
             login = service.methods["Authenticate"].handle
-            login([call(guesser, tag, guess) for tag in range(5 * THREAD_COUNT)])
+            login([unary_call(guesser, tag, guess) for tag in range(5 * THREAD_COUNT)])
             await until(lambda: len(service.passwords._futures) == 5 * THREAD_COUNT, "all wait")
-            login([call(guesser, 99, guess)])
-            assert guesser.answers == {99: errors.TOO_MANY_LOGINS}
+            login([unary_call(guesser, 99, guess)])
+            assert guesser.responses == {99: errors.TOO_MANY_LOGINS}
             # Logins from other addresses and administrators' requests are still admitted.
             others = [
                 asyncio.ensure_future(work)
                 for work in (
                     service.log_in("root", "root"),
-                    service.ask(AuthUserAddRequest(name="x", password="x"), "root"),
+                    service.call(AuthUserAddRequest(name="x", password="x"), "root"),
                 )
             ]
-            await until(lambda: len(guesser.answers) == 3, "the newest guesses are evicted")
+            await until(lambda: len(guesser.responses) == 3, "the newest guesses are evicted")
             # Requests that need no bcrypt are not delayed.
-            await service.do(AuthRoleAddRequest(name="x"), user="root")
-        for answer in await asyncio.gather(*others):
-            assert not isinstance(answer, Status)
+            await service.call_all_ok(AuthRoleAddRequest(name="x"), user="root")
+        for response in await asyncio.gather(*others):
+            assert not isinstance(response, Status)
 
 
-async def test_a_password_that_is_set_again_ends_no_login(tmp_path: Path) -> None:
+async def test_setting_same_password_keeps_tokens_valid(tmp_path: Path) -> None:
     """Configuration management does this on every run; logins, watches and leases must
     survive it.
     """
-    async with serving(tmp_path) as service:
-        await service.do(*ROOT, *ALICE, ENABLE)
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, *CREATE_ALICE, ENABLE)
         token = (await service.log_in("alice", "secret")).token
         invalid: list[str] = []
         service.store.on_invalidate.append(invalid.append)
         again = AuthUserChangePasswordRequest(name="alice", password="secret")
-        await service.do(again, user="root")
+        await service.call_all_ok(again, user="root")
         assert service.authority.tokens.resolve(token).user == "alice"
-        assert await service.ask(again, "alice") == errors.PERMISSION_DENIED
+        assert await service.call(again, "alice") == errors.PERMISSION_DENIED
         another = AuthUserChangePasswordRequest(name="alice", password="other")
-        await service.do(another, user="root")
-        assert not knows(service.authority.tokens, token)
+        await service.call_all_ok(another, user="root")
+        assert not accepts_token(service.authority.tokens, token)
         assert invalid == ["alice"]
 
 
-async def test_a_login_without_a_leader_is_one_to_try_again(tmp_path: Path) -> None:
+async def test_login_without_leader_fails_with_retryable_error(tmp_path: Path) -> None:
     """Go's client cancels its watches if a login fails with one of etcd's own messages."""
-    async with three(tmp_path, ProposalLimits(request_timeout_s=0.2)) as trio:
+    async with running_trio(tmp_path, ProposalLimits(request_timeout_s=0.2)) as trio:
         member = await trio.depose(1)
-        answer = await member.ask(AuthenticateRequest(name="root", password="root"))
-        assert answer.code == Code.UNAVAILABLE
-        assert answer.message.startswith("login failed: etcdserver: ")
+        response = await member.request(AuthenticateRequest(name="root", password="root"))
+        assert response.code == Code.UNAVAILABLE
+        assert response.message.startswith("login failed: etcdserver: ")
 
 
-class Signing(NoTokens):
+class FakeSigningTokens(NoTokens):
     """A fake token provider that signs with a string key, or is verify-only if the key is empty."""
 
     def __init__(self, key: str) -> None:
@@ -261,14 +261,14 @@ class Signing(NoTokens):
         return f"{self._key}:{identity.user}:{identity.revision}"
 
 
-async def test_a_token_that_is_signed_needs_no_entry(tmp_path: Path) -> None:
-    async with serving(tmp_path) as service:
-        await service.do(*ROOT, *ALICE, ENABLE)
+async def test_signed_token_login_writes_no_log_entry(tmp_path: Path) -> None:
+    async with auth_service(tmp_path) as service:
+        await service.call_all_ok(*CREATE_ROOT, *CREATE_ALICE, ENABLE)
         before = service.member.raw_node.last_index
-        service.authority.activate_tokens(Signing("key"))
+        service.authority.activate_tokens(FakeSigningTokens("key"))
         assert (await service.log_in("alice", "secret")).token == "key:alice:8"
         assert await service.log_in("alice", "wrong") == errors.AUTH_FAILED
-        service.authority.activate_tokens(Signing(""))
+        service.authority.activate_tokens(FakeSigningTokens(""))
         assert await service.log_in("alice", "secret") == Status(
             Code.UNKNOWN, "auth: token signing attempted with verify-only key"
         )

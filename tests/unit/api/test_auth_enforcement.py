@@ -27,16 +27,16 @@ from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from rusd.wire.service import RequestHeaders, StreamHandler, UnaryCall
 from tests.unit.api.fakes import RecordedStream
-from tests.unit.running import Running, running, until
-from tests.unit.users import BOTH, READ, RIGHTS, WRITE, Calling, Users
+from tests.unit.running import RunningMember, running, until
+from tests.unit.users import READ, READ_WRITE, USER_PERMISSIONS, WRITE, AuthUsers, IdentifiedClient
 
-EVERYBODY = (None, *RIGHTS, "root")
+ALL_CALLERS = (None, *USER_PERMISSIONS, "root")
 READERS = {"reader", "both", "root"}
-FREE, OF_A, OF_Z = 1, 2, 3
+EMPTY_LEASE, LEASE_OF_A, LEASE_OF_Z = 1, 2, 3
 """Lease IDs: one without keys, one with the key a, and one with the key z."""
 
 
-class Client(RecordedStream):
+class UserStream(RecordedStream):
     """A stream of a user who authenticates by certificate or token."""
 
     def __init__(self, user: str | None, token: bytes | None = None) -> None:
@@ -49,7 +49,7 @@ class Client(RecordedStream):
         return found
 
 
-class Connection(Calling):
+class UserConnection(IdentifiedClient):
     """A connection of a user who authenticates by certificate or token."""
 
     def __init__(
@@ -60,11 +60,11 @@ class Connection(Calling):
         self._head = RequestHeaders(b"", {} if token is None else {b"token": token})
 
     def call(self, message: bytes) -> UnaryCall:
-        self.answers.clear()
+        self.responses.clear()
         return cast(UnaryCall, (self, 1, self._head, message))
 
 
-class Fixed(NoTokens):
+class FixedIdentityTokens(NoTokens):
     """A token provider that resolves every token to one fixed identity, like a JWT."""
 
     def __init__(self, identity: AuthIdentity) -> None:
@@ -74,37 +74,37 @@ class Fixed(NoTokens):
         return self._identity
 
 
-class Scene:
+class EnforcementHarness:
     """A member with users, a key a and a key z, and its services."""
 
-    def __init__(self, member: Running) -> None:
-        self.member, self.users = member, Users(member)
+    def __init__(self, member: RunningMember) -> None:
+        self.member, self.users = member, AuthUsers(member)
         services = member.services
         self.kv, self.watches, self.leases = services.kv, services.watch, services.lease
 
     async def set_up(self) -> None:
-        for lease in (FREE, OF_A, OF_Z):
+        for lease in (EMPTY_LEASE, LEASE_OF_A, LEASE_OF_Z):
             await self.member.propose(
                 RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=1000)
             )
-        await self.put(b"a", OF_A)
-        await self.put(b"z", OF_Z)
+        await self.put(b"a", LEASE_OF_A)
+        await self.put(b"z", LEASE_OF_Z)
         await self.users.set_up()
 
     async def put(self, key: bytes, lease: int = 0) -> None:
         request = PutRequest(key=key, value=b"secret", lease=lease)
-        answer = await self.users.ask("root", RequestKind.PUT, request)
-        assert isinstance(answer, bytes)
+        response = await self.users.request("root", RequestKind.PUT, request)
+        assert isinstance(response, bytes)
 
-    async def ask(
+    async def call(
         self, method: Callable[[list[UnaryCall]], None], user: str | None, request: Any
     ) -> bytes | Status:
         """Makes a unary call as `user`, and returns its result."""
-        caller = Connection(user, self.users.identity(user))
+        caller = UserConnection(user, self.users.identity(user))
         method([caller.call(request.SerializeToString())])
-        return await caller.answer()
+        return await caller.wait_response()
 
-    def watch(self, client: Client, **create: Any) -> WatchResponse:
+    def watch(self, client: UserStream, **create: Any) -> WatchResponse:
         """Creates a watcher, and returns the response to the create request."""
         if client.handler is None:
             (method,) = self.watches.methods()
@@ -114,7 +114,7 @@ class Scene:
         (response,) = client.responses()
         return response
 
-    def keep_alive(self, client: Client, lease: int) -> list[int | Status | None]:
+    def keep_alive(self, client: UserStream, lease: int) -> list[int | Status | None]:
         """Renews a lease, and returns the TTLs received, followed by the stream's final status if
         any.
         """
@@ -123,25 +123,25 @@ class Scene:
         client.handler.message(LeaseKeepAliveRequest(ID=lease).SerializeToString())
         ttls = [LeaseKeepAliveResponse.FromString(message).TTL for message in client.sent]
         client.sent.clear()
-        return [*ttls, *client.ended]
+        return [*ttls, *client.final_statuses]
 
 
 @asynccontextmanager
-async def acting(directory: Path) -> AsyncIterator[Scene]:
+async def enforcing_member(directory: Path) -> AsyncIterator[EnforcementHarness]:
     async with running(directory) as member:
-        scene = Scene(member)
-        await scene.set_up()
-        yield scene
+        harness = EnforcementHarness(member)
+        await harness.set_up()
+        yield harness
         assert not member.failures
 
 
-def refused(user: str | None, may: set[str]) -> Status | None:
+def expected_rejection(user: str | None, permitted_users: set[str]) -> Status | None:
     if user is None:
         return errors.USER_EMPTY
-    return None if user in may else errors.PERMISSION_DENIED
+    return None if user in permitted_users else errors.PERMISSION_DENIED
 
 
-def reason(status: Status) -> str:
+def cancel_reason(status: Status) -> str:
     code = {
         errors.USER_EMPTY: "InvalidArgument",
         errors.PERMISSION_DENIED: "PermissionDenied",
@@ -150,166 +150,179 @@ def reason(status: Status) -> str:
     return f"rpc error: code = {code} desc = {status.message}"
 
 
-async def test_calls_that_come_together_are_each_answered_for_who_asks(tmp_path: Path) -> None:
-    async with acting(tmp_path) as scene:
-        callers = [Connection(user, scene.users.identity(user)) for user in EVERYBODY]
+async def test_batched_ranges_are_authorized_per_caller(tmp_path: Path) -> None:
+    async with enforcing_member(tmp_path) as harness:
+        callers = [UserConnection(user, harness.users.identity(user)) for user in ALL_CALLERS]
         message = RangeRequest(key=b"a").SerializeToString()
         for _ in range(2):  # the second round uses cached permissions
-            scene.kv.range([caller.call(message) for caller in callers])
-        for user, caller in zip(EVERYBODY, callers, strict=True):
-            answer = await caller.answer()
+            harness.kv.range([caller.call(message) for caller in callers])
+        for user, caller in zip(ALL_CALLERS, callers, strict=True):
+            response = await caller.wait_response()
             if user in READERS:
-                assert isinstance(answer, bytes)
-                assert RangeResponse.FromString(answer).kvs[0].value == b"secret"
+                assert isinstance(response, bytes)
+                assert RangeResponse.FromString(response).kvs[0].value == b"secret"
             else:
-                assert answer == refused(user, READERS)
+                assert response == expected_rejection(user, READERS)
 
 
-async def test_a_read_is_judged_when_it_is_answered(tmp_path: Path) -> None:
-    async with acting(tmp_path) as scene:
+async def test_range_is_authorized_when_it_is_served(tmp_path: Path) -> None:
+    async with enforcing_member(tmp_path) as harness:
         request = RangeRequest(key=b"a")
-        assert isinstance(await scene.ask(scene.kv.range, "both", request), bytes)
-        tokens = Fixed(scene.users.store.identity("both"))
-        scene.member.applier.auth_applier.activate_tokens(tokens)
-        caller = Connection(None, None, b"token")
-        scene.kv.range([caller.call(request.SerializeToString())])
-        assert isinstance(await caller.answer(), bytes)
-        await scene.users.revoke("both", b"a")
-        caller = Connection(None, None, b"token")
-        scene.kv.range([caller.call(request.SerializeToString())])
-        assert await caller.answer() == errors.AUTH_OLD_REVISION
-        assert await scene.ask(scene.kv.range, "both", request) == errors.PERMISSION_DENIED
+        assert isinstance(await harness.call(harness.kv.range, "both", request), bytes)
+        tokens = FixedIdentityTokens(harness.users.store.identity("both"))
+        harness.member.applier.auth_applier.activate_tokens(tokens)
+        caller = UserConnection(None, None, b"token")
+        harness.kv.range([caller.call(request.SerializeToString())])
+        assert isinstance(await caller.wait_response(), bytes)
+        await harness.users.revoke("both", b"a")
+        caller = UserConnection(None, None, b"token")
+        harness.kv.range([caller.call(request.SerializeToString())])
+        assert await caller.wait_response() == errors.AUTH_OLD_REVISION
+        assert await harness.call(harness.kv.range, "both", request) == errors.PERMISSION_DENIED
 
 
-async def test_who_is_nobody_is_told_of_no_progress(tmp_path: Path) -> None:
-    async with acting(tmp_path) as scene:
-        client = Client("root", b"no token")
-        assert scene.watch(client, key=b"a").cancel_reason == reason(errors.INVALID_AUTH_TOKEN)
+async def test_unauthenticated_watch_gets_no_progress_response(tmp_path: Path) -> None:
+    async with enforcing_member(tmp_path) as harness:
+        client = UserStream("root", b"no token")
+        assert harness.watch(client, key=b"a").cancel_reason == cancel_reason(
+            errors.INVALID_AUTH_TOKEN
+        )
         assert client.handler is not None
-        asked = WatchRequest(progress_request=WatchProgressRequest())
-        client.handler.message(asked.SerializeToString())
+        request = WatchRequest(progress_request=WatchProgressRequest())
+        client.handler.message(request.SerializeToString())
         assert not client.sent
 
 
-async def test_a_watcher_ends_with_the_right_to_its_range_and_others_go_on(tmp_path: Path) -> None:
-    async with acting(tmp_path) as scene:
-        both, reader, root = Client("both"), Client("reader"), Client("root")
-        scene.watch(both, key=b"p", range_end=b"q", watch_id=5)
-        scene.watch(both, key=b"a", watch_id=6)
-        scene.watch(reader, key=b"a")
-        scene.watch(root, key=b"a", range_end=b"\0")
-        await scene.users.grant("reader", WRITE, b"x")  # nothing that matters
+async def test_revoking_permission_cancels_only_affected_watchers(tmp_path: Path) -> None:
+    async with enforcing_member(tmp_path) as harness:
+        both, reader, root = UserStream("both"), UserStream("reader"), UserStream("root")
+        harness.watch(both, key=b"p", range_end=b"q", watch_id=5)
+        harness.watch(both, key=b"a", watch_id=6)
+        harness.watch(reader, key=b"a")
+        harness.watch(root, key=b"a", range_end=b"\0")
+        await harness.users.grant("reader", WRITE, b"x")  # nothing that matters
         assert not any(client.sent for client in (both, reader, root))
-        await scene.users.revoke("both", b"a")
+        await harness.users.revoke("both", b"a")
         (ended,) = both.responses()
         assert (ended.watch_id, ended.canceled, ended.created) == (6, True, False)
-        assert ended.cancel_reason == reason(errors.PERMISSION_DENIED)
-        await scene.put(b"a")
-        await scene.put(b"p")
+        assert ended.cancel_reason == cancel_reason(errors.PERMISSION_DENIED)
+        await harness.put(b"a")
+        await harness.put(b"p")
         await until(lambda: len(root.sent) == 2, "root sees both")
         assert [event.kv.key for each in reader.responses() for event in each.events] == [b"a"]
         seen = both.responses()
         assert [event.kv.key for each in seen for event in each.events] == [b"p"]
         # Neither a narrower permission nor a write-only one is enough.
-        await scene.users.grant("both", READ, b"p", b"p9")
-        await scene.users.revoke("both", b"p", b"q")
+        await harness.users.grant("both", READ, b"p", b"p9")
+        await harness.users.revoke("both", b"p", b"q")
         assert [each.watch_id for each in both.responses()] == [5]
-        await scene.users.grant("reader", WRITE, b"a")
+        await harness.users.grant("reader", WRITE, b"a")
         assert [each.canceled for each in reader.responses()] == [True]
-        assert not both.ended
-        await scene.users.grant("both", BOTH, b"a")
-        assert not scene.watch(both, key=b"a", watch_id=6).canceled, "the id is free"
+        assert not both.final_statuses
+        await harness.users.grant("both", READ_WRITE, b"a")
+        assert not harness.watch(both, key=b"a", watch_id=6).canceled, "the id is free"
 
 
-async def test_nothing_is_seen_of_what_is_written_after_a_right_has_gone(tmp_path: Path) -> None:
+async def test_watcher_gets_no_events_after_permission_is_revoked(tmp_path: Path) -> None:
     """This holds even if the put and the revocation are in the same log entry."""
-    async with acting(tmp_path) as scene:
-        client = Client("both")
-        scene.watch(client, key=b"a")
-        users, root = scene.users, scene.users.identity("root")
+    async with enforcing_member(tmp_path) as harness:
+        client = UserStream("both")
+        harness.watch(client, key=b"a")
+        users, root = harness.users, harness.users.identity("root")
         request = AuthUserRevokeRoleRequest(name="both", role="both")
         callers = [
             users.propose(root, RequestKind.PUT, PutRequest(key=b"a")),
             users.propose(root, RequestKind.USER_REVOKE_ROLE, request),
         ]
         for caller in callers:
-            assert isinstance(await caller.answer(), bytes)
-        await scene.put(b"a")
+            assert isinstance(await caller.wait_response(), bytes)
+        await harness.put(b"a")
         assert [(each.canceled, len(each.events)) for each in client.responses()] == [(True, 0)]
 
 
-async def test_watches_and_keep_alives_end_with_their_user(tmp_path: Path) -> None:
-    async with acting(tmp_path) as scene:
-        both, other = Client("both"), Client("reader")
-        scene.watch(both, key=b"a")
-        scene.watch(other, key=b"a")
-        alive, kept = Client("both"), Client("reader")
-        assert scene.keep_alive(alive, OF_A) == [1000]
-        assert scene.keep_alive(kept, FREE) == [1000]
-        await scene.users.delete("both")
+async def test_deleting_user_ends_its_watches_and_keep_alives(tmp_path: Path) -> None:
+    async with enforcing_member(tmp_path) as harness:
+        both, other = UserStream("both"), UserStream("reader")
+        harness.watch(both, key=b"a")
+        harness.watch(other, key=b"a")
+        alive, kept = UserStream("both"), UserStream("reader")
+        assert harness.keep_alive(alive, LEASE_OF_A) == [1000]
+        assert harness.keep_alive(kept, EMPTY_LEASE) == [1000]
+        await harness.users.delete("both")
         (ended,) = both.responses()
         assert ended.canceled
-        assert ended.cancel_reason == reason(errors.PERMISSION_DENIED)
-        assert alive.ended == [errors.PERMISSION_DENIED]
-        assert not kept.ended
+        assert ended.cancel_reason == cancel_reason(errors.PERMISSION_DENIED)
+        assert alive.final_statuses == [errors.PERMISSION_DENIED]
+        assert not kept.final_statuses
         assert not other.sent
-        assert scene.keep_alive(kept, FREE) == [1000]
+        assert harness.keep_alive(kept, EMPTY_LEASE) == [1000]
 
 
-async def test_watches_and_keep_alives_from_before_auth_was_on_end_unless_their_user_is_known(
+async def test_enabling_auth_ends_anonymous_streams(
     tmp_path: Path,
 ) -> None:
-    async with acting(tmp_path) as scene:
-        await scene.users.disable()
-        nobody, user = Client(None), Client("reader")
-        for client in (nobody, user):
-            assert not scene.watch(client, key=b"z").canceled
-        idle, busy, known = Client(None), Client(None), Client("reader")
-        scene.leases.open_keep_alive(idle.stream)
-        assert scene.keep_alive(busy, OF_Z) == [1000]
-        assert scene.keep_alive(known, OF_Z) == [1000]
-        await scene.users.enable()
+    async with enforcing_member(tmp_path) as harness:
+        await harness.users.disable()
+        anonymous, user = UserStream(None), UserStream("reader")
+        for client in (anonymous, user):
+            assert not harness.watch(client, key=b"z").canceled
+        idle, busy, known = UserStream(None), UserStream(None), UserStream("reader")
+        harness.leases.open_keep_alive(idle.stream)
+        assert harness.keep_alive(busy, LEASE_OF_Z) == [1000]
+        assert harness.keep_alive(known, LEASE_OF_Z) == [1000]
+        await harness.users.enable()
         # These clients may have a password that they had no reason to use before.
-        assert nobody.ended == idle.ended == busy.ended == [errors.LOGIN_EXPIRED]
-        assert not nobody.sent
+        assert (
+            anonymous.final_statuses
+            == idle.final_statuses
+            == busy.final_statuses
+            == [errors.LOGIN_EXPIRED]
+        )
+        assert not anonymous.sent
         assert [each.canceled for each in user.responses()] == [True]
-        assert not user.ended
-        assert not known.ended
-        assert scene.keep_alive(known, OF_Z) == [errors.PERMISSION_DENIED]
+        assert not user.final_statuses
+        assert not known.final_statuses
+        assert harness.keep_alive(known, LEASE_OF_Z) == [errors.PERMISSION_DENIED]
 
 
-async def test_streams_outlive_their_token_but_a_watch_not_its_users_password(
+async def test_streams_survive_token_expiry_but_password_change_ends_watch(
     tmp_path: Path,
 ) -> None:
     """A stream authenticates once, so it survives token expiry and auth being disabled for a while.
 
     etcd rejects new watchers on such a stream, which Go's client treats as permanent.
     """
-    async with acting(tmp_path) as scene:
-        member, now = scene.member, 0.0
+    async with enforcing_member(tmp_path) as harness:
+        member, now = harness.member, 0.0
         replica, authority = member.replica, member.applier.auth_applier
         tokens = SimpleTokens(authority.store, lambda: replica.applied_index, lambda: now, 300)
         authority.activate_tokens(tokens)
         tokens.add(TokenRecord("both", secret_digest("letters"), b""), replica.applied_index)
         token = f"letters.{replica.applied_index}".encode()
-        client, alive, by_certificate = Client(None, token), Client(None, token), Client("both")
+        client, alive, by_certificate = (
+            UserStream(None, token),
+            UserStream(None, token),
+            UserStream("both"),
+        )
         for each in (client, by_certificate):
-            assert not scene.watch(each, key=b"a").canceled
-        assert scene.keep_alive(alive, OF_A) == [1000]
+            assert not harness.watch(each, key=b"a").canceled
+        assert harness.keep_alive(alive, LEASE_OF_A) == [1000]
         now = 1000.0
-        await scene.users.disable()
-        await scene.users.enable()
+        await harness.users.disable()
+        await harness.users.enable()
         await asyncio.sleep(0.15)  # longer than the token cache's TTL
-        assert scene.watch(Client(None, token), key=b"a").canceled, "it has expired"
-        assert not scene.watch(client, key=b"a").canceled
-        assert scene.keep_alive(alive, OF_A) == [1000]
+        assert harness.watch(UserStream(None, token), key=b"a").canceled, "it has expired"
+        assert not harness.watch(client, key=b"a").canceled
+        assert harness.keep_alive(alive, LEASE_OF_A) == [1000]
         request = AuthUserChangePasswordRequest(name="both", hashedPassword="another")
         assert isinstance(
-            await scene.users.ask("root", RequestKind.USER_CHANGE_PASSWORD, request), bytes
+            await harness.users.request("root", RequestKind.USER_CHANGE_PASSWORD, request), bytes
         )
-        assert client.ended == [errors.LOGIN_EXPIRED], "Go's client logs in again and resumes"
+        assert client.final_statuses == [errors.LOGIN_EXPIRED], (
+            "Go's client logs in again and resumes"
+        )
         assert not client.sent
-        assert scene.keep_alive(alive, OF_A) == [1000], "no lock is lost"
-        await scene.put(b"a")
+        assert harness.keep_alive(alive, LEASE_OF_A) == [1000], "no lock is lost"
+        await harness.put(b"a")
         await until(lambda: by_certificate.sent, "a certificate's user needs no password")
-        assert not by_certificate.ended
+        assert not by_certificate.final_statuses

@@ -35,32 +35,32 @@ from tests.unit.running import running
 from tests.unit.trio import Trio
 
 
-async def test_a_change_is_answered_with_the_members_after_it(tmp_path: Path) -> None:
+async def test_membership_change_returns_updated_member_list(tmp_path: Path) -> None:
     """As in etcd, the response header has no revision."""
     async with running(tmp_path) as member:
 
-        async def ask(request: Any) -> Any:
-            answer = await member.ask(request)
-            assert answer.header.revision == 0
-            assert list(answer.members) == member.membership_changer.members()
-            return answer
+        async def call(request: Any) -> Any:
+            response = await member.request(request)
+            assert response.header.revision == 0
+            assert list(response.members) == member.membership_changer.members()
+            return response
 
         added = (
-            await ask(MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True))
+            await call(MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True))
         ).member
         assert (added.isLearner, list(added.peerURLs)) == (True, ["http://127.0.0.1:1"])
-        moved = await ask(MemberUpdateRequest(ID=added.ID, peerURLs=["http://127.0.0.1:2"]))
+        moved = await call(MemberUpdateRequest(ID=added.ID, peerURLs=["http://127.0.0.1:2"]))
         assert ["http://127.0.0.1:2"] in [each.peerURLs for each in moved.members]
-        assert len((await ask(MemberListRequest())).members) == 2
-        assert len((await ask(MemberRemoveRequest(ID=added.ID))).members) == 1
+        assert len((await call(MemberListRequest())).members) == 2
+        assert len((await call(MemberRemoveRequest(ID=added.ID))).members) == 1
         unknown = Status(Code.NOT_FOUND, "etcdserver: member not found")
-        assert await member.ask(MemberPromoteRequest(ID=9)) == unknown
+        assert await member.request(MemberPromoteRequest(ID=9)) == unknown
 
 
-async def test_a_linearizable_list_waits_for_the_quorum(trio: Trio) -> None:
-    trio.cut_off(1)
-    assert len((await trio[1].ask(MemberListRequest())).members) == 3
-    waiting = asyncio.ensure_future(trio[1].ask(MemberListRequest(linearizable=True)))
+async def test_linearizable_member_list_waits_for_quorum(trio: Trio) -> None:
+    trio.isolate(1)
+    assert len((await trio[1].request(MemberListRequest())).members) == 3
+    waiting = asyncio.ensure_future(trio[1].request(MemberListRequest(linearizable=True)))
     await asyncio.sleep(0.05)
     assert not waiting.done()
     trio.heal()
@@ -89,7 +89,7 @@ async def test_a_linearizable_list_waits_for_the_quorum(trio: Trio) -> None:
         (StoppedError, 14, "server stopped"),
     ],
 )
-def test_a_change_that_is_refused_has_etcds_error(
+def test_membership_errors_map_to_etcd_statuses(
     error: type[Exception], code: int, text: str
 ) -> None:
     assert isinstance(error(), errors.CLIENT_ERRORS)

@@ -20,150 +20,155 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import InProcessStream
 from rusd.wire.service import RequestHeaders
 from tests.unit.api.fakes import RecordedStream
-from tests.unit.running import Running, called_inside, running, until
-from tests.unit.trio import Disk
+from tests.unit.running import RunningMember, in_process_server, running, until
+from tests.unit.trio import BlockableDisk
 
-FIRST, SECOND = LockRequest(name=b"l", lease=5), LockRequest(name=b"l", lease=6)
+FIRST_LOCK_REQUEST, SECOND_LOCK_REQUEST = (
+    LockRequest(name=b"l", lease=5),
+    LockRequest(name=b"l", lease=6),
+)
 
 
-class Client:
+class RecordingClient:
     """The caller's side of a stream."""
 
     def __init__(self) -> None:
-        self.answers: list[bytes] = []
-        self.ended: list[Status | None] = []
+        self.responses: list[bytes] = []
+        self.final_statuses: list[Status | None] = []
         self.congested = False
 
     def message(self, data: bytes, /) -> None:
-        self.answers.append(data)
+        self.responses.append(data)
 
     def finished(self, status: Status | None, /) -> None:
-        self.ended.append(status)
+        self.final_statuses.append(status)
 
 
-class Scene:
+class LockHarness:
     """A member with two leases, whose services call each other."""
 
-    def __init__(self, member: Running) -> None:
+    def __init__(self, member: RunningMember) -> None:
         self.member, self.keys = member, member.keyspace.content.index
-        self.calls = called_inside(member.services, member.log).in_process
+        self.channel = in_process_server(member.services, member.log).in_process
 
-    def call(self, method: str, *requests: Message) -> tuple[Client, InProcessStream]:
-        client = Client()
-        stream = self.calls.stream(RequestHeaders(method.encode(), {}), client)
+    def call(self, method: str, *requests: Message) -> tuple[RecordingClient, InProcessStream]:
+        client = RecordingClient()
+        stream = self.channel.stream(RequestHeaders(method.encode(), {}), client)
         for request in requests:
             stream.message(request.SerializeToString())
         stream.half_close()
         return client, stream
 
-    def lock(self, *requests: LockRequest) -> tuple[Client, InProcessStream]:
+    def lock(self, *requests: LockRequest) -> tuple[RecordingClient, InProcessStream]:
         return self.call("/v3lockpb.Lock/Lock", *requests)
 
-    async def locked(self) -> Client:
+    async def start_waiter(self) -> RecordingClient:
         """Returns a client that is waiting for a lock held by another."""
-        holder, _ = self.lock(FIRST)
-        await until(lambda: holder.answers, "the lock")
-        waiting, _ = self.lock(SECOND)
+        holder, _ = self.lock(FIRST_LOCK_REQUEST)
+        await until(lambda: holder.responses, "the lock")
+        waiting, _ = self.lock(SECOND_LOCK_REQUEST)
         await until(lambda: len(self.member.watchers), "it waits")
         return waiting
 
 
 @asynccontextmanager
-async def serving(directory: Path) -> AsyncIterator[Scene]:
+async def lock_service(directory: Path) -> AsyncIterator[LockHarness]:
     async with running(directory) as member:
-        await member.ask_all(*(LeaseGrantRequest(ID=lease, TTL=60) for lease in (5, 6)))
-        yield Scene(member)
+        await member.request_all(*(LeaseGrantRequest(ID=lease, TTL=60) for lease in (5, 6)))
+        yield LockHarness(member)
 
 
-async def test_who_goes_while_its_key_is_written_leaves_none_behind(tmp_path: Path) -> None:
+async def test_cancelled_lock_call_deletes_its_new_key(tmp_path: Path) -> None:
     """A key that already existed is kept: it belongs to another call with the same lease."""
-    async with serving(tmp_path) as scene:
-        member = scene.member
+    async with lock_service(tmp_path) as harness:
+        member = harness.member
         member.replica.max_inline_sync_bytes = -1
-        disk = Disk(member.wal)
+        disk = BlockableDisk(member.wal)
         for is_held in (False, True):
             if is_held:
-                holder, _ = scene.lock(FIRST)
+                holder, _ = harness.lock(FIRST_LOCK_REQUEST)
                 await until(lambda holder=holder: holder.answers, "the lock")
-            disk.stop()
-            _, stream = scene.lock(FIRST)
+            disk.block()
+            _, stream = harness.lock(FIRST_LOCK_REQUEST)
             await until(disk.waiting.is_set, "its key is being written")
             stream.cancel()
-            disk.go_on()
+            disk.unblock()
             for _ in range(3):
-                await member.ask(PutRequest(key=b"later"))
-            assert (b"l/5" in scene.keys) is is_held
+                await member.request(PutRequest(key=b"later"))
+            assert (b"l/5" in harness.keys) is is_held
 
 
-async def test_a_call_has_one_message(tmp_path: Path) -> None:
-    async with serving(tmp_path) as scene:
-        for requests in ((), (FIRST, FIRST)):
-            client, _ = scene.lock(*requests)
-            (status,) = client.ended
+async def test_lock_call_requires_exactly_one_message(tmp_path: Path) -> None:
+    async with lock_service(tmp_path) as harness:
+        for requests in ((), (FIRST_LOCK_REQUEST, FIRST_LOCK_REQUEST)):
+            client, _ = harness.lock(*requests)
+            (status,) = client.final_statuses
             assert status is not None
-            assert (status.code, client.answers) == (Code.INTERNAL, [])
+            assert (status.code, client.responses) == (Code.INTERNAL, [])
 
 
-async def test_who_waits_is_told_when_it_waits_in_vain(tmp_path: Path) -> None:
+async def test_lock_waiter_fails_on_watch_failure_or_shutdown(tmp_path: Path) -> None:
     """A waiter fails if its watch fails, which also removes its key, or if the member stops."""
-    async with serving(tmp_path) as scene:
-        waiting = await scene.locked()
-        scene.member.services.watch.stop()
-        await until(lambda: waiting.ended, "the end")
-        assert waiting.ended == [Status(Code.UNKNOWN, errors.STOPPED.message)]
-        await until(lambda: b"l/6" not in scene.keys, "its key is deleted")
-        waiting = await scene.locked()
-        scene.member.services._locks.tasks.stop()
-        assert waiting.ended == [errors.STOPPED]
+    async with lock_service(tmp_path) as harness:
+        waiting = await harness.start_waiter()
+        harness.member.services.watch.stop()
+        await until(lambda: waiting.final_statuses, "the end")
+        assert waiting.final_statuses == [Status(Code.UNKNOWN, errors.STOPPED.message)]
+        await until(lambda: b"l/6" not in harness.keys, "its key is deleted")
+        waiting = await harness.start_waiter()
+        harness.member.services._locks.tasks.stop()
+        assert waiting.final_statuses == [errors.STOPPED]
 
 
-async def test_a_defect_ends_the_call_alone(
+async def test_internal_error_fails_only_its_lock_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    told: list[object] = []
+    exceptions: list[object] = []
     loop = asyncio.get_running_loop()
-    loop.set_exception_handler(lambda _, context: told.append(context["exception"]))
+    loop.set_exception_handler(lambda _, context: exceptions.append(context["exception"]))
 
     async def fail(*_: object) -> None:
         raise RuntimeError("a bug")
 
-    async with serving(tmp_path) as scene:
+    async with lock_service(tmp_path) as harness:
         with monkeypatch.context() as patched:
             patched.setattr(lock, "enqueue_waiter", fail)
-            client, _ = scene.lock(FIRST)
-            await until(lambda: client.ended, "the end")
-        assert client.ended == [errors.INTERNAL]
-        await scene.locked()
+            client, _ = harness.lock(FIRST_LOCK_REQUEST)
+            await until(lambda: client.final_statuses, "the end")
+        assert client.final_statuses == [errors.INTERNAL]
+        await harness.start_waiter()
 
 
-async def test_an_observer_misses_no_proclamation(tmp_path: Path) -> None:
+async def test_election_observer_misses_no_proclamation(tmp_path: Path) -> None:
     """That includes one in the same entry as the first, and many that queue while it is
     congested.
     """
-    async with serving(tmp_path) as scene:
+    async with lock_service(tmp_path) as harness:
         values = [b"%d" % number for number in range(200)]
-        client, stream = scene.call("/v3electionpb.Election/Observe", LeaderRequest(name=b"e"))
-        await until(lambda: len(scene.member.watchers), "it waits for a leader")
-        await scene.member.ask_all(*(PutRequest(key=b"e/1", value=each) for each in values[:2]))
-        await until(lambda: len(client.answers) == 2, "both")
+        client, stream = harness.call("/v3electionpb.Election/Observe", LeaderRequest(name=b"e"))
+        await until(lambda: len(harness.member.watchers), "it waits for a leader")
+        await harness.member.request_all(
+            *(PutRequest(key=b"e/1", value=each) for each in values[:2])
+        )
+        await until(lambda: len(client.responses) == 2, "both")
         client.congested = True
         for value in values[2:]:
-            await scene.member.ask(PutRequest(key=b"e/1", value=value))
-        assert len(client.answers) == 2
+            await harness.member.request(PutRequest(key=b"e/1", value=value))
+        assert len(client.responses) == 2
         client.congested = False
         stream.notify_writable()
-        await until(lambda: len(client.answers) == 200, "all of them")
-        assert [LeaderResponse.FromString(each).kv.value for each in client.answers] == values
+        await until(lambda: len(client.responses) == 200, "all of them")
+        assert [LeaderResponse.FromString(each).kv.value for each in client.responses] == values
         stream.cancel()
 
 
-async def test_a_watch_ends_where_events_are_compacted_and_fails_where_it_is_refused(
+async def test_local_watch_ends_on_compaction_and_raises_on_rejection(
     tmp_path: Path,
 ) -> None:
-    async with serving(tmp_path) as scene:
-        await scene.member.ask_all(*[PutRequest(key=b"a")] * 3)
-        await scene.member.ask(CompactionRequest(revision=3))
-        client = LocalClient(scene.calls, RecordedStream().stream)
+    async with lock_service(tmp_path) as harness:
+        await harness.member.request_all(*[PutRequest(key=b"a")] * 3)
+        await harness.member.request(CompactionRequest(revision=3))
+        client = LocalClient(harness.channel, RecordedStream().stream)
         compacted = WatchCreateRequest(key=b"a", start_revision=1)
         assert [each async for each in client.watch_events(compacted)] == []
         with pytest.raises(LocalCallError, match="watcher range is empty"):

@@ -19,10 +19,10 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.server.metrics.member import member_families
 from rusd.wire.http import HttpRequest, HttpResponse
-from tests.unit.api.http.test_gateway import Exchange
-from tests.unit.api.test_maintenance import Service, serving
-from tests.unit.node.test_wal_writer import no_room
-from tests.unit.running import MEMBER_ID, Running, until
+from tests.unit.api.http.test_gateway import RecordingExchange
+from tests.unit.api.test_maintenance import MaintenanceHarness, maintenance_service
+from tests.unit.node.test_wal_writer import sync_on_full_disk
+from tests.unit.running import MEMBER_ID, RunningMember, until
 
 PROBES = (
     ("/health", ""),
@@ -35,22 +35,22 @@ PROBES = (
 )
 
 
-async def get(member: Running, path: str, query: str = "") -> HttpResponse:
+async def get_health(member: RunningMember, path: str, query: str = "") -> HttpResponse:
     """Returns the response of a health endpoint."""
-    exchange = Exchange()
+    exchange = RecordingExchange()
     member.services.health_checks.routes()[path](HttpRequest("GET", path, query), exchange)
     response = (await exchange.wait()).response
     assert response is not None
     return response
 
 
-class Looks:
+class HealthObserver:
     """The interfaces that report a member's health: probes, alarms and a metric."""
 
-    def __init__(self, service: Service) -> None:
+    def __init__(self, service: MaintenanceHarness) -> None:
         member = service.member
         self.service = service
-        self.get = partial(get, member)
+        self.get = partial(get_health, member)
         families = member_families(
             member.proposer,
             member.entry_applier,
@@ -76,34 +76,39 @@ class Looks:
         return await self.service.alarm(request)
 
 
-async def test_a_full_disk_is_told_by_all_that_tells_of_a_member_until_there_is_room(
+async def test_full_disk_is_reported_everywhere_until_space_is_freed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wal_writer, "_DISK_FULL_RETRY_S", 0.02)
 
-    async with serving(tmp_path) as service:
-        member, looks = service.member, Looks(service)
+    async with maintenance_service(tmp_path) as service:
+        member, observer = service.member, HealthObserver(service)
         replica = member.replica
         await service.put(b"k")
-        well = [await looks.get(*probe) for probe in PROBES]
-        assert {answer.status for answer in well} == {200}
-        assert b"disk_space" not in (await looks.get("/readyz", "verbose")).body, "as in etcd"
-        assert looks.gauge.read() == 0
+        healthy = [await observer.get(*probe) for probe in PROBES]
+        assert {response.status for response in healthy} == {200}
+        assert b"disk_space" not in (await observer.get("/readyz", "verbose")).body, "as in etcd"
+        assert observer.gauge.read() == 0
 
         sync = member.wal.sync
-        member.wal.sync = cast(Any, no_room)  # type: ignore[method-assign]
+        member.wal.sync = cast(Any, sync_on_full_disk)  # type: ignore[method-assign]
         waiting = asyncio.create_task(service.put(b"k"))
         await until(lambda: replica.disk_full_error is not None, "the WAL waits for disk space")
-        assert await looks.codes() == [503, 503, 200, 200, 503, 200]
-        assert b"free some space" in (await looks.get("/readyz", "")).body
-        assert await looks.alarms() == await looks.alarms(NOSPACE) == [(MEMBER_ID, NOSPACE)]
-        assert await looks.alarms(CORRUPT) == []
-        told = (await service.status()).errors
-        assert list(told) == [errors.DISK_FULL.message, f"memberID:{MEMBER_ID} alarm:NOSPACE "]
-        assert looks.gauge.read() == 1
+        assert await observer.codes() == [503, 503, 200, 200, 503, 200]
+        assert b"free some space" in (await observer.get("/readyz", "")).body
+        assert await observer.alarms() == await observer.alarms(NOSPACE) == [(MEMBER_ID, NOSPACE)]
+        assert await observer.alarms(CORRUPT) == []
+        status_errors = (await service.status()).errors
+        assert list(status_errors) == [
+            errors.DISK_FULL.message,
+            f"memberID:{MEMBER_ID} alarm:NOSPACE ",
+        ]
+        assert observer.gauge.read() == 1
         for request in (PutRequest(key=b"k"), DeleteRangeRequest(key=b"k")):
-            assert await member.ask(request) == errors.DISK_FULL, "not applied, nor kept for later"
-        assert (await member.ask(RangeRequest(key=b"k"))).count == 1
+            assert await member.request(request) == errors.DISK_FULL, (
+                "not applied, nor kept for later"
+            )
+        assert (await member.request(RangeRequest(key=b"k"))).count == 1
         assert NOSPACE not in member.applier.alarms, "the alarm is local to this member"
         assert errors.DISK_FULL.message.startswith(errors.NO_SPACE.message)
 
@@ -111,7 +116,7 @@ async def test_a_full_disk_is_told_by_all_that_tells_of_a_member_until_there_is_
         await waiting
         await until(lambda: replica.disk_full_error is None, "the WAL resumes")
         assert member.keyspace.revision == 3
-        assert [await looks.get(*probe) for probe in PROBES] == well
-        assert await looks.alarms() == []
+        assert [await observer.get(*probe) for probe in PROBES] == healthy
+        assert await observer.alarms() == []
         assert list((await service.status()).errors) == []
-        assert looks.gauge.read() == 0
+        assert observer.gauge.read() == 0

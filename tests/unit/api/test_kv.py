@@ -25,19 +25,19 @@ from rusd.raft.message import MessageKind
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from tests.unit.api.fakes import RecordedStream
-from tests.unit.running import Recorder, Running, call, running, until
-from tests.unit.trio import Member, Trio, revision
+from tests.unit.running import ResponseRecorder, RunningMember, running, unary_call, until
+from tests.unit.trio import Trio, TrioMember, put_revision
 
-MAX_REQUEST, MAX_OPERATIONS = 2000, 4
-LIMITS = (
-    f"--max-request-bytes={MAX_REQUEST}",
+MAX_REQUEST_BYTES, MAX_OPERATIONS = 2000, 4
+LIMIT_FLAGS = (
+    f"--max-request-bytes={MAX_REQUEST_BYTES}",
     f"--max-txn-ops={MAX_OPERATIONS}",
     "--compaction-batch-limit=20",
     "--compaction-sleep-interval=50ms",
 )
 
 
-def open_stream(member: Running, request: Any) -> tuple[RecordedStream, Any]:
+def open_stream(member: RunningMember, request: Any) -> tuple[RecordedStream, Any]:
     """Opens a RangeStream, and returns the client's side and the service's handler."""
     client = RecordedStream()
     handler = member.services.kv._open_range_stream(client.stream)
@@ -45,51 +45,51 @@ def open_stream(member: Running, request: Any) -> tuple[RecordedStream, Any]:
     return client, handler
 
 
-async def test_of_calls_that_arrive_together_each_gets_its_own_answer(tmp_path: Path) -> None:
-    async with running(tmp_path, *LIMITS) as member:
-        found = await member.ask_all(
+async def test_batched_writes_get_individual_results(tmp_path: Path) -> None:
+    async with running(tmp_path, *LIMIT_FLAGS) as member:
+        found = await member.request_all(
             PutRequest(key=b"a", value=b"1"),
             PutRequest(),
             b"\xff\xff",
             PutRequest(key=b"a", value=b"2", prev_kv=True),
-            PutRequest(key=b"a", value=b"v" * MAX_REQUEST),
+            PutRequest(key=b"a", value=b"v" * MAX_REQUEST_BYTES),
             PutRequest(key=b"x", lease=99),
         )
         assert found[0].header.revision == 2
         assert found[1:3] == [errors.EMPTY_KEY, errors.MALFORMED_REQUEST]
         assert (found[3].header.revision, found[3].prev_kv.value) == (3, b"1")
         assert found[4:] == [errors.REQUEST_TOO_LARGE, errors.LEASE_NOT_FOUND]
-        found = await member.ask_all(
+        found = await member.request_all(
             DeleteRangeRequest(key=b"a", prev_kv=True),
             DeleteRangeRequest(),
             b"\xff\xff",
-            DeleteRangeRequest(key=b"a", range_end=b"b" * MAX_REQUEST),
+            DeleteRangeRequest(key=b"a", range_end=b"b" * MAX_REQUEST_BYTES),
         )
         assert (found[0].deleted, found[0].prev_kvs[0].value) == (1, b"2")
         assert found[1:] == [errors.EMPTY_KEY, errors.MALFORMED_REQUEST, errors.REQUEST_TOO_LARGE]
 
 
-async def test_ranges_of_every_length_of_key_find_their_key(tmp_path: Path) -> None:
+async def test_point_read_works_for_every_key_length(tmp_path: Path) -> None:
     """Point reads of short keys, with or without `serializable`, are recognized without parsing."""
-    async with running(tmp_path, *LIMITS) as member:
+    async with running(tmp_path, *LIMIT_FLAGS) as member:
         keys = [b"k" * size for size in (1, 2, 125, 126, 127, 128, 129, 300)]
         # A key whose bytes look like the fields that follow a key.
         keys += [b"\x38\x01", b"a\x38\x01", b"\x0a\x01a", b"a\x12\x01b"]
-        await member.ask_all(*(PutRequest(key=key, value=key[:3]) for key in keys))
+        await member.request_all(*(PutRequest(key=key, value=key[:3]) for key in keys))
         for serializable in (False, True):
-            found = await member.ask_all(
+            found = await member.request_all(
                 *(RangeRequest(key=key, serializable=serializable) for key in keys)
             )
             assert [(r.count, r.kvs[0].key) for r in found] == [(1, key) for key in keys]
             assert {r.header.revision for r in found} == {len(keys) + 1}
-            found_none = await member.ask(RangeRequest(key=b"none"))
+            found_none = await member.request(RangeRequest(key=b"none"))
             assert (found_none.count, len(found_none.kvs)) == (0, 0)
 
 
-async def test_a_list_waits_while_its_client_has_much_to_read_and_a_point_read_does_not(
+async def test_backpressure_defers_list_but_not_point_read(
     tmp_path: Path,
 ) -> None:
-    class Behind(Recorder):
+    class Behind(ResponseRecorder):
         """A client that reads slowly."""
 
         def __init__(self) -> None:
@@ -99,41 +99,43 @@ async def test_a_list_waits_while_its_client_has_much_to_read_and_a_point_read_d
         def may_build_large_response(self, _tag: int, /) -> bool:
             return not self.deferred
 
-        def defer(self, _tag: int, again: Callable[[], None], /) -> None:
-            self.deferred.append(again)
+        def defer(self, _tag: int, retry: Callable[[], None], /) -> None:
+            self.deferred.append(retry)
 
-    async with running(tmp_path, *LIMITS) as member:
+    async with running(tmp_path, *LIMIT_FLAGS) as member:
         behind = Behind()
         behind.deferred.append(lambda: None)
         every = RangeRequest(key=b"a", range_end=b"\0")
-        member.services.kv.range([call(behind, 1, every), call(behind, 2, RangeRequest(key=b"a"))])
-        assert list(behind.answers) == [2]
-        await member.ask(PutRequest(key=b"a"))
-        _, again = behind.deferred
+        member.services.kv.range(
+            [unary_call(behind, 1, every), unary_call(behind, 2, RangeRequest(key=b"a"))]
+        )
+        assert list(behind.responses) == [2]
+        await member.request(PutRequest(key=b"a"))
+        _, retry = behind.deferred
         behind.deferred.clear()
-        again()
-        answer = await behind.answer(1)
-        assert isinstance(answer, bytes)
-        assert RangeResponse.FromString(answer).count == 1
+        retry()
+        response = await behind.wait_response(1)
+        assert isinstance(response, bytes)
+        assert RangeResponse.FromString(response).count == 1
 
 
-async def test_a_physical_compaction_is_answered_when_its_work_is_done(tmp_path: Path) -> None:
-    async with running(tmp_path, *LIMITS) as member:
+async def test_physical_compact_responds_after_rows_are_deleted(tmp_path: Path) -> None:
+    async with running(tmp_path, *LIMIT_FLAGS) as member:
         keyspace = member.keyspace
-        await member.ask_all(*[PutRequest(key=b"a")] * 50)
-        soon = await member.ask(CompactionRequest(revision=30))
+        await member.request_all(*[PutRequest(key=b"a")] * 50)
+        soon = await member.request(CompactionRequest(revision=30))
         assert soon.header.revision == 51
         assert keyspace.physically_compacted_revision < 30
-        done = await member.ask(CompactionRequest(revision=51, physical=True))
+        done = await member.request(CompactionRequest(revision=51, physical=True))
         assert done.header.revision == 51
         assert keyspace.physically_compacted_revision == 51
-        refused = await member.ask_all(
+        rejected = await member.request_all(
             CompactionRequest(revision=51, physical=True),
             CompactionRequest(revision=52),
             CompactionRequest(revision=-1),
             b"\xff\xff",
         )
-        assert refused == [
+        assert rejected == [
             errors.COMPACTED,
             errors.FUTURE_REV,
             errors.COMPACTED,
@@ -141,15 +143,15 @@ async def test_a_physical_compaction_is_answered_when_its_work_is_done(tmp_path:
         ]
 
 
-async def test_a_range_stream_is_the_range_at_the_clients_pace(
+async def test_range_stream_matches_range_and_respects_backpressure(
     tmp_path: Path, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(ranges, "_KEYS_PER_STEP", 10)
     monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 0)
 
-    async with running(tmp_path, *LIMITS) as member:
+    async with running(tmp_path, *LIMIT_FLAGS) as member:
         keys = [b"%03d" % number for number in range(95)]
-        await member.ask_all(*(PutRequest(key=key) for key in keys))
+        await member.request_all(*(PutRequest(key=key) for key in keys))
         request = RangeRequest(key=b"0", range_end=b"9", limit=90)
         client, handler = open_stream(member, request)
         client.congested = True
@@ -159,8 +161,8 @@ async def test_a_range_stream_is_the_range_at_the_clients_pace(
         client.congested = False
         handler.writable()
         messages = await client.messages(9)
-        assert client.ended == [None]
-        expected = await member.ask(request)
+        assert client.final_statuses == [None]
+        expected = await member.request(request)
         parts = [RangeStreamResponse.FromString(each).range_response for each in messages]
         whole = RangeResponse()
         for part in parts:
@@ -172,13 +174,13 @@ async def test_a_range_stream_is_the_range_at_the_clients_pace(
         assert (len(whole.kvs), whole.more, whole.count) == (90, True, 95)
 
 
-async def lagging(trio: Trio, value: bytes) -> Member:
+async def lagging_follower(trio: Trio, value: bytes) -> TrioMember:
     """Returns a follower that has not applied an acknowledged put."""
     await trio[2].propose(RequestKind.PUT, PutRequest(key=b"lags", value=b"old"))
-    trio[2].hold_up()
-    caller = Recorder()
+    trio[2].stall_apply()
+    caller = ResponseRecorder()
     trio[1].put(caller, 1, b"lags", value)
-    revision(await caller.answer(1))
+    put_revision(await caller.wait_response(1))
     return trio[2]
 
 
@@ -186,25 +188,25 @@ SERIALIZABLE = RangeRequest(key=b"lags", serializable=True)
 LINEARIZABLE = RangeRequest(key=b"lags"), RangeRequest(key=b"lags", keys_only=False, limit=1)
 
 
-def reads(*ranges: RangeRequest) -> TxnRequest:
+def read_only_txn(*ranges: RangeRequest) -> TxnRequest:
     """Builds a read-only transaction."""
     return TxnRequest(success=[RequestOp(request_range=each) for each in ranges])
 
 
-async def test_a_range_stream_waits_for_what_was_acknowledged(trio: Trio) -> None:
-    member = await lagging(trio, b"newest")
-    at_once, _ = open_stream(member, SERIALIZABLE)
+async def test_linearizable_range_stream_sees_acknowledged_write(trio: Trio) -> None:
+    member = await lagging_follower(trio, b"newest")
+    serializable, _ = open_stream(member, SERIALIZABLE)
     waiting, _ = open_stream(member, LINEARIZABLE[0])
     closed, handler = open_stream(member, LINEARIZABLE[0])
     handler.closed()
-    await until(lambda: at_once.ended, "the serializable one")
+    await until(lambda: serializable.final_statuses, "the serializable one")
     await asyncio.sleep(0.05)
-    assert (waiting.sent, waiting.ended) == ([], [])
-    trio[2].disk.go_on()
-    await until(lambda: waiting.ended, "the linearizable one")
+    assert (waiting.sent, waiting.final_statuses) == ([], [])
+    trio[2].disk.unblock()
+    await until(lambda: waiting.final_statuses, "the linearizable one")
     values = [
         kv.value
-        for client in (at_once, waiting)
+        for client in (serializable, waiting)
         for part in client.sent
         for kv in RangeStreamResponse.FromString(part).range_response.kvs
     ]
@@ -212,26 +214,26 @@ async def test_a_range_stream_waits_for_what_was_acknowledged(trio: Trio) -> Non
     assert closed.sent == []
 
 
-async def test_reads_whose_leader_is_gone_are_answered_with_the_next_one(trio: Trio) -> None:
+async def test_linearizable_reads_survive_leader_change(trio: Trio) -> None:
     member = trio[2]
-    trio.lose(MessageKind.READ_INDEX, 1)
+    trio.drop_messages(MessageKind.READ_INDEX, 1)
     waiting = [
-        asyncio.ensure_future(member.ask_all(*LINEARIZABLE)),
-        asyncio.ensure_future(member.ask_all(reads(LINEARIZABLE[0]))),
+        asyncio.ensure_future(member.request_all(*LINEARIZABLE)),
+        asyncio.ensure_future(member.request_all(read_only_txn(LINEARIZABLE[0]))),
     ]
     client, _ = open_stream(member, LINEARIZABLE[0])
     await until(lambda: trio[2].reads._round, "a ReadIndex request is in flight")
     await trio.elect(3)
-    answers = [*await waiting[0], *await waiting[1]]
-    assert [type(answer) for answer in answers] == [RangeResponse, RangeResponse, TxnResponse]
-    await until(lambda: client.ended, "the stream's end")
-    assert client.ended == [None]
+    responses = [*await waiting[0], *await waiting[1]]
+    assert [type(response) for response in responses] == [RangeResponse, RangeResponse, TxnResponse]
+    await until(lambda: client.final_statuses, "the stream's end")
+    assert client.final_statuses == [None]
 
 
-async def test_a_read_that_fails_takes_no_other_with_it(
+async def test_failing_read_does_not_affect_others_in_its_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer, slices = ranges._build_response, 0
+    build_response, slices = ranges._build_response, 0
 
     def fails_for_b(request: RangeRequest, view: ReadView, *more: Any) -> ranges.ReadSteps:
         nonlocal slices
@@ -240,18 +242,18 @@ async def test_a_read_that_fails_takes_no_other_with_it(
             if slices == 3:
                 yield
             raise ValueError("a bug")
-        return (yield from answer(request, view, *more))
+        return (yield from build_response(request, view, *more))
 
     monkeypatch.setattr(ranges, "_build_response", fails_for_b)
 
     reported: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))
-    async with running(tmp_path, *LIMITS) as member:
-        await member.ask(PutRequest(key=b"a"))
+    async with running(tmp_path, *LIMIT_FLAGS) as member:
+        await member.request(PutRequest(key=b"a"))
         reads = [RangeRequest(key=key, limit=1) for key in (b"a", b"b", b"a")]
         txns = [TxnRequest(success=[RequestOp(request_range=read)]) for read in reads]
         for requests in (reads, txns, reads):
-            before, failed, after = await member.ask_all(*requests)
+            before, failed, after = await member.request_all(*requests)
             assert failed == errors.INTERNAL
             assert before == after
             assert not isinstance(before, Status)

@@ -26,26 +26,33 @@ from rusd.pb.rpc_pb2 import (
 from rusd.statemachine.entry import RequestKind
 from rusd.storage.engine import Engine
 from rusd.wire.grpc import Code, Status
-from tests.unit.running import CLUSTER_ID, MEMBER_ID, Recorder, Running, call, running
+from tests.unit.running import (
+    CLUSTER_ID,
+    MEMBER_ID,
+    ResponseRecorder,
+    RunningMember,
+    running,
+    unary_call,
+)
 
 
-class Service:
+class MaintenanceHarness:
     """Calls the Maintenance service of a running member."""
 
-    def __init__(self, member: Running) -> None:
-        self.member, self.ask, self.service = member, member.ask, member.services.maintenance
+    def __init__(self, member: RunningMember) -> None:
+        self.member, self.call, self.service = member, member.request, member.services.maintenance
 
     async def status(self) -> StatusResponse:
-        answer = await self.ask(StatusRequest())
-        assert isinstance(answer, StatusResponse)
-        return answer
+        response = await self.call(StatusRequest())
+        assert isinstance(response, StatusResponse)
+        return response
 
     async def hash_kv(self, revision: int = 0) -> HashKVResponse | Status:
-        answer: HashKVResponse | Status = await self.ask(HashKVRequest(revision=revision))
-        return answer
+        response: HashKVResponse | Status = await self.call(HashKVRequest(revision=revision))
+        return response
 
     async def alarm(self, request: AlarmRequest) -> list[tuple[int, int]]:
-        return [(each.memberID, each.alarm) for each in (await self.ask(request)).alarms]
+        return [(each.memberID, each.alarm) for each in (await self.call(request)).alarms]
 
     async def put(self, *keys: bytes) -> None:
         for key in keys:
@@ -53,13 +60,13 @@ class Service:
 
 
 @asynccontextmanager
-async def serving(directory: Path, *flags: str) -> AsyncIterator[Service]:
+async def maintenance_service(directory: Path, *flags: str) -> AsyncIterator[MaintenanceHarness]:
     async with running(directory, *flags) as member:
-        yield Service(member)
+        yield MaintenanceHarness(member)
 
 
 async def test_status_fills_every_field(tmp_path: Path) -> None:
-    async with serving(tmp_path) as service:
+    async with maintenance_service(tmp_path) as service:
         await service.put(b"a", b"b")
         raised = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=MEMBER_ID, alarm=NOSPACE)
         assert await service.alarm(raised) == [(MEMBER_ID, NOSPACE)]
@@ -79,14 +86,14 @@ async def test_status_fills_every_field(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("quota", [-1, 12345])
-async def test_status_shows_the_quota_as_it_was_given(tmp_path: Path, quota: int) -> None:
-    async with serving(tmp_path, f"--quota-backend-bytes={quota}") as service:
+async def test_status_reports_configured_quota(tmp_path: Path, quota: int) -> None:
+    async with maintenance_service(tmp_path, f"--quota-backend-bytes={quota}") as service:
         assert (await service.status()).dbSizeQuota == quota
 
 
-async def test_a_compaction_changes_no_hash_of_a_revision_and_holds_none_up(tmp_path: Path) -> None:
+async def test_hash_kv_is_neither_changed_nor_delayed_by_compaction(tmp_path: Path) -> None:
     """Hash, by contrast, covers all stored revisions and so waits for physical compaction."""
-    async with serving(tmp_path) as service:
+    async with maintenance_service(tmp_path) as service:
         for _ in range(1990):
             service.member.submit(RequestKind.PUT, PutRequest(key=b"k"))
         await service.member.propose(RequestKind.DELETE_RANGE, DeleteRangeRequest(key=b"k"))
@@ -99,41 +106,41 @@ async def test_a_compaction_changes_no_hash_of_a_revision_and_holds_none_up(tmp_
         assert keyspace.physically_compacted_revision < deleted, (
             "physical compaction is still running"
         )
-        await service.ask(HashRequest())
+        await service.call(HashRequest())
         assert keyspace.physically_compacted_revision == deleted
         after = [await service.hash_kv(at) for at in (deleted, deleted + 1)]
-        for answers in zip(before, during, after, strict=True):
-            found = [answer for answer in answers if isinstance(answer, HashKVResponse)]
+        for responses in zip(before, during, after, strict=True):
+            found = [response for response in responses if isinstance(response, HashKVResponse)]
             assert [each.compact_revision for each in found] == [-1, deleted, deleted]
             assert len({each.hash for each in found}) == 1
         assert await service.hash_kv(deleted - 1) == errors.COMPACTED
 
 
-async def test_defragmentation_answers_all_when_it_is_done_and_others_meanwhile(
+async def test_concurrent_defragment_calls_share_one_online_run(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with serving(tmp_path) as service:
+    async with maintenance_service(tmp_path) as service:
         await service.put(b"a")
-        compact, go_on, runs = Engine.compact, threading.Event(), 0
+        compact, proceed, runs = Engine.compact, threading.Event(), 0
 
-        def held(engine: Engine) -> None:
+        def blocked_compact(engine: Engine) -> None:
             nonlocal runs
             runs += 1
-            assert go_on.wait(30)
+            assert proceed.wait(30)
             compact(engine)
 
-        monkeypatch.setattr(Engine, "compact", held)
-        recorder = Recorder()
-        service.service.defragment([call(recorder, 1, DefragmentRequest())])
-        service.service.defragment([call(recorder, 2, DefragmentRequest())])
+        monkeypatch.setattr(Engine, "compact", blocked_compact)
+        recorder = ResponseRecorder()
+        service.service.defragment([unary_call(recorder, 1, DefragmentRequest())])
+        service.service.defragment([unary_call(recorder, 2, DefragmentRequest())])
         await service.put(b"b")
         assert (await service.status()).header.revision == 3
-        assert not recorder.answers
-        go_on.set()
+        assert not recorder.responses
+        proceed.set()
         for tag in (1, 2):
-            answer = await recorder.answer(tag)
-            assert isinstance(answer, bytes)
-            assert DefragmentResponse.FromString(answer) == DefragmentResponse()
+            response = await recorder.wait_response(tag)
+            assert isinstance(response, bytes)
+            assert DefragmentResponse.FromString(response) == DefragmentResponse()
         assert runs == 1
 
         def broken(_: Engine) -> None:
@@ -141,4 +148,4 @@ async def test_defragmentation_answers_all_when_it_is_done_and_others_meanwhile(
 
         monkeypatch.setattr(Engine, "compact", broken)
         failure = Status(Code.UNKNOWN, "No space left on device")
-        assert [await service.ask(DefragmentRequest()) for _ in range(2)] == [failure] * 2
+        assert [await service.call(DefragmentRequest()) for _ in range(2)] == [failure] * 2

@@ -17,22 +17,22 @@ from rusd.pb.rpc_pb2 import AuthUserGrantRoleRequest, WatchRequest, WatchRespons
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.service import StreamHandler, StreamMethod
 from tests.unit.api.fakes import RecordedStream
-from tests.unit.api.interceptor_harness import SNAPSHOT, WATCH, Gated
-from tests.unit.running import Running, running, until
-from tests.unit.trio import Trio, three
-from tests.unit.users import Users
+from tests.unit.api.interceptor_harness import SNAPSHOT, WATCH, InterceptorHarness
+from tests.unit.running import RunningMember, running, until
+from tests.unit.trio import Trio, running_trio
+from tests.unit.users import AuthUsers
 
-_CREATE = WatchRequest(create_request={"key": b"a"}).SerializeToString()
+_CREATE_WATCH_REQUEST = WatchRequest(create_request={"key": b"a"}).SerializeToString()
 
 
-def _open(member: Running, path: str, token: bytes) -> tuple[RecordedStream, StreamHandler]:
+def _open(member: RunningMember, path: str, token: bytes) -> tuple[RecordedStream, StreamHandler]:
     (method,) = [each for each in member.services.guarded_methods() if each.path == path]
     assert isinstance(method, StreamMethod)
     client = RecordedStream({b"token": token})
     return client, method.open(client.stream)
 
 
-def _use_simple_tokens(member: Running) -> None:
+def _use_simple_tokens(member: RunningMember) -> None:
     replica, authority = member.replica, member.applier.auth_applier
     authority.activate_tokens(
         SimpleTokens(authority.store, lambda: replica.applied_index, monotonic)
@@ -40,23 +40,23 @@ def _use_simple_tokens(member: Running) -> None:
 
 
 @asynccontextmanager
-async def _lagging(
+async def _cluster_with_lagging_member(
     directory: Path, *, jwt: bool = False, auth_applied: bool = True
 ) -> AsyncIterator[tuple[Trio, bytes]]:
     """Yields a cluster, and the token of a new root user whose entries member 3 has not
     received.
     """
-    async with three(directory) as trio:
-        users = Users(trio[1])
+    async with running_trio(directory) as trio:
+        users = AuthUsers(trio[1])
         await users.set_up()
         if not auth_applied:
             await users.disable()
-        await trio.level()
-        trio.cut_off(3)
+        await trio.wait_until_synced()
+        trio.isolate(3)
         if not auth_applied:
             await users.enable()
         await users.add("new")
-        await users.ask(
+        await users.request(
             "root", RequestKind.USER_GRANT_ROLE, AuthUserGrantRoleRequest(user="new", role="root")
         )
         authority = trio[3].applier.auth_applier
@@ -83,52 +83,60 @@ async def _lagging(
 async def test_stream_waits_until_its_token_is_applied(
     tmp_path: Path, jwt: bool, auth_applied: bool
 ) -> None:
-    async with _lagging(tmp_path, jwt=jwt, auth_applied=auth_applied) as (trio, token):
+    async with _cluster_with_lagging_member(tmp_path, jwt=jwt, auth_applied=auth_applied) as (
+        trio,
+        token,
+    ):
         watch, handler = _open(trio[3], WATCH, token)
-        handler.message(_CREATE)
-        gated = Gated(trio[3])
-        snapshot, _handler = gated.open(SNAPSHOT, {b"token": token})
-        assert (watch.sent, watch.ended, snapshot.ended, gated.opened) == ([], [], [], [])
+        handler.message(_CREATE_WATCH_REQUEST)
+        harness = InterceptorHarness(trio[3])
+        snapshot, _handler = harness.open(SNAPSHOT, {b"token": token})
+        assert (
+            watch.sent,
+            watch.final_statuses,
+            snapshot.final_statuses,
+            harness.opened_handlers,
+        ) == ([], [], [], [])
 
         trio.heal()
 
         def caught_up() -> bool:
             trio[1].tick()
-            return bool(watch.sent and gated.opened)
+            return bool(watch.sent and harness.opened_handlers)
 
         await until(caught_up, "the streams are opened")
         response = WatchResponse.FromString(watch.sent[0])
         assert response.created
         assert not response.canceled, response.cancel_reason
-        assert (watch.ended, snapshot.ended) == ([], [])
+        assert (watch.final_statuses, snapshot.final_statuses) == ([], [])
 
 
 async def test_waiting_streams_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(interceptors, "_MAX_CATCHING_UP_STREAMS", 3)
     retry = [errors.TIMEOUT_WAIT_APPLIED_INDEX]
-    async with _lagging(tmp_path) as (trio, token):
-        gated, metadata = Gated(trio[3]), {b"token": token}
+    async with _cluster_with_lagging_member(tmp_path) as (trio, token):
+        harness, metadata = InterceptorHarness(trio[3]), {b"token": token}
         (flooding, handler), (timed_out, _), (_, _), (surplus, _) = (
-            gated.open(WATCH, metadata) for _ in range(4)
+            harness.open(WATCH, metadata) for _ in range(4)
         )
-        assert (flooding.ended, surplus.ended) == ([], retry)
+        assert (flooding.final_statuses, surplus.final_statuses) == ([], retry)
         for _ in range(4000):
             handler.message(b"")
-        assert (flooding.ended, timed_out.ended) == (retry, [])
+        assert (flooding.final_statuses, timed_out.final_statuses) == (retry, [])
 
         trio[3].reads.fail_all(ReadTimeoutError)
-        await until(lambda: timed_out.ended, "the wait fails")
-        assert timed_out.ended == retry
+        await until(lambda: timed_out.final_statuses, "the wait fails")
+        assert timed_out.final_statuses == retry
 
-        stopped, _ = gated.open(WATCH, metadata)
-        gated.gate.stop()
-        assert (stopped.ended, gated.opened) == ([errors.STOPPED], [])
+        stopped, _ = harness.open(WATCH, metadata)
+        harness.interceptor.stop()
+        assert (stopped.final_statuses, harness.opened_handlers) == ([errors.STOPPED], [])
 
 
 @pytest.mark.parametrize("ahead", [1, 10**9])
 async def test_forged_token_with_a_future_index_opens_no_stream(tmp_path: Path, ahead: int) -> None:
     async with running(tmp_path) as member:
-        await Users(member).set_up()
+        await AuthUsers(member).set_up()
         _use_simple_tokens(member)
         token = b"forged.%d" % (member.replica.applied_index + ahead)
         streams = [each.path for each in member.services.methods if isinstance(each, StreamMethod)]
@@ -138,9 +146,9 @@ async def test_forged_token_with_a_future_index_opens_no_stream(tmp_path: Path, 
                 client, _handler = _open(member, path, token)
                 await until(lambda client=client: client.ended or client.sent, path)
                 assert not client.sent
-                assert client.ended[0] is not None
-                assert client.ended[0].message == errors.INVALID_AUTH_TOKEN.message
+                assert client.final_statuses[0] is not None
+                assert client.final_statuses[0].message == errors.INVALID_AUTH_TOKEN.message
         watch, handler = _open(member, WATCH, token)
-        handler.message(_CREATE)
+        handler.message(_CREATE_WATCH_REQUEST)
         (response,) = await watch.messages(1)
         assert WatchResponse.FromString(response).canceled

@@ -13,7 +13,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 
-MOST = 4
+MAX_TXN_OPS = 4
 
 
 def put(key: bytes) -> RequestOp:
@@ -27,21 +27,24 @@ def txn(*success: RequestOp, failure: tuple[RequestOp, ...] = ()) -> RequestOp:
 A, B = put(b"a"), put(b"b")
 
 
-def test_compares_are_checked_and_counted() -> None:
+def test_txn_compares_are_validated_and_counted() -> None:
     compare = Compare(key=b"a")
-    assert check_txn(TxnPlan(TxnRequest(compare=[compare] * MOST)), MOST) is None
+    assert check_txn(TxnPlan(TxnRequest(compare=[compare] * MAX_TXN_OPS)), MAX_TXN_OPS) is None
     assert (
-        check_txn(TxnPlan(TxnRequest(compare=[compare] * (MOST + 1))), MOST) == errors.TOO_MANY_OPS
+        check_txn(TxnPlan(TxnRequest(compare=[compare] * (MAX_TXN_OPS + 1))), MAX_TXN_OPS)
+        == errors.TOO_MANY_OPS
     )
-    assert check_txn(TxnPlan(TxnRequest(compare=[Compare()])), MOST) == errors.EMPTY_KEY
+    assert check_txn(TxnPlan(TxnRequest(compare=[Compare()])), MAX_TXN_OPS) == errors.EMPTY_KEY
 
 
-def test_only_a_flood_of_operations_is_refused_before_it_is_parsed() -> None:
-    full = [put(b"%d" % number) for number in range(MOST)]
-    usual = TxnRequest(compare=[Compare(key=b"a")] * MOST, success=full, failure=full)
+def test_only_txn_with_excessive_fields_is_rejected_before_parsing() -> None:
+    full = [put(b"%d" % number) for number in range(MAX_TXN_OPS)]
+    usual = TxnRequest(compare=[Compare(key=b"a")] * MAX_TXN_OPS, success=full, failure=full)
     nested = txn(txn(*full), *full)
     flood = txn(txn(*[RequestOp()] * 200))
-    assert not has_too_many_fields(usual.SerializeToString(), MOST)
-    assert not has_too_many_fields(TxnRequest(success=[nested]).SerializeToString(), MOST)
-    assert has_too_many_fields(TxnRequest(success=[flood]).SerializeToString(), MOST)
-    assert not has_too_many_fields(b"\xff" * 100, MOST)  # malformed: left for the parser to reject
+    assert not has_too_many_fields(usual.SerializeToString(), MAX_TXN_OPS)
+    assert not has_too_many_fields(TxnRequest(success=[nested]).SerializeToString(), MAX_TXN_OPS)
+    assert has_too_many_fields(TxnRequest(success=[flood]).SerializeToString(), MAX_TXN_OPS)
+    assert not has_too_many_fields(
+        b"\xff" * 100, MAX_TXN_OPS
+    )  # malformed: left for the parser to reject

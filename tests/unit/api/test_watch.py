@@ -22,13 +22,13 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.entry import RequestKind
 from tests.unit.api.fakes import RecordedStream
-from tests.unit.running import CLUSTER_ID, MEMBER_ID, Running, running
+from tests.unit.running import CLUSTER_ID, MEMBER_ID, RunningMember, running
 
 
-class Scene:
+class WatchServiceHarness:
     """A running member whose Watch service has one stream."""
 
-    def __init__(self, member: Running) -> None:
+    def __init__(self, member: RunningMember) -> None:
         self.member, self.service, self.watchers = member, member.services.watch, member.watchers
         self.client = RecordedStream()
         (method,) = self.service.methods()
@@ -39,7 +39,7 @@ class Scene:
     def create(self, **fields: Any) -> None:
         self.send(create_request=WatchCreateRequest(**fields))
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         self.send(progress_request=WatchProgressRequest())
 
     def send(self, **fields: Any) -> None:
@@ -65,40 +65,40 @@ class Scene:
 
 
 @asynccontextmanager
-async def watching(directory: Path, *flags: str) -> AsyncIterator[Scene]:
+async def watch_service(directory: Path, *flags: str) -> AsyncIterator[WatchServiceHarness]:
     async with running(directory, *flags) as member:
-        scene = Scene(member)
-        yield scene
-        scene.stream.closed()
-        assert not len(scene.watchers)
+        harness = WatchServiceHarness(member)
+        yield harness
+        harness.stream.closed()
+        assert not len(harness.watchers)
 
 
-def brief(response: WatchResponse) -> tuple[int, list[tuple[Any, bytes, int]]]:
+def summarize(response: WatchResponse) -> tuple[int, list[tuple[Any, bytes, int]]]:
     """Returns a response's watch ID, and the type, key and revision of each event."""
     events = [(event.type, event.kv.key, event.kv.mod_revision) for event in response.events]
     return response.watch_id, events
 
 
-async def test_progress_is_told_when_all_watchers_have_their_events(
+async def test_progress_response_waits_for_pending_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even during a broadcast, no revision is reported before its events are delivered."""
     monkeypatch.setattr(watch, "_WATCHERS_PER_STEP", 1)
     monkeypatch.setattr(watch, "_TIME_SLICE_S", 0)
 
-    async with watching(tmp_path) as scene:
+    async with watch_service(tmp_path) as harness:
         for number in range(50):
-            scene.create(key=b"%02d" % number, range_end=b"\x00", progress_notify=True)
-        await scene.responses(50)
-        put = asyncio.create_task(scene.put(b"x"))
-        await scene.client.messages(1)
-        assert scene.watchers.synced_revision == 1
-        scene.ask_progress()
-        scene.service._notify_progress()
+            harness.create(key=b"%02d" % number, range_end=b"\x00", progress_notify=True)
+        await harness.responses(50)
+        put = asyncio.create_task(harness.put(b"x"))
+        await harness.client.messages(1)
+        assert harness.watchers.synced_revision == 1
+        harness.request_progress()
+        harness.service._notify_progress()
         await put
-        sent = [WatchResponse.FromString(m) for m in await scene.client.messages(51)]
+        sent = [WatchResponse.FromString(m) for m in await harness.client.messages(51)]
         while sent[-1].watch_id != -1:
-            sent = [WatchResponse.FromString(m) for m in scene.client.sent]
+            sent = [WatchResponse.FromString(m) for m in harness.client.sent]
             await asyncio.sleep(0)
         events = 0
         for response in sent:
@@ -106,62 +106,62 @@ async def test_progress_is_told_when_all_watchers_have_their_events(
             if not response.events:
                 assert response.header.revision == (2 if events == 50 else 1)
         assert (events, sent[-1].header.revision) == (50, 2)
-        scene.client.sent.clear()
+        harness.client.sent.clear()
 
 
-async def test_quiet_watchers_that_want_it_are_told_how_far_the_keyspace_is(
+async def test_progress_notify_reaches_only_idle_watchers_that_requested_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The notifications are spread over several event loop iterations."""
     monkeypatch.setattr(rusd.api.watch, "_PROGRESS_BATCH_WATCHERS", 1)
 
-    async with watching(tmp_path) as scene:
-        scene.create(key=b"quiet", progress_notify=True)
-        scene.create(key=b"busy", progress_notify=True)
-        scene.create(key=b"other")
-        await scene.responses(3)
-        await scene.put(b"busy")
-        await scene.response()
-        scene.service._notify_progress()
-        response = await scene.response()
+    async with watch_service(tmp_path) as harness:
+        harness.create(key=b"quiet", progress_notify=True)
+        harness.create(key=b"busy", progress_notify=True)
+        harness.create(key=b"other")
+        await harness.responses(3)
+        await harness.put(b"busy")
+        await harness.response()
+        harness.service._notify_progress()
+        response = await harness.response()
         assert (response.watch_id, response.header.revision) == (0, 2)
         assert not response.events
-        scene.service._notify_progress()
-        assert [r.watch_id for r in await scene.responses(2)] == [0, 1]
+        harness.service._notify_progress()
+        assert [r.watch_id for r in await harness.responses(2)] == [0, 1]
 
 
-async def test_progress_is_told_at_the_interval(tmp_path: Path) -> None:
-    async with watching(tmp_path, "--watch-progress-notify-interval=50ms") as scene:
-        scene.create(key=b"a", progress_notify=True)
-        sent = await scene.client.messages(4)
-        told = [WatchResponse.FromString(message) for message in sent[1:4]]
-        assert [(r.watch_id, len(r.events)) for r in told] == [(0, 0)] * 3
+async def test_progress_notifications_are_periodic(tmp_path: Path) -> None:
+    async with watch_service(tmp_path, "--watch-progress-notify-interval=50ms") as harness:
+        harness.create(key=b"a", progress_notify=True)
+        sent = await harness.client.messages(4)
+        notifications = [WatchResponse.FromString(message) for message in sent[1:4]]
+        assert [(r.watch_id, len(r.events)) for r in notifications] == [(0, 0)] * 3
 
 
-async def test_a_stream_ends_alone_and_leaves_nothing_behind(tmp_path: Path) -> None:
+async def test_closed_watch_stream_releases_watchers_and_affects_no_other(tmp_path: Path) -> None:
     """A stream survives a half-close after the first request, which simple clients send."""
-    async with watching(tmp_path) as scene:
-        (method,) = scene.service.methods()
+    async with watch_service(tmp_path) as harness:
+        (method,) = harness.service.methods()
         malformed = RecordedStream()
         method.open(malformed.stream).message(b"\xff\xff")
-        assert malformed.ended == [errors.MALFORMED_REQUEST]
-        scene.create(key=b"a")
-        scene.stream.half_closed()
-        assert (await scene.response()).created
-        await scene.put(b"a")
-        assert brief(await scene.response()) == (0, [(Event.PUT, b"a", 2)])
-        assert scene.client.ended == []
-        scene.stream.closed()
-        await scene.put(b"a")
-        assert scene.client.sent == []
-        assert not scene.service.streams
-        assert not scene.member.keyspace.has_watchers
+        assert malformed.final_statuses == [errors.MALFORMED_REQUEST]
+        harness.create(key=b"a")
+        harness.stream.half_closed()
+        assert (await harness.response()).created
+        await harness.put(b"a")
+        assert summarize(await harness.response()) == (0, [(Event.PUT, b"a", 2)])
+        assert harness.client.final_statuses == []
+        harness.stream.closed()
+        await harness.put(b"a")
+        assert harness.client.sent == []
+        assert not harness.service.streams
+        assert not harness.member.keyspace.has_watchers
 
 
-async def test_a_stopping_member_ends_its_streams(tmp_path: Path) -> None:
-    async with watching(tmp_path) as scene:
-        scene.create(key=b"a")
-        await scene.response()
-        scene.service.stop()
-        assert scene.client.ended == [errors.STOPPED]
-        assert not len(scene.watchers)
+async def test_shutdown_ends_watch_streams(tmp_path: Path) -> None:
+    async with watch_service(tmp_path) as harness:
+        harness.create(key=b"a")
+        await harness.response()
+        harness.service.stop()
+        assert harness.client.final_statuses == [errors.STOPPED]
+        assert not len(harness.watchers)

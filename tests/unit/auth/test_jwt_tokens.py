@@ -19,12 +19,12 @@ from rusd.auth.jwt_tokens import SIGN_METHODS, JwtTokens
 from rusd.auth.store import AuthIdentity
 from rusd.auth.token_provider import TokenOptionsError
 from tests.unit.auth.keys import private_key, write_private, write_public
-from tests.unit.users import knows
+from tests.unit.users import accepts_token
 
 ALICE = AuthIdentity("alice", 5)
 SECRET = "s" * 64
 
-KINDS = {
+KEY_TYPES = {
     **dict.fromkeys(("RS256", "RS384", "RS512", "PS256", "PS384", "PS512"), "RSA"),
     "ES256": "P-256",
     "ES384": "P-384",
@@ -33,28 +33,28 @@ KINDS = {
 }
 
 
-class Clock:
+class OffsetClock:
     """The wall clock plus an offset. It starts at the real time, which PyJWT also checks."""
 
     def __init__(self) -> None:
-        self.ahead = 0.0
+        self.offset_s = 0.0
 
     def __call__(self) -> float:
-        return datetime.now(UTC).timestamp() + self.ahead
+        return datetime.now(UTC).timestamp() + self.offset_s
 
 
-def hs256(directory: Path, clock: Clock | None = None, **options: str) -> JwtTokens:
+def hs256(directory: Path, clock: OffsetClock | None = None, **options: str) -> JwtTokens:
     path = directory / "secret"
     path.write_text(SECRET)
     given = {"sign-method": "HS256", "priv-key": str(path), **options}
-    return JwtTokens(given, clock or Clock())
+    return JwtTokens(given, clock or OffsetClock())
 
 
 @pytest.mark.parametrize(
     "method", [method for method in SIGN_METHODS if not method.startswith("HS")]
 )
-def test_whoever_has_the_public_key_can_verify_and_nobody_else(method: str, tmp_path: Path) -> None:
-    key = private_key(KINDS[method])
+def test_jwt_verifies_only_with_matching_public_key(method: str, tmp_path: Path) -> None:
+    key = private_key(KEY_TYPES[method])
     public = write_public(tmp_path, key)
     signer = JwtTokens({"sign-method": method, "priv-key": write_private(tmp_path, key)})
     both = JwtTokens({"sign-method": method, "priv-key": str(tmp_path / "key"), "pub-key": public})
@@ -62,32 +62,32 @@ def test_whoever_has_the_public_key_can_verify_and_nobody_else(method: str, tmp_
     other = JwtTokens(
         {
             "sign-method": method,
-            "pub-key": write_public(tmp_path, private_key(KINDS[method], 1), "other"),
+            "pub-key": write_public(tmp_path, private_key(KEY_TYPES[method], 1), "other"),
         }
     )
     token = signer.sign(ALICE)
     for tokens in (signer, both, verifier):
         assert tokens.resolve(token) == ALICE
         assert tokens.resolve(token) == ALICE, "from the cache"
-    assert not knows(other, token)
+    assert not accepts_token(other, token)
     with pytest.raises(VerifyOnlyError):
         verifier.sign(ALICE)
 
 
 @pytest.mark.parametrize("method", ["HS256", "HS384", "HS512"])
-def test_whoever_has_the_secret_can_verify(method: str, tmp_path: Path) -> None:
+def test_hmac_jwt_verifies_only_with_same_secret(method: str, tmp_path: Path) -> None:
     secret, other = tmp_path / "secret", tmp_path / "other"
     secret.write_text("short")  # etcd accepts a short secret
     other.write_text("another")
-    with warnings.catch_warnings(record=True) as heard:
+    with warnings.catch_warnings(record=True) as caught:
         tokens = JwtTokens({"sign-method": method, "priv-key": str(secret)})
         token = tokens.sign(ALICE)
         assert tokens.resolve(token) == ALICE
-    assert not heard
-    assert not knows(JwtTokens({"sign-method": method, "priv-key": str(other)}), token)
+    assert not caught
+    assert not accepts_token(JwtTokens({"sign-method": method, "priv-key": str(other)}), token)
 
 
-def test_a_token_says_what_etcds_say(tmp_path: Path) -> None:
+def test_jwt_has_same_header_and_claims_as_etcd(tmp_path: Path) -> None:
     token = hs256(tmp_path, ttl="10m").sign(ALICE)
     header, claims = (
         json.loads(base64.urlsafe_b64decode(part + "==")) for part in token.split(".")[:2]
@@ -98,25 +98,23 @@ def test_a_token_says_what_etcds_say(tmp_path: Path) -> None:
     assert abs(claims["exp"] - (datetime.now(UTC) + timedelta(minutes=10)).timestamp()) < 60
 
 
-def test_a_token_ends_also_when_it_is_remembered(tmp_path: Path) -> None:
-    clock = Clock()
+def test_cached_jwt_expires(tmp_path: Path) -> None:
+    clock = OffsetClock()
     tokens = hs256(tmp_path, clock)
     token = tokens.sign(ALICE)
     assert tokens.resolve(token) == ALICE
-    clock.ahead = 299
+    clock.offset_s = 299
     assert tokens.resolve(token) == ALICE
-    clock.ahead = 301
-    assert not knows(tokens, token)
+    clock.offset_s = 301
+    assert not accepts_token(tokens, token)
     assert not tokens._verified_tokens
 
 
-def test_no_more_is_remembered_than_a_bound(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_jwt_cache_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rusd.auth.jwt_tokens._MAX_CACHED_TOKENS", 3)
     tokens = hs256(tmp_path)
     for revision in range(10):
-        assert knows(tokens, tokens.sign(AuthIdentity("a", revision)))
+        assert accepts_token(tokens, tokens.sign(AuthIdentity("a", revision)))
         assert len(tokens._verified_tokens) <= 3
 
 
@@ -150,7 +148,7 @@ CLAIMS: dict[str, Any] = {"username": "alice", "revision": 5}
         (CLAIMS | {"revision": None}, False),
     ],
 )
-def test_claims(claims: dict[str, Any], taken: bool, tmp_path: Path) -> None:
+def test_jwt_claims_are_validated(claims: dict[str, Any], taken: bool, tmp_path: Path) -> None:
     # Signed by hand, because PyJWT rejects some of these claims.
     head, body = (
         base64.urlsafe_b64encode(json.dumps(part).encode()).rstrip(b"=")
@@ -158,19 +156,19 @@ def test_claims(claims: dict[str, Any], taken: bool, tmp_path: Path) -> None:
     )
     mac = hmac.digest(SECRET.encode(), head + b"." + body, "sha256")
     token = b".".join((head, body, base64.urlsafe_b64encode(mac).rstrip(b"="))).decode()
-    assert knows(hs256(tmp_path), token) is taken
+    assert accepts_token(hs256(tmp_path), token) is taken
 
 
-def refusal(**options: str) -> str:
-    with pytest.raises(TokenOptionsError) as refused:
+def options_error(**options: str) -> str:
+    with pytest.raises(TokenOptionsError) as raised:
         JwtTokens({name.replace("_", "-"): value for name, value in options.items()})
-    text = str(refused.value)
+    text = str(raised.value)
     assert text.startswith("--auth-token: ")
     assert "\n" not in text
     return text
 
 
-def test_options_that_cannot_be(tmp_path: Path) -> None:
+def test_invalid_jwt_options_are_rejected(tmp_path: Path) -> None:
     garbage, empty = tmp_path / "garbage", tmp_path / "empty"
     garbage.write_text("-----BEGIN garbage-of-a-secret")
     empty.write_text("")
@@ -180,31 +178,33 @@ def test_options_that_cannot_be(tmp_path: Path) -> None:
     curve = write_private(tmp_path, private_key("P-256"), "curve")
     ed448 = write_private(tmp_path, private_key("Ed448"), "ed448")
 
-    assert 'sign-method "" is not one of' in refusal(pub_key=public)
+    assert 'sign-method "" is not one of' in options_error(pub_key=public)
     for method in ("none", "XX", "rs256", "ES256K", "ES521"):
-        assert f'sign-method "{method}" is not one of' in refusal(
+        assert f'sign-method "{method}" is not one of' in options_error(
             sign_method=method, pub_key=public
         )
-    assert "missing key data" in refusal(sign_method="RS256")
-    assert "missing key data" in refusal(sign_method="HS256")
-    assert "missing key data" in refusal(sign_method="HS256", pub_key=public)
-    assert "missing key data" in refusal(sign_method="HS256", priv_key=str(empty))
-    assert "pub-key: /nowhere: No such file" in refusal(sign_method="RS256", pub_key="/nowhere")
-    assert "priv-key: /nowhere" in refusal(sign_method="HS256", priv_key="/nowhere")
+    assert "missing key data" in options_error(sign_method="RS256")
+    assert "missing key data" in options_error(sign_method="HS256")
+    assert "missing key data" in options_error(sign_method="HS256", pub_key=public)
+    assert "missing key data" in options_error(sign_method="HS256", priv_key=str(empty))
+    assert "pub-key: /nowhere: No such file" in options_error(
+        sign_method="RS256", pub_key="/nowhere"
+    )
+    assert "priv-key: /nowhere" in options_error(sign_method="HS256", priv_key="/nowhere")
     for option in ("pub_key", "priv_key"):
-        text = refusal(**{"sign_method": "RS256", option: str(garbage)})
+        text = options_error(**{"sign_method": "RS256", option: str(garbage)})
         assert "has no key in PEM format" in text
         assert "garbage-of-a-secret" not in text
-    assert "do not match" in refusal(sign_method="PS256", pub_key=other, priv_key=key)
-    assert "RS256 can use" in refusal(sign_method="RS256", priv_key=curve)
-    assert "ES256 can use" in refusal(sign_method="ES256", pub_key=public)
-    assert "ES384 can use" in refusal(sign_method="ES384", priv_key=curve)
-    assert "EdDSA can use" in refusal(sign_method="EdDSA", priv_key=ed448)
+    assert "do not match" in options_error(sign_method="PS256", pub_key=other, priv_key=key)
+    assert "RS256 can use" in options_error(sign_method="RS256", priv_key=curve)
+    assert "ES256 can use" in options_error(sign_method="ES256", pub_key=public)
+    assert "ES384 can use" in options_error(sign_method="ES384", priv_key=curve)
+    assert "EdDSA can use" in options_error(sign_method="EdDSA", priv_key=ed448)
     for ttl in ("", "bad", "0", "0s", "-5m", "5"):
-        assert f'ttl "{ttl}"' in refusal(sign_method="RS256", priv_key=key, ttl=ttl)
+        assert f'ttl "{ttl}"' in options_error(sign_method="RS256", priv_key=key, ttl=ttl)
 
 
-def test_a_certificate_has_a_public_key_too(tmp_path: Path) -> None:
+def test_jwt_public_key_may_be_a_certificate(tmp_path: Path) -> None:
     key = private_key("RSA")
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "etcd")])
     now = datetime.now(UTC)

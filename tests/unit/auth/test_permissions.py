@@ -17,10 +17,10 @@ Range bounds have at most two bytes, so there are keys on both sides of each bou
 
 keys = st.sampled_from([key for key in KEYS if len(key) < 3])
 ends = st.one_of(st.just(b""), st.just(b"\0"), keys)
-granted = st.tuples(keys, ends).filter(lambda pair: is_valid_range(*pair))
+valid_ranges = st.tuples(keys, ends).filter(lambda pair: is_valid_range(*pair))
 
 
-def within(key: bytes, range_end: bytes) -> set[bytes]:
+def keys_in_range(key: bytes, range_end: bytes) -> set[bytes]:
     """Returns the keys in a range, by the definition in etcd's API."""
     if not range_end:
         return {key}
@@ -29,13 +29,13 @@ def within(key: bytes, range_end: bytes) -> set[bytes]:
     return {each for each in KEYS if key <= each < range_end}
 
 
-@given(st.lists(granted, max_size=6), keys, ends)
-def test_a_range_is_covered_when_every_key_of_it_is(
+@given(st.lists(valid_ranges, max_size=6), keys, ends)
+def test_interval_set_covers_range_iff_it_covers_every_key(
     ranges: list[tuple[bytes, bytes]], key: bytes, range_end: bytes
 ) -> None:
-    allowed = {each for pair in ranges for each in within(*pair)}
-    asked = within(key, range_end) or {key}
-    assert IntervalSet(ranges).covers(key, range_end) == (asked <= allowed)
+    allowed = {each for pair in ranges for each in keys_in_range(*pair)}
+    requested = keys_in_range(key, range_end) or {key}
+    assert IntervalSet(ranges).covers(key, range_end) == (requested <= allowed)
 
 
 @pytest.mark.parametrize(
@@ -63,13 +63,13 @@ def test_a_range_is_covered_when_every_key_of_it_is(
         ([(b"c", b"f")], b"f", b"f", False),
     ],
 )
-def test_covers(
+def test_interval_set_boundary_cases(
     ranges: list[tuple[bytes, bytes]], key: bytes, range_end: bytes, covered: bool
 ) -> None:
     assert IntervalSet(ranges).covers(key, range_end) is covered
 
 
-def test_ranges_that_can_be_granted() -> None:
+def test_permission_range_validation() -> None:
     good = {(b"a", b""), (b"a", b"b"), (b"a", b"\0"), (b"\0", b"\0")}
     bad = {(b"a", b"a"), (b"b", b"a"), (b"z", b"\0\0"), (b"", b""), (b"", b"a"), (b"", b"\0")}
     assert {pair for pair in good | bad if is_valid_range(*pair)} == good

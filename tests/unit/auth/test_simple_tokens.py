@@ -14,36 +14,36 @@ from rusd.auth.simple_tokens import (
     secret_digest,
 )
 from rusd.auth.store import AuthIdentity, AuthStore
-from tests.unit.users import knows
+from tests.unit.users import accepts_token
 
-TTL = 300.0
+TOKEN_TTL_S = 300.0
 
 
-class Member:
+class TokenHarness:
     """A simple token provider whose clock and applied index the test controls."""
 
     def __init__(self) -> None:
         self.now, self.applied, self.store = 1000.0, 10, AuthStore()
-        self.tokens = SimpleTokens(self.store, lambda: self.applied, lambda: self.now, TTL)
+        self.tokens = SimpleTokens(self.store, lambda: self.applied, lambda: self.now, TOKEN_TTL_S)
 
     def log_in(self, user: str, index: int = 7) -> str:
         secret = new_secret()
         self.tokens.add(TokenRecord(user, secret_digest(secret), b"?" * 32), index)
         return f"{secret}.{index}"
 
-    def knows(self, token: str) -> bool:
-        return knows(self.tokens, token)
+    def accepts(self, token: str) -> bool:
+        return accepts_token(self.tokens, token)
 
 
-def test_a_token_tells_who_calls_as_of_now() -> None:
-    member = Member()
+def test_token_resolves_at_current_auth_revision() -> None:
+    member = TokenHarness()
     token = member.log_in("alice")
     assert member.tokens.resolve(token) == AuthIdentity("alice", 1)
     member.store.revision = 5
     assert member.tokens.resolve(token) == AuthIdentity("alice", 5)
 
 
-def test_a_token_has_etcds_form() -> None:
+def test_token_secret_has_etcd_format() -> None:
     secret = new_secret()
     assert len(secret) == 16
     assert secret.isascii()
@@ -51,66 +51,66 @@ def test_a_token_has_etcds_form() -> None:
     assert secret != new_secret()
 
 
-def test_a_token_is_good_with_its_own_index_alone() -> None:
-    member = Member()
+def test_token_is_valid_only_with_its_own_index() -> None:
+    member = TokenHarness()
     secret = member.log_in("alice").partition(".")[0]
     for index in ("8", "07", "7 ", "+7", "", "7.7", "\u0667", "-7", "7" * 30):
-        assert not member.knows(f"{secret}.{index}")
-    assert member.knows(f"{secret}.7")
+        assert not member.accepts(f"{secret}.{index}")
+    assert member.accepts(f"{secret}.7")
 
 
-def test_a_token_lives_a_while_after_it_was_last_used() -> None:
-    member = Member()
+def test_token_ttl_restarts_on_use() -> None:
+    member = TokenHarness()
     token, other = member.log_in("alice"), member.log_in("bob")
-    member.now += TTL - 1
-    assert member.knows(token)
-    member.now += TTL - 1
-    assert member.knows(token)
-    assert not member.knows(other)
-    member.now += TTL
-    assert not member.knows(token)
-    assert not member.knows(token)
+    member.now += TOKEN_TTL_S - 1
+    assert member.accepts(token)
+    member.now += TOKEN_TTL_S - 1
+    assert member.accepts(token)
+    assert not member.accepts(other)
+    member.now += TOKEN_TTL_S
+    assert not member.accepts(token)
+    assert not member.accepts(token)
 
 
-def test_a_token_of_an_entry_that_is_not_applied_may_come() -> None:
-    member = Member()
+def test_token_with_unapplied_index_raises_token_ahead() -> None:
+    member = TokenHarness()
     token = f"{new_secret()}.11"
     with pytest.raises(TokenAheadError) as ahead:
         member.tokens.resolve(token)
     assert ahead.value.index == 11
     member.applied = 11
-    assert not member.knows(token)
+    assert not member.accepts(token)
 
 
-def test_a_users_tokens_end_together_and_alone() -> None:
-    member = Member()
+def test_revoke_user_affects_only_that_users_tokens() -> None:
+    member = TokenHarness()
     first, second, other = member.log_in("a"), member.log_in("a", 8), member.log_in("b")
     member.tokens.revoke_user("a")
-    assert [member.knows(token) for token in (first, second, other)] == [False, False, True]
+    assert [member.accepts(token) for token in (first, second, other)] == [False, False, True]
     member.tokens.clear()
-    assert not member.knows(other)
+    assert not member.accepts(other)
 
 
-def test_the_table_is_bounded_and_keeps_what_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_least_recently_used_token_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simple_tokens, "_MAX_TOKENS", 3)
-    member = Member()
+    member = TokenHarness()
     used, unused = member.log_in("a"), member.log_in("b")
-    assert member.knows(used)
+    assert member.accepts(used)
     newer = [member.log_in("c", index) for index in (1, 2)]
-    assert [member.knows(token) for token in (used, unused, *newer)] == [True, False, True, True]
+    assert [member.accepts(token) for token in (used, unused, *newer)] == [True, False, True, True]
 
 
-def test_what_has_expired_is_let_go_with_the_next_login() -> None:
-    member = Member()
+def test_login_purges_expired_tokens() -> None:
+    member = TokenHarness()
     for _ in range(5):
         member.log_in("a")
-    member.now += TTL
+    member.now += TOKEN_TTL_S
     member.log_in("b")
     assert len(member.tokens._tokens) == 1
 
 
-def test_the_log_and_the_table_do_not_have_the_letters() -> None:
-    member = Member()
+def test_token_secret_is_never_stored() -> None:
+    member = TokenHarness()
     token = member.log_in("alice")
     secret = token.partition(".")[0]
     login = TokenRecord("alice", secret_digest(secret), b"?" * 32)
@@ -120,14 +120,14 @@ def test_the_log_and_the_table_do_not_have_the_letters() -> None:
 
 
 @given(st.text(), st.binary(min_size=32, max_size=32), st.binary(min_size=32, max_size=32))
-def test_a_login_is_read_back_as_it_was_written(user: str, letters: bytes, checked: bytes) -> None:
+def test_token_record_round_trips(user: str, letters: bytes, checked: bytes) -> None:
     login = TokenRecord(user, letters, checked)
     assert TokenRecord.decode(login.encode()) == login
 
 
 @example("\ud800.7")
 @given(st.one_of(st.text(), st.from_regex(r"[a-zA-Z]{16}\.[0-9]{1,25}", fullmatch=True)))
-def test_garbage_is_refused_and_nothing_else_happens(token: str) -> None:
-    member = Member()
+def test_malformed_token_is_rejected(token: str) -> None:
+    member = TokenHarness()
     with pytest.raises((InvalidAuthTokenError, TokenAheadError)):
         member.tokens.resolve(token)

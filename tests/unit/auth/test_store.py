@@ -15,7 +15,7 @@ from rusd.storage.engine import Engine
 from tests.unit.mvcc.keyspace_harness import fresh_directory
 
 READ, WRITE = AccessType.READ, AccessType.WRITE
-PASSWORD = UserAddOptions()
+WITH_PASSWORD = UserAddOptions()
 
 
 def permission(
@@ -24,13 +24,13 @@ def permission(
     return Permission(permType=kind, key=key, range_end=range_end)
 
 
-def with_users() -> AuthStore:
+def store_with_users() -> AuthStore:
     """Returns a store with root, and with alice, whose role grants the keys [b, d)."""
     store = AuthStore()
-    store.add_user("root", b"hash", PASSWORD)
+    store.add_user("root", b"hash", WITH_PASSWORD)
     store.add_role("root")
     store.grant_role("root", "root")
-    store.add_user("alice", b"hash", PASSWORD)
+    store.add_user("alice", b"hash", WITH_PASSWORD)
     store.add_role("letters")
     store.grant_permission("letters", permission(b"b", b"d"))
     store.grant_role("alice", "letters")
@@ -39,13 +39,13 @@ def with_users() -> AuthStore:
 
 @pytest.fixture
 def store() -> AuthStore:
-    made = with_users()
+    made = store_with_users()
     made.enable()
     return made
 
 
-def test_only_changes_count() -> None:
-    store = with_users()
+def test_auth_revision_counts_changes_like_etcd() -> None:
+    store = store_with_users()
     assert store.revision == 8
     store.grant_role("alice", "letters")
     assert store.revision == 8, "alice already has the role"
@@ -64,7 +64,7 @@ def test_only_changes_count() -> None:
     assert store.revision == 13
 
 
-def made_again(store: AuthStore) -> None:
+def recreate_role(store: AuthStore) -> None:
     """Deletes and recreates a role, which must leave it granted to no user."""
     store.delete_role("letters")
     store.add_role("letters")
@@ -79,10 +79,10 @@ def made_again(store: AuthStore) -> None:
         lambda s: s.revoke_permission("letters", b"b", b"d"),
         lambda s: s.grant_permission("letters", permission(b"b", b"d", Permission.READ)),
         lambda s: s.delete_user("alice"),
-        made_again,
+        recreate_role,
     ],
 )
-def test_a_right_that_was_used_and_taken_is_gone(
+def test_revocation_invalidates_cached_permission(
     store: AuthStore, change: Callable[[AuthStore], object]
 ) -> None:
     store.check(store.identity("alice"), WRITE, b"b", b"d")
@@ -91,7 +91,7 @@ def test_a_right_that_was_used_and_taken_is_gone(
         store.check(store.identity("alice"), WRITE, b"b", b"d")
 
 
-def test_a_type_that_is_none_gives_no_right(store: AuthStore) -> None:
+def test_unknown_permission_type_grants_nothing(store: AuthStore) -> None:
     granted = Permission(key=b"x")
     granted.ParseFromString(b"\x08\x07\x12\x01x")
     store.grant_permission("letters", granted)
@@ -101,13 +101,13 @@ def test_a_type_that_is_none_gives_no_right(store: AuthStore) -> None:
             store.check(store.identity("alice"), access, b"x", b"")
 
 
-def test_listeners_hear_of_changes_and_of_passwords_that_are_no_longer_good() -> None:
-    store = with_users()
-    heard: list[str] = []
-    store.on_change.append(lambda: heard.append("change"))
-    store.on_invalidate.append(heard.append)
+def test_listeners_are_notified_of_changes_and_invalidated_users() -> None:
+    store = store_with_users()
+    notifications: list[str] = []
+    store.on_change.append(lambda: notifications.append("change"))
+    store.on_invalidate.append(notifications.append)
     store.notify_listeners()  # of the changes that made the users
-    heard.clear()
+    notifications.clear()
     for change, expected in (
         (store.enable, ["change"]),
         (partial(store.change_password, "alice", b""), ["alice", "change"]),
@@ -116,14 +116,14 @@ def test_listeners_hear_of_changes_and_of_passwords_that_are_no_longer_good() ->
         (store.disable, []),
     ):
         change()
-        assert heard == []
+        assert notifications == []
         if store.has_unnotified_changes:
             store.notify_listeners()
-        assert heard == expected
-        heard.clear()
+        assert notifications == expected
+        notifications.clear()
 
 
-def write(engine: Engine, rows: RowWrites) -> None:
+def write_rows(engine: Engine, rows: RowWrites) -> None:
     batch = new_batch()
     for name, row in rows:
         if row is None:
@@ -168,7 +168,7 @@ _CHANGES = st.one_of(
 )
 
 
-def content(store: AuthStore) -> object:
+def store_contents(store: AuthStore) -> object:
     return (
         store.enabled,
         store.revision,
@@ -178,22 +178,22 @@ def content(store: AuthStore) -> object:
 
 
 @given(st.lists(_CHANGES, max_size=30))
-def test_what_is_stored_is_the_store(changes: list[tuple[object, ...]]) -> None:
+def test_auth_store_round_trips_through_backend(changes: list[tuple[object, ...]]) -> None:
     store = AuthStore()
     with fresh_directory() as directory:
         engine = Engine(directory)
         for name, *arguments in changes:
             try:
-                write(engine, getattr(store, str(name))(*arguments))
+                write_rows(engine, getattr(store, str(name))(*arguments))
             except errors.AuthError:
                 continue
         loaded = AuthStore.load(engine.tables.state)
-        again = with_users()
-        again.reload(engine.tables.state)
+        reloaded = store_with_users()
+        reloaded.reload(engine.tables.state)
         engine.close()
         vars(engine).clear()
-    assert content(loaded) == content(store)
-    assert content(again) == content(store)
+    assert store_contents(loaded) == store_contents(store)
+    assert store_contents(reloaded) == store_contents(store)
 
 
 def test_reload_from_snapshot_drops_cached_permissions() -> None:
@@ -201,16 +201,16 @@ def test_reload_from_snapshot_drops_cached_permissions() -> None:
     with fresh_directory() as directory:
         engine = Engine(directory)
         for store in (lagging, current):
-            write(engine, store.add_user("root", b"hash", PASSWORD))
-            write(engine, store.add_role("root"))
-            write(engine, store.grant_role("root", "root"))
-            write(engine, store.add_user("alice", b"hash", PASSWORD))
-            write(engine, store.add_role("letters"))
-            write(engine, store.grant_role("alice", "letters"))
-            write(engine, store.grant_permission("letters", permission(b"b")))
-            write(engine, store.enable())
+            write_rows(engine, store.add_user("root", b"hash", WITH_PASSWORD))
+            write_rows(engine, store.add_role("root"))
+            write_rows(engine, store.grant_role("root", "root"))
+            write_rows(engine, store.add_user("alice", b"hash", WITH_PASSWORD))
+            write_rows(engine, store.add_role("letters"))
+            write_rows(engine, store.grant_role("alice", "letters"))
+            write_rows(engine, store.grant_permission("letters", permission(b"b")))
+            write_rows(engine, store.enable())
         lagging.check(lagging.identity("alice"), READ, b"b", b"")
-        write(engine, current.revoke_permission("letters", b"b", b""))
+        write_rows(engine, current.revoke_permission("letters", b"b", b""))
         lagging.reload(engine.tables.state)
         engine.close()
         vars(engine).clear()

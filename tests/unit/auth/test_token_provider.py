@@ -12,12 +12,12 @@ from rusd.auth.token_provider import TokenOptionsError, parse_auth_token_flag
 
 
 @pytest.mark.parametrize("ttl", [7, 0])
-def test_simple(ttl: int) -> None:
+def test_auth_token_flag_selects_simple_tokens(ttl: int) -> None:
     # Other options are accepted, as etcd does; the warning is etcd's.
-    made = parse_auth_token_flag("simple,foo=bar", ttl)
-    assert made.warnings == ["simple token is not cryptographically signed"]
+    factory = parse_auth_token_flag("simple,foo=bar", ttl)
+    assert factory.warnings == ["simple token is not cryptographically signed"]
     store = AuthStore()
-    tokens = made.create(store, lambda: 5)
+    tokens = factory.create(store, lambda: 5)
     assert isinstance(tokens, SimpleTokens)
     assert not tokens.signs_tokens
     assert tokens._ttl == (ttl or 300)
@@ -26,17 +26,17 @@ def test_simple(ttl: int) -> None:
     assert tokens.resolve("x.5") == AuthIdentity("a", 9)
 
 
-def test_jwt(tmp_path: Path) -> None:
+def test_auth_token_flag_selects_jwt(tmp_path: Path) -> None:
     secret = tmp_path / "secret"
     secret.write_text("s" * 64)
-    made = parse_auth_token_flag(f"jwt,sign-method=HS256,priv-key={secret},ttl=5m,foo=bar", 0)
-    assert made.warnings == ["unknown JWT option foo"]
-    tokens = made.create(AuthStore(), lambda: 5)
+    factory = parse_auth_token_flag(f"jwt,sign-method=HS256,priv-key={secret},ttl=5m,foo=bar", 0)
+    assert factory.warnings == ["unknown JWT option foo"]
+    tokens = factory.create(AuthStore(), lambda: 5)
     assert isinstance(tokens, JwtTokens)
     assert tokens.signs_tokens
 
 
-def test_none() -> None:
+def test_empty_auth_token_flag_disables_tokens() -> None:
     tokens = parse_auth_token_flag("", 0).create(AuthStore(), lambda: 5)
     assert isinstance(tokens, NoTokens)
     with pytest.raises(InvalidAuthTokenError):
@@ -59,6 +59,6 @@ def test_none() -> None:
         ",",
     ],
 )
-def test_what_etcd_does_not_start_with_is_refused(text: str) -> None:
+def test_auth_token_values_that_etcd_rejects_are_rejected(text: str) -> None:
     with pytest.raises(TokenOptionsError, match="invalid auth options"):
         parse_auth_token_flag(text, 0)

@@ -14,12 +14,14 @@ from rusd.pb.rpc_pb2 import (
     SnapshotResponse,
 )
 
-Answer = Callable[[Any], Iterator[SnapshotResponse]]
+SnapshotHandler = Callable[[Any], Iterator[SnapshotResponse]]
 TOKEN = "ann.hers"
 
 
 @contextmanager
-def served(answer: Answer, credentials: grpc.ServerCredentials | None = None) -> Iterator[str]:
+def snapshot_server(
+    handler: SnapshotHandler, credentials: grpc.ServerCredentials | None = None
+) -> Iterator[str]:
     """Runs a server whose Snapshot method calls `handler`, and yields its host:port.
 
     It uses TLS if `credentials` is given.
@@ -28,7 +30,7 @@ def served(answer: Answer, credentials: grpc.ServerCredentials | None = None) ->
     def snapshot(_: SnapshotRequest, context: Any) -> Iterator[SnapshotResponse]:
         if dict(context.invocation_metadata()).get("token") != TOKEN:
             context.abort(grpc.StatusCode.PERMISSION_DENIED, "permission denied")
-        yield from answer(context)
+        yield from handler(context)
 
     def authenticate(request: AuthenticateRequest, _: Any) -> AuthenticateResponse:
         return AuthenticateResponse(token=f"{request.name}.{request.password}")
@@ -63,7 +65,7 @@ def served(answer: Answer, credentials: grpc.ServerCredentials | None = None) ->
         server.stop(None).wait()
 
 
-def in_blocks(content: bytes, block: int) -> Iterator[SnapshotResponse]:
+def snapshot_responses(content: bytes, block: int) -> Iterator[SnapshotResponse]:
     """Yields `content` as Snapshot responses of `block` bytes each."""
     left = len(content)
     for start in range(0, len(content), block):

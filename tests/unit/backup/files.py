@@ -36,15 +36,15 @@ from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
-from tests.unit.backup.bbolt.files import written
-from tests.unit.mvcc.keyspace_harness import finished
-from tests.unit.node.snapshot.transferring import Site
+from tests.unit.backup.bbolt.files import write_bbolt
+from tests.unit.mvcc.keyspace_harness import final_result
+from tests.unit.node.snapshot.transferring import SnapshotPeer
 
-Items = dict[bytes, bytes]
+BucketContents = dict[bytes, bytes]
 IDENTITY = MemberIdentity(77, Member(ID=7, name="new", peerURLs=["http://n:2380"]))
 
 
-def fill(site: Site, chance: random.Random, steps: int = 150) -> None:
+def apply_random_requests(site: SnapshotPeer, rng: random.Random, steps: int = 150) -> None:
     """Applies random puts, deletes, transactions, lease grants and compactions, and an alarm.
 
     Only some of the compactions are carried out physically.
@@ -53,49 +53,49 @@ def fill(site: Site, chance: random.Random, steps: int = 150) -> None:
     keyspace = site.applier.keyspace
 
     def put() -> PutRequest:
-        lease = chance.choice((0, *site.applier.lessor.ids()))
-        value = bytes(chance.choice((0, 5, 300, 5000)))
-        return PutRequest(key=chance.choice(keys), value=value, lease=lease)
+        lease = rng.choice((0, *site.applier.lessor.ids()))
+        value = bytes(rng.choice((0, 5, 300, 5000)))
+        return PutRequest(key=rng.choice(keys), value=value, lease=lease)
 
     for step in range(steps):
-        match chance.randrange(8):
+        match rng.randrange(8):
             case 0:
-                request = DeleteRangeRequest(key=chance.choice(keys))
+                request = DeleteRangeRequest(key=rng.choice(keys))
                 site.apply((RequestKind.DELETE_RANGE, request.SerializeToString()))
             case 1:
                 puts = {each.key: each for each in (put() for _ in range(4))}
                 ops = [RequestOp(request_put=each) for each in puts.values()]
                 site.apply((RequestKind.TXN, TxnRequest(success=ops).SerializeToString()))
             case 2 if step < 60:
-                site.grant(chance.randrange(-(1 << 63), 1 << 63), chance.randrange(1, 9000))
+                site.grant(rng.randrange(-(1 << 63), 1 << 63), rng.randrange(1, 9000))
             case 3 if (
-                chance.randrange(10) == 0 and keyspace.revision > keyspace.compacted_revision + 1
+                rng.randrange(10) == 0 and keyspace.revision > keyspace.compacted_revision + 1
             ):
-                revision = chance.randrange(
+                revision = rng.randrange(
                     max(1, keyspace.compacted_revision + 1), keyspace.revision + 1
                 )
-                request_ = CompactionRequest(revision=revision)
-                site.apply((RequestKind.COMPACT, request_.SerializeToString()))
-                if chance.randrange(2):
-                    swept(keyspace)
+                compaction = CompactionRequest(revision=revision)
+                site.apply((RequestKind.COMPACT, compaction.SerializeToString()))
+                if rng.randrange(2):
+                    finish_compaction(keyspace)
             case _:
                 site.apply((RequestKind.PUT, put().SerializeToString()))
     for lease in site.applier.lessor.ids()[:2]:
         checkpoint = LeaseCheckpoint(ID=lease, remaining_TTL=1)
-        request_2 = LeaseCheckpointRequest(checkpoints=[checkpoint])
-        site.apply((RequestKind.LEASE_CHECKPOINT, request_2.SerializeToString()))
+        checkpoint_request = LeaseCheckpointRequest(checkpoints=[checkpoint])
+        site.apply((RequestKind.LEASE_CHECKPOINT, checkpoint_request.SerializeToString()))
     alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=9, alarm=NOSPACE)
     site.apply((RequestKind.ALARM, alarm.SerializeToString()))
 
 
-def swept(keyspace: Keyspace) -> None:
+def finish_compaction(keyspace: Keyspace) -> None:
     """Runs the pending physical compaction, if there is one."""
     if keyspace.physically_compacted_revision < keyspace.compacted_revision:
         for _ in compact_physically(keyspace):
             pass
 
 
-def exported(site: Site, target: Path) -> Path:
+def export_snapshot(site: SnapshotPeer, target: Path) -> Path:
     """Exports a member's database to `target`, without a checksum, and returns that path."""
     checkpoint = target.with_name(target.name + ".checkpoint")
     site.engine.flush()
@@ -105,7 +105,7 @@ def exported(site: Site, target: Path) -> Path:
     return target
 
 
-def restored(
+def restore_snapshot(
     backup: Path, data: Path, bump: RevisionBump | None = None, wal: str = ""
 ) -> StoreMetadata:
     """Restores a snapshot file into the data directory `data`."""
@@ -114,7 +114,7 @@ def restored(
 
 
 @contextmanager
-def serving(data: Path, wal: str = "") -> Iterator[Applier]:
+def recovered_applier(data: Path, wal: str = "") -> Iterator[Applier]:
     """Recovers the state machine from a data directory, as a starting member does."""
     engine = Engine(data / "member")
     log = Wal(Path(wal) if wal else data / "member" / "wal")
@@ -128,7 +128,7 @@ def serving(data: Path, wal: str = "") -> Iterator[Applier]:
         engine.close()
 
 
-def content(applier: Applier) -> tuple[object, ...]:
+def observable_state(applier: Applier) -> tuple[object, ...]:
     """Returns a member's keys at every readable revision, and its leases, alarms and
     history hash.
     """
@@ -142,17 +142,21 @@ def content(applier: Applier) -> tuple[object, ...]:
     leases = {
         lease.id: (lease.ttl, lease.remaining_ttl, sorted(lease.keys)) for lease in applier.lessor
     }
-    marks = (keyspace.revision, keyspace.compacted_revision, keyspace.physically_compacted_revision)
-    return ranges, leases, applier.alarms.row(), marks, finished(hash_history(keyspace, 0))
+    revisions = (
+        keyspace.revision,
+        keyspace.compacted_revision,
+        keyspace.physically_compacted_revision,
+    )
+    return ranges, leases, applier.alarms.row(), revisions, final_result(hash_history(keyspace, 0))
 
 
-def made(path: Path, records: Items, **buckets: Items) -> Path:
+def write_snapshot(path: Path, records: BucketContents, **buckets: BucketContents) -> Path:
     """Writes a snapshot file with arbitrary bucket contents, and returns its path."""
     named = {name.encode(): items for name, items in buckets.items()}
-    return written(path, {schema.KEY: records, **named}, 4096)
+    return write_bbolt(path, {schema.KEY: records, **named}, 4096)
 
 
-def record(main: int, key: bytes = b"k", sub: int = 0, lease: int = 0) -> tuple[bytes, bytes]:
+def put_record(main: int, key: bytes = b"k", sub: int = 0, lease: int = 0) -> tuple[bytes, bytes]:
     """Returns the key and the value of one put in the `key` bucket."""
     kv = KeyValue(key=key, create_revision=main, mod_revision=main, version=1, lease=lease)
     return schema.pack_revision(main, sub), kv.SerializeToString()

@@ -18,85 +18,90 @@ from rusd.cli.ctl.errors import CtlRequestError
 from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.client.methods import SNAPSHOT
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
-from tests.unit.backup.fake_server import Answer, in_blocks, served
+from tests.unit.backup.fake_server import SnapshotHandler, snapshot_responses, snapshot_server
 
 CONTENT = b"0123456789" * 1000
 DIGEST = sha256(CONTENT).digest()
 
 
-def saved(target: str, path: Path, password: str = "hers") -> tuple[int, list[int]]:
+def download_snapshot(target: str, path: Path, password: str = "hers") -> tuple[int, list[int]]:
     """Downloads a snapshot, and returns its size and the arguments of the progress callbacks."""
-    told: list[int] = []
+    progress: list[int] = []
 
     def begin(size: int) -> Callable[[int], None]:
-        told.append(size)
-        return told.append
+        progress.append(size)
+        return progress.append
 
     with closing(CtlClient(GlobalFlags.with_defaults(endpoints=(target,)))) as client:
         client.authenticate("ann", password)
-        return download(client.stream(SNAPSHOT, SnapshotRequest(), 30.0), path, begin), told
+        return download(client.stream(SNAPSHOT, SnapshotRequest(), 30.0), path, begin), progress
 
 
 @pytest.mark.parametrize("block", [7, 1000, 10_000, 100_000])
-def test_a_download_is_checked_and_saved_whole(block: int, tmp_path: Path) -> None:
+def test_download_verifies_and_saves_snapshot(block: int, tmp_path: Path) -> None:
     """The last 32 bytes are the checksum, wherever the message boundaries fall."""
     path = tmp_path / "backup"
-    with served(lambda _: in_blocks(CONTENT + DIGEST, block)) as target:
-        size, told = saved(target, path)
+    with snapshot_server(lambda _: snapshot_responses(CONTENT + DIGEST, block)) as target:
+        size, progress = download_snapshot(target, path)
     assert path.read_bytes() == CONTENT + DIGEST
     assert size == len(CONTENT) + 32
-    assert told[0] == sum(told[1:]) == size
+    assert progress[0] == sum(progress[1:]) == size
     assert list(tmp_path.iterdir()) == [path]
     assert path.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_pipe_gets_the_backup_and_stays_a_pipe(tmp_path: Path) -> None:
+def test_download_streams_to_pipe_without_replacing_it(tmp_path: Path) -> None:
     path, read = tmp_path / "pipe", list[bytes]()
     os.mkfifo(path)
     reader = threading.Thread(target=lambda: read.append(path.read_bytes()), daemon=True)
     reader.start()
-    with served(lambda _: in_blocks(CONTENT + DIGEST, 1000)) as target:
-        saved(target, path)
+    with snapshot_server(lambda _: snapshot_responses(CONTENT + DIGEST, 1000)) as target:
+        download_snapshot(target, path)
     reader.join()
     assert read == [CONTENT + DIGEST]
     assert path.is_fifo()
 
 
-def test_a_backup_that_its_reader_does_not_take_whole_fails() -> None:
+def test_download_fails_on_broken_pipe() -> None:
     read, write = os.pipe()
     os.close(read)
     with (
-        served(lambda _: in_blocks(CONTENT + DIGEST, 1000)) as target,
+        snapshot_server(lambda _: snapshot_responses(CONTENT + DIGEST, 1000)) as target,
         pytest.raises(OSError, match="the program that reads the snapshot has exited"),
     ):
-        saved(target, Path(f"/dev/fd/{write}"))
+        download_snapshot(target, Path(f"/dev/fd/{write}"))
     os.close(write)
 
 
-def broken(context: Any) -> Iterator[SnapshotResponse]:
-    yield from in_blocks(CONTENT, 1000)
+def aborted_stream(context: Any) -> Iterator[SnapshotResponse]:
+    yield from snapshot_responses(CONTENT, 1000)
     context.abort(grpc.StatusCode.UNAVAILABLE, "the member stops")
 
 
 @pytest.mark.parametrize(
-    ("answer", "password", "error", "reason"),
+    ("handler", "password", "error", "reason"),
     [
-        (lambda _: in_blocks(CONTENT + DIGEST[::-1], 1000), "hers", DigestError, "SHA-256"),
-        (lambda _: in_blocks(CONTENT[1:] + DIGEST, 1000), "hers", DigestError, "SHA-256"),
-        (lambda _: in_blocks(CONTENT, 1000), "hers", DigestError, "SHA-256"),
+        (
+            lambda _: snapshot_responses(CONTENT + DIGEST[::-1], 1000),
+            "hers",
+            DigestError,
+            "SHA-256",
+        ),
+        (lambda _: snapshot_responses(CONTENT[1:] + DIGEST, 1000), "hers", DigestError, "SHA-256"),
+        (lambda _: snapshot_responses(CONTENT, 1000), "hers", DigestError, "SHA-256"),
         (lambda _: iter(()), "hers", DigestError, "SHA-256"),
-        (broken, "hers", CtlRequestError, "the member stops"),
+        (aborted_stream, "hers", CtlRequestError, "the member stops"),
         (lambda _: iter(()), "wrong", CtlRequestError, "permission denied"),
     ],
     ids=["wrong checksum", "wrong content", "no checksum", "empty", "aborted", "denied"],
 )
-def test_what_is_not_whole_is_not_there(
-    answer: Answer, password: str, error: type[Exception], reason: str, tmp_path: Path
+def test_failed_download_leaves_no_file(
+    handler: SnapshotHandler, password: str, error: type[Exception], reason: str, tmp_path: Path
 ) -> None:
     """No temporary file remains, and an existing file of that name is unchanged."""
     path = tmp_path / "backup"
     path.write_bytes(b"the one before")
-    with served(answer) as target, pytest.raises(error, match=reason):
-        saved(target, path, password)
+    with snapshot_server(handler) as target, pytest.raises(error, match=reason):
+        download_snapshot(target, path, password)
     assert list(tmp_path.iterdir()) == [path]
     assert path.read_bytes() == b"the one before"

@@ -23,15 +23,22 @@ from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import EtcdDataError, is_etcd_data_dir
 from rusd.testing import NotReadyError
-from tests.cluster.calls import ask
+from tests.cluster.calls import call_member
 from tests.members import Member, rusd_command
-from tests.unit.backup.files import content, exported, fill, made, record, serving
-from tests.unit.crash_injection import crashes
-from tests.unit.node.snapshot.transferring import SENDER, site
+from tests.unit.backup.files import (
+    apply_random_requests,
+    export_snapshot,
+    observable_state,
+    put_record,
+    recovered_applier,
+    write_snapshot,
+)
+from tests.unit.crash_injection import run_until_crash
+from tests.unit.node.snapshot.transferring import SENDER, snapshot_peer
 
-FIRST = f"wal/{0:016x}-{0:016x}.wal"
-QUIET = Logger(outputs=())
-FOUNDERS = (
+FIRST_WAL_FILE = f"wal/{0:016x}-{0:016x}.wal"
+SILENT_LOGGER = Logger(outputs=())
+BOOTSTRAP_FLAGS = (
     *("--name", "m1", "--initial-cluster", "m1=http://a:1,m2=http://b:2,m3=http://c:3"),
     *("--initial-cluster-token", "moved", "--initial-advertise-peer-urls", "http://a:1"),
 )
@@ -45,31 +52,31 @@ def etcdutl_restore(programs: Path, backup: Path, data: Path, *flags: str) -> No
     )
 
 
-def files(folder: Path) -> dict[str, bytes]:
+def file_contents(directory: Path) -> dict[str, bytes]:
     """Returns the contents of all files under a directory, without trailing zeros."""
     return {
-        str(path.relative_to(folder)): path.read_bytes().rstrip(b"\0")
-        for path in sorted(folder.rglob("*"))
+        str(path.relative_to(directory)): path.read_bytes().rstrip(b"\0")
+        for path in sorted(directory.rglob("*"))
         if path.is_file() and path.name != "lock"
     }
 
 
 @pytest.fixture(scope="module")
-def original(tmp_path_factory: pytest.TempPathFactory, etcd_programs: Path) -> Path:
+def etcdutl_template(tmp_path_factory: pytest.TempPathFactory, etcd_programs: Path) -> Path:
     """Returns a data directory that etcdutl restored for a single member, with one key."""
-    folder = tmp_path_factory.mktemp("original")
-    backup = made(folder / "backup", dict([record(2)]), meta={})
-    etcdutl_restore(etcd_programs, backup, folder / "data")
+    directory = tmp_path_factory.mktemp("original")
+    backup = write_snapshot(directory / "backup", dict([put_record(2)]), meta={})
+    etcdutl_restore(etcd_programs, backup, directory / "data")
     os.truncate(
-        folder / "data" / "member" / FIRST, 4096
+        directory / "data" / "member" / FIRST_WAL_FILE, 4096
     )  # drop trailing zeros, so that copies are fast
-    return folder / "data"
+    return directory / "data"
 
 
 @pytest.fixture
-def small(original: Path, tmp_path: Path) -> Path:
+def etcdutl_data_dir(etcdutl_template: Path, tmp_path: Path) -> Path:
     """Returns a private copy of the data directory that etcdutl restored."""
-    return shutil.copytree(original, tmp_path / "small")
+    return shutil.copytree(etcdutl_template, tmp_path / "small")
 
 
 @pytest.mark.parametrize(
@@ -77,7 +84,7 @@ def small(original: Path, tmp_path: Path) -> Path:
     [("3.5", RevisionBump()), ("3.7", RevisionBump()), ("3.7", RevisionBump(1000, True))],
     ids=str,
 )
-async def test_a_converted_directory_is_what_rusd_would_have_restored(
+async def test_converted_directory_equals_rusd_restore(
     version: str, bump: RevisionBump, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     """With the same flags, both have the same history, leases, alarms, members and IDs."""
@@ -85,39 +92,41 @@ async def test_a_converted_directory_is_what_rusd_would_have_restored(
         programs = request.getfixturevalue("etcd_programs")
     else:
         programs = Path(request.getfixturevalue("etcd37_command")[0]).parent
-    async with site(tmp_path / "before", SENDER) as before:
-        fill(before, random.Random(1))
-        backup = exported(before, tmp_path / "backup")
+    async with snapshot_peer(tmp_path / "before", SENDER) as before:
+        apply_random_requests(before, random.Random(1))
+        backup = export_snapshot(before, tmp_path / "backup")
     theirs, ours = tmp_path / "theirs", tmp_path / "ours"
     bumped = (f"--bump-revision={bump.revisions}", "--mark-compacted") if bump.revisions else ()
-    etcdutl_restore(programs, backup, theirs, *FOUNDERS, *bumped)
-    convert_etcd_data_dir(theirs, "", QUIET)
+    etcdutl_restore(programs, backup, theirs, *BOOTSTRAP_FLAGS, *bumped)
+    convert_etcd_data_dir(theirs, "", SILENT_LOGGER)
     with BackupReader(backup) as opened:
-        restore(opened, bootstrap_identity(load(FOUNDERS, {})), ours, "", bump, lambda _: None)
-    with serving(theirs) as converted, serving(ours) as restored:
-        assert content(converted) == content(restored)
+        restore(
+            opened, bootstrap_identity(load(BOOTSTRAP_FLAGS, {})), ours, "", bump, lambda _: None
+        )
+    with recovered_applier(theirs) as converted, recovered_applier(ours) as restored:
+        assert observable_state(converted) == observable_state(restored)
         assert converted.membership == restored.membership
 
 
-def test_etcd_can_go_back_and_what_it_has_used_is_refused(
-    small: Path, tmp_path: Path, etcd_command: Sequence[str]
+def test_conversion_can_be_undone_and_is_rejected_after_etcd_ran(
+    etcdutl_data_dir: Path, tmp_path: Path, etcd_command: Sequence[str]
 ) -> None:
     """Etcd ignores the files that rusd left, and rusd does not touch etcd's later writes."""
     ours, etcd = Member(rusd_command(), tmp_path), Member(etcd_command, tmp_path)
-    small.rename(ours.data_dir)
+    etcdutl_data_dir.rename(ours.data_dir)
     try:
         ours.start().stop()
         (line,) = (line for line in ours.log.splitlines() if "undo" in line)
         subprocess.run(json.loads(line)["undo"], shell=True, check=True)
         etcd.start()
-        assert ask(etcd, rpc.PutRequest(key=b"k"), rpc.PutResponse).header.revision == 3
+        assert call_member(etcd, rpc.PutRequest(key=b"k"), rpc.PutResponse).header.revision == 3
         with pytest.raises(EtcdDataError, match="it is running"):
-            convert_etcd_data_dir(etcd.data_dir, "", QUIET)
+            convert_etcd_data_dir(etcd.data_dir, "", SILENT_LOGGER)
         etcd.kill()
-        before = files(etcd.data_dir)
+        before = file_contents(etcd.data_dir)
         with pytest.raises(NotReadyError, match=r"an etcd that has run .*see docs/migrate\.md"):
             ours.start()
-        assert files(etcd.data_dir) == before
+        assert file_contents(etcd.data_dir) == before
     finally:
         ours.close()
         etcd.close()
@@ -133,51 +142,51 @@ def _append(path: Path, record: bytes) -> None:
         # Without quorum, etcd writes nothing but this file.
         ("wal/0.tmp", Path.touch, "other files"),
         (f"wal/{1:016x}-{5:016x}.wal", Path.touch, "other files"),
-        (FIRST, lambda path: _append(path, b"more"), "cannot be read"),
-        (FIRST, lambda path: path.write_bytes(path.read_bytes()[:200]), "cannot be read"),
-        (FIRST, lambda path: path.write_bytes(b""), "has more than"),
-        (FIRST, Path.unlink, "other files"),
+        (FIRST_WAL_FILE, lambda path: _append(path, b"more"), "cannot be read"),
+        (FIRST_WAL_FILE, lambda path: path.write_bytes(path.read_bytes()[:200]), "cannot be read"),
+        (FIRST_WAL_FILE, lambda path: path.write_bytes(b""), "has more than"),
+        (FIRST_WAL_FILE, Path.unlink, "other files"),
     ],
 )
-def test_a_log_that_etcdutl_has_not_just_made_is_refused(
-    name: str, change: Callable[[Path], object], match: str, small: Path
+def test_conversion_rejects_modified_etcd_wal(
+    name: str, change: Callable[[Path], object], match: str, etcdutl_data_dir: Path
 ) -> None:
-    change(small / "member" / name)
-    before = files(small)
+    change(etcdutl_data_dir / "member" / name)
+    before = file_contents(etcdutl_data_dir)
     with pytest.raises(EtcdDataError, match=match):
-        convert_etcd_data_dir(small, "", QUIET)
-    assert files(small) == before
+        convert_etcd_data_dir(etcdutl_data_dir, "", SILENT_LOGGER)
+    assert file_contents(etcdutl_data_dir) == before
 
 
-def test_a_database_that_is_ahead_of_the_log_is_refused(small: Path) -> None:
+def test_conversion_rejects_database_ahead_of_wal(etcdutl_data_dir: Path) -> None:
     """This happens if etcd has run on the database with a separate WAL directory."""
     ahead = {schema.CONSISTENT_INDEX: (2).to_bytes(8, "big")}
-    made(small / "member" / "snap" / "db", dict([record(2)]), meta=ahead)
+    write_snapshot(etcdutl_data_dir / "member" / "snap" / "db", dict([put_record(2)]), meta=ahead)
     with pytest.raises(EtcdDataError, match="has writes that its WAL lacks"):
-        convert_etcd_data_dir(small, "", QUIET)
+        convert_etcd_data_dir(etcdutl_data_dir, "", SILENT_LOGGER)
 
 
-STEPS = (
+CRASH_POINTS = (
     *((Path, "mkdir"), (Path, "rename"), (Path, "unlink"), (os, "fsync")),
     *((Engine, Engine.ingest.__name__), (syscalls, "write_synced")),
 )
 
 
-def test_a_crash_anywhere_leaves_etcds_directory_or_the_converted_one(
-    original: Path, tmp_path: Path
-) -> None:
+def test_conversion_is_atomic_under_crashes(etcdutl_template: Path, tmp_path: Path) -> None:
     """Each attempt starts from the files that the previous crashes left."""
-    before, data = files(original), tmp_path / "data"
+    before, data = file_contents(etcdutl_template), tmp_path / "data"
     seen: list[bool] = []
     for survived in range(200):
         if not data.exists():
-            shutil.copytree(original, data)
-        has_crashed = crashes(partial(convert_etcd_data_dir, data, "", QUIET), survived, STEPS)
+            shutil.copytree(etcdutl_template, data)
+        has_crashed = run_until_crash(
+            partial(convert_etcd_data_dir, data, "", SILENT_LOGGER), survived, CRASH_POINTS
+        )
         seen.append(is_etcd_data_dir(data))
         if seen[-1]:
-            assert before.items() <= files(data).items()
+            assert before.items() <= file_contents(data).items()
             continue
-        with serving(data) as applier:
+        with recovered_applier(data) as applier:
             assert applier.keyspace.revision == 2
             assert list(applier.keyspace.live_keys(b"", None)) == [b"k"]
         shutil.rmtree(data)

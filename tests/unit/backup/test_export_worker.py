@@ -8,15 +8,15 @@ from subprocess import PIPE, Popen
 from rusd.backup import schema
 from rusd.backup.bbolt.reader import BboltDatabase
 from rusd.backup.export_worker import SIZE_PREFIX
-from tests.unit.backup.files import exported, fill
-from tests.unit.node.snapshot.transferring import SENDER, site
+from tests.unit.backup.files import apply_random_requests, export_snapshot
+from tests.unit.node.snapshot.transferring import SENDER, snapshot_peer
 
 
-async def test_the_program_ends_with_the_member_that_started_it(tmp_path: Path) -> None:
+async def test_export_worker_exits_with_its_parent(tmp_path: Path) -> None:
     """The worker must exit even while it is blocked on a full pipe."""
-    async with site(tmp_path / "member", SENDER) as member:
-        fill(member, random.Random(1))
-        exported(member, tmp_path / "backup")
+    async with snapshot_peer(tmp_path / "member", SENDER) as member:
+        apply_random_requests(member, random.Random(1))
+        export_snapshot(member, tmp_path / "backup")
     run = """"$0" -P -m rusd.backup.export_worker "$1"; true"""
     checkpoint = tmp_path / "backup.checkpoint"
     with Popen(["sh", "-c", run, sys.executable, checkpoint], stdout=PIPE, stderr=PIPE) as parent:
@@ -28,11 +28,11 @@ async def test_the_program_ends_with_the_member_that_started_it(tmp_path: Path) 
         assert len(parent.stdout.read()) < size
 
 
-async def test_a_backup_has_the_rows_that_each_etcd_writes(tmp_path: Path) -> None:
+async def test_export_includes_cluster_version_and_auth_revision(tmp_path: Path) -> None:
     """`etcdutl snapshot status` counts these rows, so a member without users needs them too."""
-    async with site(tmp_path / "member", SENDER) as member:
-        fill(member, random.Random(1))
-        with BboltDatabase(exported(member, tmp_path / "backup")) as backup:
+    async with snapshot_peer(tmp_path / "member", SENDER) as member:
+        apply_random_requests(member, random.Random(1))
+        with BboltDatabase(export_snapshot(member, tmp_path / "backup")) as backup:
             version, auth = (list(backup.items(each)) for each in (schema.CLUSTER, schema.AUTH))
     assert version == [(b"clusterVersion", b"3.7.0")]
     assert auth == [(b"authRevision", (1).to_bytes(8, "big"))]

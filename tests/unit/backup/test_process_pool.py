@@ -12,52 +12,52 @@ import pytest
 
 from rusd.backup.process_pool import ProcessPool
 
-SECONDS = 30.0
+LONG_SLEEP_S = 30.0
 
 
-def test_work_begins_with_what_is_in_memory_and_all_of_it_is_done(tmp_path: Path) -> None:
+def test_pool_runs_all_closures(tmp_path: Path) -> None:
     """There are more tasks than the concurrency limit."""
 
     def write(name: str) -> None:
         (tmp_path / name).write_text(name)
 
     names = [str(number) for number in range(5)]
-    with ProcessPool(2) as forks:
+    with ProcessPool(2) as pool:
         for name in names:
-            forks.start(partial(write, name))
-        forks.finish()
+            pool.start(partial(write, name))
+        pool.finish()
     assert sorted(path.read_text() for path in tmp_path.iterdir()) == names
 
 
-def one(work: Callable[[], None]) -> None:
-    with ProcessPool(1) as forks:
-        forks.start(work)
-        forks.start(lambda: None)
-        forks.finish()
+def run_in_pool(work: Callable[[], None]) -> None:
+    with ProcessPool(1) as pool:
+        pool.start(work)
+        pool.start(lambda: None)
+        pool.finish()
 
 
-def test_what_it_raises_is_raised_here() -> None:
+def test_pool_reraises_worker_exception() -> None:
 
     def fail() -> None:
         raise OSError("the disk is full")
 
     with pytest.raises(OSError, match="the disk is full"):
-        one(fail)
+        run_in_pool(fail)
 
 
-def test_a_process_that_is_killed_is_an_error() -> None:
+def test_pool_reports_killed_worker() -> None:
     """The OOM killer may kill a worker, for example."""
     with pytest.raises(OSError, match="was killed"):
-        one(lambda: os.kill(os.getpid(), signal.SIGKILL))
+        run_in_pool(lambda: os.kill(os.getpid(), signal.SIGKILL))
 
 
-def test_who_gives_up_leaves_no_process() -> None:
+def test_pool_kills_workers_when_caller_raises() -> None:
 
-    def give_up() -> None:
-        with ProcessPool(2) as forks:
-            forks.start(lambda: time.sleep(SECONDS))
+    def raise_inside_pool() -> None:
+        with ProcessPool(2) as pool:
+            pool.start(lambda: time.sleep(LONG_SLEEP_S))
             raise ValueError("enough")
 
     with pytest.raises(ValueError, match="enough"):
-        give_up()
+        raise_inside_pool()
     assert not active_children()

@@ -10,29 +10,31 @@ import pytest
 
 from rusd.backup import producer
 from rusd.backup.producer import BackupError, BackupProducer, TooManyBackupsError
-from tests.unit.node.snapshot.transferring import SENDER, Site, site
-from tests.unit.running import SECONDS, until
+from tests.unit.node.snapshot.transferring import SENDER, SnapshotPeer, snapshot_peer
+from tests.unit.running import WAIT_TIMEOUT_S, until
 
 
 @asynccontextmanager
-async def opened(directory: Path) -> AsyncIterator[tuple[Site, BackupProducer]]:
+async def member_with_producer(
+    directory: Path,
+) -> AsyncIterator[tuple[SnapshotPeer, BackupProducer]]:
     """Yields a member with data and its backup producer. Checks that no checkpoint is left."""
-    async with site(directory / "member", SENDER) as member:
+    async with snapshot_peer(directory / "member", SENDER) as member:
         member.fill(100)
         backups = BackupProducer(member.engine)
-        kept = member.folders()
+        kept = member.directory_names()
         try:
             yield member, backups
         finally:
             backups.stop()
-        assert member.folders() == kept
+        assert member.directory_names() == kept
 
 
-async def test_only_a_large_backup_takes_a_process(
+async def test_only_large_backup_starts_worker_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Starting a process costs 0.2 s of CPU time. Both ways produce the same snapshot."""
-    async with opened(tmp_path) as (_, backups):
+    async with member_with_producer(tmp_path) as (_, backups):
 
         async def content() -> bytes:
             async with backups.open() as backup:
@@ -44,7 +46,7 @@ async def test_only_a_large_backup_takes_a_process(
         assert await content() == made_elsewhere
 
 
-async def test_who_does_not_wait_ends_the_work(
+async def test_cancelled_backup_kills_worker_and_cleans_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker is killed, its checkpoint is deleted, and the next backup can start."""
@@ -52,14 +54,14 @@ async def test_who_does_not_wait_ends_the_work(
     endless.write_text(f"#!/bin/sh\n: >{started}\nexec sleep 1000\n")
     endless.chmod(0o700)
 
-    async with opened(tmp_path) as (member, backups):
+    async with member_with_producer(tmp_path) as (member, backups):
 
         async def wait() -> None:
             async with backups.open():
                 raise AssertionError("it was to be cancelled")
 
         def has_begun() -> bool:
-            return any(name.startswith("checkpoint") for name in member.folders())
+            return any(name.startswith("checkpoint") for name in member.directory_names())
 
         with monkeypatch.context() as patch:
             patch.setattr(sys, "executable", str(endless))
@@ -69,17 +71,17 @@ async def test_who_does_not_wait_ends_the_work(
                 await until(begun, what)
                 task.cancel()
                 with pytest.raises(asyncio.CancelledError):
-                    await asyncio.wait_for(task, SECONDS)
+                    await asyncio.wait_for(task, WAIT_TIMEOUT_S)
                 assert not has_begun()
         async with backups.open() as backup:
             assert backup.size
 
 
-async def test_a_failure_is_told_with_its_reason(
+async def test_backup_error_includes_the_cause(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Covers a failure of the worker process and a failure of the checkpoint."""
-    async with opened(tmp_path) as (member, backups):
+    async with member_with_producer(tmp_path) as (member, backups):
 
         async def expect(reason: str) -> None:
             with pytest.raises(BackupError, match=reason):
@@ -97,7 +99,7 @@ async def test_a_failure_is_told_with_its_reason(
             await expect("no space")
 
 
-async def test_a_process_that_ends_halfway_ends_the_backup(
+async def test_backup_fails_if_worker_exits_early(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker has announced the size, so a shorter output must not pass as a backup."""
@@ -108,16 +110,16 @@ async def test_a_process_that_ends_halfway_ends_the_backup(
     program.chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(program))
 
-    async with opened(tmp_path) as (_, backups), backups.open() as backup:
+    async with member_with_producer(tmp_path) as (_, backups), backups.open() as backup:
         assert backup.size == 9
         assert backup.read(2) == b"ha"
         with pytest.raises(BackupError, match="it is corrupt"):
             backup.read(7)
 
 
-async def test_only_so_many_are_open_and_wait(tmp_path: Path) -> None:
+async def test_producer_limits_open_and_waiting_backups(tmp_path: Path) -> None:
     """A request is rejected when the queue is full. Closing a backup admits the next request."""
-    async with opened(tmp_path) as (_, backups):
+    async with member_with_producer(tmp_path) as (_, backups):
         count = 0
 
         async def hold(until_: asyncio.Event) -> None:

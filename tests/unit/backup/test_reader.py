@@ -8,10 +8,10 @@ import pytest
 from rusd.backup import schema
 from rusd.backup.reader import BackupReader, DigestError
 from rusd.pb.kv_pb2 import KeyValue
-from tests.unit.backup.files import Items, made, record
+from tests.unit.backup.files import BucketContents, put_record, write_snapshot
 
 
-def tombstone(main: int, key: bytes) -> Items:
+def tombstone(main: int, key: bytes) -> BucketContents:
     """Returns the record of one delete in the `key` bucket."""
     return {schema.pack_revision(main) + schema.TOMBSTONE: KeyValue(key=key).SerializeToString()}
 
@@ -20,30 +20,30 @@ def tombstone(main: int, key: bytes) -> Items:
     ("records", "revision", "keys"),
     [
         ({}, 0, 0),
-        (dict([record(2, b"a"), record(3, b"b"), record(4, b"a")]), 4, 2),
-        (dict([record(2, b"a"), record(3, b"b")]) | tombstone(4, b"b"), 4, 1),
-        (dict([record(2, b"a"), record(5, b"b")]) | tombstone(4, b"b"), 5, 2),
-        (dict([record(2, b"a")]) | tombstone(4, b"b"), 4, 1),
-        (dict([record(2, b"a"), (schema.pack_revision(9), b"")]), 9, 2),
+        (dict([put_record(2, b"a"), put_record(3, b"b"), put_record(4, b"a")]), 4, 2),
+        (dict([put_record(2, b"a"), put_record(3, b"b")]) | tombstone(4, b"b"), 4, 1),
+        (dict([put_record(2, b"a"), put_record(5, b"b")]) | tombstone(4, b"b"), 5, 2),
+        (dict([put_record(2, b"a")]) | tombstone(4, b"b"), 4, 1),
+        (dict([put_record(2, b"a"), (schema.pack_revision(9), b"")]), 9, 2),
     ],
 )
-def test_a_status_counts_the_keys_that_live(
-    records: Items, revision: int, keys: int, tmp_path: Path
+def test_snapshot_status_counts_live_keys(
+    records: BucketContents, revision: int, keys: int, tmp_path: Path
 ) -> None:
     """The counts match those of etcdutl 3.6 and 3.7, which also count a record without a key."""
-    with BackupReader(made(tmp_path / "backup", records)) as backup:
+    with BackupReader(write_snapshot(tmp_path / "backup", records)) as backup:
         status = backup.status(lambda _: None)
     assert (status.revision, status.total_key) == (revision, keys)
 
 
-def test_damage_that_contradicts_no_page_is_found_by_the_checksum(tmp_path: Path) -> None:
+def test_checksum_detects_corruption_in_valid_pages(tmp_path: Path) -> None:
     """Flips a bit in a value and in the checksum. `bbolt/test_corruption.py` covers the rest."""
-    path = made(tmp_path / "backup", dict([record(2, b"k899")]))
-    whole = path.read_bytes()
-    whole += sha256(whole).digest()
-    for place in (whole.rindex(b"k899") + 1, len(whole) - 1):
-        data = bytearray(whole)
-        data[place] ^= 1
+    path = write_snapshot(tmp_path / "backup", dict([put_record(2, b"k899")]))
+    intact = path.read_bytes()
+    intact += sha256(intact).digest()
+    for offset in (intact.rindex(b"k899") + 1, len(intact) - 1):
+        data = bytearray(intact)
+        data[offset] ^= 1
         path.write_bytes(data)
         with (
             pytest.raises(DigestError, match="location of the corruption is unknown"),

@@ -8,28 +8,28 @@ from rusd.mvcc.encoding import REVISION
 from rusd.pb.kv_pb2 import KeyValue
 
 
-def test_numbers_are_protobufs_or_there_are_none() -> None:
+def test_numeric_fields_match_protobuf_or_are_empty() -> None:
     """Checks records as etcd writes them, and the same records with one corrupt byte."""
-    chance = random.Random(1)
-    damaged = 0
+    rng = random.Random(1)
+    rejected = 0
     for _ in range(2000):
-        mod = 1 + chance.getrandbits(chance.randrange(1, 63))
+        mod = 1 + rng.getrandbits(rng.randrange(1, 63))
         kv = KeyValue(
-            key=bytes(chance.choice((1, 127, 128, 300))),
-            create_revision=chance.randrange(1, mod + 1),
+            key=bytes(rng.choice((1, 127, 128, 300))),
+            create_revision=rng.randrange(1, mod + 1),
             mod_revision=mod,
-            version=chance.randrange(1, 1000),
-            value=bytes(chance.choice((0, 5, 200))),
-            lease=chance.choice((0, 7, 1 << 62)),
+            version=rng.randrange(1, 1000),
+            value=bytes(rng.choice((0, 5, 200))),
+            lease=rng.choice((0, 7, 1 << 62)),
         )
         value = kv.SerializeToString()
-        wanted = kv.create_revision, kv.version, kv.lease
+        expected = kv.create_revision, kv.version, kv.lease
         row = REVISION.pack(mod, 0)
-        assert RecordBatch([row], [False], [value]).numeric_fields() == [wanted]
+        assert RecordBatch([row], [False], [value]).numeric_fields() == [expected]
         # Keys and values are all zeros, so this picks a tag, a length or a number.
-        place = chance.choice([at for at, byte in enumerate(value) if byte])
+        offset = rng.choice([at for at, byte in enumerate(value) if byte])
         broken = bytearray(value)
-        broken[place] = chance.randrange(256)
+        broken[offset] = rng.randrange(256)
         records = RecordBatch([row], [False], [bytes(broken)])
         for found in records.numeric_fields():
             (read,) = records.parse()
@@ -38,11 +38,11 @@ def test_numbers_are_protobufs_or_there_are_none() -> None:
         try:
             records.parse()
         except SchemaError:
-            damaged += 1
-    assert damaged
+            rejected += 1
+    assert rejected
 
 
-def test_a_tombstone_has_no_numbers() -> None:
+def test_numeric_fields_of_tombstone_are_zero() -> None:
     """A tombstone stores only its key."""
     row, value = REVISION.pack(5, 0), KeyValue(key=b"k").SerializeToString()
     assert RecordBatch([row], [True], [value]).numeric_fields() == [(0, 0, 0)]

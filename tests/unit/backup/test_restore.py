@@ -16,20 +16,20 @@ from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember
 from rusd.storage.format_version import ensure_format
 from tests.unit.backup.files import (
-    content,
-    exported,
-    fill,
-    made,
-    record,
-    restored,
-    serving,
-    swept,
+    apply_random_requests,
+    export_snapshot,
+    finish_compaction,
+    observable_state,
+    put_record,
+    recovered_applier,
+    restore_snapshot,
+    write_snapshot,
 )
-from tests.unit.node.snapshot.transferring import SENDER, site
+from tests.unit.node.snapshot.transferring import SENDER, snapshot_peer
 
 
 @pytest.mark.parametrize("round_", range(2))
-async def test_a_restored_member_has_what_the_one_before_had(
+async def test_restored_member_equals_original(
     round_: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Compares the history, leases, alarms, and finished and pending compactions.
@@ -41,104 +41,104 @@ async def test_a_restored_member_has_what_the_one_before_had(
         monkeypatch.setattr(sst_builder, "_RUN_BYTES", 5000)
     seed = random.SystemRandom().randrange(1 << 32)
     print(f"seed {seed}, round {round_}")
-    async with site(tmp_path / "before", SENDER) as before:
-        fill(before, random.Random(seed))
-        backup = exported(before, tmp_path / "backup")
+    async with snapshot_peer(tmp_path / "before", SENDER) as before:
+        apply_random_requests(before, random.Random(seed))
+        backup = export_snapshot(before, tmp_path / "backup")
         with BackupReader(backup) as opened:
             opened.verify(lambda _: None)
-        restored(backup, tmp_path / "after")
+        restore_snapshot(backup, tmp_path / "after")
         keyspace = before.applier.keyspace
-        with serving(tmp_path / "after") as after:
-            assert content(after) == content(before.applier)
+        with recovered_applier(tmp_path / "after") as after:
+            assert observable_state(after) == observable_state(before.applier)
             for each in (keyspace, after.keyspace):
-                swept(each)
-            assert content(after) == content(before.applier)
+                finish_compaction(each)
+            assert observable_state(after) == observable_state(before.applier)
             assert after.membership.members[7].name == "new"
             assert after.membership.conf_state.voters == (7,)
 
 
-async def test_a_bump_raises_the_revision_and_compacts(tmp_path: Path) -> None:
+async def test_restore_bumps_revision_and_marks_it_compacted(tmp_path: Path) -> None:
     """Live keys are kept, and the next write gets the revision after the bumped one."""
-    async with site(tmp_path / "before", SENDER) as before:
-        fill(before, random.Random(1))
-        backup = exported(before, tmp_path / "backup")
+    async with snapshot_peer(tmp_path / "before", SENDER) as before:
+        apply_random_requests(before, random.Random(1))
+        backup = export_snapshot(before, tmp_path / "backup")
         keyspace = before.applier.keyspace
-        wanted, revision = before.content(), keyspace.revision + 1000
-    marks = restored(backup, tmp_path / "after", RevisionBump(1000, True))
-    assert (marks.revision, marks.compacted_revision) == (revision, revision)
-    with serving(tmp_path / "after") as after:
-        swept(after.keyspace)
+        expected, revision = before.content(), keyspace.revision + 1000
+    metadata = restore_snapshot(backup, tmp_path / "after", RevisionBump(1000, True))
+    assert (metadata.revision, metadata.compacted_revision) == (revision, revision)
+    with recovered_applier(tmp_path / "after") as after:
+        finish_compaction(after.keyspace)
         live = after.keyspace.live_keys(b"", None)
-        assert {key: after.keyspace.get(key) for key in live} == wanted
+        assert {key: after.keyspace.get(key) for key in live} == expected
         after.keyspace.put(b"next", b"", 0)
         assert after.keyspace.end_txn() == revision + 1
 
 
-def test_records_are_taken_however_they_are_written(tmp_path: Path) -> None:
+def test_restore_accepts_unusual_record_encodings(tmp_path: Path) -> None:
     """Covers a long key, reordered protobuf fields, a missing lease, and --wal-dir.
 
     As in etcd, a key whose lease is missing is kept.
     """
-    row, plain = record(2, lease=5)
-    other, long = record(3, b"k" * 200)
+    row, plain = put_record(2, lease=5)
+    other, long = put_record(3, b"k" * 200)
     key, rest = plain[:3], plain[3:]
     assert key == b"\x0a\x01k"
-    backup = made(tmp_path / "backup", {row: rest + key, other: long})
+    backup = write_snapshot(tmp_path / "backup", {row: rest + key, other: long})
     wal = str(tmp_path / "log")
-    restored(backup, tmp_path / "data", wal=wal)
+    restore_snapshot(backup, tmp_path / "data", wal=wal)
     assert not (tmp_path / "data" / "member" / "wal").exists()
-    with serving(tmp_path / "data", wal) as after:
+    with recovered_applier(tmp_path / "data", wal) as after:
         assert after.keyspace.get(b"k") == b"\x12" + bytes((len(plain),)) + plain
         assert after.keyspace.get(b"k" * 200) == encode_field(b"\x12", long)
         after.keyspace.put(b"k", b"new", 0)
         after.keyspace.end_txn()
 
 
-def test_users_and_roles_and_whether_they_count_are_taken(tmp_path: Path) -> None:
+def test_restore_keeps_auth_state_and_auth_revision(tmp_path: Path) -> None:
     user = User(name=b"ann", password=b"hash", roles=["r"]).SerializeToString()
     role = Role(name=b"r").SerializeToString()
     for enabled in (b"\x00", b"\x01"):
-        folder = tmp_path / enabled.hex()
-        folder.mkdir()
-        backup = made(
-            folder / "backup",
+        directory = tmp_path / enabled.hex()
+        directory.mkdir()
+        backup = write_snapshot(
+            directory / "backup",
             {},
             auth={b"authEnabled": enabled, b"authRevision": (9).to_bytes(8, "big")},
             authUsers={b"ann": user},
             authRoles={b"r": role},
         )
-        restored(backup, folder / "data")
-        with serving(folder / "data") as after:
+        restore_snapshot(backup, directory / "data")
+        with recovered_applier(directory / "data") as after:
             store = AuthStore.load(after.keyspace.backend.state)
             assert (store.enabled, store.revision) == (enabled == b"\x01", 9)
 
 
-def test_an_empty_store_is_restored(tmp_path: Path) -> None:
+def test_restore_accepts_empty_snapshot(tmp_path: Path) -> None:
     """A new etcd cluster has revision 1 and no records."""
-    restored(made(tmp_path / "backup", {}), tmp_path / "data")
+    restore_snapshot(write_snapshot(tmp_path / "backup", {}), tmp_path / "data")
     assert ensure_format(tmp_path / "data") is None, "it has this program's format"
-    with serving(tmp_path / "data") as after:
+    with recovered_applier(tmp_path / "data") as after:
         assert (after.keyspace.revision, after.keyspace.compacted_revision) == (1, -1)
 
 
-def test_a_revision_that_only_a_compaction_knows_counts(tmp_path: Path) -> None:
+def test_restore_uses_compacted_revision_above_last_record(tmp_path: Path) -> None:
     """Older versions of etcd also remove the tombstone at the compacted revision."""
     compacted = {schema.FINISHED_COMPACTION: schema.pack_revision(9)}
-    backup = made(tmp_path / "backup", dict([record(3)]), meta=compacted)
-    assert restored(backup, tmp_path / "data")[:3] == (9, 9, 9)
+    backup = write_snapshot(tmp_path / "backup", dict([put_record(3)]), meta=compacted)
+    assert restore_snapshot(backup, tmp_path / "data")[:3] == (9, 9, 9)
 
 
-@pytest.mark.parametrize("what", ["data", "log"])
-def test_what_is_there_is_not_overwritten(what: str, tmp_path: Path) -> None:
+@pytest.mark.parametrize("occupied", ["data", "log"])
+def test_restore_rejects_non_empty_target_directory(occupied: str, tmp_path: Path) -> None:
     """The data directory and the WAL directory may exist, but must be empty."""
-    backup = made(tmp_path / "backup", dict([record(2)]))
+    backup = write_snapshot(tmp_path / "backup", dict([put_record(2)]))
     (tmp_path / "data").mkdir()
     (tmp_path / "log").mkdir()
-    (tmp_path / what / "mine").touch()
-    with pytest.raises(RestoreError, match=f'{what}" not empty'):
-        restored(backup, tmp_path / "data", wal=str(tmp_path / "log"))
-    (tmp_path / what / "mine").unlink()
-    restored(backup, tmp_path / "data", wal=str(tmp_path / "log"))
+    (tmp_path / occupied / "mine").touch()
+    with pytest.raises(RestoreError, match=f'{occupied}" not empty'):
+        restore_snapshot(backup, tmp_path / "data", wal=str(tmp_path / "log"))
+    (tmp_path / occupied / "mine").unlink()
+    restore_snapshot(backup, tmp_path / "data", wal=str(tmp_path / "log"))
 
 
 _LEASE = Lease(ID=6, TTL=1).SerializeToString()
@@ -151,7 +151,7 @@ _ALARM = AlarmMember(memberID=1).SerializeToString() + b"\xff"
         ({"key": {b"short": b""}}, "not a valid revision"),
         ({"key": {schema.pack_revision(2) + b"x": b""}}, "not a valid revision"),
         ({"key": {schema.pack_revision(2): b"\xff\xff"}}, "2/0 is not a valid KeyValue"),
-        ({"key": {schema.pack_revision(5): record(4)[1]}}, "5/0 has mod_revision 4"),
+        ({"key": {schema.pack_revision(5): put_record(4)[1]}}, "5/0 has mod_revision 4"),
         ({"key": {schema.pack_revision(5): b"\x0a"}}, "5/0 is not a valid KeyValue"),
         ({"key": {schema.pack_revision(5): b"\x0a\x04k\x18\x05"}}, "5/0 is not a valid KeyValue"),
         ({"key": {schema.pack_revision(1 << 63): b""}}, "not a valid revision"),
@@ -164,28 +164,28 @@ _ALARM = AlarmMember(memberID=1).SerializeToString() + b"\xff"
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_content_that_is_not_etcds_is_refused_by_name(
+def test_verify_and_restore_reject_schema_violations(
     buckets: dict[str, dict[bytes, bytes]], match: str, tmp_path: Path
 ) -> None:
     """Both errors name the invalid content, and the failed restore leaves no files."""
-    backup = made(tmp_path / "backup", buckets.pop("key"), **buckets)
+    backup = write_snapshot(tmp_path / "backup", buckets.pop("key"), **buckets)
     with BackupReader(backup) as opened, pytest.raises(SchemaError, match=match):
         opened.verify(lambda _: None)
     with pytest.raises(SchemaError, match=match):
-        restored(backup, tmp_path / "data")
+        restore_snapshot(backup, tmp_path / "data")
     assert [path.name for path in tmp_path.iterdir()] == ["backup"]
 
 
-def test_a_database_of_something_else_is_refused(tmp_path: Path) -> None:
+def test_verify_rejects_database_without_key_bucket(tmp_path: Path) -> None:
     path = tmp_path / "other"
-    made(path, {})
+    write_snapshot(path, {})
     path.write_bytes(path.read_bytes().replace(b"key", b"kex"))
     with BackupReader(path) as opened, pytest.raises(SchemaError, match="not an etcd database"):
         opened.verify(lambda _: None)
 
 
-def test_the_checksum_is_that_of_all_before_it(tmp_path: Path) -> None:
-    path = made(tmp_path / "backup", dict([record(2)]))
+def test_check_digest_rejects_missing_or_wrong_checksum(tmp_path: Path) -> None:
+    path = write_snapshot(tmp_path / "backup", dict([put_record(2)]))
     with BackupReader(path) as opened, pytest.raises(DigestError, match="no checksum"):
         opened.check_digest(lambda _: None)
     path.write_bytes(path.read_bytes() + bytes(32))

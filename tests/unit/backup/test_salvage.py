@@ -36,23 +36,23 @@ from rusd.storage.quarantine import move_to_quarantine
 from rusd.storage.wal import Wal, read_past_corruption
 from rusd.storage.wal_dir import resolve_wal_directory
 from tests.members import rusd_command
-from tests.unit.storage.corruption import flip, largest_file
+from tests.unit.storage.corruption import flip_bit, largest_file
 
 IDENTITY = MemberIdentity(1, rpc.Member(ID=1), (rpc.Member(ID=2),))
 LEASE = 7
-Items = dict[bytes, bytes | None]
+LiveKeys = dict[bytes, bytes | None]
 
 
-def _items(keyspace: Keyspace) -> Items:
+def _live_keys(keyspace: Keyspace) -> LiveKeys:
     return {key: keyspace.get(key) for key in keyspace.live_keys(b"", None)}
 
 
 @dataclass
-class Source:
+class SalvageSource:
     """A data directory whose tables have several generations of overwritten and deleted keys."""
 
     data: Path
-    items: Items
+    items: LiveKeys
     revision: int
     index: int
 
@@ -60,7 +60,7 @@ class Source:
     def database(self) -> Path:
         return current_database(self.data / "member")
 
-    def log(self, *requests: tuple[int, Message], uncommitted: int = 0) -> None:
+    def append_to_wal(self, *requests: tuple[int, Message], uncommitted: int = 0) -> None:
         """Appends entries to the WAL without applying them, one frame each."""
         with closing(Wal(self.data / "member" / "wal")) as wal:
             last = self.index + len(requests) - uncommitted
@@ -81,9 +81,9 @@ class Source:
 
     def corrupt_wal(self, text: bytes) -> None:
         (segment,) = (self.data / "member" / "wal").glob("*.log")
-        flip(segment, segment.read_bytes().index(text))
+        flip_bit(segment, segment.read_bytes().index(text))
 
-    def salvage(self, *, include_uncommitted: bool = False) -> tuple[SalvageReport, Items]:
+    def salvage(self, *, include_uncommitted: bool = False) -> tuple[SalvageReport, LiveKeys]:
         """Returns the report, and the keys of a member that is restored from the snapshot."""
         target, restored = self.data.with_name("out.db"), self.data.with_name("restored")
         before = self.files()
@@ -104,14 +104,14 @@ class Source:
         with closing(Engine(restored / "member")) as engine:
             lessor = Lessor(lambda: 0.0)
             lessor.load(scan_prefix(engine.tables.state, ROW_PREFIX))
-            return report, _items(Keyspace(engine.tables, lessor))
+            return report, _live_keys(Keyspace(engine.tables, lessor))
 
     def is_auth_enabled_in_snapshot(self) -> bool:
         with BackupReader(self.data.with_name("out.db")) as backup:
             return backup.auth().get(schema.AUTH_ENABLED) == b"\x01"
 
 
-def _build(data: Path, *, has_auth: bool = False) -> Source:
+def _build_source(data: Path, *, has_auth: bool = False) -> SalvageSource:
     random = Random(1)
     with closing(Engine(data / "member")) as engine, closing(Wal(data / "member" / "wal")) as wal:
         applier, _ = recover(engine, wal, Lessor(lambda: 0.0), IDENTITY, Logger(outputs=()))
@@ -154,29 +154,31 @@ def _build(data: Path, *, has_auth: bool = False) -> Source:
             keyspace.set_state(AUTH_ENABLED_ROW, b"\x01")
             keyspace.write()
         wal.sync()
-        return Source(data, _items(keyspace), keyspace.revision, keyspace.consistent_index.position)
+        return SalvageSource(
+            data, _live_keys(keyspace), keyspace.revision, keyspace.consistent_index.position
+        )
 
 
 @pytest.fixture
-def source(tmp_path: Path) -> Source:
-    return _build(tmp_path / "data")
+def source(tmp_path: Path) -> SalvageSource:
+    return _build_source(tmp_path / "data")
 
 
 def _put(key: bytes, value: bytes) -> tuple[int, Message]:
     return RequestKind.PUT, rpc.PutRequest(key=key, value=value)
 
 
-def _named(report: SalvageReport, keys: Items) -> set[bytes]:
+def _keys_reported_lost(report: SalvageReport, keys: LiveKeys) -> set[bytes]:
     return {key for key in keys if any(f"key {quote_key(key)}:" in line for line in report.losses)}
 
 
-def _paths(source: Source, table: str) -> Iterator[Path]:
+def _sst_paths(source: SalvageSource, table: str) -> Iterator[Path]:
     files = live_files(source.database)
     return (source.database / file.name for file in files if file.table == table)
 
 
-def test_salvage_of_intact_data_applies_committed_wal_entries(source: Source) -> None:
-    source.log(_put(b"new", b"1"))
+def test_salvage_of_intact_data_applies_committed_wal_entries(source: SalvageSource) -> None:
+    source.append_to_wal(_put(b"new", b"1"))
     report, items = source.salvage()
     assert (report.losses, report.corruption, report.revision) == ([], [], source.revision + 1)
     assert items.pop(b"new")
@@ -184,8 +186,10 @@ def test_salvage_of_intact_data_applies_committed_wal_entries(source: Source) ->
 
 
 @pytest.mark.parametrize("table", [LATEST_TABLE, HISTORY_TABLE])
-def test_salvage_loses_nothing_without_any_one_redundant_file(source: Source, table: str) -> None:
-    for path in _paths(source, table):
+def test_salvage_loses_nothing_without_any_one_redundant_file(
+    source: SalvageSource, table: str
+) -> None:
+    for path in _sst_paths(source, table):
         contents = path.read_bytes()
         path.unlink()
         report, items = source.salvage()
@@ -195,18 +199,18 @@ def test_salvage_loses_nothing_without_any_one_redundant_file(source: Source, ta
 
 
 @pytest.mark.parametrize("table", [STATE_COLUMN_FAMILY, LATEST_TABLE, EVENTS_TABLE])
-def test_salvage_loses_nothing_with_corrupt_footers(source: Source, table: str) -> None:
-    for path in _paths(source, table):
-        flip(path, -1)
+def test_salvage_loses_nothing_with_corrupt_footers(source: SalvageSource, table: str) -> None:
+    for path in _sst_paths(source, table):
+        flip_bit(path, -1)
     report, items = source.salvage()
     assert report.corruption
     assert (report.losses, items) == ([], source.items)
 
 
-def test_salvage_names_exactly_the_keys_of_lost_events(source: Source) -> None:
-    list(_paths(source, EVENTS_TABLE))[-1].unlink()
+def test_salvage_names_exactly_the_keys_of_lost_events(source: SalvageSource) -> None:
+    list(_sst_paths(source, EVENTS_TABLE))[-1].unlink()
     report, items = source.salvage()
-    lost = _named(report, source.items)
+    lost = _keys_reported_lost(report, source.items)
     assert lost
     assert items == {key: item for key, item in source.items.items() if key not in lost}
     assert report.revision == source.revision
@@ -214,50 +218,52 @@ def test_salvage_names_exactly_the_keys_of_lost_events(source: Source) -> None:
 
 
 @pytest.mark.parametrize("seed", range(8))
-def test_salvage_never_exports_a_deleted_key_or_an_old_value(source: Source, seed: int) -> None:
+def test_salvage_never_exports_a_deleted_key_or_an_old_value(
+    source: SalvageSource, seed: int
+) -> None:
     random, files = Random(seed), live_files(source.database)
     for file in random.sample(files, random.randint(2, 8)):
         if random.random() < 0.3:
             (source.database / file.name).unlink()
         else:
-            flip(source.database / file.name, random.randrange(file.size))
+            flip_bit(source.database / file.name, random.randrange(file.size))
     report, items = source.salvage()
     assert items.items() <= source.items.items()
-    unnamed = source.items.keys() - items.keys() - _named(report, source.items)
+    unnamed = source.items.keys() - items.keys() - _keys_reported_lost(report, source.items)
     assert not unnamed or any("names are unknown" in line for line in report.losses)
 
 
-def test_salvage_applies_no_entry_that_depends_on_a_lost_value(source: Source) -> None:
-    list(_paths(source, EVENTS_TABLE))[-1].unlink()
-    overwritten, compared, *_ = sorted(_named(source.salvage()[0], source.items))
+def test_salvage_applies_no_entry_that_depends_on_a_lost_value(source: SalvageSource) -> None:
+    list(_sst_paths(source, EVENTS_TABLE))[-1].unlink()
+    overwritten, compared, *_ = sorted(_keys_reported_lost(source.salvage()[0], source.items))
     is_empty = rpc.Compare(key=compared, target=rpc.Compare.VALUE, value=b"")
     write = rpc.RequestOp(request_put=rpc.PutRequest(key=b"wrong"))
     txn = rpc.TxnRequest(compare=[is_empty], success=[write])
-    source.log(_put(overwritten, b"recovered"), (RequestKind.TXN, txn))
+    source.append_to_wal(_put(overwritten, b"recovered"), (RequestKind.TXN, txn))
     report, items = source.salvage()
     assert b"recovered" in (items[overwritten] or b"")
     assert b"wrong" not in items
-    assert _named(report, {overwritten: None, b"wrong": None}) == {b"wrong"}
+    assert _keys_reported_lost(report, {overwritten: None, b"wrong": None}) == {b"wrong"}
 
 
-def test_salvage_applies_uncommitted_entries_only_on_request(source: Source) -> None:
-    source.log(_put(b"a", b"1"), _put(b"b", b"2"), uncommitted=1)
+def test_salvage_applies_uncommitted_entries_only_on_request(source: SalvageSource) -> None:
+    source.append_to_wal(_put(b"a", b"1"), _put(b"b", b"2"), uncommitted=1)
     report, items = source.salvage()
     assert items.keys() - source.items.keys() == {b"a"}
-    assert _named(report, {b"b": None})
+    assert _keys_reported_lost(report, {b"b": None})
     report, items = source.salvage(include_uncommitted=True)
     assert (report.losses, items.keys() - source.items.keys()) == ([], {b"a", b"b"})
 
 
-def test_salvage_skips_corrupt_frames_only_if_the_tables_have_them(source: Source) -> None:
-    source.log(_put(b"a", b"first"), _put(b"b", b"second"), _put(b"c", b"third"))
+def test_salvage_skips_corrupt_frames_only_if_the_tables_have_them(source: SalvageSource) -> None:
+    source.append_to_wal(_put(b"a", b"first"), _put(b"b", b"second"), _put(b"c", b"third"))
     source.corrupt_wal(b"bulk0500")
     report, items = source.salvage()
     assert (report.losses, items.keys() - source.items.keys()) == ([], {b"a", b"b", b"c"})
     source.corrupt_wal(b"second")
     report, items = source.salvage()
     assert items.keys() - source.items.keys() == {b"a"}
-    assert _named(report, {b"c": None})
+    assert _keys_reported_lost(report, {b"c": None})
     source.corrupt_wal(b"third")
     assert "the WAL's end is corrupt" in source.salvage()[0].losses[0]
 
@@ -268,41 +274,43 @@ def test_wal_entries_that_a_corrupt_frame_may_have_replaced_are_dropped(tmp_path
         wal.append([Entry(2, 2, b"replacement")], HardState(2, 0, 1))
         wal.append([Entry(2, 3, b"later")], HardState(2, 0, 3))
     (segment,) = tmp_path.glob("*.log")
-    flip(segment, segment.read_bytes().index(b"replacement"))
+    flip_bit(segment, segment.read_bytes().index(b"replacement"))
     assert list(read_past_corruption(tmp_path, 0).entries) == [1, 3]
 
 
 def test_salvage_keeps_auth_enabled_or_says_that_it_is_disabled(tmp_path: Path) -> None:
-    source = _build(tmp_path / "data", has_auth=True)
-    *older, newest = _paths(source, STATE_COLUMN_FAMILY)
+    source = _build_source(tmp_path / "data", has_auth=True)
+    *older, newest = _sst_paths(source, STATE_COLUMN_FAMILY)
     for path in older:
         path.unlink()
     report, items = source.salvage()
     assert items == source.items
     assert source.is_auth_enabled_in_snapshot()
     assert any(line.startswith(f"lease {LEASE:016x}") for line in report.losses)
-    flip(newest, 10)
+    flip_bit(newest, 10)
     report, items = source.salvage()
     assert items == source.items
     assert not source.is_auth_enabled_in_snapshot()
     assert any("AUTHENTICATION IS DISABLED" in line for line in report.losses)
 
 
-def test_salvage_without_a_manifest_uses_all_files_and_says_so(source: Source) -> None:
+def test_salvage_without_a_manifest_uses_all_files_and_says_so(source: SalvageSource) -> None:
     source.salvage()
-    restored = Source(
+    restored = SalvageSource(
         source.data.with_name("restored").rename(source.data.with_name("b")), {}, 0, 0
     )
     for each in (source, restored):
         assert largest_file(each.database, EVENTS_TABLE)
         for manifest in each.database.glob("MANIFEST-*"):
-            flip(manifest, 50)
+            flip_bit(manifest, 50)
         report, items = each.salvage()
         assert items == source.items
         assert "MANIFEST" in report.losses[0]
 
 
-def test_salvage_refuses_a_running_member_and_a_target_in_its_directory(source: Source) -> None:
+def test_salvage_refuses_a_running_member_and_a_target_in_its_directory(
+    source: SalvageSource,
+) -> None:
     lock = lock_directory(source.data)
     with pytest.raises(OSError, match="stop it first"):
         source.salvage()
@@ -312,17 +320,23 @@ def test_salvage_refuses_a_running_member_and_a_target_in_its_directory(source: 
 
 
 def test_salvage_command_reads_quarantined_data_and_exits_7_after_a_loss(
-    source: Source, tmp_path: Path
+    source: SalvageSource, tmp_path: Path
 ) -> None:
-    source.log(_put(b"new", b"1"))
+    source.append_to_wal(_put(b"new", b"1"))
     wal = str((source.data / "member" / "wal").rename(tmp_path / "wal"))
     resolve_wal_directory(source.data, wal)
-    aside = move_to_quarantine(source.data, wal, 0)
-    command = [*rusd_command(), "snapshot", "salvage", f"--data-dir={aside}", str(tmp_path / "db")]
+    quarantine_dir = move_to_quarantine(source.data, wal, 0)
+    command = [
+        *rusd_command(),
+        "snapshot",
+        "salvage",
+        f"--data-dir={quarantine_dir}",
+        str(tmp_path / "db"),
+    ]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done
     assert f"at revision {source.revision + 1}" in done.stdout
-    flip(largest_file(current_database(aside / "member"), EVENTS_TABLE), 10)
+    flip_bit(largest_file(current_database(quarantine_dir / "member"), EVENTS_TABLE), 10)
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 7, done
     assert "LOST: the history" in done.stdout

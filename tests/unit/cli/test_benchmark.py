@@ -11,12 +11,12 @@ from rusd.cli.ctl.errors import CommandError
 from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.cli.ctl.session import CommandSession
 from tests.certificates import Certificates
-from tests.unit.cli.test_healthcheck import answering
+from tests.unit.cli.test_healthcheck import fake_http_server
 
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    return Certificates.made(tmp_path_factory.mktemp("certificates"))
+    return Certificates.generate(tmp_path_factory.mktemp("certificates"))
 
 
 @pytest.fixture(scope="module")
@@ -26,11 +26,11 @@ def target(certificates: Certificates) -> Iterator[str]:
     context.load_cert_chain(certificates["server.crt"], certificates["server.key"])
     context.verify_mode = CERT_REQUIRED
     metric = b"process_resident_memory_bytes 5e+06\n"
-    with answering(200, metric, path="/metrics", context=context) as url:
+    with fake_http_server(200, metric, path="/metrics", context=context) as url:
         yield url.removeprefix("http://")
 
 
-def resident(endpoint: str, certificates: Certificates, **given: str | bool) -> float:
+def read_resident_memory(endpoint: str, certificates: Certificates, **given: str | bool) -> float:
     """Reads the resident memory, using the client certificate and the given global flags."""
     files = {name: certificates[f"client.{end}"] for name, end in (("cert", "crt"), ("key", "key"))}
     return _resident_memory_bytes(
@@ -39,21 +39,28 @@ def resident(endpoint: str, certificates: Certificates, **given: str | bool) -> 
 
 
 @pytest.mark.parametrize("scheme", ["https://", ""])
-def test_a_member_is_known_by_its_authority(
+def test_datascale_verifies_the_member_with_cacert(
     scheme: str, target: str, certificates: Certificates
 ) -> None:
     """TLS is implied by the scheme, or by the TLS flags."""
-    assert resident(scheme + target, certificates, cacert=certificates["ca.crt"]) == 5e6
+    assert read_resident_memory(scheme + target, certificates, cacert=certificates["ca.crt"]) == 5e6
 
 
-def test_one_that_is_not_known_tells_nothing(target: str, certificates: Certificates) -> None:
+def test_datascale_rejects_an_untrusted_certificate(
+    target: str, certificates: Certificates
+) -> None:
     """Unless verification is skipped."""
     for other in ({}, {"cacert": certificates["wrong-ca.crt"]}):
         with pytest.raises(CommandError, match="certificate was rejected"):
-            resident(f"https://{target}", certificates, **other)
-    assert resident(f"https://{target}", certificates, insecure_skip_tls_verify=True) == 5e6
+            read_resident_memory(f"https://{target}", certificates, **other)
+    assert (
+        read_resident_memory(f"https://{target}", certificates, insecure_skip_tls_verify=True)
+        == 5e6
+    )
 
 
-def test_an_endpoint_without_metrics_is_named(certificates: Certificates, tmp_path: Path) -> None:
+def test_datascale_error_names_the_unreachable_endpoint(
+    certificates: Certificates, tmp_path: Path
+) -> None:
     with pytest.raises(CommandError, match="unix://"):
-        resident(f"unix://{tmp_path}/socket", certificates)
+        read_resident_memory(f"unix://{tmp_path}/socket", certificates)

@@ -12,21 +12,21 @@ from rusd.cli.ctl.connectivity import probe_endpoint
 from rusd.cli.ctl.global_flags import GlobalFlags
 from tests.certificates import Certificates
 from tests.members import free_ports
-from tests.unit.backup.fake_server import served
+from tests.unit.backup.fake_server import snapshot_server
 
-Start = Callable[..., str]
+StartServer = Callable[..., str]
 
 
 @pytest.fixture
-def start() -> Iterator[Start]:
+def start_server() -> Iterator[StartServer]:
     """Starts gRPC servers that stop with the test. Each call returns a host:port."""
     with ExitStack() as servers:
-        yield lambda *given: servers.enter_context(served(lambda _: iter(()), *given))
+        yield lambda *given: servers.enter_context(snapshot_server(lambda _: iter(()), *given))
 
 
-def test_without_tls(start: Start) -> None:
+def test_probe_diagnoses_plaintext_endpoints(start_server: StartServer) -> None:
     settings = GlobalFlags.with_defaults(dial_timeout=30)
-    plain = start()
+    plain = start_server()
     assert probe_endpoint(plain, False, settings) == ""
     assert f"http://{plain}" in probe_endpoint(plain, True, settings)
     assert probe_endpoint(f"127.0.0.1:{free_ports(1)[0]}", False, settings) == "connection refused"
@@ -41,16 +41,26 @@ def test_without_tls(start: Start) -> None:
         assert probe_endpoint(address, True, settings) == "no response to the TLS handshake"
 
 
-def test_with_tls(start: Start, tmp_path: Path) -> None:
-    made = Certificates.made(tmp_path)
-    pair = (Path(made["server.key"]).read_bytes(), Path(made["server.crt"]).read_bytes())
-    authority = Path(made["ca.crt"]).read_bytes()
-    secure = start(grpc.ssl_server_credentials([pair], authority, True))
+def test_probe_diagnoses_tls_endpoints(start_server: StartServer, tmp_path: Path) -> None:
+    certificates = Certificates.generate(tmp_path)
+    pair = (
+        Path(certificates["server.key"]).read_bytes(),
+        Path(certificates["server.crt"]).read_bytes(),
+    )
+    authority = Path(certificates["ca.crt"]).read_bytes()
+    secure = start_server(grpc.ssl_server_credentials([pair], authority, True))
 
-    def found(**settings: str) -> str:
+    def probe(**settings: str) -> str:
         return probe_endpoint(secure, True, GlobalFlags.with_defaults(**settings))
 
-    assert "certificate was rejected: " in found()
-    assert "--cert" in found(cacert=made["ca.crt"])
-    assert found(cacert=made["ca.crt"], cert=made["client.crt"], key=made["client.key"]) == ""
+    assert "certificate was rejected: " in probe()
+    assert "--cert" in probe(cacert=certificates["ca.crt"])
+    assert (
+        probe(
+            cacert=certificates["ca.crt"],
+            cert=certificates["client.crt"],
+            key=certificates["client.key"],
+        )
+        == ""
+    )
     assert f"https://{secure}" in probe_endpoint(secure, False, GlobalFlags.with_defaults())

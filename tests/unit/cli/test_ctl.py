@@ -25,18 +25,18 @@ from rusd.cli.ctl.printers import make_printer
 from rusd.cli.server import serve
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
-from tests.cli_runner import run_line
-from tests.unit.backup.fake_server import TOKEN, in_blocks, served
-from tests.unit.backup.files import made, record
+from tests.cli_runner import invoke_cli
+from tests.unit.backup.fake_server import TOKEN, snapshot_responses, snapshot_server
+from tests.unit.backup.files import put_record, write_snapshot
 
-BACKUP = b"0123456789" * 1000 + sha256(b"0123456789" * 1000).digest()
-
-
-def run(*words: str) -> Result:
-    return run_line(ctl, list(words))
+SNAPSHOT_BYTES = b"0123456789" * 1000 + sha256(b"0123456789" * 1000).digest()
 
 
-def test_yaml_shows_what_values_mean(capsys: pytest.CaptureFixture[str]) -> None:
+def run(*args: str) -> Result:
+    return invoke_cli(ctl, list(args))
+
+
+def test_yaml_output_decodes_values(capsys: pytest.CaptureFixture[str]) -> None:
     """A range prints one document per value. Other responses embed their keys and values."""
     pod = b'{"apiVersion": "v1", "kind": "Pod"}'
     values = {b"pod": pod, b"text": b"1", b"word": b"hello", b"bytes": b"\xff\0", b"a\nb": b"[{}]"}
@@ -59,7 +59,7 @@ def test_yaml_shows_what_values_mean(capsys: pytest.CaptureFixture[str]) -> None
     assert capsys.readouterr().out == '---\n# before text\n"1"\n---\n# DELETE text\n""\n'
 
 
-def settings_of(monkeypatch: pytest.MonkeyPatch, *words: str) -> GlobalFlags:
+def resolved_flags(monkeypatch: pytest.MonkeyPatch, *args: str) -> GlobalFlags:
     """Runs a command line, and returns the global flags that it resolved."""
     seen: list[GlobalFlags] = []
     made = GlobalFlags.from_command_line.__func__  # type: ignore[attr-defined]
@@ -69,31 +69,31 @@ def settings_of(monkeypatch: pytest.MonkeyPatch, *words: str) -> GlobalFlags:
         return seen[0]
 
     monkeypatch.setattr(GlobalFlags, "from_command_line", classmethod(of))
-    ended = run(*words)
-    if ended.exit_code:
-        raise CommandError(ended.stderr, ended.exit_code)
+    result = run(*args)
+    if result.exit_code:
+        raise CommandError(result.stderr, result.exit_code)
     return seen[0]
 
 
-def test_the_environment_has_etcdctls_variables(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_global_flags_come_from_etcdctl_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     """Setting both a flag and its variable is an error, as in etcdctl."""
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "c:3")
     monkeypatch.setenv("ETCDCTL_COMMAND_TIMEOUT", "1m")
-    settings = settings_of(monkeypatch, "version")
+    settings = resolved_flags(monkeypatch, "version")
     assert (settings.endpoints, settings.command_timeout) == (("c:3",), 60.0)
     monkeypatch.undo()
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "c:3")
     with pytest.raises(CommandError, match="ETCDCTL_ENDPOINTS and --endpoints are both set"):
-        settings_of(monkeypatch, "version", "--endpoints=d:4")
+        resolved_flags(monkeypatch, "version", "--endpoints=d:4")
 
 
-def test_a_variable_that_nobody_reads_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unknown_etcdctl_variable_is_reported(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may be a typo."""
     monkeypatch.setenv("ETCDCTL_ENDPIONTS", "c:3")
     assert "unrecognized environment variable ETCDCTL_ENDPIONTS=c:3" in run("version").stderr
 
 
-def test_secrets_are_not_among_what_debug_shows() -> None:
+def test_debug_output_masks_secrets() -> None:
     flags = ("--debug", "--user=u:secret", "--command-timeout=1ms", "--endpoints=127.0.0.1:1")
     shown = run("get", "a", *flags).stderr
     assert "ETCDCTL_USER=u\n" in shown
@@ -101,40 +101,42 @@ def test_secrets_are_not_among_what_debug_shows() -> None:
     assert shown.count("ETCDCTL_") == len(GLOBAL_FLAGS)
 
 
-def test_a_backup_is_given_to_who_shows_a_token(tmp_path: Path) -> None:
+def test_snapshot_save_sends_the_auth_token(tmp_path: Path) -> None:
     file = tmp_path / "backup.db"
-    with served(lambda _: in_blocks(BACKUP, 1000)) as target:
-        words = ["--endpoints", target, "snapshot", "save", str(file)]
-        refused = run(*words, "--auth-jwt-token=another")
-        assert (refused.exit_code, file.exists()) == (1, False)
-        assert "permission denied" in refused.stderr
-        assert run(*words, f"--auth-jwt-token={TOKEN}").exit_code == 0
-    assert file.read_bytes() == BACKUP
+    with snapshot_server(lambda _: snapshot_responses(SNAPSHOT_BYTES, 1000)) as target:
+        args = ["--endpoints", target, "snapshot", "save", str(file)]
+        rejected = run(*args, "--auth-jwt-token=another")
+        assert (rejected.exit_code, file.exists()) == (1, False)
+        assert "permission denied" in rejected.stderr
+        assert run(*args, f"--auth-jwt-token={TOKEN}").exit_code == 0
+    assert file.read_bytes() == SNAPSHOT_BYTES
 
 
-def self_signed(name: str) -> grpc.ServerCredentials:
+def untrusted_credentials(name: str) -> grpc.ServerCredentials:
     """Returns server credentials signed by a CA that no client trusts."""
     credential = CertificateAuthority.create("nobody knows").issue(name, (name,))
     return grpc.ssl_server_credentials([(credential.key_pem, credential.certificate_pem)])
 
 
-def test_a_backup_comes_from_whoever_it_is_where_that_is_asked_for(tmp_path: Path) -> None:
+def test_snapshot_save_can_skip_tls_verification(tmp_path: Path) -> None:
     """The server's certificate is untrusted, and issued for another host name."""
     file = tmp_path / "backup.db"
-    with served(lambda _: in_blocks(BACKUP, 1000), self_signed("elsewhere.test")) as target:
-        words = ["--endpoints", f"https://{target}", f"--auth-jwt-token={TOKEN}"]
-        words += ["--command-timeout=1s", "snapshot", "save", str(file)]
-        assert run(*words).exit_code == 1
+    with snapshot_server(
+        lambda _: snapshot_responses(SNAPSHOT_BYTES, 1000), untrusted_credentials("elsewhere.test")
+    ) as target:
+        args = ["--endpoints", f"https://{target}", f"--auth-jwt-token={TOKEN}"]
+        args += ["--command-timeout=1s", "snapshot", "save", str(file)]
+        assert run(*args).exit_code == 1
         assert not file.exists()
-        trusting = run(*words, "--insecure-skip-tls-verify", "--command-timeout=30s")
-        assert trusting.exit_code == 0, trusting.output
-    assert file.read_bytes() == BACKUP
+        unverified = run(*args, "--insecure-skip-tls-verify", "--command-timeout=30s")
+        assert unverified.exit_code == 0, unverified.output
+    assert file.read_bytes() == SNAPSHOT_BYTES
 
 
 @pytest.mark.parametrize(
     ("flags", "first"), [(["--insecure-transport=false"], b"\x16"), ([], b"P")]
 )
-def test_a_backup_comes_over_tls_where_that_is_asked_for(
+def test_snapshot_save_uses_tls_without_insecure_transport(
     flags: list[str], first: bytes, tmp_path: Path
 ) -> None:
     """A TLS handshake starts with byte 0x16 (RFC 8446 section 5.1), and the HTTP/2 preface
@@ -144,65 +146,65 @@ def test_a_backup_comes_over_tls_where_that_is_asked_for(
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as threads:
         listener.settimeout(30)
 
-        def hear() -> bytes:
+        def read_first_byte() -> bytes:
             with listener.accept()[0] as connection:
                 connection.settimeout(30)
                 return connection.recv(1)
 
-        heard = threads.submit(hear)
+        first_byte = threads.submit(read_first_byte)
         endpoint = f"127.0.0.1:{listener.getsockname()[1]}"
         result = run(
             *flags, "--endpoints", endpoint, "--command-timeout=2s", "snapshot", "save", str(file)
         )
         assert result.exit_code == 1
-        assert heard.result() == first
+        assert first_byte.result() == first
 
 
-def test_a_backup_asks_for_the_password_that_is_not_given(tmp_path: Path) -> None:
+def test_snapshot_save_prompts_for_a_missing_password(tmp_path: Path) -> None:
     """No member is reachable to check the password, so the exit code is etcdctl's for a bad
     connection.
     """
-    words = ["--endpoints=127.0.0.1:1", "--user=root", "--command-timeout=200ms"]
-    words += ["snapshot", "save", str(tmp_path / "db")]
-    result = run_line(ctl, words, input="secret\n")
+    args = ["--endpoints=127.0.0.1:1", "--user=root", "--command-timeout=200ms"]
+    args += ["snapshot", "save", str(tmp_path / "db")]
+    result = invoke_cli(ctl, args, input="secret\n")
     assert result.exit_code == 2
     assert result.stdout == "Password: \n"
 
 
 def test_every_command_has_help() -> None:
 
-    def walk(command: click.Command, words: list[str]) -> int:
-        shown = run_line(ctl, [*words, "--help"])
-        assert shown.exit_code == 0, (words, shown.output)
+    def walk(command: click.Command, args: list[str]) -> int:
+        shown = invoke_cli(ctl, [*args, "--help"])
+        assert shown.exit_code == 0, (args, shown.output)
         assert shown.output.startswith("Usage: ")
-        below = 0
+        descendants = 0
         if isinstance(command, click.Group):
             ctx = click.Context(command)
             for name in command.list_commands(ctx):
                 found = command.get_command(ctx, name)
-                assert found is not None, [*words, name]
-                below += walk(found, [*words, name])
-        return below + 1
+                assert found is not None, [*args, name]
+                descendants += walk(found, [*args, name])
+        return descendants + 1
 
     assert walk(ctl, []) > 60
 
 
-def test_help_is_a_command_too() -> None:
+def test_help_command_matches_the_help_flag() -> None:
     assert run("help", "endpoint", "status").output == run("endpoint", "status", "--help").output
     assert run("help").output == run("--help").output
     assert run("help", "endpoint", "bogus").exit_code == 1
 
 
-def test_options_are_the_flags_of_all_commands() -> None:
+def test_options_command_lists_the_global_flags() -> None:
     shown = run("options").output
     assert all(f"--{each.name.replace('_', '-')} " in shown for each in GLOBAL_FLAGS if each.name)
 
 
-def test_a_backup_is_examined_in_the_form_that_is_asked_for(
+def test_snapshot_status_honors_the_output_format(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The format comes from -w, before or after the command, or from ETCDCTL_WRITE_OUT."""
-    path = made(tmp_path / "backup", dict([record(2)]))
+    path = write_snapshot(tmp_path / "backup", dict([put_record(2)]))
     path.write_bytes((data := path.read_bytes()) + sha256(data).digest())
     first, last = run("-w", "json", "snapshot", "status", str(path)), ("-w", "json")
     assert json.loads(first.output)["revision"] == 2
@@ -215,7 +217,7 @@ def test_a_backup_is_examined_in_the_form_that_is_asked_for(
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish", "powershell"])
-def test_a_shell_gets_its_script(shell: str) -> None:
+def test_completion_prints_a_script_for_each_shell(shell: str) -> None:
     assert "_RUSD_COMPLETE" in run("completion", shell).output
 
 
@@ -227,7 +229,7 @@ def test_a_shell_gets_its_script(shell: str) -> None:
         ("fish -c", "complete | string match -q '*rusd*'"),
     ],
 )
-def test_a_shells_help_has_the_line_that_loads_its_script(shell: str, known: str) -> None:
+def test_completion_help_has_a_working_setup_line(shell: str, known: str) -> None:
     name, flags = shell.split()
     if shutil.which(name) is None:
         pytest.skip(f"there is no {name}")
@@ -235,8 +237,8 @@ def test_a_shells_help_has_the_line_that_loads_its_script(shell: str, known: str
     before = "autoload -U compinit && compinit -u;" if name == "zsh" else ""
     environment = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
     script = [name, flags, f"{before} {line}; {known}"]
-    ended = subprocess.run(script, env=environment, capture_output=True, check=False)
-    assert ended.returncode == 0, ended
+    result = subprocess.run(script, env=environment, capture_output=True, check=False)
+    assert result.returncode == 0, result
 
 
 @pytest.mark.parametrize(
@@ -251,12 +253,12 @@ def test_a_shells_help_has_the_line_that_loads_its_script(shell: str, known: str
         ("--unsafe-no-fsync --log-format c", "console"),
     ],
 )
-def test_what_is_typed_is_completed(typed: str, offered: str) -> None:
-    words = ["rusd", *typed.split()]
+def test_shell_completes_commands_flags_and_values(typed: str, offered: str) -> None:
+    args = ["rusd", *typed.split()]
     environment = {
         "_RUSD_COMPLETE": "bash_complete",
-        "COMP_WORDS": " ".join(words),
-        "COMP_CWORD": str(len(words) - 1),
+        "COMP_WORDS": " ".join(args),
+        "COMP_CWORD": str(len(args) - 1),
     }
-    ended = CliRunner().invoke(serve, [], prog_name="rusd", env=environment)
-    assert f"plain,{offered}" in ended.output.splitlines()
+    result = CliRunner().invoke(serve, [], prog_name="rusd", env=environment)
+    assert f"plain,{offered}" in result.output.splitlines()

@@ -14,20 +14,20 @@ import pytest
 from tests.certificates import Certificates
 from tests.conftest import StartMember
 from tests.members import Member, free_ports, rusd_command
-from tests.unit.cli.test_server import here
+from tests.unit.cli.test_server import run_in_process
 
 
-def check(*arguments: str) -> tuple[int, str]:
+def run_healthcheck(*arguments: str) -> tuple[int, str]:
     """Runs `rusd healthcheck`, and returns its exit code and output."""
-    done = here("healthcheck", *arguments)
-    return done.exit_code, done.output
+    result = run_in_process("healthcheck", *arguments)
+    return result.exit_code, result.output
 
 
 @contextmanager
-def answering(
+def fake_http_server(
     status: int,
     body: bytes,
-    silent: threading.Event | None = None,
+    release: threading.Event | None = None,
     path: str = "/health",
     context: SSLContext | None = None,
 ) -> Iterator[str]:
@@ -37,8 +37,8 @@ def answering(
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            if silent is not None:
-                silent.wait()
+            if release is not None:
+                release.wait()
             self.send_response(status if self.path == path else 404)
             self.end_headers()
             self.wfile.write(body)
@@ -54,16 +54,16 @@ def answering(
         try:
             yield f"http://127.0.0.1:{server.server_port}"
         finally:
-            if silent is not None:
-                silent.set()
+            if release is not None:
+                release.set()
             server.shutdown()
             thread.join()
 
 
-def test_a_member_that_serves_is_healthy() -> None:
-    with answering(200, b'{"health":"true","reason":""}') as url:
+def test_healthcheck_succeeds_for_a_healthy_member() -> None:
+    with fake_http_server(200, b'{"health":"true","reason":""}') as url:
         for endpoint in (url, url.removeprefix("http://")):
-            assert check("--endpoint", endpoint) == (0, f"{endpoint} is healthy\n")
+            assert run_healthcheck("--endpoint", endpoint) == (0, f"{endpoint} is healthy\n")
 
 
 @pytest.mark.parametrize(
@@ -77,48 +77,48 @@ def test_a_member_that_serves_is_healthy() -> None:
         (200, b"\xff\x00"),
     ],
 )
-def test_any_other_answer_is_unhealthy_and_shown(status: int, body: bytes) -> None:
-    with answering(status, body) as url:
+def test_healthcheck_fails_and_prints_any_other_response(status: int, body: bytes) -> None:
+    with fake_http_server(status, body) as url:
         shown = body.decode(errors="replace")
         text = f"Error: {url} is unhealthy: status {status}, {shown}\n"
-        assert check("--endpoint", url) == (1, text)
+        assert run_healthcheck("--endpoint", url) == (1, text)
 
 
-def test_no_answer_in_time_is_unhealthy() -> None:
-    with answering(200, b'{"health":"true"}', threading.Event()) as url:
-        late = check("--endpoint", url, "--timeout", "0.2")
+def test_healthcheck_fails_on_timeout() -> None:
+    with fake_http_server(200, b'{"health":"true"}', threading.Event()) as url:
+        late = run_healthcheck("--endpoint", url, "--timeout", "0.2")
         assert late == (1, f"Error: {url} is unhealthy: no response to the request\n")
 
 
-def test_no_server_is_unhealthy() -> None:
+def test_healthcheck_fails_if_the_connection_is_refused() -> None:
     (port,) = free_ports(1)
-    code, text = check("--endpoint", f"http://127.0.0.1:{port}")
+    code, text = run_healthcheck("--endpoint", f"http://127.0.0.1:{port}")
     assert code == 1
     assert "connection refused" in text
 
 
-def test_a_command_is_one_only_as_the_first_word() -> None:
-    assert here("--name", "healthcheck", "--version").stdout.startswith("rusd ")
+def test_subcommand_is_recognized_only_as_the_first_argument() -> None:
+    assert run_in_process("--name", "healthcheck", "--version").stdout.startswith("rusd ")
 
 
-def test_a_member_with_tls_is_asked_with_certificates(tmp_path: Path) -> None:
-    certificates = Certificates.made(tmp_path / "certificates")
+def test_healthcheck_uses_the_tls_flags(tmp_path: Path) -> None:
+    certificates = Certificates.generate(tmp_path / "certificates")
     member = Member(rusd_command(), tmp_path / "member", certificates=certificates)
     url, ca = member.client_url, ("--cacert", certificates["ca.crt"])
-    own = ("--cert", certificates["client.crt"], "--key", certificates["client.key"])
+    client_cert = ("--cert", certificates["client.crt"], "--key", certificates["client.key"])
     try:
         member.start()
-        assert check("--endpoint", url, *ca, *own) == (0, f"{url} is healthy\n")
-        any_server = ("--insecure-skip-tls-verify", *own)
-        assert check("--endpoint", url, *any_server) == (0, f"{url} is healthy\n")
-        for wrong in ((), ca, own, (*ca, "--cert", certificates["wrong.crt"])):
-            code, said = check("--endpoint", url, *wrong)
+        assert run_healthcheck("--endpoint", url, *ca, *client_cert) == (0, f"{url} is healthy\n")
+        any_server = ("--insecure-skip-tls-verify", *client_cert)
+        assert run_healthcheck("--endpoint", url, *any_server) == (0, f"{url} is healthy\n")
+        for wrong in ((), ca, client_cert, (*ca, "--cert", certificates["wrong.crt"])):
+            code, output = run_healthcheck("--endpoint", url, *wrong)
             assert code == 1
-            assert "Traceback" not in said
+            assert "Traceback" not in output
         missing = str(tmp_path / "none.crt")
-        code, said = check("--endpoint", url, *ca, "--cert", missing)
+        code, output = run_healthcheck("--endpoint", url, *ca, "--cert", missing)
         assert code == 1
-        assert missing in said
+        assert missing in output
     finally:
         member.close()
 
@@ -130,8 +130,8 @@ def test_healthcheck_fails_for_a_learner_unless_allowed(
     flags = (f"--join={voter.client_url}",)
     with closing(Member(rusd_command(), tmp_path / "learner", flags, name="learner")) as learner:
         learner.start()  # the second member stays a learner until a third one joins
-        code, output = check("--endpoint", learner.client_url)
+        code, output = run_healthcheck("--endpoint", learner.client_url)
         assert code == 1
         assert "is a learner" in output
-        assert check("--endpoint", learner.client_url, "--allow-learner")[0] == 0
-        assert check("--endpoint", voter.client_url)[0] == 0
+        assert run_healthcheck("--endpoint", learner.client_url, "--allow-learner")[0] == 0
+        assert run_healthcheck("--endpoint", voter.client_url)[0] == 0

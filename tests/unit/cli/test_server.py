@@ -20,7 +20,7 @@ from tests.members import Member, free_ports, rusd_command
 
 
 def run(
-    command: Sequence[str], args: Sequence[str], folder: Path, **environ: str
+    command: Sequence[str], args: Sequence[str], directory: Path, **environ: str
 ) -> subprocess.CompletedProcess[str]:
     """Runs a command to completion in `directory`, without inherited ETCD_* variables."""
     clean = {name: text for name, text in os.environ.items() if not name.startswith("ETCD_")}
@@ -29,32 +29,32 @@ def run(
         capture_output=True,
         text=True,
         check=False,
-        cwd=folder,
+        cwd=directory,
         env=clean | environ,
         timeout=60,
     )
 
 
-def here(*words: str, **environ: str) -> Result:
+def run_in_process(*args: str, **environ: str) -> Result:
     """Runs `rusd` in this process. The arguments must not start a member, which would never
     return.
     """
     try:
-        return CliRunner().invoke(serve, words, prog_name="rusd", env=environ)
+        return CliRunner().invoke(serve, args, prog_name="rusd", env=environ)
     finally:
         gc.enable()
 
 
-def test_version_has_the_line_that_tools_look_for() -> None:
-    done = here("--version")
-    lines = done.stdout.splitlines()
+def test_version_output_has_the_etcd_version_line() -> None:
+    result = run_in_process("--version")
+    lines = result.stdout.splitlines()
     assert lines[:2] == [f"rusd {rusd.__version__}", f"etcd Version: {rusd.ETCD_VERSION}"]
     assert lines[2].startswith("Python Version: 3.")
     assert lines[3].startswith("rocksdict Version: ")
-    assert (done.exit_code, done.stderr) == (0, "")
+    assert (result.exit_code, result.stderr) == (0, "")
 
 
-def test_the_version_is_that_of_the_etcd_that_rusd_is_compared_with() -> None:
+def test_etcd_version_matches_the_reference_etcd() -> None:
     pinned = (Path(__file__).parents[2] / "etcd-3.7" / "go.mod").read_text()
     assert f"go.etcd.io/etcd/server/v3 v{rusd.ETCD_VERSION} " in pinned
 
@@ -66,11 +66,11 @@ def test_help_and_version_load_no_server() -> None:
         "finally: print(sorted({'rocksdict', 'yaml', 'google', 'hpack'} & set(sys.modules)))"
     )
     command = [str(Path(rusd_command()[0]).with_name("python")), "-c", program]
-    done = run(command, ["--version"], Path.cwd())
-    assert done.stdout.splitlines()[-1] == "[]"
+    result = run(command, ["--version"], Path.cwd())
+    assert result.stdout.splitlines()[-1] == "[]"
 
 
-NOT_AT_START = {
+NOT_LOADED_AT_STARTUP = {
     "cryptography",
     "grpc",
     "importlib.metadata",
@@ -84,7 +84,7 @@ NOT_AT_START = {
 }
 
 
-def test_a_plain_start_loads_and_shows_others_nothing_that_it_need_not(tmp_path: Path) -> None:
+def test_default_startup_skips_optional_modules_and_keeps_data_private(tmp_path: Path) -> None:
     """Imports dominate the startup time. Only the log may be readable by other users."""
     member = Member(rusd_command(), tmp_path, environment={"PYTHONPROFILEIMPORTTIME": "1"})
     try:
@@ -97,10 +97,10 @@ def test_a_plain_start_loads_and_shows_others_nothing_that_it_need_not(tmp_path:
         member.close()
     loaded = {line.rpartition("|")[2].strip() for line in lines if line.startswith("import time:")}
     assert {"rusd.cli.start", "rusd.server.run", "rocksdict"} <= loaded
-    assert loaded & NOT_AT_START == set()
+    assert loaded & NOT_LOADED_AT_STARTUP == set()
 
 
-REFUSED = [
+INVALID_COMMAND_LINES = [
     ["--no-such-flag"],
     ["--", "x"],
     ["--heartbeat-interval=300"],
@@ -116,8 +116,8 @@ messages.
 """
 
 
-@pytest.mark.parametrize("args", REFUSED, ids=" ".join)
-def test_what_etcd_refuses_is_refused_with_one_line(
+@pytest.mark.parametrize("args", INVALID_COMMAND_LINES, ids=" ".join)
+def test_flags_that_etcd_rejects_fail_with_one_line(
     args: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, etcd_command: Sequence[str]
 ) -> None:
     assert run(etcd_command, args, tmp_path).returncode in (1, 2)
@@ -125,7 +125,7 @@ def test_what_etcd_refuses_is_refused_with_one_line(
     empty = tmp_path / "rusd"
     empty.mkdir()
     monkeypatch.chdir(empty)
-    ours = here(*args)
+    ours = run_in_process(*args)
     assert ours.exit_code in (1, 2)
     assert ours.stdout == ""
     assert ours.stderr.startswith("rusd: ")
@@ -133,10 +133,10 @@ def test_what_etcd_refuses_is_refused_with_one_line(
     assert list(empty.iterdir()) == []
 
 
-def test_a_log_that_cannot_be_opened_is_refused_with_one_line(tmp_path: Path) -> None:
-    done = run(rusd_command(), ["--log-outputs=/does/not/exist/log"], tmp_path)
+def test_unwritable_log_output_fails_with_one_line(tmp_path: Path) -> None:
+    result = run(rusd_command(), ["--log-outputs=/does/not/exist/log"], tmp_path)
     line = "rusd: --log-outputs: open /does/not/exist/log: No such file or directory\n"
-    assert (done.returncode, done.stderr) == (1, line)
+    assert (result.returncode, result.stderr) == (1, line)
 
 
 @pytest.mark.parametrize(
@@ -149,16 +149,16 @@ def test_a_log_that_cannot_be_opened_is_refused_with_one_line(tmp_path: Path) ->
         ("--log-level=a\nb", "a\\nb"),
     ],
 )
-def test_a_mistyped_word_is_answered_with_one_line_that_helps(typed: str, meant: str) -> None:
-    done = here(typed)
-    assert done.exit_code in (1, 2)
-    assert meant in done.stderr
-    assert done.stderr.count("\n") == 1
+def test_mistyped_argument_gets_a_one_line_suggestion(typed: str, meant: str) -> None:
+    result = run_in_process(typed)
+    assert result.exit_code in (1, 2)
+    assert meant in result.stderr
+    assert result.stderr.count("\n") == 1
 
 
 @contextmanager
-def in_a_terminal(
-    folder: Path, log_format: str
+def member_on_terminal(
+    directory: Path, log_format: str
 ) -> Iterator[tuple[subprocess.Popen[bytes], TextIO]]:
     """Starts a member whose stderr is a pseudo-terminal, and yields the process and that output."""
     port, peer = (f"http://127.0.0.1:{each}" for each in free_ports(2))
@@ -167,7 +167,7 @@ def in_a_terminal(
     flags = [f"--{name}={text}" for name, text in (*urls, *peers, ("log-format", log_format))]
     screen, terminal = pty.openpty()
     command = [*rusd_command(), *flags, f"--initial-cluster=default={peer}"]
-    with subprocess.Popen(command, cwd=folder, stderr=terminal) as member, open(screen) as lines:
+    with subprocess.Popen(command, cwd=directory, stderr=terminal) as member, open(screen) as lines:
         os.close(terminal)
         try:
             yield member, lines
@@ -175,16 +175,16 @@ def in_a_terminal(
             member.kill()
 
 
-def test_a_person_is_shown_the_first_command_to_type(tmp_path: Path) -> None:
-    with in_a_terminal(tmp_path, "console") as (_, lines):
+def test_startup_on_a_terminal_prints_a_working_example(tmp_path: Path) -> None:
+    with member_on_terminal(tmp_path, "console") as (_, lines):
         shown = next(line for line in lines if line.startswith("In another terminal: "))
         assert next(lines).startswith("In a browser: http://127.0.0.1:")
-        done = run(shlex.split(shown.partition(": ")[2]), [], tmp_path)
-        assert (done.returncode, done.stdout) == (0, "OK\n")
+        result = run(shlex.split(shown.partition(": ")[2]), [], tmp_path)
+        assert (result.returncode, result.stdout) == (0, "OK\n")
 
 
-def test_a_program_that_reads_json_from_a_terminal_gets_nothing_else(tmp_path: Path) -> None:
-    with in_a_terminal(tmp_path, "json") as (member, lines):
+def test_json_log_on_a_terminal_contains_only_json(tmp_path: Path) -> None:
+    with member_on_terminal(tmp_path, "json") as (member, lines):
         for line in lines:
             message = json.loads(line)["msg"]
             if message == "ready to serve client requests":
@@ -200,14 +200,17 @@ def test_a_program_that_reads_json_from_a_terminal_gets_nothing_else(tmp_path: P
         (["--name=a"], {"ETCD_NAME": "b"}, "conflicting environment variable"),
     ],
 )
-def test_a_bad_variable_is_refused_as_etcd_does(
+def test_invalid_environment_variable_is_rejected_as_in_etcd(
     args: list[str],
     variables: dict[str, str],
     reason: str,
     tmp_path: Path,
     etcd_command: Sequence[str],
 ) -> None:
-    theirs, ours = run(etcd_command, args, tmp_path, **variables), here(*args, **variables)
+    theirs, ours = (
+        run(etcd_command, args, tmp_path, **variables),
+        run_in_process(*args, **variables),
+    )
     assert theirs.returncode == ours.exit_code == 1
     assert reason in theirs.stderr
     assert reason in ours.stderr

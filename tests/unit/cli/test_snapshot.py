@@ -9,41 +9,41 @@ import pytest
 from click.testing import Result
 
 from rusd.cli.ctl.snapshot import snapshot
-from tests.cli_runner import run_line
-from tests.unit.backup.files import made, record
+from tests.cli_runner import invoke_cli
+from tests.unit.backup.files import put_record, write_snapshot
 
 
 @pytest.fixture
 def backup(tmp_path: Path) -> Path:
     """A snapshot file with one key and a checksum."""
-    path = made(tmp_path / "backup", dict([record(2)]))
+    path = write_snapshot(tmp_path / "backup", dict([put_record(2)]))
     data = path.read_bytes()
     path.write_bytes(data + sha256(data).digest())
     return path
 
 
 def run(*arguments: str | Path) -> Result:
-    return run_line(snapshot, [str(each) for each in arguments])
+    return invoke_cli(snapshot, [str(each) for each in arguments])
 
 
-def test_a_whole_backup_passes_and_a_damaged_one_is_named(backup: Path) -> None:
+def test_snapshot_verify_accepts_intact_and_rejects_corrupt_files(backup: Path) -> None:
     """The error names the corrupt page, and has no stack trace."""
     assert run("verify", backup).exit_code == 0
     assert run("status", backup, "-w", "json").exit_code == 0
     data = bytearray(backup.read_bytes())
     data[-1] ^= 1
     backup.write_bytes(data)
-    refused = run("verify", backup)
-    assert refused.exit_code == 1
-    assert "SHA-256" in refused.stderr
+    rejected = run("verify", backup)
+    assert rejected.exit_code == 1
+    assert "SHA-256" in rejected.stderr
     data[3 * 4096] ^= 1
     backup.write_bytes(data)
-    refused = run("verify", backup, "--skip-hash-check")
-    assert refused.exit_code == 1
-    assert f"{backup} is corrupt: page 3: its header has the page ID 2" in refused.stderr
+    rejected = run("verify", backup, "--skip-hash-check")
+    assert rejected.exit_code == 1
+    assert f"{backup} is corrupt: page 3: its header has the page ID 2" in rejected.stderr
     backup.write_bytes(gzip.compress(data))
-    refused = run("restore", backup)
-    assert refused.stderr == f"Error: {backup} is compressed: decompress it first with gunzip\n"
+    rejected = run("restore", backup)
+    assert rejected.stderr == f"Error: {backup} is compressed: decompress it first with gunzip\n"
 
 
 @pytest.mark.parametrize(
@@ -57,21 +57,21 @@ def test_a_whole_backup_passes_and_a_damaged_one_is_named(backup: Path) -> None:
         (("--initial-cluster", "default=nonsense"), "URL scheme must be"),
     ],
 )
-def test_a_restore_that_makes_no_sense_is_refused(
+def test_snapshot_restore_rejects_inconsistent_flags(
     flags: Sequence[str], reason: str, backup: Path
 ) -> None:
     """As in etcdutl. No data directory is left behind."""
     data = backup.with_name("data")
-    refused = run("restore", backup, "--data-dir", data, *flags)
-    assert refused.exit_code in (1, 128)
-    assert reason in refused.stderr
+    rejected = run("restore", backup, "--data-dir", data, *flags)
+    assert rejected.exit_code in (1, 128)
+    assert reason in rejected.stderr
     assert not data.exists()
 
 
-def test_a_restore_names_what_it_made(backup: Path) -> None:
+def test_snapshot_restore_prints_the_revision_and_directory(backup: Path) -> None:
     """A second restore into the same directory is rejected."""
     data = backup.with_name("data")
-    done = run("restore", backup, "--data-dir", data)
-    assert (done.exit_code, done.stdout) == (0, f"Restored revision 2 of {backup} to {data}\n")
+    result = run("restore", backup, "--data-dir", data)
+    assert (result.exit_code, result.stdout) == (0, f"Restored revision 2 of {backup} to {data}\n")
     assert "not empty" in run("restore", backup, "--data-dir", data).stderr
     assert [path for path in (data, *data.rglob("*")) if path.stat().st_mode & 0o077] == []

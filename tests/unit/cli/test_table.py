@@ -5,7 +5,7 @@ import pytest
 from rusd.cli.table import TextTable, format_size
 
 
-def test_titles_are_centred_and_cells_stand_at_the_right() -> None:
+def test_table_centers_titles_and_right_aligns_cells() -> None:
     assert TextTable(("id", "name"), [("1", "default"), ("22", "")]).render_boxed() == (
         "┌────┬─────────┐\n"
         "│ ID │  NAME   │\n"
@@ -25,5 +25,5 @@ def test_titles_are_centred_and_cells_stand_at_the_right() -> None:
         (999_949, "1000 kB"),
     ],
 )  # fmt: skip
-def test_sizes_have_two_digits_or_whole_ones(size: int, text: str) -> None:
+def test_sizes_are_rounded_as_in_etcdctl(size: int, text: str) -> None:
     assert format_size(size) == text

@@ -36,7 +36,7 @@ def _in_new_york(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
         ("2026-01-02T10:00-05:00", "yesterday", "2026-01-01T10:00-05:00"),
     ],
 )
-def test_a_time_is_the_last_one_that_fits(now: str, text: str, meant: str) -> None:
+def test_time_spec_resolves_to_the_most_recent_match(now: str, text: str, meant: str) -> None:
     """The form ending in Z is the one in log lines."""
     found = parse_time_spec(text, datetime.fromisoformat(now))
     assert datetime.fromtimestamp(found.time) == datetime.fromisoformat(meant).astimezone().replace(
@@ -44,17 +44,17 @@ def test_a_time_is_the_last_one_that_fits(now: str, text: str, meant: str) -> No
     )
 
 
-def test_a_number_is_a_revision() -> None:
+def test_time_spec_number_is_a_revision() -> None:
     assert parse_time_spec("1432").revision == 1432
 
 
 @pytest.mark.parametrize("text", ["2027-01-01T10:00", "-10m"])
-def test_the_future_is_refused(text: str) -> None:
+def test_time_spec_rejects_the_future(text: str) -> None:
     with pytest.raises(CommandError, match="is in the future"):
         parse_time_spec(text, datetime.fromisoformat("2026-06-10T15:00-04:00"))
 
 
 @pytest.mark.parametrize("text", ["yesterday 26:00", "25:00", "13-01T10:00", ""])
-def test_what_names_no_moment_is_refused(text: str) -> None:
+def test_time_spec_rejects_invalid_text(text: str) -> None:
     with pytest.raises(CommandError, match="is not a revision, a time"):
         parse_time_spec(text)

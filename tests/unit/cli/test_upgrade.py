@@ -9,19 +9,19 @@ from rusd.cli.ctl.upgrade import upgrade
 from rusd.console.upgrade_status import UnsafeVersionError, check_target_version, upgrade_steps
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.overview_pb2 import MemberState, Report
-from tests.cli_runner import run_line
-from tests.members import Member, running, rusd_command
+from tests.cli_runner import invoke_cli
+from tests.members import Member, running_member, rusd_command
 
 MAJOR, MINOR = map(int, rusd.__version__.split(".")[:2])
 
 
 @pytest.fixture(scope="module")
 def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
-    with running(rusd_command(), tmp_path_factory.mktemp("upgrade")) as member:
+    with running_member(rusd_command(), tmp_path_factory.mktemp("upgrade")) as member:
         yield member
 
 
-def states(*versions: str | None, finalizes_in: int = 0) -> list[MemberState]:
+def member_states(*versions: str | None, finalizes_in: int = 0) -> list[MemberState]:
     """Returns members with these versions: "" for 0.1.0, None for one that is down."""
     return [
         MemberState(
@@ -45,10 +45,10 @@ def states(*versions: str | None, finalizes_in: int = 0) -> list[MemberState]:
         ("0.0.1", "the first release is"),
     ],
 )
-def test_plan_refuses_an_unsafe_version(
+def test_plan_rejects_an_unsafe_version(
     member: Member, version: str, explanation: str, output: str
 ) -> None:
-    result = run_line(upgrade, ["plan", version, "--endpoints", member.endpoint, "-w", output])
+    result = invoke_cli(upgrade, ["plan", version, "--endpoints", member.endpoint, "-w", output])
     assert result.exit_code != 0
     assert explanation in result.stderr
     assert not result.stdout
@@ -59,7 +59,7 @@ def test_plan_for_the_next_release_mentions_automatic_finalization(
     member: Member, prefix: str
 ) -> None:
     version = f"{MAJOR}.{MINOR + 1}.0"
-    result = run_line(upgrade, ["plan", prefix + version, "--endpoints", member.endpoint])
+    result = invoke_cli(upgrade, ["plan", prefix + version, "--endpoints", member.endpoint])
     assert result.exit_code == 0
     assert f"with rusd {version}." in result.stdout
     assert "finalized automatically" in result.stdout
@@ -85,14 +85,14 @@ def test_target_is_checked_against_every_member_and_the_feature_level(
     versions: tuple[str | None, ...], level: int, target: str, refusal: str | None
 ) -> None:
     if refusal is None:
-        check_target_version(states(*versions), level, target)
+        check_target_version(member_states(*versions), level, target)
     else:
         with pytest.raises(UnsafeVersionError, match=refusal):
-            check_target_version(states(*versions), level, target)
+            check_target_version(member_states(*versions), level, target)
 
 
 def test_steps_give_the_time_until_automatic_finalization() -> None:
-    members = states("0.2.0", "0.2.0", finalizes_in=600)
+    members = member_states("0.2.0", "0.2.0", finalizes_in=600)
     (step,) = upgrade_steps(members, 1, "0.2.0")
     assert "finalized automatically in 10 min" in step
     deadline, *restarts = upgrade_steps(members, 1, "0.1.0")
@@ -101,5 +101,5 @@ def test_steps_give_the_time_until_automatic_finalization() -> None:
 
 
 def test_rollback_restarts_only_upgraded_members_and_is_not_finalized() -> None:
-    (step,) = upgrade_steps(states("", "0.2.0"), 1, "0.1.0")
+    (step,) = upgrade_steps(member_states("", "0.2.0"), 1, "0.1.0")
     assert step.startswith("Restart m2")

@@ -5,15 +5,15 @@ import pytest
 from rusd.config import Config, ConfigError, load
 from rusd.config.validate import check_bootstrap
 
-ADVERTISED = "--advertise-client-urls=http://localhost:2379"
+ADVERTISE_FLAG = "--advertise-client-urls=http://localhost:2379"
 
 
-def config(*args: str, **environ: str) -> Config:
+def load_config(*args: str, **environ: str) -> Config:
     """Loads a configuration from only these flags and variables."""
     return load(args, environ)
 
 
-def refusal(*args: str, **environ: str) -> tuple[str, int]:
+def config_error(*args: str, **environ: str) -> tuple[str, int]:
     """Returns the one-line error and the exit code with which a new member rejects these flags and
     variables.
     """

@@ -41,7 +41,7 @@ SPELLINGS: Final[dict[str, dict[str, Any]]] = {
 }
 """Maps each line to the `Config` fields that it sets."""
 
-WITHOUT_EFFECT: Final = [
+UNRECOGNIZED_KEYS: Final = [
     "peer-transport-security.ca-file",
     "peer-transport-security.peer-client-cert-auth",
     "no-such-key",

@@ -9,9 +9,9 @@ from rusd.config.feature_gates import (
     SET_MEMBER_LOCAL_ADDR,
     parse_feature_gates,
 )
-from tests.unit.config.loading import config
+from tests.unit.config.loading import load_config
 
-BOTH = {COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK}
+CORRUPTION_GATES = {COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK}
 
 
 @pytest.mark.parametrize(
@@ -19,14 +19,14 @@ BOTH = {COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK}
     [
         ("", set()),
         ("InitialCorruptCheck=true", {INITIAL_CORRUPT_CHECK}),
-        ("InitialCorruptCheck=T, CompactHashCheck=1", BOTH),
+        ("InitialCorruptCheck=T, CompactHashCheck=1", CORRUPTION_GATES),
         ("InitialCorruptCheck=true,InitialCorruptCheck=false", set()),
-        ("AllAlpha=true", {*BOTH, SET_MEMBER_LOCAL_ADDR}),
+        ("AllAlpha=true", {*CORRUPTION_GATES, SET_MEMBER_LOCAL_ADDR}),
         ("CompactHashCheck=false,AllAlpha=true", {INITIAL_CORRUPT_CHECK, SET_MEMBER_LOCAL_ADDR}),
         ("LeaseCheckpoint=true,AllBeta=false", {"LeaseCheckpoint"}),
     ],
 )
-def test_the_gates_that_are_on(text: str, on: set[str]) -> None:
+def test_feature_gates_are_parsed(text: str, on: set[str]) -> None:
     assert parse_feature_gates(text) == on
 
 
@@ -38,18 +38,20 @@ def test_the_gates_that_are_on(text: str, on: set[str]) -> None:
         ("InitialCorruptCheck=maybe", "invalid value of InitialCorruptCheck: maybe"),
     ],
 )
-def test_what_is_none_stops_the_start(text: str, error: str) -> None:
+def test_invalid_feature_gate_is_rejected(text: str, error: str) -> None:
     with pytest.raises(ConfigError, match=error):
         load([f"--feature-gates={text}"], {})
 
 
-def test_a_gate_that_does_nothing_here_is_said_so() -> None:
+def test_unimplemented_feature_gate_causes_a_warning() -> None:
     config = load(["--feature-gates=LeaseCheckpoint=true,InitialCorruptCheck=true"], {})
     assert config.notices == ("the feature gate LeaseCheckpoint has no effect in rusd",)
 
 
-def test_members_are_dialed_from_the_first_advertised_address_that_others_can_reach() -> None:
+def test_peer_source_address_is_the_first_routable_advertised_address() -> None:
     urls = "http://0.0.0.0:1,http://127.0.0.1:1,http://192.0.2.7:1,http://192.0.2.8:1,http://a:1"
     flags = f"--initial-advertise-peer-urls={urls}", "--feature-gates=SetMemberLocalAddr=true"
-    assert config(*flags).peer_source_address == "192.0.2.7"
-    assert config(flags[0]).peer_source_address == config(flags[1]).peer_source_address == ""
+    assert load_config(*flags).peer_source_address == "192.0.2.7"
+    assert (
+        load_config(flags[0]).peer_source_address == load_config(flags[1]).peer_source_address == ""
+    )

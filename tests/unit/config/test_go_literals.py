@@ -23,7 +23,7 @@ from rusd.config.go_literals import (
         ("3\u00b5s", 3e-6), ("1h1m1s1ms1us1ns", 3661.001001001), ("2562047h", 2562047 * 3600.0),
     ],
 )  # fmt: skip
-def test_durations_are_read(text: str, seconds: float) -> None:
+def test_parse_duration(text: str, seconds: float) -> None:
     assert parse_duration(text) == pytest.approx(seconds)
     assert seconds < MAX_DURATION_S
 
@@ -32,7 +32,7 @@ def test_durations_are_read(text: str, seconds: float) -> None:
     "text",
     ["", "5", "s", "5x", "5 s", " 5s", "5s ", "1h-3m", ".s", "--5s", "1e3s", "\u0665s", "2562048h"],
 )
-def test_other_texts_are_no_durations(text: str) -> None:
+def test_parse_duration_rejects_invalid_text(text: str) -> None:
     with pytest.raises(ValueError, match=f'^time: invalid duration "{text}"$'):
         parse_duration(text)
 
@@ -45,12 +45,12 @@ def test_other_texts_are_no_durations(text: str) -> None:
         (3.5e-6, "3.5\u00b5s"), (59.9999999999, "1m0s"),
     ],
 )  # fmt: skip
-def test_durations_are_written(seconds: float, text: str) -> None:
+def test_format_duration(seconds: float, text: str) -> None:
     assert format_duration(seconds) == text
 
 
 @given(st.integers(min_value=-(10**15), max_value=10**15))
-def test_a_written_duration_is_read_as_the_same_nanoseconds(nanoseconds: int) -> None:
+def test_durations_round_trip(nanoseconds: int) -> None:
     assert round(parse_duration(format_duration(nanoseconds / 1e9)) * 1e9) == nanoseconds
 
 
@@ -62,7 +62,7 @@ def test_a_written_duration_is_read_as_the_same_nanoseconds(nanoseconds: int) ->
         ("0b1", 16, 177), ("-9223372036854775808", 10, -(2**63)),
     ],
 )  # fmt: skip
-def test_integers_are_read(text: str, base: int, number: int) -> None:
+def test_parse_int(text: str, base: int, number: int) -> None:
     assert parse_int(text, base) == number
 
 
@@ -82,14 +82,14 @@ def test_integers_are_read(text: str, base: int, number: int) -> None:
         ("10000000000000000", 16, False, "value out of range"),
     ],
 )
-def test_other_texts_are_no_integers(text: str, base: int, signed: bool, reason: str) -> None:
+def test_parse_int_rejects_invalid_text(text: str, base: int, signed: bool, reason: str) -> None:
     function = "ParseInt" if signed else "ParseUint"
     with pytest.raises(ValueError, match=reason) as caught:
         parse_int(text, base, signed=signed)
     assert str(caught.value) == f'strconv.{function}: parsing "{text}": {reason}'
 
 
-def test_booleans_are_read() -> None:
+def test_parse_bool() -> None:
     assert all(map(parse_bool, ("1", "t", "T", "TRUE", "true", "True")))
     assert not any(map(parse_bool, ("0", "f", "F", "FALSE", "false", "False")))
     with pytest.raises(ValueError, match=r'^strconv\.ParseBool: parsing "yes": invalid syntax$'):
@@ -105,12 +105,12 @@ def test_booleans_are_read() -> None:
         (b"\xff\xfe", r'"\xff\xfe"'),
     ],
 )
-def test_text_is_quoted(data: bytes, text: str) -> None:
+def test_quote_and_unquote_round_trip(data: bytes, text: str) -> None:
     assert quote(data) == quote(data.decode(errors="surrogateescape")) == text
     assert unquote(text[1:-1]) == data
 
 
-def test_octal_escapes_are_read_and_others_refused() -> None:
+def test_unquote_accepts_octal_and_rejects_unknown_escapes() -> None:
     assert unquote(r"\101") == b"A"
     with pytest.raises(ValueError, match="invalid syntax"):
         unquote(r"\q")

@@ -7,7 +7,7 @@ import pytest
 from rusd.config import ConfigError, load
 
 
-def test_a_member_that_joins_needs_no_flags_for_its_name_and_urls() -> None:
+def test_join_defaults_the_name_and_urls() -> None:
     config = load(["--join=http://127.0.0.2:2379", "--peer-auto-tls"], {})
     assert config.name == socket.gethostname()
     assert config.data_dir == f"{config.name}.etcd"
@@ -17,13 +17,13 @@ def test_a_member_that_joins_needs_no_flags_for_its_name_and_urls() -> None:
     assert config.listen_client_urls == config.advertise_client_urls
 
 
-def test_what_is_given_stays() -> None:
+def test_join_keeps_explicit_flags() -> None:
     urls = "http://10.0.0.12:2380"
     config = load(["--join=http://127.0.0.1:2379", "--name=a", f"--listen-peer-urls={urls}"], {})
     assert (config.name, str(config.listen_peer_urls[0])) == ("a", urls)
 
 
-def test_a_member_listens_at_the_port_that_it_advertises() -> None:
+def test_join_listens_on_the_advertised_port() -> None:
     config = load(
         [
             "--join=http://127.0.0.1:2379",
@@ -37,6 +37,6 @@ def test_a_member_listens_at_the_port_that_it_advertises() -> None:
     assert [str(url) for url in config.listen_client_urls] == ["http://0.0.0.0:12379"]
 
 
-def test_an_unknown_host_is_named() -> None:
+def test_join_error_names_an_unknown_host() -> None:
     with pytest.raises(ConfigError, match=r"--join: http://nowhere\.invalid:2379: "):
         load(["--join=http://nowhere.invalid:2379"], {})

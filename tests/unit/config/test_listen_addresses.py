@@ -18,11 +18,11 @@ def has_ipv6() -> bool:
     return True
 
 
-def shown(urls: str) -> dict[str, str]:
+def schemes_by_address(urls: str) -> dict[str, str]:
     """Returns the schemes served at each socket address."""
     return {
-        str(place): " ".join(sorted(place.schemes))
-        for place in resolve_listen_addresses(parse_urls(urls))
+        str(address): " ".join(sorted(address.schemes))
+        for address in resolve_listen_addresses(parse_urls(urls))
     }
 
 
@@ -30,11 +30,11 @@ def shown(urls: str) -> dict[str, str]:
 @pytest.mark.parametrize(
     "urls", ["http://0.0.0.0:1", "http://[::]:1", "http://[::]:1,http://0.0.0.0:1"]
 )
-def test_any_address_is_one_of_each_family(urls: str) -> None:
-    assert shown(urls) == {"0.0.0.0:1": "http", "[::]:1": "http"}
+def test_wildcard_listens_on_ipv4_and_ipv6(urls: str) -> None:
+    assert schemes_by_address(urls) == {"0.0.0.0:1": "http", "[::]:1": "http"}
 
 
-def test_without_ipv6_any_address_is_of_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wildcard_falls_back_to_ipv4(monkeypatch: pytest.MonkeyPatch) -> None:
     class NoIpv6(socket.socket):
         def __init__(self, family: int, *rest: int) -> None:
             if family == socket.AF_INET6:
@@ -42,7 +42,7 @@ def test_without_ipv6_any_address_is_of_ipv4(monkeypatch: pytest.MonkeyPatch) ->
             super().__init__(family, *rest)
 
     monkeypatch.setattr(socket, "socket", NoIpv6)
-    assert shown("http://[::]:1") == {"0.0.0.0:1": "http"}
+    assert schemes_by_address("http://[::]:1") == {"0.0.0.0:1": "http"}
 
 
 @pytest.mark.parametrize(
@@ -55,13 +55,13 @@ def test_without_ipv6_any_address_is_of_ipv4(monkeypatch: pytest.MonkeyPatch) ->
         ("http://[0::1]:1", {"[::1]:1": "http"}),
     ],
 )
-def test_an_address_and_port_is_one_socket(urls: str, sockets: dict[str, str]) -> None:
-    assert shown(urls) == sockets
+def test_urls_with_the_same_address_share_a_socket(urls: str, sockets: dict[str, str]) -> None:
+    assert schemes_by_address(urls) == sockets
 
 
-def test_localhost_is_no_other_socket_than_its_addresses() -> None:
-    by_name = shown("http://localhost:1")
+def test_localhost_shares_sockets_with_its_addresses() -> None:
+    by_name = schemes_by_address("http://localhost:1")
     assert "127.0.0.1:1" in by_name
-    assert shown("http://localhost:1,https://127.0.0.1:1") == by_name | {
+    assert schemes_by_address("http://localhost:1,https://127.0.0.1:1") == by_name | {
         "127.0.0.1:1": "http https"
     }

@@ -11,13 +11,13 @@ from hypothesis import strategies as st
 from rusd.config import Config, ConfigError, load
 from rusd.config.flags import DEFAULTS
 from rusd.config.loader import parse_command_line
-from tests.unit.config.loading import config, refusal
-from tests.unit.config.spellings import SPELLINGS, WITHOUT_EFFECT
+from tests.unit.config.loading import config_error, load_config
+from tests.unit.config.spellings import SPELLINGS, UNRECOGNIZED_KEYS
 
 
-def from_file(folder: Path, text: str, *args: str, **environ: str) -> Config:
+def load_from_file(directory: Path, text: str, *args: str, **environ: str) -> Config:
     """Writes `text` to a configuration file, and loads it."""
-    path = folder / "rusd.yaml"
+    path = directory / "rusd.yaml"
     path.write_text(text)
     return load(["--config-file", str(path), *args], environ)
 
@@ -35,13 +35,13 @@ def from_file(folder: Path, text: str, *args: str, **environ: str) -> Config:
         "--heartbeat-interval=1 --heartbeat-interval=150 --pre-vote=f",
     ],
 )
-def test_flags_are_read_as_go_reads_them(args: str) -> None:
-    made = load(args.split(), {})
-    assert (made.heartbeat_interval, made.pre_vote) == (0.15, False)
+def test_flags_have_go_syntax(args: str) -> None:
+    loaded = load(args.split(), {})
+    assert (loaded.heartbeat_interval, loaded.pre_vote) == (0.15, False)
 
 
 @given(st.lists(st.text(max_size=8) | st.sampled_from(["--", "-", "--name", "--pre-vote=t"])))
-def test_any_arguments_are_read_or_refused(args: list[str]) -> None:
+def test_arbitrary_arguments_raise_only_config_errors(args: list[str]) -> None:
     try:
         given_flags = parse_command_line(args)
     except ConfigError:
@@ -75,9 +75,9 @@ def test_any_arguments_are_read_or_refused(args: list[str]) -> None:
         (["--log-rotation-config-json", "[]"], "not a JSON object"),
     ],
 )
-def test_a_flag_that_cannot_be_read_ends_with_2(args: list[str], line: str) -> None:
-    shown, code = refusal(*args)
-    assert line in shown
+def test_unparsable_flag_exits_with_2(args: list[str], line: str) -> None:
+    message, code = config_error(*args)
+    assert line in message
     assert code == 2
 
 
@@ -85,60 +85,62 @@ def test_a_flag_that_cannot_be_read_ends_with_2(args: list[str], line: str) -> N
     ("args", "word"),
     [(["extra"], "extra"), (["--pre-vote", "maybe"], "maybe"), (["--", "extra"], "extra")],
 )
-def test_a_word_that_is_no_flag_ends_with_1(args: list[str], word: str) -> None:
-    assert refusal(*args) == (f"'{word}' is not a valid flag", 1)
+def test_positional_argument_exits_with_1(args: list[str], word: str) -> None:
+    assert config_error(*args) == (f"'{word}' is not a valid flag", 1)
 
 
 # The environment
 
 
 def test_each_flag_has_a_variable() -> None:
-    made = config("--name", "cli", ETCD_HEARTBEAT_INTERVAL="150", ETCD_PRE_VOTE="false")
-    assert (made.name, made.heartbeat_interval, made.pre_vote) == ("cli", 0.15, False)
-    assert made.notices == ()
+    loaded = load_config("--name", "cli", ETCD_HEARTBEAT_INTERVAL="150", ETCD_PRE_VOTE="false")
+    assert (loaded.name, loaded.heartbeat_interval, loaded.pre_vote) == ("cli", 0.15, False)
+    assert loaded.notices == ()
 
 
-def test_a_flag_and_its_variable_are_a_conflict() -> None:
-    line, _ = refusal("--name=a", ETCD_NAME="b")
+def test_flag_conflicts_with_its_variable() -> None:
+    line, _ = config_error("--name=a", ETCD_NAME="b")
     assert "conflicting environment variable ETCD_NAME is shadowed by --name" in line
 
 
-def test_a_variable_that_cannot_be_read_is_named() -> None:
+def test_error_names_an_unparsable_variable() -> None:
     line = 'invalid value "abc" for ETCD_HEARTBEAT_INTERVAL: parse error'
-    assert refusal(ETCD_HEARTBEAT_INTERVAL="abc") == (line, 1)
+    assert config_error(ETCD_HEARTBEAT_INTERVAL="abc") == (line, 1)
 
 
-def test_unknown_variables_are_noted_and_empty_ones_ignored() -> None:
+def test_unknown_variables_cause_warnings_and_empty_ones_are_ignored() -> None:
     known = {"ETCD_UNSUPPORTED_ARCH": "arm64", "ETCD_NAME": "", "ETCDCTL_API": "3", "PATH": "/bin"}
-    made = config(ETCD_PORT="tcp://1.2.3.4:1", **known)
-    assert made.name == "default"
-    assert made.notices == ("unrecognized environment variable ETCD_PORT",)
+    loaded = load_config(ETCD_PORT="tcp://1.2.3.4:1", **known)
+    assert loaded.name == "default"
+    assert loaded.notices == ("unrecognized environment variable ETCD_PORT",)
 
 
-def test_urls_to_listen_on_need_advertised_urls_too() -> None:
+def test_listen_client_urls_require_advertise_client_urls() -> None:
     line = "--advertise-client-urls is required when --listen-client-urls is set explicitly"
-    assert refusal("--listen-client-urls=http://127.0.0.1:2379") == (line, 1)
-    assert refusal(ETCD_LISTEN_CLIENT_URLS="http://127.0.0.1:1") == (line, 1)
+    assert config_error("--listen-client-urls=http://127.0.0.1:2379") == (line, 1)
+    assert config_error(ETCD_LISTEN_CLIENT_URLS="http://127.0.0.1:1") == (line, 1)
 
 
 # The file
 
 
-def test_a_file_is_the_only_source(tmp_path: Path) -> None:
-    made = from_file(tmp_path, "name: file\n", "--name=cli", ETCD_NAME="env", ETCD_MAX_WALS="x")
-    assert (made.name, made.data_dir) == ("file", "file.etcd")
-    (notice,) = made.notices
+def test_config_file_overrides_flags_and_variables(tmp_path: Path) -> None:
+    loaded = load_from_file(
+        tmp_path, "name: file\n", "--name=cli", ETCD_NAME="env", ETCD_MAX_WALS="x"
+    )
+    assert (loaded.name, loaded.data_dir) == ("file", "file.etcd")
+    (notice,) = loaded.notices
     assert "rusd.yaml; other flags and environment variables are not used" in notice
 
 
-def test_a_variable_may_name_the_file(tmp_path: Path) -> None:
+def test_config_file_can_be_set_by_variable(tmp_path: Path) -> None:
     path = tmp_path / "rusd.yaml"
     path.write_text("name: file\n")
-    assert config("--name=cli", ETCD_CONFIG_FILE=str(path)).name == "file"
+    assert load_config("--name=cli", ETCD_CONFIG_FILE=str(path)).name == "file"
 
 
-def test_a_file_has_etcds_keys_and_types(tmp_path: Path) -> None:
-    made = from_file(
+def test_config_file_has_etcds_keys_and_types(tmp_path: Path) -> None:
+    loaded = load_from_file(
         tmp_path,
         """
         name: m1
@@ -154,32 +156,32 @@ def test_a_file_has_etcds_keys_and_types(tmp_path: Path) -> None:
         client-transport-security:
         """,
     )
-    assert (made.name, made.data_dir) == ("m1", "m1.etcd")
-    assert [url.port for url in made.listen_client_urls] == [13103, 13104]
-    assert [member.name for member in made.initial_cluster] == ["m1", "m2"]
-    assert made.grpc_keepalive_timeout == 4.0
-    assert made.log_outputs == ("stderr", "/dev/null")
-    assert made.auto_compaction_period == 3600.0
-    assert made.ignored == ("max-wals",)
+    assert (loaded.name, loaded.data_dir) == ("m1", "m1.etcd")
+    assert [url.port for url in loaded.listen_client_urls] == [13103, 13104]
+    assert [member.name for member in loaded.initial_cluster] == ["m1", "m2"]
+    assert loaded.grpc_keepalive_timeout == 4.0
+    assert loaded.log_outputs == ("stderr", "/dev/null")
+    assert loaded.auto_compaction_period == 3600.0
+    assert loaded.ignored == ("max-wals",)
 
 
-def test_a_file_may_be_written_in_all_ways_that_etcd_takes(tmp_path: Path) -> None:
-    made = from_file(tmp_path, "\n".join(SPELLINGS))
+def test_config_file_accepts_all_spellings_that_etcd_does(tmp_path: Path) -> None:
+    loaded = load_from_file(tmp_path, "\n".join(SPELLINGS))
     for line, values in SPELLINGS.items():
         for field, value in values.items():
-            assert getattr(made, field) == value, line
-    assert made.ignored == ("socket-reuse-port", "discovery-fallback")
-    unknown = [text.split()[2] for text in made.notices if text.startswith("unrecognized key")]
-    assert unknown == WITHOUT_EFFECT
+            assert getattr(loaded, field) == value, line
+    assert loaded.ignored == ("socket-reuse-port", "discovery-fallback")
+    unknown = [text.split()[2] for text in loaded.notices if text.startswith("unrecognized key")]
+    assert unknown == UNRECOGNIZED_KEYS
 
 
-def test_a_file_has_the_flags_of_tls_in_sections(tmp_path: Path) -> None:
+def test_config_file_has_transport_security_sections(tmp_path: Path) -> None:
     shared = {
         "cert-file": "cert_file", "key-file": "key_file", "client-cert-file": "client_cert_file",
         "client-key-file": "client_key_file", "trusted-ca-file": "trusted_ca_file",
     }  # fmt: skip
     files = "".join(f"  {key}: /{key}\n" for key in shared)
-    made = from_file(
+    loaded = load_from_file(
         tmp_path,
         f"client-transport-security:\n{files}"
         "  client-cert-auth: true\n  auto-tls: true\n  allowed-hostname: [a, b]\n  crl-file: /c\n"
@@ -188,19 +190,19 @@ def test_a_file_has_the_flags_of_tls_in_sections(tmp_path: Path) -> None:
         "  allowed-cn: x\n  skip-client-san-verification: true\n",
     )
     for key, field in shared.items():
-        assert getattr(made, field) == getattr(made, f"peer_{field}") == f"/{key}"
-    assert made.client_cert_auth
-    assert made.peer_client_cert_auth
-    assert made.auto_tls
-    assert made.peer_auto_tls
-    assert made.peer_skip_client_san_verification
-    assert (made.client_crl_file, made.peer_crl_file) == ("/c", "/p")
-    assert made.client_cert_allowed_hostname == ("a", "b")
-    assert (made.peer_cert_allowed_cn, made.peer_cert_allowed_hostname) == (("x",), ("y",))
+        assert getattr(loaded, field) == getattr(loaded, f"peer_{field}") == f"/{key}"
+    assert loaded.client_cert_auth
+    assert loaded.peer_client_cert_auth
+    assert loaded.auto_tls
+    assert loaded.peer_auto_tls
+    assert loaded.peer_skip_client_san_verification
+    assert (loaded.client_crl_file, loaded.peer_crl_file) == ("/c", "/p")
+    assert loaded.client_cert_allowed_hostname == ("a", "b")
+    assert (loaded.peer_cert_allowed_cn, loaded.peer_cert_allowed_hostname) == (("x",), ("y",))
 
 
-def test_a_file_has_the_flags_of_the_discovery_service_in_a_section(tmp_path: Path) -> None:
-    made = from_file(
+def test_config_file_has_a_discovery_section(tmp_path: Path) -> None:
+    loaded = load_from_file(
         tmp_path,
         """
         discovery-config:
@@ -212,16 +214,16 @@ def test_a_file_has_the_flags_of_the_discovery_service_in_a_section(tmp_path: Pa
             auth: {username: ann, password: secret}
         """,
     )
-    assert (made.discovery_token, made.discovery_endpoints) == ("red", ("10.0.0.9:2379",))
-    assert (made.discovery_dial_timeout, made.discovery_cacert) == (3.0, "ca.crt")
-    assert not made.discovery_insecure_transport
-    assert (made.discovery_user, made.discovery_password) == ("ann", "secret")
-    assert made.initial_cluster == ()
+    assert (loaded.discovery_token, loaded.discovery_endpoints) == ("red", ("10.0.0.9:2379",))
+    assert (loaded.discovery_dial_timeout, loaded.discovery_cacert) == (3.0, "ca.crt")
+    assert not loaded.discovery_insecure_transport
+    assert (loaded.discovery_user, loaded.discovery_password) == ("ann", "secret")
+    assert loaded.initial_cluster == ()
 
 
-def test_an_empty_file_is_all_defaults(tmp_path: Path) -> None:
-    made = from_file(tmp_path, "# nothing\n")
-    assert made._replace(notices=()) == DEFAULTS
+def test_empty_config_file_gives_the_defaults(tmp_path: Path) -> None:
+    loaded = load_from_file(tmp_path, "# nothing\n")
+    assert loaded._replace(notices=()) == DEFAULTS
 
 
 @pytest.mark.parametrize(
@@ -241,21 +243,21 @@ def test_an_empty_file_is_all_defaults(tmp_path: Path) -> None:
         ("heartbeat-interval: 300", "--election-timeout[1000ms] should be at least as 5 times"),
     ],
 )
-def test_a_file_that_cannot_be_used_is_refused(tmp_path: Path, text: str, line: str) -> None:
+def test_invalid_config_file_is_rejected(tmp_path: Path, text: str, line: str) -> None:
     path = tmp_path / "rusd.yaml"
     path.write_text(text)
-    shown, code = refusal("--config-file", str(path))
-    assert line in shown
+    message, code = config_error("--config-file", str(path))
+    assert line in message
     assert code == 1
 
 
-def test_a_missing_file_is_named(tmp_path: Path) -> None:
+def test_error_names_a_missing_config_file(tmp_path: Path) -> None:
     missing = str(tmp_path / "none.yaml")
     line = f"--config-file: open {missing}: No such file or directory"
-    assert refusal("--config-file", missing) == (line, 1)
+    assert config_error("--config-file", missing) == (line, 1)
 
 
-def test_flags_of_earlier_versions_have_their_present_meaning(tmp_path: Path) -> None:
+def test_deprecated_flags_map_to_current_ones(tmp_path: Path) -> None:
     file = tmp_path / "etcd.yml"
     file.write_text("experimental-corrupt-check-time: 1h\nexperimental-initial-corrupt-check: true")
     flags = ["--experimental-corrupt-check-time=1h", "--experimental-initial-corrupt-check"]
@@ -263,17 +265,21 @@ def test_flags_of_earlier_versions_have_their_present_meaning(tmp_path: Path) ->
         "ETCD_EXPERIMENTAL_CORRUPT_CHECK_TIME": "1h",
         "ETCD_EXPERIMENTAL_INITIAL_CORRUPT_CHECK": "true",
     }
-    for made in (config(*flags), config(**variables), config(f"--config-file={file}")):
-        assert made.corrupt_check_time == 3600
-        assert made.feature_gates == {"InitialCorruptCheck"}
-        assert made.notices[-1] == (
+    for loaded in (
+        load_config(*flags),
+        load_config(**variables),
+        load_config(f"--config-file={file}"),
+    ):
+        assert loaded.corrupt_check_time == 3600
+        assert loaded.feature_gates == {"InitialCorruptCheck"}
+        assert loaded.notices[-1] == (
             "--experimental-initial-corrupt-check is deprecated: "
             "use --feature-gates=InitialCorruptCheck=true"
         )
-    assert config("--enable-v2=false", "--proxy", "off").notices == (
+    assert load_config("--enable-v2=false", "--proxy", "off").notices == (
         "--enable-v2 has no effect: there is no v2 API",
         "--proxy has no effect: there is no v2 API",
     )
-    assert "no v2 proxy" in refusal("--proxy=on")[0]
-    assert "use --discovery-token and " in refusal("--discovery=http://127.0.0.1:1/x")[0]
-    assert "the same flag" in refusal(flags[0], "--corrupt-check-time=2h")[0]
+    assert "no v2 proxy" in config_error("--proxy=on")[0]
+    assert "use --discovery-token and " in config_error("--discovery=http://127.0.0.1:1/x")[0]
+    assert "the same flag" in config_error(flags[0], "--corrupt-check-time=2h")[0]

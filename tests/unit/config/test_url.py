@@ -26,7 +26,7 @@ def test_urls_are_trimmed_and_sorted() -> None:
         ("http://[::1:1", 'parse "http://[::1:1": '),
     ],
 )
-def test_a_url_that_cannot_be_used_is_refused_in_etcds_words(text: str, error: str) -> None:
+def test_invalid_url_is_rejected_with_etcds_message(text: str, error: str) -> None:
     with pytest.raises(ValueError, match=r"URL|port|parse") as caught:
         parse_url(text)
     assert str(caught.value).startswith(error)
@@ -43,5 +43,5 @@ def test_a_url_that_cannot_be_used_is_refused_in_etcds_words(text: str, error: s
         ("nonsense", "http://127.0.0.1:1", False),
     ],
 )
-def test_urls_are_the_same_if_their_addresses_are(one: str, other: str, same: bool) -> None:
+def test_urls_are_compared_by_resolved_address(one: str, other: str, same: bool) -> None:
     assert same_urls(one.split(","), other.split(",")) is same

@@ -3,9 +3,9 @@
 import pytest
 
 from rusd.config.validate import check_bootstrap
-from tests.unit.config.loading import ADVERTISED, config, refusal
+from tests.unit.config.loading import ADVERTISE_FLAG, config_error, load_config
 
-SEVERAL = (
+MULTIPLE_BOOTSTRAP_FLAGS_ERROR = (
     "multiple discovery or bootstrap flags are set. "
     'Choose one of "initial-cluster", "discovery-endpoints" or "discovery-srv"'
 )
@@ -26,10 +26,10 @@ SEVERAL = (
             "--election-timeout[50001ms] is too long, and should be set less than 50000ms",
         ),
         (
-            f"{ADVERTISED} --listen-client-urls=http://a.example:1",
+            f"{ADVERTISE_FLAG} --listen-client-urls=http://a.example:1",
             "--listen-client-urls: expected IP in URL for binding (http://a.example:1)",
         ),
-        (f"{ADVERTISED} --listen-client-urls=http://:1", "expected IP in URL for binding"),
+        (f"{ADVERTISE_FLAG} --listen-client-urls=http://:1", "expected IP in URL for binding"),
         ("--listen-peer-urls=http://a.example:1", "--listen-peer-urls: expected IP in URL"),
         ("--auto-compaction-mode=foo", 'unknown auto-compaction-mode "foo"'),
         ("--auto-compaction-retention=foo", "--auto-compaction-retention: error parsing Comp"),
@@ -88,17 +88,23 @@ SEVERAL = (
         ),
         ("--discovery-token=a", "both --discovery-token and --discovery-endpoints must be set"),
         ("--discovery-endpoints=a:1", "both --discovery-token and --discovery-endpoints must be"),
-        ("--discovery-srv=a --discovery-token=a --discovery-endpoints=a:1", SEVERAL),
-        ("--discovery-srv=a --initial-cluster=default=http://localhost:2380", SEVERAL),
+        (
+            "--discovery-srv=a --discovery-token=a --discovery-endpoints=a:1",
+            MULTIPLE_BOOTSTRAP_FLAGS_ERROR,
+        ),
+        (
+            "--discovery-srv=a --initial-cluster=default=http://localhost:2380",
+            MULTIPLE_BOOTSTRAP_FLAGS_ERROR,
+        ),
         (
             "--initial-cluster=default=http://localhost:2380,b=http://localhost:2380",
             "initial cluster b=http://localhost:2380,default=http://localhost:2380 has duplicate",
         ),
     ],
 )
-def test_settings_that_do_not_fit_together_are_refused(args: str, line: str) -> None:
-    shown, code = refusal(*args.split(" "))
-    assert line in shown
+def test_inconsistent_flags_are_rejected(args: str, line: str) -> None:
+    message, code = config_error(*args.split(" "))
+    assert line in message
     assert code == 1
 
 
@@ -115,8 +121,8 @@ def test_settings_that_do_not_fit_together_are_refused(args: str, line: str) -> 
         "--initial-cluster=b=http://10.0.0.2:2380,default=http://127.0.0.1:1",
     ],
 )
-def test_settings_that_just_fit_are_allowed(args: str) -> None:
-    check_bootstrap(config(*args.split(" ")))
+def test_flags_at_the_limits_are_accepted(args: str) -> None:
+    check_bootstrap(load_config(*args.split(" ")))
 
 
 @pytest.mark.parametrize(
@@ -132,5 +138,5 @@ def test_settings_that_just_fit_are_allowed(args: str) -> None:
 def test_retention_is_hours_or_a_duration_or_revisions(
     mode: str, text: str, seconds: float, revisions: int
 ) -> None:
-    made = config(f"--auto-compaction-mode={mode}", f"--auto-compaction-retention={text}")
-    assert (made.auto_compaction_period, made.auto_compaction_revisions) == (seconds, revisions)
+    loaded = load_config(f"--auto-compaction-mode={mode}", f"--auto-compaction-retention={text}")
+    assert (loaded.auto_compaction_period, loaded.auto_compaction_revisions) == (seconds, revisions)

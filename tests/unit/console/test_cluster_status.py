@@ -3,31 +3,31 @@
 import rusd
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 from rusd.wire.service import UnaryMethod
-from tests.unit.running import Recorder, call
+from tests.unit.running import ResponseRecorder, unary_call
 from tests.unit.trio import Trio
 
 
-async def members(trio: Trio, asked: int) -> MembersResponse:
-    caller = Recorder()
-    for method in trio[asked].services.methods:
+async def fetch_members(trio: Trio, member_id: int) -> MembersResponse:
+    caller = ResponseRecorder()
+    for method in trio[member_id].services.methods:
         if method.path == "/rusd.Overview/Members" and isinstance(method, UnaryMethod):
-            method.handle([call(caller, 1, MembersRequest())])
-    answer = await caller.answer()
-    assert isinstance(answer, bytes)
-    return MembersResponse.FromString(answer)
+            method.handle([unary_call(caller, 1, MembersRequest())])
+    response = await caller.wait_response()
+    assert isinstance(response, bytes)
+    return MembersResponse.FromString(response)
 
 
-async def test_a_member_says_how_all_are(trio: Trio) -> None:
-    answer = await members(trio, 2)
-    assert answer.header.member_id == trio[2].id
-    assert [state.member.ID for state in answer.members] == [1, 2, 3]
-    assert {state.status.leader for state in answer.members} == {1}
-    assert {state.status.version for state in answer.members} == {rusd.ETCD_VERSION}
-    assert {state.rusd_version for state in answer.members} == {rusd.__version__}
+async def test_overview_reports_status_of_all_members(trio: Trio) -> None:
+    response = await fetch_members(trio, 2)
+    assert response.header.member_id == trio[2].id
+    assert [state.member.ID for state in response.members] == [1, 2, 3]
+    assert {state.status.leader for state in response.members} == {1}
+    assert {state.status.version for state in response.members} == {rusd.ETCD_VERSION}
+    assert {state.rusd_version for state in response.members} == {rusd.__version__}
 
 
-async def test_one_that_does_not_answer_is_named_with_the_reason(trio: Trio) -> None:
-    trio.cut_off(3)
-    answer = await members(trio, 1)
-    assert [state.HasField("status") for state in answer.members] == [True, True, False]
-    assert answer.members[2].error
+async def test_overview_reports_error_for_unreachable_member(trio: Trio) -> None:
+    trio.isolate(3)
+    response = await fetch_members(trio, 1)
+    assert [state.HasField("status") for state in response.members] == [True, True, False]
+    assert response.members[2].error

@@ -16,159 +16,184 @@ from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Status
-from tests.unit.running import Recorder, Running, call, called_inside, running
-from tests.unit.users import RIGHTS, Calling, Users
+from tests.unit.running import (
+    ResponseRecorder,
+    RunningMember,
+    in_process_server,
+    running,
+    unary_call,
+)
+from tests.unit.users import USER_PERMISSIONS, AuthUsers, IdentifiedClient
 
 PUT, RANGE = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range"
 
 
-async def test_each_user_sees_what_it_may_read(tmp_path: Path) -> None:
+async def test_insight_enforces_read_permissions(tmp_path: Path) -> None:
     """A user needs read permission on the whole prefix. Only root sees other users and clients."""
     async with running(tmp_path) as member:
-        users = Users(member)
+        users = AuthUsers(member)
         await users.set_up()
         for key in (b"a", b"pq", b"z"):
-            await users.ask("root", RequestKind.PUT, PutRequest(key=key, value=key))
+            await users.request("root", RequestKind.PUT, PutRequest(key=key, value=key))
         insight = member.services.insight
 
-        async def seen(user: str | None, method: Any, request: Any) -> bool:
-            caller = Calling(users.identity(user))
-            method([call(caller, 1, request)])
-            answer = await caller.answer()
-            refused = errors.USER_EMPTY if user is None else errors.PERMISSION_DENIED
-            assert isinstance(answer, bytes) or answer == refused
-            return isinstance(answer, bytes)
+        async def is_allowed(user: str | None, method: Any, request: Any) -> bool:
+            caller = IdentifiedClient(users.identity(user))
+            method([unary_call(caller, 1, request)])
+            payload = await caller.wait_response()
+            rejection = errors.USER_EMPTY if user is None else errors.PERMISSION_DENIED
+            assert isinstance(payload, bytes) or payload == rejection
+            return isinstance(payload, bytes)
 
-        for user in (None, *RIGHTS, "root"):
-            of_p, is_root = user in ("reader", "both", "root"), user == "root"
-            assert await seen(user, insight.history, pb.HistoryRequest(key=b"a")) is of_p
-            assert await seen(user, insight.history, pb.HistoryRequest(key=b"z")) is is_root
-            for prefix, allowed in ((b"p", of_p), (b"pq", of_p), (b"", is_root), (b"z", is_root)):
+        for user in (None, *USER_PERMISSIONS, "root"):
+            can_read_p, is_root = user in ("reader", "both", "root"), user == "root"
+            assert (
+                await is_allowed(user, insight.history, pb.HistoryRequest(key=b"a")) is can_read_p
+            )
+            assert await is_allowed(user, insight.history, pb.HistoryRequest(key=b"z")) is is_root
+            for prefix, allowed in (
+                (b"p", can_read_p),
+                (b"pq", can_read_p),
+                (b"", is_root),
+                (b"z", is_root),
+            ):
                 grouping = pb.Grouping(prefix=prefix)
                 assert (
-                    await seen(user, insight.usage, pb.UsageRequest(grouping=grouping)) is allowed
+                    await is_allowed(user, insight.usage, pb.UsageRequest(grouping=grouping))
+                    is allowed
                 )
-                assert await seen(user, insight.diff, pb.DiffRequest(prefix=prefix)) is allowed
+                assert (
+                    await is_allowed(user, insight.diff, pb.DiffRequest(prefix=prefix)) is allowed
+                )
                 searched = pb.SearchRequest(key=prefix or b"\0", range_end=prefix_end(prefix))
-                assert await seen(user, insight.search, searched) is allowed
+                assert await is_allowed(user, insight.search, searched) is allowed
         for user, writer in (("reader", ""), ("root", "root")):
-            caller = Calling(users.identity(user))
-            insight.history([call(caller, 1, pb.HistoryRequest(key=b"a"))])
-            answer = await caller.answer()
-            assert isinstance(answer, bytes)
-            (revision,) = pb.HistoryResponse.FromString(answer).revisions
+            caller = IdentifiedClient(users.identity(user))
+            insight.history([unary_call(caller, 1, pb.HistoryRequest(key=b"a"))])
+            payload = await caller.wait_response()
+            assert isinstance(payload, bytes)
+            (revision,) = pb.HistoryResponse.FromString(payload).revisions
             assert revision.user == writer
         # Both users call Top while root reads two keys.
-        turn = sampled(member)
+        dispatcher = sampled_dispatcher(member)
         top = pb.TopRequest(grouping=pb.Grouping(prefix=b"p"), milliseconds=500)
-        callers = [Calling(users.identity(user)) for user in ("reader", "root")]
+        callers = [IdentifiedClient(users.identity(user)) for user in ("reader", "root")]
         for caller in callers:
-            insight.top([call(caller, 1, top)])
-        client = Recorder()
+            insight.top([unary_call(caller, 1, top)])
+        client = ResponseRecorder()
         client.common_name = "root"
-        await make(turn, client, RANGE, [RangeRequest(key=b"pq"), RangeRequest(key=b"z")])
+        await dispatch_batch(
+            dispatcher, client, RANGE, [RangeRequest(key=b"pq"), RangeRequest(key=b"z")]
+        )
         for caller in callers:
-            answer = await caller.answer()
-            assert isinstance(answer, bytes)
-            found = pb.TopResponse.FromString(answer)
-            assert [(each.name, each.reads) for each in found.prefixes] == [(b"p", 1)]
-            shown = [(each.name, each.reads) for each in found.users]
-            assert shown == ([(b"root", 1)] if caller is callers[1] else [])
-            assert len(found.clients) == len(shown)
+            payload = await caller.wait_response()
+            assert isinstance(payload, bytes)
+            top_response = pb.TopResponse.FromString(payload)
+            assert [(each.name, each.reads) for each in top_response.prefixes] == [(b"p", 1)]
+            user_reads = [(each.name, each.reads) for each in top_response.users]
+            assert user_reads == ([(b"root", 1)] if caller is callers[1] else [])
+            assert len(top_response.clients) == len(user_reads)
 
 
-async def test_changes_are_shown_since_before_the_first_one(tmp_path: Path) -> None:
+async def test_diff_can_start_before_first_write(tmp_path: Path) -> None:
     """A diff may start before the first write, but not end there: `restore` would delete
     all keys.
     """
     async with running(tmp_path) as member:
-        await member.ask_all(PutRequest(key=b"a"), PutRequest(key=b"b"))
+        await member.request_all(PutRequest(key=b"a"), PutRequest(key=b"b"))
         early = pb.Moment(time=1)
 
-        async def answer(request: pb.DiffRequest) -> object:
-            caller = Recorder()
-            member.services.insight.diff([call(caller, 1, request)])
-            return await caller.answer()
+        async def call_diff(request: pb.DiffRequest) -> object:
+            caller = ResponseRecorder()
+            member.services.insight.diff([unary_call(caller, 1, request)])
+            return await caller.wait_response()
 
-        found = await answer(pb.DiffRequest(before=early))
-        assert isinstance(found, bytes)
-        response = pb.DiffResponse.FromString(found)
+        payload = await call_diff(pb.DiffRequest(before=early))
+        assert isinstance(payload, bytes)
+        response = pb.DiffResponse.FromString(payload)
         assert [each.after.key for each in response.changes] == [b"a", b"b"]
-        assert isinstance(await answer(pb.DiffRequest(after=early)), Status)
+        assert isinstance(await call_diff(pb.DiffRequest(after=early)), Status)
         member.services.insight._revision_times.reset()  # as after installing a snapshot
-        assert isinstance(await answer(pb.DiffRequest(before=early)), Status)
+        assert isinstance(await call_diff(pb.DiffRequest(before=early)), Status)
 
 
-async def test_a_search_pauses_and_goes_on(tmp_path: Path) -> None:
+async def test_search_paginates_and_ignores_case(tmp_path: Path) -> None:
     """Search ignores case, and `next_key` resumes it."""
     async with running(tmp_path) as member:
         keys = [b"/Pods/shop/web-%04d" % number for number in range(3000)]
         puts = [PutRequest(key=key) for key in (*keys, b"/pods/bank/web-0001")]
-        await member.ask_all(*puts)
+        await member.request_all(*puts)
 
-        async def found(*parts: bytes, limit: int = 0) -> list[list[bytes]]:
+        async def search_pages(*parts: bytes, limit: int = 0) -> list[list[bytes]]:
             pages = []
             request = pb.SearchRequest(key=b"\0", range_end=b"\0", parts=parts, limit=limit)
             while request.key:
-                caller = Recorder()
-                member.services.insight.search([call(caller, 1, request)])
-                answer = await caller.answer()
-                assert isinstance(answer, bytes)
-                response = pb.SearchResponse.FromString(answer)
+                caller = ResponseRecorder()
+                member.services.insight.search([unary_call(caller, 1, request)])
+                payload = await caller.wait_response()
+                assert isinstance(payload, bytes)
+                response = pb.SearchResponse.FromString(payload)
                 pages.append(list(response.keys))
                 request.key = response.next_key
             return pages
 
-        assert await found(b"WEB-0001") == [[keys[1], b"/pods/bank/web-0001"]]
-        assert await found(b"pods", b"2999") == [[keys[2999]]]
-        assert await found(b"none") == [[]]
-        assert await found(b"-29", limit=60) == [keys[2900:2960], keys[2960:]]
-        part = search_keys(member.keyspace, b"\0", None, [b"xx"], 100, 1000)
-        with pytest.raises(StopIteration) as paused:
-            next(part)
-        assert paused.value.value == ([], keys[999] + b"\0")
+        assert await search_pages(b"WEB-0001") == [[keys[1], b"/pods/bank/web-0001"]]
+        assert await search_pages(b"pods", b"2999") == [[keys[2999]]]
+        assert await search_pages(b"none") == [[]]
+        assert await search_pages(b"-29", limit=60) == [keys[2900:2960], keys[2960:]]
+        steps = search_keys(member.keyspace, b"\0", None, [b"xx"], 100, 1000)
+        with pytest.raises(StopIteration) as stopped:
+            next(steps)
+        assert stopped.value.value == ([], keys[999] + b"\0")
 
 
-async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
+async def test_top_estimates_load_from_bounded_samples(tmp_path: Path) -> None:
     """Also checks that the sampler removes its hooks when the last caller is done."""
     async with running(tmp_path) as member:
-        insight, turn, client = member.services.insight, sampled(member), Recorder()
-        applied = member.entry_applier.after_entry.callbacks.copy()
-        caller, began = Recorder(), monotonic()
+        insight, dispatcher, client = (
+            member.services.insight,
+            sampled_dispatcher(member),
+            ResponseRecorder(),
+        )
+        hooks_before = member.entry_applier.after_entry.callbacks.copy()
+        caller, started_at = ResponseRecorder(), monotonic()
         insight.sampler.acquire()
         puts = [
             PutRequest(key=b"/%d/x" % (number % 4 == 0), value=b"v" * 90) for number in range(50)
         ]
         reads = [RangeRequest(key=b"/1/x")] * 150
         for _ in range(100):
-            await make(turn, client, PUT, puts)
-            await make(turn, client, RANGE, reads)
+            await dispatch_batch(dispatcher, client, PUT, puts)
+            await dispatch_batch(dispatcher, client, RANGE, reads)
         assert len(insight.sampler.samples) <= 1000
         insight._finish_sampling(
-            caller, 1, pb.TopRequest(), began
+            caller, 1, pb.TopRequest(), started_at
         )  # as `top` does after its interval
-        answer = await caller.answer()
-        assert isinstance(answer, bytes)
-        found = pb.TopResponse.FromString(answer)
-        loads = {each.name: each for each in found.prefixes}
+        response = await caller.wait_response()
+        assert isinstance(response, bytes)
+        top_response = pb.TopResponse.FromString(response)
+        loads = {each.name: each for each in top_response.prefixes}
         assert loads[b"/1/"].reads == pytest.approx(15_000, rel=0.2)
         assert loads[b"/1/"].read_bytes == pytest.approx(15_000 * 140, rel=0.3)
         assert loads[b"/0/"].writes == pytest.approx(3700, rel=0.4)
         assert loads[b"/0/"].written_bytes == loads[b"/0/"].writes * puts[1].ByteSize()
-        assert (turn.observers, member.entry_applier.after_entry.callbacks) == ([], applied)
+        assert (dispatcher.observers, member.entry_applier.after_entry.callbacks) == (
+            [],
+            hooks_before,
+        )
 
 
-def sampled(member: Running) -> BatchDispatcher:
+def sampled_dispatcher(member: RunningMember) -> BatchDispatcher:
     """Returns the dispatcher that the member's request sampler observes."""
-    return called_inside(member.services, member.log).dispatcher
+    return in_process_server(member.services, member.log).dispatcher
 
 
-async def make(
-    turn: BatchDispatcher, client: Recorder, path: bytes, requests: Sequence[Message]
+async def dispatch_batch(
+    dispatcher: BatchDispatcher, client: ResponseRecorder, path: bytes, requests: Sequence[Message]
 ) -> None:
     """Dispatches `requests` as one batch, and waits for all responses."""
-    client.answers.clear()
-    turn.batches[path] += [call(client, tag, each) for tag, each in enumerate(requests)]
-    turn.wake()
+    client.responses.clear()
+    dispatcher.batches[path] += [unary_call(client, tag, each) for tag, each in enumerate(requests)]
+    dispatcher.wake()
     for tag in range(len(requests)):
-        assert isinstance(await client.answer(tag), bytes)
+        assert isinstance(await client.wait_response(tag), bytes)

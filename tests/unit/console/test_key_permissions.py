@@ -23,8 +23,8 @@ from rusd.pb import insight_pb2 as pb
 from rusd.pb import overview_pb2 as overview
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.auth_pb2 import Permission
-from tests.members import Member, running, rusd_command, wait_for
-from tests.methods import METHODS, UNARY, WATCH, Method
+from tests.members import Member, running_member, rusd_command, wait_for
+from tests.methods import METHODS, UNARY_METHODS, WATCH_METHOD, GrpcMethod
 
 KEYS: Final = (b"\0", b"\0\0", b"\1", b"a", b"a\0", b"a/b", b"a\xff", b"b", b"\xff", b"\xff\xff")
 """The stored keys: the boundary cases of ranges and prefixes. Key i is put at revision i + 2."""
@@ -114,23 +114,25 @@ class Server:
             for user in (*READABLE, "root")
         }
         creates = [rpc.WatchRequest(create_request={"key": key}) for key in KEYS]
-        self._watch = WATCH.on(channel)(iter(creates), metadata=[("token", self._tokens["root"])])
+        self._watch = WATCH_METHOD.bind(channel)(
+            iter(creates), metadata=[("token", self._tokens["root"])]
+        )
         assert all(next(self._watch).created for _ in KEYS)
 
     def _set_up(self, request: Any) -> Any:
-        return UNARY[type(request)].on(self._channel)(request, timeout=_TIMEOUT_S)
+        return UNARY_METHODS[type(request)].bind(self._channel)(request, timeout=_TIMEOUT_S)
 
     def _archived_until(self) -> float:
         return float(
             self._set_up(overview.MembersRequest()).members[0].report.archive.complete_until
         )
 
-    def call(self, user: str | None, method: Method, request: Any, gateway: bool) -> Any:
+    def call(self, user: str | None, method: GrpcMethod, request: Any, gateway: bool) -> Any:
         """Returns the response, or None if the request is rejected."""
         headers = {} if user is None else {"authorization": self._tokens[user]}
         if not gateway:
             try:
-                call = method.on(self._channel)
+                call = method.bind(self._channel)
                 return call(request, timeout=_TIMEOUT_S, metadata=list(headers.items()))
             except grpc.RpcError:
                 return None
@@ -146,7 +148,7 @@ class Server:
 def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
     directory = tmp_path_factory.mktemp("permissions")
     flags = "--bcrypt-cost=4", f"--archive-url=file://{directory / 'archive'}"
-    with running(rusd_command(), directory, flags) as member, member.channel() as channel:
+    with running_member(rusd_command(), directory, flags) as member, member.channel() as channel:
         yield Server(member, channel)
 
 
@@ -186,7 +188,10 @@ def test_rpc_reveals_only_readable_keys(server: Server, path: str) -> None:
     is_brief = sample is None or method.name == "Top"
 
     @settings(max_examples=settings().max_examples // (10 if is_brief else 1))
-    @given(_field_values(method.fields).map(lambda fields: method.request(**fields)), st.booleans())
+    @given(
+        _field_values(method.request_descriptor).map(lambda fields: method.request(**fields)),
+        st.booleans(),
+    )
     @example(sample or method.request(), False)
     @example(sample or method.request(), True)
     def check(request: Any, gateway: bool) -> None:

@@ -17,9 +17,9 @@ from rusd.pb.rpc_pb2 import (
     RangeResponse,
 )
 from rusd.statemachine.entry import RequestKind
-from tests.unit.maintenance.test_quota_recovery import QUOTA, overwritten
-from tests.unit.running import MEMBER_ID, Running, running, until
-from tests.unit.trio import joined, stop, three
+from tests.unit.maintenance.test_quota_recovery import QUOTA_FLAG, overwrite_key
+from tests.unit.running import MEMBER_ID, RunningMember, running, until
+from tests.unit.trio import running_trio, stop_member, wait_until_member_ready
 
 POLL_S = 0.01
 
@@ -30,7 +30,7 @@ def _poll_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(promotion, "_POLL_INTERVAL_S", POLL_S)
 
 
-async def alarms_after_polls(member: Running) -> set[tuple[int, int]]:
+async def alarms_after_polls(member: RunningMember) -> set[tuple[int, int]]:
     """Returns the alarms once the member has polled them and applied whatever it proposed."""
     for _ in range(3):
         # The member's timers are in this event loop, so those that are due earlier fire first.
@@ -39,44 +39,44 @@ async def alarms_after_polls(member: Running) -> set[tuple[int, int]]:
     return set(member.applier.alarms.active())
 
 
-async def activate(member: Running, member_id: int, alarm: int) -> None:
+async def activate_alarm(member: RunningMember, member_id: int, alarm: int) -> None:
     """Raises an alarm as a client does."""
     request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=alarm)  # type: ignore[arg-type]
-    await member.ask(request)
+    await member.request(request)
 
 
 @pytest.mark.parametrize("member_id", [MEMBER_ID, 0, 7])
 async def test_alarms_raised_by_an_operator_are_not_cleared(tmp_path: Path, member_id: int) -> None:
     async with running(tmp_path) as member:
-        await activate(member, member_id, NOSPACE)
-        await activate(member, member_id, CORRUPT)
+        await activate_alarm(member, member_id, NOSPACE)
+        await activate_alarm(member, member_id, CORRUPT)
         assert await alarms_after_polls(member) == {(member_id, NOSPACE), (member_id, CORRUPT)}
 
 
 @pytest.mark.parametrize("rule", [(), ("--auto-compaction-retention=1h",)])
-async def test_exceeded_quota_keeps_its_alarm_and_the_history_that_no_rule_releases(
+async def test_exceeded_quota_keeps_its_alarm_and_the_retained_history(
     tmp_path: Path, rule: tuple[str, ...]
 ) -> None:
     async with running(tmp_path) as member:
-        await overwritten(member, 2)  # history from before the policy's first sample
-    async with running(tmp_path, QUOTA, *rule) as member:
-        assert await overwritten(member, 100) == NO_SPACE
+        await overwrite_key(member, 2)  # history from before the policy's first sample
+    async with running(tmp_path, QUOTA_FLAG, *rule) as member:
+        assert await overwrite_key(member, 100) == NO_SPACE
         assert await alarms_after_polls(member) == {(MEMBER_ID, NOSPACE)}
-        assert isinstance(await member.ask(RangeRequest(key=b"a", revision=1)), RangeResponse)
+        assert isinstance(await member.request(RangeRequest(key=b"a", revision=1)), RangeResponse)
 
 
 async def test_exceeded_quota_compacts_no_further_than_the_retention(tmp_path: Path) -> None:
     rule = "--auto-compaction-mode=revision", "--auto-compaction-retention=1000"
-    async with running(tmp_path, QUOTA, *rule) as member:
-        assert await overwritten(member, 100) == NO_SPACE
+    async with running(tmp_path, QUOTA_FLAG, *rule) as member:
+        assert await overwrite_key(member, 100) == NO_SPACE
         await alarms_after_polls(member)
-        assert isinstance(await member.ask(RangeRequest(key=b"a", revision=1)), RangeResponse)
+        assert isinstance(await member.request(RangeRequest(key=b"a", revision=1)), RangeResponse)
 
 
 async def test_alarm_is_not_cleared_with_reclaim_space_disabled(tmp_path: Path) -> None:
-    async with running(tmp_path, QUOTA, "--reclaim-space=false") as member:
-        assert await overwritten(member, 100) == NO_SPACE
-        await member.ask(CompactionRequest(revision=member.keyspace.revision, physical=True))
+    async with running(tmp_path, QUOTA_FLAG, "--reclaim-space=false") as member:
+        assert await overwrite_key(member, 100) == NO_SPACE
+        await member.request(CompactionRequest(revision=member.keyspace.revision, physical=True))
         await member.defragmenter.start()
         assert await alarms_after_polls(member) == {(MEMBER_ID, NOSPACE)}
 
@@ -85,18 +85,18 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         leader, follower = trio[1], trio[2]
         for member in (leader, follower):
             member.start()
-            await joined(leader, member)
-        await activate(leader, 3, CORRUPT)
-        await activate(leader, 3, NOSPACE)
+            await wait_until_member_ready(leader, member)
+        await activate_alarm(leader, 3, CORRUPT)
+        await activate_alarm(leader, 3, NOSPACE)
         both = {(3, NOSPACE), (3, CORRUPT)}
         assert await alarms_after_polls(leader) == both, "the member is connected"
 
         monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 3600.0)
-        await stop(trio.members.pop(3))
+        await stop_member(trio.members.pop(3))
         await until(
             lambda: not any(each.raft_transport.is_reachable(3) for each in trio), "it is gone"
         )

@@ -12,12 +12,12 @@ from rusd.maintenance.auto_compaction import (
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from rusd.statemachine.entry import RequestKind
 from tests.unit.running import running, until
-from tests.unit.users import Users
+from tests.unit.users import AuthUsers
 
-HOUR = 3600.0
+HOUR_S = 3600.0
 
 
-def run(
+def simulate_policy(
     policy: CompactionPolicy, revisions_per_second: float, seconds: float
 ) -> list[tuple[float, int]]:
     """Runs a policy for `seconds` in which every compaction succeeds. Returns the time and revision
@@ -34,25 +34,25 @@ def run(
     return done
 
 
-def test_periodic_keeps_a_short_period_and_compacts_once_in_it() -> None:
-    done = run(PeriodicPolicy(600, 0.0), 10, 3000)
+def test_periodic_policy_compacts_once_per_short_period() -> None:
+    done = simulate_policy(PeriodicPolicy(600, 0.0), 10, 3000)
     assert done == [(600 + 600 * i, 1 + 6000 * i) for i in range(5)]
 
 
-def test_periodic_keeps_a_long_period_and_compacts_every_hour() -> None:
-    done = run(PeriodicPolicy(10 * HOUR, 0.0), 1, 20 * HOUR)
+def test_periodic_policy_compacts_hourly_with_a_long_period() -> None:
+    done = simulate_policy(PeriodicPolicy(10 * HOUR_S, 0.0), 1, 20 * HOUR_S)
     assert len(done) >= 9
-    assert all(later - earlier == HOUR for (earlier, _), (later, _) in pairwise(done))
+    assert all(later - earlier == HOUR_S for (earlier, _), (later, _) in pairwise(done))
     for now, target in done:
-        assert now - 10 * HOUR - 360 <= target - 1 <= now - 10 * HOUR
+        assert now - 10 * HOUR_S - 360 <= target - 1 <= now - 10 * HOUR_S
 
 
-def test_periodic_samples_ten_times_a_period_or_an_hour() -> None:
+def test_periodic_policy_samples_ten_times_per_period_or_hour() -> None:
     assert PeriodicPolicy(600, 0.0).interval == 60
-    assert PeriodicPolicy(72 * HOUR, 0.0).interval == 360
+    assert PeriodicPolicy(72 * HOUR_S, 0.0).interval == 360
 
 
-def test_periodic_does_nothing_twice_and_tries_again_what_failed() -> None:
+def test_periodic_policy_retries_a_failed_compaction_but_not_a_successful_one() -> None:
     policy = PeriodicPolicy(100, 0.0)
     for now in range(0, 100, 10):
         assert policy.due_revision(now, 5) == 0
@@ -63,7 +63,7 @@ def test_periodic_does_nothing_twice_and_tries_again_what_failed() -> None:
         assert policy.due_revision(now, 5) == 0
 
 
-def test_revisions_keeps_so_many() -> None:
+def test_revision_policy_retains_the_configured_number_of_revisions() -> None:
     policy = RevisionPolicy(1000)
     assert policy.interval == 300
     assert policy.due_revision(0, 1000) == 0
@@ -74,11 +74,11 @@ def test_revisions_keeps_so_many() -> None:
     assert policy.due_revision(1200, 1501) == 501
 
 
-async def test_what_is_due_is_proposed_unless_a_client_has_compacted_further(
+async def test_auto_compactor_proposes_unless_a_client_has_compacted_further(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as member:
-        await member.ask_all(*[PutRequest(key=b"k")] * 20)
+        await member.request_all(*[PutRequest(key=b"k")] * 20)
         policy = RevisionPolicy(5)
         compaction = AutoCompactor(
             policy, member.proposer, member.replica, member.keyspace, member.log
@@ -89,8 +89,8 @@ async def test_what_is_due_is_proposed_unless_a_client_has_compacted_further(
         await member.proposer.wait_idle()
         compaction.compact_if_due(300.0)
         assert policy.due_revision(300.0, 21) == 0
-        await member.ask_all(*[PutRequest(key=b"k")] * 20)
-        await Users(member).set_up()
+        await member.request_all(*[PutRequest(key=b"k")] * 20)
+        await AuthUsers(member).set_up()
         compaction.start()
         await until(
             lambda: member.keyspace.compacted_revision == 36, "a compaction while auth is on"

@@ -9,7 +9,9 @@ from rusd.statemachine.entry import RequestKind
 from tests.unit.running import running, until
 
 
-async def test_a_sweep_that_cannot_write_stops_the_member(tmp_path: Path, monkeypatch: Any) -> None:
+async def test_compactor_stops_the_member_when_it_cannot_write(
+    tmp_path: Path, monkeypatch: Any
+) -> None:
     async with running(tmp_path) as member:
         member.applier.on_compact.clear()
         for _ in range(3):

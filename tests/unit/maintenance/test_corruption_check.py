@@ -18,29 +18,29 @@ from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmResponse, CompactionReque
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import CorruptError
 from rusd.statemachine.entry import RequestKind
-from tests.unit.running import Recorder, until
-from tests.unit.runtime.log.log_files import events
-from tests.unit.trio import Member, Trio, three
+from tests.unit.running import ResponseRecorder, until
+from tests.unit.runtime.log.log_files import read_log_events
+from tests.unit.trio import Trio, TrioMember, running_trio
 
 
-async def comparing(trio: Trio) -> list[CorruptionChecker]:
+async def fill_and_get_checkers(trio: Trio) -> list[CorruptionChecker]:
     """Writes ten keys to all members, and returns each member's corruption checker."""
-    recorder = Recorder()
+    recorder = ResponseRecorder()
     for number in range(10):
         trio[1].put(recorder, number, b"key%d" % number)
-    await until(lambda: len(recorder.answers) >= 10, "the puts")
-    await trio.level()
+    await until(lambda: len(recorder.responses) >= 10, "the puts")
+    await trio.wait_until_synced()
     return [member.corruption_checker for member in trio]
 
 
-def spoil(member: Member) -> None:
+def flip_stored_bit(member: TrioMember) -> None:
     """Flips one bit of a member's stored data."""
     events = member.keyspace.backend.events
     row, value = next(iter(scan(events, b"", b"\xff" * 20)))
     events[row] = value[:-1] + bytes([value[-1] ^ 1])
 
 
-def alarms(member: Member) -> list[tuple[int, int]]:
+def corrupt_alarms(member: TrioMember) -> list[tuple[int, int]]:
     found: list[AlarmMember] = list(
         AlarmResponse.FromString(member.applier.alarms.encode_response(CORRUPT)).alarms
     )
@@ -56,58 +56,67 @@ async def compact(trio: Trio, revision: int) -> None:
 
 
 @pytest.mark.parametrize("spoiled", [1, 3])
-async def test_who_differs_from_the_others_is_named_the_leader_too(
+async def test_corruption_check_names_the_differing_member_even_if_it_is_the_leader(
     tmp_path: Path, spoiled: int
 ) -> None:
-    async with three(tmp_path) as trio:
-        checks = await comparing(trio)
+    async with running_trio(tmp_path) as trio:
+        checks = await fill_and_get_checkers(trio)
         for check in checks:
             await check.check_current_revision()
             await check.check_last_compaction()
             await check.check_before_serving()
-        spoil(trio[spoiled])
+        flip_stored_bit(trio[spoiled])
         await checks[1].check_current_revision()
-        await trio.level()
-        assert [alarms(member) for member in trio] == [[], [], []], "a follower compares nothing"
+        await trio.wait_until_synced()
+        assert [corrupt_alarms(member) for member in trio] == [[], [], []], (
+            "a follower compares nothing"
+        )
         differs = "found data inconsistency with peers at revision 11"
         with pytest.raises(HashMismatchWithPeersError, match=differs):
             await checks[spoiled - 1].check_before_serving()
         await checks[1].check_before_serving()
         await checks[0].check_current_revision()
-        await until(lambda: all(alarms(m) == [(spoiled, CORRUPT)] for m in trio), "the alarm")
+        await until(
+            lambda: all(corrupt_alarms(m) == [(spoiled, CORRUPT)] for m in trio), "the alarm"
+        )
         assert all(member.applier.alarms.rejection_error is CorruptError for member in trio)
-        trio.cut_off(spoiled)
+        trio.isolate(spoiled)
         await checks[spoiled - 1].check_before_serving()  # passes, because no peer is reachable
 
 
-async def test_where_two_of_three_are_heard_nobody_is_named(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
-        checks = await comparing(trio)
-        spoil(trio[2])
-        trio.cut_off(3)
+async def test_corruption_check_names_no_member_without_a_quorum_of_equal_hashes(
+    tmp_path: Path,
+) -> None:
+    async with running_trio(tmp_path) as trio:
+        checks = await fill_and_get_checkers(trio)
+        flip_stored_bit(trio[2])
+        trio.isolate(3)
         await checks[0].check_current_revision()
         trio.heal()
         await until(
-            lambda: all(alarms(m) == [(UNKNOWN_MEMBER_ID, CORRUPT)] for m in trio), "the alarm"
+            lambda: all(corrupt_alarms(m) == [(UNKNOWN_MEMBER_ID, CORRUPT)] for m in trio),
+            "the alarm",
         )
 
 
-async def test_what_a_compaction_left_is_compared_once(tmp_path: Path) -> None:
+async def test_compaction_hash_check_runs_once_per_compaction(tmp_path: Path) -> None:
     log = tmp_path / "log"
 
-    async with three(tmp_path) as trio:
-        checks = await comparing(trio)
+    async with running_trio(tmp_path) as trio:
+        checks = await fill_and_get_checkers(trio)
         checks[0]._log = Logger(outputs=[str(log)])
         await compact(trio, 5)
         await checks[0].check_last_compaction()
-        spoil(trio[2])
+        flip_stored_bit(trio[2])
         await checks[0].check_last_compaction()
-        await trio.level()
-        assert alarms(trio[1]) == []
-        assert [event["msg"] for event in events(log)] == ["finished compaction hash check"]
+        await trio.wait_until_synced()
+        assert corrupt_alarms(trio[1]) == []
+        assert [event["msg"] for event in read_log_events(log)] == [
+            "finished compaction hash check"
+        ]
         await compact(trio, 7)
         await checks[0].check_last_compaction()
-        await until(lambda: all(alarms(m) == [(2, CORRUPT)] for m in trio), "the alarm")
+        await until(lambda: all(corrupt_alarms(m) == [(2, CORRUPT)] for m in trio), "the alarm")
 
 
 @pytest.mark.parametrize(
@@ -122,6 +131,8 @@ async def test_what_a_compaction_left_is_compared_once(tmp_path: Path) -> None:
         ({1: 7, 2: 7}, []),
     ],
 )
-def test_the_majority_of_all_members_is_right(hashes: dict[int, int], expected: list[int]) -> None:
+def test_corrupt_members_are_those_that_differ_from_a_quorum(
+    hashes: dict[int, int], expected: list[int]
+) -> None:
     assert find_corrupt_members(hashes, 3) == expected
     assert find_corrupt_members({1: 7, 2: 7, 3: 7, 4: 8, 5: 9}, 5) == [4, 5]

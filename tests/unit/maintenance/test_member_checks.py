@@ -15,10 +15,10 @@ from rusd.maintenance import member_checks
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
-from tests.unit.running import Running, running
+from tests.unit.running import RunningMember, running
 
 
-def findings(member: Running, check: DoctorCheck) -> list[Finding]:
+def findings(member: RunningMember, check: DoctorCheck) -> list[Finding]:
     return [each for source in member.diagnostics for each in source() if each.check is check]
 
 
@@ -32,7 +32,7 @@ async def test_quota_check_reports_usage_and_then_the_excess(tmp_path: Path) -> 
     async with running(tmp_path, "--quota-backend-bytes=1000000") as member:
 
         async def written(size: int) -> str:
-            await member.ask(PutRequest(key=b"%d" % size, value=token_bytes(size)))
+            await member.request(PutRequest(key=b"%d" % size, value=token_bytes(size)))
             await member.proposer.wait_idle()
             (finding,) = findings(member, DoctorCheck.QUOTA)
             return finding.message
@@ -93,10 +93,10 @@ async def test_compaction_check_accepts_a_client_until_it_stops_compacting(tmp_p
             parts = member.config, member.keyspace, member.revision_times
             return list(member_checks.check_compaction(*parts, lambda: later))
 
-        await member.ask(PutRequest(key=b"k"))
-        await member.ask(CompactionRequest(revision=2))
+        await member.request(PutRequest(key=b"k"))
+        await member.request(CompactionRequest(revision=2))
         assert not in_two_days(), "an idle cluster has nothing to compact"
-        await member.ask(PutRequest(key=b"k"))
+        await member.request(PutRequest(key=b"k"))
         assert not findings(member, DoctorCheck.COMPACTION)
         (finding,) = in_two_days()
         assert "older than a day" in finding.message

@@ -19,31 +19,33 @@ from rusd.pb.rpc_pb2 import (
     PutResponse,
 )
 from rusd.runtime.log import Logger
-from tests.unit.running import Running, running, until
-from tests.unit.trio import joined, stop, three
+from tests.unit.running import RunningMember, running, until
+from tests.unit.trio import running_trio, stop_member, wait_until_member_ready
 
-QUOTA = "--quota-backend-bytes=4194304"
+QUOTA_FLAG = "--quota-backend-bytes=4194304"
 
 
-async def overwritten(member: Running, times: int) -> object:
+async def overwrite_key(member: RunningMember, count: int) -> object:
     """Overwrites one key with 100 kB up to `count` times. Returns the last response, which is the
     first error if there is one.
     """
-    answer: object = None
-    for _ in range(times):
-        answer = await member.ask(PutRequest(key=b"a", value=secrets.token_bytes(100_000)))
-        if not isinstance(answer, PutResponse):
+    response: object = None
+    for _ in range(count):
+        response = await member.request(PutRequest(key=b"a", value=secrets.token_bytes(100_000)))
+        if not isinstance(response, PutResponse):
             break
-    return answer
+    return response
 
 
-async def test_after_a_compaction_nobody_needs_to_defragment_and_disarm(tmp_path: Path) -> None:
-    async with running(tmp_path, QUOTA) as member:
-        assert await overwritten(member, 100) == NO_SPACE
-        await member.ask(CompactionRequest(revision=member.keyspace.revision))
+async def test_compaction_leads_to_automatic_defragmentation_and_clears_the_alarm(
+    tmp_path: Path,
+) -> None:
+    async with running(tmp_path, QUOTA_FLAG) as member:
+        assert await overwrite_key(member, 100) == NO_SPACE
+        await member.request(CompactionRequest(revision=member.keyspace.revision))
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
         assert member.engine.size() < 500_000
-        assert isinstance(await overwritten(member, 1), PutResponse)
+        assert isinstance(await overwrite_key(member, 1), PutResponse)
         await until(
             lambda: member.remediation_log.counts["disarmed"] == 1, "the cleared alarm is recorded"
         )
@@ -54,7 +56,7 @@ async def test_after_a_compaction_nobody_needs_to_defragment_and_disarm(tmp_path
         )
 
 
-async def test_what_is_removed_during_a_defragmentation_is_given_back_by_the_next(
+async def test_compaction_during_a_defragmentation_triggers_another_one(
     tmp_path: Path,
 ) -> None:
     passed, may_end = Event(), Event()
@@ -68,84 +70,88 @@ async def test_what_is_removed_during_a_defragmentation_is_given_back_by_the_nex
 
             return super().submit(work)
 
-    async with running(tmp_path, QUOTA) as member:
+    async with running(tmp_path, QUOTA_FLAG) as member:
         with Slow(1) as member.defragmenter._executor:
             member.defragmenter.start()
             await until(passed.is_set, "it has passed all files")
-            await overwritten(member, 30)
-            await member.ask(CompactionRequest(revision=member.keyspace.revision, physical=True))
+            await overwrite_key(member, 30)
+            await member.request(
+                CompactionRequest(revision=member.keyspace.revision, physical=True)
+            )
             assert member.engine.size() > 2_000_000
             may_end.set()
             await until(lambda: member.engine.size() < 500_000, "the space is reclaimed")
 
 
-async def test_with_a_rule_for_compactions_nobody_is_needed(tmp_path: Path) -> None:
+async def test_quota_recovery_is_automatic_with_auto_compaction(tmp_path: Path) -> None:
     rule = "--auto-compaction-mode=revision", "--auto-compaction-retention=5"
-    async with running(tmp_path, QUOTA, *rule) as member:
+    async with running(tmp_path, QUOTA_FLAG, *rule) as member:
         while member.keyspace.revision < 200:
-            if await overwritten(member, 200) == NO_SPACE:  # this test writes faster than it sweeps
+            if (
+                await overwrite_key(member, 200) == NO_SPACE
+            ):  # this test writes faster than it sweeps
                 await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
         assert member.remediation_log.counts["reclaimed"]
 
 
-async def test_as_etcd_a_member_can_leave_the_quota_to_people(tmp_path: Path) -> None:
-    async with running(tmp_path, QUOTA, "--reclaim-space=false") as member:
-        assert await overwritten(member, 100) == NO_SPACE
+async def test_writes_stay_rejected_with_reclaim_space_disabled(tmp_path: Path) -> None:
+    async with running(tmp_path, QUOTA_FLAG, "--reclaim-space=false") as member:
+        assert await overwrite_key(member, 100) == NO_SPACE
         revision = member.keyspace.revision
-        await member.ask(CompactionRequest(revision=revision, physical=True))
-        assert await overwritten(member, 1) == NO_SPACE
+        await member.request(CompactionRequest(revision=revision, physical=True))
+        assert await overwrite_key(member, 1) == NO_SPACE
 
 
-async def test_the_alarm_ends_although_the_member_was_killed_after_it(tmp_path: Path) -> None:
-    async with running(tmp_path / "before", QUOTA) as member:
-        assert await overwritten(member, 100) == NO_SPACE
+async def test_alarm_is_cleared_after_a_crash(tmp_path: Path) -> None:
+    async with running(tmp_path / "before", QUOTA_FLAG) as member:
+        assert await overwrite_key(member, 100) == NO_SPACE
         killed = member.crash_copy(tmp_path / "killed")
-    async with running(killed, QUOTA) as member:
+    async with running(killed, QUOTA_FLAG) as member:
         assert NOSPACE in member.applier.alarms
-        await member.ask(CompactionRequest(revision=member.keyspace.revision))
+        await member.request(CompactionRequest(revision=member.keyspace.revision))
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
-async def test_the_alarm_ends_after_a_restart_between_a_compaction_and_the_end_of_its_work(
+async def test_alarm_is_cleared_after_a_restart_between_compaction_and_defragmentation(
     tmp_path: Path,
 ) -> None:
-    async with running(tmp_path, QUOTA, "--reclaim-space=false") as member:
-        assert await overwritten(member, 100) == NO_SPACE
-        await member.ask(CompactionRequest(revision=member.keyspace.revision, physical=True))
-    async with running(tmp_path, QUOTA) as member:
+    async with running(tmp_path, QUOTA_FLAG, "--reclaim-space=false") as member:
+        assert await overwrite_key(member, 100) == NO_SPACE
+        await member.request(CompactionRequest(revision=member.keyspace.revision, physical=True))
+    async with running(tmp_path, QUOTA_FLAG) as member:
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
-async def test_the_alarm_ends_when_the_member_has_a_larger_quota(tmp_path: Path) -> None:
-    async with running(tmp_path, QUOTA) as member:
-        assert await overwritten(member, 100) == NO_SPACE
+async def test_alarm_is_cleared_after_a_restart_with_a_larger_quota(tmp_path: Path) -> None:
+    async with running(tmp_path, QUOTA_FLAG) as member:
+        assert await overwrite_key(member, 100) == NO_SPACE
     async with running(tmp_path, "--quota-backend-bytes=8388608") as member:
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
-async def test_the_log_says_how_much_must_go_for_the_alarm_to_end(tmp_path: Path) -> None:
+async def test_quota_recovery_logs_how_much_space_must_be_freed(tmp_path: Path) -> None:
     log = tmp_path / "log"
-    async with running(tmp_path / "data", QUOTA, log=Logger(outputs=[str(log)])) as member:
+    async with running(tmp_path / "data", QUOTA_FLAG, log=Logger(outputs=[str(log)])) as member:
         for number in range(38):
-            await member.ask(PutRequest(key=b"%d" % number, value=secrets.token_bytes(100_000)))
-        assert await overwritten(member, 100) == NO_SPACE
-        await member.ask(CompactionRequest(revision=member.keyspace.revision))
+            await member.request(PutRequest(key=b"%d" % number, value=secrets.token_bytes(100_000)))
+        assert await overwrite_key(member, 100) == NO_SPACE
+        await member.request(CompactionRequest(revision=member.keyspace.revision))
         await until(
             lambda: "alarm remains until 0.1 MiB more are freed" in log.read_text(), "the warning"
         )
-        await member.ask(DeleteRangeRequest(key=b"1", range_end=b"2"))
-        await member.ask(CompactionRequest(revision=member.keyspace.revision))
+        await member.request(DeleteRangeRequest(key=b"1", range_end=b"2"))
+        await member.request(CompactionRequest(revision=member.keyspace.revision))
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
-async def test_the_alarm_of_a_member_that_is_down_ends_when_the_leader_has_room(
+async def test_leader_clears_the_alarm_of_a_member_that_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         leader = trio[1]
         leader.proposer.raise_alarm(NOSPACE, 3)
-        await joined(leader, leader)
+        await wait_until_member_ready(leader, leader)
         assert NOSPACE in leader.applier.alarms, "it takes part in writes"
-        await stop(trio.members.pop(3))
+        await stop_member(trio.members.pop(3))
         await until(lambda: NOSPACE not in leader.applier.alarms, "the alarm is cleared")

@@ -11,21 +11,21 @@ from rusd.maintenance import revision_times
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.pb.rpc_pb2 import PutRequest
-from tests.unit.mvcc.keyspace_harness import Opened
-from tests.unit.running import Clock
+from tests.unit.mvcc.keyspace_harness import KeyspaceHarness
+from tests.unit.running import ManualClock
 
 
 @pytest.fixture
-def opened(tmp_path: Path) -> Iterator[Opened]:
-    with closing(Opened(tmp_path / "member")) as opened:
+def opened(tmp_path: Path) -> Iterator[KeyspaceHarness]:
+    with closing(KeyspaceHarness(tmp_path / "member")) as opened:
         yield opened
 
 
-class Noted:
+class TimeIndexHarness:
     """A revision time index on a real keyspace, with a manual clock and simulated restarts."""
 
-    def __init__(self, opened: Opened, path: Path) -> None:
-        self.opened, self.path, self.clock = opened, path, Clock()
+    def __init__(self, opened: KeyspaceHarness, path: Path) -> None:
+        self.opened, self.path, self.clock = opened, path, ManualClock()
         self.restart()
 
     def restart(self) -> None:
@@ -33,10 +33,10 @@ class Noted:
         keyspace = self.opened.keyspace
         self.times = RevisionTimeIndex(self.path, keyspace, self.background, self.clock)
 
-    def second(self, puts: int) -> None:
+    def run_one_second(self, puts: int) -> None:
         """Simulates one second with `puts` writes, each of which creates a revision."""
         for _ in range(puts):
-            self.opened.ask(PutRequest(key=b"k"))
+            self.opened.execute(PutRequest(key=b"k"))
         self.clock.now += 1
         self.times.record_sample()
         self.background.submit(lambda: None).result()
@@ -46,44 +46,44 @@ class Noted:
         self.restart()
 
 
-def test_revisions_have_their_times_after_a_crash(opened: Opened, tmp_path: Path) -> None:
-    noted = Noted(opened, tmp_path / "times")
+def test_revision_times_survive_a_crash(opened: KeyspaceHarness, tmp_path: Path) -> None:
+    harness = TimeIndexHarness(opened, tmp_path / "times")
     for puts in (2, 0, 3):
-        noted.second(puts)
+        harness.run_one_second(puts)
     for _ in range(2):
-        assert [noted.times.time_of(revision) for revision in range(1, 7)] == [
+        assert [harness.times.time_of(revision) for revision in range(1, 7)] == [
             *(0, 1001, 1001),
             *(1003, 1003, 1003),
         ]
-        assert [noted.times.revision_at(at) for at in range(1000, 1005)] == [1, 3, 3, 6, 6]
+        assert [harness.times.revision_at(at) for at in range(1000, 1005)] == [1, 3, 3, 6, 6]
         with pytest.raises(UnknownTimeError, match="1970-01-01T00:16:40Z"):
-            noted.times.revision_at(999)
-        noted.crash()
-    noted.path.write_bytes(noted.path.read_bytes()[:16] * 2)
-    noted.crash()
-    assert noted.times.time_of(6) == 0, "a corrupt file is ignored"
+            harness.times.revision_at(999)
+        harness.crash()
+    harness.path.write_bytes(harness.path.read_bytes()[:16] * 2)
+    harness.crash()
+    assert harness.times.time_of(6) == 0, "a corrupt file is ignored"
 
 
-def test_notes_are_written_once_there_is_room(opened: Opened, tmp_path: Path) -> None:
-    folder = tmp_path / "missing"
-    noted = Noted(opened, folder / "times")
-    noted.second(1)
-    folder.mkdir()
-    noted.second(1)
-    noted.crash()
-    assert [noted.times.time_of(revision) for revision in (2, 3)] == [1001, 1002]
+def test_samples_are_rewritten_after_a_write_error(opened: KeyspaceHarness, tmp_path: Path) -> None:
+    directory = tmp_path / "missing"
+    harness = TimeIndexHarness(opened, directory / "times")
+    harness.run_one_second(1)
+    directory.mkdir()
+    harness.run_one_second(1)
+    harness.crash()
+    assert [harness.times.time_of(revision) for revision in (2, 3)] == [1001, 1002]
 
 
-def test_of_many_notes_the_older_ones_become_fewer(
-    opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+def test_old_samples_are_thinned_out(
+    opened: KeyspaceHarness, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(revision_times, "_MAX_SAMPLES", 100)
     monkeypatch.setattr(revision_times, "_AGE_TO_GAP_RATIO", 10)
-    noted = Noted(opened, tmp_path / "times")
+    harness = TimeIndexHarness(opened, tmp_path / "times")
     for _ in range(1000):
-        noted.second(1)
-    noted.crash()
-    assert noted.path.stat().st_size <= 16 * 100
+        harness.run_one_second(1)
+    harness.crash()
+    assert harness.path.stat().st_size <= 16 * 100
     for revision in range(2, 1002):
-        late, age = noted.times.time_of(revision) - 999 - revision, 1001 - revision
+        late, age = harness.times.time_of(revision) - 999 - revision, 1001 - revision
         assert 0 <= late <= max(1, age / 10)

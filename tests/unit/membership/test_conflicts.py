@@ -27,14 +27,14 @@ from tests.unit.membership.test_decision import (
     M3,
     STARTED,
     WITHOUT_M3,
-    down,
     member,
-    running,
+    running_peer,
+    unreachable_peer,
     url,
-    waiting,
+    waiting_peer,
 )
 
-ALONE = STARTED[2:]
+ONLY_M3 = STARTED[2:]
 IDS = {1: M1, 2: M2, 7: 7}
 
 
@@ -46,18 +46,22 @@ def peer(
     **state: Any,
 ) -> ProbeResult:
     state = {"member_id": IDS[number], "last_index": index, **state}
-    return running(number, members, comparison, position=Position(index=index, epoch=b"e"), **state)
+    return running_peer(
+        number, members, comparison, position=Position(index=index, epoch=b"e"), **state
+    )
 
 
-def rival(number: int, members: Sequence[Member] = STARTED, **state: Any) -> ProbeResult:
+def conflicting_peer(number: int, members: Sequence[Member] = STARTED, **state: Any) -> ProbeResult:
     return peer(number, HistoryComparison.CONFLICTS, members, **state)
 
 
-def ally(number: int, members: Sequence[Member] = STARTED, **state: Any) -> ProbeResult:
+def compatible_peer(number: int, members: Sequence[Member] = STARTED, **state: Any) -> ProbeResult:
     return peer(number, HistoryComparison.COVERS, members, **state)
 
 
-def view(*replies: ProbeResult, members: Sequence[Member] = STARTED, **state: Any) -> ClusterView:
+def view_of_m3(
+    *replies: ProbeResult, members: Sequence[Member] = STARTED, **state: Any
+) -> ClusterView:
     """Returns the view of m3."""
     own = pb.ProcessState(
         phase=pb.RUNNING,
@@ -76,117 +80,171 @@ REGROWN = (member(M1, 1), member(4, 4), member(5, 5))
 ELSEWHERE = (member(4, 4), member(7, 7), member(M3, 9))
 VERDICTS = {
     "a member was forced, and its cluster has grown to the same size": (
-        view(rival(1, REGROWN, has_leader=True), ally(2)),
+        view_of_m3(conflicting_peer(1, REGROWN, has_leader=True), compatible_peer(2)),
         ConflictVerdict.STOP,
     ),
     "a member was forced, and its cluster is smaller": (
-        view(rival(1, REGROWN[:2], has_leader=True), ally(2)),
+        view_of_m3(conflicting_peer(1, REGROWN[:2], has_leader=True), compatible_peer(2)),
         ConflictVerdict.PEER_CONFLICTS,
     ),
     "a member has the disk of a running clone of this cluster": (
-        view(rival(1, (member(M1, 8), *REGROWN[1:]), has_leader=True), ally(2)),
+        view_of_m3(
+            conflicting_peer(1, (member(M1, 8), *REGROWN[1:]), has_leader=True), compatible_peer(2)
+        ),
         ConflictVerdict.PEER_CONFLICTS,
     ),
     "a forced learner meets the only voter": (
-        view(rival(1, SOLO_WITH_LEARNER, has_leader=True), members=ALONE),
+        view_of_m3(conflicting_peer(1, SOLO_WITH_LEARNER, has_leader=True), members=ONLY_M3),
         ConflictVerdict.STOP,
     ),
     "the disk of another running cluster": (
-        view(ally(7, ELSEWHERE), rival(1, has_leader=True, cluster_id=1), members=ELSEWHERE),
+        view_of_m3(
+            compatible_peer(7, ELSEWHERE),
+            conflicting_peer(1, has_leader=True, cluster_id=1),
+            members=ELSEWHERE,
+        ),
         ConflictVerdict.STOP,
     ),
     "leaderless beside a member that awaits the operator": (
-        replace(view(ally(1, awaits_operator=True), down(2)), leaderless_s=6),
+        replace(
+            view_of_m3(compatible_peer(1, awaits_operator=True), unreachable_peer(2)),
+            leaderless_s=6,
+        ),
         ConflictVerdict.PEER_BLOCKED,
     ),
     "leaderless beside a member that waits to start": (
-        replace(view(waiting(1, pb.RESTORED, HistoryComparison.COVERS), down(2)), leaderless_s=6),
+        replace(
+            view_of_m3(waiting_peer(1, pb.RESTORED, HistoryComparison.COVERS), unreachable_peer(2)),
+            leaderless_s=6,
+        ),
         ConflictVerdict.PEER_BLOCKED,
     ),
     "another member's disk": (
-        replace(view(down(1), down(2)), peer_urls=(url(2),), leaderless_s=6),
+        replace(
+            view_of_m3(unreachable_peer(1), unreachable_peer(2)),
+            peer_urls=(url(2),),
+            leaderless_s=6,
+        ),
         ConflictVerdict.MISPLACED,
     ),
     "one emptied, one runs under a replaced ID": (
-        view(waiting(1), ally(2, member_id=99)),
+        view_of_m3(waiting_peer(1), compatible_peer(2, member_id=99)),
         ConflictVerdict.QUORUM_LOST,
     ),
     "one emptied, one was replaced without this member knowing": (
-        view(waiting(1), ally(2, member_id=99, index=12)),
+        view_of_m3(waiting_peer(1), compatible_peer(2, member_id=99, index=12)),
         ConflictVerdict.NO_CONFLICT,
     ),
-    "peers are down": (view(down(1), down(2)), ConflictVerdict.NO_CONFLICT),
-    "one stray": (view(rival(1), ally(2)), ConflictVerdict.PEER_CONFLICTS),
-    "one stray, one down": (view(rival(1), down(2)), ConflictVerdict.PEER_CONFLICTS),
-    "a stray that elected itself": (
-        view(rival(1, SOLO_WITH_LEARNER, has_leader=True), down(2)),
+    "peers are down": (
+        view_of_m3(unreachable_peer(1), unreachable_peer(2)),
+        ConflictVerdict.NO_CONFLICT,
+    ),
+    "one stray": (
+        view_of_m3(conflicting_peer(1), compatible_peer(2)),
         ConflictVerdict.PEER_CONFLICTS,
     ),
-    "outvoted": (view(rival(1), rival(2)), ConflictVerdict.STOP),
-    "two voters": (view(rival(1), members=STARTED[::2]), ConflictVerdict.STOP),
-    "two emptied": (view(waiting(1), waiting(2)), ConflictVerdict.QUORUM_LOST),
-    "one emptied, one stray": (view(waiting(1), rival(2)), ConflictVerdict.QUORUM_LOST),
-    "one emptied, one down": (view(waiting(1), down(2)), ConflictVerdict.NO_CONFLICT),
+    "one stray, one down": (
+        view_of_m3(conflicting_peer(1), unreachable_peer(2)),
+        ConflictVerdict.PEER_CONFLICTS,
+    ),
+    "a stray that elected itself": (
+        view_of_m3(conflicting_peer(1, SOLO_WITH_LEARNER, has_leader=True), unreachable_peer(2)),
+        ConflictVerdict.PEER_CONFLICTS,
+    ),
+    "outvoted": (view_of_m3(conflicting_peer(1), conflicting_peer(2)), ConflictVerdict.STOP),
+    "two voters": (view_of_m3(conflicting_peer(1), members=STARTED[::2]), ConflictVerdict.STOP),
+    "two emptied": (view_of_m3(waiting_peer(1), waiting_peer(2)), ConflictVerdict.QUORUM_LOST),
+    "one emptied, one stray": (
+        view_of_m3(waiting_peer(1), conflicting_peer(2)),
+        ConflictVerdict.QUORUM_LOST,
+    ),
+    "one emptied, one down": (
+        view_of_m3(waiting_peer(1), unreachable_peer(2)),
+        ConflictVerdict.NO_CONFLICT,
+    ),
     "alone, claimed by a quorum": (
-        view(rival(1, has_leader=True), members=ALONE),
+        view_of_m3(conflicting_peer(1, has_leader=True), members=ONLY_M3),
         ConflictVerdict.STOP,
     ),
-    "alone, claimed by one stray": (view(rival(1), members=ALONE), ConflictVerdict.PEER_CONFLICTS),
+    "alone, claimed by one stray": (
+        view_of_m3(conflicting_peer(1), members=ONLY_M3),
+        ConflictVerdict.PEER_CONFLICTS,
+    ),
     "alone, claimed by a foreign quorum": (
-        view(rival(1, has_leader=True, cluster_id=1), members=ALONE),
+        view_of_m3(conflicting_peer(1, has_leader=True, cluster_id=1), members=ONLY_M3),
         ConflictVerdict.STOP,
     ),
     "alone, at a peer URL that an unrelated cluster lists": (
-        view(rival(1, REUSED_PEER_URL, has_leader=True, cluster_id=1), members=ALONE),
+        view_of_m3(
+            conflicting_peer(1, REUSED_PEER_URL, has_leader=True, cluster_id=1), members=ONLY_M3
+        ),
         ConflictVerdict.NO_CONFLICT,
     ),
     "a live quorum is not stopped by one of equal size": (
-        view(ally(1), ally(2), rival(7, has_leader=True)),
+        view_of_m3(compatible_peer(1), compatible_peer(2), conflicting_peer(7, has_leader=True)),
         ConflictVerdict.PEER_CONFLICTS,
     ),
     "alone, chosen by the operator": (
-        view(
-            rival(1, has_leader=True),
-            members=ALONE,
+        view_of_m3(
+            conflicting_peer(1, has_leader=True),
+            members=ONLY_M3,
             superseded=[pb.Superseded(peer_urls=[url(1)], member_id=M1)],
         ),
         ConflictVerdict.PEER_CONFLICTS,
     ),
-    "not listed yet": (view(ally(1, WITHOUT_M3, has_leader=True)), ConflictVerdict.NO_CONFLICT),
+    "not listed yet": (
+        view_of_m3(compatible_peer(1, WITHOUT_M3, has_leader=True)),
+        ConflictVerdict.NO_CONFLICT,
+    ),
     "not listed": (
-        replace(view(ally(1, WITHOUT_M3, has_leader=True)), leaderless_s=6),
+        replace(view_of_m3(compatible_peer(1, WITHOUT_M3, has_leader=True)), leaderless_s=6),
         ConflictVerdict.UNLISTED,
     ),
 }
 
 
 @pytest.mark.parametrize("name", VERDICTS)
-def test_verdict(name: str) -> None:
+def test_conflict_verdict(name: str) -> None:
     given, expected = VERDICTS[name]
     assert assess_conflict(given) is expected
 
 
 def test_stopped_member_resumes_only_on_evidence_of_a_compatible_quorum() -> None:
-    assert may_resume(view(ally(1), rival(2)))
-    assert not may_resume(view(down(1), down(2)))
-    assert not may_resume(view(down(1), members=ALONE))
-    assert not may_resume(view(ally(1), ally(2), position=Position(index=9))), "no identity"
+    assert may_resume(view_of_m3(compatible_peer(1), conflicting_peer(2)))
+    assert not may_resume(view_of_m3(unreachable_peer(1), unreachable_peer(2)))
+    assert not may_resume(view_of_m3(unreachable_peer(1), members=ONLY_M3))
+    assert not may_resume(
+        view_of_m3(compatible_peer(1), compatible_peer(2), position=Position(index=9))
+    ), "no identity"
 
 
 @pytest.mark.parametrize(
     ("given", "obstacle"),
     [
-        (view(ally(1), down(2)), "nothing to resolve"),
-        (view(down(1), down(2)), "nothing to resolve"),
-        (view(rival(1), down(2)), "too few of its members are running"),
-        (view(rival(1), rival(2), is_corrupt=True), "corrupt"),
-        (view(waiting(1), waiting(2), last_index=0), "has not received any data"),
+        (view_of_m3(compatible_peer(1), unreachable_peer(2)), "nothing to resolve"),
+        (view_of_m3(unreachable_peer(1), unreachable_peer(2)), "nothing to resolve"),
         (
-            view(ally(1, index=10), rival(2), rival(7), members=(*STARTED, member(7, 7))),
+            view_of_m3(conflicting_peer(1), unreachable_peer(2)),
+            "too few of its members are running",
+        ),
+        (view_of_m3(conflicting_peer(1), conflicting_peer(2), is_corrupt=True), "corrupt"),
+        (view_of_m3(waiting_peer(1), waiting_peer(2), last_index=0), "has not received any data"),
+        (
+            view_of_m3(
+                compatible_peer(1, index=10),
+                conflicting_peer(2),
+                conflicting_peer(7),
+                members=(*STARTED, member(7, 7)),
+            ),
             "has a longer copy",
         ),
         (
-            view(ally(1, last_index=10), rival(2), rival(7), members=(*STARTED, member(7, 7))),
+            view_of_m3(
+                compatible_peer(1, last_index=10),
+                conflicting_peer(2),
+                conflicting_peer(7),
+                members=(*STARTED, member(7, 7)),
+            ),
             "has a longer copy",
         ),
     ],
@@ -199,17 +257,17 @@ def test_resolution_is_refused(given: ClusterView, obstacle: str) -> None:
 
 
 def test_resolution_forces_a_new_cluster_only_without_a_quorum() -> None:
-    majority = plan_resolution(view(rival(1), ally(2)))
+    majority = plan_resolution(view_of_m3(conflicting_peer(1), compatible_peer(2)))
     assert not majority.force_new_cluster
     assert [each.member_id for each in majority.superseded] == [M1]
-    minority = plan_resolution(view(rival(1), waiting(2)))
+    minority = plan_resolution(view_of_m3(conflicting_peer(1), waiting_peer(2)))
     assert minority.force_new_cluster
     assert [each.member_id for each in minority.superseded] == [M1, 0]
 
 
 def test_choice_applies_only_to_the_member_and_history_that_it_names() -> None:
     entry = pb.Superseded(peer_urls=[url(3)], member_id=M3, position=Position(index=9))
-    replies = [rival(1, superseded=[entry])]
+    replies = [conflicting_peer(1, superseded=[entry])]
     assert find_superseded(replies, M3, lambda _: Relation.CONTAINS)
     assert not find_superseded(replies, M2, lambda _: Relation.CONTAINS)
     assert not find_superseded(replies, M3, lambda _: Relation.CONFLICTS)

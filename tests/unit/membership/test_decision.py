@@ -44,11 +44,11 @@ NONE_STARTED = tuple(member(id_, n, started=False) for n, id_ in enumerate((M1, 
 M3_ADDED = (*WITHOUT_M3, member(77, 3, started=False, learner=True))
 
 
-def down(number: int, outcome: ProbeOutcome = ProbeOutcome.UNREACHABLE) -> ProbeResult:
+def unreachable_peer(number: int, outcome: ProbeOutcome = ProbeOutcome.UNREACHABLE) -> ProbeResult:
     return ProbeResult((url(number),), outcome, error="no")
 
 
-def waiting(
+def waiting_peer(
     number: int, phase: Any = pb.EMPTY, comparison: HistoryComparison = HistoryComparison.UNKNOWN
 ) -> ProbeResult:
     return ProbeResult(
@@ -56,7 +56,7 @@ def waiting(
     )
 
 
-def running(
+def running_peer(
     number: int,
     members: Sequence[Member] = STARTED,
     comparison: HistoryComparison = HistoryComparison.COVERS,
@@ -75,8 +75,8 @@ def running(
     )
 
 
-def legacy(number: int, members: Sequence[Member]) -> ProbeResult:
-    reply = running(number, members, HistoryComparison.UNKNOWN, pb.NO_RESPONSE)
+def legacy_peer(number: int, members: Sequence[Member]) -> ProbeResult:
+    reply = running_peer(number, members, HistoryComparison.UNKNOWN, pb.NO_RESPONSE)
     return replace(reply, outcome=ProbeOutcome.LISTED)
 
 
@@ -101,16 +101,16 @@ CONFLICTS, BEHIND, COVERS = (
     HistoryComparison.COVERS,
 )
 
-ALONE = f"--initial-cluster=m3={url(3)}"
-TWO = f"--initial-cluster=m1={url(1)},m3={url(3)}"
-QUORUM = "--initial-cluster-bootstrap=quorum"
+ALONE_FLAG = f"--initial-cluster=m3={url(3)}"
+TWO_MEMBERS_FLAG = f"--initial-cluster=m1={url(1)},m3={url(3)}"
+QUORUM_FLAG = "--initial-cluster-bootstrap=quorum"
 EXISTING_FLAG = "--initial-cluster-state=existing"
-MANUAL = "--auto-rejoin=false"
+NO_AUTO_REJOIN_FLAG = "--auto-rejoin=false"
 JOIN, JOIN_UNKNOWN = f"--join={url(1)}", f"--join={url(7)}"
 
 
 @dataclass(frozen=True)
-class Row:
+class DecisionCase:
     local: LocalState
     replies: Sequence[ProbeResult]
     action: type
@@ -121,13 +121,13 @@ class Row:
     member_id: int = 0
 
 
-def act(row: Row) -> decision.StartupAction:
+def decide_case(row: DecisionCase) -> decision.StartupAction:
     flags = ["--name=m3", f"--initial-advertise-peer-urls={url(3)}", f"--listen-peer-urls={url(3)}"]
     config = load([*flags, f"--initial-cluster={CLUSTER}", *row.flags], {})
     return decision.decide_startup_action(row.local, config, row.replies, row.elapsed)
 
 
-EXISTING = (
+ETCD_VALIDATION_ERROR_PREFIX = (
     "error validating peerURLs {ClusterID:cec83def7eefd5c4 "
     "Members:[&{ID:30167845879b00c6 RaftAttributes:{PeerURLs:[http://127.0.0.1:23103] "
     "IsLearner:false} Attributes:{Name:m3 ClientURLs:[http://127.0.0.1:23003]}} "
@@ -139,200 +139,285 @@ EXISTING = (
 )
 
 
-FOUR = f"--initial-cluster={CLUSTER},m4={url(4)}"
-OTHER_URL = f"--initial-cluster=m1={url(1)},m2={url(4)},m3={url(3)}"
+FOUR_MEMBERS_FLAG = f"--initial-cluster={CLUSTER},m4={url(4)}"
+OTHER_URL_FLAG = f"--initial-cluster=m1={url(1)},m2={url(4)},m3={url(3)}"
 ETCD_ORDER = (STARTED[2], *STARTED[:2])
 
-TABLE = {
+DECISION_CASES = {
     # Bootstrap.
-    "all empty": Row(EMPTY, [waiting(1), waiting(2)], Bootstrap, member_id=M3),
-    "one down": Row(EMPTY, [waiting(1), down(2)], Wait, text=f"missing: {url(2)}"),
-    "one slow": Row(EMPTY, [waiting(1), down(2, ProbeOutcome.TIMED_OUT)], Wait),
-    "quorum flag, one down": Row(EMPTY, [waiting(1), down(2)], Bootstrap, [QUORUM]),
-    "quorum flag, two down": Row(EMPTY, [down(1), down(2)], Wait, [QUORUM]),
-    "quorum flag, half": Row(EMPTY, [down(1)], Wait, [QUORUM, TWO]),
-    "quorum flag, one retired": Row(EMPTY, [waiting(1), waiting(2, pb.RETIRED)], Wait, [QUORUM]),
-    "quorum flag, one restored": Row(EMPTY, [waiting(1), waiting(2, pb.RESTORED)], Wait, [QUORUM]),
-    "quorum flag, unrelated cluster": Row(
-        EMPTY, [waiting(1), running(2, WITHOUT_M3, cluster_id=1)], Bootstrap, [QUORUM]
+    "all empty": DecisionCase(EMPTY, [waiting_peer(1), waiting_peer(2)], Bootstrap, member_id=M3),
+    "one down": DecisionCase(
+        EMPTY, [waiting_peer(1), unreachable_peer(2)], Wait, text=f"missing: {url(2)}"
     ),
-    "quarantined, all empty": Row(QUARANTINED, [waiting(1), waiting(2)], Wait, text="quarantined"),
-    "quarantined, alone": Row(QUARANTINED, [], Wait, [ALONE], text="--join"),
-    "needs a newer release": Row(EMPTY, [waiting(1), down(2, ProbeOutcome.REJECTED)], Refuse),
-    "alone, at first": Row(EMPTY, [], Wait, [ALONE], elapsed=0.9),
-    "alone, after an election timeout": Row(EMPTY, [], Bootstrap, [ALONE], elapsed=1.0),
-    "alone, quorum flag": Row(EMPTY, [], Bootstrap, [ALONE, QUORUM], elapsed=0.0),
-    "alone, contacted": Row(EMPTY, [running(1)], Rejoin, [ALONE]),
-    "alone, contacted by a member that then fails": Row(EMPTY, [down(1)], Wait, [ALONE]),
-    "alone, contacted by an unrelated cluster": Row(
-        EMPTY, [running(1, WITHOUT_M3)], Bootstrap, [ALONE]
+    "one slow": DecisionCase(
+        EMPTY, [waiting_peer(1), unreachable_peer(2, ProbeOutcome.TIMED_OUT)], Wait
     ),
-    "contacted by another cluster than that of the flags": Row(
-        EMPTY, [waiting(1), waiting(2), running(7, cluster_id=1)], Bootstrap
+    "quorum flag, one down": DecisionCase(
+        EMPTY, [waiting_peer(1), unreachable_peer(2)], Bootstrap, [QUORUM_FLAG]
     ),
-    "alone, removed while waiting": Row(
-        EMPTY, [replace(running(1, WITHOUT_M3), had_slot=True)], Rejoin, [ALONE]
+    "quorum flag, two down": DecisionCase(
+        EMPTY, [unreachable_peer(1), unreachable_peer(2)], Wait, [QUORUM_FLAG]
     ),
-    "contacted by later members of its cluster": Row(EMPTY, [down(1), down(2), running(7)], Rejoin),
+    "quorum flag, half": DecisionCase(
+        EMPTY, [unreachable_peer(1)], Wait, [QUORUM_FLAG, TWO_MEMBERS_FLAG]
+    ),
+    "quorum flag, one retired": DecisionCase(
+        EMPTY, [waiting_peer(1), waiting_peer(2, pb.RETIRED)], Wait, [QUORUM_FLAG]
+    ),
+    "quorum flag, one restored": DecisionCase(
+        EMPTY, [waiting_peer(1), waiting_peer(2, pb.RESTORED)], Wait, [QUORUM_FLAG]
+    ),
+    "quorum flag, unrelated cluster": DecisionCase(
+        EMPTY,
+        [waiting_peer(1), running_peer(2, WITHOUT_M3, cluster_id=1)],
+        Bootstrap,
+        [QUORUM_FLAG],
+    ),
+    "quarantined, all empty": DecisionCase(
+        QUARANTINED, [waiting_peer(1), waiting_peer(2)], Wait, text="quarantined"
+    ),
+    "quarantined, alone": DecisionCase(QUARANTINED, [], Wait, [ALONE_FLAG], text="--join"),
+    "needs a newer release": DecisionCase(
+        EMPTY, [waiting_peer(1), unreachable_peer(2, ProbeOutcome.REJECTED)], Refuse
+    ),
+    "alone, at first": DecisionCase(EMPTY, [], Wait, [ALONE_FLAG], elapsed=0.9),
+    "alone, after an election timeout": DecisionCase(
+        EMPTY, [], Bootstrap, [ALONE_FLAG], elapsed=1.0
+    ),
+    "alone, quorum flag": DecisionCase(
+        EMPTY, [], Bootstrap, [ALONE_FLAG, QUORUM_FLAG], elapsed=0.0
+    ),
+    "alone, contacted": DecisionCase(EMPTY, [running_peer(1)], Rejoin, [ALONE_FLAG]),
+    "alone, contacted by a member that then fails": DecisionCase(
+        EMPTY, [unreachable_peer(1)], Wait, [ALONE_FLAG]
+    ),
+    "alone, contacted by an unrelated cluster": DecisionCase(
+        EMPTY, [running_peer(1, WITHOUT_M3)], Bootstrap, [ALONE_FLAG]
+    ),
+    "contacted by another cluster than that of the flags": DecisionCase(
+        EMPTY, [waiting_peer(1), waiting_peer(2), running_peer(7, cluster_id=1)], Bootstrap
+    ),
+    "alone, removed while waiting": DecisionCase(
+        EMPTY, [replace(running_peer(1, WITHOUT_M3), had_slot=True)], Rejoin, [ALONE_FLAG]
+    ),
+    "contacted by later members of its cluster": DecisionCase(
+        EMPTY, [unreachable_peer(1), unreachable_peer(2), running_peer(7)], Rejoin
+    ),
     # An initial member that starts after others.
-    "late, all respond": Row(
-        EMPTY, [running(1, M3_LATE), running(2, M3_LATE)], Bootstrap, member_id=M3
+    "late, all respond": DecisionCase(
+        EMPTY, [running_peer(1, M3_LATE), running_peer(2, M3_LATE)], Bootstrap, member_id=M3
     ),
-    "late, a lagging peer is not trusted": Row(EMPTY, [running(1, M3_LATE), down(2)], Rejoin),
-    "late, peers disagree": Row(EMPTY, [running(1, M3_LATE), running(2)], Rejoin),
-    "late, no leader is elected yet": Row(EMPTY, [running(1, NONE_STARTED), down(2)], Wait),
-    "late, others were restored": Row(
-        EMPTY, [running(n, NONE_STARTED, CONFLICTS) for n in (1, 2)], Rejoin
+    "late, a lagging peer is not trusted": DecisionCase(
+        EMPTY, [running_peer(1, M3_LATE), unreachable_peer(2)], Rejoin
     ),
-    "late, another cluster ID": Row(
-        EMPTY, [running(n, NONE_STARTED, cluster_id=1) for n in (1, 2)], Rejoin
+    "late, peers disagree": DecisionCase(
+        EMPTY, [running_peer(1, M3_LATE), running_peer(2)], Rejoin
     ),
-    "late, others run 0.1.0": Row(
-        EMPTY, [legacy(1, M3_LATE), legacy(2, M3_LATE)], Join, member_id=M3
+    "late, no leader is elected yet": DecisionCase(
+        EMPTY, [running_peer(1, NONE_STARTED), unreachable_peer(2)], Wait
+    ),
+    "late, others were restored": DecisionCase(
+        EMPTY, [running_peer(n, NONE_STARTED, CONFLICTS) for n in (1, 2)], Rejoin
+    ),
+    "late, another cluster ID": DecisionCase(
+        EMPTY, [running_peer(n, NONE_STARTED, cluster_id=1) for n in (1, 2)], Rejoin
+    ),
+    "late, others run 0.1.0": DecisionCase(
+        EMPTY, [legacy_peer(1, M3_LATE), legacy_peer(2, M3_LATE)], Join, member_id=M3
     ),
     # A member that has lost its data.
-    "lost": Row(EMPTY, [running(1), waiting(2)], Rejoin),
-    "lost, granted": Row(EMPTY, [running(1, code=pb.GRANTED), down(2)], Join, member_id=77),
-    "lost, first declines": Row(EMPTY, [running(1, code=pb.NO_QUORUM), running(2)], Rejoin),
-    "lost, no quorum": Row(
-        EMPTY, [running(1, code=pb.NO_QUORUM), waiting(2)], Wait, text="resolve"
+    "lost": DecisionCase(EMPTY, [running_peer(1), waiting_peer(2)], Rejoin),
+    "lost, granted": DecisionCase(
+        EMPTY, [running_peer(1, code=pb.GRANTED), unreachable_peer(2)], Join, member_id=77
     ),
-    "lost, manual": Row(
-        EMPTY, [running(1)], Refuse, [MANUAL], text=f"member {M3:x} has already been bootstrapped"
+    "lost, first declines": DecisionCase(
+        EMPTY, [running_peer(1, code=pb.NO_QUORUM), running_peer(2)], Rejoin
     ),
-    "lost, manual, existing": Row(
-        EMPTY, [running(1)], Refuse, [MANUAL, EXISTING_FLAG], text="already been bootstrapped"
+    "lost, no quorum": DecisionCase(
+        EMPTY, [running_peer(1, code=pb.NO_QUORUM), waiting_peer(2)], Wait, text="resolve"
     ),
-    "lost, peers are manual": Row(
-        EMPTY, [running(1, code=pb.DISABLED)], Refuse, text="bootstrapped"
-    ),
-    "lost, peers run 0.1.0": Row(EMPTY, [legacy(1, STARTED)], Refuse, text="bootstrapped"),
-    "removed": Row(EMPTY, [running(1, WITHOUT_M3, code=pb.NO_SUCH_MEMBER)], Refuse, text="--join"),
-    "lost, a stray member denies it": Row(
+    "lost, manual": DecisionCase(
         EMPTY,
-        [running(1, STARTED[:1], code=pb.NO_SUCH_MEMBER), running(2, code=pb.NO_QUORUM)],
+        [running_peer(1)],
+        Refuse,
+        [NO_AUTO_REJOIN_FLAG],
+        text=f"member {M3:x} has already been bootstrapped",
+    ),
+    "lost, manual, existing": DecisionCase(
+        EMPTY,
+        [running_peer(1)],
+        Refuse,
+        [NO_AUTO_REJOIN_FLAG, EXISTING_FLAG],
+        text="already been bootstrapped",
+    ),
+    "lost, peers are manual": DecisionCase(
+        EMPTY, [running_peer(1, code=pb.DISABLED)], Refuse, text="bootstrapped"
+    ),
+    "lost, peers run 0.1.0": DecisionCase(
+        EMPTY, [legacy_peer(1, STARTED)], Refuse, text="bootstrapped"
+    ),
+    "removed": DecisionCase(
+        EMPTY, [running_peer(1, WITHOUT_M3, code=pb.NO_SUCH_MEMBER)], Refuse, text="--join"
+    ),
+    "lost, a stray member denies it": DecisionCase(
+        EMPTY,
+        [running_peer(1, STARTED[:1], code=pb.NO_SUCH_MEMBER), running_peer(2, code=pb.NO_QUORUM)],
         Wait,
     ),
     # etcd's `member add`.
-    "added": Row(EMPTY, [running(1, M3_ADDED)], Rejoin, [EXISTING_FLAG]),
-    "added, manual": Row(
-        EMPTY, [running(1, M3_ADDED)], Join, [EXISTING_FLAG, MANUAL], member_id=77
+    "added": DecisionCase(EMPTY, [running_peer(1, M3_ADDED)], Rejoin, [EXISTING_FLAG]),
+    "added, manual": DecisionCase(
+        EMPTY, [running_peer(1, M3_ADDED)], Join, [EXISTING_FLAG, NO_AUTO_REJOIN_FLAG], member_id=77
     ),
-    "added as second voter": Row(
-        EMPTY, [running(1, M3_ADDED[::2])], Join, [EXISTING_FLAG, TWO], member_id=77
-    ),
-    "added, peer lags": Row(EMPTY, [running(1, WITHOUT_M3)], Wait, [EXISTING_FLAG], elapsed=1),
-    "existing, slow": Row(
-        EMPTY, [down(1, ProbeOutcome.TIMED_OUT)], Wait, [EXISTING_FLAG], elapsed=3
-    ),
-    "existing, unreachable": Row(
+    "added as second voter": DecisionCase(
         EMPTY,
-        [waiting(1), waiting(2)],
+        [running_peer(1, M3_ADDED[::2])],
+        Join,
+        [EXISTING_FLAG, TWO_MEMBERS_FLAG],
+        member_id=77,
+    ),
+    "added, peer lags": DecisionCase(
+        EMPTY, [running_peer(1, WITHOUT_M3)], Wait, [EXISTING_FLAG], elapsed=1
+    ),
+    "existing, slow": DecisionCase(
+        EMPTY, [unreachable_peer(1, ProbeOutcome.TIMED_OUT)], Wait, [EXISTING_FLAG], elapsed=3
+    ),
+    "existing, unreachable": DecisionCase(
+        EMPTY,
+        [waiting_peer(1), waiting_peer(2)],
         Refuse,
         [EXISTING_FLAG],
         text="cannot fetch cluster info from peer urls: "
         "could not retrieve cluster information from the given URLs",
     ),
-    "existing, wrong count": Row(
+    "existing, wrong count": DecisionCase(
         EMPTY,
-        [running(1, ETCD_ORDER)],
+        [running_peer(1, ETCD_ORDER)],
         Refuse,
-        [EXISTING_FLAG, MANUAL, FOUR],
-        text=EXISTING + "member count is unequal",
+        [EXISTING_FLAG, NO_AUTO_REJOIN_FLAG, FOUR_MEMBERS_FLAG],
+        text=ETCD_VALIDATION_ERROR_PREFIX + "member count is unequal",
     ),
-    "existing, wrong URL": Row(
+    "existing, wrong URL": DecisionCase(
         EMPTY,
-        [running(1, ETCD_ORDER)],
+        [running_peer(1, ETCD_ORDER)],
         Refuse,
-        [EXISTING_FLAG, MANUAL, OTHER_URL],
-        text=f"{EXISTING}PeerURLs: no match found for existing member ({M2:x}, [{url(2)}]), "
+        [EXISTING_FLAG, NO_AUTO_REJOIN_FLAG, OTHER_URL_FLAG],
+        text=f"{ETCD_VALIDATION_ERROR_PREFIX}PeerURLs: no match found for existing member ({M2:x}, [{url(2)}]), "
         f'last resolver error (resolved urls: "{url(2)}" != "{url(4)}")',
     ),
-    "added, wrong flags": Row(EMPTY, [running(1, M3_ADDED)], Refuse, [EXISTING_FLAG, FOUR]),
+    "added, wrong flags": DecisionCase(
+        EMPTY, [running_peer(1, M3_ADDED)], Refuse, [EXISTING_FLAG, FOUR_MEMBERS_FLAG]
+    ),
     # --join.
-    "join, unreachable": Row(EMPTY, [down(1)], Wait, [JOIN]),
-    "join, peer is empty": Row(EMPTY, [waiting(1)], Wait, [JOIN]),
-    "join, new": Row(EMPTY, [running(1, WITHOUT_M3)], AddMember, [JOIN]),
-    "join, lost": Row(EMPTY, [running(1)], Rejoin, [JOIN]),
-    "join, lost, manual": Row(EMPTY, [running(1)], Refuse, [JOIN, MANUAL]),
-    "join, own data": Row(ACTIVE, [], Resume, [JOIN]),
-    "join, own data, unknown URL is down": Row(ACTIVE, [down(7)], Resume, [JOIN_UNKNOWN]),
-    "join, own data, unknown URL": Row(ACTIVE, [running(7)], Resume, [JOIN_UNKNOWN]),
-    "join, data of another cluster": Row(
-        ACTIVE, [running(7, comparison=CONFLICTS, cluster_id=1)], Refuse, [JOIN_UNKNOWN]
+    "join, unreachable": DecisionCase(EMPTY, [unreachable_peer(1)], Wait, [JOIN]),
+    "join, peer is empty": DecisionCase(EMPTY, [waiting_peer(1)], Wait, [JOIN]),
+    "join, new": DecisionCase(EMPTY, [running_peer(1, WITHOUT_M3)], AddMember, [JOIN]),
+    "join, lost": DecisionCase(EMPTY, [running_peer(1)], Rejoin, [JOIN]),
+    "join, lost, manual": DecisionCase(
+        EMPTY, [running_peer(1)], Refuse, [JOIN, NO_AUTO_REJOIN_FLAG]
     ),
-    "join, single-member data": Row(SOLO, [running(1, comparison=CONFLICTS)], Refuse, [JOIN]),
-    "join, single-member data, same ID": Row(
-        SOLO, [running(1, comparison=CONFLICTS, cluster_id=5)], Refuse, [JOIN]
+    "join, own data": DecisionCase(ACTIVE, [], Resume, [JOIN]),
+    "join, own data, unknown URL is down": DecisionCase(
+        ACTIVE, [unreachable_peer(7)], Resume, [JOIN_UNKNOWN]
     ),
-    "join, single-member data, unreachable": Row(SOLO, [down(1)], Wait, [JOIN]),
-    "join, names only itself": Row(SOLO, [], Resume, [f"--join={url(3)}"]),
+    "join, own data, unknown URL": DecisionCase(ACTIVE, [running_peer(7)], Resume, [JOIN_UNKNOWN]),
+    "join, data of another cluster": DecisionCase(
+        ACTIVE, [running_peer(7, comparison=CONFLICTS, cluster_id=1)], Refuse, [JOIN_UNKNOWN]
+    ),
+    "join, single-member data": DecisionCase(
+        SOLO, [running_peer(1, comparison=CONFLICTS)], Refuse, [JOIN]
+    ),
+    "join, single-member data, same ID": DecisionCase(
+        SOLO, [running_peer(1, comparison=CONFLICTS, cluster_id=5)], Refuse, [JOIN]
+    ),
+    "join, single-member data, unreachable": DecisionCase(
+        SOLO, [unreachable_peer(1)], Wait, [JOIN]
+    ),
+    "join, names only itself": DecisionCase(SOLO, [], Resume, [f"--join={url(3)}"]),
     # Existing data.
-    "active": Row(ACTIVE, [], Resume),
-    "restored, all the same": Row(
-        RESTORED, [waiting(1, pb.RESTORED, COVERS), running(2, NONE_STARTED)], Resume
+    "active": DecisionCase(ACTIVE, [], Resume),
+    "restored, all the same": DecisionCase(
+        RESTORED, [waiting_peer(1, pb.RESTORED, COVERS), running_peer(2, NONE_STARTED)], Resume
     ),
-    "restored, one down": Row(RESTORED, [waiting(1, pb.RESTORED, COVERS), down(2)], Wait),
-    "restored, one empty": Row(RESTORED, [waiting(1, pb.RESTORED, COVERS), waiting(2)], Wait),
-    "restored, quorum flag": Row(
-        RESTORED, [waiting(1, pb.RESTORED, COVERS), down(2)], Resume, [QUORUM]
+    "restored, one down": DecisionCase(
+        RESTORED, [waiting_peer(1, pb.RESTORED, COVERS), unreachable_peer(2)], Wait
     ),
-    "restored, cluster serves": Row(
-        RESTORED, [running(1, M3_LATE, has_leader=True), down(2)], Resume
+    "restored, one empty": DecisionCase(
+        RESTORED, [waiting_peer(1, pb.RESTORED, COVERS), waiting_peer(2)], Wait
     ),
-    "restored again": Row(RESTORED, [running(1), running(2, NONE_STARTED)], decision.MarkStale),
-    "restored again, replaced since": Row(
-        RESTORED, [running(1, M3_ADDED, has_leader=True), down(2)], decision.MarkStale
+    "restored, quorum flag": DecisionCase(
+        RESTORED, [waiting_peer(1, pb.RESTORED, COVERS), unreachable_peer(2)], Resume, [QUORUM_FLAG]
     ),
-    "restored, another snapshot": Row(
+    "restored, cluster serves": DecisionCase(
+        RESTORED, [running_peer(1, M3_LATE, has_leader=True), unreachable_peer(2)], Resume
+    ),
+    "restored again": DecisionCase(
+        RESTORED, [running_peer(1), running_peer(2, NONE_STARTED)], decision.MarkStale
+    ),
+    "restored again, replaced since": DecisionCase(
         RESTORED,
-        [waiting(1, pb.RESTORED, COVERS), waiting(2, pb.RESTORED, CONFLICTS)],
+        [running_peer(1, M3_ADDED, has_leader=True), unreachable_peer(2)],
+        decision.MarkStale,
+    ),
+    "restored, another snapshot": DecisionCase(
+        RESTORED,
+        [waiting_peer(1, pb.RESTORED, COVERS), waiting_peer(2, pb.RESTORED, CONFLICTS)],
         Wait,
-        [QUORUM],
+        [QUORUM_FLAG],
         text="has other data",
     ),
-    "restored, beside live data": Row(
-        RESTORED, [running(n, comparison=CONFLICTS, has_leader=True) for n in (1, 2)], Wait
+    "restored, beside live data": DecisionCase(
+        RESTORED, [running_peer(n, comparison=CONFLICTS, has_leader=True) for n in (1, 2)], Wait
     ),
     # Replacing data.
-    "corrupt, verified copy": Row(CORRUPT, [running(1, is_verified=True)], Rejoin),
-    "corrupt, granted": Row(CORRUPT, [running(1, code=pb.GRANTED)], Join, member_id=77),
-    "corrupt, copy not verified": Row(CORRUPT, [running(1)], Wait, text="bad block"),
-    "corrupt, copy is behind": Row(
-        CORRUPT, [running(1, comparison=BEHIND, is_verified=True)], Wait
+    "corrupt, verified copy": DecisionCase(CORRUPT, [running_peer(1, is_verified=True)], Rejoin),
+    "corrupt, granted": DecisionCase(
+        CORRUPT, [running_peer(1, code=pb.GRANTED)], Join, member_id=77
     ),
-    "corrupt, copy conflicts": Row(
-        CORRUPT, [running(1, comparison=CONFLICTS, is_verified=True)], Wait
+    "corrupt, copy not verified": DecisionCase(CORRUPT, [running_peer(1)], Wait, text="bad block"),
+    "corrupt, copy is behind": DecisionCase(
+        CORRUPT, [running_peer(1, comparison=BEHIND, is_verified=True)], Wait
     ),
-    "corrupt, no quorum": Row(CORRUPT, [running(1, code=pb.NO_QUORUM, is_verified=True)], Wait),
-    "corrupt, removed": Row(
-        CORRUPT, [running(1, code=pb.NO_SUCH_MEMBER, is_verified=True)], Refuse
+    "corrupt, copy conflicts": DecisionCase(
+        CORRUPT, [running_peer(1, comparison=CONFLICTS, is_verified=True)], Wait
     ),
-    "corrupt, manual": Row(CORRUPT, [running(1, is_verified=True)], Refuse, [MANUAL]),
-    "corrupt, only member": Row(replace(CORRUPT, summary=SOLO_DATA), [], Refuse),
-    "corrupt, not finalized": Row(
+    "corrupt, no quorum": DecisionCase(
+        CORRUPT, [running_peer(1, code=pb.NO_QUORUM, is_verified=True)], Wait
+    ),
+    "corrupt, removed": DecisionCase(
+        CORRUPT, [running_peer(1, code=pb.NO_SUCH_MEMBER, is_verified=True)], Refuse
+    ),
+    "corrupt, manual": DecisionCase(
+        CORRUPT, [running_peer(1, is_verified=True)], Refuse, [NO_AUTO_REJOIN_FLAG]
+    ),
+    "corrupt, only member": DecisionCase(replace(CORRUPT, summary=SOLO_DATA), [], Refuse),
+    "corrupt, not finalized": DecisionCase(
         replace(CORRUPT, summary=replace(DATA, position=Position(9))),
-        [running(1, is_verified=True)],
+        [running_peer(1, is_verified=True)],
         Refuse,
         text="no identity",
     ),
-    "corrupt again": Row(
+    "corrupt again": DecisionCase(
         replace(CORRUPT, blocking_quarantine=Path("aside-1")),
-        [running(1, is_verified=True)],
+        [running_peer(1, is_verified=True)],
         Refuse,
         text="move aside-1 away",
     ),
-    "stale, verified copy": Row(STALE, [running(1, is_verified=True)], Rejoin),
-    "stale, copy conflicts": Row(STALE, [running(1, comparison=CONFLICTS, is_verified=True)], Wait),
-    "superseded": Row(SUPERSEDED, [running(1, comparison=CONFLICTS)], Rejoin, [MANUAL]),
-    "superseded, chosen member is down": Row(SUPERSEDED, [down(1)], Wait),
+    "stale, verified copy": DecisionCase(STALE, [running_peer(1, is_verified=True)], Rejoin),
+    "stale, copy conflicts": DecisionCase(
+        STALE, [running_peer(1, comparison=CONFLICTS, is_verified=True)], Wait
+    ),
+    "superseded": DecisionCase(
+        SUPERSEDED, [running_peer(1, comparison=CONFLICTS)], Rejoin, [NO_AUTO_REJOIN_FLAG]
+    ),
+    "superseded, chosen member is down": DecisionCase(SUPERSEDED, [unreachable_peer(1)], Wait),
 }
 
 
-@pytest.mark.parametrize("name", TABLE)
+@pytest.mark.parametrize("name", DECISION_CASES)
 def test_startup_decision(name: str) -> None:
-    row = TABLE[name]
-    action = act(row)
+    row = DECISION_CASES[name]
+    action = decide_case(row)
     assert type(action) is row.action, action
     if isinstance(action, Wait | Refuse):
         assert row.text in action.reason
@@ -341,7 +426,7 @@ def test_startup_decision(name: str) -> None:
         assert row.member_id in (0, action.identity.member.ID)
 
 
-def test_member_without_flags_bootstraps_at_once() -> None:
+def test_member_without_flags_bootstraps_immediately() -> None:
     assert isinstance(decision.decide_startup_action(EMPTY, load([], {}), [], 0.0), Bootstrap)
 
 

@@ -14,13 +14,13 @@ from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import PeerMethod
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.format_version import ensure_format
-from tests.unit.running import Running, running, until
-from tests.unit.trio import IDS, Trio, stop, three
+from tests.unit.running import RunningMember, running, until
+from tests.unit.trio import MEMBER_IDS, Trio, running_trio, stop_member
 
-NEXT = MAX_FEATURE_LEVEL + 1
+NEXT_LEVEL = MAX_FEATURE_LEVEL + 1
 
 
-def assert_can_roll_back(*members: Running) -> None:
+def assert_can_roll_back(*members: RunningMember) -> None:
     """Asserts that the level is unchanged, and that the previous version accepts each directory."""
     for member in members:
         assert member.applier.level.number == MAX_FEATURE_LEVEL
@@ -28,16 +28,17 @@ def assert_can_roll_back(*members: Running) -> None:
 
 
 @asynccontextmanager
-async def upgraded(root: Path, *ids: int) -> AsyncIterator[Trio]:
+async def upgraded_trio(root: Path, *ids: int) -> AsyncIterator[Trio]:
     """Runs three members, of which `ids` were restarted with the next release. Member 1 leads."""
-    async with three(root) as trio:
+    async with running_trio(root) as trio:
         for id_ in ids:
-            await trio.restart(id_, root / str(id_), NEXT)
+            await trio.restart(id_, root / str(id_), NEXT_LEVEL)
         await until(
             lambda: all(
-                member.peers.supported_level(other) == (NEXT if other in ids else MAX_FEATURE_LEVEL)
+                member.peers.supported_level(other)
+                == (NEXT_LEVEL if other in ids else MAX_FEATURE_LEVEL)
                 for member in trio
-                for other in set(IDS) - {member.id}
+                for other in set(MEMBER_IDS) - {member.id}
             ),
             "all members are connected",
         )
@@ -49,43 +50,43 @@ async def test_upgrade_is_not_finalized_automatically_when_disabled_or_before_th
     tmp_path: Path,
 ) -> None:
     async with AsyncExitStack() as stack:
-        members: list[Running] = []
+        members: list[RunningMember] = []
         for delay in ("0", "1h", "1500ms"):
             async with running(tmp_path / delay):
                 pass
             flag, environment = (
                 f"--upgrade-finalize={delay}",
-                replace(REAL_ENVIRONMENT, max_feature_level=NEXT),
+                replace(REAL_ENVIRONMENT, max_feature_level=NEXT_LEVEL),
             )
             member = running(tmp_path / delay, flag, environment=environment)
             members.append(await stack.enter_async_context(member))
         *waiting, control = members
-        await until(lambda: control.applier.level.number == NEXT, "the control is finalized")
+        await until(lambda: control.applier.level.number == NEXT_LEVEL, "the control is finalized")
         assert_can_roll_back(*waiting)
 
 
 async def test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version(
     tmp_path: Path,
 ) -> None:
-    async with upgraded(tmp_path, 1, 2) as trio:
+    async with upgraded_trio(tmp_path, 1, 2) as trio:
         assert trio[1].upgrade_finalizer.remaining_s is None
         with pytest.raises(FinalizationError):
             await trio[1].upgrade_finalizer.finalize()
         with pytest.raises(PeerCallError):
-            await trio[1].peers.call(3, PeerMethod.PREPARE, bytes((NEXT,)), 10)
+            await trio[1].peers.call(3, PeerMethod.PREPARE, bytes((NEXT_LEVEL,)), 10)
         assert_can_roll_back(*trio)
 
 
 async def test_upgrade_is_not_finalized_while_a_member_is_down(tmp_path: Path) -> None:
     """It may be down for a rollback. The delay starts again when it is back."""
-    async with upgraded(tmp_path, *IDS) as trio:
+    async with upgraded_trio(tmp_path, *MEMBER_IDS) as trio:
         for member in trio:
             member.upgrade_finalizer.start()
         counting = [
             member.id for member in trio if member.upgrade_finalizer.remaining_s is not None
         ]
         assert counting == [1], "only the leader finalizes automatically"
-        await stop(trio.members.pop(3))
+        await stop_member(trio.members.pop(3))
         await until(
             lambda: trio[1].upgrade_finalizer.remaining_s is None, "the countdown is cancelled"
         )
@@ -99,17 +100,17 @@ async def test_level_is_not_raised_unless_every_data_directory_is_marked(
     tmp_path: Path, failing: int
 ) -> None:
     """The previous version would open the unmarked directory, and meet entries it cannot apply."""
-    async with upgraded(tmp_path, *IDS) as trio:
+    async with upgraded_trio(tmp_path, *MEMBER_IDS) as trio:
         (trio[failing].directory / "FORMAT").write_text("unreadable")
         with pytest.raises(FinalizationError):
             await trio[1].upgrade_finalizer.finalize()
-        await trio.level()
+        await trio.wait_until_synced()
         assert {member.applier.level.number for member in trio} == {MAX_FEATURE_LEVEL}
 
 
 async def test_level_is_not_raised_if_a_member_is_added_meanwhile(tmp_path: Path) -> None:
     """The new member may run the previous version."""
-    async with upgraded(tmp_path, *IDS) as trio:
+    async with upgraded_trio(tmp_path, *MEMBER_IDS) as trio:
         leader, call = trio[1], trio[1].peers.call
 
         async def add_a_member_first(to: int, method: int, body: bytes, timeout: float) -> bytes:

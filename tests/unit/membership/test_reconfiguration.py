@@ -40,7 +40,7 @@ def member(id_: int, *, started: bool = True, learner: bool = False) -> Member:
     )
 
 
-class Cluster:
+class ChangerHarness:
     """The membership changer of member 1, with fake connections, leader and replication progress.
     Changes are applied immediately.
     """
@@ -51,15 +51,17 @@ class Cluster:
         self.membership = Membership(77, 1, {each.ID: each for each in members})
         self.loop = asyncio.get_running_loop()
         long_ago = self.loop.time() - HEALTH_INTERVAL_S - 1
-        self.since: dict[int, float] = {each.ID: long_ago for each in members if each.ID != 1}
+        self.connected_since: dict[int, float] = {
+            each.ID: long_ago for each in members if each.ID != 1
+        }
         self.match = {each.ID: 100 for each in members}
         self.replica = SimpleNamespace(
             id=1, leader=1, is_leader=True, raw=SimpleNamespace(progress=self._progress)
         )
         self.changes: list[MemberChange] = []
-        self.hold = asyncio.Event()
-        self.hold.set()
-        self.turn = asyncio.Lock()
+        self.may_apply = asyncio.Event()
+        self.may_apply.set()
+        self.change_lock = asyncio.Lock()
         self.handlers: dict[int, Callable[[int, bytes], Awaitable[bytes]]] = {}
         self.reconfiguration = MembershipChanger(
             cast(Proposer, SimpleNamespace(change=self._change)),
@@ -75,21 +77,21 @@ class Cluster:
         return {id_: SimpleNamespace(match=match) for id_, match in self.match.items()}
 
     async def _change(self, change: MemberChange) -> None:
-        assert not self.turn.locked(), "two changes at a time"
+        assert not self.change_lock.locked(), "two changes at a time"
         self.changes.append(change)
-        async with self.turn:
-            await self.hold.wait()
+        async with self.change_lock:
+            await self.may_apply.wait()
         self.membership.apply(change)
 
     def active_since(self, id_: int) -> float | None:
-        return self.since.get(id_)
+        return self.connected_since.get(id_)
 
     def serve(self, method: int, handler: Any, *, public: bool = False) -> None:
         self.handlers[method] = handler
         assert public == (method == PeerMethod.MEMBERS)
 
 
-def refused(error: type[Exception] | None) -> AbstractContextManager[object]:
+def expect_error(error: type[Exception] | None) -> AbstractContextManager[object]:
     """Returns a context that expects `error`, or no error if that is None."""
     return nullcontext() if error is None else pytest.raises(error)
 
@@ -98,28 +100,28 @@ def refused(error: type[Exception] | None) -> AbstractContextManager[object]:
     ("started", "waiting", "allowed"),
     [(1, 0, True), (1, 1, False), (2, 0, True), (2, 1, False), (3, 0, True), (3, 1, True)],
 )
-async def test_a_voter_is_added_while_a_quorum_would_have_been_started(
+async def test_adding_a_voter_requires_a_started_quorum(
     started: int, waiting: int, allowed: bool
 ) -> None:
     members = [member(n + 1, started=n < started) for n in range(started + waiting)]
-    with refused(None if allowed else NotEnoughStartedError):
-        await Cluster(*members).reconfiguration.add(URL, False)
-    await Cluster(*members).reconfiguration.add(URL, True)
-    await Cluster(*members, strict=False).reconfiguration.add(URL, False)
+    with expect_error(None if allowed else NotEnoughStartedError):
+        await ChangerHarness(*members).reconfiguration.add(URL, False)
+    await ChangerHarness(*members).reconfiguration.add(URL, True)
+    await ChangerHarness(*members, strict=False).reconfiguration.add(URL, False)
 
 
-async def test_a_removal_and_a_promotion_leave_a_quorum_that_was_started() -> None:
-    cluster = Cluster(member(1), member(2), member(3, started=False))
+async def test_removal_and_promotion_require_a_started_quorum() -> None:
+    cluster = ChangerHarness(member(1), member(2), member(3, started=False))
     with pytest.raises(NotEnoughStartedError):
         await cluster.reconfiguration.remove(2)
     await cluster.reconfiguration.remove(3)
     waiting = [member(2, started=False), member(3, started=False), member(4, learner=True)]
     with pytest.raises(NotEnoughStartedError):
-        await Cluster(member(1), *waiting).reconfiguration.promote(4)
-    await Cluster(member(1), *waiting, strict=False).reconfiguration.promote(4)
+        await ChangerHarness(member(1), *waiting).reconfiguration.promote(4)
+    await ChangerHarness(member(1), *waiting, strict=False).reconfiguration.promote(4)
 
 
-DOWN_AT_MOST = {1: 0, 2: 0, 3: 0, 4: 1, 5: 1}
+MAX_DOWN_BY_VOTERS = {1: 0, 2: 0, 3: 0, 4: 1, 5: 1}
 """By number of voters: how many may be down when etcd 3.5.30 adds a member or removes a live one.
 
 Measured for each size with `--strict-reconfig-check`, on a cluster that had been up for longer than
@@ -128,25 +130,25 @@ the health interval.
 
 
 @pytest.mark.parametrize(
-    ("voters", "down"), [(voters, down) for voters in DOWN_AT_MOST for down in range(voters)]
+    ("voters", "down"), [(voters, down) for voters in MAX_DOWN_BY_VOTERS for down in range(voters)]
 )
-async def test_a_change_leaves_a_quorum_that_is_connected(voters: int, down: int) -> None:
-    def cluster(strict: bool = True) -> Cluster:
+async def test_membership_change_requires_a_connected_quorum(voters: int, down: int) -> None:
+    def cluster(strict: bool = True) -> ChangerHarness:
         """A cluster whose last voters are down, and a learner, which does not count."""
         members = [member(n + 1) for n in range(voters)]
-        made = Cluster(*members, member(9, learner=True), strict=strict, max_learners=2)
+        made = ChangerHarness(*members, member(9, learner=True), strict=strict, max_learners=2)
         for id_ in (*range(voters - down + 1, voters + 1), 9):
-            del made.since[id_]
+            del made.connected_since[id_]
         return made
 
-    error = None if down <= DOWN_AT_MOST[voters] else UnhealthyError
+    error = None if down <= MAX_DOWN_BY_VOTERS[voters] else UnhealthyError
     for is_learner in (False, True):
-        with refused(error):
+        with expect_error(error):
             await cluster().reconfiguration.add(URL, is_learner)
     if voters == 1:
         return
     for id_ in range(1, voters - down + 1):
-        with refused(error):
+        with expect_error(error):
             await cluster().reconfiguration.remove(id_)
     await cluster(strict=False).reconfiguration.remove(1)
     if down:
@@ -155,16 +157,16 @@ async def test_a_change_leaves_a_quorum_that_is_connected(voters: int, down: int
 
 
 @pytest.mark.parametrize("ago", [0.0, HEALTH_INTERVAL_S - 2])
-async def test_a_voter_that_was_connected_a_moment_ago_does_not_count(ago: float) -> None:
-    cluster = Cluster(member(1), member(2), member(3))
-    cluster.since[3] = cluster.loop.time() - ago
+async def test_recently_connected_voter_does_not_count_as_healthy(ago: float) -> None:
+    cluster = ChangerHarness(member(1), member(2), member(3))
+    cluster.connected_since[3] = cluster.loop.time() - ago
     for change in (cluster.reconfiguration.add(URL, False), cluster.reconfiguration.remove(3)):
         with pytest.raises(UnhealthyError):
             await change
 
 
-async def test_the_limit_of_learners_is_this_members_flag() -> None:
-    cluster = Cluster(member(1), max_learners=3)
+async def test_max_learners_limits_added_learners() -> None:
+    cluster = ChangerHarness(member(1), max_learners=3)
     for number in range(3):
         await cluster.reconfiguration.add([f"http://l{number}:1"], True)
     with pytest.raises(TooManyLearnersError):
@@ -172,15 +174,15 @@ async def test_the_limit_of_learners_is_this_members_flag() -> None:
 
 
 @pytest.mark.parametrize("strict", [True, False])
-async def test_the_last_voter_cannot_be_removed(strict: bool) -> None:
-    cluster = Cluster(member(1), member(4, learner=True), strict=strict)
+async def test_last_voter_cannot_be_removed(strict: bool) -> None:
+    cluster = ChangerHarness(member(1), member(4, learner=True), strict=strict)
     with pytest.raises(NotEnoughStartedError):
         await cluster.reconfiguration.remove(1)
     assert [each.ID for each in await cluster.reconfiguration.remove(4)] == [1]
 
 
-async def test_a_learner_is_promoted_when_it_has_nine_tenths_of_the_log() -> None:
-    cluster = Cluster(member(1), member(2), member(4, learner=True))
+async def test_learner_promotion_requires_90_percent_of_the_log() -> None:
+    cluster = ChangerHarness(member(1), member(2), member(4, learner=True))
     for match in (0, 89):
         cluster.match[4] = match
         with pytest.raises(LearnerNotReadyError):
@@ -190,8 +192,8 @@ async def test_a_learner_is_promoted_when_it_has_nine_tenths_of_the_log() -> Non
     assert [(each.ID, each.isLearner) for each in after] == [(1, False), (2, False), (4, False)]
 
 
-async def test_only_a_leader_promotes_and_only_ids() -> None:
-    cluster = Cluster(member(1), member(4, learner=True), timeout=0.2)
+async def test_promote_rpc_requires_the_leader_and_a_valid_id() -> None:
+    cluster = ChangerHarness(member(1), member(4, learner=True), timeout=0.2)
     promote = cluster.handlers[PeerMethod.PROMOTE]
     for nonsense in (b"", b"1234567", b"123456789"):
         with pytest.raises(PeerCallError, match="not the id"):
@@ -204,13 +206,13 @@ async def test_only_a_leader_promotes_and_only_ids() -> None:
         await cluster.reconfiguration.promote(4)
 
 
-async def test_one_change_at_a_time_is_proposed_and_who_waits_is_told_in_time() -> None:
-    cluster = Cluster(member(1), max_learners=9, timeout=0.2)
-    cluster.hold.clear()
+async def test_membership_changes_are_serialized_and_time_out() -> None:
+    cluster = ChangerHarness(member(1), max_learners=9, timeout=0.2)
+    cluster.may_apply.clear()
     adding = [cluster.reconfiguration.add([f"http://l{n}:1"], True) for n in range(3)]
     done = await asyncio.gather(*adding, return_exceptions=True)
     assert [type(each) for each in done] == [TimedOutError] * 3
-    cluster.hold.set()
+    cluster.may_apply.set()
     await cluster.reconfiguration.add(URL, True)
 
 

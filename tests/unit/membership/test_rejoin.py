@@ -13,55 +13,55 @@ from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.protocol import PeerMethod
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.membership import TooManyLearnersError
-from tests.unit.running import Recorder, until
-from tests.unit.trio import Trio, joined, stop, three
+from tests.unit.running import ResponseRecorder, until
+from tests.unit.trio import Trio, running_trio, stop_member, wait_until_member_ready
 
 
-async def rejection(trio: Trio, id_: int, **fields: Any) -> int:
+async def forged_rejoin_code(trio: Trio, id_: int, **fields: Any) -> int:
     """Sends a rejoin request for a member's URLs with a wrong token, and returns the
     response code.
     """
-    request = pb.RejoinRequest(token=b"a guess", peer_urls=trio.rows[id_].peerURLs, **fields)
+    request = pb.RejoinRequest(token=b"a guess", peer_urls=trio.member_rows[id_].peerURLs, **fields)
     body = await call_as_non_member(
-        trio.rows[2].peerURLs, PeerMethod.REJOIN, request.SerializeToString(), 10
+        trio.member_rows[2].peerURLs, PeerMethod.REJOIN, request.SerializeToString(), 10
     )
     return pb.RejoinResponse.FromString(body).code
 
 
-async def test_a_member_whose_disk_was_emptied_comes_back_by_itself(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
-        leader, caller = trio[1], Recorder()
+async def test_member_with_an_empty_disk_rejoins_automatically(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
+        leader, caller = trio[1], ResponseRecorder()
         leader.put(caller, 1, b"k")
-        await caller.answer()
+        await caller.wait_response()
         leader.start()
-        await joined(leader, trio[3])
+        await wait_until_member_ready(leader, trio[3])
 
-        assert await rejection(trio, 3) == pb.MEMBER_CONNECTED
+        assert await forged_rejoin_code(trio, 3) == pb.MEMBER_CONNECTED
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=3, alarm=CORRUPT)
         await leader.propose(RequestKind.ALARM, alarm)
-        await stop(trio.members.pop(3))
+        await stop_member(trio.members.pop(3))
         await until(lambda: not trio[2].raft_transport.is_reachable(3), "its exit is noticed")
-        assert await rejection(trio, 3) == pb.TOKEN_MISMATCH
-        assert await rejection(trio, 3, incarnation=b"another") == pb.TRY_AGAIN
+        assert await forged_rejoin_code(trio, 3) == pb.TOKEN_MISMATCH
+        assert await forged_rejoin_code(trio, 3, incarnation=b"another") == pb.TRY_AGAIN
         assert 3 in leader.membership.members
 
-        back = await trio.come_back(3, tmp_path / "empty")
-        await joined(leader, back)
+        back = await trio.rejoin_empty(3, tmp_path / "empty")
+        await wait_until_member_ready(leader, back)
         await until(lambda: leader.remediation_log.counts["promoted"], "it is promoted")
-        assert back.has(b"k")
+        assert back.has_key(b"k")
         assert set(leader.raw_node.conf_state.voters) == {1, 2, back.id}
         assert leader.membership.removed == {3}
         assert not leader.membership.vacant
         assert not leader.applier.alarms.active()
 
 
-async def test_the_alarms_of_a_removed_member_end(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
+async def test_alarms_of_a_removed_member_are_cleared(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
         leader = trio[1]
         leader.proposer.raise_alarm(NOSPACE, 3)
         leader.proposer.raise_alarm(NOSPACE, 2)
         leader.start()
-        await stop(trio.members.pop(3))
+        await stop_member(trio.members.pop(3))
         await until(lambda: not leader.raft_transport.is_reachable(3), "its exit is noticed")
         await leader.membership_changer.remove(3)
         alarms = leader.applier.alarms
@@ -72,17 +72,17 @@ async def test_the_alarms_of_a_removed_member_end(tmp_path: Path) -> None:
 
 async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
     """Its member list may be outdated: here it takes a member for one that was never started."""
-    async with three(tmp_path) as trio:
-        await stop(trio.members.pop(3))
+    async with running_trio(tmp_path) as trio:
+        await stop_member(trio.members.pop(3))
         await until(lambda: not trio[2].raft_transport.is_reachable(3), "its exit is noticed")
-        assert await rejection(trio, 3) == pb.GRANTED
-        trio.cut_off(1)
+        assert await forged_rejoin_code(trio, 3) == pb.GRANTED
+        trio.isolate(1)
         with patch.object(rejoin, "_CONFIRM_TIMEOUT_S", 0.01):
-            assert await rejection(trio, 3) == pb.NO_QUORUM
+            assert await forged_rejoin_code(trio, 3) == pb.NO_QUORUM
 
 
 async def test_dead_learner_gives_its_slot_to_a_joining_member(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         changes = trio[1].membership_changer
         changes._strict = False
         dead = [

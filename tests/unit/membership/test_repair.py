@@ -8,8 +8,8 @@ from rusd.membership import repair
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.protocol import PeerMethod
-from tests.unit.running import SECONDS, until
-from tests.unit.trio import Trio, stop, three
+from tests.unit.running import WAIT_TIMEOUT_S, until
+from tests.unit.trio import Trio, running_trio, stop_member
 
 
 @pytest.fixture(autouse=True)
@@ -19,17 +19,19 @@ def _without_waiting_period(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def request_replacement(trio: Trio, id_: int) -> str:
     """Returns why the leader does not replace a member; empty if it has."""
-    body = await trio[id_].peers.call(1, PeerMethod.REPLACE, b"", SECONDS)
+    body = await trio[id_].peers.call(1, PeerMethod.REPLACE, b"", WAIT_TIMEOUT_S)
     return pb.RejoinResponse.FromString(body).detail
 
 
 async def verify_leader(trio: Trio) -> None:
     trio[1].scrubber.request_urgent_pass()
-    await until(lambda: trio[1].scrubber.has_verified(0, SECONDS), "the leader's data is verified")
+    await until(
+        lambda: trio[1].scrubber.has_verified(0, WAIT_TIMEOUT_S), "the leader's data is verified"
+    )
 
 
-async def test_corrupt_leader_replaces_nobody(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
+async def test_corrupt_leader_replaces_no_member(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
         await verify_leader(trio)
         trio[1].corruption_reporter.report(CorruptBackendError("Corruption"))
         assert "not verified" in await request_replacement(trio, 3)
@@ -37,16 +39,16 @@ async def test_corrupt_leader_replaces_nobody(tmp_path: Path) -> None:
 
 
 async def test_corrupt_member_stays_while_the_quorum_needs_it(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         await verify_leader(trio)
-        await stop(trio.members.pop(2))
+        await stop_member(trio.members.pop(2))
         await until(lambda: not trio[1].raft_transport.is_reachable(2), "its exit is noticed")
         assert "no quorum" in await request_replacement(trio, 3)
         assert 3 in trio[1].membership.members
 
 
 async def test_corrupt_members_are_replaced_one_at_a_time(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         await verify_leader(trio)
         await trio[1].membership_changer.replace(trio[1].membership.members[3])
         assert "another member is being replaced" in await request_replacement(trio, 2)

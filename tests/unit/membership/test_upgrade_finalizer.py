@@ -13,24 +13,28 @@ from rusd.runtime import feature_levels
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from tests.unit.running import running
 
-NEXT = MAX_FEATURE_LEVEL + 1
-UPGRADED = replace(REAL_ENVIRONMENT, max_feature_level=NEXT)
+NEXT_LEVEL = MAX_FEATURE_LEVEL + 1
+UPGRADED = replace(REAL_ENVIRONMENT, max_feature_level=NEXT_LEVEL)
 
 
 @contextmanager
-def new_in_the_next_level(name: str) -> Iterator[None]:
+def gated_at_next_level(name: str) -> Iterator[None]:
     with patch.object(
-        feature_levels, "FEATURE_MIN_LEVELS", {**feature_levels.FEATURE_MIN_LEVELS, name: NEXT}
+        feature_levels,
+        "FEATURE_MIN_LEVELS",
+        {**feature_levels.FEATURE_MIN_LEVELS, name: NEXT_LEVEL},
     ):
         yield
 
 
-async def test_an_entry_of_the_next_level_is_refused_before(tmp_path: Path) -> None:
-    with new_in_the_next_level("entry COMPACT"):
+async def test_entry_of_the_next_level_is_rejected_until_finalization(tmp_path: Path) -> None:
+    with gated_at_next_level("entry COMPACT"):
         async with running(tmp_path):
             pass
         async with running(tmp_path, environment=UPGRADED) as member:
-            await member.ask(PutRequest(key=b"a", value=b"1"))
-            assert await member.ask(CompactionRequest(revision=2)) == NOT_FINALIZED
+            await member.request(PutRequest(key=b"a", value=b"1"))
+            assert await member.request(CompactionRequest(revision=2)) == NOT_FINALIZED
             await member.upgrade_finalizer.finalize()
-            assert isinstance(await member.ask(CompactionRequest(revision=2)), CompactionResponse)
+            assert isinstance(
+                await member.request(CompactionRequest(revision=2)), CompactionResponse
+            )

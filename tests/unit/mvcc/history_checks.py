@@ -8,12 +8,12 @@ from rusd.console.key_usage import PrefixGrouping, PrefixUsage, compute_usage
 from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import RangeResponse
-from tests.unit.mvcc.keyspace_harness import finished
-from tests.unit.mvcc.model import Model
+from tests.unit.mvcc.keyspace_harness import final_result
+from tests.unit.mvcc.model import KeyspaceModel
 from tests.unit.mvcc.requests import KEYS
 
 
-def check_past(keyspace: Keyspace, model: Model) -> None:
+def check_history_queries(keyspace: Keyspace, model: KeyspaceModel) -> None:
     for key in KEYS:
         check_history(keyspace, model, key)
     first, now = max(1, model.compacted), model.revision
@@ -28,33 +28,33 @@ def check_past(keyspace: Keyspace, model: Model) -> None:
         check_usage(keyspace, model, grouping)
 
 
-def kept(model: Model) -> Iterator[tuple[Event, bool]]:
+def uncompacted_events(model: KeyspaceModel) -> Iterator[tuple[Event, bool]]:
     """Yields each uncompacted event, newest first, with whether it is its key's current value."""
-    following: dict[bytes, int] = {}
+    next_change_revision: dict[bytes, int] = {}
     for change in reversed(model.changes):
-        key, until = change.event.kv.key, following.get(change.event.kv.key)
-        following[key] = change.revision
+        key, until = change.event.kv.key, next_change_revision.get(change.event.kv.key)
+        next_change_revision[key] = change.revision
         if change.event.type == Event.DELETE:
             until = change.revision
         if until is None or until > model.compacted:
             yield change.event, until is None
 
 
-def check_history(keyspace: Keyspace, model: Model, key: bytes) -> None:
+def check_history(keyspace: Keyspace, model: KeyspaceModel, key: bytes) -> None:
     """Checks a key's history with several page sizes."""
-    expected = [event for event, _ in kept(model) if event.kv.key == key]
-    for most in (1, 2, 100):
+    expected = [event for event, _ in uncompacted_events(model) if event.kv.key == key]
+    for page_size in (1, 2, 100):
         found: list[Event] = []
         before, more = keyspace.revision + 1, True
         while more:
-            events, more = finished(read_key_history(keyspace, key, before, most))
-            assert len(events) == most or not more
+            events, more = final_result(read_key_history(keyspace, key, before, page_size))
+            assert len(events) == page_size or not more
             found += map(Event.FromString, events)
             before = found[-1].kv.mod_revision if found else 0
         assert found == expected
 
 
-def check_differences(keyspace: Keyspace, model: Model, revisions: tuple[int, int]) -> None:
+def check_differences(keyspace: Keyspace, model: KeyspaceModel, revisions: tuple[int, int]) -> None:
     sides = [model.states[revision] for revision in revisions]
 
     def seen(side: dict[bytes, KeyValue], key: bytes) -> tuple[bytes, int] | None:
@@ -66,16 +66,16 @@ def check_differences(keyspace: Keyspace, model: Model, revisions: tuple[int, in
             for key in sorted(sides[0].keys() | sides[1].keys())
             if key.startswith(prefix) and seen(sides[0], key) != seen(sides[1], key)
         ]
-        found, more = finished(diff_revisions(keyspace, prefix, b"", revisions, 3))
+        found, more = final_result(diff_revisions(keyspace, prefix, b"", revisions, 3))
         while more:
-            rest, more = finished(diff_revisions(keyspace, prefix, found[-1].key, revisions, 3))
+            rest, more = final_result(diff_revisions(keyspace, prefix, found[-1].key, revisions, 3))
             found += rest
         assert found == expected
 
 
-def check_usage(keyspace: Keyspace, model: Model, grouping: PrefixGrouping) -> None:
+def check_usage(keyspace: Keyspace, model: KeyspaceModel, grouping: PrefixGrouping) -> None:
     expected: defaultdict[bytes, PrefixUsage] = defaultdict(PrefixUsage)
-    for event, is_live in kept(model):
+    for event, is_live in uncompacted_events(model):
         key = event.kv.key
         if event.type != Event.PUT or not key.startswith(grouping.prefix):
             continue
@@ -90,8 +90,8 @@ def check_usage(keyspace: Keyspace, model: Model, grouping: PrefixGrouping) -> N
         else:
             each.old_revisions += 1
             each.old_size += size
-    assert finished(compute_usage(keyspace, grouping)) == expected
-    counted = finished(compute_usage(keyspace, grouping, keys_only=True))
+    assert final_result(compute_usage(keyspace, grouping)) == expected
+    counted = final_result(compute_usage(keyspace, grouping, keys_only=True))
     assert {group: each.keys for group, each in counted.items()} == {
         group: each.keys for group, each in expected.items() if each.keys
     }

@@ -30,9 +30,9 @@ from rusd.pb.rpc_pb2 import (
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 
-FEWER = settings(max_examples=settings().max_examples // 3)
+FEWER_EXAMPLES = settings(max_examples=settings().max_examples // 3)
 """For tests whose examples are expensive: they open two databases or run watchers."""
-MEMORY = Path("/dev/shm")
+TMPFS_DIR = Path("/dev/shm")
 
 
 @contextmanager
@@ -41,16 +41,16 @@ def fresh_directory() -> Iterator[Path]:
     crashes.
     """
     with tempfile.TemporaryDirectory(
-        dir=MEMORY if MEMORY.is_dir() else None, ignore_cleanup_errors=True
+        dir=TMPFS_DIR if TMPFS_DIR.is_dir() else None, ignore_cleanup_errors=True
     ) as directory:
         yield Path(directory)
 
 
-Answer = Any
+ResponseOrErrorType = Any
 """A response, or the type of the error that was raised."""
 
 
-class Opened:
+class KeyspaceHarness:
     """A keyspace with its storage engine and lessor."""
 
     def __init__(self, directory: Path, leases: tuple[int, ...] = (), cache: int = 1 << 20) -> None:
@@ -61,15 +61,15 @@ class Opened:
         self.leases.commit()
         self.keyspace = Keyspace(self.engine.tables, self.leases, cache)
 
-    def copy(self) -> "Opened":
+    def copy(self) -> "KeyspaceHarness":
         """Opens a checkpoint of this keyspace in a subdirectory."""
         self.keyspace.write()
         directory = self.engine.path.parent / "copy"
         directory.mkdir()
         self.engine.checkpoint(directory / "keyspace")
-        return Opened(directory, tuple(self.leases.ids()))
+        return KeyspaceHarness(directory, tuple(self.leases.ids()))
 
-    def take(self, other: "Opened") -> None:
+    def install_snapshot(self, other: "KeyspaceHarness") -> None:
         """Replaces this keyspace's state with that of `other`, like a snapshot, and closes
         `other`.
         """
@@ -87,14 +87,14 @@ class Opened:
         vars(self.keyspace).clear()
         vars(self.engine).clear()
 
-    def ask(self, request: Any) -> Answer:
+    def execute(self, request: Any) -> ResponseOrErrorType:
         """Executes a request as a member does. Reads see the state written to the backend."""
         try:
-            return self._ask(request)
+            return self._execute(request)
         except KeyspaceError as error:
             return type(error)
 
-    def _ask(self, request: Any) -> Answer:
+    def _execute(self, request: Any) -> ResponseOrErrorType:
         keyspace = self.keyspace
         match request:
             case RangeRequest():
@@ -103,12 +103,14 @@ class Opened:
             case PutRequest():
                 return PutResponse.FromString(txn.put(keyspace, request)[1])
             case DeleteRangeRequest():
-                answer = whole(keyspace, lambda: incremental_txn.delete_range(keyspace, request))
-                return DeleteRangeResponse.FromString(answer)
+                response = apply_to_completion(
+                    keyspace, lambda: incremental_txn.delete_range(keyspace, request)
+                )
+                return DeleteRangeResponse.FromString(response)
             case TxnRequest():
-                known = parse_fast_path_txn(request.SerializeToString())
-                if known is not None:
-                    return TxnResponse.FromString(known.apply(keyspace)[1])
+                fast_txn = parse_fast_path_txn(request.SerializeToString())
+                if fast_txn is not None:
+                    return TxnResponse.FromString(fast_txn.apply(keyspace)[1])
                 plan = TxnPlan(request)
                 if plan.read_only:
                     keyspace.write()
@@ -116,7 +118,7 @@ class Opened:
                         run_to_completion(txn.read_only_txn(keyspace, plan))
                     )
                 return TxnResponse.FromString(
-                    whole(keyspace, lambda: incremental_txn.apply(keyspace, plan))
+                    apply_to_completion(keyspace, lambda: incremental_txn.apply(keyspace, plan))
                 )
         raise AssertionError(request)
 
@@ -126,7 +128,7 @@ class Opened:
             self.keyspace.compact(revision)
             self.keyspace.write()
 
-    def sweep(self) -> None:
+    def compact_physically(self) -> None:
         if self.keyspace.physically_compacted_revision < self.keyspace.compacted_revision:
             for _ in compact_physically(self.keyspace):
                 pass
@@ -134,32 +136,32 @@ class Opened:
     def hash(self, revision: int = 0) -> HashResult:
         """Returns the hash of the history that remains after physical compaction."""
         self.keyspace.write()
-        self.sweep()
-        result: HashResult = finished(hash_history(self.keyspace, revision))
+        self.compact_physically()
+        result: HashResult = final_result(hash_history(self.keyspace, revision))
         return result
 
     def hash_keys(self, revision: int = 0) -> int:
         """Returns the hash of the keys at a revision, without waiting for physical compaction."""
         self.keyspace.write()
-        result: HashResult = finished(hash_keys(self.keyspace, revision))
+        result: HashResult = final_result(hash_keys(self.keyspace, revision))
         assert result[1:] == (revision or self.keyspace.revision, self.keyspace.compacted_revision)
         return result.hash
 
 
-def whole(keyspace: Keyspace, carry_out: Callable[[], txn.WriteResult]) -> bytes:
+def apply_to_completion(keyspace: Keyspace, apply: Callable[[], txn.WriteResult]) -> bytes:
     """Applies a request to completion, even if it is incremental, and returns the response body."""
     try:
-        return carry_out()[1]
+        return apply()[1]
     except IncrementalApplyRequiredError as long:
         keyspace.write()
-        body: bytes = finished(long.steps)[1]
+        body: bytes = final_result(long.steps)[1]
         return body
 
 
-def finished(slices: Generator[Any, None, Any]) -> Any:
+def final_result(steps: Generator[Any, None, Any]) -> Any:
     """Runs a generator to completion and returns its result."""
     while True:
         try:
-            next(slices)
+            next(steps)
         except StopIteration as end:
             return end.value

@@ -28,11 +28,11 @@ from rusd.pb.rpc_pb2 import (
     TxnResponse,
 )
 
-Live = dict[bytes, KeyValue]
+LiveKeys = dict[bytes, KeyValue]
 
 
 @dataclass
-class Change:
+class ModelChange:
     """One event, with the value that it replaced."""
 
     revision: int
@@ -41,30 +41,30 @@ class Change:
 
 
 @dataclass
-class Path:
+class ModelBranch:
     """The branch that a transaction chose, including the choices of its nested transactions."""
 
     succeeded: bool
-    operations: "list[tuple[RequestOp, Path | None]]"
+    operations: "list[tuple[RequestOp, ModelBranch | None]]"
 
 
 @dataclass
-class Model:
+class KeyspaceModel:
     """The reference keyspace. Only responses inside a transaction have headers."""
 
     leases: set[int] = field(default_factory=set)
     revision: int = 1
     compacted: int = -1
-    states: dict[int, Live] = field(default_factory=lambda: {1: {}})
-    changes: list[Change] = field(default_factory=list)
-    _live: Live = field(default_factory=dict)
-    _made: int = 0
+    states: dict[int, LiveKeys] = field(default_factory=lambda: {1: {}})
+    changes: list[ModelChange] = field(default_factory=list)
+    _live: LiveKeys = field(default_factory=dict)
+    _change_count: int = 0
 
     @property
-    def live(self) -> Live:
+    def live(self) -> LiveKeys:
         return self.states[self.revision]
 
-    def attached(self, lease: int) -> set[bytes]:
+    def keys_of_lease(self, lease: int) -> set[bytes]:
         return {key for key, kv in self.live.items() if kv.lease == lease}
 
     # Requests.
@@ -89,10 +89,10 @@ class Model:
 
     def txn(self, request: TxnRequest) -> TxnResponse:
         self._begin()
-        path = self._choose(request)
-        self._check_puts(path)
-        self._check_ranges(path)
-        response = self._txn(path)
+        branch = self._choose_branch(request)
+        self._check_puts(branch)
+        self._check_ranges(branch)
+        response = self._txn(branch)
         self._end()
         return response
 
@@ -106,16 +106,16 @@ class Model:
     # The current transaction works on the copy in `_live`.
 
     def _begin(self) -> None:
-        self._live, self._made = dict(self.live), 0
+        self._live, self._change_count = dict(self.live), 0
 
     def _end(self) -> None:
-        if self._made:
+        if self._change_count:
             self.revision += 1
             self.states[self.revision] = self._live
 
     def _record(self, kind: Any, kv: KeyValue, previous: KeyValue | None) -> None:
-        self._made += 1
-        self.changes.append(Change(self.revision + 1, Event(type=kind, kv=kv), previous))
+        self._change_count += 1
+        self.changes.append(ModelChange(self.revision + 1, Event(type=kind, kv=kv), previous))
 
     def _put(self, request: PutRequest) -> PutResponse:
         old = self._live.get(request.key)
@@ -133,7 +133,7 @@ class Model:
 
     def _delete(self, request: DeleteRangeRequest) -> DeleteRangeResponse:
         response = DeleteRangeResponse()
-        for key in _within(self._live, request.key, request.range_end):
+        for key in _keys_in_range(self._live, request.key, request.range_end):
             old = self._live.pop(key)
             tombstone = KeyValue(key=key, mod_revision=self.revision + 1)
             self._record(Event.DELETE, tombstone, old)
@@ -149,7 +149,7 @@ class Model:
         if 0 < revision < self.compacted:
             raise CompactedError
         state = self.states[revision] if revision > 0 else self._live
-        kvs = [state[key] for key in _within(state, request.key, request.range_end)]
+        kvs = [state[key] for key in _keys_in_range(state, request.key, request.range_end)]
         response = RangeResponse(count=len(kvs))
         if request.count_only:
             return response
@@ -184,20 +184,20 @@ class Model:
                 response.kvs[-1].ClearField("value")
         return response
 
-    def _choose(self, request: TxnRequest) -> "Path":
+    def _choose_branch(self, request: TxnRequest) -> "ModelBranch":
         """Evaluates all compares before any operation takes effect."""
-        succeeded = all(self._holds(compare) for compare in request.compare)
+        succeeded = all(self._evaluate_compare(compare) for compare in request.compare)
         branch = request.success if succeeded else request.failure
-        return Path(
+        return ModelBranch(
             succeeded,
             [
-                (op, self._choose(op.request_txn) if op.HasField("request_txn") else None)
+                (op, self._choose_branch(op.request_txn) if op.HasField("request_txn") else None)
                 for op in branch
             ],
         )
 
-    def _holds(self, compare: Compare) -> bool:
-        keys = _within(self._live, compare.key, compare.range_end)
+    def _evaluate_compare(self, compare: Compare) -> bool:
+        keys = _keys_in_range(self._live, compare.key, compare.range_end)
         if not keys and compare.target == Compare.VALUE:
             return False
         for kv in [self._live[key] for key in keys] or [KeyValue()]:
@@ -218,16 +218,16 @@ class Model:
                 return False
         return True
 
-    def _check_puts(self, path: "Path") -> None:
-        for op, nested in path.operations:
+    def _check_puts(self, branch: "ModelBranch") -> None:
+        for op, nested in branch.operations:
             if op.HasField("request_put"):
                 self._check_key(op.request_put)
                 self._check_lease(op.request_put)
             elif nested is not None:
                 self._check_puts(nested)
 
-    def _check_ranges(self, path: "Path") -> None:
-        for op, nested in path.operations:
+    def _check_ranges(self, branch: "ModelBranch") -> None:
+        for op, nested in branch.operations:
             if op.HasField("request_range"):
                 revision = op.request_range.revision
                 if revision and revision < self.compacted:
@@ -245,30 +245,30 @@ class Model:
         if request.lease and request.lease not in self.leases:
             raise LeaseNotFoundError
 
-    def _txn(self, path: "Path") -> TxnResponse:
-        response = TxnResponse(succeeded=path.succeeded)
-        for op, nested in path.operations:
-            answer = ResponseOp()
+    def _txn(self, branch: "ModelBranch") -> TxnResponse:
+        response = TxnResponse(succeeded=branch.succeeded)
+        for op, nested in branch.operations:
+            op_response = ResponseOp()
             if nested is not None:
-                answer.response_txn.CopyFrom(self._txn(nested))
-                answer.response_txn.header.CopyFrom(ResponseHeader())
-                response.responses.append(answer)
+                op_response.response_txn.CopyFrom(self._txn(nested))
+                op_response.response_txn.header.CopyFrom(ResponseHeader())
+                response.responses.append(op_response)
                 continue
             if op.HasField("request_put"):
-                answer.response_put.CopyFrom(self._put(op.request_put))
-                inner = answer.response_put.header
+                op_response.response_put.CopyFrom(self._put(op.request_put))
+                inner = op_response.response_put.header
             elif op.HasField("request_range"):
-                answer.response_range.CopyFrom(self._range(op.request_range))
-                inner = answer.response_range.header
+                op_response.response_range.CopyFrom(self._range(op.request_range))
+                inner = op_response.response_range.header
             else:
-                answer.response_delete_range.CopyFrom(self._delete(op.request_delete_range))
-                inner = answer.response_delete_range.header
-            inner.revision = self.revision + (self._made > 0)
-            response.responses.append(answer)
+                op_response.response_delete_range.CopyFrom(self._delete(op.request_delete_range))
+                inner = op_response.response_delete_range.header
+            inner.revision = self.revision + (self._change_count > 0)
+            response.responses.append(op_response)
         return response
 
 
-def _within(keys: Iterable[bytes], start: bytes, end: bytes) -> list[bytes]:
+def _keys_in_range(keys: Iterable[bytes], start: bytes, end: bytes) -> list[bytes]:
     """Returns the keys in a request's range, sorted."""
     if not end:
         return [start] if start in keys else []

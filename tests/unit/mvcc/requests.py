@@ -31,10 +31,10 @@ KEYS = (
     b"\xff\xff\x00",
 )
 keys = st.sampled_from(KEYS)
-ends = st.one_of(st.just(b""), st.just(b"\x00"), st.sampled_from((*KEYS, b"a\x01", b"c")))
+range_ends = st.one_of(st.just(b""), st.just(b"\x00"), st.sampled_from((*KEYS, b"a\x01", b"c")))
 limits = st.one_of(st.integers(-1, 9), st.sampled_from((-(2**63), 2**63 - 1)))
 revisions = st.one_of(st.just(0), st.just(0), st.integers(-3, 40))
-bounds = st.one_of(st.just(0), st.just(0), st.integers(1, 30))
+revision_bounds = st.one_of(st.just(0), st.just(0), st.integers(1, 30))
 values = st.one_of(st.just(b""), st.binary(max_size=3), st.just(b"long" * 200))
 
 
@@ -52,21 +52,21 @@ puts = st.builds(
     ignore_lease=_one_in(4),
 )
 plain_puts = st.builds(PutRequest, key=keys, value=values)
-delete_ranges = st.builds(DeleteRangeRequest, key=keys, range_end=ends, prev_kv=st.booleans())
+delete_ranges = st.builds(DeleteRangeRequest, key=keys, range_end=range_ends, prev_kv=st.booleans())
 ranges = st.builds(
     RangeRequest,
     key=keys,
-    range_end=ends,
+    range_end=range_ends,
     limit=limits,
     revision=revisions,
     sort_order=st.sampled_from((0, 0, 0, 1, 2)),
     sort_target=st.sampled_from((0, 0, 0, 1, 2, 3, 4)),
     keys_only=_one_in(4),
     count_only=_one_in(5),
-    min_mod_revision=bounds,
-    max_mod_revision=bounds,
-    min_create_revision=bounds,
-    max_create_revision=bounds,
+    min_mod_revision=revision_bounds,
+    max_mod_revision=revision_bounds,
+    min_create_revision=revision_bounds,
+    max_create_revision=revision_bounds,
 )
 all_keys = st.builds(
     RangeRequest, key=st.just(b"\x00"), range_end=st.just(b"\x00"), revision=revisions
@@ -75,7 +75,7 @@ any_ranges = st.one_of(
     ranges,
     all_keys,
     st.builds(RangeRequest, key=keys),
-    st.builds(RangeRequest, key=keys, range_end=ends),
+    st.builds(RangeRequest, key=keys, range_end=range_ends),
 )
 
 
@@ -99,7 +99,7 @@ def compares(draw: st.DrawFn) -> Compare:
     compare = _compare(draw(st.integers(0, 4)), draw(st.integers(0, 20)), draw(values))
     compare.result = draw(st.integers(0, 3))  # type: ignore[assignment]
     compare.key = draw(keys)
-    compare.range_end = draw(st.one_of(st.just(b""), ends))
+    compare.range_end = draw(st.one_of(st.just(b""), range_ends))
     return compare
 
 
@@ -119,7 +119,7 @@ def _txn_of(operations: st.SearchStrategy[RequestOp]) -> st.SearchStrategy[TxnRe
     )
 
 
-guarded_puts = st.builds(
+compare_and_puts = st.builds(
     lambda guard, mod, put, read: TxnRequest(
         compare=[Compare(key=guard, target=Compare.MOD, mod_revision=mod)],
         success=[RequestOp(request_put=put)],
@@ -132,21 +132,21 @@ guarded_puts = st.builds(
 )
 """Compare-and-put transactions, as a Kubernetes API server sends them."""
 
-bulks = st.lists(st.one_of(plain_puts, puts), min_size=1, max_size=6).map(
+multi_puts = st.lists(st.one_of(plain_puts, puts), min_size=1, max_size=6).map(
     lambda given: TxnRequest(success=[RequestOp(request_put=put) for put in given])
 )
 """Transactions of only puts, as bulk loaders send them."""
 
 txns = st.one_of(
-    bulks,
+    multi_puts,
     _txn_of(_operations),
     _txn_of(
         st.one_of(_operations, st.builds(RequestOp, request_txn=_txn_of(_operations)), _operations)
     ),
-    guarded_puts,
+    compare_and_puts,
 )
 
-changes = st.one_of(
+write_requests = st.one_of(
     puts, delete_ranges, txns.filter(lambda request: check_txn(TxnPlan(request), 1000) is None)
 )
 """Valid requests that may modify keys."""

@@ -13,7 +13,7 @@ from rocksdict import Options, Rdict
 
 from rusd.mvcc.backend import CorruptBackendError, get, scan, scan_values
 
-FIRST_READ = """
+FIRST_SCAN_SCRIPT = """
 import sys
 from rocksdict import Options, Rdict
 from rusd.mvcc.backend import {read}
@@ -31,7 +31,7 @@ print(len(list({read}(table, b"lease/", b"lease/" + bytes([255]) * 9{more}))))
 
 
 @pytest.mark.parametrize(("read", "more"), [(scan.__name__, ""), (scan_values.__name__, ", 30")])
-def test_the_first_read_of_a_process_keeps_its_upper_bound(
+def test_first_scan_in_a_process_respects_its_upper_bound(
     tmp_path: Path, read: str, more: str
 ) -> None:
     """Unless the scan holds a reference to the bound, the blocks that it reads reuse that
@@ -41,7 +41,7 @@ def test_the_first_read_of_a_process_keeps_its_upper_bound(
         [
             sys.executable,
             "-c",
-            FIRST_READ.replace("{read}", read).replace("{more}", more),
+            FIRST_SCAN_SCRIPT.replace("{read}", read).replace("{more}", more),
             str(tmp_path / "db"),
         ],
         capture_output=True,
@@ -52,21 +52,21 @@ def test_the_first_read_of_a_process_keeps_its_upper_bound(
     assert found.stdout == "30\n"
 
 
-ROWS = 2000
+ROW_COUNT = 2000
 
 
-def fill(folder: Path) -> None:
+def create_database(directory: Path) -> None:
     """Creates a database with one table, stored in one file of many blocks."""
-    table = Rdict(str(folder), Options(raw_mode=True))
-    for number in range(ROWS):
+    table = Rdict(str(directory), Options(raw_mode=True))
+    for number in range(ROW_COUNT):
         table.put(b"%08d" % number, random.Random(number).randbytes(100))
     table.flush()
     table.close()
 
 
-def flip_a_bit(folder: Path) -> Path:
+def flip_a_bit(directory: Path) -> Path:
     """Flips one bit in the middle of the database's largest file, and returns that file."""
-    largest = max(folder.glob("*.sst"), key=lambda path: path.stat().st_size)
+    largest = max(directory.glob("*.sst"), key=lambda path: path.stat().st_size)
     with largest.open("r+b") as file:
         file.seek(largest.stat().st_size // 2)
         (byte,) = file.read(1)
@@ -75,41 +75,41 @@ def flip_a_bit(folder: Path) -> Path:
     return largest
 
 
-def all_rows(table: Rdict) -> int:
+def count_by_scan(table: Rdict) -> int:
     return sum(1 for _ in scan(table, b"", None))
 
 
-def all_values(table: Rdict) -> int:
-    return sum(1 for _ in scan_values(table, b"", None, ROWS))
+def count_by_value_scan(table: Rdict) -> int:
+    return sum(1 for _ in scan_values(table, b"", None, ROW_COUNT))
 
 
-def all_by_key(table: Rdict) -> int:
-    return sum(get(table, b"%08d" % number) is not None for number in range(ROWS))
+def count_by_get(table: Rdict) -> int:
+    return sum(get(table, b"%08d" % number) is not None for number in range(ROW_COUNT))
 
 
-def around_the_end(table: Rdict) -> int:
-    return sum(1 for _ in scan(table, b"%08d" % (ROWS - 5), b"%08d" % (ROWS + 5)))
+def count_last_rows(table: Rdict) -> int:
+    return sum(1 for _ in scan(table, b"%08d" % (ROW_COUNT - 5), b"%08d" % (ROW_COUNT + 5)))
 
 
-@pytest.mark.parametrize("read", [all_rows, all_values, all_by_key])
-def test_a_read_that_meets_a_damaged_block_names_the_file(
+@pytest.mark.parametrize("read", [count_by_scan, count_by_value_scan, count_by_get])
+def test_read_of_corrupt_block_raises_with_file_name(
     tmp_path: Path, read: Callable[[Rdict], int]
 ) -> None:
     """The read must not end early as if there were no more rows."""
-    fill(tmp_path / "db")
+    create_database(tmp_path / "db")
     table = Rdict(str(tmp_path / "db"), Options(raw_mode=True))
-    assert read(table) == ROWS
+    assert read(table) == ROW_COUNT
     table.close()
     del table
-    damaged = flip_a_bit(tmp_path / "db")
+    corrupt_file = flip_a_bit(tmp_path / "db")
     table = Rdict(str(tmp_path / "db"), Options(raw_mode=True))
-    with pytest.raises(CorruptBackendError, match=re.escape(str(damaged))):
+    with pytest.raises(CorruptBackendError, match=re.escape(str(corrupt_file))):
         read(table)
-    assert around_the_end(table) == 5, "intact blocks stay readable"
+    assert count_last_rows(table) == 5, "intact blocks stay readable"
     table.close()
 
 
-def test_rows_are_those_of_the_moment_in_which_they_were_asked_for(tmp_path: Path) -> None:
+def test_scan_is_isolated_from_later_writes(tmp_path: Path) -> None:
     """This holds even if the last row is deleted before the scan checks why it ended."""
     table = Rdict(str(tmp_path / "db"), Options(raw_mode=True))
     for key in (b"a", b"b", b"c"):

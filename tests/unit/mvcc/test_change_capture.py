@@ -13,12 +13,12 @@ from rusd.mvcc import bulk_delete, change_capture, incremental_txn, tombstone_bl
 from rusd.mvcc.backend import scan
 from rusd.mvcc.change_capture import ChangeCapture, EncodedEvents, TombstoneBlockRefs, encode_events
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from tests.unit.mvcc.keyspace_harness import Opened, fresh_directory
-from tests.unit.mvcc.requests import KEYS, LEASES, changes
+from tests.unit.mvcc.keyspace_harness import KeyspaceHarness, fresh_directory
+from tests.unit.mvcc.requests import KEYS, LEASES, write_requests
 
 
 @pytest.fixture(autouse=True)
-def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(change_capture, "_FLUSH_THRESHOLD_BYTES", 300)
     monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 5)
     monkeypatch.setattr(tombstone_blocks, "MAX_BLOCK_KEYS", 2)
@@ -26,39 +26,41 @@ def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(incremental_txn, "_MAX_UNPREPARED_KEYS", 1)
 
 
-def recorded(taken: list[EncodedEvents | TombstoneBlockRefs]) -> Iterator[tuple[bytes, bytes]]:
+def decode_captured(
+    captured: list[EncodedEvents | TombstoneBlockRefs],
+) -> Iterator[tuple[bytes, bytes]]:
     """Decodes captured chunks into rows of the events table, as the archive does."""
-    pieces: list[EncodedEvents] = []
-    for found in taken:
-        pieces += found.read_chunks() if isinstance(found, TombstoneBlockRefs) else [found]
-    for piece in pieces:
-        yield from decode_events(events_prefix(len(piece.data)) + piece.data)
+    chunks: list[EncodedEvents] = []
+    for found in captured:
+        chunks += found.read_chunks() if isinstance(found, TombstoneBlockRefs) else [found]
+    for chunk in chunks:
+        yield from decode_events(events_prefix(len(chunk.data)) + chunk.data)
 
 
-ALL = TxnRequest(success=[RequestOp(request_put=PutRequest(key=key)) for key in KEYS])
-ONE = TxnRequest(
+PUT_ALL_KEYS = TxnRequest(success=[RequestOp(request_put=PutRequest(key=key)) for key in KEYS])
+BULK_DELETE_THEN_PUT = TxnRequest(
     success=[
         RequestOp(request_delete_range=DeleteRangeRequest(key=b"\0", range_end=b"z")),
         RequestOp(request_put=PutRequest(key=b"z")),
     ]
 )
 STEPS = st.tuples(
-    st.one_of(st.sampled_from([ALL, ONE]), changes),
+    st.one_of(st.sampled_from([PUT_ALL_KEYS, BULK_DELETE_THEN_PUT]), write_requests),
     st.sampled_from(["", "", "write", "rollback", "flush"]),
 )
 
 
-@example([(ALL, ""), (ONE, "")])
-@example([(ALL, "flush"), (PutRequest(key=b"y"), ""), (ONE, "")])
+@example([(PUT_ALL_KEYS, ""), (BULK_DELETE_THEN_PUT, "")])
+@example([(PUT_ALL_KEYS, "flush"), (PutRequest(key=b"y"), ""), (BULK_DELETE_THEN_PUT, "")])
 @given(st.lists(STEPS, min_size=10, max_size=30))
-def test_all_events_that_were_written_are_there_once_and_in_order(script: list[Any]) -> None:
-    with fresh_directory() as directory, closing(Opened(directory, LEASES)) as opened:
-        keyspace, found = opened.keyspace, list[tuple[bytes, bytes]]()
-        taken: list[EncodedEvents | TombstoneBlockRefs] = []
-        recorder = ChangeCapture(taken.append)
-        keyspace.start_capture(recorder)
+def test_capture_has_every_written_event_once_and_in_order(script: list[Any]) -> None:
+    with fresh_directory() as directory, closing(KeyspaceHarness(directory, LEASES)) as harness:
+        keyspace, found = harness.keyspace, list[tuple[bytes, bytes]]()
+        captured: list[EncodedEvents | TombstoneBlockRefs] = []
+        capture = ChangeCapture(captured.append)
+        keyspace.start_capture(capture)
         for change, then in (*script, (PutRequest(key=b"last"), "flush")):
-            opened.ask(change)
+            harness.execute(change)
             match then:
                 case "write":
                     keyspace.write()
@@ -67,25 +69,25 @@ def test_all_events_that_were_written_are_there_once_and_in_order(script: list[A
                     bulk_delete.discard_staged_tombstones(keyspace.content)
                 case "flush":
                     keyspace.write()
-                    recorder.flush()
-                    found += recorded(taken)
-                    for piece in taken:
-                        if isinstance(piece, EncodedEvents):
-                            recorder.recycle(piece)
-                    taken.clear()
+                    capture.flush()
+                    found += decode_captured(captured)
+                    for chunk in captured:
+                        if isinstance(chunk, EncodedEvents):
+                            capture.recycle(chunk)
+                    captured.clear()
         assert found == list(scan(keyspace.backend.events, b"", None))
 
 
-def test_a_put_that_begins_the_next_revision_is_noted_without_its_key() -> None:
-    with fresh_directory() as directory, closing(Opened(directory, LEASES)) as opened:
-        keyspace, taken = opened.keyspace, list[EncodedEvents | TombstoneBlockRefs]()
-        recorder = ChangeCapture(taken.append)
-        keyspace.start_capture(recorder)
+def test_capture_omits_row_key_of_put_that_starts_next_revision() -> None:
+    with fresh_directory() as directory, closing(KeyspaceHarness(directory, LEASES)) as harness:
+        keyspace, captured = harness.keyspace, list[EncodedEvents | TombstoneBlockRefs]()
+        capture = ChangeCapture(captured.append)
+        keyspace.start_capture(capture)
         for key in (b"a", b"b"):
-            opened.ask(PutRequest(key=key))
+            harness.execute(PutRequest(key=key))
         keyspace.write()
-        recorder.flush()
+        capture.flush()
         first, (_, value) = scan(keyspace.backend.events, b"", None)
-        (piece,) = taken
-        assert isinstance(piece, EncodedEvents)
-        assert bytes(piece.data) == bytes(encode_events([first]).data) + value
+        (chunk,) = captured
+        assert isinstance(chunk, EncodedEvents)
+        assert bytes(chunk.data) == bytes(encode_events([first]).data) + value

@@ -20,12 +20,12 @@ lengths = st.sampled_from([0, 1, 2, 126, 127, 128, 129, 16382, 16383, 16384, 163
 some_bytes = st.one_of(st.binary(max_size=40), lengths.map(lambda size: b"\x80" * size))
 some_keys = some_bytes.filter(bool)
 revisions = st.one_of(st.integers(1, 300), st.integers(1, 2**63 - 1))
-edges = st.sampled_from([b"\x00", b"\x01", b"\xfe", b"\xff", b"a"])
-keys_with_edges = st.lists(edges).map(b"".join)
+boundary_bytes = st.sampled_from([b"\x00", b"\x01", b"\xfe", b"\xff", b"a"])
+boundary_keys = st.lists(boundary_bytes).map(b"".join)
 
 
 @given(st.integers(0, 2**64 - 1), st.integers(-(2**63), 2**63 - 1))
-def test_varints_are_protobufs(number: int, signed: int) -> None:
+def test_varint_matches_protobuf(number: int, signed: int) -> None:
     kv = KeyValue(lease=signed)
     expected = kv.SerializeToString()
     assert (b"\x30" + signed_varint(signed) if signed else b"") == expected
@@ -33,7 +33,7 @@ def test_varints_are_protobufs(number: int, signed: int) -> None:
         assert b"\x10" + varint(number) == KeyValue(create_revision=number).SerializeToString()
 
 
-def test_varints_at_the_edges_are_protobufs() -> None:
+def test_varint_matches_protobuf_at_powers_of_two() -> None:
     for bits in range(63):
         for number in (2**bits - 1, 2**bits, 2**bits + 1):
             expected = KeyValue(version=number).SerializeToString()
@@ -49,7 +49,7 @@ def test_varints_at_the_edges_are_protobufs() -> None:
     some_bytes,
     st.one_of(st.just(0), st.integers(-(2**63), 2**63 - 1)),
 )
-def test_an_item_is_an_element_of_an_answer_and_an_event(
+def test_encoded_kv_is_valid_in_range_response_and_event(
     key: bytes, create: int, mod: int, version: int, value: bytes, lease: int
 ) -> None:
     kv = KeyValue(
@@ -70,7 +70,7 @@ def test_an_item_is_an_element_of_an_answer_and_an_event(
 
 
 @given(some_keys, revisions)
-def test_a_delete_is_an_event(key: bytes, mod: int) -> None:
+def test_delete_event_matches_protobuf(key: bytes, mod: int) -> None:
     event = delete_event(key, mod)
     assert event[0] == DELETE_EVENT_TAG
     assert Event.FromString(event) == Event(
@@ -79,13 +79,13 @@ def test_a_delete_is_an_event(key: bytes, mod: int) -> None:
     assert event_key(event) == key
 
 
-@given(keys_with_edges, keys_with_edges)
-def test_escaped_keys_keep_their_order_and_none_starts_another(one: bytes, two: bytes) -> None:
+@given(boundary_keys, boundary_keys)
+def test_escaped_keys_are_ordered_and_prefix_free(one: bytes, two: bytes) -> None:
     assert (escape_key(one) < escape_key(two)) == (one < two)
     if one != two:
         assert not escape_key(one).startswith(escape_key(two))
 
 
-@given(keys_with_edges)
-def test_a_key_comes_back_from_its_escaped_form(key: bytes) -> None:
+@given(boundary_keys)
+def test_key_escaping_round_trips(key: bytes) -> None:
     assert escape_key(key)[:-2].replace(b"\x00\xff", b"\x00") == key

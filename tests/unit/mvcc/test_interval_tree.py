@@ -27,12 +27,14 @@ def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(interval_tree, "_MAX_DISJOINT_RANGES", 4)
 
 
-def holding(present: set[Range], key: bytes) -> list[Range]:
+def ranges_containing(present: set[Range], key: bytes) -> list[Range]:
     return [each for each in present if each[0] <= key and (each[1] is None or key < each[1])]
 
 
 @given(st.lists(ranges, max_size=60), keys)
-def test_all_ranges_of_a_key_are_found_and_no_others(changes: list[Range], key: bytes) -> None:
+def test_interval_tree_finds_exactly_the_containing_ranges(
+    changes: list[Range], key: bytes
+) -> None:
     """Each step removes its range if it is present, and adds it otherwise."""
     index: IntervalTree[Range] = IntervalTree()
     present: set[Range] = set()
@@ -46,40 +48,40 @@ def test_all_ranges_of_a_key_are_found_and_no_others(changes: list[Range], key: 
         for looked_up in {key, change[0], change[1] or b"\xff"}:
             found = index.find(looked_up)
             assert len(found) == len(set(found)), "a range twice"
-            assert set(found) == set(holding(present, looked_up))
+            assert set(found) == set(ranges_containing(present, looked_up))
     for left in present:
         index.remove(*left)
     assert not index.find(key)
 
 
-class Compared(bytes):
+class ComparisonCountingKey(bytes):
     """Counts the comparisons of keys, which are the main cost of an index."""
 
     number = 0
 
     def __lt__(self, other: Any) -> bool:
-        Compared.number += 1
+        ComparisonCountingKey.number += 1
         return bytes.__lt__(self, other)
 
     def __gt__(self, other: Any) -> bool:
-        Compared.number += 1
+        ComparisonCountingKey.number += 1
         return bytes.__gt__(self, other)
 
 
-COUNT = 3000
+RANGE_COUNT = 3000
 
 
 @pytest.mark.parametrize(
     "make",
     [
-        pytest.param(lambda n: (b"b%04d" % n, b"y%04d" % (COUNT - n)), id="nested"),
+        pytest.param(lambda n: (b"b%04d" % n, b"y%04d" % (RANGE_COUNT - n)), id="nested"),
         pytest.param(lambda n: (b"b%04d" % n, b"b%04d" % (n + 50)), id="overlapping"),
         pytest.param(lambda n: (b"b%04d" % n, b"z"), id="one end"),
         pytest.param(lambda n: (b"b%04d" % n, None), id="without end"),
         pytest.param(lambda n: (b"b%04d" % n, b"b%04d~" % n), id="disjoint"),
     ],
 )
-def test_thousands_of_ranges_cost_little(
+def test_interval_tree_needs_few_comparisons_for_thousands_of_ranges(
     monkeypatch: pytest.MonkeyPatch, make: Callable[[int], Range]
 ) -> None:
     """This covers add, remove and find, for every kind of overlap."""
@@ -87,13 +89,13 @@ def test_thousands_of_ranges_cost_little(
     index: IntervalTree[int] = IntervalTree()
 
     def comparisons(work: Callable[[], object]) -> int:
-        Compared.number = 0
+        ComparisonCountingKey.number = 0
         work()
-        return Compared.number
+        return ComparisonCountingKey.number
 
     def counted(number: int) -> Range:
         start, end = make(number)
-        return Compared(start), None if end is None else Compared(end)
+        return ComparisonCountingKey(start), None if end is None else ComparisonCountingKey(end)
 
     def add_all() -> None:
         for number in order:
@@ -103,14 +105,14 @@ def test_thousands_of_ranges_cost_little(
         for number in order:
             index.remove(*counted(number))
 
-    order = list(range(COUNT))
+    order = list(range(RANGE_COUNT))
     Random(1).shuffle(order)
-    most = 80 * COUNT
-    assert comparisons(add_all) < most
+    max_comparisons = 80 * RANGE_COUNT
+    assert comparisons(add_all) < max_comparisons
     assert not index.find(b"a")
-    assert comparisons(lambda: index.find(Compared(b"a"))) < 100
-    middle = Compared(b"b%04d" % (COUNT // 2))
+    assert comparisons(lambda: index.find(ComparisonCountingKey(b"a"))) < 100
+    middle = ComparisonCountingKey(b"b%04d" % (RANGE_COUNT // 2))
     found = index.find(middle)
-    assert sorted(found) == [n for n in range(COUNT) if holding({make(n)}, middle)]
+    assert sorted(found) == [n for n in range(RANGE_COUNT) if ranges_containing({make(n)}, middle)]
     assert comparisons(lambda: index.find(middle)) < 200 + 4 * len(found)
-    assert comparisons(remove_all) < most
+    assert comparisons(remove_all) < max_comparisons

@@ -10,13 +10,13 @@ from rusd.node.proposal import ProposalWaiter
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.archive import SETTINGS_ROW, ArchiveUpdate
 from rusd.statemachine.entry import RequestKind
-from tests.unit.running import Running, running
+from tests.unit.running import RunningMember, running
 
 _SETTINGS = b"\x28\x01"
 """Archive settings without a URL, so that nothing is archived."""
 
 
-async def update_settings(member: Running, expected: bytes, value: bytes) -> int:
+async def update_settings(member: RunningMember, expected: bytes, value: bytes) -> int:
     """Updates the archive settings, and returns the index of the log entry."""
     update, proposal = ArchiveUpdate(SETTINGS_ROW, expected, value), ProposalWaiter()
     member.proposer.propose(RequestKind.ARCHIVE, update.encode(), update, proposal, 0)
@@ -24,23 +24,23 @@ async def update_settings(member: Running, expected: bytes, value: bytes) -> int
     return member.keyspace.consistent_index.position
 
 
-def rows_of(member: Running) -> list[JournalMark | StateChange]:
+def journal_rows(member: RunningMember) -> list[JournalMark | StateChange]:
     return list(read_journal(member.keyspace.backend.state, 0, 1 << 60))
 
 
 async def test_journal_orders_lease_changes_among_revisions(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        await member.ask(PutRequest(key=b"unrecorded"))
+        await member.request(PutRequest(key=b"unrecorded"))
         start = await update_settings(member, b"", _SETTINGS)
-        await member.ask(LeaseGrantRequest(ID=7, TTL=100))
-        await member.ask(PutRequest(key=b"k", lease=7))
-        await member.ask(LeaseRevokeRequest(ID=7))
+        await member.request(LeaseGrantRequest(ID=7, TTL=100))
+        await member.request(PutRequest(key=b"k", lease=7))
+        await member.request(LeaseRevokeRequest(ID=7))
         rows = [
             (
                 row.entry - start,
                 row.revision if isinstance(row, JournalMark) else -row.next_revision,
             )
-            for row in rows_of(member)
+            for row in journal_rows(member)
         ]
         assert rows == [(0, 2), (1, -3), (1, 2), (2, 3), (3, -4), (3, 4)]
 
@@ -48,23 +48,23 @@ async def test_journal_orders_lease_changes_among_revisions(tmp_path: Path) -> N
 async def test_replay_after_a_crash_gives_the_same_journal(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as member:
         await update_settings(member, b"", _SETTINGS)
-        await member.ask(PutRequest(key=b"flushed"))
+        await member.request(PutRequest(key=b"flushed"))
         member.engine.flush()
-        await member.ask(PutRequest(key=b"replayed"))
-        expected = rows_of(member)
+        await member.request(PutRequest(key=b"replayed"))
+        expected = journal_rows(member)
         member.crash_copy(tmp_path / "crashed")
     async with running(tmp_path / "crashed") as member:
-        assert rows_of(member)[: len(expected)] == expected
+        assert journal_rows(member)[: len(expected)] == expected
     assert len({row.checksum for row in expected if isinstance(row, JournalMark)}) == len(expected)
 
 
-async def test_stale_update_changes_nothing(tmp_path: Path) -> None:
+async def test_stale_settings_update_keeps_the_journal(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         index = await update_settings(member, b"", _SETTINGS)
         await update_settings(member, b"stale", b"")
         assert mark_at(member.keyspace.backend.state, index) is not None
         await update_settings(member, _SETTINGS, b"")
-        assert not rows_of(member)
+        assert not journal_rows(member)
 
 
 async def test_journal_is_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -73,5 +73,5 @@ async def test_journal_is_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     async with running(tmp_path) as member:
         await update_settings(member, b"", _SETTINGS)
         for _ in range(40):
-            await member.ask(PutRequest(key=b"k"))
-        assert 10 < len(rows_of(member)) <= 14
+            await member.request(PutRequest(key=b"k"))
+        assert 10 < len(journal_rows(member)) <= 14

@@ -3,7 +3,7 @@
 from rusd.mvcc.key_index import KeyIndex
 
 
-def test_no_dictionary_has_a_twentieth_of_keys_that_are_nearly_alike() -> None:
+def test_key_index_shards_similar_keys_evenly() -> None:
     """Resizing a large shard would block all requests."""
     index, keys = KeyIndex(), [b"/nodes/%06d/lease" % number for number in range(50_000)]
     for key in keys:

@@ -9,9 +9,7 @@ POSITIONS = st.integers(0, 6000)
 
 
 @given(st.integers(0, 6000), st.lists(st.tuples(POSITIONS, POSITIONS), max_size=6))
-def test_removed_slices_leave_what_a_plain_list_would_have(
-    number: int, slices: list[tuple[int, int]]
-) -> None:
+def test_remove_slice_matches_plain_list(number: int, slices: list[tuple[int, int]]) -> None:
     keys = SortedKeys(b"%05d" % each for each in range(number))
     plain = list(keys)
     for one, other in slices:

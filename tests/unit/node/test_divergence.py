@@ -12,22 +12,30 @@ from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, PutRequest, RangeRequest, Sta
 from rusd.raft.message import Divergence
 from rusd.statemachine.entry import RequestKind
 from tests.unit.api.fakes import RecordedStream
-from tests.unit.api.interceptor_harness import PUT, RANGE, SERVED, STATUS, WATCH, WITHOUT, Gated
-from tests.unit.api.test_full_disk import get
-from tests.unit.running import Recorder, until
-from tests.unit.trio import Member, revision, three
+from tests.unit.api.interceptor_harness import (
+    NO_METADATA,
+    PUT,
+    RANGE,
+    SERVED,
+    STATUS,
+    WATCH,
+    InterceptorHarness,
+)
+from tests.unit.api.test_full_disk import get_health
+from tests.unit.running import ResponseRecorder, until
+from tests.unit.trio import TrioMember, put_revision, running_trio
 
 READ = RangeRequest(key=b"k", serializable=True).SerializeToString()
 
 
-async def put(member: Member, *keys: bytes) -> None:
-    caller = Recorder()
+async def put(member: TrioMember, *keys: bytes) -> None:
+    caller = ResponseRecorder()
     for tag, key in enumerate(keys):
         member.put(caller, tag, key)
-        revision(await caller.answer(tag))
+        put_revision(await caller.wait_response(tag))
 
 
-async def divergence_of(member: Member, leader: Member) -> Divergence:
+async def wait_for_divergence(member: TrioMember, leader: TrioMember) -> Divergence:
     """Waits until the member has detected its divergence and reported it to the leader."""
 
     def found() -> bool:
@@ -37,67 +45,67 @@ async def divergence_of(member: Member, leader: Member) -> Divergence:
     await until(found, f"{member.id} reports its divergence to {leader.id}")
     divergence = leader.raw_node.diverged[member.id]
     assert member.replica.divergence == divergence
-    status = await leader.ask(StatusRequest())
+    status = await leader.request(StatusRequest())
     assert list(status.errors) == [divergence_reason(divergence)]
     return divergence
 
 
-async def check_refuses(member: Member) -> None:
+async def assert_rejects_clients(member: TrioMember) -> None:
     """Asserts that the member serves no client, and that its status, alarms and health
     report why.
     """
     assert isinstance(await member.read(), DivergedError)
     assert await member.propose(RequestKind.PUT, PutRequest(key=b"k")) == errors.DIVERGED
-    gated = Gated(member)
-    assert await gated.call(RANGE, READ, WITHOUT) == [errors.DIVERGED]
-    assert await gated.call(PUT, b"", WITHOUT) == [errors.DIVERGED]
-    assert await gated.call(STATUS, b"", WITHOUT) == [SERVED]
-    client, _ = gated.open(WATCH, WITHOUT)
-    assert client.ended == [errors.DIVERGED]
+    gated = InterceptorHarness(member)
+    assert await gated.call(RANGE, READ, NO_METADATA) == [errors.DIVERGED]
+    assert await gated.call(PUT, b"", NO_METADATA) == [errors.DIVERGED]
+    assert await gated.call(STATUS, b"", NO_METADATA) == [SERVED]
+    client, _ = gated.open(WATCH, NO_METADATA)
+    assert client.final_statuses == [errors.DIVERGED]
 
     assert member.services._health.status == HealthCheckResponse.NOT_SERVING
-    (alarm,) = (await member.ask(AlarmRequest())).alarms
+    (alarm,) = (await member.request(AlarmRequest())).alarms
     assert (alarm.memberID, alarm.alarm) == (member.id, CORRUPT)
-    health, ready = [await get(member, path) for path in ("/health", "/readyz")]
+    health, ready = [await get_health(member, path) for path in ("/health", "/readyz")]
     assert (health.status, ready.status) == (503, 503)
     assert json.loads(health.body)["health"] == "false"
-    for answer in (health, ready):
-        assert "rusd conflict show" in answer.body.decode()
-    assert (await get(member, "/livez")).status == 200, "a restart would not help"
+    for response in (health, ready):
+        assert "rusd conflict show" in response.body.decode()
+    assert (await get_health(member, "/livez")).status == 200, "a restart would not help"
 
 
 async def test_member_with_an_old_copy_of_its_disk_serves_no_clients(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         await put(trio[1], b"old")
-        await trio.level()
+        await trio.wait_until_synced()
         copy = trio[2].crash_copy(tmp_path / "copy")
         await put(trio[1], b"new-1", b"new-2", b"new-3")
-        await trio.level()
+        await trio.wait_until_synced()
         member = await trio.restart(2, copy)
-        assert (await divergence_of(member, trio[1])).is_loss
-        await check_refuses(member)
+        assert (await wait_for_divergence(member, trio[1])).is_loss
+        await assert_rejects_clients(member)
         await put(trio[1], b"still writable")
 
         member = await trio.restart(2, copy)
         member.tick()
-        await check_refuses(member)
+        await assert_rejects_clients(member)
 
 
 async def test_member_with_writes_that_the_cluster_has_lost_serves_no_clients(
     tmp_path: Path,
 ) -> None:
-    async with three(tmp_path) as trio:
-        trio.cut_off(3)
+    async with running_trio(tmp_path) as trio:
+        trio.isolate(3)
         await put(trio[1], b"lost-1", b"lost-2", b"lost-3")
         watching = RecordedStream()
         trio[1].services.watch._open(watching.stream)
-        trio.cut_off(1)
+        trio.isolate(1)
         await trio.restart(2, tmp_path / "empty")
         trio.heal()
-        trio.cut_off(1)
+        trio.isolate(1)
         await trio.elect(3)
         await put(trio[3], b"new")
-        assert not trio[3].has(b"lost-1")
+        assert not trio[3].has_key(b"lost-1")
 
         trio.heal()
         trio[1].history_monitor.start()
@@ -110,6 +118,6 @@ async def test_member_with_writes_that_the_cluster_has_lost_serves_no_clients(
         assert trio[1].replica.divergence == Divergence(
             1, ANY, trio[1].raw_node.commit, is_loss=False
         )
-        assert watching.ended == [errors.STOPPED]
-        await check_refuses(trio[1])
+        assert watching.final_statuses == [errors.STOPPED]
+        await assert_rejects_clients(trio[1])
         await put(trio[2], b"still writable")

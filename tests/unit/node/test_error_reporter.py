@@ -16,43 +16,43 @@ from rusd.node.error_reporter import (
 from rusd.runtime.log import Logger
 from rusd.storage.errors import CorruptWalError, WalDiskFullError
 
-DAMAGED = "Corruption: block checksum mismatch in /data/member/keyspace/000012.sst"
+CORRUPTION_TEXT = "Corruption: block checksum mismatch in /data/member/keyspace/000012.sst"
 
 
-def test_damage_is_said_once_and_again_after_a_while(tmp_path: Path) -> None:
+def test_same_corruption_is_logged_once_per_interval(tmp_path: Path) -> None:
     now = 1000.0
-    damage = CorruptionReporter(Logger(outputs=[str(tmp_path / "log")]), lambda: now)
-    assert not damage.found
+    reporter = CorruptionReporter(Logger(outputs=[str(tmp_path / "log")]), lambda: now)
+    assert not reporter.found
     for _ in range(5):
-        damage.report(CorruptBackendError(DAMAGED))
-        damage.report(CorruptBackendError("another"))
-    assert damage.found
+        reporter.report(CorruptBackendError(CORRUPTION_TEXT))
+        reporter.report(CorruptBackendError("another"))
+    assert reporter.found
 
     def logged_errors() -> list[str]:
         lines = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
         assert {line["advice"] for line in lines} == {CORRUPTION_ADVICE}
         return [line["error"] for line in lines]
 
-    assert logged_errors() == [DAMAGED, "another"]
+    assert logged_errors() == [CORRUPTION_TEXT, "another"]
     now += 61
-    damage.report(CorruptBackendError(DAMAGED))
-    assert logged_errors() == [DAMAGED, "another", DAMAGED]
+    reporter.report(CorruptBackendError(CORRUPTION_TEXT))
+    assert logged_errors() == [CORRUPTION_TEXT, "another", CORRUPTION_TEXT]
 
 
-def test_however_much_is_damaged_the_log_gets_so_many_lines(tmp_path: Path) -> None:
-    damage = CorruptionReporter(Logger(outputs=[str(tmp_path / "log")]))
+def test_distinct_corruption_log_lines_are_capped(tmp_path: Path) -> None:
+    reporter = CorruptionReporter(Logger(outputs=[str(tmp_path / "log")]))
     for number in range(1000):
-        damage.report(CorruptBackendError(f"block {number}"))
+        reporter.report(CorruptBackendError(f"block {number}"))
     assert len((tmp_path / "log").read_text().splitlines()) == 100
 
 
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
-        (CorruptBackendError(DAMAGED), {"advice": CORRUPTION_ADVICE}),
+        (CorruptBackendError(CORRUPTION_TEXT), {"advice": CORRUPTION_ADVICE}),
         (CorruptWalError(Path("/data/1.log"), 7, "a frame"), {"advice": CORRUPTION_ADVICE}),
         (
-            OSError(f"the database in /data cannot be opened: {DAMAGED}"),
+            OSError(f"the database in /data cannot be opened: {CORRUPTION_TEXT}"),
             {"advice": CORRUPTION_ADVICE},
         ),
         (WalDiskFullError(errno.ENOSPC, "No space left on device"), {"advice": DISK_FULL_ADVICE}),
@@ -63,7 +63,5 @@ def test_however_much_is_damaged_the_log_gets_so_many_lines(tmp_path: Path) -> N
         (OSError(errno.EIO, "Input/output error"), {}),
     ],
 )
-def test_what_ended_a_member_comes_with_what_to_do(
-    error: Exception, expected: dict[str, str]
-) -> None:
+def test_fatal_error_gets_matching_advice(error: Exception, expected: dict[str, str]) -> None:
     assert advice_fields(error) == expected

@@ -8,22 +8,22 @@ from rusd.node import leader_transfer
 from rusd.node.errors import BadTransfereeError, NotLeaderError, TransferTimedOutError
 from rusd.node.leader_transfer import LeaderTransfer
 from rusd.raft.message import MessageKind
-from tests.unit.running import Recorder
-from tests.unit.trio import Trio, revision
+from tests.unit.running import ResponseRecorder
+from tests.unit.trio import Trio, put_revision
 
 
-async def test_who_is_named_leads_when_it_returns(trio: Trio) -> None:
-    caller = Recorder()
+async def test_transfer_returns_once_target_is_leader(trio: Trio) -> None:
+    caller = ResponseRecorder()
     trio[1].put(caller, 1, b"before")
     await trio[1].leader_transfer.transfer_to(3)
     assert trio[1].replica.leader == 3
     assert trio[3].replica.is_leader
-    revision(await caller.answer(1))
+    put_revision(await caller.wait_response(1))
     await trio[3].leader_transfer.transfer_to(3)
     assert trio[3].replica.is_leader
 
 
-async def test_only_a_leader_moves_the_lead_and_only_to_a_voter(trio: Trio) -> None:
+async def test_transfer_requires_leader_and_voting_target(trio: Trio) -> None:
     with pytest.raises(NotLeaderError):
         await trio[2].leader_transfer.transfer_to(3)
     with pytest.raises(BadTransfereeError):
@@ -38,41 +38,41 @@ async def test_only_a_leader_moves_the_lead_and_only_to_a_voter(trio: Trio) -> N
     assert trio[1].replica.is_leader
 
 
-async def test_who_cannot_take_over_in_time_is_told_and_the_leader_goes_on(trio: Trio) -> None:
-    leader, caller = trio[1], Recorder()
-    impatient = LeaderTransfer(leader.replica, leader.applier.membership, 0.1, lambda _: True)
-    trio.lose(MessageKind.TIMEOUT_NOW, 2)
+async def test_leader_keeps_serving_after_transfer_times_out(trio: Trio) -> None:
+    leader, caller = trio[1], ResponseRecorder()
+    short_transfer = LeaderTransfer(leader.replica, leader.applier.membership, 0.1, lambda _: True)
+    trio.drop_messages(MessageKind.TIMEOUT_NOW, 2)
     with pytest.raises(TransferTimedOutError):
-        await impatient.transfer_to(2)
+        await short_transfer.transfer_to(2)
     for _ in range(12):
         leader.tick()
         await asyncio.sleep(0.005)
     leader.put(caller, 1, b"after")
-    revision(await caller.answer(1))
+    put_revision(await caller.wait_response(1))
     assert leader.replica.is_leader
     assert len(leader.replica.on_leader_change) == len(trio[2].replica.on_leader_change)
 
 
-async def test_a_leader_that_stops_is_succeeded_by_who_has_most_of_the_log(trio: Trio) -> None:
-    caller = Recorder()
-    trio.lose(MessageKind.APPEND, 3)
+async def test_stopping_leader_transfers_to_most_up_to_date_voter(trio: Trio) -> None:
+    caller = ResponseRecorder()
+    trio.drop_messages(MessageKind.APPEND, 3)
     trio[1].put(caller, 1, b"k")
-    revision(await caller.answer(1))
+    put_revision(await caller.wait_response(1))
     await trio[1].leader_transfer.transfer_to_best_voter()
     assert trio[2].replica.is_leader
     await trio[3].leader_transfer.transfer_to_best_voter()
     assert trio[2].replica.is_leader, "a follower does not transfer leadership"
 
 
-async def test_a_leader_that_cannot_be_succeeded_stops_all_the_same(
+async def test_best_effort_transfer_returns_without_reachable_voter(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader_transfer, "_BEST_EFFORT_TIMEOUT_S", 0.1)
 
     leader = trio[1]
-    trio.cut_off(1)
+    trio.isolate(1)
     async with asyncio.timeout(leader.leader_transfer._timeout / 2):
         await leader.leader_transfer.transfer_to_best_voter()
-    nobody = LeaderTransfer(leader.replica, leader.applier.membership, 5.0, lambda _: False)
+    without_peers = LeaderTransfer(leader.replica, leader.applier.membership, 5.0, lambda _: False)
     async with asyncio.timeout(0):  # expires at the first suspension
-        await nobody.transfer_to_best_voter()
+        await without_peers.transfer_to_best_voter()

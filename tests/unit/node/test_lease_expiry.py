@@ -10,11 +10,11 @@ from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import MAX_DEFERRAL_S, Lease
-from tests.unit.running import Recorder, Running, running, until
-from tests.unit.trio import Disk
+from tests.unit.running import ResponseRecorder, RunningMember, running, until
+from tests.unit.trio import BlockableDisk
 
 
-async def granted(member: Running, lease: int, ttl: int, *keys: bytes) -> Lease:
+async def grant_lease(member: RunningMember, lease: int, ttl: int, *keys: bytes) -> Lease:
     """Grants a lease, attaches `keys` to it, and returns it."""
     await member.propose(RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=ttl))
     for key in keys:
@@ -22,9 +22,9 @@ async def granted(member: Running, lease: int, ttl: int, *keys: bytes) -> Lease:
     return member.lessor.get(lease)
 
 
-async def test_an_expiry_does_not_hit_a_later_lease_of_the_same_id(tmp_path: Path) -> None:
+async def test_expiry_does_not_revoke_later_lease_with_same_id(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        await granted(member, 1, 10)
+        await grant_lease(member, 1, 10)
         member.clock.now += 10
         (expiry,) = member.lessor.collect_expired(10)
         # A client's revocation and new grant are in the log before the expiry.
@@ -38,11 +38,11 @@ async def test_an_expiry_does_not_hit_a_later_lease_of_the_same_id(tmp_path: Pat
         assert not member.failures
 
 
-async def test_an_orderly_end_keeps_what_each_lease_has_left(tmp_path: Path) -> None:
+async def test_clean_shutdown_checkpoints_remaining_ttls(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        await granted(member, 1, 100, b"a")
+        await grant_lease(member, 1, 100, b"a")
         member.clock.now += 30.5
-        await granted(member, 2, 100)
+        await grant_lease(member, 2, 100)
     async with running(tmp_path) as member:
         one, two = member.lessor.get(1), member.lessor.get(2)
         assert (one.ttl, member.lessor.seconds_left(one), one.keys) == (100, 70, {b"a"})
@@ -50,48 +50,48 @@ async def test_an_orderly_end_keeps_what_each_lease_has_left(tmp_path: Path) -> 
         assert not one.is_full_ttl_logged
 
 
-async def test_a_checkpoint_that_waits_for_long_does_not_keep_renewals_out(tmp_path: Path) -> None:
+async def test_delayed_checkpoint_does_not_block_renewals(tmp_path: Path) -> None:
     """A renewal waits for the log while a checkpoint is pending, so that checkpoint must not time
     out.
     """
     async with running(tmp_path) as member:
-        pipeline, disk = member.proposer, Disk(member.wal)
+        proposer, disk = member.proposer, BlockableDisk(member.wal)
         member.replica.max_inline_sync_bytes = -1  # the loop must not wait for the disk
         leases = member.lease_expirer
-        lease = await granted(member, 1, 100)
-        disk.stop()
-        caller = Recorder()
+        lease = await grant_lease(member, 1, 100)
+        disk.block()
+        caller = ResponseRecorder()
         for tag in range(2):
             member.put(caller, tag)
             await asyncio.sleep(0.01)
         member.clock.now += 60
         leases._checkpoint([lease])
         assert not lease.is_full_ttl_logged
-        pipeline._check_timeouts()
-        patience = pipeline.limits
-        pipeline.limits = patience._replace(request_timeout_s=0.0)
+        proposer._check_timeouts()
+        original_limits = proposer.limits
+        proposer.limits = original_limits._replace(request_timeout_s=0.0)
         await asyncio.sleep(0.01)
-        pipeline._check_timeouts()
-        pipeline.limits = patience
-        assert [caller.answers[tag] for tag in range(2)] == [errors.TIMEOUT] * 2
-        disk.go_on()
+        proposer._check_timeouts()
+        proposer.limits = original_limits
+        assert [caller.responses[tag] for tag in range(2)] == [errors.TIMEOUT] * 2
+        disk.unblock()
         await until(lambda: lease.remaining_ttl == 40, "the checkpoint")
-        renewal = Recorder()
+        renewal = ResponseRecorder()
         leases.restore_full_ttl(member.lessor.renew(1), renewal)
-        await renewal.answer(1)
+        await renewal.wait_response(1)
         await until(lambda: lease.is_full_ttl_logged, "the renewal counts")
 
 
-async def test_stop_of_an_overloaded_pipeline_marks_nothing(tmp_path: Path) -> None:
+async def test_rejected_checkpoint_is_not_counted_as_pending(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        lease = await granted(member, 1, 100)
+        lease = await grant_lease(member, 1, 100)
         member.clock.now += 60
         await member.proposer.stop()
         member.lease_expirer.stop()
         assert lease.is_full_ttl_logged
 
 
-def stall(member: Running, seconds: float) -> None:
+def stall(member: RunningMember, seconds: float) -> None:
     """Blocks the event loop as a stopped process does, and advances the lease clock by as much."""
     time.sleep(seconds)
     member.clock.now += seconds
@@ -100,7 +100,7 @@ def stall(member: Running, seconds: float) -> None:
 async def test_lease_expires_while_leader_stalls_repeatedly(tmp_path: Path) -> None:
     """Every tick is late, yet the member serves requests between the stalls."""
     async with running(tmp_path) as member:
-        await granted(member, 1, 2, b"lock")
+        await grant_lease(member, 1, 2, b"lock")
         member.clock.now += 1.9
         for _ in range(10):
             stall(member, 3 * EXPIRY_CHECK_INTERVAL_S)
@@ -112,7 +112,7 @@ async def test_lease_expires_while_leader_stalls_repeatedly(tmp_path: Path) -> N
 
 async def test_renewal_queued_during_stall_is_served(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        await granted(member, 1, 2)
+        await grant_lease(member, 1, 2)
         member.clock.now += 2 - 2 * EXPIRY_CHECK_INTERVAL_S
         stall(member, 3 * EXPIRY_CHECK_INTERVAL_S)
         assert await member.renew(1) == 2
@@ -121,13 +121,13 @@ async def test_renewal_queued_during_stall_is_served(tmp_path: Path) -> None:
 async def test_blocked_log_defers_lease_expiry_up_to_the_bound(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         member.replica.max_inline_sync_bytes = -1  # the loop must not wait for the disk
-        disk = Disk(member.wal)
-        await granted(member, 1, 2)
-        await granted(member, 2, 2)
+        disk = BlockableDisk(member.wal)
+        await grant_lease(member, 1, 2)
+        await grant_lease(member, 2, 2)
         member.clock.now += 2 - EXPIRY_CHECK_INTERVAL_S / 2
-        disk.stop()
+        disk.block()
         try:
-            member.put(Recorder(), 1)
+            member.put(ResponseRecorder(), 1)
             await until(disk.waiting.is_set, "the log is blocked")
             noticed = len(member.lessor._outages)
             await until(lambda: len(member.lessor._outages) > noticed + 2, "the outage continues")
@@ -136,14 +136,14 @@ async def test_blocked_log_defers_lease_expiry_up_to_the_bound(tmp_path: Path) -
             member.clock.now += MAX_DEFERRAL_S
             assert await member.renew(2) == 0
         finally:
-            disk.go_on()
+            disk.unblock()
         await until(lambda: 2 not in member.lessor, "the lease expires")
 
 
 async def test_expiry_deletes_only_that_leases_keys_in_one_revision(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        await granted(member, 1, 10, b"a", b"b", b"c")
-        await granted(member, 2, 20, b"d")
+        await grant_lease(member, 1, 10, b"a", b"b", b"c")
+        await grant_lease(member, 2, 20, b"d")
         revision = member.keyspace.revision
         member.clock.now += 19.9
         await until(lambda: 1 not in member.lessor, "the lease expires")
@@ -164,7 +164,7 @@ async def test_expiry_revokes_more_leases_than_one_tick_handles(tmp_path: Path) 
 async def test_abandoned_lease_expires_despite_frequent_crashes(tmp_path: Path) -> None:
     """No process lives for a whole TTL, or long enough for an ordinary checkpoint."""
     async with running(tmp_path / "first") as member:
-        await granted(member, 1, 5)
+        await grant_lease(member, 1, 5)
         directory = member.crash_copy(tmp_path / "5")
     for remaining in (3, 1):
         async with running(directory) as member:

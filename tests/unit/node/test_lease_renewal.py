@@ -6,29 +6,29 @@ from pathlib import Path
 from rusd.node.errors import NoLeaderError
 from rusd.node.proposer import ProposalLimits
 from rusd.raft.message import MessageKind
-from tests.unit.running import Recorder, until
-from tests.unit.trio import Member, Trio, three
+from tests.unit.running import ResponseRecorder, until
+from tests.unit.trio import Trio, TrioMember, running_trio
 
 ELECTION_TIMEOUT_S = 1.0
 
 
-def left(member: Member, lease: int) -> float:
+def seconds_left(member: TrioMember, lease: int) -> float:
     return member.lessor.seconds_left(member.lessor.get(lease))
 
 
 async def test_renewal_through_follower_restarts_ttl_at_leader(trio: Trio) -> None:
     await trio[2].grant(1, 100)
-    await trio.level()
+    await trio.wait_until_synced()
     trio[1].clock.now += 20
     assert await trio[2].renew(1) == 100
-    assert left(trio[1], 1) == 100
+    assert seconds_left(trio[1], 1) == 100
     assert await trio[2].renew(999) == 0
 
 
 async def test_partitioned_leader_renews_no_lease(trio: Trio) -> None:
     await trio[1].grant(2, 100)
-    await trio.level()
-    trio.cut_off(1)
+    await trio.wait_until_synced()
+    trio.isolate(1)
     await trio.elect(2)
     trio[1].clock.now += 20
     renewal = asyncio.ensure_future(trio[1].renew(2))
@@ -36,33 +36,33 @@ async def test_partitioned_leader_renews_no_lease(trio: Trio) -> None:
         trio[1].tick()
         await trio[2].write(b"elsewhere")
     assert not renewal.done()
-    assert left(trio[1], 2) == 80
+    assert seconds_left(trio[1], 2) == 80
     trio[2].clock.now += 20
     trio.heal()
-    await trio.level()
+    await trio.wait_until_synced()
     assert await renewal == 100
-    assert left(trio[2], 2) == 100
+    assert seconds_left(trio[2], 2) == 100
 
 
 async def test_new_leader_restarts_ttl_of_inherited_lease(trio: Trio) -> None:
     await trio[1].grant(3, 100)
-    await trio.level()
+    await trio.wait_until_synced()
     trio[2].clock.now += 1000  # by the follower's clock, the lease has run out
     assert await trio[3].renew(3) == 100
     await trio.elect(2)
-    assert left(trio[2], 3) == 100 + ELECTION_TIMEOUT_S
+    assert seconds_left(trio[2], 3) == 100 + ELECTION_TIMEOUT_S
 
 
 async def test_deposed_leader_drops_its_queued_lease_expiries(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         deposed = trio[1]
         deposed.lease_expirer.start()
         await deposed.grant(4, 100)
-        await trio.level()
+        await trio.wait_until_synced()
         # The expiry queues behind a write that waits for the disk and for a quorum.
-        trio.cut_off(1)
-        deposed.disk.stop()
-        deposed.put(Recorder(), 1)
+        trio.isolate(1)
+        deposed.disk.block()
+        deposed.put(ResponseRecorder(), 1)
         await until(deposed.disk.waiting.is_set, "the log is busy")
         deposed.clock.now += 1000
         await until(lambda: deposed.proposer.queued[0], "the expiry is queued")
@@ -70,21 +70,21 @@ async def test_deposed_leader_drops_its_queued_lease_expiries(tmp_path: Path) ->
         assert await trio[2].renew(4) == 100
         trio.heal()
         await trio.elect(2)
-        deposed.disk.go_on()
-        await trio.level()
+        deposed.disk.unblock()
+        await trio.wait_until_synced()
         await deposed.write(b"queued behind the expiry")
         assert 4 in deposed.lessor
 
 
 async def test_renewal_of_checkpointed_lease_survives_failover(tmp_path: Path) -> None:
     """The renewal is acknowledged only after the log has restored the full TTL."""
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         trio[1].lease_expirer.start()
         await trio[1].grant(5, 100)
         trio[1].clock.now += 60
         await until(lambda: trio[1].lessor.get(5).remaining_ttl == 40, "the checkpoint")
-        await trio.level()
-        trio.lose(MessageKind.APPEND, 2, 3)
+        await trio.wait_until_synced()
+        trio.drop_messages(MessageKind.APPEND, 2, 3)
         renewal, index = asyncio.ensure_future(trio[1].renew(5)), trio[1].raw_node.last_index
         await until(lambda: renewal.done() or trio[1].raw_node.last_index > index, "it is proposed")
         assert not renewal.done()
@@ -93,30 +93,30 @@ async def test_renewal_of_checkpointed_lease_survives_failover(tmp_path: Path) -
             trio[1].replica.report_unreachable(follower)
         trio[1].tick()
         assert await renewal == 100
-        await trio.level()
+        await trio.wait_until_synced()
         await trio.elect(3)
-        assert left(trio[3], 5) == 100 + ELECTION_TIMEOUT_S
+        assert seconds_left(trio[3], 5) == 100 + ELECTION_TIMEOUT_S
 
 
 async def test_abandoned_lease_expires_despite_frequent_failovers(tmp_path: Path) -> None:
     """No leader stays for a whole TTL, or long enough for an ordinary checkpoint."""
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         for member in trio:
             member.lease_expirer.start()
         await trio[1].grant(6, 5)
         for id_, remaining in ((2, 3), (3, 1)):
-            await trio.level()
+            await trio.wait_until_synced()
             leader = await trio.elect(id_)
             leader.clock.now += ELECTION_TIMEOUT_S + 2
             lease = leader.lessor.get(6)
             await until(lambda: lease.remaining_ttl == remaining, "the checkpoint")  # noqa: B023
-        await trio.level()
+        await trio.wait_until_synced()
         leader = await trio.elect(1)
         leader.clock.now += ELECTION_TIMEOUT_S + 2
         await until(lambda: 6 not in leader.lessor, "the lease expires")
 
 
 async def test_renewal_without_leader_fails_with_no_leader(tmp_path: Path) -> None:
-    async with three(tmp_path, ProposalLimits(request_timeout_s=0.2)) as trio:
+    async with running_trio(tmp_path, ProposalLimits(request_timeout_s=0.2)) as trio:
         await trio.depose(1)
         assert isinstance(await trio[1].renew(1), NoLeaderError)

@@ -11,44 +11,46 @@ from rusd.node.proposer import ProposalLimits
 from rusd.node.replica import Replica
 from rusd.node.snapshot.staging import StagedSnapshot
 from rusd.raft.message import Message, MessageKind
-from tests.unit.running import SECONDS, Recorder, until
-from tests.unit.trio import Trio, revision, three
+from tests.unit.running import WAIT_TIMEOUT_S, ResponseRecorder, until
+from tests.unit.trio import Trio, put_revision, running_trio
 
 
-async def test_a_read_that_fails_harms_no_other(trio: Trio) -> None:
+async def test_failing_read_callback_does_not_affect_other_reads(trio: Trio) -> None:
     loop, unhandled = asyncio.get_running_loop(), list[Any]()
     loop.set_exception_handler(lambda _, context: unhandled.append(context["exception"]))
-    told: list[Exception | None] = []
+    outcomes: list[Exception | None] = []
 
     def fail(error: Exception | None) -> None:
-        told.append(error)
+        outcomes.append(error)
         raise ZeroDivisionError
 
     trio[1].reads.wait(fail)
     assert await trio[1].read() is None
     assert [type(error) for error in unhandled] == [ZeroDivisionError]
-    assert [type(error) for error in told] == [type(None), InternalReadError]
+    assert [type(error) for error in outcomes] == [type(None), InternalReadError]
 
 
-async def test_a_read_that_no_quorum_confirms_times_out(tmp_path: Path) -> None:
-    async with three(tmp_path, ProposalLimits(request_timeout_s=0.3)) as trio:
-        trio.cut_off(1)
+async def test_unconfirmed_read_times_out(tmp_path: Path) -> None:
+    async with running_trio(tmp_path, ProposalLimits(request_timeout_s=0.3)) as trio:
+        trio.isolate(1)
         assert isinstance(await trio[1].read(), ReadTimeoutError)
         await trio.depose(1)
         assert isinstance(await trio[1].read(), ReadTimeoutError)
         # A read also times out if it is confirmed but its index is not applied in time.
         trio.heal()
         await trio.elect(2)
-        trio[3].hold_up()
-        caller = Recorder()
-        trio[2].proposer.limits = ProposalLimits(request_timeout_s=SECONDS)  # the put must succeed
+        trio[3].stall_apply()
+        caller = ResponseRecorder()
+        trio[2].proposer.limits = ProposalLimits(
+            request_timeout_s=WAIT_TIMEOUT_S
+        )  # the put must succeed
         trio[2].put(caller, 1, b"k")
-        revision(await caller.answer(1))
+        put_revision(await caller.wait_response(1))
         assert isinstance(await trio[3].read(), ReadTimeoutError)
-        trio[3].disk.go_on()
+        trio[3].disk.unblock()
 
 
-async def test_a_member_that_stops_tells_who_waits(trio: Trio) -> None:
+async def test_stopping_member_fails_pending_reads(trio: Trio) -> None:
     await trio.depose(1)
     read = asyncio.ensure_future(trio[1].read())
     await asyncio.sleep(0)
@@ -69,23 +71,23 @@ async def test_read_waits_until_snapshot_is_installed(
         receive_snapshot(replica, message, staged)
 
     monkeypatch.setattr(Replica, "receive_snapshot", deliver_reply_with_snapshot)
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         follower, saw_write = trio[3], list[bool]()
-        trio.lose(MessageKind.APPEND, 3)
+        trio.drop_messages(MessageKind.APPEND, 3)
         await trio[1].write(b"acknowledged")
-        trio.lose(MessageKind.APPEND, 3, also=MessageKind.READ_INDEX_REPLY)
+        trio.drop_messages(MessageKind.APPEND, 3, also=MessageKind.READ_INDEX_REPLY)
         follower.reads.wait(
-            lambda error: saw_write.append(error is None and follower.has(b"acknowledged"))
+            lambda error: saw_write.append(error is None and follower.has_key(b"acknowledged"))
         )
-        held.append(await trio.intercepted(MessageKind.READ_INDEX_REPLY))
-        trio.lose(MessageKind.READ_INDEX_REPLY, 3)
+        held.append(await trio.wait_for_dropped(MessageKind.READ_INDEX_REPLY))
+        trio.drop_messages(MessageKind.READ_INDEX_REPLY, 3)
         await trio.catch_up_by_snapshot(3)
         await until(lambda: saw_write, "the read completes")
         assert saw_write == [True]
 
 
 async def test_follower_read_waits_until_acknowledged_write_is_applied(trio: Trio) -> None:
-    trio.lose(MessageKind.APPEND, 2)
+    trio.drop_messages(MessageKind.APPEND, 2)
     await trio[1].write(b"lagging")
     read = asyncio.ensure_future(trio[2].read())
     await until(lambda: trio[2].reads._unapplied or read.done(), "the read is confirmed")
@@ -93,12 +95,12 @@ async def test_follower_read_waits_until_acknowledged_write_is_applied(trio: Tri
     assert not read.done()
     trio.heal()
     trio[1].replica.report_unreachable(2)
-    await trio.level()
+    await trio.wait_until_synced()
     assert await read is None
 
 
 async def test_partitioned_leader_serves_no_stale_read(trio: Trio) -> None:
-    trio.cut_off(1)
+    trio.isolate(1)
     await trio.elect(2)
     await trio[2].write(b"elsewhere")
     assert trio[1].replica.is_leader, "as far as it knows"
@@ -108,16 +110,16 @@ async def test_partitioned_leader_serves_no_stale_read(trio: Trio) -> None:
         await trio[2].write(b"elsewhere")
     assert not read.done()
     trio.heal()
-    await trio.level()
+    await trio.wait_until_synced()
     assert await read is None
-    assert trio[1].has(b"elsewhere")
+    assert trio[1].has_key(b"elsewhere")
 
 
 async def test_read_is_not_confirmed_by_round_that_started_before_it(trio: Trio) -> None:
     """That round's index may precede a write that was acknowledged in the meantime."""
-    trio.lose(MessageKind.READ_INDEX_REPLY, 2)
+    trio.drop_messages(MessageKind.READ_INDEX_REPLY, 2)
     first = asyncio.ensure_future(trio[2].read())
-    reply = await trio.intercepted(MessageKind.READ_INDEX_REPLY)
+    reply = await trio.wait_for_dropped(MessageKind.READ_INDEX_REPLY)
     await trio[1].write(b"meanwhile")
     second: list[Exception | None] = []
     trio[2].reads.wait(second.append)
@@ -132,9 +134,9 @@ async def test_read_is_not_confirmed_by_round_that_started_before_it(trio: Trio)
 
 async def test_read_is_confirmed_by_late_reply_to_repeated_round(trio: Trio) -> None:
     """Otherwise a network that is slower than the retry interval would never confirm a read."""
-    trio.lose(MessageKind.READ_INDEX_REPLY, 2)
+    trio.drop_messages(MessageKind.READ_INDEX_REPLY, 2)
     read = asyncio.ensure_future(trio[2].read())
-    trio[2].replica.receive([await trio.intercepted(MessageKind.READ_INDEX_REPLY, count=2)])
+    trio[2].replica.receive([await trio.wait_for_dropped(MessageKind.READ_INDEX_REPLY, count=2)])
     assert await read is None
 
 

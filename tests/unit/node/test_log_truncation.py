@@ -15,29 +15,31 @@ from rusd.node.log_truncation import LogTruncator
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.raft.message import MessageKind
 from rusd.storage.wal import Wal
-from tests.unit.running import SECONDS, Recorder, Running, running, until
-from tests.unit.trio import revision, three
+from tests.unit.running import WAIT_TIMEOUT_S, ResponseRecorder, RunningMember, running, until
+from tests.unit.trio import put_revision, running_trio
 
-MARK, KEPT, KEPT_AT_MOST = 5, 4, 20
+MARK_ENTRIES, RETAINED_MARKS, RETAINED_MARKS_DURING_SNAPSHOT = 5, 4, 20
 
 
 @pytest.fixture(autouse=True)
-def short(monkeypatch: pytest.MonkeyPatch) -> None:
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     """Uses small WAL segments and a mark every 5 entries. 4 marks are kept, or 20 during a
     snapshot.
     """
     monkeypatch.setattr("rusd.storage.wal.SEGMENT_BYTES", 4096)
-    monkeypatch.setattr(truncation, "_MARK_INTERVAL_ENTRIES", MARK)
-    monkeypatch.setattr(truncation, "_RETAINED_MARKS", KEPT)
-    monkeypatch.setattr(truncation, "_RETAINED_MARKS_DURING_SNAPSHOT", KEPT_AT_MOST)
+    monkeypatch.setattr(truncation, "_MARK_INTERVAL_ENTRIES", MARK_ENTRIES)
+    monkeypatch.setattr(truncation, "_RETAINED_MARKS", RETAINED_MARKS)
+    monkeypatch.setattr(
+        truncation, "_RETAINED_MARKS_DURING_SNAPSHOT", RETAINED_MARKS_DURING_SNAPSHOT
+    )
 
 
-class Truncated:
+class TruncatedMember:
     """A member with a `LogTruncator` that the test configures."""
 
     def __init__(
         self,
-        member: Running,
+        member: RunningMember,
         entries: int = 10**9,
         size: int = 1 << 40,
         needed: Callable[[], int | None] = lambda: None,
@@ -71,10 +73,10 @@ class Truncated:
 
     async def put(self, count: int, size: int = 1) -> None:
         """Writes `count` values of `size` bytes, each in its own entry."""
-        caller = Recorder()
+        caller = ResponseRecorder()
         for tag in range(count):
             self.member.put(caller, tag, value=b"v" * size)
-            revision(await caller.answer(tag))
+            put_revision(await caller.wait_response(tag))
 
 
 async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(
@@ -83,60 +85,60 @@ async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(
     monkeypatch.setattr(truncation, "_MARK_INTERVAL_BYTES", 1000)
     monkeypatch.setattr(truncation, "CATCH_UP_ENTRY_BYTES", 20_000)
 
-    async with three(tmp_path) as trio:
-        log = Truncated(trio[1])
+    async with running_trio(tmp_path) as trio:
+        log = TruncatedMember(trio[1])
         await log.put(100)
-        assert KEPT * MARK <= log.length <= (KEPT + 2) * MARK
+        assert RETAINED_MARKS * MARK_ENTRIES <= log.length <= (RETAINED_MARKS + 2) * MARK_ENTRIES
         monkeypatch.setattr(truncation, "_RETAINED_MARKS", 10**6)
         await log.put(60, 1000)
         assert 20 <= log.length <= 24
 
 
-async def test_more_is_kept_for_who_is_being_sent_a_snapshot_but_not_all(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
+async def test_snapshot_transfer_raises_retention_up_to_a_bound(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
         needed: list[int] = []
-        log = Truncated(trio[1], needed=lambda: min(needed, default=None))
+        log = TruncatedMember(trio[1], needed=lambda: min(needed, default=None))
         await log.put(50)
         needed.append(log.raw.applied)
-        await log.put(KEPT_AT_MOST * MARK - 2 * MARK)
+        await log.put(RETAINED_MARKS_DURING_SNAPSHOT * MARK_ENTRIES - 2 * MARK_ENTRIES)
         assert log.raw.first_index <= needed[0] + 1
         await log.put(100)
-        assert log.length <= (KEPT_AT_MOST + 2) * MARK
+        assert log.length <= (RETAINED_MARKS_DURING_SNAPSHOT + 2) * MARK_ENTRIES
         needed.clear()
-        await log.put(2 * MARK)
-        assert log.length <= (KEPT + 2) * MARK
+        await log.put(2 * MARK_ENTRIES)
+        assert log.length <= (RETAINED_MARKS + 2) * MARK_ENTRIES
 
 
-async def segments_go(log: Truncated, wal: Wal) -> None:
+async def put_until_wal_is_truncated(log: TruncatedMember, wal: Wal) -> None:
     """Writes until a WAL segment has been deleted."""
     before = wal.first_index
-    async with asyncio.timeout(SECONDS):
+    async with asyncio.timeout(WAIT_TIMEOUT_S):
         while wal.first_index == before:
             await log.put(10, 300)
 
 
-async def test_a_member_alone_keeps_next_to_nothing_but_all_that_is_not_flushed(
+async def test_single_member_keeps_few_entries_but_all_unflushed_ones(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as member:
-        log, wal = Truncated(member, entries=20), member.wal
+        log, wal = TruncatedMember(member, entries=20), member.wal
         log.flush_error = OSError(28, "No space left on device")
         await log.put(60, 500)
-        assert log.length <= 2 * MARK
+        assert log.length <= 2 * MARK_ENTRIES
         assert (wal.first_index, member.failures) == (BOOTSTRAP_SNAPSHOT.index + 1, [])
         log.flush_error = None
-        await segments_go(log, wal)
+        await put_until_wal_is_truncated(log, wal)
 
 
 async def test_truncation_keeps_the_entries_applied_during_a_flush(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as member:
-        log, wal = Truncated(member, entries=20), member.wal
+        log, wal = TruncatedMember(member, entries=20), member.wal
         flush, flushed, may_return = member.engine.flush, Event(), Event()
 
         def slow_flush() -> None:
             flush()
             flushed.set()
-            may_return.wait(SECONDS)
+            may_return.wait(WAIT_TIMEOUT_S)
 
         with patch.object(member.engine, "flush", slow_flush):
             await log.put(20, 500)
@@ -150,19 +152,19 @@ async def test_truncation_keeps_the_entries_applied_during_a_flush(tmp_path: Pat
         assert member.keyspace.revision == 61
 
 
-async def test_what_is_in_memory_for_followers_stays_on_disk_too(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
-        log = Truncated(trio[1], entries=20)
+async def test_wal_keeps_entries_retained_in_memory(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
+        log = TruncatedMember(trio[1], entries=20)
         for _ in range(3):
-            await segments_go(log, trio[1].wal)
+            await put_until_wal_is_truncated(log, trio[1].wal)
             assert trio[1].wal.first_index <= log.raw.first_index
 
 
 async def test_slightly_lagging_follower_catches_up_without_snapshot(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
-        log = Truncated(trio[1])
+    async with running_trio(tmp_path) as trio:
+        log = TruncatedMember(trio[1])
         await log.put(50)
-        await trio.level()
-        trio.lose(MessageKind.APPEND, 3)
-        await log.put((KEPT - 1) * MARK)
+        await trio.wait_until_synced()
+        trio.drop_messages(MessageKind.APPEND, 3)
+        await log.put((RETAINED_MARKS - 1) * MARK_ENTRIES)
         assert 2 < log.raw.first_index <= trio[3].raw_node.last_index + 1

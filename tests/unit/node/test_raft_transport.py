@@ -7,45 +7,47 @@ from pathlib import Path
 from rusd.api import errors
 from rusd.node.proposer import ProposalLimits
 from rusd.raft.message import MessageKind
-from tests.unit.running import SECONDS, Recorder, until
-from tests.unit.trio import three
+from tests.unit.running import WAIT_TIMEOUT_S, ResponseRecorder, until
+from tests.unit.trio import running_trio
 
 
-async def test_a_time_out_tells_what_etcd_tells(tmp_path: Path) -> None:
-    async with three(tmp_path, ProposalLimits(request_timeout_s=0.4)) as trio:
-        caller, asked = Recorder(), trio[2]
-        trio.lose(MessageKind.PROPOSE, 1, 3)
-        asked.put(caller, 1, b"connected")
-        assert await caller.answer(1) == errors.TIMEOUT
-        limits = asked.proposer.limits
-        asked.proposer.limits = limits._replace(request_timeout_s=SECONDS)  # outlasts the election
-        asked.put(caller, 2, b"the next leader")
-        await until(lambda: asked.proposer._pending.batches, "it is sent to the leader")
+async def test_timeout_error_names_same_cause_as_etcd(tmp_path: Path) -> None:
+    async with running_trio(tmp_path, ProposalLimits(request_timeout_s=0.4)) as trio:
+        caller, follower = ResponseRecorder(), trio[2]
+        trio.drop_messages(MessageKind.PROPOSE, 1, 3)
+        follower.put(caller, 1, b"connected")
+        assert await caller.wait_response(1) == errors.TIMEOUT
+        limits = follower.proposer.limits
+        follower.proposer.limits = limits._replace(
+            request_timeout_s=WAIT_TIMEOUT_S
+        )  # outlasts the election
+        follower.put(caller, 2, b"the next leader")
+        await until(lambda: follower.proposer._pending.batches, "it is sent to the leader")
         await trio.elect(3)
-        asked.proposer.limits = limits
-        assert await caller.answer(2) == errors.TIMEOUT_DUE_TO_LEADER_FAIL
+        follower.proposer.limits = limits
+        assert await caller.wait_response(2) == errors.TIMEOUT_DUE_TO_LEADER_FAIL
         await trio[3].peers.stop()
-        await until(lambda: not asked.raft_transport.is_reachable(3), "the leader is lost")
-        asked.put(caller, 3, b"not connected")
-        assert await caller.answer(3) == errors.TIMEOUT_DUE_TO_CONNECTION_LOST
+        await until(lambda: not follower.raft_transport.is_reachable(3), "the leader is lost")
+        follower.put(caller, 3, b"not connected")
+        assert await caller.wait_response(3) == errors.TIMEOUT_DUE_TO_CONNECTION_LOST
         trio[3].put(caller, 4, b"no quorum")
-        assert await caller.answer(4) == errors.TIMEOUT_DUE_TO_CONNECTION_LOST
+        assert await caller.wait_response(4) == errors.TIMEOUT_DUE_TO_CONNECTION_LOST
         await trio.depose(3)
         trio[3].put(caller, 5, b"no leader")
-        assert await caller.answer(5) == errors.TIMEOUT
+        assert await caller.wait_response(5) == errors.TIMEOUT
 
 
-async def test_a_member_knows_when_clients_may_be_connected_to_it_alone(tmp_path: Path) -> None:
+async def test_member_waits_for_clients_to_reconnect_to_restarted_peers(tmp_path: Path) -> None:
     """The last member of a rolling restart keeps serving until clients have found the others."""
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         connections, now = trio[1].raft_transport, asyncio.get_running_loop().time
         # The wait counts from the return of the first member, however long the second one takes.
-        begun = now()
+        started_at = now()
         for member in (2, 3):
             assert not connections.client_reconnect_wait_s, "another member stayed connected"
             await trio.restart(member, tmp_path / str(member))
             await until(partial(connections.is_reachable, member), "it is back")
-        assert 0 < connections.client_reconnect_wait_s < SECONDS or now() - begun > 1
+        assert 0 < connections.client_reconnect_wait_s < WAIT_TIMEOUT_S or now() - started_at > 1
         await trio[1].step_down()
-        assert now() - begun > 1, "clients wait for a second at least"
+        assert now() - started_at > 1, "clients wait for a second at least"
         assert not connections.client_reconnect_wait_s

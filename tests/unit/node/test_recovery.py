@@ -24,20 +24,20 @@ from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import MemberAction, MemberChange
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
-from tests.unit.crash_injection import crashes
+from tests.unit.crash_injection import run_until_crash
 
 
 def member(id_: int, *, learner: bool = False) -> Member:
     return Member(ID=id_, peerURLs=[f"http://m{id_}:2380"], isLearner=learner)
 
 
-FOUNDER = MemberIdentity(77, member(2), (member(1), member(3)))
-JOINER = MemberIdentity(
+INITIAL_MEMBER = MemberIdentity(77, member(2), (member(1), member(3)))
+JOINING_MEMBER = MemberIdentity(
     77, member(4, learner=True), (member(1), member(2), member(3)), is_joining=True
 )
 
 
-class Directory:
+class MemberDirectory:
     """A member's data directory, which a test opens and closes repeatedly."""
 
     def __init__(self, path: Path) -> None:
@@ -78,8 +78,8 @@ class Directory:
 
 
 @pytest.fixture
-def directory(tmp_path: Path) -> Directory:
-    return Directory(tmp_path / "member")
+def directory(tmp_path: Path) -> MemberDirectory:
+    return MemberDirectory(tmp_path / "member")
 
 
 def put(index: int, term: int = 2) -> Entry:
@@ -101,9 +101,9 @@ def apply(applier: Applier, entries: tuple[Entry, ...]) -> None:
         if entry.kind != EntryKind.CONF_CHANGE:
             applier.replay(entry.term, entry.index, b"" if entry.kind else entry.data)
             continue
-        of_members = MemberChange.from_conf_change(ConfChange.decode(entry.data))
-        assert of_members is not None
-        assert applier.change_members(of_members[2]) is None
+        decoded = MemberChange.from_conf_change(ConfChange.decode(entry.data))
+        assert decoded is not None
+        assert applier.change_members(decoded[2]) is None
         applier.set_conf_state(
             ConfState(
                 tuple(sorted(each.ID for each in membership.voters)),
@@ -117,14 +117,16 @@ FIRST_STATE = HardState(1, 0, 1)
 FIRST_SNAPSHOT = Snapshot(1, 1, ConfState(voters=(1, 2, 3)), (EMPTY_EPOCH,))
 
 
-@pytest.mark.parametrize("own", [FOUNDER, JOINER], ids=["initial member", "joining member"])
-def test_a_member_begins_alike_however_often_it_starts(
-    directory: Directory, own: MemberIdentity
+@pytest.mark.parametrize(
+    "own", [INITIAL_MEMBER, JOINING_MEMBER], ids=["initial member", "joining member"]
+)
+def test_new_member_state_is_the_same_after_repeated_starts(
+    directory: MemberDirectory, own: MemberIdentity
 ) -> None:
     """An initial member starts at the bootstrap snapshot, and a joining member starts empty."""
-    for identity in (own, JOINER, None):
+    for identity in (own, JOINING_MEMBER, None):
         with directory.recovered(identity) as (applier, persisted):
-            has_joined = own is JOINER
+            has_joined = own is JOINING_MEMBER
             assert persisted.snapshot == (Snapshot() if has_joined else FIRST_SNAPSHOT)
             assert persisted.hard_state == (HardState() if has_joined else FIRST_STATE)
             assert persisted.entries == ()
@@ -135,17 +137,17 @@ def test_a_member_begins_alike_however_often_it_starts(
             }
 
 
-def test_a_crash_while_founding_leaves_a_founder(directory: Directory) -> None:
+def test_bootstrap_completes_after_crash_at_any_step(directory: MemberDirectory) -> None:
     def found() -> None:
-        with directory.recovered(FOUNDER):
+        with directory.recovered(INITIAL_MEMBER):
             pass
 
     steps = (Wal, "append"), (Wal, "record_snapshot"), (Engine, "flush"), (Wal, "reset")
     survived = 0
-    while crashes(found, survived, steps):
+    while run_until_crash(found, survived, steps):
         survived += 1
     assert survived > 2
-    with directory.recovered(FOUNDER) as (applier, persisted):
+    with directory.recovered(INITIAL_MEMBER) as (applier, persisted):
         assert persisted.snapshot == FIRST_SNAPSHOT
         assert persisted.hard_state == FIRST_STATE
         assert applier.membership.conf_state == ConfState(voters=(1, 2, 3))
@@ -154,17 +156,17 @@ def test_a_crash_while_founding_leaves_a_founder(directory: Directory) -> None:
         assert persisted.entries == (put(2),)
 
 
-def test_a_commit_index_that_the_log_does_not_reach_is_of_a_snapshot_that_was_lost(
-    directory: Directory,
+def test_commit_index_beyond_wal_is_clamped(
+    directory: MemberDirectory,
 ) -> None:
-    with directory.recovered(FOUNDER):
+    with directory.recovered(INITIAL_MEMBER):
         pass
     directory.append([put(2)], HardState(3, 0, 900))
     with directory.recovered() as (_, persisted):
         assert persisted.hard_state == HardState(3, 0, 2)
 
 
-def test_what_is_missing_of_a_log_is_damage(directory: Directory) -> None:
+def test_missing_wal_entries_are_reported_as_corruption(directory: MemberDirectory) -> None:
     """This holds even if the backend was legitimately ahead of the WAL."""
 
     def assert_corrupt(reason: str) -> None:
@@ -172,7 +174,7 @@ def test_what_is_missing_of_a_log_is_damage(directory: Directory) -> None:
             pass
 
     assert_corrupt("contain a member identity")
-    with directory.recovered(FOUNDER):
+    with directory.recovered(INITIAL_MEMBER):
         pass
     wal = Wal(directory.path / "wal")
     wal.reset(9, 2)
@@ -187,11 +189,13 @@ def test_what_is_missing_of_a_log_is_damage(directory: Directory) -> None:
     assert_corrupt("the end of the log is missing")
 
 
-def test_a_forced_learner_becomes_a_voter_unless_it_has_no_data(directory: Directory) -> None:
-    refused = pytest.raises(BootstrapError, match="has not received the cluster's data")
-    with refused, directory.recovered(JOINER, force_new_cluster=True):
+def test_force_new_cluster_promotes_learner_unless_it_has_no_data(
+    directory: MemberDirectory,
+) -> None:
+    rejected = pytest.raises(BootstrapError, match="has not received the cluster's data")
+    with rejected, directory.recovered(JOINING_MEMBER, force_new_cluster=True):
         pass
-    del refused  # its traceback keeps the database open
+    del rejected  # its traceback keeps the database open
     gc.collect()
     directory.append([put(1)])
     with directory.recovered(force_new_cluster=True) as (applier, persisted):
@@ -200,9 +204,11 @@ def test_a_forced_learner_becomes_a_voter_unless_it_has_no_data(directory: Direc
         assert applier.membership.conf_state == ConfState(voters=(4,))
 
 
-def test_force_new_cluster_leaves_one_member_with_all_of_its_log(directory: Directory) -> None:
+def test_force_new_cluster_leaves_one_member_with_all_of_its_log(
+    directory: MemberDirectory,
+) -> None:
     """Membership changes in the log's tail count, and the forced entries survive a restart."""
-    with directory.recovered(FOUNDER):
+    with directory.recovered(INITIAL_MEMBER):
         pass
     tail = [
         put(2),
@@ -231,11 +237,11 @@ def test_force_new_cluster_leaves_one_member_with_all_of_its_log(directory: Dire
             assert len(applier.keyspace.content) == 2
 
 
-def test_a_member_that_is_forced_without_its_log_has_the_keys_of_its_tables(
-    directory: Directory,
+def test_force_new_cluster_without_wal_keeps_backend_keys(
+    directory: MemberDirectory,
 ) -> None:
     """That includes the keys of a partly applied entry, whose remaining requests are lost."""
-    with directory.recovered(FOUNDER):
+    with directory.recovered(INITIAL_MEMBER):
         pass
     with directory.recovered() as (applier, _):
         apply(applier, (put(2), put(3, 7)))
@@ -257,8 +263,8 @@ def test_a_member_that_is_forced_without_its_log_has_the_keys_of_its_tables(
         assert len(applier.keyspace.content) == 3
 
 
-def test_a_member_that_was_removed_cannot_be_forced(directory: Directory) -> None:
-    with directory.recovered(FOUNDER):
+def test_force_new_cluster_rejects_removed_member(directory: MemberDirectory) -> None:
+    with directory.recovered(INITIAL_MEMBER):
         pass
     directory.append([change(2, MemberAction.REMOVE, Member(ID=2))], HardState(2, 1, 2))
     removed = pytest.raises(BootstrapError, match="permanently removed")
@@ -267,9 +273,11 @@ def test_a_member_that_was_removed_cannot_be_forced(directory: Directory) -> Non
 
 
 @pytest.mark.parametrize("stale", [0, 2], ids=["a short log", "a log with entries that were lost"])
-def test_a_log_behind_the_tables_begins_after_them(directory: Directory, stale: int) -> None:
+def test_wal_behind_backend_is_reset_to_applied_index(
+    directory: MemberDirectory, stale: int
+) -> None:
     """The member applied entries that a quorum had, and stopped before its own fsync."""
-    with directory.recovered(FOUNDER):
+    with directory.recovered(INITIAL_MEMBER):
         pass
     directory.append([put(2), put(3), *(put(index) for index in range(4, 4 + stale))])
     with directory.recovered() as (applier, _):
@@ -285,8 +293,8 @@ def test_a_log_behind_the_tables_begins_after_them(directory: Directory, stale: 
         assert persisted.entries[-1] == put(6, 4)
 
 
-def test_a_log_that_has_caught_up_stays(directory: Directory) -> None:
-    with directory.recovered(FOUNDER):
+def test_wal_that_caught_up_with_backend_is_kept(directory: MemberDirectory) -> None:
+    with directory.recovered(INITIAL_MEMBER):
         pass
     directory.append([put(2)])
     with directory.recovered() as (applier, _):
@@ -297,11 +305,11 @@ def test_a_log_that_has_caught_up_stays(directory: Directory) -> None:
         assert persisted.entries[-1] == put(4)
 
 
-def test_a_member_keeps_the_last_entries_for_others_also_when_it_starts(
-    directory: Directory, monkeypatch: pytest.MonkeyPatch
+def test_recovery_loads_recent_applied_entries_for_followers(
+    directory: MemberDirectory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     entries = [put(index) for index in range(2, 12)]
-    with directory.recovered(FOUNDER):
+    with directory.recovered(INITIAL_MEMBER):
         pass
     directory.append(entries, HardState(2, 3, 11))
     with directory.recovered() as (applier, persisted):
@@ -313,10 +321,10 @@ def test_a_member_keeps_the_last_entries_for_others_also_when_it_starts(
 
 @pytest.mark.parametrize("is_partly_applied", [False, True])
 def test_recovery_counts_applied_entries_as_committed(
-    directory: Directory, is_partly_applied: bool
+    directory: MemberDirectory, is_partly_applied: bool
 ) -> None:
     """The commit index in the WAL may lag behind the state machine."""
-    with directory.recovered(FOUNDER):
+    with directory.recovered(INITIAL_MEMBER):
         pass
     directory.append([put(2), put(3), put(4)], HardState(2, 0, 1))
     with directory.recovered() as (applier, persisted):

@@ -8,22 +8,22 @@ import pytest
 
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.raft.message import Message, MessageKind, Ready, Snapshot
-from tests.unit.running import Recorder, running, until
-from tests.unit.trio import ELECTION, Trio, revision, three
+from tests.unit.running import ResponseRecorder, running, until
+from tests.unit.trio import ELECTION_TICKS, Trio, put_revision, running_trio
 
 
 @pytest.mark.parametrize("method", ["step", "tick", "advance", "ready"])
-async def test_a_core_that_fails_stops_the_member(
+async def test_raft_core_exception_stops_member(
     tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         broken, raw = trio[2], trio[2].replica.raw
 
-        works = getattr(raw, method)
+        original = getattr(raw, method)
 
         def fail_once(*ready: Any) -> Any:
             if method == "advance" and not ready[0].entries:
-                return works(*ready)
+                return original(*ready)
             monkeypatch.undo()
             raise AssertionError("a bug")
 
@@ -32,7 +32,7 @@ async def test_a_core_that_fails_stops_the_member(
             broken.replica._tick_seconds = 0.01
             broken.replica._tick()
         else:
-            trio[1].put(Recorder(), 1, b"k")
+            trio[1].put(ResponseRecorder(), 1, b"k")
         await until(lambda: broken.failures, "the member fails")
         term = raw.term
         trio[1].tick()
@@ -43,29 +43,29 @@ async def test_a_core_that_fails_stops_the_member(
 
 
 async def test_write_is_acknowledged_only_after_quorum_fsync(trio: Trio) -> None:
-    caller = Recorder()
-    trio[2].disk.stop()
-    trio[3].disk.stop()
+    caller = ResponseRecorder()
+    trio[2].disk.block()
+    trio[3].disk.block()
     trio[1].put(caller, 1, b"quorum")
     for follower in (trio[2], trio[3]):
         await until(follower.disk.waiting.is_set, "the follower writes")
     await until(lambda: not trio[1].replica.is_writing, "the leader has fsynced")
     # This round trip follows any premature acknowledgement on the same connections.
     assert await trio[1].read() is None
-    assert not caller.answers
-    assert not trio[1].has(b"quorum")
-    trio[3].disk.go_on()
-    revision(await caller.answer(1))
+    assert not caller.responses
+    assert not trio[1].has_key(b"quorum")
+    trio[3].disk.unblock()
+    put_revision(await caller.wait_response(1))
 
 
 async def test_repeated_append_is_acknowledged_only_after_fsync(trio: Trio) -> None:
     """The duplicate has nothing to write, but its entries are not on disk yet."""
-    trio.lose(MessageKind.APPEND, 2)
-    trio[1].put(Recorder(), 1, b"repeated")
+    trio.drop_messages(MessageKind.APPEND, 2)
+    trio[1].put(ResponseRecorder(), 1, b"repeated")
     await until(lambda: any(each.entries for each in trio.dropped), "the append is dropped")
     append = next(each for each in trio.dropped if each.entries)
-    trio.cut_off(2)
-    trio[2].disk.stop()
+    trio.isolate(2)
+    trio[2].disk.block()
 
     def acknowledgements() -> list[Message]:
         return [each for each in trio.dropped if each.sender == 2 and each.index > append.index]
@@ -74,16 +74,16 @@ async def test_repeated_append_is_acknowledged_only_after_fsync(trio: Trio) -> N
         trio[2].replica.receive([append])
         await until(trio[2].disk.waiting.is_set, "the follower writes")
     assert not acknowledgements()
-    trio[2].disk.go_on()
+    trio[2].disk.unblock()
     await until(acknowledgements, "the append is acknowledged")
 
 
 async def test_vote_is_sent_only_after_fsync(tmp_path: Path) -> None:
-    async with three(tmp_path) as trio:
+    async with running_trio(tmp_path) as trio:
         voter = trio[3]
-        trio.cut_off(3)
-        voter.tick(ELECTION)
-        voter.disk.stop()
+        trio.isolate(3)
+        voter.tick(ELECTION_TICKS)
+        voter.disk.block()
         term, index = voter.last_entry
         request = Message(
             MessageKind.VOTE, 3, 2, voter.raw_node.term + 1, index=index, log_term=term
@@ -91,13 +91,13 @@ async def test_vote_is_sent_only_after_fsync(tmp_path: Path) -> None:
         voter.replica.receive([request])
         await until(voter.disk.waiting.is_set, "the vote is written")
         assert not any(each.kind == MessageKind.VOTE_REPLY for each in trio.dropped)
-        voter.disk.go_on()
-        assert not (await trio.intercepted(MessageKind.VOTE_REPLY)).reject
+        voter.disk.unblock()
+        assert not (await trio.wait_for_dropped(MessageKind.VOTE_REPLY)).reject
 
 
 async def test_new_leader_serves_only_after_commit_in_its_term(trio: Trio) -> None:
-    trio.cut_off(1)
-    trio.lose(MessageKind.APPEND, 3)
+    trio.isolate(1)
+    trio.drop_messages(MessageKind.APPEND, 3)
     election = asyncio.ensure_future(trio.elect(2))
     await until(lambda: trio[2].replica.is_leader, "2 is elected")
     read = asyncio.ensure_future(trio[2].read())
@@ -106,7 +106,7 @@ async def test_new_leader_serves_only_after_commit_in_its_term(trio: Trio) -> No
     )
     assert not trio[2].replica.is_ready_leader
     assert not read.done()
-    trio.lose(0)
+    trio.drop_messages(0)
     trio[2].replica.report_unreachable(3)
     trio[2].tick()
     await election
@@ -118,7 +118,7 @@ async def test_run_from_callback_does_not_process_ready_during_apply(
 ) -> None:
     """The nested call returns immediately, and the outer call does its work afterwards."""
     async with running(tmp_path) as member:
-        raw, caller, events = member.replica.raw, Recorder(), list[str]()
+        raw, caller, events = member.replica.raw, ResponseRecorder(), list[str]()
         ready = raw.ready
 
         def recording_ready() -> Ready:
@@ -136,7 +136,7 @@ async def test_run_from_callback_does_not_process_ready_during_apply(
         monkeypatch.setattr(raw, "ready", recording_ready)
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, propose_from_callback)
         member.put(caller, 1)
-        await caller.answer(1)
+        await caller.wait_response(1)
         start = events.index("callback starts")
         assert events[start : start + 3] == ["callback starts", "callback ends", "ready"]
 

@@ -17,7 +17,7 @@ from tests.cluster.guards import (
     impersonator,
     is_listening,
     launch_and_settle,
-    listen_elsewhere,
+    listen_on_unadvertised_port,
     member_id,
     run_control_cluster,
     unmounted,
@@ -94,7 +94,7 @@ def test_rejoin_is_rejected_unless_the_requester_listens_at_the_peer_url(tmp_pat
         wait_for(lambda: is_listening(down.peer_port), TIMEOUT_S, "the bystander listens")
 
         requester = impersonator(cluster, down)
-        port = listen_elsewhere(requester)
+        port = listen_on_unadvertised_port(requester)
         requester.launch()
         wait_for(lambda: is_listening(port) or not requester.is_running, TIMEOUT_S, "it starts")
         run_control_cluster(tmp_path)

@@ -16,10 +16,10 @@ from rusd.node.wal_writer import WalWriter
 from rusd.raft.message import Entry
 from rusd.storage.errors import WalDiskFullError
 from rusd.storage.wal import Wal
-from tests.unit.running import SECONDS, until
+from tests.unit.running import WAIT_TIMEOUT_S, until
 
 
-class Log:
+class GatedWal:
     """A WAL with a writer. Its fsyncs are counted, and block while `gate` is cleared."""
 
     def __init__(self, directory: Path) -> None:
@@ -34,7 +34,7 @@ class Log:
         self._last = 0
 
     def _put(self, descriptor: int, data: bytes, offset: int) -> None:
-        assert self.gate.wait(SECONDS)
+        assert self.gate.wait(WAIT_TIMEOUT_S)
         if self.failure is not None:
             raise self.failure
         self.syncs += 1
@@ -55,8 +55,8 @@ class Log:
 
 
 @asynccontextmanager
-async def opened(directory: Path) -> AsyncIterator[Log]:
-    log = Log(directory)
+async def opened(directory: Path) -> AsyncIterator[GatedWal]:
+    log = GatedWal(directory)
     log.append()
     await until(lambda: log.done == [1], "the first entry")
     yield log
@@ -65,7 +65,7 @@ async def opened(directory: Path) -> AsyncIterator[Log]:
     log.wal.close()
 
 
-async def test_appends_that_wait_share_a_sync_and_are_done_in_order(tmp_path: Path) -> None:
+async def test_queued_appends_share_fsync_and_complete_in_order(tmp_path: Path) -> None:
     async with opened(tmp_path) as log:
         log.gate.clear()
         log.append(21)
@@ -79,7 +79,7 @@ async def test_appends_that_wait_share_a_sync_and_are_done_in_order(tmp_path: Pa
 
 
 @pytest.mark.parametrize("fails", ["sync", "job", "on the loop"])
-async def test_after_a_failure_nothing_runs_and_nothing_is_done(tmp_path: Path, fails: str) -> None:
+async def test_no_job_runs_or_completes_after_failure(tmp_path: Path, fails: str) -> None:
     error = OSError(5, "Input/output error")
 
     def fail(_: Wal) -> None:
@@ -100,7 +100,7 @@ async def test_after_a_failure_nothing_runs_and_nothing_is_done(tmp_path: Path, 
         assert (log.failures, log.done, log.wal.last_index) == ([error], [1], 1)
 
 
-async def test_what_was_submitted_is_on_disk_when_it_is_closed(tmp_path: Path) -> None:
+async def test_close_waits_for_submitted_jobs(tmp_path: Path) -> None:
     async with opened(tmp_path) as log:
         log.append(100)
         log.writer.close()
@@ -108,7 +108,7 @@ async def test_what_was_submitted_is_on_disk_when_it_is_closed(tmp_path: Path) -
         await until(lambda: len(log.done) == 101, "all callbacks have run")
 
 
-async def test_a_little_job_is_done_at_once_unless_syncs_are_slow_or_under_way(
+async def test_small_job_runs_inline_unless_fsync_is_slow_or_in_flight(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(tmp_path) as log:
@@ -133,7 +133,7 @@ async def test_a_little_job_is_done_at_once_unless_syncs_are_slow_or_under_way(
         await until(lambda: log.done[-1] == 6, "the last")
 
 
-async def test_a_sync_that_was_slow_alone_drives_nothing_to_the_thread(
+async def test_rare_slow_fsync_does_not_disable_inline_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 1000.0
@@ -164,43 +164,43 @@ async def test_a_sync_that_was_slow_alone_drives_nothing_to_the_thread(
         assert log.wal.last_index == 10, "on the loop again"
 
 
-async def test_what_finds_no_room_waits_for_it_and_is_done_in_order(
+async def test_jobs_wait_for_disk_space_and_complete_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This covers inline and threaded writes. Other jobs still run, because they may free space."""
     monkeypatch.setattr(wal_writer, "_DISK_FULL_RETRY_S", 0.02)
 
     async with opened(tmp_path) as log:
-        told: list[WalDiskFullError | None] = []
-        log.writer._on_disk_full = told.append
+        notifications: list[WalDiskFullError | None] = []
+        log.writer._on_disk_full = notifications.append
         sync = log.wal.sync
-        log.wal.sync = cast(Any, no_room)  # type: ignore[method-assign]
+        log.wal.sync = cast(Any, sync_on_full_disk)  # type: ignore[method-assign]
         log.append(is_inline=True)
         log.append()
         ran = threading.Event()
         log.submit(lambda _: ran.set(), 4)
         await until(ran.is_set, "a job that needs no room")
-        await until(lambda: len(told) == 1, "why it waits")
-        assert isinstance(told[0], WalDiskFullError)
+        await until(lambda: len(notifications) == 1, "why it waits")
+        assert isinstance(notifications[0], WalDiskFullError)
         assert log.done == [1]
         log.wal.sync = sync  # type: ignore[method-assign]
         await until(lambda: log.done == [1, 2, 3, 4], "all of it")
-        assert told[1:] == [None]
+        assert notifications[1:] == [None]
         assert log.failures == []
     wal = Wal(tmp_path)
     assert [entry.index for entry in wal.entries(0)] == [1, 2, 3]
     wal.close()
 
 
-async def test_who_closes_the_log_without_room_is_told_that_it_has_failed(tmp_path: Path) -> None:
+async def test_close_on_full_disk_reports_failure(tmp_path: Path) -> None:
     async with opened(tmp_path) as log:
-        log.wal.sync = cast(Any, no_room)  # type: ignore[method-assign]
+        log.wal.sync = cast(Any, sync_on_full_disk)  # type: ignore[method-assign]
         log.append()
     await until(lambda: len(log.failures) == 1, "the failure")
     assert isinstance(log.failures[0], WalDiskFullError)
     assert log.done == [1]
 
 
-def no_room() -> None:
+def sync_on_full_disk() -> None:
     """Replaces `Wal.sync` to simulate a full disk."""
     raise WalDiskFullError(errno.ENOSPC, "No space left on device")

@@ -21,20 +21,20 @@ from rusd.tls.context import server_context
 from rusd.tls.dialer import TlsDialer
 from rusd.tls.reload import FileReloader
 from rusd.tls.verify import PeerCertVerifier
-from tests.unit.tls.certificates import dialing
+from tests.unit.tls.certificates import create_dialer
 
-CLUSTER = 0xCDF818194E3A8C32
-DEADLINE = 20.0
-NOWHERE = "http://127.0.0.1:1"
+CLUSTER_ID = 0xCDF818194E3A8C32
+TIMEOUT_S = 20.0
+UNREACHABLE_URL = "http://127.0.0.1:1"
 """A peer URL on which nothing listens."""
-ELSEWHERE = "127.0.0.2"
+OTHER_HOST = "127.0.0.2"
 """A loopback address on which no member listens."""
-QUICK = PeerLimits(read_timeout=0.5, write_timeout=0.5, max_backoff=0.1, hello_timeout=0.5)
+FAST_LIMITS = PeerLimits(read_timeout=0.5, write_timeout=0.5, max_backoff=0.1, hello_timeout=0.5)
 
 
 async def eventually(condition: Callable[[], object]) -> None:
     """Waits until `condition` holds. Raises TimeoutError after `TIMEOUT_S`."""
-    async with asyncio.timeout(DEADLINE):
+    async with asyncio.timeout(TIMEOUT_S):
         while not condition():
             await asyncio.sleep(0.002)
 
@@ -43,14 +43,16 @@ default_tls: TlsConfig | None = None
 """The TLS settings of nodes that are created without their own."""
 
 
-def secured(tls: TlsConfig | None, log: Logger) -> tuple[TlsAcceptor | None, TlsDialer | None]:
+def tls_endpoints(
+    tls: TlsConfig | None, log: Logger
+) -> tuple[TlsAcceptor | None, TlsDialer | None]:
     """Returns a TLS acceptor and dialer for `tls`, or (None, None) for plaintext."""
     if tls is None:
         return None, None
-    accepts = FileReloader(lambda: server_context(tls), tls.files, log)
-    limits = HandshakeLimits(timeout=DEADLINE)
-    handshakes = TlsAcceptor("peer", accepts, PeerCertVerifier(tls, log), False, log, limits)
-    return handshakes, dialing(tls, log)
+    contexts = FileReloader(lambda: server_context(tls), tls.files, log)
+    limits = HandshakeLimits(timeout=TIMEOUT_S)
+    acceptor = TlsAcceptor("peer", contexts, PeerCertVerifier(tls, log), False, log, limits)
+    return acceptor, create_dialer(tls, log)
 
 
 class Node:
@@ -59,8 +61,8 @@ class Node:
     def __init__(
         self,
         member: int,
-        cluster: int = CLUSTER,
-        limits: PeerLimits = QUICK,
+        cluster: int = CLUSTER_ID,
+        limits: PeerLimits = FAST_LIMITS,
         tls: TlsConfig | None = None,
         source: str = "",
     ) -> None:
@@ -69,11 +71,11 @@ class Node:
         self.batches: list[int] = []
         self.unreachable: list[int] = []
         self.connected: list[int] = []
-        self.ended: list[int] = []
+        self.exited: list[int] = []
         self.removed = 0
-        self._logged = tempfile.NamedTemporaryFile()  # noqa: SIM115
-        self._log = Logger(outputs=[self._logged.name])
-        self._handshakes, dialing = secured(tls or default_tls, self._log)
+        self._log_file = tempfile.NamedTemporaryFile()  # noqa: SIM115
+        self._log = Logger(outputs=[self._log_file.name])
+        self._tls_acceptor, dialing = tls_endpoints(tls or default_tls, self._log)
         self.peers = PeerTransport(
             cluster,
             member,
@@ -82,7 +84,7 @@ class Node:
             self._log,
             on_removed=self._on_removed,
             on_connect=self.connected.append,
-            on_end=self.ended.append,
+            on_end=self.exited.append,
             limits=limits,
             secure=dialing,
             source=source,
@@ -96,8 +98,12 @@ class Node:
         self.removed += 1
 
     async def listen(self, port: int = 0) -> None:
-        shakes = self._handshakes
-        wrap = partial(shakes.wrap, rejection=BAD_CERTIFICATE_FRAME) if shakes is not None else None
+        acceptor = self._tls_acceptor
+        wrap = (
+            partial(acceptor.wrap, rejection=BAD_CERTIFICATE_FRAME)
+            if acceptor is not None
+            else None
+        )
         await self.peers.listen("127.0.0.1", port, wrap)
 
     @property
@@ -106,9 +112,9 @@ class Node:
 
     @property
     def url(self) -> str:
-        return f"{'https' if self._handshakes else 'http'}://127.0.0.1:{self.port}"
+        return f"{'https' if self._tls_acceptor else 'http'}://127.0.0.1:{self.port}"
 
-    def active(self, *others: "Node") -> bool:
+    def is_connected_to(self, *others: "Node") -> bool:
         """Returns whether this node is connected in both directions with each of `others`."""
         return all(
             self.peers.active_since(o.member) is not None
@@ -118,17 +124,17 @@ class Node:
 
     def logged(self, text: str) -> list[Mapping[str, Any]]:
         """Returns the log entries that contain `text`."""
-        lines = Path(self._logged.name).read_text().splitlines()
+        lines = Path(self._log_file.name).read_text().splitlines()
         return [json.loads(line) for line in lines if text in line]
 
     async def stop(self) -> None:
         await self.peers.stop()
         self._log.close()
-        self._logged.close()
+        self._log_file.close()
 
 
 @asynccontextmanager
-async def members(*nodes: Node) -> AsyncIterator[None]:
+async def listening(*nodes: Node) -> AsyncIterator[None]:
     """Starts the nodes' listeners without connecting them, and stops the nodes on exit."""
     try:
         for node in nodes:
@@ -141,26 +147,30 @@ async def members(*nodes: Node) -> AsyncIterator[None]:
 
 
 @asynccontextmanager
-async def network(count: int, limits: PeerLimits = QUICK) -> AsyncIterator[list[Node]]:
+async def connected_members(
+    count: int, limits: PeerLimits = FAST_LIMITS
+) -> AsyncIterator[list[Node]]:
     """Yields members 1 to `count`, fully connected."""
     nodes = [Node(member, limits=limits) for member in range(1, count + 1)]
-    async with members(*nodes):
+    async with listening(*nodes):
         connect(nodes)
-        await eventually(lambda: all(n.active(*(o for o in nodes if o is not n)) for n in nodes))
+        await eventually(
+            lambda: all(n.is_connected_to(*(o for o in nodes if o is not n)) for n in nodes)
+        )
         for node in nodes:
             node.unreachable.clear()
         yield nodes
 
 
-async def say(node: Node, *pieces: bytes) -> bytes:
+async def send_raw(node: Node, *chunks: bytes) -> bytes:
     """Sends raw bytes to the peer port of `node`, and returns everything received until it
     closes.
     """
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
     try:
-        async with asyncio.timeout(DEADLINE):
-            for piece in pieces:
-                writer.write(piece)
+        async with asyncio.timeout(TIMEOUT_S):
+            for chunk in chunks:
+                writer.write(chunk)
                 await writer.drain()
             return await reader.read()
     except ConnectionError:
@@ -169,21 +179,21 @@ async def say(node: Node, *pieces: bytes) -> bytes:
         writer.close()
 
 
-async def cut(one: Node, other: Node) -> None:
+async def force_reconnect(one: Node, other: Node) -> None:
     """Aborts the links from `one` to `other`, and waits until they have reconnected."""
     peer = one.peers._peers[other.member]
     for lane in (peer.control, peer.bulk):
         assert lane.connection is not None
         lane.connection.abort("by the test")
-    await eventually(lambda: not one.active(other))
-    await eventually(lambda: one.active(other))
+    await eventually(lambda: not one.is_connected_to(other))
+    await eventually(lambda: one.is_connected_to(other))
 
 
 async def echo(_member: int, body: bytes) -> bytes:
     return body
 
 
-class Holding:
+class DrainingStreamHandler:
     """A stream handler that reads until EOF, and records the members whose streams have closed."""
 
     def __init__(self) -> None:
@@ -198,33 +208,33 @@ class Holding:
             self.ended.append(member)
 
 
-class Slow:
+class SlowRpcHandler:
     """An RPC handler that responds after a delay, and records its peak concurrency."""
 
-    under_way = most = 0
+    in_flight = max_in_flight = 0
 
     async def __call__(self, _member: int, body: bytes) -> bytes:
-        self.under_way += 1
-        self.most = max(self.most, self.under_way)
+        self.in_flight += 1
+        self.max_in_flight = max(self.max_in_flight, self.in_flight)
         await asyncio.sleep(0.001)
-        self.under_way -= 1
+        self.in_flight -= 1
         return body
 
 
-class Hanging:
+class BlockingHandler:
     """An RPC or stream handler that blocks until it is cancelled, and signals its start
     and exit.
     """
 
     def __init__(self) -> None:
-        self.begun, self.ended = asyncio.Event(), asyncio.Event()
+        self.started, self.exited = asyncio.Event(), asyncio.Event()
 
     async def __call__(self, *_: object) -> bytes:
-        self.begun.set()
+        self.started.set()
         try:
             await asyncio.get_running_loop().create_future()
         finally:
-            self.ended.set()
+            self.exited.set()
         return b""
 
 
@@ -234,28 +244,28 @@ def connect(nodes: Sequence[Node]) -> None:
 
 
 @asynccontextmanager
-async def expecting(
-    *absent: int, others: Sequence[Node] = (), limits: PeerLimits = QUICK
+async def member_with_absent_peers(
+    *absent: int, others: Sequence[Node] = (), limits: PeerLimits = FAST_LIMITS
 ) -> AsyncIterator[Node]:
     """Yields member 1, connected to `others`. The test impersonates the `absent` members."""
     one = Node(1, limits=limits)
-    async with members(one, *others):
+    async with listening(one, *others):
         connect([one, *others])
         urls = {other.member: [other.url] for other in others}
-        one.peers.update_members(urls | {member: [NOWHERE] for member in absent}, ())
-        await eventually(lambda: one.active(*others))
+        one.peers.update_members(urls | {member: [UNREACHABLE_URL] for member in absent}, ())
+        await eventually(lambda: one.is_connected_to(*others))
         yield one
 
 
 @asynccontextmanager
-async def relayed(
-    limits: PeerLimits = QUICK, rate: float | None = None
+async def relayed_pair(
+    limits: PeerLimits = FAST_LIMITS, rate: float | None = None
 ) -> "AsyncIterator[tuple[Node, Node, Relay]]":
     """Yields members 1 and 2, and the relay through which member 1 dials member 2."""
-    async with network(2, limits) as (one, two), Relay(two.port, rate) as relay:
+    async with connected_members(2, limits) as (one, two), Relay(two.port, rate) as relay:
         one.peers.update_members({}, ())
         one.peers.update_members({2: [relay.url]}, ())
-        await eventually(lambda: relay.accepted == 2 and one.active(two))
+        await eventually(lambda: relay.accepted == 2 and one.is_connected_to(two))
         yield one, two, relay
 
 
@@ -265,13 +275,13 @@ class Relay:
     It forwards small chunks in round-robin order, like a router with fair queuing.
     """
 
-    PIECE = 4096
-    GRAIN = 0.005
+    CHUNK_BYTES = 4096
+    TIMER_SLACK_S = 0.005
 
     def __init__(self, target: int, rate: float | None = None) -> None:
         self._target = target
         self._rate = rate
-        self._turn = asyncio.Lock()
+        self._rate_lock = asyncio.Lock()
         self._due = 0.0
         self._writers: set[asyncio.StreamWriter] = set()
         self._tasks: set[asyncio.Task[None]] = set()
@@ -279,7 +289,7 @@ class Relay:
         self._open = asyncio.Event()
         self._open.set()
         self.accepted = 0
-        self.carried = 0
+        self.forwarded_bytes = 0
 
     @property
     def port(self) -> int:
@@ -292,10 +302,12 @@ class Relay:
         return f"http://127.0.0.1:{self.port}"
 
     async def __aenter__(self) -> Self:
-        self._server = await asyncio.start_server(self._relay, "127.0.0.1", 0, limit=self.PIECE)
+        self._server = await asyncio.start_server(
+            self._relay, "127.0.0.1", 0, limit=self.CHUNK_BYTES
+        )
         return self
 
-    def silence(self) -> None:
+    def blackhole(self) -> None:
         self._open.clear()
 
     def heal(self) -> None:
@@ -316,28 +328,30 @@ class Relay:
     async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.accepted += 1
         try:
-            there = await asyncio.open_connection("127.0.0.1", self._target, limit=self.PIECE)
+            upstream = await asyncio.open_connection(
+                "127.0.0.1", self._target, limit=self.CHUNK_BYTES
+            )
         except OSError:
             writer.close()
             return
-        self._writers |= {writer, there[1]}
-        for source, sink in ((reader, there[1]), (there[0], writer)):
-            sink.transport.set_write_buffer_limits(high=self.PIECE)
-            task = asyncio.create_task(self._carry(source, sink))
+        self._writers |= {writer, upstream[1]}
+        for source, sink in ((reader, upstream[1]), (upstream[0], writer)):
+            sink.transport.set_write_buffer_limits(high=self.CHUNK_BYTES)
+            task = asyncio.create_task(self._forward(source, sink))
             self._tasks.add(task)
             task.add_done_callback(self._tasks.discard)
 
-    async def _carry(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
+    async def _forward(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         try:
-            while data := await source.read(self.PIECE):
+            while data := await source.read(self.CHUNK_BYTES):
                 await self._open.wait()
                 if self._rate is not None:
-                    async with self._turn:
+                    async with self._rate_lock:
                         now = asyncio.get_running_loop().time()
                         self._due = max(self._due, now) + len(data) / self._rate
-                        await asyncio.sleep(max(self._due - now - self.GRAIN, 0))
+                        await asyncio.sleep(max(self._due - now - self.TIMER_SLACK_S, 0))
                 sink.write(data)
-                self.carried += len(data)
+                self.forwarded_bytes += len(data)
                 await sink.drain()
         except OSError:
             pass

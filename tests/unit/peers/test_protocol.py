@@ -56,7 +56,7 @@ messages = st.builds(
     context=st.binary(max_size=20),
     snapshot=st.none() | snapshots,
 )
-TYPICAL = b"".join(
+TYPICAL_FRAME = b"".join(
     protocol.encode_message(
         Message(MessageKind.APPEND, 5, 6, 7, 8, 9, 10, entries=(Entry(7, 10, b"data"),))
     )
@@ -69,7 +69,7 @@ def message_bytes(encoded: pb.Message, data: bytes = b"") -> memoryview:
     return memoryview(len(head).to_bytes(4, "big") + head + data)
 
 
-def only(data: bytes) -> tuple[int, memoryview]:
+def single_frame(data: bytes) -> tuple[int, memoryview]:
     """Parses `data`, which must be exactly one frame."""
     reader = FrameReader(1 << 20)
     reader.feed(data)
@@ -81,8 +81,8 @@ def only(data: bytes) -> tuple[int, memoryview]:
 @given(messages)
 @example(Message(MessageKind.APPEND, 1, 2, entries=(Entry(1, 2, bytes(40_000)),) * 2))
 @example(Message(MessageKind.APPEND, 1, 2, entries=(Entry(1, 2, bytes(40_000)), Entry(1, 3, b""))))
-def test_a_message_is_read_as_it_was_written(message: Message) -> None:
-    kind, payload = only(b"".join(protocol.encode_message(message)))
+def test_raft_message_round_trip(message: Message) -> None:
+    kind, payload = single_frame(b"".join(protocol.encode_message(message)))
     assert kind == FrameKind.MESSAGE
     assert protocol.decode_message(payload) == message
 
@@ -90,36 +90,44 @@ def test_a_message_is_read_as_it_was_written(message: Message) -> None:
 @given(
     st.builds(Hello, st.integers(0, 99), ids, ids, ids, st.text(), st.lists(st.text()).map(tuple))
 )
-def test_a_hello_is_read_as_it_was_written(hello: Hello) -> None:
-    assert protocol.decode_hello(*only(protocol.encode_hello(hello))) == hello
+def test_hello_round_trip(hello: Hello) -> None:
+    assert protocol.decode_hello(*single_frame(protocol.encode_hello(hello))) == hello
 
 
 @given(ids, ids, st.text())
-def test_a_welcome_and_a_refusal_are_read_as_they_were_written(a: int, b: int, text: str) -> None:
+def test_hello_response_and_rejection_round_trip(a: int, b: int, text: str) -> None:
     welcome = HelloResponse(a, b, text)
-    assert protocol.decode_hello_response(*only(protocol.encode_hello_response(welcome))) == welcome
+    assert (
+        protocol.decode_hello_response(*single_frame(protocol.encode_hello_response(welcome)))
+        == welcome
+    )
     with pytest.raises(HandshakeRejectedError) as refused:
         protocol.decode_hello_response(
-            *only(protocol.encode_rejection(HandshakeRejectedError(RejectReason.REMOVED, text)))
+            *single_frame(
+                protocol.encode_rejection(HandshakeRejectedError(RejectReason.REMOVED, text))
+            )
         )
     assert (refused.value.reason, str(refused.value)) == (RejectReason.REMOVED, text)
 
 
 @given(ids, st.integers(0, 99), st.binary(), st.floats(0, 1000), st.none() | st.text())
-def test_calls_and_answers_are_read_as_they_were_written(
+def test_rpc_request_and_response_round_trip(
     number: int, method: int, body: bytes, timeout: float, error: str | None
 ) -> None:
     call = protocol.decode_rpc_request(
-        only(protocol.encode_rpc_request(RpcRequest(number, method, timeout, body)))[1]
+        single_frame(protocol.encode_rpc_request(RpcRequest(number, method, timeout, body)))[1]
     )
     assert (call.number, call.method, call.body) == (number, method, body)
     assert timeout <= call.timeout <= timeout + 0.002
-    answer = RpcResponse(number, body, error)
-    assert protocol.decode_rpc_response(only(protocol.encode_rpc_response(answer))[1]) == answer
+    response = RpcResponse(number, body, error)
+    assert (
+        protocol.decode_rpc_response(single_frame(protocol.encode_rpc_response(response))[1])
+        == response
+    )
 
 
 @given(st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=40))), st.data())
-def test_frames_are_found_however_the_bytes_are_cut(
+def test_frame_reader_handles_any_chunking(
     frames: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
     stream = b"".join(protocol.encode_peer_frame(kind, payload) for kind, payload in frames)
@@ -136,7 +144,7 @@ def test_frames_are_found_however_the_bytes_are_cut(
 
 
 @given(st.binary(max_size=30), st.binary(max_size=30), st.integers(0, 60))
-def test_what_follows_a_frame_can_be_taken_out(payload: bytes, rest: bytes, cut: int) -> None:
+def test_frame_reader_returns_remaining_bytes(payload: bytes, rest: bytes, cut: int) -> None:
     stream = protocol.encode_peer_frame(1, payload) + rest
     reader = FrameReader(30)
     reader.feed(stream[:cut])
@@ -148,7 +156,7 @@ def test_what_follows_a_frame_can_be_taken_out(payload: bytes, rest: bytes, cut:
     assert reader.take_remaining() == b""
 
 
-def test_a_frame_over_the_limit_is_refused_when_its_head_is_there() -> None:
+def test_frame_reader_rejects_oversized_frame_from_header() -> None:
     reader = FrameReader(1000)
     reader.feed(protocol.encode_peer_frame(1, bytes(1000)))
     assert [len(payload) for _, payload in reader.frames()] == [1000]
@@ -157,18 +165,18 @@ def test_a_frame_over_the_limit_is_refused_when_its_head_is_there() -> None:
         list(reader.frames())
 
 
-def test_a_large_frame_that_comes_in_small_pieces_costs_time_in_proportion() -> None:
+def test_frame_reader_reassembles_large_frame_in_linear_time() -> None:
     # Joining after every chunk would copy 128 GiB, and the test would time out.
-    size, piece = 64 << 20, 16 << 10
+    size, chunk_bytes = 64 << 20, 16 << 10
     reader = FrameReader(size)
     reader.feed(protocol.encode_peer_frame(1, bytes(size))[:PEER_FRAME_HEADER_BYTES])
-    for _ in range(size // piece):
+    for _ in range(size // chunk_bytes):
         assert list(reader.frames()) == []
-        reader.feed(bytes(piece))
+        reader.feed(bytes(chunk_bytes))
     assert [len(payload) for _, payload in reader.frames()] == [size]
 
 
-def test_a_frame_that_comes_byte_by_byte_takes_no_more_memory_than_it_has() -> None:
+def test_frame_reader_bounds_memory_for_one_byte_chunks() -> None:
     payload = bytes(range(256)) * 400
     reader = protocol.FrameReader(len(payload))
     sent = protocol.encode_peer_frame(7, payload)
@@ -181,7 +189,7 @@ def test_a_frame_that_comes_byte_by_byte_takes_no_more_memory_than_it_has() -> N
 
 
 @given(st.binary(max_size=200))
-def test_any_bytes_are_read_or_refused(sent: bytes) -> None:
+def test_decoders_accept_or_reject_arbitrary_bytes(sent: bytes) -> None:
     payload = memoryview(sent)
     for kind in FrameKind:
         for decode in (protocol.decode_hello, protocol.decode_hello_response):
@@ -202,8 +210,8 @@ def test_any_bytes_are_read_or_refused(sent: bytes) -> None:
 
 
 @given(st.data())
-def test_a_damaged_message_is_read_or_refused(data: st.DataObject) -> None:
-    payload = memoryview(bytearray(TYPICAL[PEER_FRAME_HEADER_BYTES:]))
+def test_corrupt_message_is_decoded_or_rejected(data: st.DataObject) -> None:
+    payload = memoryview(bytearray(TYPICAL_FRAME[PEER_FRAME_HEADER_BYTES:]))
     for _ in range(data.draw(st.integers(1, 4))):
         payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
     try:
@@ -233,7 +241,7 @@ def test_a_damaged_message_is_read_or_refused(data: st.DataObject) -> None:
     ],
     ids=repr,
 )
-def test_kinds_and_numbers_out_of_range_are_refused(encoded: pb.Message) -> None:
+def test_out_of_range_message_fields_are_rejected(encoded: pb.Message) -> None:
     with pytest.raises(PeerProtocolError):
         protocol.decode_message(message_bytes(encoded))
 
@@ -254,13 +262,13 @@ ONE_ENTRY = pb.Message(kind=1, entries=[pb.Entry(size=3)])
     ],
     ids=bytes,
 )
-def test_a_message_whose_sizes_do_not_agree_is_refused(payload: memoryview) -> None:
+def test_message_with_inconsistent_sizes_is_rejected(payload: memoryview) -> None:
     assert protocol.decode_message(message_bytes(ONE_ENTRY, b"abc")).entries[0].data == b"abc"
     with pytest.raises(PeerProtocolError):
         protocol.decode_message(payload)
 
 
-def test_a_message_of_too_many_entries_is_refused() -> None:
+def test_message_with_too_many_entries_is_rejected() -> None:
     largest = pb.Entry(term=protocol.MAX_TERM_OR_INDEX, index=protocol.MAX_TERM_OR_INDEX, kind=1)
     for count, error in (
         (MAX_MESSAGE_ENTRIES, "unknown kind 0"),
@@ -272,7 +280,7 @@ def test_a_message_of_too_many_entries_is_refused() -> None:
             protocol.decode_message(encoded)
 
 
-def test_what_is_no_hello_of_this_protocol_is_refused() -> None:
+def test_invalid_hello_is_rejected() -> None:
     magic = pb.Hello(magic=protocol.HELLO_MAGIC, purpose=1).SerializeToString()
     assert protocol.decode_hello(FrameKind.HELLO, memoryview(magic)).purpose == 1
     for kind, payload in (

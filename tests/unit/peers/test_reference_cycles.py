@@ -24,69 +24,72 @@ from rusd.peers.protocol import (
     encode_peer_frame,
     encode_rpc_request,
 )
-from tests.unit.gc_cycles import uncollected
+from tests.unit.gc_cycles import find_cyclic_garbage
 from tests.unit.peers.harness import (
-    CLUSTER,
-    DEADLINE,
-    NOWHERE,
-    Hanging,
+    CLUSTER_ID,
+    TIMEOUT_S,
+    UNREACHABLE_URL,
+    BlockingHandler,
     Node,
     connect,
-    cut,
     eventually,
-    members,
+    force_reconnect,
+    listening,
 )
 
-TIMES = 3
-HALF_A_MESSAGE = (1 << 20).to_bytes(4, "big") + b"\x06" + bytes(100_000)
-MEMBER, VISITOR, REMOVED = 7, 70, 9
+REPETITIONS = 3
+PARTIAL_MESSAGE = (1 << 20).to_bytes(4, "big") + b"\x06" + bytes(100_000)
+MEMBER, UNKNOWN_MEMBER, REMOVED = 7, 70, 9
 
 
 def hello(purpose: int, sender: int = MEMBER) -> bytes:
-    return encode_hello(Hello(purpose, CLUSTER, sender, 1, peer_urls=(NOWHERE,)))
+    return encode_hello(Hello(purpose, CLUSTER_ID, sender, 1, peer_urls=(UNREACHABLE_URL,)))
 
 
 def call(method: int, timeout: float = 60.0) -> bytes:
     return encode_rpc_request(RpcRequest(1, method, timeout, b""))
 
 
-async def leftovers(one: Node, action: Callable[[], Awaitable[None]]) -> Counter[str]:
+async def objects_in_cycles(one: Node, action: Callable[[], Awaitable[None]]) -> Counter[str]:
     """Runs `action`, waits for its connections to close, and counts the objects left in reference
     cycles.
     """
     connections = one.peers._context.connections
     before = len(connections)
-    with uncollected() as found:
-        for _ in range(TIMES):
+    with find_cyclic_garbage() as found:
+        for _ in range(REPETITIONS):
             await action()
         await eventually(lambda: len(connections) == before and not one.peers._acceptor.rpc_tasks)
         await asyncio.sleep(0)
     return found
 
 
-async def refuses(_member: int, _body: bytes) -> bytes:
+async def failing_handler(_member: int, _body: bytes) -> bytes:
     raise PeerCallError("no")
 
 
-async def breaks(_member: int, _body: bytes) -> bytes:
+async def crashing_handler(_member: int, _body: bytes) -> bytes:
     raise KeyError("a bug")
 
 
-async def reads(_member: int, reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) -> None:
+async def reading_handler(
+    _member: int, reader: asyncio.StreamReader, _writer: asyncio.StreamWriter
+) -> None:
     await reader.readexactly(1000)
 
 
-def serve(node: Node) -> None:
-    node.peers.register_rpc_handler(PeerMethod.MEMBERS, Hanging(), public=True)
-    node.peers.register_rpc_handler(PeerMethod.HASH, refuses)
-    node.peers.register_rpc_handler(PeerMethod.VERSION, breaks)
-    node.peers.register_stream_handler(ConnectionType.SNAPSHOT, reads)
+def register_handlers(node: Node) -> None:
+    node.peers.register_rpc_handler(PeerMethod.MEMBERS, BlockingHandler(), public=True)
+    node.peers.register_rpc_handler(PeerMethod.HASH, failing_handler)
+    node.peers.register_rpc_handler(PeerMethod.VERSION, crashing_handler)
+    node.peers.register_stream_handler(ConnectionType.SNAPSHOT, reading_handler)
 
 
-SAID: dict[str, bytes] = {
-    "partial message from a member": hello(ConnectionType.BULK) + HALF_A_MESSAGE,
-    "partial message from an unknown member": hello(ConnectionType.BULK, VISITOR) + HALF_A_MESSAGE,
-    "an unknown member": hello(ConnectionType.CONTROL, VISITOR) + PING_FRAME,
+INPUTS: dict[str, bytes] = {
+    "partial message from a member": hello(ConnectionType.BULK) + PARTIAL_MESSAGE,
+    "partial message from an unknown member": hello(ConnectionType.BULK, UNKNOWN_MEMBER)
+    + PARTIAL_MESSAGE,
+    "an unknown member": hello(ConnectionType.CONTROL, UNKNOWN_MEMBER) + PING_FRAME,
     "garbage": b"\xff" * 100,
     "garbage after the hello": hello(ConnectionType.BULK) + encode_peer_frame(99),
     "a hello that is refused": hello(ConnectionType.BULK, REMOVED),
@@ -99,63 +102,69 @@ SAID: dict[str, bytes] = {
 }
 
 
-async def test_a_connection_that_was_accepted_is_freed_when_it_ends() -> None:
+async def test_inbound_connection_is_freed_after_close() -> None:
     one = Node(1)
-    serve(one)
+    register_handlers(one)
 
-    async def says(said: bytes) -> None:
+    async def says(data: bytes) -> None:
         reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
-        writer.write(said)
+        writer.write(data)
         with suppress(ConnectionError):
-            async with asyncio.timeout(DEADLINE):
+            async with asyncio.timeout(TIMEOUT_S):
                 await reader.read(1)
         writer.close()
 
-    async with members(one):
-        one.peers.update_members({MEMBER: [NOWHERE]}, {REMOVED})
-        for kind, said in SAID.items():
-            assert await leftovers(one, partial(says, said)) == {}, kind
+    async with listening(one):
+        one.peers.update_members({MEMBER: [UNREACHABLE_URL]}, {REMOVED})
+        for kind, data in INPUTS.items():
+            assert await objects_in_cycles(one, partial(says, data)) == {}, kind
 
 
-async def test_a_stream_that_is_reset_is_freed() -> None:
+async def test_stream_is_freed_after_reset() -> None:
     """The stream's reader stores the error, whose traceback refers to the reader."""
     one, two = Node(1), Node(2)
-    serve(two)
+    register_handlers(two)
     streams = two.peers._acceptor._open_streams
-    async with members(one, two):
+    async with listening(one, two):
         connect([one, two])
-        await eventually(lambda: one.active(two))
-        with uncollected() as found:
+        await eventually(lambda: one.is_connected_to(two))
+        with find_cyclic_garbage() as found:
             _, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
             await eventually(lambda: streams)
-            at_once = struct.pack("ii", 1, 0)
-            writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, at_once)
+            no_linger = struct.pack("ii", 1, 0)
+            writer.get_extra_info("socket").setsockopt(
+                socket.SOL_SOCKET, socket.SO_LINGER, no_linger
+            )
             writer.transport.abort()
             await eventually(lambda: not streams)
         assert found == {}
         assert two.logged("reset by peer")
 
 
-async def test_a_connection_that_was_lent_is_freed_when_it_ends() -> None:
+async def test_reverse_connection_is_freed_after_close() -> None:
     one, two = Node(1), Node(2)
-    serve(two)
+    register_handlers(two)
 
     async def opens() -> None:
         _, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         writer.close()
 
-    async with members(one, two):
-        one.peers.update_members({2: [NOWHERE]}, ())
+    async with listening(one, two):
+        one.peers.update_members({2: [UNREACHABLE_URL]}, ())
         two.peers.update_members({1: [one.url]}, ())
-        await eventually(lambda: one.active(two))
-        for action in (partial(cut, one, two), partial(cut, two, one), opens):
-            assert await leftovers(one, action) == {}
+        await eventually(lambda: one.is_connected_to(two))
+        for action in (
+            partial(force_reconnect, one, two),
+            partial(force_reconnect, two, one),
+            opens,
+        ):
+            assert await objects_in_cycles(one, action) == {}
 
 
-async def test_a_connection_that_was_made_is_freed_when_it_ends() -> None:
+async def test_outbound_connection_is_freed_after_close() -> None:
     one, two = Node(1), Node(2)
-    serve(one)
-    serve(two)
+    register_handlers(one)
+    register_handlers(two)
 
     async def asks(url: str) -> None:
         with suppress(PeerUnreachableError, TimeoutError):
@@ -173,19 +182,19 @@ async def test_a_connection_that_was_made_is_freed_when_it_ends() -> None:
     async def leaves() -> None:
         one.peers.update_members({2: [two.url]}, ())
         await asyncio.sleep(0)
-        one.peers.update_members({2: [two.url], MEMBER: [NOWHERE]}, ())
+        one.peers.update_members({2: [two.url], MEMBER: [UNREACHABLE_URL]}, ())
         await eventually(lambda: not one.peers._closing_tasks)
 
-    async with members(one, two):
+    async with listening(one, two):
         connect([one, two])
-        await eventually(lambda: one.active(two))
-        one.peers.update_members({2: [two.url], MEMBER: [NOWHERE]}, ())
+        await eventually(lambda: one.is_connected_to(two))
+        one.peers.update_members({2: [two.url], MEMBER: [UNREACHABLE_URL]}, ())
         actions: dict[str, Callable[[], Awaitable[None]]] = {
             "calls as a non-member": partial(asks, two.url),
-            "calls an unreachable URL as a non-member": partial(asks, NOWHERE),
+            "calls an unreachable URL as a non-member": partial(asks, UNREACHABLE_URL),
             "calls and times out": partial(calls, PeerMethod.MEMBERS),
             "calls and is refused": partial(calls, PeerMethod.HASH),
-            "loses a member": partial(cut, one, two),
+            "loses a member": partial(force_reconnect, one, two),
             "sees a member leave": leaves,
             "opens a stream and is refused": partial(opens, 2, 99),
             "opens a stream to a member that is down": partial(
@@ -194,4 +203,4 @@ async def test_a_connection_that_was_made_is_freed_when_it_ends() -> None:
             "opens a stream": partial(opens, 2, ConnectionType.SNAPSHOT),
         }
         for kind, action in actions.items():
-            assert await leftovers(one, action) == {}, kind
+            assert await objects_in_cycles(one, action) == {}, kind

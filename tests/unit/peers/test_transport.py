@@ -28,25 +28,25 @@ from rusd.raft.message import Entry, Message, MessageKind
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL, release_for_level
 from tests.members import free_ports
 from tests.unit.peers.harness import (
-    CLUSTER,
-    DEADLINE,
-    ELSEWHERE,
-    NOWHERE,
-    QUICK,
-    Hanging,
-    Holding,
+    CLUSTER_ID,
+    FAST_LIMITS,
+    OTHER_HOST,
+    TIMEOUT_S,
+    UNREACHABLE_URL,
+    BlockingHandler,
+    DrainingStreamHandler,
     Node,
     Relay,
-    Slow,
+    SlowRpcHandler,
     connect,
-    cut,
+    connected_members,
     echo,
     eventually,
-    expecting,
-    members,
-    network,
-    relayed,
-    say,
+    force_reconnect,
+    listening,
+    member_with_absent_peers,
+    relayed_pair,
+    send_raw,
 )
 
 
@@ -62,8 +62,8 @@ def heartbeat(to: int, sender: int, commit: int = 0) -> Message:
 # Messages
 
 
-async def test_messages_of_a_lane_arrive_in_order_both_ways() -> None:
-    async with network(2) as (one, two):
+async def test_link_delivers_messages_in_order() -> None:
+    async with connected_members(2) as (one, two):
         appends = [append(2, 1, n, size=n) for n in range(300)]
         beats = [heartbeat(2, 1, n) for n in range(300)]
         for sent in zip(appends, beats, strict=True):
@@ -77,12 +77,12 @@ async def test_messages_of_a_lane_arrive_in_order_both_ways() -> None:
         assert one.unreachable == two.unreachable == []
 
 
-async def test_a_message_for_or_from_another_than_the_hello_said_is_dropped() -> None:
-    async with network(3) as (one, two, _):
-        lane = one.peers._peers[2].control.connection
-        assert lane is not None
+async def test_message_with_wrong_sender_or_recipient_is_dropped() -> None:
+    async with connected_members(3) as (one, two, _):
+        link = one.peers._peers[2].control.connection
+        assert link is not None
         for wrong in (heartbeat(2, 3), heartbeat(3, 1), heartbeat(2, 2)):
-            lane.enqueue(*encode_message(wrong))
+            link.enqueue(*encode_message(wrong))
         one.peers.send([heartbeat(2, 1, 9)])
         await eventually(lambda: two.received)
         assert two.received == [heartbeat(2, 1, 9)]
@@ -91,8 +91,8 @@ async def test_a_message_for_or_from_another_than_the_hello_said_is_dropped() ->
 # Calls
 
 
-async def test_a_call_is_answered_with_its_own_body_or_error() -> None:
-    async with network(2) as (one, two):
+async def test_rpc_returns_matching_response_or_error() -> None:
+    async with connected_members(2) as (one, two):
 
         async def refuse(member: int, body: bytes) -> bytes:
             raise PeerCallError(f"not for {member}: {body.decode()}")
@@ -104,84 +104,84 @@ async def test_a_call_is_answered_with_its_own_body_or_error() -> None:
         two.peers.register_rpc_handler(PeerMethod.PROMOTE, refuse)
         two.peers.register_rpc_handler(PeerMethod.VERSION, break_down)
         bodies = [b"%d" % n for n in range(100)]
-        calls = [one.peers.call(2, PeerMethod.MEMBERS, body, DEADLINE) for body in bodies]
+        calls = [one.peers.call(2, PeerMethod.MEMBERS, body, TIMEOUT_S) for body in bodies]
         assert await asyncio.gather(*calls) == bodies
         with pytest.raises(PeerCallError, match=r"^not for 1: x$"):
-            await one.peers.call(2, PeerMethod.PROMOTE, b"x", DEADLINE)
+            await one.peers.call(2, PeerMethod.PROMOTE, b"x", TIMEOUT_S)
         with pytest.raises(PeerCallError, match=r"^internal error$"):
-            await one.peers.call(2, PeerMethod.VERSION, b"x", DEADLINE)
+            await one.peers.call(2, PeerMethod.VERSION, b"x", TIMEOUT_S)
         with pytest.raises(PeerCallError, match=r"^unknown method 2$"):
-            await one.peers.call(2, PeerMethod.KEEP_ALIVE, b"x", DEADLINE)
+            await one.peers.call(2, PeerMethod.KEEP_ALIVE, b"x", TIMEOUT_S)
         assert len(two.logged("call of remote peer failed")) == 1
 
 
-async def test_a_call_ends_in_time_whatever_the_other_side_does() -> None:
-    async with network(2, limits=replace(QUICK, max_calls=1)) as (one, two):
-        two.peers.register_rpc_handler(PeerMethod.MEMBERS, hangs := Hanging())
+async def test_rpc_times_out_when_handler_hangs() -> None:
+    async with connected_members(2, limits=replace(FAST_LIMITS, max_calls=1)) as (one, two):
+        two.peers.register_rpc_handler(PeerMethod.MEMBERS, handler := BlockingHandler())
         with pytest.raises((TimeoutError, PeerCallError)):
             await one.peers.call(2, PeerMethod.MEMBERS, b"", 0.05)
-        async with asyncio.timeout(DEADLINE):
-            await hangs.ended.wait()
-        first = asyncio.create_task(one.peers.call(2, PeerMethod.MEMBERS, b"", DEADLINE))
+        async with asyncio.timeout(TIMEOUT_S):
+            await handler.exited.wait()
+        first = asyncio.create_task(one.peers.call(2, PeerMethod.MEMBERS, b"", TIMEOUT_S))
         await asyncio.sleep(0)
         with pytest.raises(TimeoutError):  # it waits for the first one
             await one.peers.call(2, PeerMethod.MEMBERS, b"", 0.05)
         first.cancel()
         with pytest.raises(PeerUnreachableError):
-            await one.peers.call(9, PeerMethod.MEMBERS, b"", DEADLINE)
+            await one.peers.call(9, PeerMethod.MEMBERS, b"", TIMEOUT_S)
 
 
 @pytest.mark.parametrize("stops", [1, 2])
-async def test_a_call_ends_when_either_of_its_members_does(stops: int) -> None:
-    async with network(2) as nodes:
+async def test_rpc_fails_when_either_member_stops(stops: int) -> None:
+    async with connected_members(2) as nodes:
         one, two = nodes
-        two.peers.register_rpc_handler(PeerMethod.MEMBERS, hangs := Hanging())
-        call = asyncio.create_task(one.peers.call(2, PeerMethod.MEMBERS, b"", 2 * DEADLINE))
-        async with asyncio.timeout(DEADLINE):
-            await hangs.begun.wait()
+        two.peers.register_rpc_handler(PeerMethod.MEMBERS, handler := BlockingHandler())
+        call = asyncio.create_task(one.peers.call(2, PeerMethod.MEMBERS, b"", 2 * TIMEOUT_S))
+        async with asyncio.timeout(TIMEOUT_S):
+            await handler.started.wait()
             await nodes[stops - 1].peers.stop()
             with pytest.raises(PeerUnreachableError):
                 await call
-            await hangs.ended.wait()
+            await handler.exited.wait()
 
 
-async def test_calls_and_answers_have_a_largest_size() -> None:
-    limits = replace(QUICK, max_control_frame_bytes=10_000)
-    async with network(2, limits=limits) as (one, two):
+async def test_rpc_request_and_response_sizes_are_limited() -> None:
+    limits = replace(FAST_LIMITS, max_control_frame_bytes=10_000)
+    async with connected_members(2, limits=limits) as (one, two):
 
         async def grow(_member: int, body: bytes) -> bytes:
             return body * 2
 
         two.peers.register_rpc_handler(PeerMethod.MEMBERS, grow)
-        assert len(await one.peers.call(2, PeerMethod.MEMBERS, bytes(4000), DEADLINE)) == 8000
+        assert len(await one.peers.call(2, PeerMethod.MEMBERS, bytes(4000), TIMEOUT_S)) == 8000
         with pytest.raises(PeerCallError, match="the response is too large"):
-            await one.peers.call(2, PeerMethod.MEMBERS, bytes(6000), DEADLINE)
+            await one.peers.call(2, PeerMethod.MEMBERS, bytes(6000), TIMEOUT_S)
         with pytest.raises(PeerCallError, match="the call is too large"):
-            await one.peers.call(2, PeerMethod.MEMBERS, bytes(12_000), DEADLINE)
+            await one.peers.call(2, PeerMethod.MEMBERS, bytes(12_000), TIMEOUT_S)
 
 
-async def test_more_calls_than_may_be_under_way_wait_for_the_others() -> None:
-    async with network(2, limits=replace(QUICK, max_calls=3)) as (one, two):
-        two.peers.register_rpc_handler(PeerMethod.MEMBERS, slow := Slow())
+async def test_rpcs_over_concurrency_limit_are_queued() -> None:
+    async with connected_members(2, limits=replace(FAST_LIMITS, max_calls=3)) as (one, two):
+        two.peers.register_rpc_handler(PeerMethod.MEMBERS, slow := SlowRpcHandler())
         bodies = [bytes([number]) for number in range(50)]
-        calls = [one.peers.call(2, PeerMethod.MEMBERS, body, DEADLINE) for body in bodies]
+        calls = [one.peers.call(2, PeerMethod.MEMBERS, body, TIMEOUT_S) for body in bodies]
         assert await asyncio.gather(*calls) == bodies
-        assert slow.most == 3
+        assert slow.max_in_flight == 3
 
 
-async def test_one_who_is_no_member_may_ask_what_is_public() -> None:
+async def test_non_member_can_call_only_public_methods() -> None:
     node = Node(1)
     node.peers.register_rpc_handler(PeerMethod.MEMBERS, echo, public=True)
     node.peers.register_rpc_handler(PeerMethod.PROMOTE, echo)
     server, silent = await serve_bytes(b"")
-    async with members(node):
-        urls = [NOWHERE, node.url]
-        assert await call_as_non_member(urls, PeerMethod.MEMBERS, b"who?", DEADLINE) == b"who?"
+    async with listening(node):
+        urls = [UNREACHABLE_URL, node.url]
+        assert await call_as_non_member(urls, PeerMethod.MEMBERS, b"who?", TIMEOUT_S) == b"who?"
         with pytest.raises(PeerCallError, match="unknown method 4"):
-            await call_as_non_member(urls, PeerMethod.PROMOTE, b"me", DEADLINE)
-        for nobody in ([NOWHERE], ["http://127.0.0.1:1:1", "what?"]):
+            await call_as_non_member(urls, PeerMethod.PROMOTE, b"me", TIMEOUT_S)
+        for unreachable in ([UNREACHABLE_URL], ["http://127.0.0.1:1:1", "what?"]):
             with pytest.raises(PeerUnreachableError):
-                await call_as_non_member(nobody, PeerMethod.MEMBERS, b"", DEADLINE)
+                await call_as_non_member(unreachable, PeerMethod.MEMBERS, b"", TIMEOUT_S)
         with pytest.raises(TimeoutError):
             await call_as_non_member([silent], PeerMethod.MEMBERS, b"", 0.1)
     server.close()
@@ -190,8 +190,8 @@ async def test_one_who_is_no_member_may_ask_what_is_public() -> None:
 # Streams
 
 
-async def test_a_stream_carries_bytes_both_ways_from_the_first_one() -> None:
-    async with network(2) as (one, two):
+async def test_stream_is_bidirectional_from_first_byte() -> None:
+    async with connected_members(2) as (one, two):
 
         async def greet(
             member: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
@@ -204,7 +204,7 @@ async def test_a_stream_carries_bytes_both_ways_from_the_first_one() -> None:
         reader, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         data = bytes(range(256)) * 4096
         writer.write(data)
-        async with asyncio.timeout(DEADLINE):
+        async with asyncio.timeout(TIMEOUT_S):
             assert await reader.readline() == b"hello 1\n"
             assert await reader.read() == data
         writer.close()
@@ -212,35 +212,37 @@ async def test_a_stream_carries_bytes_both_ways_from_the_first_one() -> None:
             await two.peers.open_stream(1, ConnectionType.SNAPSHOT)
 
 
-async def test_a_stream_ends_when_its_member_leaves_and_streams_are_few() -> None:
-    async with network(2, limits=replace(QUICK, max_streams=2)) as (one, two):
-        two.peers.register_stream_handler(ConnectionType.SNAPSHOT, holds := Holding())
+async def test_streams_are_limited_and_close_when_member_leaves() -> None:
+    async with connected_members(2, limits=replace(FAST_LIMITS, max_streams=2)) as (one, two):
+        two.peers.register_stream_handler(
+            ConnectionType.SNAPSHOT, handler := DrainingStreamHandler()
+        )
         streams = [await one.peers.open_stream(2, ConnectionType.SNAPSHOT) for _ in range(2)]
         with pytest.raises(PeerUnreachableError, match="too many connections"):
             await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         streams[0][1].close()
-        await eventually(lambda: holds.ended == [1])
+        await eventually(lambda: handler.ended == [1])
         streams[0] = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         two.peers.update_members({}, ())
-        async with asyncio.timeout(DEADLINE):
+        async with asyncio.timeout(TIMEOUT_S):
             for reader, writer in streams:
                 assert await reader.read() == b""
                 writer.close()
-        assert holds.ended == [1, 1, 1]
+        assert handler.ended == [1, 1, 1]
         await eventually(lambda: one.peers._acceptor.connected_since(2) is None)
 
 
-async def test_streams_of_visitors_are_few_together() -> None:
-    one = Node(1, limits=replace(QUICK, max_streams=2))
+async def test_unknown_members_share_one_stream_limit() -> None:
+    one = Node(1, limits=replace(FAST_LIMITS, max_streams=2))
     others = [Node(member) for member in range(2, 6)]
-    one.peers.register_stream_handler(ConnectionType.SNAPSHOT, Holding())
-    async with members(one, *others):
+    one.peers.register_stream_handler(ConnectionType.SNAPSHOT, DrainingStreamHandler())
+    async with listening(one, *others):
         one.peers.update_members({5: [others[3].url]}, ())
         for other in others:
             other.peers.set_advertised_urls([other.url])
             other.peers.update_members({1: [one.url]}, ())
         opened = [await other.peers.open_stream(1, ConnectionType.SNAPSHOT) for other in others[:2]]
-        one.peers.update_members({5: [others[3].url], 6: [NOWHERE]}, ())  # closes no stream
+        one.peers.update_members({5: [others[3].url], 6: [UNREACHABLE_URL]}, ())  # closes no stream
         with pytest.raises(PeerUnreachableError, match="too many connections"):
             await others[2].peers.open_stream(1, ConnectionType.SNAPSHOT)
         opened.append(await others[3].peers.open_stream(1, ConnectionType.SNAPSHOT))
@@ -248,8 +250,8 @@ async def test_streams_of_visitors_are_few_together() -> None:
             writer.close()
 
 
-async def test_a_stream_handler_that_fails_is_logged_and_ends_its_stream() -> None:
-    async with network(2) as (one, two):
+async def test_stream_handler_exception_is_logged_and_closes_stream() -> None:
+    async with connected_members(2) as (one, two):
         kept = []
 
         async def fail(
@@ -260,20 +262,22 @@ async def test_a_stream_handler_that_fails_is_logged_and_ends_its_stream() -> No
 
         two.peers.register_stream_handler(ConnectionType.SNAPSHOT, fail)
         reader, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
-        async with asyncio.timeout(DEADLINE):
+        async with asyncio.timeout(TIMEOUT_S):
             assert await reader.read() == b""
         writer.close()
         assert two.logged("connection of remote peer failed")
 
 
-async def test_stop_ends_the_streams_and_calls_that_others_made() -> None:
-    async with network(2) as (one, two):
-        two.peers.register_stream_handler(ConnectionType.SNAPSHOT, holds := Holding())
+async def test_stop_closes_inbound_streams() -> None:
+    async with connected_members(2) as (one, two):
+        two.peers.register_stream_handler(
+            ConnectionType.SNAPSHOT, handler := DrainingStreamHandler()
+        )
         _, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         await eventually(lambda: two.peers._acceptor._open_streams)
         await asyncio.sleep(0)
         await two.peers.stop()
-        assert holds.ended == [1]
+        assert handler.ended == [1]
         assert two.peers._context.connections == set()
         writer.close()
 
@@ -284,17 +288,17 @@ async def test_stop_ends_the_streams_and_calls_that_others_made() -> None:
 @pytest.mark.parametrize(
     ("cluster", "claims", "reason"),
     [
-        (CLUSTER + 1, 2, "request cluster ID mismatch"),
-        (CLUSTER, 3, "member 3 is not known"),
-        (CLUSTER, 4, "permanently removed"),
+        (CLUSTER_ID + 1, 2, "request cluster ID mismatch"),
+        (CLUSTER_ID, 3, "member 3 is not known"),
+        (CLUSTER_ID, 4, "permanently removed"),
     ],
 )
-async def test_who_does_not_belong_here_is_refused_and_told_why_once(
+async def test_rejected_handshake_is_logged_once_on_both_sides(
     cluster: int, claims: int, reason: str
 ) -> None:
     one, other = Node(1), Node(claims, cluster)
-    async with members(one, other), Relay(one.port) as relay:
-        one.peers.update_members({2: [NOWHERE]}, [4])
+    async with listening(one, other), Relay(one.port) as relay:
+        one.peers.update_members({2: [UNREACHABLE_URL]}, [4])
         other.peers.update_members({1: [relay.url]}, ())
         await eventually(lambda: relay.accepted > 12)
         other.peers.send([heartbeat(1, claims)])
@@ -306,11 +310,11 @@ async def test_who_does_not_belong_here_is_refused_and_told_why_once(
         assert one.removed == 0
 
 
-async def serve_bytes(answer: bytes) -> tuple[asyncio.Server, str]:
+async def serve_bytes(response: bytes) -> tuple[asyncio.Server, str]:
     """Starts a server that sends `response` to every connection. Returns it and its URL."""
 
     async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        writer.write(answer)
+        writer.write(response)
         with contextlib.suppress(OSError):
             await reader.read()
         writer.close()
@@ -322,22 +326,20 @@ async def serve_bytes(answer: bytes) -> tuple[asyncio.Server, str]:
 @pytest.mark.parametrize(
     ("response", "reason"),
     [
-        (encode_hello_response(HelloResponse(CLUSTER + 1, 2)), "request cluster ID mismatch"),
-        (encode_hello_response(HelloResponse(CLUSTER, 3)), "this is member 3, not 2"),
+        (encode_hello_response(HelloResponse(CLUSTER_ID + 1, 2)), "request cluster ID mismatch"),
+        (encode_hello_response(HelloResponse(CLUSTER_ID, 3)), "this is member 3, not 2"),
         (
-            encode_hello_response(HelloResponse(CLUSTER, 2, protocol=2)),
+            encode_hello_response(HelloResponse(CLUSTER_ID, 2, protocol=2)),
             "peer protocol 2 instead of 1",
         ),
         (b"HTTP/1.1 400 Bad Request\r\n\r\n", "received an HTTP response"),
         (encode_peer_frame(FrameKind.PONG), "not a rusd peer handshake"),
     ],
 )
-async def test_who_answers_and_is_not_the_member_that_was_dialed_gets_nothing(
-    response: bytes, reason: str
-) -> None:
+async def test_dialer_rejects_invalid_handshake_response(response: bytes, reason: str) -> None:
     server, url = await serve_bytes(response)
     one = Node(1)
-    async with members(one):
+    async with listening(one):
         one.peers.update_members({2: [url]}, ())
         await eventually(lambda: one.logged(reason))
         assert one.peers._peers[2].control.connection is None
@@ -346,58 +348,58 @@ async def test_who_answers_and_is_not_the_member_that_was_dialed_gets_nothing(
     server.close()
 
 
-async def test_a_member_of_another_protocol_version_is_refused() -> None:
-    async with expecting(2) as one:
-        said = await say(
-            one, encode_hello(Hello(ConnectionType.CONTROL, CLUSTER, 2, 1, protocol=2))
+async def test_handshake_rejects_other_protocol_version() -> None:
+    async with member_with_absent_peers(2) as one:
+        response = await send_raw(
+            one, encode_hello(Hello(ConnectionType.CONTROL, CLUSTER_ID, 2, 1, protocol=2))
         )
-        assert b"peer protocol 2 instead of 1" in said
+        assert b"peer protocol 2 instead of 1" in response
 
 
-async def test_members_that_do_not_know_the_clusters_level_hear_which_release_they_need() -> None:
+async def test_handshake_rejects_low_feature_level_and_names_required_version() -> None:
     """Covers the hello, its response, and a joining member's call. Version 0.1.0 sends no level."""
     needed = f"need {release_for_level(MAX_FEATURE_LEVEL)}, and not rusd 0.1.0"
     server, url = await serve_bytes(
-        encode_hello_response(HelloResponse(CLUSTER, 2, "0.1.0", level=0))
+        encode_hello_response(HelloResponse(CLUSTER_ID, 2, "0.1.0", level=0))
     )
-    async with expecting(2) as one:
+    async with member_with_absent_peers(2) as one:
         one.peers.set_cluster_level(MAX_FEATURE_LEVEL)
         for hello in (
-            Hello(ConnectionType.CONTROL, CLUSTER, 2, 1, "0.1.0", level=0),
+            Hello(ConnectionType.CONTROL, CLUSTER_ID, 2, 1, "0.1.0", level=0),
             Hello(ConnectionType.ASK, version="0.1.0", level=0),
         ):
-            assert needed.encode() in await say(one, encode_hello(hello))
+            assert needed.encode() in await send_raw(one, encode_hello(hello))
         one.peers.update_members({2: [url]}, ())
         await eventually(lambda: one.logged(needed))
         assert one.peers.supported_level(2) is None
         one.peers.set_cluster_level(MAX_FEATURE_LEVEL + 1)
         with pytest.raises(HandshakeRejectedError, match="need a later rusd"):
-            await call_as_non_member([one.url], PeerMethod.MEMBERS, b"", DEADLINE)
+            await call_as_non_member([one.url], PeerMethod.MEMBERS, b"", TIMEOUT_S)
     server.close()
 
 
-async def test_a_refusal_is_logged_again_when_there_was_success_between() -> None:
+async def test_rejection_is_logged_again_after_successful_handshake() -> None:
     one, two = Node(1), Node(2)
-    async with members(one, two):
+    async with listening(one, two):
         one.peers.update_members({}, {2})
         two.peers.update_members({1: [one.url]}, ())
         for times in (1, 2):
             await eventually(lambda: len(one.logged("removed from")) == times)  # noqa: B023
             one.peers.update_members({2: [two.url]}, ())
-            await eventually(lambda: one.active(two))
+            await eventually(lambda: one.is_connected_to(two))
             one.peers.update_members({}, {2})
         await eventually(lambda: len(one.logged("removed from")) == 3)
 
 
-async def test_a_new_connection_of_a_member_takes_the_place_of_the_old_one() -> None:
-    async with expecting(2) as one:
-        greeting = encode_hello(Hello(ConnectionType.CONTROL, CLUSTER, 2, 1))
+async def test_new_inbound_connection_replaces_old_one() -> None:
+    async with member_with_absent_peers(2) as one:
+        greeting = encode_hello(Hello(ConnectionType.CONTROL, CLUSTER_ID, 2, 1))
         opened = []
         for _ in range(2):
             opened.append(await asyncio.open_connection("127.0.0.1", one.port))
             opened[-1][1].write(greeting)
             await opened[-1][0].readexactly(10)
-        async with asyncio.timeout(DEADLINE):
+        async with asyncio.timeout(TIMEOUT_S):
             with contextlib.suppress(ConnectionResetError):
                 await opened[0][0].read()
         since = one.peers._acceptor.connected_since(2)
@@ -409,8 +411,8 @@ async def test_a_new_connection_of_a_member_takes_the_place_of_the_old_one() -> 
             writer.close()
 
 
-async def test_a_member_that_is_removed_is_told_and_can_send_nothing_more() -> None:
-    async with network(3) as (one, two, three):
+async def test_removed_member_is_notified_and_cannot_send() -> None:
+    async with connected_members(3) as (one, two, three):
         one.peers.update_members({2: [two.url]}, [3])
         two.peers.update_members({1: [one.url]}, [3])
         await eventually(lambda: three.removed)
@@ -421,18 +423,16 @@ async def test_a_member_that_is_removed_is_told_and_can_send_nothing_more() -> N
         assert two.received == [heartbeat(2, 1)]
         assert one.removed == two.removed == 0
         assert one.peers.active_since(3) is None
-        assert one.active(two)
+        assert one.is_connected_to(two)
 
 
-async def test_a_member_that_missed_how_all_others_were_replaced_is_reached_and_can_answer() -> (
-    None
-):
+async def test_member_with_stale_membership_talks_to_unknown_member() -> None:
     behind, new = Node(1), Node(9)
-    async with members(behind, new):
-        behind.peers.update_members({2: [NOWHERE]}, ())
+    async with listening(behind, new):
+        behind.peers.update_members({2: [UNREACHABLE_URL]}, ())
         new.peers.set_advertised_urls([new.url])
         new.peers.update_members({1: [behind.url]}, ())
-        await eventually(lambda: behind.active(new))
+        await eventually(lambda: behind.is_connected_to(new))
         new.peers.send([heartbeat(1, 9)])
         behind.peers.send([append(9, 1, 1)])
         await eventually(lambda: behind.received and new.received)
@@ -448,49 +448,49 @@ async def test_a_member_that_missed_how_all_others_were_replaced_is_reached_and_
         await eventually(lambda: 9 in behind.unreachable)
 
 
-async def test_visitors_are_few_and_forgotten_when_they_leave() -> None:
-    limits = replace(QUICK, max_unknown_members=2)
+async def test_unknown_members_are_limited_and_dropped_on_disconnect() -> None:
+    limits = replace(FAST_LIMITS, max_unknown_members=2)
     one = Node(1, limits=limits)
-    visitors = [Node(member) for member in (7, 8, 9)]
-    async with members(one, *visitors):
-        for visitor in visitors:
-            visitor.peers.set_advertised_urls([visitor.url])
-            visitor.peers.update_members({1: [one.url]}, ())
+    unknown_members = [Node(member) for member in (7, 8, 9)]
+    async with listening(one, *unknown_members):
+        for unknown in unknown_members:
+            unknown.peers.set_advertised_urls([unknown.url])
+            unknown.peers.update_members({1: [one.url]}, ())
         await eventually(lambda: one.logged("is not known"))
-        await eventually(lambda: sum(one.active(v) for v in visitors) == 2)
-        gone = next(v for v in visitors if one.active(v))
-        lane = one.peers._peers[gone.member].bulk
-        assert lane.connection is not None
-        lane.connection.abort("test")
-        await eventually(lambda: lane.connection is None)
-        await eventually(lambda: one.active(gone))
+        await eventually(lambda: sum(one.is_connected_to(v) for v in unknown_members) == 2)
+        gone = next(v for v in unknown_members if one.is_connected_to(v))
+        link = one.peers._peers[gone.member].bulk
+        assert link.connection is not None
+        link.connection.abort("test")
+        await eventually(lambda: link.connection is None)
+        await eventually(lambda: one.is_connected_to(gone))
         assert one.unreachable == []
         await gone.stop()
-        visitors.remove(gone)
+        unknown_members.remove(gone)
         await eventually(lambda: gone.member not in one.peers._peers)
-        await eventually(lambda: one.active(*visitors))
+        await eventually(lambda: one.is_connected_to(*unknown_members))
 
 
 # Reconnection
 
 
-async def test_attempts_to_connect_back_off() -> None:
-    one = Node(1, limits=replace(QUICK, max_backoff=0.2))
-    async with members(one), Relay(1) as relay:
+async def test_reconnect_uses_backoff() -> None:
+    one = Node(1, limits=replace(FAST_LIMITS, max_backoff=0.2))
+    async with listening(one), Relay(1) as relay:
         one.peers.update_members({2: [relay.url]}, ())
         # Two links, whose backoff grows to 200 ms, with jitter down to half of it. Without backoff
         # there would be thousands of attempts.
         await asyncio.sleep(1.0)
         assert 2 <= relay.accepted <= 2 * (7 + 10)
         assert len(one.logged("remote peer cannot be reached")) == 1
-        assert one.ended == [], "the member was never connected"
+        assert one.exited == [], "the member was never connected"
 
 
-async def test_each_reason_why_a_member_cannot_be_reached_is_logged_once() -> None:
+async def test_each_distinct_dial_error_is_logged_once() -> None:
     """The first error is usually "connection refused". It must not hide later, more useful ones."""
-    one = Node(1, limits=QUICK)
+    one = Node(1, limits=FAST_LIMITS)
     (port,) = free_ports(1)
-    async with members(one):
+    async with listening(one):
         one.peers.update_members({2: [f"http://127.0.0.1:{port}"]}, ())
         await eventually(lambda: one.logged("Connection refused"))
         async with await asyncio.start_server(lambda _, to: to.close(), "127.0.0.1", port):
@@ -503,9 +503,9 @@ async def test_each_reason_why_a_member_cannot_be_reached_is_logged_once() -> No
         assert "remote error: tls: revoked" in reasons
 
 
-async def test_a_member_that_connects_is_connected_to_at_once() -> None:
+async def test_inbound_connection_interrupts_backoff() -> None:
     one, two = Node(1, limits=PeerLimits(max_backoff=1000.0)), Node(2)
-    async with members(one):
+    async with listening(one):
         await two.listen()
         port, url = two.port, two.url
         await two.stop()
@@ -514,109 +514,109 @@ async def test_a_member_that_connects_is_connected_to_at_once() -> None:
         again = Node(2)
         await again.listen(port)
         again.peers.update_members({1: [one.url]}, ())
-        await eventually(lambda: one.active(again))
+        await eventually(lambda: one.is_connected_to(again))
         await again.stop()
 
 
-async def test_a_member_that_has_moved_is_dialed_where_it_comes_from() -> None:
+async def test_moved_member_is_dialed_at_its_source_address() -> None:
     """DNS has its old address for a while, as in Kubernetes when a pod restarts."""
     one, two = Node(1), Node(2)
-    async with members(one, two):
-        moved = two.url.replace("127.0.0.1", ELSEWHERE)
+    async with listening(one, two):
+        moved = two.url.replace("127.0.0.1", OTHER_HOST)
         two.peers.set_advertised_urls([moved])
         one.peers.update_members({2: [moved]}, ())
         await eventually(lambda: one.logged("remote peer cannot be reached"))
         two.peers.update_members({1: [one.url]}, ())
-        await eventually(lambda: one.active(two))
+        await eventually(lambda: one.is_connected_to(two))
         await two.peers.stop()
         await eventually(lambda: one.peers._peers[2].dial_targets == [(moved, "")])
 
 
-async def test_a_member_can_be_told_from_which_address_to_dial() -> None:
-    one, two = Node(1), Node(2, source=ELSEWHERE)
-    async with members(one, two):
+async def test_dial_binds_configured_source_address() -> None:
+    one, two = Node(1), Node(2, source=OTHER_HOST)
+    async with listening(one, two):
         connect([one, two])
-        await eventually(lambda: one.active(two))
-        assert one.peers._peers[2]._inbound_address == ELSEWHERE
+        await eventually(lambda: one.is_connected_to(two))
+        assert one.peers._peers[2]._inbound_address == OTHER_HOST
         assert two.peers._peers[1]._inbound_address == "127.0.0.1"
 
 
-async def test_back_off_begins_anew_after_a_connection_that_lasted(
+async def test_backoff_resets_after_stable_connection(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    limits = replace(QUICK, max_backoff=0.4)
-    async with network(2, limits) as (one, two), Relay(two.port) as relay:
-        server, nobody = await serve_bytes(b"")
+    limits = replace(FAST_LIMITS, max_backoff=0.4)
+    async with connected_members(2, limits) as (one, two), Relay(two.port) as relay:
+        server, unreachable = await serve_bytes(b"")
         server.close()
         await server.wait_closed()
         one.peers.update_members({}, ())
-        one.peers.update_members({2: [nobody]}, ())
-        lane, timeout = one.peers._peers[2].control, asyncio.timeout
+        one.peers.update_members({2: [unreachable]}, ())
+        link, timeout = one.peers._peers[2].control, asyncio.timeout
         waits: list[float] = []
 
         def recorded(delay: float) -> asyncio.Timeout:
             # The timeouts for dialing are longer than any back-off.
-            if asyncio.current_task() is lane.task and delay <= limits.max_backoff:
+            if asyncio.current_task() is link.task and delay <= limits.max_backoff:
                 waits.append(delay)
             return timeout(delay)
 
         monkeypatch.setattr(asyncio, "timeout", recorded)
         await eventually(lambda: max(waits, default=0) > limits.max_backoff / 2)
         one.peers._peers[2].on_inbound_connected([relay.url], "127.0.0.1")
-        await eventually(lambda: lane.connection is not None)
+        await eventually(lambda: link.connection is not None)
         await asyncio.sleep(1.5 * limits.max_backoff)  # the connection lasts
         waits.clear()
-        assert lane.connection is not None
-        lane.connection.abort("test")
+        assert link.connection is not None
+        link.connection.abort("test")
         await eventually(lambda: bool(waits))
         assert waits[0] <= limits.max_backoff / 20
 
 
-async def test_every_peer_url_of_a_member_is_tried_and_first_the_one_that_worked() -> None:
-    async with network(2) as (one, two), Relay(1) as relay:
+async def test_dial_tries_all_urls_and_prefers_last_working_one() -> None:
+    async with connected_members(2) as (one, two), Relay(1) as relay:
         one.peers.update_members({2: ["unix://a:1", "http://256.0.0.1:1", relay.url, two.url]}, ())
-        await cut(one, two)
+        await force_reconnect(one, two)
         before = relay.accepted
-        await cut(one, two)
+        await force_reconnect(one, two)
         assert relay.accepted == before
 
 
-async def test_a_member_with_new_peer_urls_stays_connected_until_it_has_moved() -> None:
-    async with network(2) as (one, two), Relay(two.port) as moved:
+async def test_peer_url_update_keeps_existing_connection() -> None:
+    async with connected_members(2) as (one, two), Relay(two.port) as moved:
         since = one.peers.active_since(2)
-        one.peers.update_members({2: [NOWHERE]}, ())
+        one.peers.update_members({2: [UNREACHABLE_URL]}, ())
         one.peers.send([heartbeat(2, 1)])
         await eventually(lambda: two.received)
         assert one.peers.active_since(2) == since
-        await cut(one, two)
+        await force_reconnect(one, two)
         one.peers.update_members({2: [moved.url]}, ())
-        await cut(one, two)
+        await force_reconnect(one, two)
         assert moved.accepted == 2
 
 
-async def test_a_link_that_goes_silent_is_noticed_and_used_again_when_it_heals() -> None:
-    async with relayed() as (one, two, relay):
+async def test_link_detects_partition_and_reconnects() -> None:
+    async with relayed_pair() as (one, two, relay):
         since = one.peers.active_since(2)
-        relay.silence()
+        relay.blackhole()
         with pytest.raises(TimeoutError):
             await one.peers.call(2, PeerMethod.MEMBERS, b"", 0.05)
         await eventually(lambda: one.peers.active_since(2) is None)
         await eventually(lambda: two.peers.active_since(1) is None)
         await eventually(lambda: bool(one.logged("nothing was received for 0.5s")))
         relay.heal()
-        await eventually(lambda: one.active(two))
+        await eventually(lambda: one.is_connected_to(two))
         active = one.peers.active_since(2)
         assert since is not None
         assert active is not None
         assert active > since
 
 
-async def test_a_member_that_reads_nothing_is_given_up() -> None:
+async def test_write_timeout_closes_connection_to_stalled_reader() -> None:
     # The read timeout is long, so only the write timeout can close the connection.
-    limits = replace(QUICK, read_timeout=2 * DEADLINE, max_control_frame_bytes=64 << 20)
-    async with expecting(2, limits=limits) as one:
+    limits = replace(FAST_LIMITS, read_timeout=2 * TIMEOUT_S, max_control_frame_bytes=64 << 20)
+    async with member_with_absent_peers(2, limits=limits) as one:
         _, writer = await asyncio.open_connection("127.0.0.1", one.port, limit=1)
-        writer.write(encode_hello(Hello(ConnectionType.CONTROL, CLUSTER, 2, 1)))
+        writer.write(encode_hello(Hello(ConnectionType.CONTROL, CLUSTER_ID, 2, 1)))
         await eventually(lambda: one.peers._acceptor.connected_since(2))
         (connection,) = one.peers._context.connections
         connection.enqueue(bytes(32 << 20))
@@ -626,20 +626,23 @@ async def test_a_member_that_reads_nothing_is_given_up() -> None:
         writer.close()
 
 
-async def test_a_member_that_was_suspended_does_not_take_it_for_silence_of_the_others() -> None:
-    async with network(2) as (one, two):
+async def test_process_pause_does_not_trigger_read_timeout() -> None:
+    async with connected_members(2) as (one, two):
         since = one.peers.active_since(2), two.peers.active_since(1)
         # Blocks the loop of both, as SIGSTOP does.
-        time.sleep(3 * QUICK.read_timeout)
-        await asyncio.sleep(QUICK.read_timeout)
+        time.sleep(3 * FAST_LIMITS.read_timeout)
+        await asyncio.sleep(FAST_LIMITS.read_timeout)
         assert (one.peers.active_since(2), two.peers.active_since(1)) == since
 
 
 # Load
 
 
-async def test_heartbeats_pass_while_a_large_append_fills_a_slow_link() -> None:
-    async with relayed(PeerLimits(), rate=8 << 20) as (one, two, _), asyncio.timeout(DEADLINE):
+async def test_heartbeats_overtake_large_append_on_slow_link() -> None:
+    async with (
+        relayed_pair(PeerLimits(), rate=8 << 20) as (one, two, _),
+        asyncio.timeout(TIMEOUT_S),
+    ):
         one.peers.send([append(2, 1, 0, size=16 << 20)])
         count = 0
         while not any(m.kind == MessageKind.APPEND for m in two.received):
@@ -651,11 +654,11 @@ async def test_heartbeats_pass_while_a_large_append_fills_a_slow_link() -> None:
 
 
 @pytest.mark.parametrize("kind", [MessageKind.APPEND, MessageKind.HEARTBEAT])
-async def test_what_a_member_does_not_take_is_bounded_and_dropped(kind: MessageKind) -> None:
+async def test_send_queue_is_bounded_and_drops_excess(kind: MessageKind) -> None:
     bound = 4 << 20
     limits = PeerLimits(max_queued_bulk_bytes=bound, max_queued_control_bytes=bound)
-    async with relayed(limits) as (one, two, relay):
-        relay.silence()
+    async with relayed_pair(limits) as (one, two, relay):
+        relay.blackhole()
         data = bytes(100_000)
         messages = [
             Message(kind, 2, 1, 7, index=n, entries=(Entry(7, n, data),)) for n in range(300)
@@ -676,27 +679,30 @@ async def test_what_a_member_does_not_take_is_bounded_and_dropped(kind: MessageK
         assert len(indexes) < 250
 
 
-async def test_a_message_over_the_limit_is_dropped_and_said_so_once() -> None:
-    async with network(2, limits=replace(QUICK, max_frame_bytes=100_000)) as (one, two):
+async def test_oversized_message_is_dropped_and_logged_once() -> None:
+    async with connected_members(2, limits=replace(FAST_LIMITS, max_frame_bytes=100_000)) as (
+        one,
+        two,
+    ):
         for _ in range(3):
             one.peers.send([append(2, 1, 0, size=200_000)])
         one.peers.send([append(2, 1, 1, size=99_000)])
         await eventually(lambda: two.received)
         assert two.received == [append(2, 1, 1, size=99_000)]
         assert len(one.logged("exceeds the maximum frame size")) == 1
-        assert one.active(two)
+        assert one.is_connected_to(two)
 
 
-async def test_stop_at_any_moment_of_connecting_leaves_nothing_open() -> None:
-    for moment in range(25):
+async def test_stop_during_connect_leaves_no_connections() -> None:
+    for iterations in range(25):
         one, two = Node(1), Node(2)
-        async with members(one, two):
+        async with listening(one, two):
             for node, other in ((one, two), (two, one)):
                 node.peers.set_advertised_urls([node.url])
                 node.peers.update_members({other.member: [other.url]}, ())
-            for _ in range(moment):
+            for _ in range(iterations):
                 await asyncio.sleep(0)
-            async with asyncio.timeout(DEADLINE):
+            async with asyncio.timeout(TIMEOUT_S):
                 await asyncio.gather(one.peers.stop(), two.peers.stop())
             assert one.peers._context.connections == two.peers._context.connections == set()
 
@@ -704,26 +710,28 @@ async def test_stop_at_any_moment_of_connecting_leaves_nothing_open() -> None:
 # Reverse connections
 
 
-async def test_a_member_that_cannot_be_dialed_gets_all_that_others_get() -> None:
+async def test_undialable_member_is_served_over_reverse_connections() -> None:
     """Messages, RPCs and streams use reverse connections until the member's URL is corrected."""
     one, two = Node(1), Node(2)
-    async with members(one, two):
+    async with listening(one, two):
         two.peers.register_rpc_handler(PeerMethod.MEMBERS, echo)
-        two.peers.register_stream_handler(ConnectionType.SNAPSHOT, holds := Holding())
+        two.peers.register_stream_handler(
+            ConnectionType.SNAPSHOT, handler := DrainingStreamHandler()
+        )
         two.peers.update_members({1: [one.url]}, ())
-        one.peers.update_members({2: [NOWHERE]}, ())
-        await eventually(lambda: one.active(two))
+        one.peers.update_members({2: [UNREACHABLE_URL]}, ())
+        await eventually(lambda: one.is_connected_to(two))
         sent = [append(2, 1, n, size=n * 10) for n in range(300)]
         one.peers.send([*sent, heartbeat(2, 1)])
         await eventually(lambda: len(two.received) == 301)
         assert [m for m in two.received if m.kind == MessageKind.APPEND] == sent
-        assert await one.peers.call(2, PeerMethod.MEMBERS, b"x", DEADLINE) == b"x"
+        assert await one.peers.call(2, PeerMethod.MEMBERS, b"x", TIMEOUT_S) == b"x"
         _, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         writer.close()
-        await eventually(lambda: holds.ended == [1])
+        await eventually(lambda: handler.ended == [1])
 
         (line,) = one.logged("cannot be dialed at its URLs")
-        assert line["peer-urls"] == [NOWHERE]
+        assert line["peer-urls"] == [UNREACHABLE_URL]
         await eventually(lambda: two.peers.is_undialable)
         (line,) = two.logged("other members cannot dial this one")
         assert line["listens-at"] == [f"127.0.0.1:{two.port}"]
@@ -734,40 +742,42 @@ async def test_a_member_that_cannot_be_dialed_gets_all_that_others_get() -> None
         one.peers.update_members({2: [two.url]}, ())
         to_two = one.peers._peers[2]
         await eventually(lambda: not to_two.control.is_reverse and not to_two.bulk.is_reverse)
-        await eventually(lambda: not two.peers.is_undialable and one.active(two))
+        await eventually(lambda: not two.peers.is_undialable and one.is_connected_to(two))
         one.peers.send([heartbeat(2, 1, 7), append(2, 1, 300)])
         await eventually(lambda: len(two.received) == 303)
 
 
-async def test_a_member_that_cannot_be_dialed_is_reached_again_after_a_loss() -> None:
+async def test_reverse_connection_is_reestablished_after_loss() -> None:
     one, two = Node(1), Node(2)
-    async with members(one, two):
-        one.peers.update_members({2: [NOWHERE]}, ())
+    async with listening(one, two):
+        one.peers.update_members({2: [UNREACHABLE_URL]}, ())
         two.peers.update_members({1: [one.url]}, ())
-        await eventually(lambda: one.active(two))
-        await cut(one, two)
-        await cut(two, one)
+        await eventually(lambda: one.is_connected_to(two))
+        await force_reconnect(one, two)
+        await force_reconnect(two, one)
         one.peers.send([heartbeat(2, 1)])
         await eventually(lambda: two.received)
 
 
-async def test_a_process_that_poses_as_a_member_cannot_take_its_messages() -> None:
+async def test_unsolicited_reverse_connection_is_rejected() -> None:
     """While a member can be dialed, no reverse connection is requested from it or accepted."""
-    async with network(2) as (one, two):
-        said = await say(one, encode_hello(Hello(ConnectionType.LENT, CLUSTER, 2, 1)))
-        assert b"has not requested a reverse connection" in said
+    async with connected_members(2) as (one, two):
+        response = await send_raw(one, encode_hello(Hello(ConnectionType.LENT, CLUSTER_ID, 2, 1)))
+        assert b"has not requested a reverse connection" in response
         assert not one.peers._peers[2].control.is_reverse
-        assert one.active(two)
+        assert one.is_connected_to(two)
 
 
-async def test_a_member_of_a_release_that_lends_nothing_is_not_asked() -> None:
+async def test_reverse_connection_is_not_requested_from_old_version() -> None:
     """Version 0.1.0 does not know the LEND frame, and would close the connection."""
-    async with expecting(2) as one, Relay(1) as relay:
+    async with member_with_absent_peers(2) as one, Relay(1) as relay:
         one.peers.update_members({2: [relay.url]}, ())
         reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
-        writer.write(encode_hello(Hello(ConnectionType.CONTROL, CLUSTER, 2, 1, "0.1.0", level=0)))
+        writer.write(
+            encode_hello(Hello(ConnectionType.CONTROL, CLUSTER_ID, 2, 1, "0.1.0", level=0))
+        )
         await eventually(lambda: relay.accepted > 8)
         writer.write(PING_FRAME)
-        async with asyncio.timeout(DEADLINE):
+        async with asyncio.timeout(TIMEOUT_S):
             assert REVERSE_REQUEST_FRAME not in await reader.readuntil(PONG_FRAME)
         writer.close()

@@ -23,21 +23,23 @@ from rusd.raft.message import (
 )
 from rusd.raft.raw_node import RawNode
 
-ELECTION = 10
+ELECTION_TICKS = 10
 """The election timeout in ticks. By default a member's jitter is derived from its ID."""
 
 
-class Member:
+class RaftTestMember:
     """A Raft core with a simulated disk and state machine."""
 
-    def __init__(self, member: int, disk: InitialState, network: "Network", **config: Any) -> None:
+    def __init__(
+        self, member: int, disk: InitialState, network: "RaftTestNetwork", **config: Any
+    ) -> None:
         self.id, self.disk, self.network = member, disk, network
         self.settings = config
         self.applied: list[Entry] = network.history_to(disk.snapshot.index)
         self.reads: list[tuple[int, bytes]] = []
         self.disk_is_slow = False
         """If set, nothing is synced until the test calls `sync`."""
-        self.applies = True
+        self.auto_apply = True
         """Whether committed entries are applied automatically."""
         self.unsynced: list[Ready] = []
         self.unapplied: list[Entry] = []
@@ -45,7 +47,7 @@ class Member:
 
     def _start(self) -> RawNode:
         settings = {"random_ticks": lambda bound: self.id % bound, **self.settings}
-        return RawNode(RaftConfig(id=self.id, election_ticks=ELECTION, **settings), self.disk)
+        return RawNode(RaftConfig(id=self.id, election_ticks=ELECTION_TICKS, **settings), self.disk)
 
     def crash(self) -> None:
         """Restarts the member from its disk, losing everything that was not synced."""
@@ -64,7 +66,7 @@ class Member:
             if not self.disk_is_slow:
                 self.sync()
             self.unapplied += ready.committed
-            if self.applies:
+            if self.auto_apply:
                 self.apply()
             self.reads += [(read.index, read.context) for read in ready.reads]
 
@@ -90,15 +92,15 @@ class Member:
         """Applies all committed entries that the core has returned."""
         while self.unapplied:
             entry = self.unapplied.pop(0)
-            self.network.remember(entry)
-            assert entry.index <= self.disk_end, "applied before it was on disk"
+            self.network.record_applied(entry)
+            assert entry.index <= self.last_durable_index, "applied before it was on disk"
             self.applied.append(entry)
             if entry.kind == EntryKind.CONF_CHANGE:
                 self.node.apply_conf_change(ConfChange.decode(entry.data))
             self.node.applied_to(entry.index)
 
     @property
-    def disk_end(self) -> int:
+    def last_durable_index(self) -> int:
         """The index of the last entry on disk."""
         return self.disk.snapshot.index + len(self.disk.entries)
 
@@ -128,7 +130,9 @@ class Member:
         self.node.propose(data)
         self.run()
 
-    def change(self, *changes: ConfChangeSingle, transition: Transition = Transition.AUTO) -> None:
+    def propose_conf_change(
+        self, *changes: ConfChangeSingle, transition: Transition = Transition.AUTO
+    ) -> None:
         self.node.propose_conf_change(ConfChange(changes, transition))
         self.run()
 
@@ -136,7 +140,7 @@ class Member:
         self.node.step(message)
         self.run()
 
-    def get(self, kind: MessageKind, sender: int, **fields: Any) -> list[Message]:
+    def inject(self, kind: MessageKind, sender: int, **fields: Any) -> list[Message]:
         """Delivers a handcrafted message, by default of this member's term. Returns the messages it
         sends.
         """
@@ -172,7 +176,7 @@ class Member:
         return self.node.role is Role.FOLLOWER
 
 
-class Network:
+class RaftTestNetwork:
     """A cluster of test members by ID, and the messages in flight between them, oldest first."""
 
     def __init__(
@@ -183,9 +187,9 @@ class Network:
         self.in_flight: list[Message] = []
         self.sent: list[Message] = []
         """Every message ever sent, including lost ones."""
-        self.loses: Callable[[Message], bool] = lambda _: False
+        self.should_drop: Callable[[Message], bool] = lambda _: False
         self._history: dict[int, Entry] = {}
-        self.members: dict[int, Member] = {}
+        self.members: dict[int, RaftTestMember] = {}
         for member in (*self.conf_state.voters, *self.conf_state.learners):
             self.add(member, Snapshot(1, 1, self.conf_state), **config)
 
@@ -196,7 +200,7 @@ class Network:
         log: Sequence[int] = (),
         term: int = 0,
         **config: Any,
-    ) -> Member:
+    ) -> RaftTestMember:
         """Adds a member whose disk holds `snapshot`, followed by entries with the terms in `log`.
 
         By default the disk is empty, like that of a joining member.
@@ -205,11 +209,11 @@ class Network:
         entries = entries_of(log, snapshot.index + 1)
         hard_state = HardState(max((term, snapshot.term, *log)), 0, snapshot.index)
         disk = InitialState(snapshot, hard_state, entries)
-        self.members[member] = Member(member, disk, self, **config)
+        self.members[member] = RaftTestMember(member, disk, self, **config)
         return self.members[member]
 
     @classmethod
-    def with_logs(cls, logs: Mapping[int, Sequence[int]], **config: Any) -> "Network":
+    def with_logs(cls, logs: Mapping[int, Sequence[int]], **config: Any) -> "RaftTestNetwork":
         """Creates a cluster whose members have entries with the given terms, starting at
         index 2.
         """
@@ -219,7 +223,7 @@ class Network:
             network.add(member, snapshot, log, **config)
         return network
 
-    def __getitem__(self, member: int) -> Member:
+    def __getitem__(self, member: int) -> RaftTestMember:
         return self.members[member]
 
     # Messages.
@@ -228,7 +232,7 @@ class Network:
         """Queues messages for delivery, except those that `should_drop` selects."""
         for message in messages:
             self.sent.append(message)
-            if not self.loses(message):
+            if not self.should_drop(message):
                 self.in_flight.append(message)
 
     def deliver(self, kind: MessageKind | None = None, to: int = 0, sender: int = 0) -> int:
@@ -264,15 +268,15 @@ class Network:
     def isolate(self, *members: int) -> None:
         """Partitions these members from the rest, replacing any earlier partition."""
         inside = frozenset(members)
-        self.loses = lambda message: (message.sender in inside) != (message.to in inside)
-        self.in_flight = [message for message in self.in_flight if not self.loses(message)]
+        self.should_drop = lambda message: (message.sender in inside) != (message.to in inside)
+        self.in_flight = [message for message in self.in_flight if not self.should_drop(message)]
 
     def heal(self) -> None:
-        self.loses = lambda _: False
+        self.should_drop = lambda _: False
 
     # Shorthands.
 
-    def elect(self, member: int) -> Member:
+    def elect(self, member: int) -> RaftTestMember:
         """Makes a member campaign, settles the cluster, and asserts that the member won."""
         self[member].node.campaign()
         self.settle()
@@ -288,7 +292,7 @@ class Network:
 
     # The state machine that they share.
 
-    def remember(self, entry: Entry) -> None:
+    def record_applied(self, entry: Entry) -> None:
         """Checks State Machine Safety (figure 3): all members apply the same entry at
         each index.
         """

@@ -28,27 +28,27 @@ CONF_CHANGES = st.builds(
     st.sampled_from([Transition.AUTO, Transition.IMPLICIT, Transition.EXPLICIT]),
     st.binary(max_size=20),
 )
-THREE = ConfState((1, 2, 3))
+THREE_VOTERS = ConfState((1, 2, 3))
 JOINT = ConfState((1, 2), (), (2, 3), (), True)
 
 
 @given(CONF_CHANGES | st.just(LEAVE_JOINT))
-def test_encoding_is_read_back(change: ConfChange) -> None:
+def test_conf_change_round_trips(change: ConfChange) -> None:
     assert ConfChange.decode(change.encode()) == change
 
 
-def test_nothing_leaves_a_joint_configuration() -> None:
+def test_leave_joint_encodes_as_empty_data() -> None:
     assert LEAVE_JOINT.encode() == b""
 
 
 @given(st.binary())
-def test_decoding_gives_a_change_or_the_error_for_it(data: bytes) -> None:
+def test_conf_change_decode_round_trips_or_raises(data: bytes) -> None:
     with contextlib.suppress(ConfChangeError):
         assert ConfChange.decode(data).encode() == data
 
 
 @given(CONF_CHANGES)
-def test_truncated_changes_are_refused(change: ConfChange) -> None:
+def test_truncated_conf_change_is_rejected(change: ConfChange) -> None:
     end = len(change.encode()) - len(change.context)
     for length in range(1, end):
         with pytest.raises(ConfChangeError):
@@ -58,22 +58,22 @@ def test_truncated_changes_are_refused(change: ConfChange) -> None:
 @pytest.mark.parametrize(
     ("before", "change", "after"),
     [
-        (THREE, ConfChange((add_voter(4),)), ConfState((1, 2, 3, 4))),
-        (THREE, ConfChange((remove(2),)), ConfState((1, 3))),
-        (THREE, ConfChange((add_learner(4),)), ConfState((1, 2, 3), (4,))),
-        (ConfState((1, 2), (3,)), ConfChange((add_voter(3),)), THREE),
-        (THREE, ConfChange((add_learner(3),)), ConfState((1, 2), (3,))),
+        (THREE_VOTERS, ConfChange((add_voter(4),)), ConfState((1, 2, 3, 4))),
+        (THREE_VOTERS, ConfChange((remove(2),)), ConfState((1, 3))),
+        (THREE_VOTERS, ConfChange((add_learner(4),)), ConfState((1, 2, 3), (4,))),
+        (ConfState((1, 2), (3,)), ConfChange((add_voter(3),)), THREE_VOTERS),
+        (THREE_VOTERS, ConfChange((add_learner(3),)), ConfState((1, 2), (3,))),
         (
-            THREE,
+            THREE_VOTERS,
             ConfChange((add_voter(4),), Transition.EXPLICIT),
             ConfState((1, 2, 3, 4), (), (1, 2, 3)),
         ),
         (
-            THREE,
+            THREE_VOTERS,
             ConfChange((add_learner(1), add_voter(1))),
             ConfState((1, 2, 3), (), (1, 2, 3), (), True),
         ),
-        (THREE, ConfChange(context=b"name"), THREE),
+        (THREE_VOTERS, ConfChange(context=b"name"), THREE_VOTERS),
         (JOINT, ConfChange(context=b"name"), JOINT),
     ],
     ids=[
@@ -86,13 +86,15 @@ def test_truncated_changes_are_refused(change: ConfChange) -> None:
         ),
     ],
 )
-def test_a_change_takes_effect(before: ConfState, change: ConfChange, after: ConfState) -> None:
+def test_conf_change_yields_expected_configuration(
+    before: ConfState, change: ConfChange, after: ConfState
+) -> None:
     assert apply_change(before, change) == after
 
 
 def test_several_changes_go_through_a_joint_configuration() -> None:
     """A demoted voter becomes a learner only when the joint configuration is left."""
-    joint = apply_change(THREE, ConfChange((add_learner(1), add_voter(4))))
+    joint = apply_change(THREE_VOTERS, ConfChange((add_learner(1), add_voter(4))))
     assert joint == ConfState((2, 3, 4), (), (1, 2, 3), (1,), True)
     assert apply_change(joint, LEAVE_JOINT) == ConfState((2, 3, 4), (1,))
 
@@ -103,12 +105,12 @@ def test_several_changes_go_through_a_joint_configuration() -> None:
         (ConfState((1,), (2,)), ConfChange((remove(1),))),
         (ConfState((1,)), ConfChange((add_learner(1),))),
         (ConfState((1, 2), (), (2,)), ConfChange((add_voter(3),))),
-        (THREE, LEAVE_JOINT),
-        (THREE, ConfChange((add_voter(0),))),
+        (THREE_VOTERS, LEAVE_JOINT),
+        (THREE_VOTERS, ConfChange((add_voter(0),))),
     ],
     ids=["no voter left", "last voter demoted", "joint already", "not joint", "member ID zero"],
 )
-def test_impossible_changes_are_refused(state: ConfState, change: ConfChange) -> None:
+def test_invalid_conf_change_is_rejected(state: ConfState, change: ConfChange) -> None:
     with pytest.raises(ConfChangeError):
         apply_change(state, change)
 

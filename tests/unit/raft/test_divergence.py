@@ -7,25 +7,25 @@ from dataclasses import replace
 import pytest
 
 from rusd.raft.message import ConfState, Divergence, Entry, InitialState, MessageKind, Snapshot
-from tests.unit.raft.network import ELECTION, Member, Network
+from tests.unit.raft.network import ELECTION_TICKS, RaftTestMember, RaftTestNetwork
 
 OLD, NEW = (b"old-1", b"old-2", b"old-3"), (b"new-1", b"new-2")
 
 
-def replaced(net: Network, member: int, disk: InitialState) -> Member:
+def restart_with_disk(net: RaftTestNetwork, member: int, disk: InitialState) -> RaftTestMember:
     """Restarts a member with a different disk."""
     net[member].disk = disk
     net[member].crash()
     return net[member]
 
 
-def with_lost_writes(*, same_term: bool = False) -> Network:
+def with_lost_writes(*, same_term: bool = False) -> RaftTestNetwork:
     """Returns a cluster in which member 1 has committed entries that the others have lost.
 
     1 and 2 committed OLD. Then 2 lost its disk while 1 was down, and 2 and 3 committed NEW. With
     `same_term`, 2 voted twice in one term.
     """
-    net = Network()
+    net = RaftTestNetwork()
     empty = net[2].disk
     net.isolate(3)
     net.elect(1)
@@ -34,14 +34,14 @@ def with_lost_writes(*, same_term: bool = False) -> Network:
         net.tick()
     assert net[1].values == list(OLD)
     net.isolate(1)
-    replaced(net, 2, empty)
+    restart_with_disk(net, 2, empty)
     if not same_term:
         net[3].node.campaign()
         net[3].run()
         net.drop()
     # The harness compares applied entries, and 1 has applied a different history.
     net._history.clear()
-    net[1].applies = False
+    net[1].auto_apply = False
     net[1].crash()
     net.elect(3).propose(*NEW)
     net.tick()
@@ -51,7 +51,7 @@ def with_lost_writes(*, same_term: bool = False) -> Network:
 
 
 @pytest.mark.parametrize("same_term", [False, True])
-def test_member_with_another_committed_entry_than_the_leader_takes_no_part(
+def test_member_with_conflicting_committed_entry_stops_participating(
     same_term: bool,
 ) -> None:
     net = with_lost_writes(same_term=same_term)
@@ -62,24 +62,24 @@ def test_member_with_another_committed_entry_than_the_leader_takes_no_part(
     assert not found.is_loss
     assert net[3].node.diverged == {1: found}
     assert not net[1].node.read_index(b"read")
-    assert net[1].get(MessageKind.VOTE, 2, term=99, index=99, log_term=99) == []
-    net[1].tick(5 * ELECTION)
+    assert net[1].inject(MessageKind.VOTE, 2, term=99, index=99, log_term=99) == []
+    net[1].tick(5 * ELECTION_TICKS)
     assert net[1].is_follower
 
     net[3].propose(b"on")
     net.tick()
     assert net[2].values == [*NEW, b"on"], "the other members keep committing"
 
-    replaced(net, 1, replace(net[1].disk, divergence=found)).tick(5 * ELECTION)
+    restart_with_disk(net, 1, replace(net[1].disk, divergence=found)).tick(5 * ELECTION_TICKS)
     assert net[1].is_follower
     net.tick()
     assert net[1].node.divergence == found
     assert net[1].node.last_index == 5
 
 
-def test_read_index_of_another_history_answers_no_read() -> None:
+def test_read_index_from_conflicting_history_releases_no_read() -> None:
     net = with_lost_writes()
-    net.loses = lambda message: message.kind == MessageKind.APPEND and message.to == 1
+    net.should_drop = lambda message: message.kind == MessageKind.APPEND and message.to == 1
     net.tick()
     assert net[1].node.leader == 3
     assert net[1].node.read_index(b"read")
@@ -89,24 +89,24 @@ def test_read_index_of_another_history_answers_no_read() -> None:
     assert net[1].node.divergence is not None
 
 
-def test_snapshot_of_another_history_is_not_taken_for_an_old_one() -> None:
+def test_snapshot_from_conflicting_history_is_not_treated_as_stale() -> None:
     net = with_lost_writes()
     leader = net[3].node
     snapshot = Snapshot(3, leader.log_term(3), ConfState((1, 2, 3)))
-    net[1].get(MessageKind.SNAPSHOT, 3, term=leader.term, snapshot=snapshot)
+    net[1].inject(MessageKind.SNAPSHOT, 3, term=leader.term, snapshot=snapshot)
     assert net[1].node.divergence == Divergence(1, 3, 3, is_loss=False)
 
 
 @pytest.mark.parametrize("is_idle", [True, False])
-def test_member_with_an_old_disk_takes_no_part(is_idle: bool) -> None:
-    net = Network()
+def test_member_with_outdated_disk_stops_participating(is_idle: bool) -> None:
+    net = RaftTestNetwork()
     net.elect(1).propose(*OLD)
     net.tick()
     old = net[2].disk
     net[1].propose(*NEW)
     net.tick()
     commit = net[1].node.commit
-    replaced(net, 2, old)
+    restart_with_disk(net, 2, old)
     net[1].node.report_unreachable(2)
     if not is_idle:
         net[1].propose(b"on")
@@ -115,18 +115,18 @@ def test_member_with_an_old_disk_takes_no_part(is_idle: bool) -> None:
     assert net[2].node.divergence == Divergence(2, 1, commit, is_loss=True)
     assert net[1].node.diverged == {2: net[2].node.divergence}
     assert net[2].disk == old, "it is sent nothing that would hide the loss"
-    assert net[2].get(MessageKind.VOTE, 3, term=99, index=99, log_term=99) == []
+    assert net[2].inject(MessageKind.VOTE, 3, term=99, index=99, log_term=99) == []
 
 
-def test_member_that_may_forget_gets_again_what_it_has_lost() -> None:
+def test_member_without_fsync_refetches_lost_entries() -> None:
     """With --unsafe-no-fsync, a power failure has the same effect as an outdated disk."""
-    net = Network(may_forget=True)
+    net = RaftTestNetwork(may_forget=True)
     net.elect(1).propose(*OLD)
     net.tick()
     old = net[2].disk
     net[1].propose(*NEW)
     net.tick()
-    replaced(net, 2, old)
+    restart_with_disk(net, 2, old)
     net[1].node.report_unreachable(2)
     net[1].propose(b"on")
     net.tick(5)
@@ -134,12 +134,12 @@ def test_member_that_may_forget_gets_again_what_it_has_lost() -> None:
     assert net[1].node.diverged == {}
 
 
-def test_heartbeat_does_not_commit_what_an_old_disk_has_instead() -> None:
+def test_heartbeat_does_not_commit_stale_entries_of_outdated_disk() -> None:
     """The outdated disk ends with a deposed leader's entries, which had since been replaced."""
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net.isolate(1, 2)
-    net.loses = lambda message: 3 in (message.sender, message.to) or message.to == 1
+    net.should_drop = lambda message: 3 in (message.sender, message.to) or message.to == 1
     net[1].propose(b"never", b"committed", b"by", b"anyone")
     net.settle()
     old = net[2].disk
@@ -150,9 +150,9 @@ def test_heartbeat_does_not_commit_what_an_old_disk_has_instead() -> None:
     net.elect(3).propose(*NEW)
     net.tick()
     commit = net[3].node.commit
-    member = replaced(net, 2, old)
+    member = restart_with_disk(net, 2, old)
     assert member.node.last_index >= commit
-    member.get(MessageKind.HEARTBEAT, 3, term=net[3].node.term, commit=commit)
+    member.inject(MessageKind.HEARTBEAT, 3, term=net[3].node.term, commit=commit)
     assert b"never" not in member.values
     net[3].node.report_unreachable(2)
     net[3].propose(b"on")
@@ -160,34 +160,34 @@ def test_heartbeat_does_not_commit_what_an_old_disk_has_instead() -> None:
     assert member.values == [*NEW, b"on"]
 
 
-def test_late_message_of_a_deposed_leader_proves_nothing() -> None:
+def test_late_append_from_deposed_leader_is_not_a_divergence() -> None:
     """Member 1 learns from a candidate of term 5 that its entry is committed. The leader of term 3
     did not know that.
     """
-    net = Network.with_logs({1: [2], 2: [], 3: []})
+    net = RaftTestNetwork.with_logs({1: [2], 2: [], 3: []})
     member = net[1]
-    member.get(MessageKind.HEARTBEAT, 2, term=3)
-    member.tick(ELECTION)
-    member.get(MessageKind.PRE_VOTE, 3, term=6, index=9, log_term=5, commit=2, hint=2)
+    member.inject(MessageKind.HEARTBEAT, 2, term=3)
+    member.tick(ELECTION_TICKS)
+    member.inject(MessageKind.PRE_VOTE, 3, term=6, index=9, log_term=5, commit=2, hint=2)
     assert member.node.commit == 2
     entry = Entry(3, 2, b"never committed")
-    member.get(MessageKind.APPEND, 2, term=3, index=1, log_term=1, entries=(entry,))
+    member.inject(MessageKind.APPEND, 2, term=3, index=1, log_term=1, entries=(entry,))
     assert member.node.divergence is None
     assert member.values == [b"2"]
 
 
-def test_leader_that_hears_another_of_its_term_leaves_it_to_the_next_term() -> None:
+def test_two_leaders_in_one_term_resolve_in_a_later_term() -> None:
     """Member 3 elects both 1 and 2 in one term, because it loses its disk in between."""
-    net = Network()
+    net = RaftTestNetwork()
     empty = net[3].disk
     net.isolate(2)
     net.elect(1)
     net.isolate(1)
-    replaced(net, 3, empty)
+    restart_with_disk(net, 3, empty)
     net.elect(2)
     assert net[1].is_leader
     assert net[1].node.term == net[2].node.term
     net.heal()
-    net.tick(3 * ELECTION)
+    net.tick(3 * ELECTION_TICKS)
     assert len({member.node.leader for member in net.members.values()}) == 1
     assert net[1].node.term > 2

@@ -5,77 +5,77 @@
 import pytest
 
 from rusd.raft.message import NO_MEMBER, MessageKind, Role
-from tests.unit.raft.network import ELECTION, Network
+from tests.unit.raft.network import ELECTION_TICKS, RaftTestNetwork
 
 
-@pytest.mark.parametrize("random", [0, 1, ELECTION - 1])
-def test_thesis_3_4_election_timeouts_are_random_between_one_and_two(random: int) -> None:
+@pytest.mark.parametrize("random", [0, 1, ELECTION_TICKS - 1])
+def test_thesis_3_4_election_timeout_is_randomized(random: int) -> None:
     bounds: list[int] = []
 
     def random_ticks(bound: int) -> int:
         bounds.append(bound)
         return random
 
-    net = Network(pre_vote=False, random_ticks=random_ticks)
-    net[1].tick(ELECTION + random - 1)
+    net = RaftTestNetwork(pre_vote=False, random_ticks=random_ticks)
+    net[1].tick(ELECTION_TICKS + random - 1)
     assert net[1].is_follower
     net[1].tick()
     assert net[1].is_candidate
-    assert set(bounds) == {ELECTION}
+    assert set(bounds) == {ELECTION_TICKS}
 
 
-def test_thesis_9_6_isolated_member_does_not_disturb_when_it_is_back() -> None:
-    net = Network()
+def test_thesis_9_6_rejoining_member_does_not_disrupt_leader() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
     net.isolate(3)
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     assert net[3].node.term == 2
     net.heal()
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     assert net[1].is_leader
     assert net[1].node.term == 2
     assert net[3].node.leader == 1
 
 
-def test_thesis_9_6_who_hears_of_a_leader_gives_no_pre_vote() -> None:
-    net = Network(check_quorum=False)
+def test_thesis_9_6_follower_with_live_leader_grants_no_pre_vote() -> None:
+    net = RaftTestNetwork(check_quorum=False)
     net.elect(1)
-    assert net[2].get(MessageKind.PRE_VOTE, 3, term=3, index=9, log_term=2) == []
-    net[2].tick(ELECTION)
-    replies = net[2].get(MessageKind.PRE_VOTE, 3, term=3, index=9, log_term=2)
+    assert net[2].inject(MessageKind.PRE_VOTE, 3, term=3, index=9, log_term=2) == []
+    net[2].tick(ELECTION_TICKS)
+    replies = net[2].inject(MessageKind.PRE_VOTE, 3, term=3, index=9, log_term=2)
     assert [(m.kind, m.reject) for m in replies] == [(MessageKind.PRE_VOTE_REPLY, False)]
 
 
-def test_thesis_4_2_3_who_hears_of_a_leader_votes_only_if_the_leader_asked_for_it() -> None:
-    net = Network()
+def test_thesis_4_2_3_follower_with_live_leader_votes_only_for_transfer() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
-    ask = {"term": 9, "index": 9, "log_term": 9}
-    assert net[2].get(MessageKind.VOTE, 3, **ask) == []
-    assert net[1].get(MessageKind.VOTE, 3, **ask) == []
+    request_fields = {"term": 9, "index": 9, "log_term": 9}
+    assert net[2].inject(MessageKind.VOTE, 3, **request_fields) == []
+    assert net[1].inject(MessageKind.VOTE, 3, **request_fields) == []
     assert {member.node.term for member in net.members.values()} == {2}
-    (reply,) = net[2].get(MessageKind.VOTE, 3, context=b"transfer", **ask)
+    (reply,) = net[2].inject(MessageKind.VOTE, 3, context=b"transfer", **request_fields)
     assert (reply.kind, reply.reject) == (MessageKind.VOTE_REPLY, False)
 
 
 def test_thesis_6_2_leader_steps_down_within_two_election_timeouts_without_a_quorum() -> None:
-    net = Network(range(1, 6))
+    net = RaftTestNetwork(range(1, 6))
     net.elect(1)
     net.isolate(4, 5)
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     assert net[1].is_leader
     net.isolate(1)
-    net[1].tick(2 * ELECTION)
+    net[1].tick(2 * ELECTION_TICKS)
     assert net[1].is_follower
     assert net[1].node.leader == NO_MEMBER
 
 
-def test_who_asked_for_pre_votes_a_moment_too_early_asks_again_soon() -> None:
+def test_premature_pre_vote_is_retried_soon() -> None:
     """The first pre-vote fails because the other follower is still within its leader lease."""
-    net = Network(random_ticks=lambda bound: bound - 1)
+    net = RaftTestNetwork(random_ticks=lambda bound: bound - 1)
     net.elect(1)
     net.isolate(1)
-    net[2].tick(2 * ELECTION - 1)
-    net[3].tick(ELECTION - 1)
+    net[2].tick(2 * ELECTION_TICKS - 1)
+    net[3].tick(ELECTION_TICKS - 1)
     net.settle()
     assert net[2].node.role is Role.PRE_CANDIDATE
     net[3].tick()
@@ -84,8 +84,8 @@ def test_who_asked_for_pre_votes_a_moment_too_early_asks_again_soon() -> None:
     assert net[2].is_leader
 
 
-def test_followers_whose_leader_has_ended_do_not_wait_for_an_election_timeout() -> None:
-    net = Network(random_ticks=lambda bound: min(bound - 1, 2))
+def test_followers_skip_election_timeout_after_leader_exits() -> None:
+    net = RaftTestNetwork(random_ticks=lambda bound: min(bound - 1, 2))
     net.elect(1)
     net.isolate(1)
     for member in (2, 3):
@@ -95,31 +95,31 @@ def test_followers_whose_leader_has_ended_do_not_wait_for_an_election_timeout() 
     assert net[2].is_leader
 
 
-def test_members_without_a_leader_do_not_wait_for_an_election_timeout_once_they_meet() -> None:
-    net = Network(random_ticks=lambda bound: bound - 1)
+def test_leaderless_members_skip_election_timeout_on_connect() -> None:
+    net = RaftTestNetwork(random_ticks=lambda bound: bound - 1)
     net[2].node.shorten_election_timeout()
     net[2].tick(3)
     net.settle()
     assert net[2].is_leader
     net[3].node.shorten_election_timeout()
-    net[3].tick(ELECTION)
+    net[3].tick(ELECTION_TICKS)
     net.settle()
     assert (net[2].is_leader, net[3].node.leader) == (True, 2), "there is a leader already"
 
 
-def test_a_leader_that_only_one_member_has_given_up_stays() -> None:
-    net = Network()
+def test_leader_survives_being_forgotten_by_one_follower() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
     net[2].node.forget_leader()
-    net[2].tick(ELECTION)
+    net[2].tick(ELECTION_TICKS)
     net.settle()
     assert net[1].is_leader
-    net.tick(ELECTION)
+    net.tick(ELECTION_TICKS)
     assert (net[1].node.term, net[2].node.leader) == (2, 1)
 
 
-def test_of_two_candidates_who_share_the_votes_one_soon_leads() -> None:
-    net = Network()
+def test_split_vote_resolves_quickly() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
     net.isolate(1)
     for member in (2, 3):
@@ -132,15 +132,15 @@ def test_of_two_candidates_who_share_the_votes_one_soon_leads() -> None:
 
 
 def test_sole_voter_is_elected_while_learners_are_down() -> None:
-    net = Network((1,), learners=(2,))
+    net = RaftTestNetwork((1,), learners=(2,))
     net.isolate(2)
     net.elect(1).propose(b"a")
     assert net[1].values == [b"a"]
 
 
 def test_thesis_9_6_pre_vote_requires_up_to_date_log() -> None:
-    net = Network.with_logs({1: [1], 2: [1, 1], 3: [1, 1]})
-    net[1].tick(2 * ELECTION)
+    net = RaftTestNetwork.with_logs({1: [1], 2: [1, 1], 3: [1, 1]})
+    net[1].tick(2 * ELECTION_TICKS)
     net.settle()
     assert net[1].is_follower
     assert {member.node.term for member in net.members.values()} == {1}
@@ -148,56 +148,56 @@ def test_thesis_9_6_pre_vote_requires_up_to_date_log() -> None:
 
 def test_isolated_member_raises_term_without_pre_vote() -> None:
     """The control case for pre-vote: without it, an isolated member does disrupt the cluster."""
-    net = Network(pre_vote=False)
+    net = RaftTestNetwork(pre_vote=False)
     net.elect(1)
     net.isolate(3)
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     net.heal()
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     assert net[1].node.term > 2
 
 
 def test_pre_votes_for_an_earlier_candidacy_do_not_count() -> None:
-    net = Network()
-    net[1].tick(2 * ELECTION)
+    net = RaftTestNetwork()
+    net[1].tick(2 * ELECTION_TICKS)
     term = net[1].node.term
-    net[1].get(MessageKind.PRE_VOTE_REPLY, 2, term=term)
+    net[1].inject(MessageKind.PRE_VOTE_REPLY, 2, term=term)
     assert net[1].node.role is Role.PRE_CANDIDATE
-    net[1].get(MessageKind.PRE_VOTE_REPLY, 2, term=term + 1)
+    net[1].inject(MessageKind.PRE_VOTE_REPLY, 2, term=term + 1)
     assert net[1].is_candidate
 
 
 def test_granted_pre_vote_does_not_raise_term() -> None:
-    net = Network()
-    net[1].get(MessageKind.PRE_VOTE_REPLY, 2, term=9)
+    net = RaftTestNetwork()
+    net[1].inject(MessageKind.PRE_VOTE_REPLY, 2, term=9)
     assert net[1].node.term < 9
 
 
 def test_pre_candidate_votes_for_another_candidate() -> None:
-    net = Network()
-    net[1].tick(2 * ELECTION)
-    net[2].tick(2 * ELECTION)
+    net = RaftTestNetwork()
+    net[1].tick(2 * ELECTION_TICKS)
+    net[2].tick(2 * ELECTION_TICKS)
     net.settle()
     assert sum(member.is_leader for member in net.members.values()) == 1
 
 
 def test_granted_vote_counts_despite_other_replies_from_voter() -> None:
     """A rejection may be the response to a request from an earlier term."""
-    net = Network(range(1, 6))
+    net = RaftTestNetwork(range(1, 6))
     net[1].node.campaign()
     net[1].run()
-    net[1].get(MessageKind.VOTE_REPLY, 2, reject=True)
-    net[1].get(MessageKind.VOTE_REPLY, 2)
-    net[1].get(MessageKind.VOTE_REPLY, 2, reject=True)
-    net[1].get(MessageKind.VOTE_REPLY, 3)
+    net[1].inject(MessageKind.VOTE_REPLY, 2, reject=True)
+    net[1].inject(MessageKind.VOTE_REPLY, 2)
+    net[1].inject(MessageKind.VOTE_REPLY, 2, reject=True)
+    net[1].inject(MessageKind.VOTE_REPLY, 3)
     assert net[1].is_leader
 
 
 def test_thesis_6_2_learners_do_not_count_towards_quorum() -> None:
-    net = Network(learners=(4, 5, 6))
+    net = RaftTestNetwork(learners=(4, 5, 6))
     net.elect(1)
     net.isolate(2, 3)
-    net.tick(2 * ELECTION)
+    net.tick(2 * ELECTION_TICKS)
     assert net[1].is_follower
 
 
@@ -206,45 +206,45 @@ def test_stale_leader_learns_newer_term(kind: MessageKind) -> None:
     """Otherwise a member with a higher term could neither follow the leader, whose term is stale,
     nor be elected, because the others still hear from the leader.
     """
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
-    net[3].get(MessageKind.VOTE_REPLY, 2, term=9, reject=True)
+    net[3].inject(MessageKind.VOTE_REPLY, 2, term=9, reject=True)
     net.in_flight.clear()
-    net[3].get(kind, 1, term=2)
+    net[3].inject(kind, 1, term=2)
     net.settle()
     assert net[1].node.term >= 9
 
 
 def test_stale_pre_candidate_learns_newer_term() -> None:
-    net = Network.with_logs({1: [1, 1, 1], 2: [1], 3: [1]})
+    net = RaftTestNetwork.with_logs({1: [1, 1, 1], 2: [1], 3: [1]})
     for member in (2, 3):
-        net[member].get(MessageKind.HEARTBEAT_REPLY, 1, term=5)
-    net[1].tick(2 * ELECTION)
+        net[member].inject(MessageKind.HEARTBEAT_REPLY, 1, term=5)
+    net[1].tick(2 * ELECTION_TICKS)
     net.settle()
     assert net[1].node.term >= 5
-    net[1].tick(2 * ELECTION)
+    net[1].tick(2 * ELECTION_TICKS)
     net.settle()
     assert net[1].is_leader
 
 
 def test_candidate_with_stale_log_does_not_block_election() -> None:
-    net = Network.with_logs({1: [1], 2: [1, 1]})
+    net = RaftTestNetwork.with_logs({1: [1], 2: [1, 1]})
     for _ in range(3):
         net[1].node.campaign()
         net.settle()
     assert net[1].is_follower
-    net.tick(2 * ELECTION)
+    net.tick(2 * ELECTION_TICKS)
     assert net[2].is_leader
 
 
 def test_member_with_higher_term_rejoins_under_check_quorum() -> None:
-    net = Network(pre_vote=False)
+    net = RaftTestNetwork(pre_vote=False)
     net.elect(1)
     net.isolate(3)
-    net.tick(10 * ELECTION)
+    net.tick(10 * ELECTION_TICKS)
     assert net[3].node.term > 5
     net.heal()
-    net.tick(4 * ELECTION)
+    net.tick(4 * ELECTION_TICKS)
     leaders = [member for member in net.members.values() if member.is_leader]
     assert len(leaders) == 1
     leaders[0].propose(b"a")
@@ -253,32 +253,32 @@ def test_member_with_higher_term_rejoins_under_check_quorum() -> None:
 
 
 def test_learner_votes_but_does_not_campaign() -> None:
-    net = Network(learners=(4,))
-    net[4].tick(5 * ELECTION)
+    net = RaftTestNetwork(learners=(4,))
+    net[4].tick(5 * ELECTION_TICKS)
     net[4].node.campaign()
     net[4].run()
     assert net[4].is_follower
     assert net.in_flight == []
-    (reply,) = net[4].get(MessageKind.VOTE, 1, term=2, index=1, log_term=1)
+    (reply,) = net[4].inject(MessageKind.VOTE, 1, term=2, index=1, log_term=1)
     assert not reply.reject
 
 
 def test_member_without_configuration_does_not_campaign() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.add(4)
-    net[4].tick(5 * ELECTION)
+    net[4].tick(5 * ELECTION_TICKS)
     assert net[4].is_follower
     assert net.in_flight == []
 
 
 def test_member_with_unapplied_conf_change_does_not_campaign() -> None:
-    net = Network()
-    net[2].applies = False
-    net.elect(1).change()
+    net = RaftTestNetwork()
+    net[2].auto_apply = False
+    net.elect(1).propose_conf_change()
     net.settle()
     net[2].node.campaign()
     assert net[2].is_follower
-    net[2].tick(3 * ELECTION)
+    net[2].tick(3 * ELECTION_TICKS)
     assert net[2].is_follower
     assert net[2].node.leader == NO_MEMBER
     net[2].apply()

@@ -3,7 +3,7 @@
 import pytest
 
 from rusd.raft.message import MessageKind
-from tests.unit.raft.network import Network
+from tests.unit.raft.network import RaftTestNetwork
 
 LEADER = [1, 1, 1, 4, 4, 5, 5, 6, 6, 6]
 FOLLOWERS = {
@@ -16,15 +16,15 @@ FOLLOWERS = {
 }
 
 
-def figure_7() -> Network:
+def figure_7() -> RaftTestNetwork:
     """Returns the cluster of figure 7, with member 1 campaigning in term 8. a, b, e and f can elect
     it.
     """
     logs = dict(enumerate([LEADER, *FOLLOWERS.values()], 1))
-    net = Network.with_logs(logs)
+    net = RaftTestNetwork.with_logs(logs)
     for member in net.members.values():
         # Advance every member to term 7.
-        member.get(MessageKind.HEARTBEAT_REPLY, member.id % 7 + 1, term=7)
+        member.inject(MessageKind.HEARTBEAT_REPLY, member.id % 7 + 1, term=7)
     net[1].node.campaign()
     net[1].run()
     assert net[1].node.term == 8
@@ -34,8 +34,8 @@ def figure_7() -> Network:
 def test_figure_7_only_members_with_older_or_equal_logs_vote() -> None:
     net = figure_7()
     net.deliver(MessageKind.VOTE)
-    refused = {m.sender for m in net.in_flight if m.kind == MessageKind.VOTE_REPLY and m.reject}
-    assert refused == {list("_abcdef").index(name) + 1 for name in "cd"}
+    rejecting = {m.sender for m in net.in_flight if m.kind == MessageKind.VOTE_REPLY and m.reject}
+    assert rejecting == {list("_abcdef").index(name) + 1 for name in "cd"}
     net.deliver(MessageKind.VOTE_REPLY)
     assert net[1].is_leader
 
@@ -66,16 +66,16 @@ def test_section_5_3_conflict_hints_find_the_match_with_few_messages(
     assert len(rejections) == probes - 1
 
 
-def figure_8_c() -> Network:
+def figure_8_c() -> RaftTestNetwork:
     """Returns the cluster of figure 8 (c).
 
     S1 led in term 2, and S5, which lacked its entry, in term 3. S1 leads again in term 4, and its
     entry of term 2 is now on a majority: S1, S2 and S3.
     """
     # Limit each message to one entry.
-    net = Network.with_logs({1: [2], 2: [2], 3: [], 4: [], 5: [3]}, max_message_bytes=0)
+    net = RaftTestNetwork.with_logs({1: [2], 2: [2], 3: [], 4: [], 5: [3]}, max_message_bytes=0)
     for member in (1, 2, 3, 4):
-        net[member].get(MessageKind.HEARTBEAT_REPLY, 5, term=3)
+        net[member].inject(MessageKind.HEARTBEAT_REPLY, 5, term=3)
     net.isolate(4, 5)
     net[1].node.campaign()
     net[1].run()
@@ -88,7 +88,7 @@ def figure_8_c() -> Network:
     net.deliver(MessageKind.APPEND_REPLY)  # S3 lacks the entries before that of term 4.
     net.deliver(MessageKind.APPEND, to=3)
     assert net[3].log == [2]
-    net[1].get(MessageKind.APPEND_REPLY, 2, index=2)
+    net[1].inject(MessageKind.APPEND_REPLY, 2, index=2)
     net.deliver(MessageKind.APPEND_REPLY)
     net.in_flight.clear()
     return net
@@ -106,7 +106,7 @@ def test_figure_8_d_entry_of_old_term_may_be_overwritten() -> None:
     net.isolate(1)
     for member in (2, 3):
         net[member].crash()
-    net[5].get(MessageKind.HEARTBEAT_REPLY, 2, term=4)
+    net[5].inject(MessageKind.HEARTBEAT_REPLY, 2, term=4)
     net.elect(5)
     assert [net[member].log for member in (2, 3, 4, 5)] == [[3, 5]] * 4
     net.heal()
@@ -122,7 +122,7 @@ def test_figure_8_e_entry_of_old_term_commits_with_current_term() -> None:
     net.isolate(1)
     for member in (2, 3):
         net[member].crash()
-    net[5].get(MessageKind.HEARTBEAT_REPLY, 2, term=4)
+    net[5].inject(MessageKind.HEARTBEAT_REPLY, 2, term=4)
     net[5].node.campaign()
     net.settle()
     assert not net[5].is_leader

@@ -21,13 +21,13 @@ VOTERS = ConfState(voters=(1, 2, 3))
 INITIAL, OWN, OTHER = Epoch(1, b"initial"), Epoch(2, b"own", True), Epoch(2, b"other", True)
 
 
-def start(epoch: Epoch, term: int = 2) -> Entry:
+def epoch_entry(epoch: Epoch, term: int = 2) -> Entry:
     return Entry(term, epoch.index, epoch.encode(), EntryKind.EPOCH)
 
 
-def node(commit: int) -> RawNode:
+def new_node(commit: int) -> RawNode:
     """Returns member 1, whose log has entries 2 to 4 of term 2 and epoch OWN."""
-    entries = (start(OWN), Entry(2, 3, b"a"), Entry(2, 4, b"b"))
+    entries = (epoch_entry(OWN), Entry(2, 3, b"a"), Entry(2, 4, b"b"))
     persisted = InitialState(Snapshot(1, 1, VOTERS, (INITIAL,)), HardState(2, 0, commit), entries)
     raw = RawNode(RaftConfig(1), persisted)
     raw.ready()
@@ -60,7 +60,7 @@ def append(epoch: bytes, index: int, *entries: Entry) -> Message:
 
 
 def test_append_of_another_history_is_rejected_without_stopping_the_member() -> None:
-    raw = node(commit=4)
+    raw = new_node(commit=4)
     raw.step(append(OTHER.id, 4, Entry(2, 5, b"c")))
     assert (raw.last_index, raw.leader, raw.divergence) == (4, 0, None)
     assert raw.take_conflicts() == (2,)
@@ -69,20 +69,20 @@ def test_append_of_another_history_is_rejected_without_stopping_the_member() -> 
 
 
 def test_uncommitted_entries_of_a_reused_term_are_replaced_and_never_committed() -> None:
-    raw = node(commit=1)
+    raw = new_node(commit=1)
     raw.step(append(OTHER.id, 4))
     raw.step(Message(MessageKind.HEARTBEAT, 1, 2, 2, commit=4, epoch=OTHER.id))
     raw.step(Message(MessageKind.PRE_VOTE, 1, 3, 2, 2, 4, 4, hint=2, epoch=OTHER.id))
     assert raw.commit == 1
     rejection = raw.ready().messages_after_sync[0]
     assert (rejection.reject, rejection.hint) == (True, 1)
-    raw.step(append(INITIAL.id, 1, start(OTHER), Entry(2, 3, b"a")))
+    raw.step(append(INITIAL.id, 1, epoch_entry(OTHER), Entry(2, 3, b"a")))
     assert (raw.position(), raw.last_index) == (Position(3, OTHER.id, OTHER.id), 3)
 
 
 @pytest.mark.parametrize(("first", "is_installed"), [(OWN, True), (OTHER, False)])
 def test_snapshot_replaces_only_a_history_that_it_extends(first: Epoch, is_installed: bool) -> None:
-    raw, last = node(commit=4), Epoch(50, b"last")
+    raw, last = new_node(commit=4), Epoch(50, b"last")
     snapshot = Snapshot(99, 3, VOTERS, (INITIAL, first, last))
     raw.step(Message(MessageKind.SNAPSHOT, 1, 2, 3, snapshot=snapshot, epoch=last.id))
     assert (raw.ready().snapshot is not None) is is_installed
@@ -90,14 +90,14 @@ def test_snapshot_replaces_only_a_history_that_it_extends(first: Epoch, is_insta
 
 
 def test_read_index_of_another_history_is_not_used() -> None:
-    raw = node(commit=4)
+    raw = new_node(commit=4)
     raw.step(Message(MessageKind.READ_INDEX_REPLY, 1, 2, 2, index=3, epoch=OTHER.id))
     assert not raw.ready().reads
 
 
 @pytest.mark.parametrize(("epoch", "role"), [(OWN, Role.LEADER), (OTHER, Role.CANDIDATE)])
 def test_vote_counts_only_if_the_candidate_has_the_voters_commits(epoch: Epoch, role: Role) -> None:
-    raw = node(commit=4)
+    raw = new_node(commit=4)
     raw.campaign()
     raw.advance(raw.ready())
     raw.step(Message(MessageKind.VOTE_REPLY, 1, 2, 3, commit=3, hint=2, epoch=epoch.id))
@@ -111,5 +111,5 @@ def test_leader_starts_an_epoch_when_enabled_and_accepts_none_from_a_follower() 
     raw.step(Message(MessageKind.VOTE_REPLY, 1, 2, 2, commit=1, hint=1))
     raw.enable_epochs(lambda: b"id")
     raw.enable_epochs(lambda: b"again")
-    raw.step(Message(MessageKind.PROPOSE, 1, 2, 2, entries=(start(OTHER),)))
-    assert raw.ready().entries == (Entry(2, 2, b""), start(Epoch(3, b"id", is_root=True)))
+    raw.step(Message(MessageKind.PROPOSE, 1, 2, 2, entries=(epoch_entry(OTHER),)))
+    assert raw.ready().entries == (Entry(2, 2, b""), epoch_entry(Epoch(3, b"id", is_root=True)))

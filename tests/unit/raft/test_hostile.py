@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from rusd.raft.message import ConfState, Entry, Message, MessageKind, Snapshot
-from tests.unit.raft.network import Network
+from tests.unit.raft.network import RaftTestNetwork
 
 NUMBERS = st.integers(0, 9) | st.sampled_from([2**32, 2**63 - 1])
 ENTRIES = st.builds(Entry, NUMBERS, NUMBERS, st.binary(max_size=3), st.integers(0, 2))
@@ -33,8 +33,8 @@ MESSAGES = st.builds(
 
 @settings(deadline=None)
 @given(st.lists(MESSAGES, max_size=8), st.sampled_from([0, 1, 2]))
-def test_no_message_makes_a_member_raise_or_forget(messages: list[Message], leader: int) -> None:
-    net = Network()
+def test_arbitrary_messages_never_raise_or_lose_state(messages: list[Message], leader: int) -> None:
+    net = RaftTestNetwork()
     if leader:
         net.elect(leader).propose(b"a", b"b")
         net.settle()
@@ -59,40 +59,40 @@ def test_no_message_makes_a_member_raise_or_forget(messages: list[Message], lead
 
 
 @given(st.integers(1, 9), st.integers(1, 9))
-def test_entries_that_are_no_sequence_are_ignored(index: int, term: int) -> None:
-    net = Network.with_logs({1: [1, 1], 2: [], 3: []})
+def test_non_contiguous_entries_are_ignored(index: int, term: int) -> None:
+    net = RaftTestNetwork.with_logs({1: [1, 1], 2: [], 3: []})
     good = Entry(2, 4, b"good")
     odd = Entry(term, index, b"odd")
-    net[1].get(MessageKind.APPEND, 2, term=2, index=3, log_term=1, entries=(good, odd))
+    net[1].inject(MessageKind.APPEND, 2, term=2, index=3, log_term=1, entries=(good, odd))
     if (index, term) == (5, 2):
         assert net[1].log == [1, 1, 2, 2]
     else:
         assert net[1].log == [1, 1]
 
 
-def test_acknowledgement_of_what_the_leader_has_not_is_ignored() -> None:
-    net = Network()
+def test_acknowledgement_beyond_leader_log_is_ignored() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
     net.isolate(2, 3)
     net[1].propose(b"a")
-    net[1].get(MessageKind.APPEND_REPLY, 2, index=99)
+    net[1].inject(MessageKind.APPEND_REPLY, 2, index=99)
     assert net[1].node.progress()[2].match == 2
     assert net[1].node.commit == 2
 
 
-def test_append_that_conflicts_with_what_is_committed_is_ignored() -> None:
-    net = Network()
+def test_append_conflicting_with_committed_entries_is_ignored() -> None:
+    net = RaftTestNetwork()
     net.elect(1).propose(b"a", b"b")
     net.settle()
     net.tick()
     other = tuple(Entry(9, index, b"other") for index in (3, 4))
-    net[2].get(MessageKind.APPEND, 3, term=9, index=2, log_term=2, entries=other, commit=4)
+    net[2].inject(MessageKind.APPEND, 3, term=9, index=2, log_term=2, entries=other, commit=4)
     assert net[2].values == [b"a", b"b"]
     assert net[2].log == [2, 2, 2]
 
 
-def test_messages_to_others_and_from_itself_are_ignored() -> None:
-    net = Network()
+def test_misaddressed_messages_are_ignored() -> None:
+    net = RaftTestNetwork()
     for to, sender in ((2, 3), (1, 1), (1, 0)):
         net[1].step(Message(MessageKind.HEARTBEAT, to, sender, term=9))
     assert net[1].node.term == 1

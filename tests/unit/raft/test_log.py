@@ -15,29 +15,29 @@ from rusd.raft.message import (
 )
 from tests.unit.raft.network import entries_of
 
-FIRST = Snapshot(1, 1)
+INITIAL_SNAPSHOT = Snapshot(1, 1)
 
 
 @pytest.mark.parametrize(
     "persisted",
     [
-        InitialState(FIRST, entries=entries_of([1], 3)),
-        InitialState(FIRST, entries=(*entries_of([1]), *entries_of([1], 4))),
-        InitialState(FIRST, HardState(1, 0, 5), entries_of([1])),
+        InitialState(INITIAL_SNAPSHOT, entries=entries_of([1], 3)),
+        InitialState(INITIAL_SNAPSHOT, entries=(*entries_of([1]), *entries_of([1], 4))),
+        InitialState(INITIAL_SNAPSHOT, HardState(1, 0, 5), entries_of([1])),
         InitialState(Snapshot(5, 1), entries=entries_of([1])),
     ],
     ids=["gap at the start", "gap", "ends before the commit index", "ends before the snapshot"],
 )
-def test_a_disk_that_does_not_fit_together_is_refused(persisted: InitialState) -> None:
+def test_log_rejects_gaps_and_missing_entries_on_disk(persisted: InitialState) -> None:
     with pytest.raises(LogError):
         RaftLog(persisted)
 
 
-def test_what_is_not_there_cannot_be_committed_applied_or_compacted() -> None:
-    log = RaftLog(InitialState(FIRST, HardState(1, 0, 3), entries_of([1, 1])))
-    for ask in (log.commit_to, log.applied_to, log.compact):
+def test_index_beyond_log_cannot_be_committed_applied_or_compacted() -> None:
+    log = RaftLog(InitialState(INITIAL_SNAPSHOT, HardState(1, 0, 3), entries_of([1, 1])))
+    for operation in (log.commit_to, log.applied_to, log.compact):
         with pytest.raises(LogError):
-            ask(4)
+            operation(4)
 
 
 def entries(first: int, *terms: int, kind: int = EntryKind.NORMAL) -> tuple[Entry, ...]:
@@ -127,9 +127,9 @@ def test_conflict_hint_never_skips_common_prefix(
     theirs = ours[:shared] + [term + 20 for term in theirs[shared:]]
     follower, leader = log_of(*ours), log_of(*theirs)
     hint, term = follower.conflict_hint(leader.last_index, leader.last_term)
-    answer, _ = leader.conflict_hint(hint, term)
+    leader_hint, _ = leader.conflict_hint(hint, term)
     assert 1 + shared <= hint
-    assert 1 + shared <= answer <= hint
+    assert 1 + shared <= leader_hint <= hint
 
 
 def test_conflict_hint_skips_terms_that_cannot_be_shared() -> None:

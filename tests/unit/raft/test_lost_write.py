@@ -21,14 +21,14 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from rusd.raft.message import MessageKind
-from tests.unit.raft.network import ELECTION, Network
-from tests.unit.running import Clock
+from tests.unit.raft.network import ELECTION_TICKS, RaftTestNetwork
+from tests.unit.running import ManualClock
 
 A, F, G = 1, 2, 3
 
 
-def test_write_that_was_acknowledged_survives() -> None:
-    net = Network((A, F, G), max_message_bytes=0)
+def test_acknowledged_write_survives_duplicate_append() -> None:
+    net = RaftTestNetwork((A, F, G), max_message_bytes=0)
     leader = net.elect(A)
     net.isolate(F)
     leader.propose(*(b"old-%d" % number for number in range(10)))
@@ -62,15 +62,15 @@ def test_write_that_was_acknowledged_survives() -> None:
     net.heal()
     net.isolate(A)
     assert net[F].node.last_index == first_copy[-1].entries[-1].index
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     for member in (F, G):
         assert net[member].values == leader.values
 
 
-class InOrder(Transport):
+class InOrderTransport(Transport):
     """A PySyncObj transport that delivers messages in order, when the test requests it."""
 
-    network: dict[str, "InOrder"] = {}
+    network: dict[str, "InOrderTransport"] = {}
     ready = True
 
     def __init__(self, sync_obj: SyncObj, me: Node, others: list[Node]) -> None:
@@ -103,7 +103,7 @@ class InOrder(Transport):
             count -= 1
 
 
-class Store(SyncObj):
+class PySyncObjStore(SyncObj):
     def __init__(self, node: Node, others: list[Node]) -> None:
         self.data: dict[str, str] = {}
         conf = SyncObjConf(
@@ -113,7 +113,7 @@ class Store(SyncObj):
             appendEntriesPeriod=0.05,
             appendEntriesBatchSizeBytes=64,
         )
-        super().__init__(node, others, conf=conf, transportClass=InOrder)
+        super().__init__(node, others, conf=conf, transportClass=InOrderTransport)
 
     @replicated
     def put(self, key: str, value: str) -> None:
@@ -121,16 +121,16 @@ class Store(SyncObj):
 
 
 @pytest.fixture
-def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[Clock]:
-    clock = Clock()
+def clock(monkeypatch: pytest.MonkeyPatch) -> Iterator[ManualClock]:
+    clock = ManualClock()
     monkeypatch.setattr(pysyncobj.syncobj, "monotonicTime", clock)
     yield clock
-    InOrder.network.clear()
+    InOrderTransport.network.clear()
 
 
 def connect(one: Node, other: Node, connected: bool = True) -> None:
     for me, peer in ((one, other), (other, one)):
-        transport = InOrder.network[me.id]
+        transport = InOrderTransport.network[me.id]
         (transport._onNodeConnected if connected else transport._onNodeDisconnected)(peer)
 
 
@@ -142,12 +142,12 @@ def until(condition: Callable[[], bool], step: Callable[[], None]) -> None:
     raise AssertionError("the condition was never reached")
 
 
-def test_pysyncobj_loses_it(clock: Clock) -> None:
+def test_pysyncobj_loses_acknowledged_write(clock: ManualClock) -> None:
     node_a, node_f, node_g = nodes = [Node("A"), Node("F"), Node("G")]
-    a, f, g = (Store(node, [other for other in nodes if other != node]) for node in nodes)
-    net = InOrder.network
+    a, f, g = (PySyncObjStore(node, [other for other in nodes if other != node]) for node in nodes)
+    net = InOrderTransport.network
 
-    def run(one: Store, other: Store) -> None:
+    def run(one: PySyncObjStore, other: PySyncObjStore) -> None:
         for store in (one, other):
             clock.now += 0.01
             store.doTick(0)

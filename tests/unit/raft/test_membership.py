@@ -8,8 +8,8 @@ import pytest
 from rusd.raft.confchange import LEAVE_JOINT, ConfChangeError, ConfChangeSingle, Transition
 from rusd.raft.message import ConfState, EntryKind, MessageKind, ProposalDroppedError
 from tests.unit.raft.network import (
-    ELECTION,
-    Network,
+    ELECTION_TICKS,
+    RaftTestNetwork,
     add_learner,
     add_voter,
     entries_of,
@@ -18,8 +18,8 @@ from tests.unit.raft.network import (
 
 
 @pytest.mark.parametrize("data", [b"\x00", LEAVE_JOINT.encode(), b"\x00\x00\x01\x00" + b"\0" * 8])
-def test_change_of_a_follower_that_makes_no_sense_is_dropped(data: bytes) -> None:
-    net = Network()
+def test_invalid_conf_change_from_follower_is_dropped(data: bytes) -> None:
+    net = RaftTestNetwork()
     net.elect(1)
     last = net[1].node.last_index
     net[2].node._core.propose((data,), EntryKind.CONF_CHANGE)
@@ -27,24 +27,24 @@ def test_change_of_a_follower_that_makes_no_sense_is_dropped(data: bytes) -> Non
     assert net[1].node.last_index == last
 
 
-def test_change_that_makes_no_sense_is_refused_by_the_leader() -> None:
-    net = Network((1,))
+def test_leader_rejects_invalid_conf_change() -> None:
+    net = RaftTestNetwork((1,))
     with pytest.raises(ConfChangeError):
-        net.elect(1).change(remove(1))
+        net.elect(1).propose_conf_change(remove(1))
 
 
-def test_new_member_is_not_the_reason_to_step_down_before_it_is_heard_of() -> None:
-    net = Network((1,))
+def test_new_member_counts_as_active_for_check_quorum() -> None:
+    net = RaftTestNetwork((1,))
     net.elect(1)
-    net[1].tick(ELECTION - 1)
-    net[1].change(add_voter(2))
+    net[1].tick(ELECTION_TICKS - 1)
+    net[1].propose_conf_change(add_voter(2))
     net[1].tick()
     assert net[1].is_leader
 
 
-def test_what_waits_for_a_removed_member_is_committed_without_it() -> None:
-    net = Network((1, 2))
-    net.elect(1).change(remove(2))
+def test_pending_entries_commit_once_member_is_removed() -> None:
+    net = RaftTestNetwork((1, 2))
+    net.elect(1).propose_conf_change(remove(2))
     net.deliver(MessageKind.APPEND, to=2)
     net[1].propose(b"a")
     net.drop(MessageKind.APPEND)
@@ -62,20 +62,20 @@ def test_what_waits_for_a_removed_member_is_committed_without_it() -> None:
         MessageKind.TRANSFER_LEADER,
     ],
 )
-def test_leader_ignores_strangers(kind: MessageKind) -> None:
-    net = Network()
+def test_leader_ignores_non_members(kind: MessageKind) -> None:
+    net = RaftTestNetwork()
     net.elect(1)
     before = net[1].node.last_index
     context = (2).to_bytes(8, "big")
-    net[1].get(kind, 9, term=99, reject=True, entries=entries_of([0], 0), context=context)
+    net[1].inject(kind, 9, term=99, reject=True, entries=entries_of([0], 0), context=context)
     assert net[1].is_leader
     assert (net[1].node.term, net[1].node.last_index) == (2, before)
 
 
-def test_transfer_to_a_member_that_is_removed_is_given_up() -> None:
-    net = Network()
-    net.elect(1).change(remove(3))
-    net.loses = lambda message: message.kind == MessageKind.TIMEOUT_NOW
+def test_transfer_to_removed_member_is_aborted() -> None:
+    net = RaftTestNetwork()
+    net.elect(1).propose_conf_change(remove(3))
+    net.should_drop = lambda message: message.kind == MessageKind.TIMEOUT_NOW
     net[1].node.transfer_leader(3)
     net.settle()
     net[1].propose(b"a")
@@ -84,9 +84,9 @@ def test_transfer_to_a_member_that_is_removed_is_given_up() -> None:
 
 
 def test_thesis_4_1_change_takes_effect_when_it_is_applied_and_not_before() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.add(4)
-    net.elect(1).change(add_voter(4))
+    net.elect(1).propose_conf_change(add_voter(4))
     assert net[1].node.conf_state == ConfState((1, 2, 3))
     assert not any(message.to == 4 for message in net.in_flight)
     net.settle()
@@ -95,44 +95,44 @@ def test_thesis_4_1_change_takes_effect_when_it_is_applied_and_not_before() -> N
 
 
 def test_thesis_4_1_one_change_at_a_time() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     leader = net.elect(1)
-    leader.applies = False
-    leader.change(add_voter(4))
+    leader.auto_apply = False
+    leader.propose_conf_change(add_voter(4))
     net.settle()
     with pytest.raises(ProposalDroppedError):
-        leader.change(add_voter(5))
+        leader.propose_conf_change(add_voter(5))
     leader.apply()
-    leader.change(add_voter(5))
+    leader.propose_conf_change(add_voter(5))
 
 
 def test_thesis_4_1_new_leader_rejects_conf_change_until_log_is_applied() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
-    net.loses = lambda message: message.kind == MessageKind.APPEND
+    net.should_drop = lambda message: message.kind == MessageKind.APPEND
     for member in net.members.values():
         member.crash()
     with pytest.raises(ProposalDroppedError):
-        net.elect(2).change(add_voter(4))
+        net.elect(2).propose_conf_change(add_voter(4))
     net.heal()
     net.tick(2)
-    net[2].change(add_voter(4))
+    net[2].propose_conf_change(add_voter(4))
 
 
-def test_change_is_proposed_by_any_member() -> None:
-    net = Network()
+def test_follower_forwards_conf_change() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
-    net[3].change(add_learner(4))
+    net[3].propose_conf_change(add_learner(4))
     net.settle()
     assert net[2].node.conf_state == ConfState((1, 2, 3), (4,))
 
 
 def test_thesis_4_2_1_learner_is_brought_up_to_date_and_does_not_count() -> None:
-    net = Network((1, 2))
+    net = RaftTestNetwork((1, 2))
     net.add(3)
     net.elect(1).propose(b"a")
     net.settle()
-    net[1].change(add_learner(3))
+    net[1].propose_conf_change(add_learner(3))
     net.tick(2)
     assert net[3].values == [b"a"]
     assert net[3].is_learner
@@ -143,8 +143,8 @@ def test_thesis_4_2_1_learner_is_brought_up_to_date_and_does_not_count() -> None
 
 
 def test_thesis_4_2_1_learner_is_promoted() -> None:
-    net = Network((1, 2), learners=(3,))
-    net.elect(1).change(add_voter(3))
+    net = RaftTestNetwork((1, 2), learners=(3,))
+    net.elect(1).propose_conf_change(add_voter(3))
     net.settle()
     assert not net[3].is_learner
     net.isolate(2)
@@ -156,11 +156,9 @@ def test_thesis_4_2_1_learner_is_promoted() -> None:
     assert net[3].is_leader
 
 
-def test_thesis_4_2_2_leader_that_removes_itself_manages_the_cluster_until_it_is_committed() -> (
-    None
-):
-    net = Network()
-    net.elect(1).change(remove(1))
+def test_thesis_4_2_2_leader_leads_until_its_removal_commits() -> None:
+    net = RaftTestNetwork()
+    net.elect(1).propose_conf_change(remove(1))
     assert net[1].is_leader
     net.settle()
     assert net[1].is_follower
@@ -169,18 +167,18 @@ def test_thesis_4_2_2_leader_that_removes_itself_manages_the_cluster_until_it_is
     assert sum(net[member].is_leader for member in (2, 3)) == 1
 
 
-def test_thesis_4_2_2_leader_that_removes_itself_does_not_count_itself_after() -> None:
-    net = Network()
+def test_thesis_4_2_2_removed_leader_drops_proposals_until_it_steps_down() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
-    net.loses = lambda message: message.sender == 1 and message.commit >= 3
-    net[1].change(remove(1))
+    net.should_drop = lambda message: message.sender == 1 and message.commit >= 3
+    net[1].propose_conf_change(remove(1))
     net.settle()
     assert net[1].node.conf_state == ConfState((2, 3))
     assert net[1].is_leader
     with pytest.raises(ProposalDroppedError):
         net[1].propose(b"a")
     # It stays the leader even without responses, because perhaps no other member can lead.
-    net[1].tick(3 * ELECTION)
+    net[1].tick(3 * ELECTION_TICKS)
     assert net[1].is_leader
 
 
@@ -188,10 +186,10 @@ def test_removed_leader_steps_down_once_quorum_knows_of_removal() -> None:
     """Until it knows of the removal, the other member needs the removed leader's vote, which it
     would not get with a shorter log.
     """
-    net = Network((1, 2))
+    net = RaftTestNetwork((1, 2))
     net.elect(1)
-    net.loses = lambda message: message.sender == 1 and message.commit >= 3
-    net[1].change(remove(1))
+    net.should_drop = lambda message: message.sender == 1 and message.commit >= 3
+    net[1].propose_conf_change(remove(1))
     net[1].propose(b"a")
     net.settle()
     assert net[1].node.conf_state == ConfState((2,))
@@ -210,10 +208,12 @@ def test_removed_leader_reports_removal_in_vote_reply_after_crash(
     change: ConfChangeSingle, pre_vote: bool
 ) -> None:
     """Member 2 does not know that the change is committed, and member 1 has the longer log."""
-    net = Network((1, 2), pre_vote=pre_vote)
+    net = RaftTestNetwork((1, 2), pre_vote=pre_vote)
     net.elect(1)
-    net.loses = lambda message: message.sender == 1 and max(message.commit, message.index) >= 3
-    net[1].change(change)
+    net.should_drop = lambda message: (
+        message.sender == 1 and max(message.commit, message.index) >= 3
+    )
+    net[1].propose_conf_change(change)
     net[1].propose(b"a")
     net.settle()
     net.heal()
@@ -222,7 +222,7 @@ def test_removed_leader_reports_removal_in_vote_reply_after_crash(
     assert [net[member].is_learner for member in (1, 2)] == [change != remove(1), False]
     assert [len(net[member].node.conf_state.voters) for member in (1, 2)] == [1, 2]
     assert net[1].node.last_index > net[2].node.last_index
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     assert net[2].is_leader
     assert net[2].node.conf_state.voters == (2,)
     assert net[2].log[:2] == net[1].log[:2]
@@ -230,21 +230,23 @@ def test_removed_leader_reports_removal_in_vote_reply_after_crash(
 
 def test_removed_leader_with_stale_term_reports_committed_removal() -> None:
     """Member 2 became a candidate of a later term while member 1 was partitioned."""
-    net = Network((1, 2))
+    net = RaftTestNetwork((1, 2))
     net.elect(1)
-    net.loses = lambda message: message.sender == 1 and max(message.commit, message.index) >= 3
-    net[1].change(remove(1))
+    net.should_drop = lambda message: (
+        message.sender == 1 and max(message.commit, message.index) >= 3
+    )
+    net[1].propose_conf_change(remove(1))
     net[1].propose(b"a")
     net.settle()
     net.isolate(1)
-    net[2].get(MessageKind.TIMEOUT_NOW, 1, term=net[1].node.term)
+    net[2].inject(MessageKind.TIMEOUT_NOW, 1, term=net[1].node.term)
     net.settle()
     net.heal()
     net[1].crash()
     net[1].run()
     assert net[2].node.term > net[1].node.term
     assert net[2].node.conf_state.voters == (1, 2)
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     assert net[2].is_leader
 
 
@@ -257,14 +259,14 @@ def test_members_learn_of_removal_during_election(
     Member 1 needs three votes until it learns of the removal. Member 2 knows of it, but does not
     get the vote of member 1, whose log is longer.
     """
-    net = Network((1, 2, 3, 4), pre_vote=pre_vote)
+    net = RaftTestNetwork((1, 2, 3, 4), pre_vote=pre_vote)
     net.elect(4)
-    net.loses = lambda message: (
+    net.should_drop = lambda message: (
         message.to == 3
         or (message.to == 1 and message.commit >= 3)
         or (message.to == 2 and message.index >= 3)
     )
-    net[4].change(remove(4))
+    net[4].propose_conf_change(remove(4))
     net[4].propose(b"a")
     net.settle()
     net[4].tick()
@@ -272,58 +274,58 @@ def test_members_learn_of_removal_during_election(
     assert [net[member].node.conf_state.voters for member in (1, 2)] == [(1, 2, 3, 4), (1, 2, 3)]
     assert [net[member].node.last_index for member in (1, 2)] == [4, 3]
     net.isolate(1, 2)
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     assert net[1].is_leader
     assert net[2].values == [b"a"]
 
 
 def test_learner_learns_of_promotion_from_vote_request() -> None:
     """The leader is gone. 2 and 3 need the vote of 4, whose log is longer."""
-    net = Network((1, 2, 3), learners=(4,))
+    net = RaftTestNetwork((1, 2, 3), learners=(4,))
     net.elect(1)
-    net.loses = lambda message: (
+    net.should_drop = lambda message: (
         message.to == 3
         or (message.to == 4 and message.commit >= 3)
         or (message.to == 2 and message.index >= 3)
     )
-    net[1].change(add_voter(4))
+    net[1].propose_conf_change(add_voter(4))
     net[1].propose(b"a")
     net.settle()
     net[1].tick()
     net.settle()
     assert [net[member].is_learner for member in (2, 4)] == [False, True]
     net.isolate(1)
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     assert net[4].is_leader
     assert net[3].values == [b"a"]
 
 
 def test_leader_that_becomes_a_learner_steps_down() -> None:
-    net = Network()
-    net.elect(1).change(add_learner(1))
+    net = RaftTestNetwork()
+    net.elect(1).propose_conf_change(add_learner(1))
     net.settle()
     assert net[1].is_follower
-    net.tick(3 * ELECTION)
+    net.tick(3 * ELECTION_TICKS)
     assert net[1].node.leader in (2, 3)
     assert net[1].is_learner
 
 
 def test_removal_survives_crash() -> None:
     """A member that applied a removal and crashed must not wait for the removed member's vote."""
-    net = Network((1, 2))
-    net.elect(1).change(remove(2))
+    net = RaftTestNetwork((1, 2))
+    net.elect(1).propose_conf_change(remove(2))
     net.settle()
     assert net[1].node.conf_state == ConfState((1,))
     net[1].crash()
     net.isolate(2)
-    net.tick(2 * ELECTION)
+    net.tick(2 * ELECTION_TICKS)
     assert net[1].node.conf_state == ConfState((1,))
     assert net[1].is_leader
 
 
 def test_conf_change_is_applied_after_commit_index_is_durable() -> None:
-    net = Network((1, 2))
-    net.elect(1).change(remove(2))
+    net = RaftTestNetwork((1, 2))
+    net.elect(1).propose_conf_change(remove(2))
     net.deliver(MessageKind.APPEND, to=2)
     net[1].disk_is_slow = True
     net.deliver(MessageKind.APPEND_REPLY)
@@ -334,13 +336,13 @@ def test_conf_change_is_applied_after_commit_index_is_durable() -> None:
     assert net[1].node.conf_state == ConfState((1,))
 
 
-def test_thesis_4_3_joint_configuration_needs_both_majorities_and_is_left_by_itself() -> None:
-    net = Network()
+def test_thesis_4_3_joint_configuration_needs_both_majorities_and_auto_leaves() -> None:
+    net = RaftTestNetwork()
     for member in (4, 5):
         net.add(member)
     net.elect(1)
-    net.loses = lambda message: message.to in (4, 5)
-    net[1].change(add_voter(4), add_voter(5), remove(2), remove(3))
+    net.should_drop = lambda message: message.to in (4, 5)
+    net[1].propose_conf_change(add_voter(4), add_voter(5), remove(2), remove(3))
     net.settle()
     assert net[1].node.conf_state == ConfState((1, 4, 5), (), (1, 2, 3), (), True)
     # A majority of the outgoing voters has the entry, but not of the incoming voters.
@@ -358,40 +360,42 @@ def test_thesis_4_3_joint_configuration_needs_both_majorities_and_is_left_by_its
     assert net[5].values == [b"a", b"b"]
 
 
-def test_thesis_4_3_explicit_joint_configuration_is_left_when_asked() -> None:
-    net = Network()
-    net.elect(1).change(remove(3), transition=Transition.EXPLICIT)
+def test_thesis_4_3_explicit_joint_configuration_is_left_on_request() -> None:
+    net = RaftTestNetwork()
+    net.elect(1).propose_conf_change(remove(3), transition=Transition.EXPLICIT)
     net.tick(3)
     joint = ConfState((1, 2), (), (1, 2, 3))
     assert net[1].node.conf_state == joint
     with pytest.raises(ConfChangeError):
-        net[1].change(add_voter(4))
+        net[1].propose_conf_change(add_voter(4))
     net[1].node.propose_conf_change(LEAVE_JOINT)
     net.settle()
     assert net[2].node.conf_state == ConfState((1, 2))
 
 
 def test_thesis_4_3_next_leader_leaves_the_joint_configuration() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     leave = LEAVE_JOINT.encode()
-    net.loses = lambda message: any(
+    net.should_drop = lambda message: any(
         entry.kind == EntryKind.CONF_CHANGE and entry.data == leave for entry in message.entries
     )
-    net[1].change(add_voter(4), add_voter(5))
+    net[1].propose_conf_change(add_voter(4), add_voter(5))
     net.settle()
     assert net[2].node.conf_state.outgoing == (1, 2, 3)
     net.isolate(1)
     for member in (4, 5):
         net.add(member)
-    net.tick(5 * ELECTION)
+    net.tick(5 * ELECTION_TICKS)
     assert net[2].node.conf_state == ConfState((1, 2, 3, 4, 5))
 
 
 def test_thesis_4_3_candidate_in_a_joint_configuration_needs_both_majorities() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
-    net[1].change(add_voter(4), add_voter(5), remove(2), remove(3), transition=Transition.EXPLICIT)
+    net[1].propose_conf_change(
+        add_voter(4), add_voter(5), remove(2), remove(3), transition=Transition.EXPLICIT
+    )
     net.tick(2)
     net[1].crash()
     net[1].run()
@@ -399,7 +403,7 @@ def test_thesis_4_3_candidate_in_a_joint_configuration_needs_both_majorities() -
     net[1].run()
     assert {m.to for m in net.in_flight if m.kind == MessageKind.VOTE} == {2, 3, 4, 5}
     for voter in (2, 3):
-        net[1].get(MessageKind.VOTE_REPLY, voter)
+        net[1].inject(MessageKind.VOTE_REPLY, voter)
     assert net[1].is_candidate
-    net[1].get(MessageKind.VOTE_REPLY, 4)
+    net[1].inject(MessageKind.VOTE_REPLY, 4)
     assert net[1].is_leader

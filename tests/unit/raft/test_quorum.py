@@ -17,9 +17,7 @@ def _is_majority(count: int, voters: tuple[int, ...]) -> bool:
 
 
 @given(CONFIGS, INDEXES)
-def test_an_index_is_agreed_upon_when_both_majorities_have_reached_it(
-    config: ConfState, indexes: dict[int, int]
-) -> None:
+def test_quorum_index_needs_both_majorities(config: ConfState, indexes: dict[int, int]) -> None:
     def has_quorum(index: int) -> bool:
         return all(
             _is_majority(sum(indexes.get(v, 0) >= index for v in half), half)
@@ -35,9 +33,7 @@ def test_an_index_is_agreed_upon_when_both_majorities_have_reached_it(
 
 
 @given(CONFIGS, VOTES)
-def test_a_vote_is_won_when_both_halves_are_and_lost_when_one_cannot_be(
-    config: ConfState, votes: dict[int, bool]
-) -> None:
+def test_vote_result_needs_both_majorities(config: ConfState, votes: dict[int, bool]) -> None:
     halves = [half for half in (config.voters, config.outgoing) if half]
     won = [_is_majority(sum(votes.get(v, False) for v in half), half) for half in halves]
     open_ = [_is_majority(sum(votes.get(v, True) for v in half), half) for half in halves]

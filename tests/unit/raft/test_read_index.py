@@ -5,11 +5,11 @@ from hypothesis import strategies as st
 
 from rusd.raft.message import ConfState, MessageKind
 from rusd.raft.read_index import ReadIndexQueue
-from tests.unit.raft.network import ELECTION, Network
+from tests.unit.raft.network import ELECTION_TICKS, RaftTestNetwork
 
 
 def test_thesis_6_4_read_takes_the_commit_index_and_waits_for_a_quorum_of_heartbeats() -> None:
-    net = Network(range(1, 6))
+    net = RaftTestNetwork(range(1, 6))
     net.elect(1)
     assert net[1].node.read_index(b"r")
     net[1].run()
@@ -22,8 +22,8 @@ def test_thesis_6_4_read_takes_the_commit_index_and_waits_for_a_quorum_of_heartb
     assert net[1].reads == [(net[1].node.commit, b"r")]
 
 
-def test_reads_that_come_together_share_a_round() -> None:
-    net = Network()
+def test_concurrent_reads_share_one_heartbeat_round() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
     for number in range(10):
         net[1].node.read_index(b"%d" % number)
@@ -33,16 +33,16 @@ def test_reads_that_come_together_share_a_round() -> None:
     assert len(net[1].reads) == 10
 
 
-def test_strangers_are_not_answered() -> None:
-    net = Network()
+def test_read_index_from_non_member_is_ignored() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
-    net[1].get(MessageKind.READ_INDEX, 9, context=b"r")
+    net[1].inject(MessageKind.READ_INDEX, 9, context=b"r")
     net.settle()
     assert not any(message.to == 9 for message in net.sent)
 
 
-def test_round_is_free_for_a_sole_voter() -> None:
-    net = Network((1,), learners=(2,))
+def test_sole_voter_confirms_read_without_messages() -> None:
+    net = RaftTestNetwork((1,), learners=(2,))
     net.isolate(2)
     net.elect(1)
     start = len(net.sent)
@@ -53,7 +53,7 @@ def test_round_is_free_for_a_sole_voter() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(2, 5), st.binary(max_size=9)), max_size=20))
-def test_senseless_contexts_confirm_nothing(echoes: list[tuple[int, bytes]]) -> None:
+def test_invalid_heartbeat_contexts_confirm_no_read(echoes: list[tuple[int, bytes]]) -> None:
     queue = ReadIndexQueue()
     queue.add(7, 1, b"r")
     for member, context in echoes:
@@ -63,7 +63,7 @@ def test_senseless_contexts_confirm_nothing(echoes: list[tuple[int, bytes]]) -> 
 
 
 def test_thesis_6_4_heartbeats_from_before_the_read_do_not_confirm_it() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net[1].tick()
     net.deliver(MessageKind.HEARTBEAT)
@@ -73,7 +73,7 @@ def test_thesis_6_4_heartbeats_from_before_the_read_do_not_confirm_it() -> None:
 
 
 def test_thesis_6_4_heartbeats_of_another_read_do_not_confirm_a_later_one() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net[1].node.read_index(b"1")
     net[1].run()
@@ -84,7 +84,7 @@ def test_thesis_6_4_heartbeats_of_another_read_do_not_confirm_a_later_one() -> N
 
 
 def test_thesis_6_4_later_read_confirms_earlier_ones() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net[1].node.read_index(b"1")
     net[1].run()
@@ -95,12 +95,12 @@ def test_thesis_6_4_later_read_confirms_earlier_ones() -> None:
 
 
 def test_thesis_6_4_read_index_waits_for_commit_in_current_term() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1).propose(b"a")
     net.settle()
     for member in net.members.values():
         member.crash()
-    net.loses = lambda message: message.kind == MessageKind.APPEND
+    net.should_drop = lambda message: message.kind == MessageKind.APPEND
     net.elect(2).node.read_index(b"r")
     net.tick(2)
     assert net[2].reads == []
@@ -110,12 +110,12 @@ def test_thesis_6_4_read_index_waits_for_commit_in_current_term() -> None:
 
 
 def test_thesis_6_4_deposed_leader_confirms_no_read() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1).propose(b"a")
     net.settle()
     net.isolate(1)
     for member in (2, 3):
-        net[member].tick(ELECTION)
+        net[member].tick(ELECTION_TICKS)
     net.elect(2).propose(b"b")
     net.settle()
     assert net[1].is_leader
@@ -129,7 +129,7 @@ def test_thesis_6_4_deposed_leader_confirms_no_read() -> None:
 
 
 def test_read_is_confirmed_by_a_later_heartbeat_when_the_first_is_lost() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net[1].node.read_index(b"r")
     net[1].run()
@@ -139,7 +139,7 @@ def test_read_is_confirmed_by_a_later_heartbeat_when_the_first_is_lost() -> None
 
 
 def test_follower_and_learner_forward_read_index_to_leader() -> None:
-    net = Network(learners=(4,))
+    net = RaftTestNetwork(learners=(4,))
     net.elect(1).propose(b"a")
     net.settle()
     for member in (2, 4):

@@ -4,18 +4,18 @@ import pytest
 
 from rusd.raft.log import LogError
 from rusd.raft.message import MessageKind
-from tests.unit.raft.network import ELECTION, Network
+from tests.unit.raft.network import ELECTION_TICKS, RaftTestNetwork
 
 
 def test_idle_member_has_no_ready() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     for member in net.members.values():
         assert not member.node.has_ready()
 
 
 def test_ready_returns_each_item_once() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     node = net.elect(1).node
     node.propose([b"a"])
     assert node.has_ready()
@@ -28,7 +28,7 @@ def test_ready_returns_each_item_once() -> None:
 
 
 def test_advance_acknowledges_all_earlier_readys() -> None:
-    net = Network((1,))
+    net = RaftTestNetwork((1,))
     node = net.elect(1).node
     readies = []
     for value in (b"a", b"b", b"c"):
@@ -44,7 +44,7 @@ def test_advance_acknowledges_all_earlier_readys() -> None:
 
 
 def test_ready_has_hard_state_when_term_or_vote_changes() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     node = net[1].node
     node.campaign()
     ready = node.ready()
@@ -53,8 +53,8 @@ def test_ready_has_hard_state_when_term_or_vote_changes() -> None:
     assert {message.kind for message in ready.messages_after_sync} == {MessageKind.VOTE}
 
 
-def test_commit_index_goes_to_disk_with_the_next_entries_only() -> None:
-    net = Network()
+def test_commit_index_is_persisted_only_with_next_entries() -> None:
+    net = RaftTestNetwork()
     net.elect(1).propose(b"a")
     net.settle()
     assert net[2].node.commit == 3
@@ -64,8 +64,8 @@ def test_commit_index_goes_to_disk_with_the_next_entries_only() -> None:
     assert net[2].disk.hard_state.commit == 3
 
 
-def test_commit_index_on_disk_is_known_after_a_crash() -> None:
-    net = Network((1,))
+def test_persisted_commit_index_survives_crash() -> None:
+    net = RaftTestNetwork((1,))
     net.elect(1).propose(b"a")
     net[1].propose(b"b")
     net[1].crash()
@@ -74,18 +74,18 @@ def test_commit_index_on_disk_is_known_after_a_crash() -> None:
 
 
 def test_committed_entries_respect_byte_limit_but_include_one() -> None:
-    net = Network((1,), max_committed_bytes=10)
+    net = RaftTestNetwork((1,), max_committed_bytes=10)
     node = net.elect(1).node
     node.propose([b"x" * 20, b"y" * 5, b"z" * 5, b"w"])
     node.advance(node.ready())
-    handed = []
+    batch_sizes = []
     while node.has_ready():
-        handed.append(len(node.ready().committed))
-    assert handed == [1, 2, 1]
+        batch_sizes.append(len(node.ready().committed))
+    assert batch_sizes == [1, 2, 1]
 
 
 def test_raw_node_misuse_raises() -> None:
-    net = Network((1,))
+    net = RaftTestNetwork((1,))
     node = net.elect(1).node
     with pytest.raises(LogError):
         node.applied_to(node.commit + 1)
@@ -94,7 +94,7 @@ def test_raw_node_misuse_raises() -> None:
 
 
 def test_raw_node_status_properties() -> None:
-    net = Network(learners=(4,))
+    net = RaftTestNetwork(learners=(4,))
     net.elect(1).propose(b"a")
     net.settle()
     node = net[1].node
@@ -109,9 +109,9 @@ def test_raw_node_status_properties() -> None:
 
 
 def test_check_quorum_resets_recent_activity() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     assert net[1].node.progress()[3].recent_active
     net.isolate(3)
-    net.tick(2 * ELECTION)
+    net.tick(2 * ELECTION_TICKS)
     assert not net[1].node.progress()[3].recent_active

@@ -7,15 +7,15 @@ import pytest
 
 from rusd.raft.message import Message, MessageKind, ProposalDroppedError
 from rusd.raft.progress import ProgressState
-from tests.unit.raft.network import Network
+from tests.unit.raft.network import RaftTestNetwork
 
 
-def appends(net: Network, to: int) -> list[Message]:
+def appends(net: RaftTestNetwork, to: int) -> list[Message]:
     return [m for m in net.in_flight if m.kind == MessageKind.APPEND and m.to == to]
 
 
-def test_thesis_10_2_entries_are_sent_before_the_leaders_disk_or_a_follower_is_done() -> None:
-    net = Network()
+def test_thesis_10_2_appends_are_pipelined_before_leader_fsync() -> None:
+    net = RaftTestNetwork()
     net.elect(1).disk_is_slow = True
     for values in ((b"a",), (b"b",), (b"c", b"d")):
         for value in values:
@@ -23,17 +23,17 @@ def test_thesis_10_2_entries_are_sent_before_the_leaders_disk_or_a_follower_is_d
         net[1].run()
     sent = [[entry.data for entry in m.entries] for m in appends(net, to=2)]
     assert sent == [[b"a"], [b"b"], [b"c", b"d"]], "proposals that come together are one message"
-    assert net[1].disk_end == 2
+    assert net[1].last_durable_index == 2
 
 
-def test_message_takes_entries_up_to_its_size_but_at_least_one() -> None:
-    net = Network(max_message_bytes=10)
+def test_append_respects_size_limit_but_carries_one_entry() -> None:
+    net = RaftTestNetwork(max_message_bytes=10)
     net.elect(1).propose(b"x" * 20, b"y" * 5, b"z" * 5, b"w")
     assert [len(m.entries) for m in appends(net, to=2)] == [1, 2, 1]
 
 
-def test_window_bounds_messages_under_way_and_acknowledgements_open_it() -> None:
-    net = Network(max_inflight_messages=2)
+def test_inflight_message_limit_is_freed_by_acknowledgements() -> None:
+    net = RaftTestNetwork(max_inflight_messages=2)
     net.elect(1)
     for value in (b"a", b"b", b"c", b"d"):
         net[1].propose(value)
@@ -43,17 +43,17 @@ def test_window_bounds_messages_under_way_and_acknowledgements_open_it() -> None
     assert [[e.data for e in m.entries] for m in appends(net, to=2)][2:] == [[b"c", b"d"]]
 
 
-def test_window_bounds_bytes_under_way() -> None:
-    net = Network(max_inflight_bytes=10)
+def test_inflight_bytes_are_limited() -> None:
+    net = RaftTestNetwork(max_inflight_bytes=10)
     net.elect(1)
     for _ in range(5):
         net[1].propose(b"x" * 6)
     assert len(appends(net, to=2)) == 2
 
 
-def test_full_window_of_lost_messages_stays_closed_until_a_heartbeat_is_answered() -> None:
+def test_full_inflight_window_reopens_on_heartbeat_response() -> None:
     """Commit index updates are held back too."""
-    net = Network(max_inflight_messages=1)
+    net = RaftTestNetwork(max_inflight_messages=1)
     net.elect(1)
     net.isolate(3)
     start = len(net.sent)
@@ -67,7 +67,7 @@ def test_full_window_of_lost_messages_stays_closed_until_a_heartbeat_is_answered
 
 
 def test_unreachable_member_is_probed_and_not_flooded() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net.isolate(3)
     net[1].propose(b"a")
@@ -83,8 +83,8 @@ def test_unreachable_member_is_probed_and_not_flooded() -> None:
     assert net[3].node.last_index == net[1].node.last_index
 
 
-def test_followers_learn_of_commitment_with_the_next_entries_or_at_once() -> None:
-    net = Network()
+def test_commit_index_is_sent_with_next_entries_or_alone() -> None:
+    net = RaftTestNetwork()
     net.elect(1).propose(b"a")
     net.deliver(MessageKind.APPEND, to=2)
     net.in_flight = [m for m in net.in_flight if m.to == 1]
@@ -99,8 +99,8 @@ def test_followers_learn_of_commitment_with_the_next_entries_or_at_once() -> Non
     assert (len(message.entries), message.commit) == (0, 4)
 
 
-def test_follower_drops_what_it_is_asked_to_propose() -> None:
-    net = Network()
+def test_follower_drops_forwarded_proposal() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
     net[3].node.propose([b"a"])
     net[3].run()
@@ -110,9 +110,9 @@ def test_follower_drops_what_it_is_asked_to_propose() -> None:
     assert net[1].values == []
 
 
-def test_a_proposal_for_an_earlier_term_is_not_taken() -> None:
+def test_leader_drops_proposal_from_earlier_term() -> None:
     """The follower may have proposed it again to the leader of a later term."""
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net[3].node.propose([b"a"])
     net[3].run()
@@ -126,8 +126,8 @@ def test_a_proposal_for_an_earlier_term_is_not_taken() -> None:
     assert net[1].values == []
 
 
-def test_too_much_that_is_not_committed_is_refused_but_one_proposal_always_fits() -> None:
-    net = Network(max_uncommitted_bytes=10)
+def test_uncommitted_size_limit_drops_proposals_but_admits_first() -> None:
+    net = RaftTestNetwork(max_uncommitted_bytes=10)
     net.elect(1)
     net.isolate(1)
     net[1].propose(b"x" * 50)
@@ -143,9 +143,9 @@ def test_too_much_that_is_not_committed_is_refused_but_one_proposal_always_fits(
         net[1].propose(b"y")
 
 
-def test_a_member_whose_disk_stands_still_hears_of_each_commit_at_once() -> None:
+def test_follower_with_stalled_disk_learns_each_commit() -> None:
     """This holds even under a new leader, to which it has not acknowledged anything yet."""
-    net, leader = Network(), 2
+    net, leader = RaftTestNetwork(), 2
     net.elect(1)
     net[3].disk_is_slow = True
     net[1].node.transfer_leader(leader)
@@ -158,7 +158,7 @@ def test_a_member_whose_disk_stands_still_hears_of_each_commit_at_once() -> None
 
 
 def test_thesis_10_2_1_leader_counts_itself_only_after_fsync() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1).disk_is_slow = True
     net.isolate(3)
     net[1].propose(b"a")
@@ -170,7 +170,7 @@ def test_thesis_10_2_1_leader_counts_itself_only_after_fsync() -> None:
 
 
 def test_thesis_10_2_1_followers_may_commit_before_leader_fsync() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1).disk_is_slow = True
     net[1].propose(b"a")
     net.settle()
@@ -184,7 +184,7 @@ def test_thesis_10_2_1_followers_may_commit_before_leader_fsync() -> None:
 
 
 def test_sole_voter_commits_after_fsync() -> None:
-    net = Network((1,))
+    net = RaftTestNetwork((1,))
     net.elect(1).disk_is_slow = True
     net[1].propose(b"a")
     assert net[1].node.commit == 2
@@ -193,7 +193,7 @@ def test_sole_voter_commits_after_fsync() -> None:
 
 
 def test_unpersisted_entries_are_replicated_again_after_crash() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net[3].disk_is_slow = True
     net[1].propose(b"a")
@@ -206,9 +206,9 @@ def test_unpersisted_entries_are_replicated_again_after_crash() -> None:
 
 
 def test_lost_message_is_found_by_the_next_heartbeat() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
-    net.loses = lambda message: message.kind == MessageKind.APPEND and message.to == 3
+    net.should_drop = lambda message: message.kind == MessageKind.APPEND and message.to == 3
     net[1].propose(b"a")
     net.settle()
     net.heal()
@@ -218,7 +218,7 @@ def test_lost_message_is_found_by_the_next_heartbeat() -> None:
 
 
 def test_duplicates_and_reordering_alter_nothing() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     for value in (b"a", b"b", b"c"):
         net[1].propose(value)
@@ -230,7 +230,7 @@ def test_duplicates_and_reordering_alter_nothing() -> None:
 
 
 def test_heartbeat_commits_only_up_to_match_index() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net.isolate(3)
     net[1].propose(b"a")
@@ -243,13 +243,13 @@ def test_heartbeat_commits_only_up_to_match_index() -> None:
 
 
 def test_heartbeat_commits_nothing_on_member_that_lost_entries() -> None:
-    net = Network.with_logs({1: [1, 1], 2: [], 3: []})
-    net[1].get(MessageKind.HEARTBEAT, 2, term=2, commit=9)
+    net = RaftTestNetwork.with_logs({1: [1, 1], 2: [], 3: []})
+    net[1].inject(MessageKind.HEARTBEAT, 2, term=2, commit=9)
     assert net[1].node.commit == 1
 
 
 def test_follower_and_learner_send_proposals_to_the_leader() -> None:
-    net = Network(learners=(4,))
+    net = RaftTestNetwork(learners=(4,))
     net.elect(1)
     net[2].propose(b"a", b"b")
     net[4].propose(b"c")
@@ -258,7 +258,7 @@ def test_follower_and_learner_send_proposals_to_the_leader() -> None:
 
 
 def test_proposal_without_a_leader_is_dropped() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     with pytest.raises(ProposalDroppedError):
         net[1].propose(b"a")
     net[1].node.campaign()
@@ -267,10 +267,10 @@ def test_proposal_without_a_leader_is_dropped() -> None:
 
 
 def test_proposal_from_non_member_is_dropped() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net.add(4)
-    net[4].get(MessageKind.HEARTBEAT, 1, term=2)
+    net[4].inject(MessageKind.HEARTBEAT, 1, term=2)
     assert net[4].node.leader == 1
     with pytest.raises(ProposalDroppedError):
         net[4].propose(b"a")

@@ -4,14 +4,14 @@ import pytest
 
 from rusd.raft.message import ConfState, MessageKind, Snapshot
 from rusd.raft.progress import ProgressState
-from tests.unit.raft.network import ELECTION, Network, add_learner, entries_of
+from tests.unit.raft.network import ELECTION_TICKS, RaftTestNetwork, add_learner, entries_of
 
 VALUES = [b"a", b"b", b"c"]
 
 
-def with_one_behind(member: int = 3) -> Network:
+def with_lagging_member(member: int = 3) -> RaftTestNetwork:
     """Returns a cluster whose leader, member 1, has compacted entries that `member` still needs."""
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net.isolate(member)
     net[1].propose(*VALUES)
@@ -22,7 +22,7 @@ def with_one_behind(member: int = 3) -> Network:
 
 
 def test_figure_13_member_behind_compacted_log_gets_snapshot() -> None:
-    net = with_one_behind()
+    net = with_lagging_member()
     net.tick(2)
     (message,) = [m for m in net.sent if m.kind == MessageKind.SNAPSHOT]
     assert message.snapshot == Snapshot(5, 2, ConfState((1, 2, 3)))
@@ -34,7 +34,7 @@ def test_figure_13_member_behind_compacted_log_gets_snapshot() -> None:
 
 
 def test_slightly_lagging_member_gets_retained_entries() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net.isolate(3)
     net[1].propose(*VALUES)
@@ -47,9 +47,9 @@ def test_slightly_lagging_member_gets_retained_entries() -> None:
 
 
 def test_inactive_member_is_sent_no_snapshot() -> None:
-    net = with_one_behind()
+    net = with_lagging_member()
     net.isolate(3)
-    net.tick(2 * ELECTION)
+    net.tick(2 * ELECTION_TICKS)
     net[1].node.report_unreachable(3)
     net[1].propose(b"d")
     net.settle()
@@ -57,8 +57,8 @@ def test_inactive_member_is_sent_no_snapshot() -> None:
 
 
 def test_only_heartbeats_are_sent_during_snapshot_transfer() -> None:
-    net = with_one_behind()
-    net.loses = lambda message: message.kind == MessageKind.SNAPSHOT
+    net = with_lagging_member()
+    net.should_drop = lambda message: message.kind == MessageKind.SNAPSHOT
     net.tick(2)
     start = len(net.sent)
     net[1].propose(b"d")
@@ -68,8 +68,8 @@ def test_only_heartbeats_are_sent_during_snapshot_transfer() -> None:
 
 
 def test_failed_snapshot_is_resent_when_member_responds() -> None:
-    net = with_one_behind()
-    net.loses = lambda message: message.kind == MessageKind.SNAPSHOT
+    net = with_lagging_member()
+    net.should_drop = lambda message: message.kind == MessageKind.SNAPSHOT
     net.tick(2)
     net.heal()
     net[1].node.report_snapshot(3, ok=False)
@@ -81,8 +81,8 @@ def test_failed_snapshot_is_resent_when_member_responds() -> None:
 
 
 def test_sent_snapshot_is_followed_by_a_probe_after_it() -> None:
-    net = with_one_behind()
-    net.loses = lambda message: message.kind == MessageKind.SNAPSHOT
+    net = with_lagging_member()
+    net.should_drop = lambda message: message.kind == MessageKind.SNAPSHOT
     net.tick(2)
     net[1].node.report_snapshot(3, ok=True)
     progress = net[1].node.progress()[3]
@@ -90,8 +90,8 @@ def test_sent_snapshot_is_followed_by_a_probe_after_it() -> None:
 
 
 def test_nothing_is_applied_until_the_snapshot_is_installed() -> None:
-    net = with_one_behind()
-    net.loses = lambda message: message.kind == MessageKind.SNAPSHOT
+    net = with_lagging_member()
+    net.should_drop = lambda message: message.kind == MessageKind.SNAPSHOT
     net.tick(2)
     net.heal()
     net[3].disk_is_slow = True
@@ -114,9 +114,9 @@ def test_nothing_is_applied_until_the_snapshot_is_installed() -> None:
 
 
 def test_snapshot_waits_for_entries_being_applied() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
-    net[3].applies = False
+    net[3].auto_apply = False
     net[1].propose(b"a")
     net.tick()
     net.isolate(3)
@@ -127,37 +127,37 @@ def test_snapshot_waits_for_entries_being_applied() -> None:
     net.tick(2)
     assert net[3].node.commit == 3
     assert net[3].values == []
-    net[3].applies = True
+    net[3].auto_apply = True
     net[3].apply()
     net.tick()
     assert net[3].values == VALUES
 
 
-def test_old_snapshot_is_ignored_and_answered() -> None:
-    net = Network()
+def test_stale_snapshot_is_ignored_but_acknowledged() -> None:
+    net = RaftTestNetwork()
     net.elect(1).propose(*VALUES)
     net.tick()
     last = net[3].node.last_index
     snapshot = Snapshot(3, 2, ConfState((1, 2, 3)))
-    (reply,) = net[3].get(MessageKind.SNAPSHOT, 1, snapshot=snapshot)
+    (reply,) = net[3].inject(MessageKind.SNAPSHOT, 1, snapshot=snapshot)
     assert (reply.kind, reply.index) == (MessageKind.APPEND_REPLY, snapshot.index)
     assert net[3].node.last_index == last
     assert net[3].values == VALUES
 
 
 def test_figure_13_6_snapshot_matching_log_only_advances_commit() -> None:
-    net = Network.with_logs({1: [1, 1, 1], 2: [], 3: []})
+    net = RaftTestNetwork.with_logs({1: [1, 1, 1], 2: [], 3: []})
     snapshot = Snapshot(3, 1, ConfState((1, 2, 3)))
-    net[1].get(MessageKind.SNAPSHOT, 2, term=2, snapshot=snapshot)
+    net[1].inject(MessageKind.SNAPSHOT, 2, term=2, snapshot=snapshot)
     assert net[1].log == [1, 1, 1]
     assert net[1].node.commit == 3
     assert [entry.index for entry in net[1].applied] == [2, 3]
 
 
 def test_figure_13_7_snapshot_replaces_conflicting_log() -> None:
-    net = Network.with_logs({1: [1, 1, 1], 2: [], 3: []})
+    net = RaftTestNetwork.with_logs({1: [1, 1, 1], 2: [], 3: []})
     snapshot = Snapshot(3, 2, ConfState((1, 2)))
-    net[1].get(MessageKind.SNAPSHOT, 2, term=2, snapshot=snapshot)
+    net[1].inject(MessageKind.SNAPSHOT, 2, term=2, snapshot=snapshot)
     assert (net[1].node.first_index, net[1].node.last_index) == (4, 3)
     assert net[1].node.conf_state == ConfState((1, 2))
     assert net[1].disk.snapshot == snapshot
@@ -170,18 +170,18 @@ def test_figure_13_7_snapshot_replaces_conflicting_log() -> None:
     ids=["none", "of a later term", "of a configuration without the receiver"],
 )
 def test_invalid_snapshot_is_ignored(snapshot: Snapshot | None) -> None:
-    net = Network()
-    sent = net[1].get(MessageKind.SNAPSHOT, 2, term=2, snapshot=snapshot)
+    net = RaftTestNetwork()
+    sent = net[1].inject(MessageKind.SNAPSHOT, 2, term=2, snapshot=snapshot)
     assert sent == []
     assert (net[1].node.last_index, net[1].node.conf_state) == (1, ConfState((1, 2, 3)))
 
 
 def test_joining_learner_begins_with_a_snapshot() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1).propose(*VALUES)
     net.settle()
     net.add(4)
-    net[1].change(add_learner(4))
+    net[1].propose_conf_change(add_learner(4))
     net.tick(2)
     assert net[4].values == VALUES
     assert net[4].node.conf_state == ConfState((1, 2, 3), (4,))
@@ -192,8 +192,8 @@ def test_joining_learner_begins_with_a_snapshot() -> None:
 
 def test_snapshot_newer_than_requested_is_accepted() -> None:
     """The node sets the message's index to that of the snapshot's data, which may be higher."""
-    net = with_one_behind()
-    net.loses = lambda message: message.kind == MessageKind.SNAPSHOT
+    net = with_lagging_member()
+    net.should_drop = lambda message: message.kind == MessageKind.SNAPSHOT
     net.tick(2)
     (message,) = [m for m in net.sent if m.kind == MessageKind.SNAPSHOT]
     assert message.snapshot is not None
@@ -202,18 +202,18 @@ def test_snapshot_newer_than_requested_is_accepted() -> None:
     net[1].propose(b"d")
     net.settle()
     net.heal()
-    net[3].get(MessageKind.SNAPSHOT, 1, term=2, snapshot=Snapshot(6, 2, ConfState((1, 2, 3))))
+    net[3].inject(MessageKind.SNAPSHOT, 1, term=2, snapshot=Snapshot(6, 2, ConfState((1, 2, 3))))
     net.settle()
     assert net[1].node.progress()[3].match == 6
     assert net[3].values == [*VALUES, b"d"]
 
 
-def test_compacted_member_still_answers_old_messages() -> None:
-    net = Network()
+def test_append_of_compacted_entries_is_acknowledged() -> None:
+    net = RaftTestNetwork()
     net.elect(1).propose(*VALUES)
     net.tick()
     net[3].compact()
-    (reply,) = net[3].get(
+    (reply,) = net[3].inject(
         MessageKind.APPEND, 1, index=2, log_term=2, entries=entries_of([2], 3), commit=5
     )
     assert (reply.reject, reply.index) == (False, 3)

@@ -3,11 +3,11 @@
 import pytest
 
 from rusd.raft.message import MessageKind, ProposalDroppedError
-from tests.unit.raft.network import ELECTION, Network
+from tests.unit.raft.network import ELECTION_TICKS, RaftTestNetwork
 
 
-def test_thesis_3_10_up_to_date_follower_succeeds_at_once() -> None:
-    net = Network()
+def test_thesis_3_10_transfer_to_up_to_date_follower_is_immediate() -> None:
+    net = RaftTestNetwork()
     net.elect(1)
     net[1].node.transfer_leader(3)
     net.settle()
@@ -17,7 +17,7 @@ def test_thesis_3_10_up_to_date_follower_succeeds_at_once() -> None:
 
 
 def test_thesis_3_10_transferee_skips_pre_vote_and_leader_lease() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net[1].node.transfer_leader(3)
     net[1].run()
@@ -27,7 +27,7 @@ def test_thesis_3_10_transferee_skips_pre_vote_and_leader_lease() -> None:
 
 
 def test_thesis_3_10_follower_that_is_behind_is_brought_up_to_date_first() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net.isolate(3)
     net[1].propose(b"a")
@@ -43,10 +43,10 @@ def test_thesis_3_10_follower_that_is_behind_is_brought_up_to_date_first() -> No
 
 
 def test_thesis_3_10_proposals_are_dropped_during_transfer() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net[1].node.transfer_leader(3)
-    for propose in (net[1].propose, net[1].change):
+    for propose in (net[1].propose, net[1].propose_conf_change):
         with pytest.raises(ProposalDroppedError):
             propose()
     last = net[1].node.last_index
@@ -56,11 +56,11 @@ def test_thesis_3_10_proposals_are_dropped_during_transfer() -> None:
 
 
 def test_thesis_3_10_transfer_is_aborted_after_election_timeout() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
-    net.loses = lambda message: message.kind == MessageKind.TIMEOUT_NOW
+    net.should_drop = lambda message: message.kind == MessageKind.TIMEOUT_NOW
     net[1].node.transfer_leader(3)
-    net.tick(ELECTION)
+    net.tick(ELECTION_TICKS)
     assert net[1].is_leader
     net[1].propose(b"a")
     net.settle()
@@ -68,7 +68,7 @@ def test_thesis_3_10_transfer_is_aborted_after_election_timeout() -> None:
 
 
 def test_follower_forwards_transfer_request() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net[2].node.transfer_leader(3)
     net.settle()
@@ -76,7 +76,7 @@ def test_follower_forwards_transfer_request() -> None:
 
 
 def test_later_transfer_request_replaces_earlier_one() -> None:
-    net = Network()
+    net = RaftTestNetwork()
     net.elect(1)
     net.isolate(3)
     net[1].propose(b"a")
@@ -89,7 +89,7 @@ def test_later_transfer_request_replaces_earlier_one() -> None:
 
 @pytest.mark.parametrize("to", [1, 4, 9], ids=["itself", "learner", "non-member"])
 def test_transferee_must_be_another_voter(to: int) -> None:
-    net = Network(learners=(4,))
+    net = RaftTestNetwork(learners=(4,))
     net.elect(1)
     net[1].node.transfer_leader(to)
     net.settle()
@@ -101,9 +101,9 @@ def test_transferee_must_be_another_voter(to: int) -> None:
 
 @pytest.mark.parametrize("term", [1, 2])
 def test_timeout_now_is_ignored_if_stale_or_member_is_ineligible(term: int) -> None:
-    net = Network(learners=(4,))
+    net = RaftTestNetwork(learners=(4,))
     net.elect(1)
-    net[4].get(MessageKind.TIMEOUT_NOW, 1, term=term)
+    net[4].inject(MessageKind.TIMEOUT_NOW, 1, term=term)
     assert net[4].is_follower
-    net[2].get(MessageKind.TIMEOUT_NOW, 3, term=term)
+    net[2].inject(MessageKind.TIMEOUT_NOW, 3, term=term)
     assert net[2].is_follower

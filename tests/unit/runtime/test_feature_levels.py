@@ -10,30 +10,30 @@ import pytest
 from rusd.runtime.feature_levels import FEATURE_MIN_LEVELS, MAX_FEATURE_LEVEL, RELEASE_BY_LEVEL
 from tests.upgrade.vocabulary import vocabulary
 
-_RELEASED: Final = Path(__file__).parents[2] / "upgrade" / "releases"
-_TODAY: Final = list(vocabulary())
+_RELEASES_DIR: Final = Path(__file__).parents[2] / "upgrade" / "releases"
+_CURRENT_VOCABULARY: Final = list(vocabulary())
 
 
-def known_to(release: str) -> set[str]:
+def vocabulary_of_release(release: str) -> set[str]:
     """Returns the stored and wire identifiers of a release, each with category, name and number."""
-    return set((_RELEASED / release / "vocabulary").read_text().splitlines())
+    return set((_RELEASES_DIR / release / "vocabulary").read_text().splitlines())
 
 
-@pytest.mark.parametrize("release", sorted(each.name for each in _RELEASED.iterdir()))
-def test_what_a_release_has_written_keeps_its_meaning(release: str) -> None:
-    changed = known_to(release) - set(_TODAY)
+@pytest.mark.parametrize("release", sorted(each.name for each in _RELEASES_DIR.iterdir()))
+def test_released_identifiers_keep_their_numbers(release: str) -> None:
+    changed = vocabulary_of_release(release) - set(_CURRENT_VOCABULARY)
     assert not changed, f"{release} uses these in its logs and messages: restore their numbers"
 
 
-def test_all_that_is_new_has_a_level() -> None:
+def test_every_new_identifier_has_a_feature_level() -> None:
     """A new entry kind, field or message needs a row in `FEATURE_MIN_LEVELS`, so that older members never see
     it.
     """
     released = [
-        level for level in RELEASE_BY_LEVEL if (_RELEASED / RELEASE_BY_LEVEL[level]).is_dir()
+        level for level in RELEASE_BY_LEVEL if (_RELEASES_DIR / RELEASE_BY_LEVEL[level]).is_dir()
     ]
-    known = known_to(RELEASE_BY_LEVEL[max(released)])
-    new = {line.split(" = ")[0] for line in _TODAY if line not in known}
+    known = vocabulary_of_release(RELEASE_BY_LEVEL[max(released)])
+    new = {line.split(" = ")[0] for line in _CURRENT_VOCABULARY if line not in known}
     assert new <= FEATURE_MIN_LEVELS.keys(), (
         "add these to SINCE in rusd/runtime/feature_levels.py, with the level LEVEL"
     )
@@ -44,8 +44,8 @@ def test_all_that_is_new_has_a_level() -> None:
     )
 
 
-def test_the_table_names_what_there_is() -> None:
-    present = {line.split(" = ")[0] for line in _TODAY}
+def test_feature_table_lists_only_existing_identifiers() -> None:
+    present = {line.split(" = ")[0] for line in _CURRENT_VOCABULARY}
     assert FEATURE_MIN_LEVELS.keys() <= present
 
 

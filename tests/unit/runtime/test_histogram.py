@@ -6,7 +6,7 @@ from hypothesis import strategies as st
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram, exponential_buckets
 
 
-def test_a_bound_is_in_its_bucket_and_what_is_larger_in_the_next() -> None:
+def test_histogram_bucket_bounds_are_inclusive() -> None:
     histogram = Histogram((1, 2, 4))
     for value in (0, 1, 1.5, 2, 4, 4.001, 100):
         histogram.observe(value)
@@ -15,7 +15,7 @@ def test_a_bound_is_in_its_bucket_and_what_is_larger_in_the_next() -> None:
 
 
 @given(st.lists(st.floats(-1e9, 1e9)))
-def test_cumulative_counts_are_those_of_values_up_to_the_bound(values: list[float]) -> None:
+def test_histogram_cumulative_counts_match_the_values(values: list[float]) -> None:
     histogram = Histogram(DISK_LATENCY_BUCKETS_S)
     for value in values:
         histogram.observe(value)
@@ -24,7 +24,7 @@ def test_cumulative_counts_are_those_of_values_up_to_the_bound(values: list[floa
     assert sum(histogram.counts) == len(values)
 
 
-def test_a_copy_stays_as_it_was() -> None:
+def test_histogram_copy_is_independent() -> None:
     histogram = Histogram((1,))
     histogram.observe(1)
     copy = histogram.copy()
@@ -32,6 +32,6 @@ def test_a_copy_stays_as_it_was() -> None:
     assert (copy.counts, copy.total, copy.bounds) == ([1, 0], 1, (1,))
 
 
-def test_bounds_have_no_rounding_errors() -> None:
+def test_exponential_buckets_have_no_rounding_errors() -> None:
     assert exponential_buckets(0.0001, 2, 4) == (0.0001, 0.0002, 0.0004, 0.0008)
     assert exponential_buckets(0.1, 2, 13)[-1] == 409.6

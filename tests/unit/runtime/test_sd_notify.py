@@ -11,35 +11,33 @@ import pytest
 from rusd.runtime.sd_notify import READY, STOPPING, sd_notify
 from tests.members import Member, rusd_command
 
-_SECONDS = 60.0
+_TIMEOUT_S = 60.0
 
 
 @pytest.fixture
-def manager(tmp_path: Path) -> Iterator[socket.socket]:
+def notify_socket(tmp_path: Path) -> Iterator[socket.socket]:
     """The socket that systemd would listen on."""
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
-        heard.bind(str(tmp_path / "notify"))
-        heard.settimeout(_SECONDS)
-        yield heard
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind(str(tmp_path / "notify"))
+        listener.settimeout(_TIMEOUT_S)
+        yield listener
 
 
-def test_a_member_tells_that_it_serves_and_that_it_stops(
-    manager: socket.socket, tmp_path: Path
-) -> None:
-    environment = {"NOTIFY_SOCKET": manager.getsockname()}
+def test_member_notifies_ready_and_stopping(notify_socket: socket.socket, tmp_path: Path) -> None:
+    environment = {"NOTIFY_SOCKET": notify_socket.getsockname()}
     member = Member(rusd_command(), tmp_path / "member", environment=environment)
     try:
         member.launch()
-        assert manager.recv(4096) == READY.encode()
-        socket.create_connection((member.host, member.port), _SECONDS).close()
+        assert notify_socket.recv(4096) == READY.encode()
+        socket.create_connection((member.host, member.port), _TIMEOUT_S).close()
         member.terminate()
-        assert manager.recv(4096) == STOPPING.encode()
+        assert notify_socket.recv(4096) == STOPPING.encode()
         member.wait_exit()
     finally:
         member.close()
 
 
-def test_a_manager_that_is_gone_stops_no_member(tmp_path: Path) -> None:
+def test_missing_notify_socket_does_not_stop_the_member(tmp_path: Path) -> None:
     environment = {"NOTIFY_SOCKET": str(tmp_path / "missing")}
     member = Member(rusd_command(), tmp_path / "member", environment=environment)
     try:
@@ -50,16 +48,16 @@ def test_a_manager_that_is_gone_stops_no_member(tmp_path: Path) -> None:
     assert member.log.count("failed to notify systemd") == 2
 
 
-def test_an_abstract_address_is_told_too(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sd_notify_supports_abstract_addresses(monkeypatch: pytest.MonkeyPatch) -> None:
     name = f"rusd-{os.getpid()}-{threading.get_ident()}"
-    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as heard:
-        heard.bind(f"\0{name}")
-        heard.settimeout(_SECONDS)
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
+        listener.bind(f"\0{name}")
+        listener.settimeout(_TIMEOUT_S)
         monkeypatch.setenv("NOTIFY_SOCKET", f"@{name}")
         sd_notify(READY)
-        assert heard.recv(4096) == READY.encode()
+        assert listener.recv(4096) == READY.encode()
 
 
-def test_without_a_manager_nobody_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_sd_notify_does_nothing_without_a_socket(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
     sd_notify(READY)

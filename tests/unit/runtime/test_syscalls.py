@@ -8,28 +8,28 @@ import pytest
 
 from rusd.runtime import syscalls
 
-LINUX = ("RWF_DSYNC", "fdatasync", "posix_fallocate", "sched_getaffinity")
-UNKNOWN = 9999
+LINUX_ONLY_NAMES = ("RWF_DSYNC", "fdatasync", "posix_fallocate", "sched_getaffinity")
+UNSUPPORTED_COMMAND = 9999
 """An fcntl command that no file supports."""
 
 
 @pytest.fixture(params=["linux", "macos"])
-def calls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
+def platform(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
     """Selects the platform to imitate. "macos" has a file system that cannot preallocate."""
     if request.param == "macos":
-        for name in LINUX:
+        for name in LINUX_ONLY_NAMES:
             monkeypatch.delattr(os, name, raising=False)
-        monkeypatch.setattr(syscalls, "_F_PREALLOCATE", UNKNOWN)
+        monkeypatch.setattr(syscalls, "_F_PREALLOCATE", UNSUPPORTED_COMMAND)
     return str(request.param)
 
 
-def test_what_is_written_is_there_and_has_its_room(tmp_path: Path, calls: str) -> None:
+def test_allocate_reserves_space_and_writes_are_readable(tmp_path: Path, platform: str) -> None:
     data = os.urandom(100_000)
     fd = os.open(tmp_path / "file", os.O_CREAT | os.O_RDWR)
     for size in (100, 20 << 20, 1):
         syscalls.allocate(fd, size)
     found = os.fstat(fd)
-    assert (found.st_size, found.st_blocks * 512 >= 20 << 20) == (20 << 20, True), calls
+    assert (found.st_size, found.st_blocks * 512 >= 20 << 20) == (20 << 20, True), platform
     for write, offset in ((syscalls.write, 0), (syscalls.write_synced, 100_000)):
         write(fd, data, offset)
     syscalls.sync(fd)
@@ -38,8 +38,8 @@ def test_what_is_written_is_there_and_has_its_room(tmp_path: Path, calls: str) -
     os.close(fd)
 
 
-def test_a_short_write_is_finished_and_synced(
-    tmp_path: Path, calls: str, monkeypatch: pytest.MonkeyPatch
+def test_write_synced_completes_and_syncs_a_short_write(
+    tmp_path: Path, platform: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     pwrite, synced = os.pwrite, list[int]()
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:7], at))
@@ -47,16 +47,16 @@ def test_a_short_write_is_finished_and_synced(
     monkeypatch.setattr(syscalls, "sync_data", synced.append)
     fd = os.open(tmp_path / "file", os.O_CREAT | os.O_RDWR)
     syscalls.write_synced(fd, bytes(range(100)), 5)
-    assert (os.pread(fd, 200, 5), synced) == (bytes(range(100)), [fd]), calls
+    assert (os.pread(fd, 200, 5), synced) == (bytes(range(100)), [fd]), platform
     os.close(fd)
 
 
-def test_the_processors_are_counted(calls: str) -> None:
-    assert syscalls.cpu_count() >= 1, calls
+def test_cpu_count_is_positive(platform: str) -> None:
+    assert syscalls.cpu_count() >= 1, platform
 
 
-@pytest.mark.parametrize(("command", "syncs"), [(fcntl.F_GETFD, 0), (UNKNOWN, 1)])
-def test_macos_is_asked_for_its_honest_sync_and_else_for_fsync(
+@pytest.mark.parametrize(("command", "syncs"), [(fcntl.F_GETFD, 0), (UNSUPPORTED_COMMAND, 1)])
+def test_sync_uses_fullfsync_and_falls_back_to_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: int, syncs: int
 ) -> None:
     """Other fcntl commands stand in for F_FULLFSYNC: one that succeeds, and one that is

@@ -20,7 +20,7 @@ from rusd.storage.format_version import ensure_format
 from rusd.storage.wal import Wal
 from tests.unit.running import running
 
-STEPS = (
+OPEN_STEPS = (
     lock_directory,
     ensure_format,
     Engine,
@@ -46,13 +46,13 @@ def open_files(directory: Path) -> set[str]:
     return found
 
 
-async def test_a_start_that_fails_closes_what_it_opened(
+async def test_failed_open_closes_all_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: Any, **__: Any) -> None:
         raise OSError("a fault of the test")
 
-    for step in STEPS:
+    for step in OPEN_STEPS:
         with monkeypatch.context() as patched:
             patched.setattr(f"rusd.server.member.{step.__name__}", fail)
             with pytest.raises(OSError, match="a fault of the test"):
@@ -61,50 +61,52 @@ async def test_a_start_that_fails_closes_what_it_opened(
         gc.collect()
         assert open_files(tmp_path) == set(), step
     async with running(tmp_path) as member:
-        assert (await member.ask(PutRequest(key=b"k"))).header.revision == 2
+        assert (await member.request(PutRequest(key=b"k"))).header.revision == 2
         assert any(path.endswith("/lock") for path in open_files(tmp_path))
     assert open_files(tmp_path) == set()
 
 
-async def test_a_flag_that_forces_a_new_cluster_does_so_once(tmp_path: Path) -> None:
+async def test_force_new_cluster_applies_only_once(tmp_path: Path) -> None:
     """If the flag is left in a unit file, it must not remove the newer members at each restart."""
     force, url = "--force-new-cluster", "http://127.0.0.1:1"
     async with running(tmp_path, force) as member:
-        await member.ask(MemberAddRequest(peerURLs=[url], isLearner=True))
+        await member.request(MemberAddRequest(peerURLs=[url], isLearner=True))
     for flags, members in (((force,), 2), ((), 2), ((force,), 1)):
         async with running(tmp_path, *flags) as member:
             assert len(member.membership.members) == members
 
 
-async def test_a_log_that_is_not_where_the_flag_says_is_named_and_kept(tmp_path: Path) -> None:
+async def test_wal_outside_wal_dir_is_reported_and_kept(tmp_path: Path) -> None:
     """`--wal-dir` is added, changed and removed."""
-    data, place = tmp_path / "data", tmp_path / "data" / "member" / "wal"
+    data, current_wal_dir = tmp_path / "data", tmp_path / "data" / "member" / "wal"
     async with running(data) as member:
-        await member.ask(PutRequest(key=b"k"))
+        await member.request(PutRequest(key=b"k"))
     for wal in (str(tmp_path / "first"), str(tmp_path / "second"), ""):
-        folder = wal_directory(data, wal)
-        Wal(folder).close()  # as rusd 0.1.0 left it, which did not find the log either
-        with pytest.raises(OSError, match=f"still in {place}: move its files to {folder}"):
+        directory = wal_directory(data, wal)
+        Wal(directory).close()  # as rusd 0.1.0 left it, which did not find the log either
+        with pytest.raises(
+            OSError, match=f"still in {current_wal_dir}: move its files to {directory}"
+        ):
             async with running(data, f"--wal-dir={wal}"):
                 pass
-        assert not list(folder.iterdir()), "nothing is in the way"
-        for path in place.iterdir():
-            path.rename(folder / path.name)
+        assert not list(directory.iterdir()), "nothing is in the way"
+        for path in current_wal_dir.iterdir():
+            path.rename(directory / path.name)
         async with running(data, f"--wal-dir={wal}") as member:
             assert member.keyspace.get(b"k") is not None
-        place = folder
+        current_wal_dir = directory
 
 
-async def test_a_member_alone_keeps_its_data_when_one_of_two_disks_is_lost(tmp_path: Path) -> None:
+async def test_single_member_keeps_its_data_when_one_of_two_disks_is_lost(tmp_path: Path) -> None:
     log = tmp_path / "log"
     async with running(tmp_path / "data", f"--wal-dir={log}") as member:
-        await member.ask(PutRequest(key=b"k"))
+        await member.request(PutRequest(key=b"k"))
     kept = log.rename(tmp_path / "kept")
-    with pytest.raises(CorruptDataDirError) as damage:
+    with pytest.raises(CorruptDataDirError) as corruption:
         async with running(tmp_path / "data", f"--wal-dir={log}"):
             pass
-    restart = restart_request_for(damage.value, None)
-    del damage  # its traceback keeps the database open
+    restart = restart_request_for(corruption.value, None)
+    del corruption  # its traceback keeps the database open
     gc.collect()
     with pytest.raises(BootstrapError, match="only the WAL is lost, start once with --force-new"):
         async with running(tmp_path / "data", f"--wal-dir={log}", restart=restart):
@@ -123,7 +125,7 @@ async def test_a_member_alone_keeps_its_data_when_one_of_two_disks_is_lost(tmp_p
     log.rename(kept)
     async with running(tmp_path / "data", f"--wal-dir={log}", "--force-new-cluster") as member:
         assert member.keyspace.get(b"k") is not None
-        assert (await member.ask(PutRequest(key=b"k"))).header.revision == 3
+        assert (await member.request(PutRequest(key=b"k"))).header.revision == 3
     with pytest.raises(BootstrapError, match="belongs to another database"):
         async with running(tmp_path / "data", f"--wal-dir={kept}"):
             pass

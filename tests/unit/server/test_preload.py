@@ -4,7 +4,7 @@ import subprocess
 import sys
 from typing import Final
 
-from tests.unit.test_imports import MODULES, imported
+from tests.unit.test_imports import MODULES, imported_modules
 
 LOADED_BY_FLAGS: Final = (
     "rusd.auth.jwt_tokens",
@@ -14,7 +14,7 @@ LOADED_BY_FLAGS: Final = (
     "rusd.tls.",
 )
 """Imported during startup if the flags or the data directory need them."""
-GUARDED: Final = ("rusd.backup.archive.", "rusd.storage.objectstore.")
+VERSION_GUARDED: Final = ("rusd.backup.archive.", "rusd.storage.objectstore.")
 """Imported through `import_same_version`."""
 
 
@@ -27,7 +27,7 @@ def test_member_imports_no_unlisted_module_after_startup() -> None:
     late = {
         name
         for module in loaded & MODULES.keys()
-        for name in imported(MODULES[module], at_start=False)
-        if name not in loaded and not name.startswith(LOADED_BY_FLAGS + GUARDED)
+        for name in imported_modules(MODULES[module], at_start=False)
+        if name not in loaded and not name.startswith(LOADED_BY_FLAGS + VERSION_GUARDED)
     }
     assert late == set(), "add it to rusd/server/preload.py"

@@ -15,10 +15,10 @@ from rusd.server.member import Member
 from rusd.server.services import Services
 from rusd.wire.server import Server
 from tests.members import free_ports
-from tests.unit.running import SECONDS, until
+from tests.unit.running import WAIT_TIMEOUT_S, until
 from tests.unit.server.test_member import open_files
 
-STEPS: tuple[tuple[type, Callable[..., Any]], ...] = (
+SHUTDOWN_STEPS: tuple[tuple[type, Callable[..., Any]], ...] = (
     (Member, Member.step_down),  # leadership is transferred; requests without a leader fail
     (Services, Services.stop),  # streams end, and their clients move to another member
     (Member, Member.stop_background_jobs),
@@ -32,11 +32,11 @@ STEPS: tuple[tuple[type, Callable[..., Any]], ...] = (
 SKIPPED_AFTER_FAILURE = (Member.step_down, Member.drain)
 
 
-class Running:
+class ServerHarness:
     """A server in this process that records its shutdown steps. The test triggers the shutdown."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.stops: list[Callable[[int | Exception], None]] = []
+        self.stop_callbacks: list[Callable[[int | Exception], None]] = []
         self.steps: list[str] = []
         client, self.peer_port = free_ports(2)
         self.config = load(
@@ -48,11 +48,13 @@ class Running:
             ],
             {},
         )
-        monkeypatch.setattr(run, "stop_on_signals", lambda *given: self.stops.append(given[2]))
+        monkeypatch.setattr(
+            run, "stop_on_signals", lambda *given: self.stop_callbacks.append(given[2])
+        )
         # These would change the whole test process.
         monkeypatch.setattr(run, "raise_limit", lambda: None)
         monkeypatch.setattr(run, "_tune_process", lambda: None)
-        for owner, method in STEPS:
+        for owner, method in SHUTDOWN_STEPS:
             monkeypatch.setattr(owner, method.__name__, self._recording(method))
 
     def _recording(self, method: Callable[..., Any]) -> Callable[..., Any]:
@@ -67,30 +69,32 @@ class Running:
 
 
 @pytest.mark.parametrize("code", [0, 1])
-def test_a_server_stops_from_its_clients_to_its_disk(
+def test_server_shutdown_steps_run_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
     """After a failure, the server neither transfers leadership nor waits for proposals."""
-    running = Running(tmp_path, monkeypatch)
+    running = ServerHarness(tmp_path, monkeypatch)
 
     async def test() -> None:
         ready: list[str] = []
         monkeypatch.setattr(run, "sd_notify", ready.append)
         served = asyncio.ensure_future(running.serve())
         await until(lambda: ready or served.done(), "it is ready")
-        running.stops[0](OSError("a failed write") if code else 0)
-        assert await asyncio.wait_for(served, SECONDS) == code
+        running.stop_callbacks[0](OSError("a failed write") if code else 0)
+        assert await asyncio.wait_for(served, WAIT_TIMEOUT_S) == code
 
     asyncio.run(test())
     assert running.steps == [
-        method.__qualname__ for _, method in STEPS if not (code and method in SKIPPED_AFTER_FAILURE)
+        method.__qualname__
+        for _, method in SHUTDOWN_STEPS
+        if not (code and method in SKIPPED_AFTER_FAILURE)
     ]
 
 
-def test_a_server_that_cannot_listen_leaves_nothing_open(
+def test_server_that_cannot_listen_leaves_nothing_open(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    running = Running(tmp_path, monkeypatch)
+    running = ServerHarness(tmp_path, monkeypatch)
     with socket.create_server(("127.0.0.1", running.peer_port)):
         with pytest.raises(OSError, match="in use"):
             asyncio.run(running.serve())

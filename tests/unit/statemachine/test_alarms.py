@@ -35,13 +35,13 @@ def apply(alarms: AlarmStore, action: int, member: int, alarm: int) -> list[tupl
     return [(each.memberID, each.alarm) for each in response.alarms]
 
 
-def listed(alarms: AlarmStore, alarm: int = 0) -> list[tuple[int, int]]:
+def list_alarms(alarms: AlarmStore, alarm: int = 0) -> list[tuple[int, int]]:
     """Returns the alarms that a GET request lists."""
     response = AlarmResponse.FromString(alarms.encode_response(alarm))
     return [(each.memberID, each.alarm) for each in response.alarms]
 
 
-def test_passes_over_what_it_does_not_know() -> None:
+def test_unknown_alarm_type_or_action_is_ignored() -> None:
     """Etcd panics on these requests, and again after every restart."""
     alarms = AlarmStore(None)
     assert apply(alarms, ACTIVATE, 5, 7) == []
@@ -49,7 +49,7 @@ def test_passes_over_what_it_does_not_know() -> None:
     assert len(alarms) == 0
 
 
-def test_one_alarm_of_a_kind_is_enough_to_refuse() -> None:
+def test_writes_are_rejected_until_all_alarms_are_cleared() -> None:
     """Etcd accepts writes again as soon as any one alarm is cleared."""
     alarms = AlarmStore(None)
     assert alarms.rejection_error is None
@@ -57,8 +57,8 @@ def test_one_alarm_of_a_kind_is_enough_to_refuse() -> None:
     apply(alarms, ACTIVATE, 2, NOSPACE)
     apply(alarms, ACTIVATE, 1, CORRUPT)
     assert alarms.rejection_error is CorruptError
-    again = AlarmStore(alarms.row())
-    assert (again.rejection_error, listed(again)) == (CorruptError, listed(alarms))
+    reloaded = AlarmStore(alarms.row())
+    assert (reloaded.rejection_error, list_alarms(reloaded)) == (CorruptError, list_alarms(alarms))
     apply(alarms, DEACTIVATE, 1, CORRUPT)
     assert alarms.rejection_error is NoSpaceError
     apply(alarms, DEACTIVATE, 1, NOSPACE)
@@ -67,14 +67,14 @@ def test_one_alarm_of_a_kind_is_enough_to_refuse() -> None:
     assert alarms.rejection_error is None
 
 
-def alarm(action: "AlarmRequest.AlarmAction", kind: int) -> AlarmRequest:
+def alarm_request(action: "AlarmRequest.AlarmAction", kind: int) -> AlarmRequest:
     """Returns an alarm request for the test member."""
     request = AlarmRequest(action=action, memberID=MEMBER_ID)
     request.MergeFrom(AlarmRequest.FromString(bytes((24, kind))))
     return request
 
 
-async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_was_cleared(
+async def test_quota_raises_cleared_alarm_again_on_next_put(
     tmp_path: Path,
 ) -> None:
     """Requests that free space may come in between, and raise no alarm."""
@@ -91,43 +91,45 @@ async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_w
         alarms = member.applier.alarms
 
         async def put(size: int = 1 << 20) -> bytes | Status:
-            answer = await member.propose(RequestKind.PUT, PutRequest(key=b"k", value=bytes(size)))
+            response = await member.propose(
+                RequestKind.PUT, PutRequest(key=b"k", value=bytes(size))
+            )
             await member.proposer.wait_idle()
-            return answer
+            return response
 
         assert isinstance(await put(), bytes)
         assert len(alarms) == 0
         size = 1001
         await put()
-        assert listed(alarms) == [(MEMBER_ID, NOSPACE)]
+        assert list_alarms(alarms) == [(MEMBER_ID, NOSPACE)]
         assert await put(1) == errors.NO_SPACE
         assert (
             await member.propose(RequestKind.LEASE_GRANT, LeaseGrantRequest(TTL=9))
             == errors.NO_SPACE
         )
-        await member.propose(RequestKind.ALARM, alarm(DEACTIVATE, NOSPACE))
+        await member.propose(RequestKind.ALARM, alarm_request(DEACTIVATE, NOSPACE))
         await member.propose(RequestKind.DELETE_RANGE, DeleteRangeRequest(key=b"k"))
         await member.propose(RequestKind.COMPACT, CompactionRequest(revision=2))
         await member.proposer.wait_idle()
         assert len(alarms) == 0
         await put(1)
-        assert listed(alarms) == [(MEMBER_ID, NOSPACE)]
+        assert list_alarms(alarms) == [(MEMBER_ID, NOSPACE)]
         size = 900
-        await member.propose(RequestKind.ALARM, alarm(DEACTIVATE, NOSPACE))
+        await member.propose(RequestKind.ALARM, alarm_request(DEACTIVATE, NOSPACE))
         assert isinstance(await put(), bytes)
         assert len(alarms) == 0
 
 
 @pytest.mark.parametrize("most", [50_000, 1 << 20])
-async def test_a_small_quota_is_held_to(tmp_path: Path, most: int) -> None:
+async def test_small_quota_is_enforced(tmp_path: Path, most: int) -> None:
     """With a 50 KB quota, etcd accepts 4 to 30 puts of 4 KB, depending on how quickly they
     arrive.
     """
     async with running(tmp_path, f"--quota-backend-bytes={most}") as member:
-        value, taken = Random(1).randbytes(4096), 0
+        value, accepted = Random(1).randbytes(4096), 0
         while isinstance(
             await member.propose(RequestKind.PUT, PutRequest(key=b"k", value=value)), bytes
         ):
-            taken += 1
+            accepted += 1
             await member.proposer.wait_idle()
-        assert 0.5 * most < taken * len(value) < 1.1 * most
+        assert 0.5 * most < accepted * len(value) < 1.1 * most

@@ -24,14 +24,14 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
-from tests.unit.running import Recorder, Running, running
+from tests.unit.running import ResponseRecorder, RunningMember, running
 from tests.unit.trio import Trio
-from tests.unit.users import Users, knows
+from tests.unit.users import AuthUsers, accepts_token
 
-LETTERS = "AbcdefghIjklmnoP"
+TOKEN_SECRET = "AbcdefghIjklmnoP"
 
 
-def serve(member: Running) -> TokenProvider:
+def activate_tokens(member: RunningMember) -> TokenProvider:
     """Activates simple tokens on a member, and returns the token provider."""
     authority, replica = member.applier.auth_applier, member.replica
     authority.activate_tokens(
@@ -40,46 +40,46 @@ def serve(member: Running) -> TokenProvider:
     return authority.tokens
 
 
-async def log_in(member: Running, user: str, password: str = "none") -> str | Status:
-    """Returns a new token, or the status of the failure. `Users` gives each user the hash
+async def log_in(member: RunningMember, user: str, password: str = "none") -> str | Status:
+    """Returns a new token, or the status of the failure. `AuthUsers` gives each user the hash
     `none`.
     """
-    login = TokenRecord(user, secret_digest(LETTERS), sha256(password.encode()).digest())
-    caller = Recorder()
+    login = TokenRecord(user, secret_digest(TOKEN_SECRET), sha256(password.encode()).digest())
+    caller = ResponseRecorder()
     member.proposer.propose(RequestKind.AUTHENTICATE, login.encode(), login, caller, 1)
-    answer = await caller.answer()
-    if isinstance(answer, Status):
-        return answer
-    return LETTERS + AuthenticateResponse.FromString(answer).token
+    response = await caller.wait_response()
+    if isinstance(response, Status):
+        return response
+    return TOKEN_SECRET + AuthenticateResponse.FromString(response).token
 
 
-async def logged_in(member: Running, user: str, password: str = "none") -> str:
+async def must_log_in(member: RunningMember, user: str, password: str = "none") -> str:
     token = await log_in(member, user, password)
     assert isinstance(token, str)
     return token
 
 
-async def test_a_login_by_a_password_that_is_no_longer_the_users_fails(tmp_path: Path) -> None:
+async def test_login_with_outdated_password_fails(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        users = Users(member)
+        users = AuthUsers(member)
         assert await log_in(member, "both") == errors.AUTH_NOT_ENABLED
         await users.set_up()
         assert await log_in(member, "unknown") == errors.AUTH_FAILED
         assert await log_in(member, "both", "another") == errors.AUTH_FAILED
         # An auth change that leaves the password alone does not affect a login.
-        await users.ask("root", RequestKind.ROLE_ADD, AuthRoleAddRequest(name="more"))
-        await logged_in(member, "both")
+        await users.request("root", RequestKind.ROLE_ADD, AuthRoleAddRequest(name="more"))
+        await must_log_in(member, "both")
 
 
-async def test_which_changes_end_a_users_tokens(tmp_path: Path) -> None:
+async def test_only_password_change_deletion_and_auth_disable_revoke_tokens(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        users, tokens = Users(member), serve(member)
+        users, tokens = AuthUsers(member), activate_tokens(member)
         await users.set_up()
         same = AuthUserChangePasswordRequest(name="both", hashedPassword="none")
         other = AuthUserChangePasswordRequest(name="both", hashedPassword="another")
         of_root = AuthUserChangePasswordRequest(name="root")
         no_role = AuthUserRevokeRoleRequest(name="both", role="both")
-        for kind, request, user, ends in (
+        for kind, request, user, is_revoked in (
             (RequestKind.USER_CHANGE_PASSWORD, same, "both", False),
             (RequestKind.USER_CHANGE_PASSWORD, of_root, "both", False),
             (RequestKind.USER_REVOKE_ROLE, no_role, "both", False),
@@ -88,44 +88,44 @@ async def test_which_changes_end_a_users_tokens(tmp_path: Path) -> None:
             (RequestKind.USER_DELETE, AuthUserDeleteRequest(name="reader"), "reader", True),
             (RequestKind.AUTH_DISABLE, AuthDisableRequest(), "writer", True),
         ):
-            token = await logged_in(member, user)
-            assert knows(tokens, token)
-            assert isinstance(await users.ask("root", kind, request), bytes)
-            assert knows(tokens, token) is not ends, request
+            token = await must_log_in(member, user)
+            assert accepts_token(tokens, token)
+            assert isinstance(await users.request("root", kind, request), bytes)
+            assert accepts_token(tokens, token) is not is_revoked, request
 
 
-async def test_a_restart_makes_no_old_token_live_anew(tmp_path: Path) -> None:
+async def test_restart_does_not_revive_old_tokens(tmp_path: Path) -> None:
     async with running(tmp_path / "a") as member:
-        serve(member)
-        await Users(member).set_up()
-        token = await logged_in(member, "both")
+        activate_tokens(member)
+        await AuthUsers(member).set_up()
+        token = await must_log_in(member, "both")
         killed = member.crash_copy(tmp_path / "b")
     async with running(killed) as member:
         assert member.applier.auth_applier.store.enabled
-        assert not knows(serve(member), token)
+        assert not accepts_token(activate_tokens(member), token)
 
 
-async def test_a_snapshot_brings_users_and_ends_all_tokens(tmp_path: Path) -> None:
+async def test_snapshot_replaces_users_and_revokes_all_tokens(tmp_path: Path) -> None:
     async with running(tmp_path / "a") as sender, running(tmp_path / "b") as member:
-        tokens = serve(member)
+        tokens = activate_tokens(member)
         for each in (sender, member):
-            await Users(each).set_up()
-        token = await logged_in(member, "both")
-        await Users(sender).delete("both")
+            await AuthUsers(each).set_up()
+        token = await must_log_in(member, "both")
+        await AuthUsers(sender).delete("both")
         await member.proposer.wait_idle()
         member.applier.restore_snapshot(sender.keyspace, sender.lessor)
         assert member.applier.auth_applier.store.users() == ["nobody", "reader", "root", "writer"]
-        assert not knows(tokens, token)
+        assert not accepts_token(tokens, token)
 
 
-async def test_a_member_that_is_behind_does_not_refuse_a_token_that_may_come(trio: Trio) -> None:
-    await Users(trio[1]).set_up()
-    await trio.level()
-    tokens = serve(trio[3])
-    trio.cut_off(3)
-    token = await logged_in(trio[2], "both")
+async def test_lagging_member_does_not_reject_token_from_unapplied_entry(trio: Trio) -> None:
+    await AuthUsers(trio[1]).set_up()
+    await trio.wait_until_synced()
+    tokens = activate_tokens(trio[3])
+    trio.isolate(3)
+    token = await must_log_in(trio[2], "both")
     with pytest.raises(TokenAheadError):
         tokens.resolve(token)
     trio.heal()
-    await trio.level()
+    await trio.wait_until_synced()
     assert tokens.resolve(token).user == "both"

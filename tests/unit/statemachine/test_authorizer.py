@@ -45,9 +45,9 @@ from rusd.statemachine.entry import (
 from rusd.statemachine.lessor import LeaseExpireRequest, Lessor
 from rusd.wire.grpc import Status
 from tests.unit.running import running
-from tests.unit.users import RIGHTS, Users
+from tests.unit.users import USER_PERMISSIONS, AuthUsers
 
-EVERYBODY = (None, *RIGHTS, "root")
+ALL_USERS = (None, *USER_PERMISSIONS, "root")
 
 
 def op(request: Any) -> RequestOp:
@@ -77,85 +77,87 @@ def update(put: PutRequest, guard: bytes = b"a", read: bytes = b"a") -> Any:
 
 
 PUT_A, PUT_Z, READ_Z = PutRequest(key=b"a"), PutRequest(key=b"z"), RangeRequest(key=b"z")
-FREE, OF_A, OF_Z = 1, 2, 3
+EMPTY_LEASE, LEASE_OF_A, LEASE_OF_Z = 1, 2, 3
 """Lease IDs: one without keys, one with the key `a`, and one with the key `z`."""
 
-ROOT_ALONE = {"root"}
+ROOT_ONLY = {"root"}
 WRITERS = {"writer", "both", "root"}
-BOTHS = {"both", "root"}
+READ_WRITERS = {"both", "root"}
 
-MAY: dict[str, tuple[int, Any, set[str]]] = {
-    "put after": (RequestKind.PUT, PutRequest(key=b"a\0"), ROOT_ALONE),
-    "put on a free lease": (RequestKind.PUT, PutRequest(key=b"a", lease=FREE), WRITERS),
+PERMISSION_CASES: dict[str, tuple[int, Any, set[str]]] = {
+    "put after": (RequestKind.PUT, PutRequest(key=b"a\0"), ROOT_ONLY),
+    "put on a free lease": (RequestKind.PUT, PutRequest(key=b"a", lease=EMPTY_LEASE), WRITERS),
     "delete a range": (
         RequestKind.DELETE_RANGE,
         DeleteRangeRequest(key=b"p", range_end=b"q"),
         WRITERS,
     ),
-    "txn put and see": (RequestKind.TXN, txn(PutRequest(key=b"a", prev_kv=True)), BOTHS),
-    "update": (RequestKind.TXN, update(PUT_A), BOTHS),
-    "update elsewhere": (RequestKind.TXN, update(PUT_Z), ROOT_ALONE),
+    "txn put and see": (RequestKind.TXN, txn(PutRequest(key=b"a", prev_kv=True)), READ_WRITERS),
+    "update": (RequestKind.TXN, update(PUT_A), READ_WRITERS),
+    "update elsewhere": (RequestKind.TXN, update(PUT_Z), ROOT_ONLY),
     "update on another's lease": (
         RequestKind.TXN,
-        update(PutRequest(key=b"a", lease=OF_Z)),
-        ROOT_ALONE,
+        update(PutRequest(key=b"a", lease=LEASE_OF_Z)),
+        ROOT_ONLY,
     ),
-    "update if elsewhere": (RequestKind.TXN, update(PUT_A, guard=b"z"), ROOT_ALONE),
-    "update or read elsewhere": (RequestKind.TXN, update(PUT_A, read=b"z"), ROOT_ALONE),
+    "update if elsewhere": (RequestKind.TXN, update(PUT_A, guard=b"z"), ROOT_ONLY),
+    "update or read elsewhere": (RequestKind.TXN, update(PUT_A, read=b"z"), ROOT_ONLY),
     "nested": (RequestKind.TXN, txn(txn(txn(PUT_A))), WRITERS),
-    "nested put elsewhere": (RequestKind.TXN, txn(txn(PUT_A, txn(failure=(PUT_Z,)))), ROOT_ALONE),
-    "nested compare": (RequestKind.TXN, txn(txn(PUT_A, compare=compares(b"z"))), ROOT_ALONE),
+    "nested put elsewhere": (RequestKind.TXN, txn(txn(PUT_A, txn(failure=(PUT_Z,)))), ROOT_ONLY),
+    "nested compare": (RequestKind.TXN, txn(txn(PUT_A, compare=compares(b"z"))), ROOT_ONLY),
     "nested delete and see": (
         RequestKind.TXN,
         txn(txn(DeleteRangeRequest(key=b"a", prev_kv=True))),
-        BOTHS,
+        READ_WRITERS,
     ),
 }
 """The permitted users for each request that tests/compat/auth_matrix.py does not cover."""
 
 
 @asynccontextmanager
-async def acting(directory: Path) -> AsyncIterator[Users]:
+async def member_with_users(directory: Path) -> AsyncIterator[AuthUsers]:
     async with running(directory) as member:
-        users = Users(member)
-        for lease in (FREE, OF_A, OF_Z):
+        users = AuthUsers(member)
+        for lease in (EMPTY_LEASE, LEASE_OF_A, LEASE_OF_Z):
             await member.propose(RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=1000))
-        await member.propose(RequestKind.PUT, PutRequest(key=b"a", lease=OF_A))
-        await member.propose(RequestKind.PUT, PutRequest(key=b"z", value=b"secret", lease=OF_Z))
+        await member.propose(RequestKind.PUT, PutRequest(key=b"a", lease=LEASE_OF_A))
+        await member.propose(
+            RequestKind.PUT, PutRequest(key=b"z", value=b"secret", lease=LEASE_OF_Z)
+        )
         await users.set_up()
         yield users
         assert not member.failures
 
 
-def expected(user: str | None, may: set[str]) -> Status | None:
+def expected_status(user: str | None, permitted: set[str]) -> Status | None:
     if user is None:
         return errors.USER_EMPTY
-    return None if user in may else errors.PERMISSION_DENIED
+    return None if user in permitted else errors.PERMISSION_DENIED
 
 
-def refusal(answer: bytes | Status) -> Status | None:
-    return answer if isinstance(answer, Status) else None
+def error_status(response: bytes | Status) -> Status | None:
+    return response if isinstance(response, Status) else None
 
 
-async def test_who_may_ask_for_what(tmp_path: Path) -> None:
-    async with acting(tmp_path) as users:
+async def test_each_request_is_permitted_only_to_expected_users(tmp_path: Path) -> None:
+    async with member_with_users(tmp_path) as users:
         keyspace = users.member.keyspace
-        for name, (kind, request, may) in MAY.items():
-            for user in EVERYBODY:
+        for name, (kind, request, permitted) in PERMISSION_CASES.items():
+            for user in ALL_USERS:
                 before = keyspace.revision
-                found = refusal(await users.ask(user, kind, request))
-                assert found == expected(user, may), (name, user)
+                found = error_status(await users.request(user, kind, request))
+                assert found == expected_status(user, permitted), (name, user)
                 if found is not None:
                     assert keyspace.revision == before, "a rejected request changes nothing"
 
 
-async def test_who_does_not_say_who_it_is_may_nothing_and_the_member_may_what_it_does_by_itself(
+async def test_anonymous_caller_is_rejected_but_member_requests_pass(
     tmp_path: Path,
 ) -> None:
-    async with acting(tmp_path) as users:
+    async with member_with_users(tmp_path) as users:
         member = users.member
         assert await member.propose(RequestKind.PUT, PUT_A) == errors.USER_EMPTY
-        await users.ask("root", RequestKind.PUT, PUT_A)
+        await users.request("root", RequestKind.PUT, PUT_A)
         revision = member.keyspace.revision
         done = []
         member.entry_applier.after_entry.subscribe(
@@ -163,36 +165,38 @@ async def test_who_does_not_say_who_it_is_may_nothing_and_the_member_may_what_it
         )
         member.submit(RequestKind.COMPACT, CompactionRequest(revision=revision))
         member.proposer.raise_alarm(NOSPACE, 5)
-        expiry = LeaseExpireRequest(OF_Z, member.lessor.get(OF_Z).grant_index)
+        expiry = LeaseExpireRequest(LEASE_OF_Z, member.lessor.get(LEASE_OF_Z).grant_index)
         member.proposer.propose(RequestKind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
         await member.proposer.wait_idle()
         assert done == [revision]
         assert NOSPACE in member.applier.alarms
-        assert OF_Z not in member.lessor
+        assert LEASE_OF_Z not in member.lessor
 
 
-async def test_a_right_is_that_of_the_moment_when_a_request_is_applied(tmp_path: Path) -> None:
-    async with acting(tmp_path) as users:
+async def test_permissions_are_checked_at_apply_time(tmp_path: Path) -> None:
+    async with member_with_users(tmp_path) as users:
         old = users.identity("both")
-        assert refusal(await users.ask_as(old, RequestKind.PUT, PUT_A)) is None
+        assert error_status(await users.request_as(old, RequestKind.PUT, PUT_A)) is None
         await users.revoke("both", b"a")
-        assert await users.ask_as(old, RequestKind.PUT, PUT_A) == errors.AUTH_OLD_REVISION
-        assert await users.ask("both", RequestKind.PUT, PUT_A) == errors.PERMISSION_DENIED
+        assert await users.request_as(old, RequestKind.PUT, PUT_A) == errors.AUTH_OLD_REVISION
+        assert await users.request("both", RequestKind.PUT, PUT_A) == errors.PERMISSION_DENIED
         await users.grant("both", Permission.WRITE, b"a")
-        assert refusal(await users.ask("both", RequestKind.PUT, PUT_A)) is None
+        assert error_status(await users.request("both", RequestKind.PUT, PUT_A)) is None
         await users.delete("both")
-        assert await users.ask("both", RequestKind.PUT, PUT_A) == errors.PERMISSION_DENIED
+        assert await users.request("both", RequestKind.PUT, PUT_A) == errors.PERMISSION_DENIED
         grant = LeaseGrantRequest(ID=50, TTL=60)
-        assert await users.ask("both", RequestKind.LEASE_GRANT, grant) == errors.PERMISSION_DENIED
+        assert (
+            await users.request("both", RequestKind.LEASE_GRANT, grant) == errors.PERMISSION_DENIED
+        )
         await users.disable()
-        assert refusal(await users.ask(None, RequestKind.PUT, PUT_Z)) is None
+        assert error_status(await users.request(None, RequestKind.PUT, PUT_Z)) is None
 
 
-async def test_an_entry_of_a_member_that_did_not_know_of_auth_is_refused(tmp_path: Path) -> None:
+async def test_entry_without_identity_is_rejected_while_auth_is_enabled(tmp_path: Path) -> None:
     """The proposing member required no token, since auth was still disabled there. An identity
     applies to one entry only.
     """
-    async with acting(tmp_path) as users:
+    async with member_with_users(tmp_path) as users:
         applier = users.member.applier
         keyspace = applier.keyspace
         revision = keyspace.revision
@@ -207,16 +211,18 @@ async def test_an_entry_of_a_member_that_did_not_know_of_auth_is_refused(tmp_pat
         assert keyspace.revision == revision + 1
 
 
-async def test_an_entry_says_who_asks_only_where_that_changes_and_only_while_auth_is_on(
+async def test_entry_records_identity_only_on_change_and_with_auth_enabled(
     tmp_path: Path,
 ) -> None:
-    async with acting(tmp_path) as users:
+    async with member_with_users(tmp_path) as users:
         member = users.member
 
-        async def entry(*who: str | None) -> list[int]:
-            callers = [users.propose(users.identity(user), RequestKind.PUT, PUT_A) for user in who]
+        async def entry(*user_names: str | None) -> list[int]:
+            callers = [
+                users.propose(users.identity(user), RequestKind.PUT, PUT_A) for user in user_names
+            ]
             for caller in callers:
-                await caller.answer()
+                await caller.wait_response()
             *_, last = member.wal.entries(member.keyspace.consistent_index.position - 1)
             return [kind for kind, _ in decode(last.data)]
 
@@ -228,11 +234,11 @@ async def test_an_entry_says_who_asks_only_where_that_changes_and_only_while_aut
         assert await entry("root", None) == [p, p]
 
 
-async def test_what_is_left_of_an_entry_is_judged_by_who_asked_at_its_beginning(
+async def test_resumed_entry_keeps_identity_from_its_applied_part(
     tmp_path: Path,
 ) -> None:
     """The backend was written in the middle of the entry, and then the member stopped."""
-    async with acting(tmp_path) as users:
+    async with member_with_users(tmp_path) as users:
         applier = users.member.applier
         keyspace = applier.keyspace
         term, position, revision = *keyspace.consistent_index[:2], keyspace.revision
@@ -247,25 +253,27 @@ async def test_what_is_left_of_an_entry_is_judged_by_who_asked_at_its_beginning(
 
 
 @pytest.mark.parametrize("alarm", [NOSPACE, CORRUPT])
-async def test_an_alarm_takes_no_check_away(tmp_path: Path, alarm: AlarmType) -> None:
+async def test_active_alarm_does_not_disable_permission_checks(
+    tmp_path: Path, alarm: AlarmType
+) -> None:
     """Etcd 3.5 skips all permission checks while an alarm is active (fixed in 3.6)."""
-    async with acting(tmp_path) as users:
+    async with member_with_users(tmp_path) as users:
         raised = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=alarm)
-        assert refusal(await users.ask("root", RequestKind.ALARM, raised)) is None
+        assert error_status(await users.request("root", RequestKind.ALARM, raised)) is None
         cleared = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=1, alarm=alarm)
-        assert await users.ask("both", RequestKind.ALARM, cleared) == errors.PERMISSION_DENIED
+        assert await users.request("both", RequestKind.ALARM, cleared) == errors.PERMISSION_DENIED
         deletion = DeleteRangeRequest(key=b"z")
-        refused = errors.PERMISSION_DENIED if alarm == NOSPACE else errors.CORRUPT
-        assert await users.ask("both", RequestKind.DELETE_RANGE, deletion) == refused
-        no = errors.NO_SPACE if alarm == NOSPACE else errors.CORRUPT
-        assert await users.ask("root", RequestKind.PUT, PUT_A) == no
+        rejected = errors.PERMISSION_DENIED if alarm == NOSPACE else errors.CORRUPT
+        assert await users.request("both", RequestKind.DELETE_RANGE, deletion) == rejected
+        alarm_status = errors.NO_SPACE if alarm == NOSPACE else errors.CORRUPT
+        assert await users.request("root", RequestKind.PUT, PUT_A) == alarm_status
         deleting = txn(DeleteRangeRequest(key=b"z"))
-        assert await users.ask("both", RequestKind.TXN, deleting) == refused
+        assert await users.request("both", RequestKind.TXN, deleting) == rejected
         await users.revoke("both", b"a")  # an auth change must not lift the alarm's rejection
-        assert await users.ask("root", RequestKind.PUT, PUT_A) == no
-        assert refusal(await users.ask("root", RequestKind.ALARM, cleared)) is None
-        assert refusal(await users.ask("root", RequestKind.PUT, PUT_A)) is None
-        assert await users.ask("both", RequestKind.PUT, PUT_A) == errors.PERMISSION_DENIED
+        assert await users.request("root", RequestKind.PUT, PUT_A) == alarm_status
+        assert error_status(await users.request("root", RequestKind.ALARM, cleared)) is None
+        assert error_status(await users.request("root", RequestKind.PUT, PUT_A)) is None
+        assert await users.request("both", RequestKind.PUT, PUT_A) == errors.PERMISSION_DENIED
 
 
 KEYS = [b"a", b"b", b"c", b"d"]
@@ -280,7 +288,7 @@ STEPS = st.lists(
 )
 
 
-def of_users(**ends: bytes) -> tuple[AuthStore, Lessor, Authorizer]:
+def new_authorizer(**ends: bytes) -> tuple[AuthStore, Lessor, Authorizer]:
     """Returns a store with users who may write from key `a` to their given end, and a lessor with
     lease 7.
     """
@@ -297,111 +305,111 @@ def of_users(**ends: bytes) -> tuple[AuthStore, Lessor, Authorizer]:
 
 @given(STEPS)
 @example([("fails", "one", b"a"), ("foreign", "", b"c"), ("put", "one", b"b")])
-def test_what_is_known_of_a_lease_is_what_a_look_at_all_of_its_keys_says(
+def test_cached_lease_check_agrees_with_full_check(
     steps: list[tuple[str, str, bytes]],
 ) -> None:
     """A permitted put may still fail, and other users attach and detach keys in between."""
-    store, lessor, rights = of_users(one=b"c", two=b"e")
-    for what, user, key in steps:
-        if what == "detach":
+    store, lessor, authorizer = new_authorizer(one=b"c", two=b"e")
+    for action, user, key in steps:
+        if action == "detach":
             lessor.detach(7, key)
             continue
-        if what == "foreign":
+        if action == "foreign":
             lessor.attach(7, key)
             continue
         allowed = {b"a", b"b"} if user == "one" else set(KEYS)
-        may = key in allowed and lessor.get(7).keys <= allowed
-        if may:
-            rights.check_put(store.identity(user), PutRequest(key=key, lease=7))
-            if what == "put":
+        permitted = key in allowed and lessor.get(7).keys <= allowed
+        if permitted:
+            authorizer.check_put(store.identity(user), PutRequest(key=key, lease=7))
+            if action == "put":
                 lessor.attach(7, key)
         else:
             with pytest.raises(PermissionDeniedError):
-                rights.check_put(store.identity(user), PutRequest(key=key, lease=7))
+                authorizer.check_put(store.identity(user), PutRequest(key=key, lease=7))
 
 
-def test_the_keys_of_a_large_lease_are_not_looked_at_for_each_that_is_added(
+def test_attaching_key_does_not_recheck_all_lease_keys(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    store, lessor, rights = of_users(one=b"b")
-    looks = 0
+    store, lessor, authorizer = new_authorizer(one=b"b")
+    check_count = 0
     check = store.check
 
     def counted(*args: Any) -> None:
-        nonlocal looks
-        looks += 1
+        nonlocal check_count
+        check_count += 1
         check(*args)
 
     monkeypatch.setattr(store, "check", counted)
     for number in range(1000):
         key = b"a%d" % number
-        rights.check_put(store.identity("one"), PutRequest(key=key, lease=7))
+        authorizer.check_put(store.identity("one"), PutRequest(key=key, lease=7))
         lessor.attach(7, key)
-    assert looks == 1000
+    assert check_count == 1000
     store.grant_permission("one", Permission(permType=Permission.READ, key=b"x"))
-    rights.check_lease_write(store.identity("one"), 7)
-    assert looks == 2000, "an auth change invalidates the cache"
+    authorizer.check_lease_write(store.identity("one"), 7)
+    assert check_count == 2000, "an auth change invalidates the cache"
 
 
-def test_an_old_identity_is_refused_also_where_its_user_is_known_to_have_the_right() -> None:
+def test_stale_token_is_rejected_despite_cached_lease_check() -> None:
     """A restarted member has an empty cache, and must reach the same decision."""
-    store, lessor, rights = of_users(one=b"")
+    store, lessor, authorizer = new_authorizer(one=b"")
     lessor.attach(7, b"a")
     old = store.identity("one")
     store.add_user("two", b"", UserAddOptions())
-    rights.check_lease_write(store.identity("one"), 7)
-    for each in (rights, Authorizer(store, lessor)):
+    authorizer.check_lease_write(store.identity("one"), 7)
+    for each in (authorizer, Authorizer(store, lessor)):
         with pytest.raises(AuthOldRevisionError):
             each.check_lease_write(old, 7)
 
 
-def test_what_was_known_of_leases_is_not_known_of_those_of_a_snapshot() -> None:
-    store, lessor, rights = of_users(one=b"")
+def test_snapshot_invalidates_cached_lease_checks() -> None:
+    store, lessor, authorizer = new_authorizer(one=b"")
     lessor.attach(7, b"a")
-    _, other, _ = of_users()
+    _, other, _ = new_authorizer()
     other.attach(7, b"b")
-    rights.check_lease_write(store.identity("one"), 7)
+    authorizer.check_lease_write(store.identity("one"), 7)
     lessor.replace_with(other)
-    rights.clear_cache()
+    authorizer.clear_cache()
     with pytest.raises(PermissionDeniedError):
-        rights.check_lease_write(store.identity("one"), 7)
+        authorizer.check_lease_write(store.identity("one"), 7)
 
 
-async def test_no_user_is_taken_for_the_member(tmp_path: Path) -> None:
-    async with acting(tmp_path) as users:
+async def test_user_cannot_impersonate_member_identity(tmp_path: Path) -> None:
+    async with member_with_users(tmp_path) as users:
         for user in ("", "member"):
             identity = MEMBER_IDENTITY._replace(user=user, revision=users.store.revision)
             compaction = CompactionRequest(revision=1)
             assert (
-                await users.ask_as(identity, RequestKind.COMPACT, compaction)
+                await users.request_as(identity, RequestKind.COMPACT, compaction)
                 == errors.PERMISSION_DENIED
             )
 
 
-def test_an_identity_of_an_earlier_revision_has_the_rights_that_it_has_in_etcd() -> None:
+def test_stale_token_has_same_permissions_as_in_etcd() -> None:
     """The randomized JWT runs (`python -m tests.compat --kind jwt`) compare all cases with etcd."""
-    store, lessor, rights = of_users(one=b"", root=b"")
+    store, lessor, authorizer = new_authorizer(one=b"", root=b"")
     lessor.attach(7, b"a")
     one, root = store.identity("one"), store.identity("root")
     store.add_user("another", b"", UserAddOptions())
-    rights.check_lease_write(root, 7)
-    assert list(rights.check_lease_read(root, [[b"a"]])) == []
-    rights.check_lease_write(one, 8)  # it has no keys
+    authorizer.check_lease_write(root, 7)
+    assert list(authorizer.check_lease_read(root, [[b"a"]])) == []
+    authorizer.check_lease_write(one, 8)  # it has no keys
     empty = TxnPlan(TxnRequest())
     nested = TxnPlan(txn(failure=(TxnRequest(),)))
     for plan in (empty, nested):
-        rights.check_txn(None, plan)
-        rights.check_txn(store.identity("one"), plan)
-    refusals: list[Callable[[], object]] = [
-        lambda: rights.check_put(root, PutRequest(key=b"a", lease=7)),
-        lambda: rights.check_lease_write(one, 7),
-        lambda: list(rights.check_lease_read(one, [[b"a"]])),
+        authorizer.check_txn(None, plan)
+        authorizer.check_txn(store.identity("one"), plan)
+    rejected_calls: list[Callable[[], object]] = [
+        lambda: authorizer.check_put(root, PutRequest(key=b"a", lease=7)),
+        lambda: authorizer.check_lease_write(one, 7),
+        lambda: list(authorizer.check_lease_read(one, [[b"a"]])),
         *(
-            partial(rights.check_txn, each, plan)
+            partial(authorizer.check_txn, each, plan)
             for each in (one, root)
             for plan in (empty, nested)
         ),
     ]
-    for refused in refusals:
+    for rejected in rejected_calls:
         with pytest.raises(AuthOldRevisionError):
-            refused()
+            rejected()

@@ -29,14 +29,12 @@ def encode_pairs(pairs: list[tuple[int, bytes]]) -> bytes:
 
 
 @given(requests)
-def test_requests_come_back_in_order(batch: list[tuple[int, bytes]]) -> None:
+def test_batch_round_trips_in_order(batch: list[tuple[int, bytes]]) -> None:
     assert list(decode(encode_pairs(batch))) == batch
 
 
 @given(requests.filter(bool), st.data())
-def test_data_that_is_not_whole_is_refused(
-    batch: list[tuple[int, bytes]], data: st.DataObject
-) -> None:
+def test_truncated_batch_is_rejected(batch: list[tuple[int, bytes]], data: st.DataObject) -> None:
     """Data that is cut between two requests is a valid, shorter batch."""
     whole = encode_pairs(batch)
     cut = data.draw(st.integers(0, len(whole) - 1))
@@ -48,7 +46,7 @@ def test_data_that_is_not_whole_is_refused(
             list(decode(whole[:cut]))
 
 
-def test_the_numbers_on_disk_do_not_change() -> None:
+def test_stored_entry_format_is_stable() -> None:
     assert [(kind.name, kind.value) for kind in RequestKind] == [
         ("BATCH", 0),
         ("PUT", 1),
@@ -84,7 +82,7 @@ def test_the_numbers_on_disk_do_not_change() -> None:
     )
 
 
-def test_an_entry_says_whose_batch_it_is() -> None:
+def test_batch_header_has_origin_and_sequence() -> None:
     assert read_batch_header(encode([EntryRequest(RequestKind.PUT, b"ab")], 2**64 - 1, 2**63)) == (
         2**64 - 1,
         2**63,
@@ -99,7 +97,7 @@ def test_an_entry_says_whose_batch_it_is() -> None:
     st.builds(AuthIdentity, st.text(), st.integers(0, 2**63))
     | st.sampled_from([None, MEMBER_IDENTITY])
 )
-def test_an_identity_comes_back_and_no_user_becomes_the_member(
+def test_identity_round_trips_and_user_never_decodes_as_member(
     identity: AuthIdentity | None,
 ) -> None:
     found = decode_identity(encode_identity(identity))

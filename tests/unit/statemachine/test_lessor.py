@@ -15,11 +15,11 @@ from rusd.statemachine.lessor import (
     Lessor,
     NoSuchLeaseError,
 )
-from tests.unit.running import Clock
+from tests.unit.running import ManualClock
 
 
-def test_looks_at_no_more_than_it_may() -> None:
-    clock = Clock()
+def test_collect_expired_respects_limit() -> None:
+    clock = ManualClock()
     lessor = Lessor(clock)
     for lease in range(1, 101):
         lessor.grant(lease, 10, lease)
@@ -27,15 +27,15 @@ def test_looks_at_no_more_than_it_may() -> None:
     for lease in range(1, 51):
         lessor.renew(lease)
     clock.now += 5
-    looks = 0
-    named: list[LeaseExpireRequest] = []
+    calls = 0
+    expiries: list[LeaseExpireRequest] = []
     while lessor.has_due_leases():
         found = lessor.collect_expired(30)
         assert len(found) <= 30
-        named += found
-        looks += 1
-    assert looks == 4
-    assert sorted(named) == [LeaseExpireRequest(lease, lease) for lease in range(51, 101)]
+        expiries += found
+        calls += 1
+    assert calls == 4
+    assert sorted(expiries) == [LeaseExpireRequest(lease, lease) for lease in range(51, 101)]
 
 
 @pytest.mark.parametrize(
@@ -52,18 +52,18 @@ def test_looks_at_no_more_than_it_may() -> None:
         (60, 60.0, False),  # expired, so it is about to be revoked
     ],
 )
-def test_a_checkpoint_is_worth_it_when_half_is_lost_or_five_minutes(
+def test_checkpoint_is_due_after_half_the_ttl_or_five_minutes(
     ttl: int, waited: float, worth: bool
 ) -> None:
-    clock = Clock()
+    clock = ManualClock()
     lessor = Lessor(clock)
     lessor.grant(1, ttl, 1)
     clock.now += waited
     assert lessor.needs_checkpoint(lessor.get(1)) is worth
 
 
-def test_a_checkpoint_never_promises_less_than_is_left() -> None:
-    clock = Clock()
+def test_checkpoint_is_never_below_remaining_ttl() -> None:
+    clock = ManualClock()
     lessor = Lessor(clock)
     lessor.grant(1, 60, 1)
     lease = lessor.get(1)
@@ -77,8 +77,8 @@ def test_a_checkpoint_never_promises_less_than_is_left() -> None:
     assert lessor.checkpoint_ttl(lease) == 1  # 0 would stand for the full TTL
 
 
-def test_the_log_promises_the_full_ttl_only_when_no_reduction_is_on_its_way() -> None:
-    lessor = Lessor(Clock())
+def test_full_ttl_is_logged_only_without_pending_checkpoint() -> None:
+    lessor = Lessor(ManualClock())
     lessor.grant(1, 60, 1)
     lease = lessor.get(1)
     assert lease.is_full_ttl_logged
@@ -92,16 +92,16 @@ def test_the_log_promises_the_full_ttl_only_when_no_reduction_is_on_its_way() ->
     assert lease.logged_in_full
 
 
-def test_leases_that_were_revoked_leave_nothing() -> None:
-    lessor = Lessor(Clock())
+def test_revoked_leases_with_distinct_ids_leave_no_heap_items() -> None:
+    lessor = Lessor(ManualClock())
     for lease in range(1, 1001):
         lessor.grant(lease, 600, lease)
         lessor.revoke(lease)
     assert len(lessor._expiry_heap) < 200
 
 
-def _with_lease(ttl: int) -> tuple[Clock, Lessor]:
-    clock = Clock()
+def _with_lease(ttl: int) -> tuple[ManualClock, Lessor]:
+    clock = ManualClock()
     lessor = Lessor(clock)
     lessor.grant(1, ttl, 1)
     return clock, lessor
@@ -197,7 +197,7 @@ class LessorModel(RuleBasedStateMachine):
 
     def __init__(self) -> None:
         super().__init__()
-        self.clock = Clock()
+        self.clock = ManualClock()
         self.lessor = Lessor(self.clock)
         self.model: dict[int, ModelLease] = {}
         self.position = 0
@@ -300,7 +300,7 @@ class LessorModel(RuleBasedStateMachine):
                 self.lessor.attach(lease, key)
 
     @rule(ended=st.sets(IDS), regranted=st.sets(IDS), ttl=st.integers(1, 12))
-    def take(self, ended: set[int], regranted: set[int], ttl: int) -> None:
+    def install_snapshot(self, ended: set[int], regranted: set[int], ttl: int) -> None:
         """Installs a snapshot in which some leases are gone and some IDs were granted again.
 
         The other leases must not lose any time.
@@ -321,7 +321,7 @@ class LessorModel(RuleBasedStateMachine):
         self.lessor.replace_with(taken)
 
     @invariant()
-    def agrees(self) -> None:
+    def agrees_with_model(self) -> None:
         assert sorted(self.lessor.ids()) == sorted(self.model)
         assert len(self.lessor) == len(self.model)
         for lease in self.lessor:
@@ -341,7 +341,7 @@ TestLessorModel = LessorModel.TestCase
 
 
 def test_revoked_leases_do_not_accumulate_in_expiry_queue() -> None:
-    lessor = Lessor(Clock())
+    lessor = Lessor(ManualClock())
     for position in range(10_000):
         lessor.grant(7, 1_000_000, position)
         lessor.revoke(7)

@@ -35,7 +35,7 @@ def member(id_: int, *, learner: bool = False, url: str = "") -> Member:
     )
 
 
-def three() -> Membership:
+def three_voters() -> Membership:
     members = {id_: member(id_) for id_ in (1, 2, 3)}
     return Membership(77, 2, members, {9}, ConfState(voters=(1, 2, 3)))
 
@@ -56,18 +56,18 @@ def three() -> Membership:
         (MemberChange(MemberAction.REMOVE, Member(ID=9)), MemberNotFoundError),
     ],
 )
-def test_a_refused_change_changes_nothing(
+def test_rejected_member_change_has_no_effect(
     change: MemberChange, error: type[MembershipError]
 ) -> None:
-    membership = three()
+    membership = three_voters()
     with pytest.raises(error):
         membership.check(change)
     with pytest.raises(error):
         membership.apply(change)
-    assert membership == three()
+    assert membership == three_voters()
 
 
-def test_the_last_voter_stays_and_the_last_but_one_goes() -> None:
+def test_only_last_voter_cannot_be_removed() -> None:
     membership = Membership(77, 1, {1: member(1), 2: member(2)})
     membership.apply(MemberChange(MemberAction.ADD_LEARNER, member(3)))
     membership.apply(MemberChange(MemberAction.REMOVE, Member(ID=1)))
@@ -89,7 +89,7 @@ def test_the_last_voter_stays_and_the_last_but_one_goes() -> None:
         (MemberAction.UPDATE, ()),
     ],
 )
-def test_what_an_action_is_to_raft(
+def test_member_action_maps_to_raft_conf_change(
     action: MemberAction, changes_: tuple[ConfChangeSingle, ...]
 ) -> None:
     change = MemberChange(action, member(4))
@@ -103,7 +103,7 @@ ids = st.lists(st.integers(1, 2**64 - 1), max_size=5).map(tuple)
 
 
 @given(st.builds(ConfState, ids, ids, ids, ids, st.booleans()))
-def test_a_configuration_is_stored_as_it_is(conf_state: ConfState) -> None:
+def test_conf_state_round_trips(conf_state: ConfState) -> None:
     stored = encode_conf_state(conf_state)
     assert decode_conf_state(stored) == conf_state
     if any(conf_state[:4]):
@@ -128,25 +128,25 @@ changes = st.builds(
 
 
 @given(st.lists(changes, max_size=20))
-def test_rows_say_all_that_changes_did(script: list[MemberChange]) -> None:
+def test_stored_rows_reproduce_membership_after_changes(script: list[MemberChange]) -> None:
     """This also holds for `reload` on another member, and for changes that were encoded and
     decoded.
     """
     with fresh_directory() as directory:
         engine = Engine(directory)
         state = engine.tables.state
-        membership, other = three(), three()
+        membership, other = three_voters(), three_voters()
         rows = membership.rows()
         for change in script:
-            again = MemberChange.decode(change.encode())
-            assert again == change
+            decoded = MemberChange.decode(change.encode())
+            assert decoded == change
             try:
                 rows += membership.apply(change)
             except MembershipError as error:
                 with pytest.raises(type(error)):
-                    other.apply(again)
+                    other.apply(decoded)
                 continue
-            other.apply(again)
+            other.apply(decoded)
             rows += membership.set_conf_state(
                 ConfState(
                     tuple(sorted(each.ID for each in membership.voters)),

@@ -10,54 +10,54 @@ from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import LeaseExpireRequest
 from rusd.statemachine.revision_authors import RETAINED_AUTHOR_REVISIONS, RevisionAuthors, author_of
-from tests.unit.mvcc.keyspace_harness import Opened
-from tests.unit.running import Running, running
-from tests.unit.users import Users
+from tests.unit.mvcc.keyspace_harness import KeyspaceHarness
+from tests.unit.running import RunningMember, running
+from tests.unit.users import AuthUsers
 
 PUT = PutRequest(key=b"a", value=b"1")
 
 
-def known(member: Running, first: int) -> list[str]:
+def authors_since(member: RunningMember, first: int) -> list[str]:
     """Returns the authors of all revisions from `first` on."""
     state = member.engine.tables.state
     return [author_of(state, each) for each in range(first, member.keyspace.revision + 1)]
 
 
-async def test_the_writer_of_each_revision_is_known_while_auth_is_on(tmp_path: Path) -> None:
+async def test_author_of_each_revision_is_recorded_while_auth_is_enabled(tmp_path: Path) -> None:
     async with running(tmp_path / "first") as member:
-        users = Users(member)
-        await users.ask(None, RequestKind.PUT, PUT)
+        users = AuthUsers(member)
+        await users.request(None, RequestKind.PUT, PUT)
         first = member.keyspace.revision
         await users.set_up()
-        await users.ask("root", RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60))
+        await users.request("root", RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60))
         # Rejected requests create no revision, so they record no author.
         for user in ("root", "both", "both", "nobody", None, "both", "root"):
-            await users.ask(user, RequestKind.PUT, PUT)
+            await users.request(user, RequestKind.PUT, PUT)
         together = [
             users.propose(users.identity(user), RequestKind.PUT, PutRequest(key=b"a", lease=7))
             for user in ("root", "nobody", "both", "both", "writer")
         ]
         for caller in together:
-            await caller.answer()
+            await caller.wait_response()
         expiry = LeaseExpireRequest(7, member.applier.lessor.get(7).grant_index)
         member.proposer.propose(RequestKind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
         await users.disable()
-        await users.ask("root", RequestKind.PUT, PUT)
+        await users.request("root", RequestKind.PUT, PUT)
         await users.enable()
-        await users.ask("root", RequestKind.PUT, PUT)
+        await users.request("root", RequestKind.PUT, PUT)
         expected = ["", "root", "both", "both", "both", "root"]
         expected += ["root", "both", "both", "writer", "", "", "root"]
-        assert known(member, first) == expected
+        assert authors_since(member, first) == expected
         crashed = member.crash_copy(tmp_path / "crashed")
-        async with running(crashed) as again:
-            assert known(again, first) == expected
+        async with running(crashed) as restarted:
+            assert authors_since(restarted, first) == expected
 
 
-async def test_a_defect_while_noting_lends_nobody_the_rights_of_another(
+async def test_internal_error_in_recording_author_grants_no_other_permissions(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running(tmp_path) as member:
-        users = Users(member)
+        users = AuthUsers(member)
         await users.set_up()
 
         def note(_: RevisionAuthors, user: str) -> None:
@@ -67,13 +67,13 @@ async def test_a_defect_while_noting_lends_nobody_the_rights_of_another(
         callers = [
             users.propose(users.identity(user), RequestKind.PUT, PUT) for user in ("root", "nobody")
         ]
-        answers = [await caller.answer() for caller in callers]
-        assert isinstance(answers[0], bytes)
-        assert answers[1] == errors.PERMISSION_DENIED
+        responses = [await caller.wait_response() for caller in callers]
+        assert isinstance(responses[0], bytes)
+        assert responses[1] == errors.PERMISSION_DENIED
 
 
-def test_compaction_leaves_the_writers_of_the_last_million_revisions(tmp_path: Path) -> None:
-    opened = Opened(tmp_path)
+def test_compaction_keeps_authors_of_last_million_revisions(tmp_path: Path) -> None:
+    opened = KeyspaceHarness(tmp_path)
     keyspace = opened.keyspace
     writers = RevisionAuthors(keyspace)
     for revision, user in ((10, "a"), (20, "b"), (30, "c")):

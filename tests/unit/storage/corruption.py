@@ -5,7 +5,7 @@ from pathlib import Path
 from rusd.storage.manifest import live_files
 
 
-def flip(path: Path, offset: int, bit: int = 0) -> None:
+def flip_bit(path: Path, offset: int, bit: int = 0) -> None:
     """Inverts one bit of a file in place. A negative offset counts from the end."""
     with path.open("r+b", buffering=0) as file:
         file.seek(offset % path.stat().st_size)

@@ -14,7 +14,7 @@ from rusd.storage.datadir import (
 )
 
 
-def test_the_keyspace_is_the_plain_folder_until_another_one_is_named(tmp_path: Path) -> None:
+def test_current_database_is_keyspace_until_another_is_set(tmp_path: Path) -> None:
     assert current_database(tmp_path) == tmp_path / "keyspace"
     for name in ("keyspace-a", "keyspace-b"):
         (tmp_path / name).mkdir()
@@ -23,7 +23,7 @@ def test_the_keyspace_is_the_plain_folder_until_another_one_is_named(tmp_path: P
 
 
 @pytest.mark.parametrize("name", ["keyspace-gone", "", "../keyspace-a", "wal"])
-def test_a_name_of_no_keyspace_stops_the_start(tmp_path: Path, name: str) -> None:
+def test_current_database_rejects_invalid_current_file(tmp_path: Path, name: str) -> None:
     """Starting with an empty database instead would lose acknowledged writes."""
     (tmp_path / "wal").mkdir()
     (tmp_path / "CURRENT").write_text(name)
@@ -31,7 +31,7 @@ def test_a_name_of_no_keyspace_stops_the_start(tmp_path: Path, name: str) -> Non
         current_database(tmp_path)
 
 
-def test_only_what_is_left_over_is_removed(tmp_path: Path) -> None:
+def test_remove_leftovers_keeps_active_database_and_other_files(tmp_path: Path) -> None:
     kept = {"wal", "keyspace", "other"}
     for name in (*kept, "keyspace-1-a", "checkpoint-b"):
         (tmp_path / name).mkdir()
@@ -46,12 +46,12 @@ def test_only_what_is_left_over_is_removed(tmp_path: Path) -> None:
     assert current_database(tmp_path) == tmp_path / "keyspace-2"
 
 
-def modes(folder: Path) -> dict[str, int]:
+def file_modes(directory: Path) -> dict[str, int]:
     """Returns the permission bits of each file under a directory, by name."""
-    return {path.name: path.stat().st_mode & 0o777 for path in folder.rglob("*")}
+    return {path.name: path.stat().st_mode & 0o777 for path in directory.rglob("*")}
 
 
-def test_only_the_owner_can_read_a_members_files(
+def test_restrict_permissions_makes_member_files_private(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     """The mode of the data directory itself is the operator's choice, and only causes a warning."""
@@ -65,7 +65,12 @@ def test_only_the_owner_can_read_a_members_files(
     log = Logger()
     restrict_permissions(tmp_path, log)
     (keyspace / "gone").unlink()
-    assert modes(tmp_path) == {"member": 0o700, "keyspace": 0o700, "1.sst": 0o600, "notes": 0o664}
+    assert file_modes(tmp_path) == {
+        "member": 0o700,
+        "keyspace": 0o700,
+        "1.sst": 0o600,
+        "notes": 0o664,
+    }
     assert tmp_path.stat().st_mode & 0o777 == 0o755
     tmp_path.chmod(0o700)
     restrict_permissions(tmp_path, log)

@@ -23,8 +23,8 @@ from rusd.storage.engine import (
 )
 from tests.members import wait_for
 
-FILL_ROWS, VALUE = 100, b"v" * 20_000
-FULL = 24
+BATCH_ROWS, VALUE = 100, b"v" * 20_000
+BATCHES_PER_AUTO_FLUSH = 24
 """The number of calls of `write_batch` after which RocksDB has flushed automatically."""
 
 
@@ -35,90 +35,90 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
     opened.close()
 
 
-def fill(tables: Backend, number: int) -> None:
+def write_batch(tables: Backend, number: int) -> None:
     """Writes one batch to all column families. `number` identifies it in a copy of the database."""
     batch = new_batch()
     for family in (tables.latest_family, tables.events_family, tables.history_family):
-        for row in range(FILL_ROWS):
+        for row in range(BATCH_ROWS):
             batch.put(b"%08d%04d" % (number, row), VALUE, family)
     batch.put(b"number", b"%d" % number)
     tables.write(batch)
 
 
-def found(tables: Backend) -> tuple[int, list[int]]:
+def stored_batches(tables: Backend) -> tuple[int, list[int]]:
     """Returns the last batch number in the state table, and the batch count of each other table."""
     number = int(tables.state.get(b"number") or b"-1")
     return number, [
-        sum(1 for _ in scan(table, b"", None)) // FILL_ROWS
+        sum(1 for _ in scan(table, b"", None)) // BATCH_ROWS
         for table in (tables.latest, tables.events, tables.history)
     ]
 
 
-def crashed(engine: Engine, target: Path) -> Backend:
+def tables_after_crash(engine: Engine, target: Path) -> Backend:
     """Returns the tables that a crash would leave now."""
     shutil.copytree(engine.path.parent, target)
     return Engine(target).tables
 
 
-def test_a_flush_writes_all_families(engine: Engine, tmp_path: Path) -> None:
+def test_flush_persists_all_column_families(engine: Engine, tmp_path: Path) -> None:
     """A state table that is ahead of the other tables would lose writes.
 
     A crash must discard all unflushed data, in every column family.
     """
     for number in range(2):
-        fill(engine.tables, number)
+        write_batch(engine.tables, number)
         engine.flush()
         expected = (number, [number + 1] * 3)
-        assert found(crashed(engine, tmp_path / f"copy{number}")) == expected
-    fill(engine.tables, 2)
-    assert found(crashed(engine, tmp_path / "copy")) == (1, [2, 2, 2])
+        assert stored_batches(tables_after_crash(engine, tmp_path / f"copy{number}")) == expected
+    write_batch(engine.tables, 2)
+    assert stored_batches(tables_after_crash(engine, tmp_path / "copy")) == (1, [2, 2, 2])
 
 
-def test_a_full_memtable_takes_all_families_with_it(engine: Engine, tmp_path: Path) -> None:
-    for number in range(FULL):
-        fill(engine.tables, number)
+def test_full_memtable_flushes_all_column_families(engine: Engine, tmp_path: Path) -> None:
+    for number in range(BATCHES_PER_AUTO_FLUSH):
+        write_batch(engine.tables, number)
     deadline = time.monotonic() + 60
     while not engine.tables.latest.property_int_value("rocksdb.total-sst-files-size"):
         assert time.monotonic() < deadline
         time.sleep(0.01)
-    number, others = found(crashed(engine, tmp_path / "copy"))
+    number, others = stored_batches(tables_after_crash(engine, tmp_path / "copy"))
     assert number >= 0
     assert others == [number + 1] * 3
 
 
-def test_a_checkpoint_is_a_database_of_that_moment_and_its_state_can_be_read(
-    engine: Engine, tmp_path: Path
-) -> None:
-    fill(engine.tables, 7)
+def test_checkpoint_is_a_readable_point_in_time_copy(engine: Engine, tmp_path: Path) -> None:
+    write_batch(engine.tables, 7)
     engine.checkpoint(tmp_path / "copy")
-    fill(engine.tables, 8)
+    write_batch(engine.tables, 8)
     with open_state_table(tmp_path / "copy") as state:
         assert state.get(b"number") == b"7"
-    assert found(Engine(tmp_path, tmp_path / "copy").tables) == (7, [1, 1, 1])
+    assert stored_batches(Engine(tmp_path, tmp_path / "copy").tables) == (7, [1, 1, 1])
 
 
-def test_a_checkpoint_is_made_without_hard_links(
+def test_checkpoint_works_without_hard_links(
     engine: Engine, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def refuse(*_: object) -> None:
         raise OSError(errno.ENOTSUP, "no hard links")
 
     monkeypatch.setattr(os, "link", refuse)
-    fill(engine.tables, 0)
+    write_batch(engine.tables, 0)
     engine.checkpoint(tmp_path / "copy")
     with open_read_only(tmp_path / "copy") as tables:
-        assert found(tables) == (0, [1, 1, 1])
+        assert stored_batches(tables) == (0, [1, 1, 1])
 
 
-def test_a_checkpoint_is_whole_while_files_come_and_go(engine: Engine, tmp_path: Path) -> None:
-    for number in range(FULL):
-        fill(engine.tables, number)
-    filled, is_done = FULL, threading.Event()
+def test_checkpoint_is_consistent_during_writes_and_compactions(
+    engine: Engine, tmp_path: Path
+) -> None:
+    for number in range(BATCHES_PER_AUTO_FLUSH):
+        write_batch(engine.tables, number)
+    filled, is_done = BATCHES_PER_AUTO_FLUSH, threading.Event()
 
     def work() -> None:
         nonlocal filled
         while not is_done.is_set():
-            fill(engine.tables, filled)
+            write_batch(engine.tables, filled)
             filled += 1
             if not filled % 3:
                 engine.compact()
@@ -133,7 +133,7 @@ def test_a_checkpoint_is_whole_while_files_come_and_go(engine: Engine, tmp_path:
                 with open_state_table(copy) as state:
                     prune_checkpoint(copy, state)
             with open_read_only(copy) as tables:
-                last, others = found(tables)
+                last, others = stored_batches(tables)
             assert least <= last < filled
             assert others == [last + 1] * 3
             shutil.rmtree(copy)
@@ -143,7 +143,7 @@ def test_a_checkpoint_is_whole_while_files_come_and_go(engine: Engine, tmp_path:
 
 
 @pytest.mark.parametrize("opened", [open_state_table, open_read_only])
-def test_what_is_no_checkpoint_is_named(
+def test_opening_a_missing_checkpoint_reports_its_path(
     opened: Callable[[Path], AbstractContextManager[object]], tmp_path: Path
 ) -> None:
     message = f"the database in {tmp_path} cannot be opened"
@@ -151,35 +151,35 @@ def test_what_is_no_checkpoint_is_named(
         pass
 
 
-def test_databases_are_exchanged_under_those_who_use_them(tmp_path: Path) -> None:
+def test_swap_database_lets_in_flight_reads_finish(tmp_path: Path) -> None:
     """An in-flight read finishes on its original database, which can be destroyed afterwards."""
     engine = Engine(tmp_path / "member")
-    fill(engine.tables, 0)
+    write_batch(engine.tables, 0)
     other = Engine(tmp_path / "member", tmp_path / "member" / "keyspace-other")
-    fill(other.tables, 1)
-    fill(other.tables, 2)
+    write_batch(other.tables, 1)
+    write_batch(other.tables, 2)
     reading = scan(engine.tables.latest, b"", None)
     first = next(reading)
     old, new = engine.path, other.path
     engine.swap_database(other)
     assert (engine.path, other.path) == (new, old)
-    assert found(engine.tables) == (2, [2, 2, 2])
-    assert found(other.tables) == (0, [1, 1, 1])
+    assert stored_batches(engine.tables) == (2, [2, 2, 2])
+    assert stored_batches(other.tables) == (0, [1, 1, 1])
     assert engine.size() > other.size()
     engine.flush()
     other.flush()
     other.close()
     vars(other).clear()
     assert not destroy_database(old), "it is still read"
-    assert len([first, *reading]) == FILL_ROWS
+    assert len([first, *reading]) == BATCH_ROWS
     del reading
     assert destroy_database(old)
-    assert found(engine.tables) == (2, [2, 2, 2])
+    assert stored_batches(engine.tables) == (2, [2, 2, 2])
     assert not destroy_database(new), "it is open"
     engine.close()
 
 
-def test_rows_in_new_files_are_in_use(engine: Engine) -> None:
+def test_size_in_use_counts_level0_files(engine: Engine) -> None:
     """This must hold even if the key ranges of the files overlap."""
     for start in (0, 1):
         batch = new_batch()
@@ -191,27 +191,27 @@ def test_rows_in_new_files_are_in_use(engine: Engine) -> None:
     assert engine.size_in_use() > 0.8 * engine.size()
 
 
-def test_compaction_gives_the_space_of_deleted_rows_back(engine: Engine) -> None:
+def test_defragmentation_reclaims_space_of_deleted_rows(engine: Engine) -> None:
     tables = engine.tables
-    fill(tables, 0)
+    write_batch(tables, 0)
     engine.flush()
     before = engine.size()
     batch = new_batch()
-    for row in range(FILL_ROWS):
+    for row in range(BATCH_ROWS):
         batch.delete(b"%08d%04d" % (0, row), tables.latest_family)
         batch.delete(b"%08d%04d" % (0, row), tables.events_family)
         batch.delete(b"%08d%04d" % (0, row), tables.history_family)
     tables.write(batch)
     engine.compact()
     assert engine.size() < before / 2
-    assert found(tables) == (0, [0, 0, 0])
+    assert stored_batches(tables) == (0, [0, 0, 0])
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
-def test_rows_that_a_read_kept_go_with_a_defragmentation(engine: Engine, has_ended: bool) -> None:
+def test_defragmentation_reclaims_rows_that_a_read_pinned(engine: Engine, has_ended: bool) -> None:
     """Otherwise the NOSPACE alarm would outlast the defragmentation that should clear it."""
     tables, engine.is_small = engine.tables, True
-    fill(tables, 0)
+    write_batch(tables, 0)
     reads = [scan(tables.events, b"", None)]
     batch = new_batch()
     for family in (tables.latest_family, tables.events_family):
@@ -228,37 +228,37 @@ def test_rows_that_a_read_kept_go_with_a_defragmentation(engine: Engine, has_end
     wait_for(lambda: engine.size() < before / 2, 10, "the space of the deleted rows")
 
 
-def test_a_defragmentation_leaves_files_without_deleted_rows(engine: Engine) -> None:
+def test_defragmentation_skips_files_without_deleted_rows(engine: Engine) -> None:
     """This matters because a member near its quota defragments repeatedly."""
-    fill(engine.tables, 0)
+    write_batch(engine.tables, 0)
     engine.compact()
     files = set(engine.path.glob("*.sst"))
     engine.compact()
     assert sum(file.exists() for file in files) >= 2, "those of latest and events"
 
 
-def test_a_scan_has_no_file_written_again(engine: Engine) -> None:
+def test_scan_does_not_trigger_file_rewrites(engine: Engine) -> None:
     events = engine.tables.events
 
-    def is_calm() -> bool:
+    def is_idle() -> bool:
         names = ("rocksdb.compaction-pending", "rocksdb.num-running-compactions")
         return not any(map(events.property_int_value, names))
 
     for number in range(9):
-        fill(engine.tables, number)
+        write_batch(engine.tables, number)
         engine.flush()
     engine.compact()  # moves all files down; background compaction may leave up to seven
-    wait_for(is_calm, 30, "new files in the last level")
+    wait_for(is_idle, 30, "new files in the last level")
     # Files with one batch each. The files of history and state have been merged.
     files = {
         file["name"]
         for file in events.live_files()
-        if file["level"] and file["num_entries"] == FILL_ROWS
+        if file["level"] and file["num_entries"] == BATCH_ROWS
     }
     assert len(files) >= 16
-    fill(engine.tables, 9)
-    found(engine.tables)
-    wait_for(is_calm, 30, "the end of all merges")
+    write_batch(engine.tables, 9)
+    stored_batches(engine.tables)
+    wait_for(is_idle, 30, "the end of all merges")
     assert files <= {file["name"] for file in events.live_files()}
 
 
@@ -284,7 +284,7 @@ os._exit(0)
 """
 
 
-def test_a_flush_that_fails_is_never_taken_for_one_that_did_not(tmp_path: Path) -> None:
+def test_failed_flush_raises_on_every_attempt(tmp_path: Path) -> None:
     """A flush that falsely succeeds would let the member delete WAL segments that it needs.
 
     The file size limit simulates a full disk. The second attempt must fail too, although the first
@@ -322,7 +322,7 @@ os._exit(0)
 """
 
 
-def test_a_defragmentation_that_finds_no_room_says_so(tmp_path: Path) -> None:
+def test_defragmentation_on_full_disk_raises(tmp_path: Path) -> None:
     command = [sys.executable, "-c", FAILING_DEFRAGMENTATION, str(tmp_path)]
     assert "could not be defragmented" in subprocess.check_output(command, text=True, timeout=60)
 
@@ -349,7 +349,7 @@ os._exit(0)
 """
 
 
-def test_a_close_that_cannot_flush_all_families_flushes_none(tmp_path: Path) -> None:
+def test_close_flushes_all_column_families_or_none(tmp_path: Path) -> None:
     """Otherwise the applied index in the state table would be ahead of the other tables.
 
     The state row would fit on the disk, but the event does not.
@@ -361,10 +361,10 @@ def test_a_close_that_cannot_flush_all_families_flushes_none(tmp_path: Path) -> 
     engine.close()
 
 
-def test_a_defragmentation_does_not_count_twice(engine: Engine) -> None:
+def test_live_size_excludes_files_replaced_by_defragmentation(engine: Engine) -> None:
     """The size that counts against the quota excludes old files that a reader still holds open."""
     for _ in range(3):
-        fill(engine.tables, 0)
+        write_batch(engine.tables, 0)
         engine.flush()
     reader = scan(engine.tables.events, b"", None)
     engine.compact()

@@ -11,7 +11,7 @@ from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.format_version import ensure_format, raise_format
 from rusd.testing import Member
 
-_OLDEST = Path(__file__).with_name("data") / "format-0.tar.xz"
+_FORMAT_0_ARCHIVE = Path(__file__).with_name("data") / "format-0.tar.xz"
 """A data directory of the first rusd that could recover, from before Raft and format versions.
 
 Its history: put k1 v1, k2 v2, k3 v3 and k1 again; delete k2; put leased x with a lease; compact at
@@ -19,55 +19,55 @@ Its history: put k1 v1, k2 v2, k3 v3 and k1 again; delete k2; put leased x with 
 """
 
 
-def tree(folder: Path) -> dict[str, tuple[int, int]]:
+def file_stats(directory: Path) -> dict[str, tuple[int, int]]:
     """Returns the size and modification time of every file under a directory."""
     return {
-        str(path.relative_to(folder)): (path.stat().st_size, path.stat().st_mtime_ns)
-        for path in sorted(folder.rglob("*"))
+        str(path.relative_to(directory)): (path.stat().st_size, path.stat().st_mtime_ns)
+        for path in sorted(directory.rglob("*"))
     }
 
 
-def test_a_new_directory_gets_this_programs_format(tmp_path: Path) -> None:
+def test_new_data_directory_gets_current_format(tmp_path: Path) -> None:
     assert ensure_format(tmp_path) is None
     text = (tmp_path / "FORMAT").read_text()
     assert text == f"format {MAX_FEATURE_LEVEL + 1}\nprogram rusd {rusd.__version__}\n"
-    before = tree(tmp_path)
+    before = file_stats(tmp_path)
     assert ensure_format(tmp_path) is None
-    assert tree(tmp_path) == before
+    assert file_stats(tmp_path) == before
 
 
-def test_the_older_program_is_shut_out_when_the_level_is_raised_and_not_before(
+def test_older_version_is_rejected_only_after_format_is_raised(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     ensure_format(tmp_path)
-    before = tree(tmp_path)
+    before = file_stats(tmp_path)
     with monkeypatch.context() as newer:
         newer.setattr(rusd, "__version__", "7.8.9")
         assert ensure_format(tmp_path, MAX_FEATURE_LEVEL + 1) is None
-        assert tree(tmp_path) == before
+        assert file_stats(tmp_path) == before
         assert ensure_format(tmp_path) is None
         raise_format(tmp_path, MAX_FEATURE_LEVEL + 1)
         assert ensure_format(tmp_path, MAX_FEATURE_LEVEL + 1) is None
         raise_format(tmp_path, MAX_FEATURE_LEVEL)
-    before = tree(tmp_path)
+    before = file_stats(tmp_path)
     with pytest.raises(
         OSError, match=f"has format {MAX_FEATURE_LEVEL + 2}, made by rusd 7.8.9; this is rusd"
     ):
         ensure_format(tmp_path)
-    assert tree(tmp_path) == before
+    assert file_stats(tmp_path) == before
 
 
 @pytest.mark.parametrize("text", ["", "1", "format x\n", "format -1\n", "\0" * 40, "format 1"])
-def test_a_number_that_cannot_be_read_is_not_guessed(tmp_path: Path, text: str) -> None:
+def test_corrupt_format_file_is_rejected_and_kept(tmp_path: Path, text: str) -> None:
     (tmp_path / "FORMAT").write_text(text)
     with pytest.raises(OSError, match="no valid format version"):
         ensure_format(tmp_path)
     assert (tmp_path / "FORMAT").read_text() == text
 
 
-def test_the_oldest_data_is_opened_and_served(tmp_path: Path) -> None:
+def test_member_serves_data_of_format_0(tmp_path: Path) -> None:
     member = Member(tmp_path)
-    with tarfile.open(_OLDEST) as archive:
+    with tarfile.open(_FORMAT_0_ARCHIVE) as archive:
         archive.extractall(member.directory, filter="data")
     try:
         for _ in range(2):

@@ -17,7 +17,7 @@ def file(tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize(("urgent_at", "sizes"), [(0, [7, 5, 3]), (5, [7, 5])])
-def test_a_file_shrinks_without_its_name_until_it_is_urgent(
+def test_unlinked_file_is_truncated_in_steps_until_urgent(
     file: Path, urgent_at: int, sizes: list[int]
 ) -> None:
     seen: list[int] = []
@@ -33,7 +33,7 @@ def test_a_file_shrinks_without_its_name_until_it_is_urgent(
 
 
 @pytest.mark.parametrize("link", ["hardlink_to", "symlink_to"])
-def test_a_file_with_another_name_stays_whole(file: Path, link: str) -> None:
+def test_file_with_another_link_is_not_truncated(file: Path, link: str) -> None:
     other = file.with_name("other")
     getattr(other, link)(file)
     remove_in_steps(other, lambda: False)

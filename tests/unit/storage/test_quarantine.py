@@ -7,11 +7,14 @@ import pytest
 
 from rusd.storage.quarantine import blocking_quarantine_dir, move_to_quarantine
 
-OLD = ("aside-20200101T000000Z", "aside-20210101T000000Z", "aside-20220101T000000Z")
+OLD_QUARANTINE_DIRS = ("aside-20200101T000000Z", "aside-20210101T000000Z", "aside-20220101T000000Z")
 
 
-@pytest.mark.parametrize(("old", "blocking"), [((), None), (OLD[:2], None), (OLD, OLD[0])])
-def test_three_folders_are_enough(
+@pytest.mark.parametrize(
+    ("old", "blocking"),
+    [((), None), (OLD_QUARANTINE_DIRS[:2], None), (OLD_QUARANTINE_DIRS, OLD_QUARANTINE_DIRS[0])],
+)
+def test_three_quarantine_directories_block_another(
     tmp_path: Path, old: tuple[str, ...], blocking: str | None
 ) -> None:
     for name in old:
@@ -19,10 +22,10 @@ def test_three_folders_are_enough(
     assert blocking_quarantine_dir(tmp_path, time.time()) == (blocking and tmp_path / blocking)
 
 
-def test_one_repair_a_day_is_enough_but_an_old_copy_is_no_damage(tmp_path: Path) -> None:
+def test_recent_quarantine_blocks_another_only_if_caused_by_corruption(tmp_path: Path) -> None:
     (tmp_path / "DIVERGED").touch()
-    (tmp_path / OLD[0]).mkdir()
-    aside = move_to_quarantine(tmp_path, "", time.time())
+    (tmp_path / OLD_QUARANTINE_DIRS[0]).mkdir()
+    quarantine_dir = move_to_quarantine(tmp_path, "", time.time())
     assert blocking_quarantine_dir(tmp_path, time.time()) is None
-    (aside / "DIVERGED").unlink()
-    assert blocking_quarantine_dir(tmp_path, time.time()) == aside
+    (quarantine_dir / "DIVERGED").unlink()
+    assert blocking_quarantine_dir(tmp_path, time.time()) == quarantine_dir

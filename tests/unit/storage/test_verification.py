@@ -15,7 +15,7 @@ from rusd.storage.engine import Engine, open_state_table
 from rusd.storage.manifest import live_files
 from rusd.storage.sst import RANGE_DELETIONS_BLOCK, open_sst
 from rusd.storage.verification import verify_database
-from tests.unit.storage.corruption import flip
+from tests.unit.storage.corruption import flip_bit
 
 
 @pytest.fixture
@@ -68,10 +68,10 @@ def test_verification_detects_a_flip_anywhere(checkpoint: Path) -> None:
     for path in (*tables, _manifest(checkpoint), checkpoint / "CURRENT"):
         size = path.stat().st_size
         for offset in {*range(0, size, 23), *range(max(0, size - 100), size)}:
-            flip(path, offset, offset % 8)
+            flip_bit(path, offset, offset % 8)
             with pytest.raises(CorruptBackendError):
                 verify_database(checkpoint)
-            flip(path, offset, offset % 8)
+            flip_bit(path, offset, offset % 8)
     verify_database(checkpoint)
 
 
@@ -114,9 +114,9 @@ def test_backup_of_corrupt_data_fails_or_is_unchanged(checkpoint: Path) -> None:
     for file in live_files(checkpoint):
         flips += [(checkpoint / file.name, offset) for offset in range(0, file.size, 197)]
     for path, offset in flips:
-        flip(path, offset, 4)
+        flip_bit(path, offset, 4)
         result = expected
         with suppress(Exception):  # rocksdict has no error classes
             result = backup()
         assert result == expected, (path, offset)
-        flip(path, offset, 4)
+        flip_bit(path, offset, 4)

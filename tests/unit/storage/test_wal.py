@@ -19,8 +19,8 @@ from rusd.storage.errors import CorruptWalError, WalDiskFullError
 from rusd.storage.wal import SnapshotRecord, Wal
 from tests.members import wait_for
 
-SECTOR = 512
-ONE_CALL = hasattr(os, "RWF_DSYNC")
+SECTOR_BYTES = 512
+HAS_SYNCED_WRITE = hasattr(os, "RWF_DSYNC")
 """Whether one system call writes and syncs, as on Linux."""
 
 
@@ -29,15 +29,15 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(wal_module, "SEGMENT_BYTES", 4096)
 
 
-def contents(log: Wal, after: int = 0) -> list[Entry]:
+def read_entries(log: Wal, after: int = 0) -> list[Entry]:
     return list(log.entries(after))
 
 
-def segments(directory: Path) -> list[Path]:
+def segment_files(directory: Path) -> list[Path]:
     return sorted(directory.glob("*.log"))
 
 
-def written(*appends: list[Entry], directory: Path) -> list[int]:
+def write_wal(*appends: list[Entry], directory: Path) -> list[int]:
     """Writes a WAL with these appends, and returns the end offset of each frame in the last
     segment.
     """
@@ -50,13 +50,13 @@ def written(*appends: list[Entry], directory: Path) -> list[int]:
     return ends
 
 
-def noise(size: int, seed: int = 1) -> bytes:
+def nonzero_bytes(size: int, seed: int = 1) -> bytes:
     """Returns random nonzero bytes, so that no part of them looks unwritten."""
     source = random.Random(seed)
     return bytes(source.randrange(1, 256) for _ in range(size))
 
 
-LOGS = st.lists(
+WAL_OPERATIONS = st.lists(
     st.tuples(
         st.integers(0, 4).map(lambda short: short - 1),  # how much of the log's tail is replaced
         st.lists(st.one_of(st.binary(max_size=40), st.just(b"x" * 1500)), max_size=4),
@@ -68,8 +68,8 @@ LOGS = st.lists(
 
 
 @settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
-@given(LOGS, st.data())
-def test_gives_back_what_was_appended_last_for_each_index(
+@given(WAL_OPERATIONS, st.data())
+def test_wal_returns_the_last_entry_appended_at_each_index(
     tmp_path_factory: pytest.TempPathFactory,
     steps: list[tuple[int, list[bytes], bool, str]],
     data: st.DataObject,
@@ -97,19 +97,19 @@ def test_gives_back_what_was_appended_last_for_each_index(
             dropped = data.draw(st.integers(dropped, len(model)))
             log.drop_before(dropped + 1)
         after = max(dropped, data.draw(st.integers(0, len(model))))
-        assert contents(log, after) == model[after:]
+        assert read_entries(log, after) == model[after:]
         assert log.last_index == len(model)
         assert log.hard_state == hard_state
         assert log.first_index <= dropped + 1
     log.close()
     log = Wal(directory)
-    assert contents(log, dropped) == model[dropped:]
+    assert read_entries(log, dropped) == model[dropped:]
     assert (log.last_index, log.hard_state, log.torn_tail) == (len(model), hard_state, None)
     log.close()
     shutil.rmtree(directory)
 
 
-def test_a_roll_without_room_hurries_the_removal_of_old_segments(
+def test_segment_roll_on_full_disk_expedites_deletion_of_old_segments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def remove_late(path: Path, is_urgent: Callable[[], bool]) -> None:
@@ -117,34 +117,34 @@ def test_a_roll_without_room_hurries_the_removal_of_old_segments(
         path.unlink()
 
     monkeypatch.setattr(wal_module, "remove_in_steps", remove_late)
-    log = Wal(tmp_path, disk_space=lambda _: (4096 * (3 - len(segments(tmp_path))), 0))
+    log = Wal(tmp_path, disk_space=lambda _: (4096 * (3 - len(segment_files(tmp_path))), 0))
     for index in (1, 2, 3):
-        log.append([Entry(1, index, noise(3000))])
+        log.append([Entry(1, index, nonzero_bytes(3000))])
     log.drop_before(3)
-    log.append([Entry(1, 4, noise(3000))])
-    assert [entry.index for entry in contents(log)] == [3, 4]
+    log.append([Entry(1, 4, nonzero_bytes(3000))])
+    assert [entry.index for entry in read_entries(log)] == [3, 4]
     log.close()
 
 
-def test_segments_below_an_index_are_removed_and_no_others(tmp_path: Path) -> None:
+def test_drop_before_deletes_only_segments_below_the_index(tmp_path: Path) -> None:
     log = Wal(tmp_path)
     for index in range(1, 21):
-        log.append([Entry(1, index, noise(900, index))], HardState(index, 0, index))
-    names = segments(tmp_path)
+        log.append([Entry(1, index, nonzero_bytes(900, index))], HardState(index, 0, index))
+    names = segment_files(tmp_path)
     firsts = [int(name.stem.split("-")[1]) for name in names]
     log.drop_before(firsts[2])
-    wait_for(lambda: segments(tmp_path) == names[2:], 10, "the removal of two segments")
+    wait_for(lambda: segment_files(tmp_path) == names[2:], 10, "the removal of two segments")
     assert log.first_index == firsts[2]
     log.drop_before(1000)
     log.close()
-    assert segments(tmp_path) == names[-1:], "the last one stays"
+    assert segment_files(tmp_path) == names[-1:], "the last one stays"
     log = Wal(tmp_path)
     assert (log.first_index, log.last_index) == (firsts[-1], 20)
     assert log.hard_state == HardState(20, 0, 20)
     log.close()
 
 
-def test_short_frames_find_their_blocks_written(
+def test_wal_zero_fills_extents_ahead_of_small_frames(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The zero fill is written once for many frames, is not read as a frame, and ends with the
@@ -157,70 +157,73 @@ def test_short_frames_find_their_blocks_written(
         writes.append((offset, offset + len(data)))
         syscalls.write(descriptor, data, offset)
 
-    log, entries = Wal(tmp_path, put), [Entry(1, index, noise(300)) for index in range(1, 591)]
+    log, entries = (
+        Wal(tmp_path, put),
+        [Entry(1, index, nonzero_bytes(300)) for index in range(1, 591)],
+    )
     for entry in entries:
         log.append([entry])
     log.close()
     assert [end for start, end in writes if end - start > 400] == [131_072, 196_608, 200_000]
     log = Wal(tmp_path)
-    assert (contents(log), log.torn_tail, log.segment_count) == (entries, None, 1)
+    assert (read_entries(log), log.torn_tail, log.segment_count) == (entries, None, 1)
     log.close()
 
 
-def check_torn(directory: Path, kept: list[Entry]) -> None:
+def check_torn_tail_recovery(directory: Path, kept: list[Entry]) -> None:
     """Opens a WAL with a torn tail, and checks that earlier entries survive and appends work."""
     log = Wal(directory)
-    assert contents(log) == kept
+    assert read_entries(log) == kept
     assert log.last_index == len(kept)
     more = Entry(2, len(kept) + 1, b"more")
     log.append([more], HardState(2))
     log.close()
     log = Wal(directory)
     assert log.torn_tail is None
-    assert contents(log) == [*kept, more]
+    assert read_entries(log) == [*kept, more]
     assert log.hard_state == HardState(2)
     log.close()
 
 
 @pytest.mark.parametrize("start", [100, 505, 512])
-def test_a_last_frame_is_dropped_whichever_of_its_sectors_were_not_written(
-    tmp_path: Path, start: int
-) -> None:
+def test_wal_drops_last_frame_with_any_unwritten_sectors(tmp_path: Path, start: int) -> None:
     """Sectors reach the disk in any order: a power loss leaves any subset of them."""
     origin = tmp_path / "origin"
     log = Wal(origin)
     overhead = log._offset + 16 + 5 + 16
     while start < overhead:
-        start += SECTOR
-    first, second = Entry(1, 1, noise(start - overhead)), Entry(1, 2, noise(1400))
+        start += SECTOR_BYTES
+    first, second = Entry(1, 1, nonzero_bytes(start - overhead)), Entry(1, 2, nonzero_bytes(1400))
     log.append([first])
     begin = log._offset
     assert begin == start
     log.append([second])
     end = log._offset
     log.close()
-    (segment,) = segments(origin)
+    (segment,) = segment_files(origin)
     data = segment.read_bytes()
-    sectors = list(range(begin - begin % SECTOR, end, SECTOR))
+    sectors = list(range(begin - begin % SECTOR_BYTES, end, SECTOR_BYTES))
     for chosen in range(1, 1 << len(sectors)):
         torn = bytearray(data)
         for position, sector in enumerate(sectors):
             if chosen >> position & 1:
                 # An old sector has the end of the frame before, and nothing of this one.
                 since = max(begin, sector)
-                torn[since : sector + SECTOR] = bytes(sector + SECTOR - since)
+                torn[since : sector + SECTOR_BYTES] = bytes(sector + SECTOR_BYTES - since)
         directory = tmp_path / str(chosen)
         directory.mkdir()
         (directory / segment.name).write_bytes(torn)
-        check_torn(directory, [first])
+        check_torn_tail_recovery(directory, [first])
 
 
-def test_a_torn_frame_may_hold_what_looks_like_a_frame(tmp_path: Path) -> None:
+def test_wal_drops_torn_frame_whose_payload_looks_like_a_frame(tmp_path: Path) -> None:
     whole = wal_module._encode_frame([b"a client may write this"])
-    _, begin, end = written(
-        [Entry(1, 1, b"kept")], [Entry(1, 2, noise(50) + whole + noise(50))], directory=tmp_path
+    _, begin, end = write_wal(
+        [Entry(1, 1, b"kept")],
+        [Entry(1, 2, nonzero_bytes(50) + whole + nonzero_bytes(50))],
+        directory=tmp_path,
     )
-    (segment,) = segments(tmp_path)
+    (segment,) = segment_files(tmp_path)
     os.truncate(segment, end - 10)
     log = Wal(tmp_path)
     assert log.torn_tail is not None
@@ -230,19 +233,19 @@ def test_a_torn_frame_may_hold_what_looks_like_a_frame(tmp_path: Path) -> None:
         end - 10 - begin,
     )
     log.close()
-    check_torn(tmp_path, [Entry(1, 1, b"kept")])
+    check_torn_tail_recovery(tmp_path, [Entry(1, 1, b"kept")])
 
 
-def test_a_flipped_bit_anywhere_stops_the_start(tmp_path: Path) -> None:
+def test_wal_fails_to_open_after_any_bit_flip(tmp_path: Path) -> None:
     """This includes the last frame, because it may have been acknowledged."""
     origin = tmp_path / "origin"
-    ends = written(
-        [Entry(1, 1, noise(30, 1))],
-        [Entry(1, 2, noise(30, 2))],
-        [Entry(1, 3, noise(30, 3))],
+    ends = write_wal(
+        [Entry(1, 1, nonzero_bytes(30, 1))],
+        [Entry(1, 2, nonzero_bytes(30, 2))],
+        [Entry(1, 3, nonzero_bytes(30, 3))],
         directory=origin,
     )
-    (segment,) = segments(origin)
+    (segment,) = segment_files(origin)
     data = segment.read_bytes()
     directory = tmp_path / "flipped"
     directory.mkdir()
@@ -251,21 +254,21 @@ def test_a_flipped_bit_anywhere_stops_the_start(tmp_path: Path) -> None:
         flipped = bytearray(data)
         flipped[byte] ^= 1 << byte % 8
         path.write_bytes(flipped)
-        with pytest.raises(CorruptWalError) as damage:
+        with pytest.raises(CorruptWalError) as corruption:
             Wal(directory)
-        assert damage.value.path == path
-        assert damage.value.offset == max((end for end in ends if end <= byte), default=0)
-        assert str(path) in str(damage.value)
+        assert corruption.value.path == path
+        assert corruption.value.offset == max((end for end in ends if end <= byte), default=0)
+        assert str(path) in str(corruption.value)
 
 
-def test_a_torn_frame_before_the_last_segment_and_a_missing_segment_are_damage(
+def test_wal_reports_missing_or_truncated_earlier_segment_as_corruption(
     tmp_path: Path,
 ) -> None:
     log = Wal(tmp_path)
     for index in range(1, 11):
-        log.append([Entry(1, index, noise(900, index))])
+        log.append([Entry(1, index, nonzero_bytes(900, index))])
     log.close()
-    first, second, *_ = segments(tmp_path)
+    first, second, *_ = segment_files(tmp_path)
     second.rename(tmp_path / "away")
     missing = int(second.stem.split("-")[1])
     with pytest.raises(CorruptWalError, match=f"entry {missing} is missing"):
@@ -277,7 +280,7 @@ def test_a_torn_frame_before_the_last_segment_and_a_missing_segment_are_damage(
 
 
 @pytest.mark.parametrize("allocated", [0, 4096])
-def test_a_crash_while_a_segment_begins_loses_nothing(tmp_path: Path, allocated: int) -> None:
+def test_wal_survives_crash_during_segment_creation(tmp_path: Path, allocated: int) -> None:
     """The hard state also survives the later deletion of the earlier segments."""
     log = Wal(tmp_path)
     entries = [Entry(1, 1, b"a"), Entry(1, 2, b"b")]
@@ -285,29 +288,29 @@ def test_a_crash_while_a_segment_begins_loses_nothing(tmp_path: Path, allocated:
     log.close()
     (tmp_path / f"{2:016d}-{3:020d}.log").write_bytes(bytes(allocated))
     log = Wal(tmp_path)
-    assert contents(log) == entries
+    assert read_entries(log) == entries
     log.append([Entry(3, 3, b"c")])
     log.drop_before(3)
     log.close()
-    assert len(segments(tmp_path)) == 1
+    assert len(segment_files(tmp_path)) == 1
     log = Wal(tmp_path)
-    assert contents(log, 2) == [Entry(3, 3, b"c")]
+    assert read_entries(log, 2) == [Entry(3, 3, b"c")]
     assert log.hard_state == HardState(3, 4, 2)
     log.close()
 
 
-def failing(_: int) -> None:
+def raise_io_error(_: int) -> None:
     raise OSError(5, "Input/output error")
 
 
 @pytest.mark.parametrize("sync", [True, False])
-def test_after_a_failed_append_the_log_takes_no_more(
+def test_wal_rejects_appends_after_io_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sync: bool
 ) -> None:
     """A successful fsync after a failed one does not prove that the earlier data is on disk."""
-    fail: Callable[..., None] = lambda *_: failing(0)  # noqa: E731
+    fail: Callable[..., None] = lambda *_: raise_io_error(0)  # noqa: E731
     log = Wal(tmp_path, syscalls.write_synced if sync else syscalls.write)
-    monkeypatch.setattr(os, "pwritev" if sync and ONE_CALL else "pwrite", fail)
+    monkeypatch.setattr(os, "pwritev" if sync and HAS_SYNCED_WRITE else "pwrite", fail)
     with pytest.raises(OSError, match="Input/output error"):
         log.append([Entry(1, 1, b"a")])
     monkeypatch.undo()
@@ -318,12 +321,12 @@ def test_after_a_failed_append_the_log_takes_no_more(
 
 
 @pytest.mark.parametrize("step", ["allocate", "statvfs"])
-def test_a_roll_without_room_waits_and_loses_nothing(
+def test_segment_roll_on_full_disk_keeps_pending_entries(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     """Pending entries are written exactly once, despite several attempts, and so are later ones."""
     log = Wal(tmp_path)
-    log.append([Entry(1, 1, noise(3000))])
+    log.append([Entry(1, 1, nonzero_bytes(3000))])
     before = os.statvfs(tmp_path)
 
     def full(*_: object) -> Any:
@@ -334,22 +337,24 @@ def test_a_roll_without_room_waits_and_loses_nothing(
     monkeypatch.setattr(os if step == "statvfs" else syscalls, step, full)
     for attempt in range(3):
         with pytest.raises(WalDiskFullError, match="No space left"):
-            log.append([Entry(1, 2 + attempt, noise(3000))])
-        assert [path.name for path in tmp_path.iterdir()] == [segments(tmp_path)[0].name]
+            log.append([Entry(1, 2 + attempt, nonzero_bytes(3000))])
+        assert [path.name for path in tmp_path.iterdir()] == [segment_files(tmp_path)[0].name]
     assert log.last_index == 1
     monkeypatch.undo()
     log.append([Entry(1, 5, b"last")])
-    expected = [Entry(1, index, noise(3000)) for index in range(1, 5)] + [Entry(1, 5, b"last")]
-    assert contents(log) == expected
+    expected = [Entry(1, index, nonzero_bytes(3000)) for index in range(1, 5)] + [
+        Entry(1, 5, b"last")
+    ]
+    assert read_entries(log) == expected
     log.close()
     log = Wal(tmp_path)
-    assert contents(log) == expected
+    assert read_entries(log) == expected
     assert log.torn_tail is None
     log.close()
 
 
-@pytest.mark.skipif(not ONE_CALL, reason="only Linux writes and syncs in one call")
-def test_what_was_written_together_is_synced_once_and_is_there_whole_or_not_at_all(
+@pytest.mark.skipif(not HAS_SYNCED_WRITE, reason="only Linux writes and syncs in one call")
+def test_wal_syncs_pending_writes_atomically_in_one_call(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     syncs: list[int] = []
@@ -371,18 +376,18 @@ def test_what_was_written_together_is_synced_once_and_is_there_whole_or_not_at_a
     log.sync()
     assert syncs == [os.RWF_DSYNC] * 2
     expected = [Entry(1, 1, b"a"), Entry(2, 2, b"b")]
-    assert (contents(log), log.last_index) == (expected, 2)
+    assert (read_entries(log), log.last_index) == (expected, 2)
     assert log.hard_state == HardState(2, 7, 2)
     log.close()
     log = Wal(tmp_path / "log")
-    assert (contents(log), log.last_index, log.hard_state) == (expected, 2, HardState(2, 7, 2))
+    assert (read_entries(log), log.last_index, log.hard_state) == (expected, 2, HardState(2, 7, 2))
     log.close()
     before = Wal(tmp_path / "before")
     assert (before.last_index, before.hard_state) == (3, HardState())
     before.close()
 
 
-def test_a_large_write_does_not_wait_for_more(
+def test_wal_syncs_large_pending_frame_automatically(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(wal_module, "_AUTO_SYNC_BYTES", 1000)
@@ -394,33 +399,33 @@ def test_a_large_write_does_not_wait_for_more(
     log.close()
 
 
-def test_after_a_reset_the_log_begins_after_the_snapshot(tmp_path: Path) -> None:
+def test_reset_restarts_wal_after_the_snapshot(tmp_path: Path) -> None:
     log = Wal(tmp_path)
     for index in range(1, 11):
-        log.append([Entry(1, index, noise(900, index))], HardState(1, 7, index))
+        log.append([Entry(1, index, nonzero_bytes(900, index))], HardState(1, 7, index))
     log.write([], HardState(3, 8, 10))
     log.record_snapshot(7, 2)
     assert (log.snapshot, log.last_index) == (SnapshotRecord(7, 2), 10)
     log.reset(7, 2)
     for _ in range(2):
-        assert contents(log) == []
+        assert read_entries(log) == []
         assert (log.first_index, log.last_index) == (8, 7)
         assert (log.snapshot, log.hard_state) == (SnapshotRecord(7, 2), HardState(3, 8, 10))
-        assert len(segments(tmp_path)) == 1
+        assert len(segment_files(tmp_path)) == 1
         log.close()
         log = Wal(tmp_path)
-    more = [Entry(3, index, noise(900, index)) for index in range(8, 20)]
+    more = [Entry(3, index, nonzero_bytes(900, index)) for index in range(8, 20)]
     for entry in more:
         log.append([entry])
     log.drop_before(18)
     log.close()
     log = Wal(tmp_path)
-    assert contents(log, 17) == more[10:]
+    assert read_entries(log, 17) == more[10:]
     assert (log.snapshot, log.hard_state) == (SnapshotRecord(7, 2), HardState(3, 8, 10))
     log.close()
 
 
-def test_a_log_is_dropped_for_a_snapshot_unless_it_leads_there(tmp_path: Path) -> None:
+def test_reconcile_resets_wal_only_if_it_does_not_match_the_snapshot(tmp_path: Path) -> None:
     """A recorded snapshot may never be installed, if the log reaches its index by replication."""
     for term in (1, 2):
         log = Wal(tmp_path / str(term))
@@ -433,6 +438,6 @@ def test_a_log_is_dropped_for_a_snapshot_unless_it_leads_there(tmp_path: Path) -
         log.close()
         log = Wal(tmp_path / str(term))
         log.reconcile(5)
-        assert contents(log, 3) == (entries if term == 2 else [])
+        assert read_entries(log, 3) == (entries if term == 2 else [])
         assert log.last_index == (8 if term == 2 else 5)
         log.close()

@@ -16,17 +16,17 @@ from rusd import testing
 from rusd.testing import Member, NotReadyError, fork_server
 from tests.members import wait_for
 
-SECONDS = 60.0
+TIMEOUT_S = 60.0
 
 
-def text(value: str) -> str:
+def to_base64(value: str) -> str:
     """Encodes a string as base64, which is how the JSON gateway represents bytes."""
     return base64.b64encode(value.encode()).decode()
 
 
 def put(member: Member, key: str, **more: object) -> None:
     with member.gateway() as gateway:
-        gateway.call("kv/put", key=text(key), value=text("1"), **more)
+        gateway.call("kv/put", key=to_base64(key), value=to_base64("1"), **more)
 
 
 def keys(member: Member) -> list[str]:
@@ -35,7 +35,7 @@ def keys(member: Member) -> list[str]:
         return [base64.b64decode(each["key"]).decode() for each in found.get("kvs", ())]
 
 
-def is_gone(pid: int) -> bool:
+def has_exited(pid: int) -> bool:
     """Returns whether the process has exited. A zombie counts as exited."""
     try:
         status = Path(f"/proc/{pid}/stat").read_text()
@@ -44,7 +44,7 @@ def is_gone(pid: int) -> bool:
     return status.rpartition(")")[2].split()[0] == "Z"
 
 
-def test_a_server_serves_inside_the_block_and_is_gone_after_it() -> None:
+def test_server_runs_inside_the_with_block_and_is_removed_after() -> None:
     with testing.server() as member:
         put(member, "a")
         assert keys(member) == ["a"]
@@ -53,13 +53,13 @@ def test_a_server_serves_inside_the_block_and_is_gone_after_it() -> None:
         assert member.data_dir.is_dir()
         assert "ready to serve client requests" in member.log
         pid = member.pid
-    assert is_gone(pid)
+    assert has_exited(pid)
     assert not member.directory.exists()
     with pytest.raises(OSError, match="refused"):
-        socket.create_connection((member.host, member.port), SECONDS)
+        socket.create_connection((member.host, member.port), TIMEOUT_S)
 
 
-def test_a_member_takes_less_than_a_third_of_a_second_of_the_processor_to_be_ready() -> None:
+def test_forked_member_starts_with_little_cpu_time() -> None:
     """Measures CPU time, because elapsed time depends on the machine's load."""
     with testing.server() as member:
         fields = Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()
@@ -67,7 +67,7 @@ def test_a_member_takes_less_than_a_third_of_a_second_of_the_processor_to_be_rea
         assert ticks / os.sysconf("SC_CLK_TCK") < 0.3
 
 
-def test_the_port_of_a_member_that_is_down_is_nobody_elses() -> None:
+def test_stopped_member_keeps_its_port_reserved() -> None:
     with testing.server() as member:
         member.stop()
         with socket.socket() as other, pytest.raises(OSError, match="in use"):
@@ -75,7 +75,7 @@ def test_the_port_of_a_member_that_is_down_is_nobody_elses() -> None:
         member.start()
 
 
-def test_threads_may_look_at_a_member_while_another_waits_for_its_end() -> None:
+def test_is_running_is_safe_while_another_thread_waits() -> None:
     with testing.server() as member, ThreadPoolExecutor(1) as thread:
         assert member._process is not None
         waiting = thread.submit(member._process.wait, 0.2)
@@ -84,12 +84,12 @@ def test_threads_may_look_at_a_member_while_another_waits_for_its_end() -> None:
         assert isinstance(waiting.exception(), TimeoutError)
 
 
-def test_a_member_that_cannot_start_says_why() -> None:
+def test_failed_start_reports_the_members_log() -> None:
     with pytest.raises(NotReadyError, match="flag provided but not defined: --no-such"):
         testing.server("--no-such").__enter__()
 
 
-def test_a_member_that_is_too_slow_is_ended(tmp_path: Path) -> None:
+def test_member_is_killed_when_its_start_times_out(tmp_path: Path) -> None:
     member = Member(tmp_path)
     try:
         member.launch()
@@ -97,40 +97,40 @@ def test_a_member_that_is_too_slow_is_ended(tmp_path: Path) -> None:
         member.pause()
         with pytest.raises(NotReadyError, match="was not ready within"):
             member.wait_ready(0.01)
-        assert is_gone(pid)
+        assert has_exited(pid)
         assert not member.is_running
     finally:
         member.close()
 
 
-def test_a_member_that_ended_by_itself_is_not_taken_for_a_stopped_one() -> None:
+def test_stop_raises_if_the_member_has_crashed() -> None:
     with testing.server() as member:
         os.kill(member.pid, signal.SIGKILL)
-        assert member.wait_exit(SECONDS) == -signal.SIGKILL
+        assert member.wait_exit(TIMEOUT_S) == -signal.SIGKILL
         member.start()
         os.kill(member.pid, signal.SIGKILL)
-        wait_for(lambda: not member.is_running, SECONDS, "the end")
+        wait_for(lambda: not member.is_running, TIMEOUT_S, "the end")
         with pytest.raises(RuntimeError, match="exited unexpectedly with status -9"):
             member.stop()
 
 
 @pytest.fixture(scope="module")
-def used() -> Iterator[Member]:
+def shared_member() -> Iterator[Member]:
     """A member shared by the tests of `reset`."""
     with testing.server() as member:
         yield member
 
 
-def test_a_reset_leaves_no_keys_and_no_leases(used: Member) -> None:
-    pid = used.pid
-    with used.gateway() as gateway:
+def test_reset_deletes_keys_and_leases_without_a_restart(shared_member: Member) -> None:
+    pid = shared_member.pid
+    with shared_member.gateway() as gateway:
         gateway.call("lease/grant", ID="77", TTL="600")
-        put(used, "leased", lease="77")
-        put(used, "\0")
-        used.reset()
-        assert keys(used) == []
+        put(shared_member, "leased", lease="77")
+        put(shared_member, "\0")
+        shared_member.reset()
+        assert keys(shared_member) == []
         assert not gateway.call("lease/leases").get("leases")
-    assert used.pid == pid
+    assert shared_member.pid == pid
 
 
 @pytest.mark.parametrize(
@@ -148,31 +148,31 @@ def test_a_reset_leaves_no_keys_and_no_leases(used: Member) -> None:
     ],
     ids=["a user", "a role", "an alarm", "auth"],
 )
-def test_a_reset_of_one_with_more_than_keys_begins_anew(
-    used: Member, calls: dict[str, dict[str, str]]
+def test_reset_recreates_a_member_with_auth_data_or_alarms(
+    shared_member: Member, calls: dict[str, dict[str, str]]
 ) -> None:
-    pid = used.pid
-    with used.gateway() as gateway:
+    pid = shared_member.pid
+    with shared_member.gateway() as gateway:
         for path, request in calls.items():
             gateway.call(path, **request)
-    used.reset()
-    assert used.pid != pid
-    put(used, "a")
-    with used.gateway() as gateway:
+    shared_member.reset()
+    assert shared_member.pid != pid
+    put(shared_member, "a")
+    with shared_member.gateway() as gateway:
         assert not gateway.call("auth/user/list").get("users")
         assert not gateway.call("auth/role/list").get("roles")
         assert not gateway.call("maintenance/alarm").get("alarms")
 
 
-def test_a_reset_of_one_that_was_killed_begins_anew(used: Member) -> None:
-    put(used, "a")
-    used.kill()
-    used.reset()
-    assert keys(used) == []
+def test_reset_recreates_a_killed_member(shared_member: Member) -> None:
+    put(shared_member, "a")
+    shared_member.kill()
+    shared_member.reset()
+    assert keys(shared_member) == []
 
 
 @pytest.mark.parametrize("how", ["tests", "fork server"])
-def test_no_member_outlives_the_tests_however_these_end(how: str) -> None:
+def test_members_exit_when_their_parent_is_killed(how: str) -> None:
     program = (
         "import os, sys, time\n"
         "from rusd import testing\n"
@@ -186,16 +186,16 @@ def test_no_member_outlives_the_tests_however_these_end(how: str) -> None:
     tests = subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True)
     try:
         assert tests.stdout is not None
-        *pids, folder = tests.stdout.readline().split()
+        *pids, directory = tests.stdout.readline().split()
         member, server, child = map(int, pids)
         try:
             if how == "tests":
                 tests.kill()
-                wait_for(lambda: not Path(folder).exists(), SECONDS, "the folder's end")
-                wait_for(lambda: is_gone(server), SECONDS, "the fork server's end")
+                wait_for(lambda: not Path(directory).exists(), TIMEOUT_S, "the folder's end")
+                wait_for(lambda: has_exited(server), TIMEOUT_S, "the fork server's end")
             else:
                 os.kill(server, signal.SIGKILL)
-            wait_for(lambda: is_gone(member), SECONDS, "the member's end")
+            wait_for(lambda: has_exited(member), TIMEOUT_S, "the member's end")
         finally:
             os.kill(child, signal.SIGKILL)
     finally:
@@ -203,7 +203,7 @@ def test_no_member_outlives_the_tests_however_these_end(how: str) -> None:
         tests.communicate()
 
 
-def test_a_forked_process_has_a_fork_server_of_its_own() -> None:
+def test_forked_process_gets_its_own_fork_server() -> None:
     mine = fork_server()
     reading, writing = os.pipe()
     pid = os.fork()
@@ -211,6 +211,6 @@ def test_a_forked_process_has_a_fork_server_of_its_own() -> None:
         os.write(writing, b"yes" if fork_server() is not mine else b"no")
         os._exit(0)
     os.close(writing)
-    with os.fdopen(reading, "rb") as answer:
-        assert answer.read() == b"yes"
+    with os.fdopen(reading, "rb") as response:
+        assert response.read() == b"yes"
     os.waitpid(pid, 0)

@@ -9,7 +9,7 @@ import pytest
 
 pytest_plugins = ["pytester"]
 
-_CALLS = """
+_HELPERS_SOURCE = """
     import base64
     import pytest
 
@@ -26,13 +26,13 @@ _CALLS = """
 
 def run(pytester: pytest.Pytester, tests: str, *arguments: str) -> pytest.RunResult:
     """Runs a pytest session with these tests and any test files created earlier."""
-    pytester.makepyfile(f"{_CALLS}{tests}")
+    pytester.makepyfile(f"{_HELPERS_SOURCE}{tests}")
     return pytester.run(
         sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-v", *arguments, timeout=100
     )
 
 
-FIXTURES = {
+FIXTURE_TESTS = {
     "own": """
     @pytest.mark.parametrize("number", [1, 2])
     def test_it(rusd_server, number):
@@ -81,12 +81,14 @@ FIXTURES = {
 """Tests of each fixture's documented behavior."""
 
 
-def test_members_are_as_their_fixtures_promise(pytester: pytest.Pytester) -> None:
-    pytester.makepyfile(**{f"test_{name}": _CALLS + tests for name, tests in FIXTURES.items()})
+def test_fixtures_behave_as_documented(pytester: pytest.Pytester) -> None:
+    pytester.makepyfile(
+        **{f"test_{name}": _HELPERS_SOURCE + tests for name, tests in FIXTURE_TESTS.items()}
+    )
     run(pytester, "", "--strict-markers").assert_outcomes(passed=9)
 
 
-def test_a_failure_shows_what_the_members_have_logged_in_the_test(
+def test_failure_report_shows_the_members_log(
     pytester: pytest.Pytester,
 ) -> None:
     """The startup lines precede the test, and are omitted."""
@@ -111,7 +113,7 @@ def test_a_failure_shows_what_the_members_have_logged_in_the_test(
     result.stdout.no_fnmatch_line("*ready to serve client requests*")
 
 
-def test_a_short_session_ends_quietly(pytester: pytest.Pytester) -> None:
+def test_fork_server_exits_without_output(pytester: pytest.Pytester) -> None:
     """Both before and after the fork server has imported rusd."""
     for seconds in (0, 2):
         program = f"import time, rusd.testing as t; t.fork_server(); time.sleep({seconds})"
@@ -119,7 +121,7 @@ def test_a_short_session_ends_quietly(pytester: pytest.Pytester) -> None:
         assert (ended.ret, ended.outlines, ended.errlines) == (0, [], [])
 
 
-def test_the_examples_of_the_documentation_run(pytester: pytest.Pytester) -> None:
+def test_documentation_examples_pass(pytester: pytest.Pytester) -> None:
     page = (Path(__file__).parents[3] / "docs" / "python.md").read_text()
     chapter = page[page.index("## Test with a real server") :]
     examples = re.findall(r"^```python\n(.*?)^```", chapter, flags=re.M | re.S)
@@ -128,10 +130,10 @@ def test_the_examples_of_the_documentation_run(pytester: pytest.Pytester) -> Non
     pytester.run(sys.executable, "-m", "pytest", timeout=100).assert_outcomes(passed=3)
 
 
-def test_two_sessions_at_once_do_not_meet(pytester: pytest.Pytester) -> None:
+def test_concurrent_sessions_do_not_interfere(pytester: pytest.Pytester) -> None:
     """This is how pytest-xdist runs its workers."""
     pytester.makepyfile(
-        f"""{_CALLS}
+        f"""{_HELPERS_SOURCE}
     @pytest.mark.parametrize("number", range(3))
     def test_it(rusd_server, number):
         put(rusd_server, b"a")
@@ -147,7 +149,7 @@ def test_two_sessions_at_once_do_not_meet(pytester: pytest.Pytester) -> None:
         assert session.returncode == 0, output.decode()
 
 
-def test_a_session_without_members_starts_nothing(pytester: pytest.Pytester) -> None:
+def test_session_without_members_starts_no_fork_server(pytester: pytest.Pytester) -> None:
     tests = """
     def test_it():
         import sys
@@ -159,7 +161,7 @@ def test_a_session_without_members_starts_nothing(pytester: pytest.Pytester) -> 
     run(pytester, tests).assert_outcomes(passed=1)
 
 
-def test_members_are_ready_before_they_are_wanted(pytester: pytest.Pytester) -> None:
+def test_fork_server_starts_after_collection(pytester: pytest.Pytester) -> None:
     tests = """
     def test_first():
         from rusd.testing import processes

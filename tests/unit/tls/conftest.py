@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from cluster.tls.authority import CertificateAuthority
-from tests.unit.tls.certificates import Lines, Site
+from tests.unit.tls.certificates import CapturedLog, CertificateDirectory
 
 
 @pytest.fixture
@@ -15,12 +15,12 @@ def authority() -> CertificateAuthority:
 
 
 @pytest.fixture
-def logs(tmp_path: Path) -> Iterator[Lines]:
-    logs = Lines(tmp_path / "log")
+def logs(tmp_path: Path) -> Iterator[CapturedLog]:
+    logs = CapturedLog(tmp_path / "log")
     yield logs
     logs.log.close()
 
 
 @pytest.fixture
-def certs(tmp_path: Path, authority: CertificateAuthority) -> Site:
-    return Site(tmp_path, authority)
+def certs(tmp_path: Path, authority: CertificateAuthority) -> CertificateDirectory:
+    return CertificateDirectory(tmp_path, authority)

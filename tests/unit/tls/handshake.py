@@ -7,7 +7,7 @@ from rusd.tls.config import TlsConfig
 from rusd.tls.context import dial_context, server_context
 
 
-def shaken_pair(
+def handshake_in_memory(
     server: TlsConfig, client: TlsConfig, host: str = "localhost"
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Returns the server and client SSL objects after a handshake. Raises ssl.SSLError."""

@@ -22,8 +22,8 @@ from rusd.tls.reload import FileReloader
 from rusd.tls.transport import TlsTransport
 from rusd.tls.verify import PeerCertVerifier
 from rusd.wire import round_robin
-from tests.unit.gc_cycles import uncollected
-from tests.unit.tls.certificates import SECONDS, Lines, Site, dialing
+from tests.unit.gc_cycles import find_cyclic_garbage
+from tests.unit.tls.certificates import TIMEOUT_S, CapturedLog, CertificateDirectory, create_dialer
 
 
 class Echo(asyncio.Protocol):
@@ -47,63 +47,63 @@ class Echo(asyncio.Protocol):
         self.lost.set()
 
 
-class Listening:
+class TlsListener:
     """A TLS listener for one endpoint's settings, with a record of the accepted protocols."""
 
     def __init__(
-        self, settings: TlsConfig, logs: Lines, limits: HandshakeLimits, protocol: type[Echo]
+        self, settings: TlsConfig, logs: CapturedLog, limits: HandshakeLimits, protocol: type[Echo]
     ) -> None:
         self._settings, self._logs, self._protocol = settings, logs, protocol
         contexts = FileReloader(lambda: server_context(settings), settings.files, logs.log)
-        admission = PeerCertVerifier(settings, logs.log)
-        self.handshakes = TlsAcceptor(
-            settings.endpoint, contexts, admission, True, logs.log, limits
-        )
+        verifier = PeerCertVerifier(settings, logs.log)
+        self.acceptor = TlsAcceptor(settings.endpoint, contexts, verifier, True, logs.log, limits)
         self.accepted: list[Echo] = []
         self.port = 0
 
-    def make(self) -> Echo:
+    def create_protocol(self) -> Echo:
         self.accepted.append(self._protocol())
         return self.accepted[-1]
 
-    async def connected(self, client: Echo) -> Echo:
+    async def connect(self, client: Echo) -> Echo:
         """Connects a client, and returns the protocol that serves it."""
         before = len(self.accepted)
-        await dialing(self._settings, self._logs.log).connect("localhost", self.port, client)
-        await until(lambda: len(self.accepted) > before)
+        await create_dialer(self._settings, self._logs.log).connect("localhost", self.port, client)
+        await wait_until(lambda: len(self.accepted) > before)
         return self.accepted[-1]
 
 
 @asynccontextmanager
 async def listening(
     settings: TlsConfig,
-    logs: Lines,
+    logs: CapturedLog,
     limits: HandshakeLimits | None = None,
     protocol: type[Echo] = Echo,
-) -> AsyncIterator[Listening]:
-    listener = Listening(settings, logs, limits or HandshakeLimits(timeout=SECONDS), protocol)
+) -> AsyncIterator[TlsListener]:
+    listener = TlsListener(settings, logs, limits or HandshakeLimits(timeout=TIMEOUT_S), protocol)
     loop = asyncio.get_running_loop()
-    server = await loop.create_server(listener.handshakes.wrap(listener.make), "127.0.0.1", 0)
+    server = await loop.create_server(
+        listener.acceptor.wrap(listener.create_protocol), "127.0.0.1", 0
+    )
     listener.port = server.sockets[0].getsockname()[1]
     try:
         yield listener
     finally:
         server.close()
-        listener.handshakes.stop()
+        listener.acceptor.stop()
 
 
-async def until(done: Callable[[], bool]) -> None:
+async def wait_until(done: Callable[[], bool]) -> None:
     while not done():
         await asyncio.sleep(0.01)
 
 
-class Collect(Echo):
+class Collector(Echo):
     def data_received(self, data: bytes) -> None:
         self.received += data
 
 
-async def test_many_handshakes_at_once_leave_others_their_turn(
-    certs: Site, logs: Lines, monkeypatch: pytest.MonkeyPatch
+async def test_acceptor_spreads_handshake_burst_over_loop_iterations(
+    certs: CertificateDirectory, logs: CapturedLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Each reading of the clock takes a quarter of a time slice.
     monkeypatch.setattr(
@@ -111,7 +111,7 @@ async def test_many_handshakes_at_once_leave_others_their_turn(
         "monotonic",
         count(1.0, round_robin.RoundRobinScheduler.TIME_SLICE_S / 4).__next__,
     )
-    settings = certs.peers()
+    settings = certs.peer_config()
     hello = ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):
         dial_context(settings).wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
@@ -132,22 +132,22 @@ async def test_many_handshakes_at_once_leave_others_their_turn(
     assert max(after - before for before, after in pairwise(responses)) <= len(opened) / 10
 
 
-async def test_a_certificate_must_name_what_is_expected_instead_of_the_host(
-    certs: Site, logs: Lines
+async def test_dialer_verifies_server_name_override(
+    certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
-    settings = certs.peers()
+    settings = certs.peer_config()
     async with listening(settings, logs) as listener:
-        dial = dialing(settings, logs.log)
+        dial = create_dialer(settings, logs.log)
         here = ("elsewhere.test", listener.port, Echo(), "127.0.0.1")
         await dial.with_server_name("localhost").connect(*here)
         with pytest.raises(ConnectionError, match=r"not valid for 'example\.test'"):
             await dial.with_server_name("example.test").connect("localhost", listener.port, Echo())
 
 
-async def test_what_waits_for_a_slow_reader_is_counted_and_bounds_are_told(
-    certs: Site, logs: Lines
+async def test_transport_reports_buffer_size_and_pauses_writer(
+    certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
-    class Slow(Collect):
+    class Slow(Collector):
         events: list[str] = []
 
         def pause_writing(self) -> None:
@@ -156,30 +156,32 @@ async def test_what_waits_for_a_slow_reader_is_counted_and_bounds_are_told(
         def resume_writing(self) -> None:
             self.events.append("resume")
 
-    async with listening(certs.peers(), logs) as listener:
-        reader = await listener.connected(client := Slow())
+    async with listening(certs.peer_config(), logs) as listener:
+        reader = await listener.connect(client := Slow())
         reader.transport.pause_reading()
         client.transport.set_write_buffer_limits(1 << 20, 1 << 18)
         client.transport.write(bytes(32 << 20))
         assert client.transport.get_write_buffer_size() > 16 << 20
-        await until(lambda: client.events == ["pause"])
+        await wait_until(lambda: client.events == ["pause"])
         await asyncio.sleep(0.05)
         assert client.transport.get_write_buffer_size() > 1 << 20
         reader.transport.resume_reading()
-        await until(lambda: client.events == ["pause", "resume"])
+        await wait_until(lambda: client.events == ["pause", "resume"])
         client.transport.abort()
         await reader.lost.wait()
 
 
-async def test_one_end_may_end_before_the_other(certs: Site, logs: Lines) -> None:
-    class Farewell(Collect):
+async def test_transport_supports_half_close(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
+    class Farewell(Collector):
         def eof_received(self) -> bool:
             self.transport.write(b"goodbye")
             asyncio.get_running_loop().call_soon(self.transport.close)
             return True
 
-    async with listening(certs.peers(), logs, protocol=Farewell) as listener:
-        other = await listener.connected(client := Collect())
+    async with listening(certs.peer_config(), logs, protocol=Farewell) as listener:
+        other = await listener.connect(client := Collector())
         client.transport.write(b"hello")
         client.transport.write_eof()
         client.transport.write(b"nothing more")
@@ -187,9 +189,11 @@ async def test_one_end_may_end_before_the_other(certs: Site, logs: Lines) -> Non
         assert (client.received, other.received) == (b"goodbye", b"hello")
 
 
-async def test_a_connection_that_is_cut_is_lost_for_its_owner(certs: Site, logs: Lines) -> None:
-    async with listening(certs.peers(), logs) as listener:
-        other = await listener.connected(client := Collect())
+async def test_corrupt_record_closes_connection_with_error(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
+    async with listening(certs.peer_config(), logs) as listener:
+        other = await listener.connect(client := Collector())
         raw = client.transport.get_extra_info("socket")
         os.write(raw.fileno(), b"\x17\x03\x03\x00\x10" + bytes(16))  # no valid record
         await other.lost.wait()
@@ -197,37 +201,37 @@ async def test_a_connection_that_is_cut_is_lost_for_its_owner(certs: Site, logs:
         await client.lost.wait()
 
 
-async def refused(listener: Listening, context: ssl.SSLContext) -> bool:
+async def is_rejected(listener: TlsListener, context: ssl.SSLContext) -> bool:
     """Returns whether a client that uses `context` is rejected."""
     try:
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", listener.port, ssl=context, server_hostname="localhost"
         )
         writer.write(b"x")
-        answer = await reader.read(1)
+        response = await reader.read(1)
     except OSError:
         return True
     writer.close()
-    return not answer
+    return not response
 
 
-def client_context(certs: Site, name: str = "") -> ssl.SSLContext:
+def client_context(certs: CertificateDirectory, name: str = "") -> ssl.SSLContext:
     context = ssl.create_default_context(cafile=certs.path("ca.crt"))
     if name:
         context.load_cert_chain(certs.path(f"{name}.crt"), certs.path(f"{name}.key"))
     return context
 
 
-async def test_who_shows_no_good_certificate_is_refused_and_the_log_says_why(
-    certs: Site, logs: Lines
+async def test_acceptor_rejects_invalid_certificate_and_logs_reason(
+    certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
-    type(certs.authority).create("untrusted").issue("client").write(certs.folder, "untrusted")
-    certs.write("old", "client", days=-1)
-    certs.write("serves", "client", client=False)
-    certs.write("named", "client", ["192.0.2.1"])
-    certs.authority.issue("client", client=False, any_usage=True).write(certs.folder, "any")
-    async with listening(certs.peers(), logs) as listener:
-        assert not await refused(listener, client_context(certs, "client"))
+    type(certs.authority).create("untrusted").issue("client").write(certs.directory, "untrusted")
+    certs.issue("old", "client", days=-1)
+    certs.issue("serves", "client", client=False)
+    certs.issue("named", "client", ["192.0.2.1"])
+    certs.authority.issue("client", client=False, any_usage=True).write(certs.directory, "any")
+    async with listening(certs.peer_config(), logs) as listener:
+        assert not await is_rejected(listener, client_context(certs, "client"))
         for name, reason in (
             ("", "peer did not return a certificate"),
             ("untrusted", "unable to get local issuer certificate"),
@@ -235,18 +239,20 @@ async def test_who_shows_no_good_certificate_is_refused_and_the_log_says_why(
             ("serves", "unsuitable certificate purpose"),
             ("named", "certificate is valid for 192.0.2.1, not 127.0.0.1"),
         ):
-            assert await refused(listener, client_context(certs, name)), name
-            line = logs.all("warn")[-1]
+            assert await is_rejected(listener, client_context(certs, name)), name
+            line = logs.entries("warn")[-1]
             assert reason in line["error"], name
             assert line["msg"] == "rejected connection on peer endpoint"
             assert line["remote-addr"].startswith("127.0.0.1:")
-        assert not await refused(listener, client_context(certs, "client"))
-        assert not await refused(listener, client_context(certs, "any"))
+        assert not await is_rejected(listener, client_context(certs, "client"))
+        assert not await is_rejected(listener, client_context(certs, "any"))
     assert len(listener.accepted) == 3
 
 
-async def test_what_is_no_tls_is_refused_and_told_of(certs: Site, logs: Lines) -> None:
-    async with listening(certs.clients(), logs) as listener:
+async def test_acceptor_rejects_and_logs_non_tls_input(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
+    async with listening(certs.client_config(), logs) as listener:
         for sent, reason in (
             (b"GET /health HTTP/1.1\r\n\r\n", "sent an HTTP request to an HTTPS server"),
             (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "does not look like a TLS handshake"),
@@ -261,41 +267,45 @@ async def test_what_is_no_tls_is_refused_and_told_of(certs: Site, logs: Lines) -
             with suppress(OSError):
                 await reader.read()
             writer.close()
-            assert reason in logs.all("warn")[-1]["error"]
+            assert reason in logs.entries("warn")[-1]["error"]
     assert not listener.accepted
 
 
-async def test_silent_and_slow_handshakes_end_in_time(certs: Site, logs: Lines) -> None:
-    async with listening(certs.clients(), logs, HandshakeLimits(timeout=0.3)) as listener:
+async def test_acceptor_times_out_stalled_handshakes(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
+    async with listening(certs.client_config(), logs, HandshakeLimits(timeout=0.3)) as listener:
         silent = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(20)]
         silent[0][1].write(b"\x16\x03\x01")
         for reader, _ in silent:
             with suppress(OSError):
                 assert await reader.read() == b""
-        assert logs.all("warn")[0]["error"] == "tls: handshake timed out"
-        assert not await refused(listener, client_context(certs))
+        assert logs.entries("warn")[0]["error"] == "tls: handshake timed out"
+        assert not await is_rejected(listener, client_context(certs))
         for _, writer in silent:
             writer.close()
 
 
-async def test_too_many_handshakes_make_room_for_new_ones(certs: Site, logs: Lines) -> None:
-    limits = HandshakeLimits(timeout=10 * SECONDS, max_pending=10)
-    async with listening(certs.clients(), logs, limits) as listener:
+async def test_acceptor_evicts_oldest_handshakes_at_limit(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
+    limits = HandshakeLimits(timeout=10 * TIMEOUT_S, max_pending=10)
+    async with listening(certs.client_config(), logs, limits) as listener:
         silent = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(30)]
-        assert not await refused(listener, client_context(certs))
+        assert not await is_rejected(listener, client_context(certs))
         for reader, _ in silent[:20]:
             with suppress(OSError):
                 assert await reader.read() == b""
-        assert logs.all("warn")[0]["error"] == "tls: too many concurrent handshakes"
+        assert logs.entries("warn")[0]["error"] == "tls: too many concurrent handshakes"
         assert not silent[-1][0].at_eof()
         for _, writer in silent:
             writer.close()
 
 
-async def test_a_new_certificate_and_authority_count_from_the_next_handshake_on(
-    certs: Site, logs: Lines
+async def test_acceptor_reloads_certificate_and_ca_for_new_handshakes(
+    certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
-    async def serial(listener: Listening, context: ssl.SSLContext) -> str:
+    async def serial(listener: TlsListener, context: ssl.SSLContext) -> str:
         _, writer = await asyncio.open_connection(
             "127.0.0.1", listener.port, ssl=context, server_hostname="localhost"
         )
@@ -303,52 +313,52 @@ async def test_a_new_certificate_and_authority_count_from_the_next_handshake_on(
         writer.close()
         return found.lower().lstrip("0")
 
-    settings = certs.clients(f"--trusted-ca-file={certs.path('ca.crt')}")
+    settings = certs.client_config(f"--trusted-ca-file={certs.path('ca.crt')}")
     async with listening(settings, logs) as listener:
         context = client_context(certs, "client")
         before = await serial(listener, context)
-        kept = Collect()
-        await dialing(replace(settings, endpoint="peer"), logs.log).connect(
+        kept = Collector()
+        await create_dialer(replace(settings, endpoint="peer"), logs.log).connect(
             "localhost", listener.port, kept
         )
-        made = certs.write("server", "server", ["localhost"])
+        made = certs.issue("server", "server", ["localhost"])
         after = await serial(listener, context)
         assert before != after == f"{made.certificate.serial_number:x}"
         Path(certs.path("server.key")).write_text("half a key")
         assert await serial(listener, context) == after
-        assert "server.key" in logs.all("error")[-1]["error"]
-        made.write(certs.folder, "server")
+        assert "server.key" in logs.entries("error")[-1]["error"]
+        made.write(certs.directory, "server")
 
         other = type(certs.authority).create("the next CA")
         Path(certs.path("ca.crt")).write_bytes(other.credential.certificate_pem)
-        assert await refused(listener, context)
-        other.issue("client").write(certs.folder, "next")
+        assert await is_rejected(listener, context)
+        other.issue("client").write(certs.directory, "next")
         context.load_cert_chain(certs.path("next.crt"), certs.path("next.key"))
-        assert not await refused(listener, context)
+        assert not await is_rejected(listener, context)
         kept.transport.write(b"still here")
-        await until(lambda: kept.received == b"still here")
+        await wait_until(lambda: kept.received == b"still here")
         kept.transport.close()
 
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_a_session_opens_no_door_that_its_certificate_opens_no_more(
-    certs: Site, logs: Lines, version: ssl.TLSVersion
+async def test_session_resumption_does_not_bypass_revocation_or_ca_change(
+    certs: CertificateDirectory, logs: CapturedLog, version: ssl.TLSVersion
 ) -> None:
     crl = Path(certs.path("crl"))
     crl.write_bytes(certs.authority.build_crl())
-    settings = certs.clients(
+    settings = certs.client_config(
         f"--trusted-ca-file={certs.path('ca.crt')}", f"--client-crl-file={crl}"
     )
-    client = certs.write("client", "client")
+    client = certs.issue("client", "client")
     context = client_context(certs, "client")
     context.maximum_version = version
     sessions: list[ssl.SSLSession] = []
 
-    def connect(listener: Listening) -> str:
+    def connect(listener: TlsListener) -> str:
         address = ("127.0.0.1", listener.port)
         session = sessions[-1] if sessions else None
         with (
-            socket.create_connection(address, SECONDS) as raw,
+            socket.create_connection(address, TIMEOUT_S) as raw,
             context.wrap_socket(raw, server_hostname="localhost", session=session) as secure,
         ):
             secure.sendall(b"x")
@@ -358,7 +368,7 @@ async def test_a_session_opens_no_door_that_its_certificate_opens_no_more(
                 sessions.append(secure.session)
             return "resumed" if secure.session_reused else "served"
 
-    async def outcome(listener: Listening) -> str:
+    async def outcome(listener: TlsListener) -> str:
         try:
             return await asyncio.to_thread(connect, listener)
         except OSError:
@@ -378,33 +388,37 @@ async def test_a_session_opens_no_door_that_its_certificate_opens_no_more(
         assert await outcome(listener) == "refused"
 
 
-async def test_who_waits_to_be_admitted_is_not_read_from(certs: Site, logs: Lines) -> None:
-    context = server_context(certs.clients())
-    shaken: asyncio.Future[TlsTransport] = asyncio.get_running_loop().create_future()
+async def test_transport_reads_nothing_until_opened(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
+    context = server_context(certs.client_config())
+    handshake_done: asyncio.Future[TlsTransport] = asyncio.get_running_loop().create_future()
     server = await asyncio.get_running_loop().create_server(
-        lambda: TlsTransport(context, lambda _: None, lambda made, _: shaken.set_result(made)),
+        lambda: TlsTransport(
+            context, lambda _: None, lambda made, _: handshake_done.set_result(made)
+        ),
         "127.0.0.1",
         0,
     )
     port = server.sockets[0].getsockname()[1]
-    client = Collect()
-    settings = certs.peers("--peer-skip-client-san-verification")
-    await dialing(settings, logs.log).connect("localhost", port, client)
-    accepted = await shaken
+    client = Collector()
+    settings = certs.peer_config("--peer-skip-client-san-verification")
+    await create_dialer(settings, logs.log).connect("localhost", port, client)
+    accepted = await handshake_done
     client.transport.write(bytes(32 << 20))
     waiting = -1
     while waiting != (waiting := client.transport.get_write_buffer_size()):
         await asyncio.sleep(0.2)  # the kernel's buffers fill
     assert waiting > 16 << 20
-    admitted = Collect()
+    admitted = Collector()
     accepted.open(admitted)
-    await until(lambda: len(admitted.received) == 32 << 20)
+    await wait_until(lambda: len(admitted.received) == 32 << 20)
     client.transport.close()
     server.close()
 
 
-async def test_nothing_is_made_for_who_is_gone_before_the_address_is_checked(
-    certs: Site, logs: Lines, monkeypatch: pytest.MonkeyPatch
+async def test_acceptor_drops_connection_closed_during_address_check(
+    certs: CertificateDirectory, logs: CapturedLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checking, left = asyncio.Event(), asyncio.Event()
 
@@ -413,22 +427,24 @@ async def test_nothing_is_made_for_who_is_gone_before_the_address_is_checked(
         await left.wait()
 
     monkeypatch.setattr(PeerCertVerifier, "check_address", check_address)
-    settings = certs.peers()
+    settings = certs.peer_config()
     async with listening(settings, logs) as listener:
-        client = Collect()
-        await dialing(settings, logs.log).connect("localhost", listener.port, client)
+        client = Collector()
+        await create_dialer(settings, logs.log).connect("localhost", listener.port, client)
         await checking.wait()
-        pending = listener.handshakes._pending_handshakes
+        pending = listener.acceptor._pending_handshakes
         next(iter(pending)).abort()  # as after a reset
         await client.lost.wait()
         left.set()
-        await until(lambda: not pending)
+        await wait_until(lambda: not pending)
         assert not listener.accepted
-        other = await listener.connected(Collect())
+        other = await listener.connect(Collector())
         other.transport.close()
 
 
-async def test_a_plain_port_that_is_dialed_is_said_to_be_one(certs: Site, logs: Lines) -> None:
+async def test_dialer_reports_plaintext_server(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
     async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(10)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
@@ -437,110 +453,114 @@ async def test_a_plain_port_that_is_dialed_is_said_to_be_one(certs: Site, logs: 
     server = await asyncio.start_server(respond, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     with pytest.raises(ConnectionError, match="does not look like a TLS handshake"):
-        await dialing(certs.peers(), logs.log).connect("localhost", port, Collect())
+        await create_dialer(certs.peer_config(), logs.log).connect("localhost", port, Collector())
     server.close()
 
 
-async def test_a_dialer_uses_the_certificate_that_its_files_have_now(
-    certs: Site, logs: Lines
+async def test_dialer_reloads_changed_certificate(
+    certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
-    async with listening(certs.peers(), logs) as listener:
-        dials = dialing(certs.peers(), logs.log)
+    async with listening(certs.peer_config(), logs) as listener:
+        dials = create_dialer(certs.peer_config(), logs.log)
         serials = set()
         for count in (1, 2):
-            client = Collect()
+            client = Collector()
             await dials.connect("localhost", listener.port, client)
-            await until(lambda count=count: len(listener.accepted) == count)  # type: ignore[misc]
+            await wait_until(lambda count=count: len(listener.accepted) == count)  # type: ignore[misc]
             shown = listener.accepted[-1].transport.ssl.getpeercert() or {}
             serials.add(shown["serialNumber"])
             client.transport.close()
-            certs.write("server", "server", ["localhost", "127.0.0.1"])
+            certs.issue("server", "server", ["localhost", "127.0.0.1"])
         assert len(serials) == 2
 
 
-async def test_a_thread_can_take_a_connection_over_and_give_it_back(
-    certs: Site, logs: Lines
+async def test_transport_hands_connection_to_thread_and_back(
+    certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
     content = os.urandom(3 << 20)
-    async with listening(certs.peers(), logs) as listener:
-        other = await listener.connected(client := Collect())
+    async with listening(certs.peer_config(), logs) as listener:
+        other = await listener.connect(client := Collector())
         other.transport.write(b"from the loop")
-        await until(lambda: client.received == b"from the loop")
+        await wait_until(lambda: client.received == b"from the loop")
 
         def use() -> bytes:
-            taken = client.transport.to_blocking_socket()
-            taken.settimeout(SECONDS)
-            done = threading.Thread(target=taken.sendall, args=(content,))
+            blocking = client.transport.to_blocking_socket()
+            blocking.settimeout(TIMEOUT_S)
+            done = threading.Thread(target=blocking.sendall, args=(content,))
             done.start()
             received, buffer = bytearray(), memoryview(bytearray(100_000))
             while len(received) < len(content):
-                received += buffer[: taken.recv_into(buffer)]
+                received += buffer[: blocking.recv_into(buffer)]
             done.join()
-            taken.close()
+            blocking.close()
             return bytes(received)
 
         assert await asyncio.to_thread(use) == content
         client.transport.write(b"the loop again")
-        await until(lambda: other.received.endswith(b"the loop again"))
+        await wait_until(lambda: other.received.endswith(b"the loop again"))
         client.transport.close()
         await other.lost.wait()
 
 
 @pytest.mark.parametrize("end", ["close", "abort", "silence"])
-async def test_who_has_taken_over_hears_of_the_end(certs: Site, logs: Lines, end: str) -> None:
-    async with listening(certs.peers(), logs) as listener:
-        other = await listener.connected(client := Collect())
-        taken = client.transport.to_blocking_socket()
-        taken.settimeout(0.2 if end == "silence" else SECONDS)
-        reading = asyncio.create_task(asyncio.to_thread(taken.recv_into, memoryview(bytearray(10))))
+async def test_blocking_socket_sees_close_abort_and_timeout(
+    certs: CertificateDirectory, logs: CapturedLog, end: str
+) -> None:
+    async with listening(certs.peer_config(), logs) as listener:
+        other = await listener.connect(client := Collector())
+        blocking = client.transport.to_blocking_socket()
+        blocking.settimeout(0.2 if end == "silence" else TIMEOUT_S)
+        reading = asyncio.create_task(
+            asyncio.to_thread(blocking.recv_into, memoryview(bytearray(10)))
+        )
         if end == "silence":
             with pytest.raises(TimeoutError):
                 await reading
         else:
             getattr(other.transport, end)()
             assert await reading == 0
-        taken.close()
+        blocking.close()
         client.transport.abort()
 
 
-async def test_a_server_that_is_refused_leaves_nothing_to_the_garbage_collector(
-    certs: Site, logs: Lines
+async def test_rejected_server_certificate_leaves_no_reference_cycles(
+    certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
     """A member redials a peer with a bad certificate ten times a second, so a leak would add up."""
     type(certs.authority).create("x").issue("server", ["localhost"]).write(
-        certs.folder, "untrusted"
+        certs.directory, "untrusted"
     )
-    settings = certs.peers("--peer-skip-client-san-verification")
-    stranger = replace(
+    settings = certs.peer_config("--peer-skip-client-san-verification")
+    untrusted = replace(
         settings,
         cert_file=certs.path("untrusted.crt"),
         key_file=certs.path("untrusted.key"),
         trusted_ca_file="",
     )
     for served, dialed in (
-        (stranger, settings),
+        (untrusted, settings),
         (settings, replace(settings, allowed_common_names=("other",))),
     ):
         async with listening(served, logs) as listener:
-            with uncollected() as found:
+            with find_cyclic_garbage() as found:
                 for _ in range(3):
                     with pytest.raises(OSError, match="certificate"):
-                        await dialing(dialed, logs.log).connect(
-                            "localhost", listener.port, Collect()
+                        await create_dialer(dialed, logs.log).connect(
+                            "localhost", listener.port, Collector()
                         )
                 await asyncio.sleep(0)
             assert not found
 
 
 async def test_corrupt_record_after_half_close_only_closes_the_connection(
-    certs: Site, logs: Lines
+    certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
-    async with listening(certs.peers(), logs) as listener:
+    async with listening(certs.peer_config(), logs) as listener:
         client = HalfOpen()
-        served = await listener.connected(client)
+        served = await listener.connect(client)
         served.transport.write_eof()
         client.transport._tcp_transport.write(b"\x17\x03\x03\x00\x20" + bytes(32))
-        async with asyncio.timeout(SECONDS):
+        async with asyncio.timeout(TIMEOUT_S):
             await served.lost.wait()
         client.transport.abort()
     assert isinstance(served.error, ConnectionResetError), served.error

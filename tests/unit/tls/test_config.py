@@ -26,7 +26,7 @@ PAIR = ("--cert-file=c", "--key-file=k")
         (["--peer-auto-tls", "--self-signed-cert-validity=0"], "selfSignedCertValidity is invalid"),
     ],
 )
-def test_flags_that_cannot_work_are_refused_in_etcds_words(flags: list[str], text: str) -> None:
+def test_invalid_tls_flags_fail_with_etcd_messages(flags: list[str], text: str) -> None:
     """`tests/compat/test_tls.py` compares more cases with real etcd."""
     with pytest.raises(TlsError) as caught:
         validate_tls_flags(load(flags, {}))
@@ -41,11 +41,11 @@ def test_flags_that_cannot_work_are_refused_in_etcds_words(flags: list[str], tex
         ["--cipher-suites=TLS_RSA_WITH_AES_128_CBC_SHA"],
     ],
 )
-def test_flags_without_effect_do_not_stop_the_start(flags: list[str]) -> None:
+def test_ineffective_tls_flags_are_accepted(flags: list[str]) -> None:
     validate_tls_flags(load(flags, {}))
 
 
-def test_an_authority_is_enough_to_ask_for_certificates() -> None:
+def test_trusted_ca_file_implies_client_certificate() -> None:
     assert client_tls_config(load(["--trusted-ca-file=x"], {})).requires_client_certificate
     assert client_tls_config(load(["--client-cert-auth"], {})).requires_client_certificate
     assert not client_tls_config(load(PAIR, {})).requires_client_certificate
@@ -53,7 +53,7 @@ def test_an_authority_is_enough_to_ask_for_certificates() -> None:
     assert not peer_tls_config(load(["--trusted-ca-file=x"], {})).requires_client_certificate
 
 
-def test_a_plain_url_beside_certificates_is_told_of() -> None:
+def test_plaintext_url_with_tls_flags_produces_warnings() -> None:
     config = load([*PAIR, "--client-cert-auth", *HTTPS], {})
     settings = client_tls_config(config)
     assert plaintext_url_warnings(settings, config.listen_client_urls) == []
@@ -63,7 +63,7 @@ def test_a_plain_url_beside_certificates_is_told_of() -> None:
     assert "--client-cert-auth is enabled; ignoring" in notices[1][0]
 
 
-def test_cipher_suites_get_openssls_names() -> None:
+def test_cipher_suites_are_translated_to_openssl_names() -> None:
     chacha = "TLS_ECDHE_RSA_WITH_CHACHA20_POLY1305"
     names = openssl_cipher_list(
         [
@@ -81,7 +81,7 @@ def test_cipher_suites_get_openssls_names() -> None:
 
 
 @pytest.mark.parametrize("names", [[], ["TLS_AES_128_GCM_SHA256"]])
-def test_by_default_there_are_suites_with_forward_secrecy_and_authentication_alone(
+def test_default_cipher_suites_are_ecdhe_with_aead(
     names: list[str],
 ) -> None:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)

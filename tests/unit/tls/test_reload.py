@@ -12,46 +12,48 @@ from cryptography.hazmat.primitives.serialization import (
 
 from rusd.tls.errors import TlsError
 from rusd.tls.reload import FileReloader, check_key_pair, read_certificates, read_crl
-from tests.unit.tls.certificates import Lines, Site
+from tests.unit.tls.certificates import CapturedLog, CertificateDirectory
 
 
-def test_a_certificate_and_its_key_are_a_pair(certs: Site) -> None:
+def test_key_pair_check_accepts_matching_files(certs: CertificateDirectory) -> None:
     check_key_pair(certs.path("server.crt"), certs.path("server.key"))
 
 
-def refusal(certificate: str, key: str) -> str:
+def key_pair_error(certificate: str, key: str) -> str:
     with pytest.raises(TlsError) as caught:
         check_key_pair(certificate, key)
     return str(caught.value)
 
 
-def test_a_file_that_cannot_be_used_is_named_with_what_is_wrong(
-    certs: Site, tmp_path: Path
-) -> None:
+def test_key_pair_error_names_file_and_problem(certs: CertificateDirectory, tmp_path: Path) -> None:
     certificate, key = certs.path("server.crt"), certs.path("server.key")
     missing, garbage = str(tmp_path / "none"), str(tmp_path / "garbage")
     Path(garbage).write_text("no PEM at all\n")
-    assert refusal(missing, key) == f"open {missing}: no such file or directory"
-    assert refusal(certificate, missing) == f"open {missing}: no such file or directory"
-    assert refusal(str(tmp_path), key) == f"open {tmp_path}: is a directory"
-    assert refusal(garbage, key).startswith(f"{garbage}: tls: failed to find any certificate")
-    assert refusal(certificate, garbage).startswith(f"{garbage}: tls: failed to find a private key")
-    assert refusal(key, key).startswith(f"{key}: tls: failed to find any certificate")
+    assert key_pair_error(missing, key) == f"open {missing}: no such file or directory"
+    assert key_pair_error(certificate, missing) == f"open {missing}: no such file or directory"
+    assert key_pair_error(str(tmp_path), key) == f"open {tmp_path}: is a directory"
+    assert key_pair_error(garbage, key).startswith(
+        f"{garbage}: tls: failed to find any certificate"
+    )
+    assert key_pair_error(certificate, garbage).startswith(
+        f"{garbage}: tls: failed to find a private key"
+    )
+    assert key_pair_error(key, key).startswith(f"{key}: tls: failed to find any certificate")
     other = certs.path("client.key")
-    assert refusal(certificate, other) == (
+    assert key_pair_error(certificate, other) == (
         f"{certificate}, {other}: tls: private key does not match public key"
     )
 
 
-def test_an_expired_certificate_is_refused_and_its_end_is_said(certs: Site) -> None:
-    until = certs.write("old", "old", days=-1).certificate.not_valid_after_utc
-    text = refusal(certs.path("old.crt"), certs.path("old.key"))
+def test_expired_certificate_error_includes_expiry_time(certs: CertificateDirectory) -> None:
+    until = certs.issue("old", "old", days=-1).certificate.not_valid_after_utc
+    text = key_pair_error(certs.path("old.crt"), certs.path("old.key"))
     assert text == (
         f"{certs.path('old.crt')}: the certificate has expired, on {until:%Y-%m-%dT%H:%M:%SZ}"
     )
 
 
-def test_an_encrypted_key_is_refused_and_nobody_is_asked_for_its_password(certs: Site) -> None:
+def test_encrypted_key_is_rejected_without_prompt(certs: CertificateDirectory) -> None:
     made = certs.authority.issue("x")
     locked = Path(certs.path("locked.key"))
     locked.write_bytes(
@@ -60,12 +62,12 @@ def test_an_encrypted_key_is_refused_and_nobody_is_asked_for_its_password(certs:
         )
     )
     Path(certs.path("locked.crt")).write_bytes(made.certificate_pem)
-    text = refusal(certs.path("locked.crt"), str(locked))
+    text = key_pair_error(certs.path("locked.crt"), str(locked))
     assert text == f"{locked}: the private key is encrypted"
     assert "secret" not in text
 
 
-def test_revocations_are_read_as_pem_and_as_der(certs: Site, tmp_path: Path) -> None:
+def test_crl_loads_from_pem_and_der(certs: CertificateDirectory, tmp_path: Path) -> None:
     revoked = certs.authority.issue("revoked")
     certs.authority.revoke(revoked)
     for encoding in (Encoding.PEM, Encoding.DER):
@@ -85,7 +87,9 @@ def subject(file: str) -> str:
     return read_certificates(file)[0].subject.rfc4514_string()
 
 
-def test_what_is_made_of_files_is_made_again_when_they_change(certs: Site, logs: Lines) -> None:
+def test_reloader_rebuilds_when_file_changes(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
     file = certs.path("client.crt")
     made: list[str] = []
 
@@ -96,14 +100,14 @@ def test_what_is_made_of_files_is_made_again_when_they_change(certs: Site, logs:
     reloaded = FileReloader(make, [file], logs.log)
     assert reloaded.get() == reloaded.get() == "CN=client,O=rusd"
     assert len(made) == 1
-    certs.write("client", "another")
+    certs.issue("client", "another")
     assert reloaded.get() == reloaded.get() == "CN=another,O=rusd"
     assert len(made) == 2
-    assert [line["msg"] for line in logs.all()] == ["loaded changed TLS files"]
+    assert [line["msg"] for line in logs.entries()] == ["loaded changed TLS files"]
 
 
-def test_what_cannot_be_used_leaves_the_former_in_use_and_is_logged_once(
-    certs: Site, logs: Lines
+def test_reloader_keeps_previous_object_and_logs_error_once(
+    certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
     file = certs.path("client.crt")
     reloaded = FileReloader(lambda: subject(file), [file], logs.log)
@@ -111,32 +115,36 @@ def test_what_cannot_be_used_leaves_the_former_in_use_and_is_logged_once(
     assert [reloaded.get() for _ in range(3)] == 3 * ["CN=client,O=rusd"]
     os.unlink(file)
     assert [reloaded.get() for _ in range(3)] == 3 * ["CN=client,O=rusd"]
-    errors = logs.all("error")
+    errors = logs.entries("error")
     assert len(errors) == 2
     assert file in errors[0]["error"]
     assert "no such file" in errors[1]["error"]
-    certs.write("client", "again")
+    certs.issue("client", "again")
     assert reloaded.get() == "CN=again,O=rusd"
 
 
-def test_an_expired_certificate_is_used_if_there_is_no_other(certs: Site, logs: Lines) -> None:
+def test_reloader_uses_expired_certificate_only_at_startup(
+    certs: CertificateDirectory, logs: CapturedLog
+) -> None:
     pair = certs.path("server.crt"), certs.path("server.key")
 
     def make() -> str:
         check_key_pair(*pair)
         return subject(pair[0])
 
-    certs.write("server", "old", days=-1)
+    certs.issue("server", "old", days=-1)
     reloaded = FileReloader(make, pair, logs.log, lambda: "expired")
     assert reloaded.get() == "expired"
-    assert "the certificate has expired" in logs.all("warn")[0]["error"]
-    certs.write("server", "renewed")
+    assert "the certificate has expired" in logs.entries("warn")[0]["error"]
+    certs.issue("server", "renewed")
     assert reloaded.get() == "CN=renewed,O=rusd"
-    certs.write("server", "old", days=-1)
+    certs.issue("server", "old", days=-1)
     assert reloaded.get() == "CN=renewed,O=rusd"
 
 
-def test_a_link_to_another_file_is_a_change(certs: Site, logs: Lines, tmp_path: Path) -> None:
+def test_reloader_detects_retargeted_symlink(
+    certs: CertificateDirectory, logs: CapturedLog, tmp_path: Path
+) -> None:
     """This is how Kubernetes updates a mounted secret."""
     link = tmp_path / "current.crt"
     link.symlink_to(certs.path("client.crt"))

@@ -10,10 +10,10 @@ from rusd.tls.config import client_tls_config, peer_tls_config
 from rusd.tls.errors import TlsError
 from rusd.tls.reload import check_key_pair
 from rusd.tls.self_signed import ensure_self_signed
-from tests.unit.tls.certificates import Lines
+from tests.unit.tls.certificates import CapturedLog
 
 
-def test_sides_have_their_own(tmp_path: Path, logs: Lines) -> None:
+def test_client_and_peer_get_separate_certificates(tmp_path: Path, logs: CapturedLog) -> None:
     config = load([], {})
     clients = ensure_self_signed(client_tls_config(config), tmp_path, ["a"], 1, logs.log)
     peers = ensure_self_signed(peer_tls_config(config), tmp_path, ["a"], 1, logs.log)
@@ -21,7 +21,7 @@ def test_sides_have_their_own(tmp_path: Path, logs: Lines) -> None:
     assert clients.cert_file != peers.cert_file
 
 
-def test_half_of_a_pair_is_made_anew(tmp_path: Path, logs: Lines) -> None:
+def test_incomplete_key_pair_is_regenerated(tmp_path: Path, logs: CapturedLog) -> None:
     """A crash can leave only one of the two files."""
     empty = client_tls_config(load([], {}))
     made = ensure_self_signed(empty, tmp_path, ["a"], 1, logs.log)
@@ -31,8 +31,8 @@ def test_half_of_a_pair_is_made_anew(tmp_path: Path, logs: Lines) -> None:
         check_key_pair(again.cert_file, again.key_file)
 
 
-def test_one_that_has_expired_is_made_anew(
-    tmp_path: Path, logs: Lines, authority: CertificateAuthority
+def test_expired_self_signed_certificate_is_regenerated(
+    tmp_path: Path, logs: CapturedLog, authority: CertificateAuthority
 ) -> None:
     """Otherwise a member that is restarted after a year would fail to start."""
     empty = client_tls_config(load([], {}))
@@ -42,10 +42,10 @@ def test_one_that_has_expired_is_made_anew(
     Path(made.key_file).write_bytes(expired.key_pem)
     again = ensure_self_signed(empty, tmp_path, ["a"], 1, logs.log)
     check_key_pair(again.cert_file, again.key_file)
-    assert "expired" in logs.all("warn")[-2]["error"]
+    assert "expired" in logs.entries("warn")[-2]["error"]
 
 
-def test_what_cannot_be_written_is_said(tmp_path: Path, logs: Lines) -> None:
+def test_self_signed_generation_failure_raises_tls_error(tmp_path: Path, logs: CapturedLog) -> None:
     empty = client_tls_config(load([], {}))
     (tmp_path / "fixtures").write_text("in the way")
     with pytest.raises(TlsError, match="cannot write a self-signed certificate"):

@@ -11,8 +11,8 @@ from cryptography import x509
 from cluster.tls.authority import CertificateAuthority
 from rusd.tls import verify
 from rusd.tls.verify import CertificateRejectedError, PeerCertVerifier, matches_host
-from tests.unit.tls.certificates import Lines, Site
-from tests.unit.tls.handshake import shaken_pair
+from tests.unit.tls.certificates import CapturedLog, CertificateDirectory
+from tests.unit.tls.handshake import handshake_in_memory
 
 
 @pytest.mark.parametrize(
@@ -39,13 +39,13 @@ from tests.unit.tls.handshake import shaken_pair
         ([], "cn.example", False),
     ],
 )
-def test_a_certificate_is_good_for_the_hosts_that_it_names(
+def test_host_matching_uses_subject_alt_names(
     authority: CertificateAuthority, hosts: list[str], host: str, good: bool
 ) -> None:
     assert matches_host(authority.issue("cn.example", hosts).certificate, host) is good
 
 
-def test_an_address_written_as_a_name_is_no_address(authority: CertificateAuthority) -> None:
+def test_dns_name_does_not_match_ip_address(authority: CertificateAuthority) -> None:
     key = authority.issue("x").key
     named = x509.SubjectAlternativeName([x509.DNSName("127.0.0.1")])
     issued = authority.issue("x").certificate
@@ -77,13 +77,15 @@ def test_an_address_written_as_a_name_is_no_address(authority: CertificateAuthor
         (("--peer-cert-allowed-hostname=client",), "client", "certificate authentication failed"),
     ],
 )
-def test_names_that_were_not_allowed_are_refused(
-    certs: Site, logs: Lines, flags: list[str], client: str, error: str | None
+def test_verifier_enforces_allowed_names(
+    certs: CertificateDirectory, logs: CapturedLog, flags: list[str], client: str, error: str | None
 ) -> None:
-    settings = certs.peers(*flags)
-    checks = PeerCertVerifier(settings, logs.log)
-    server, dialer = shaken_pair(settings, certs.peers(*dialing(certs, client)))
-    for check, end in ((checks.check_inbound, server), (checks.check_outbound, server)):
+    settings = certs.peer_config(*flags)
+    verifier = PeerCertVerifier(settings, logs.log)
+    server, dialer = handshake_in_memory(
+        settings, certs.peer_config(*client_cert_flags(certs, client))
+    )
+    for check, end in ((verifier.check_inbound, server), (verifier.check_outbound, server)):
         if error is None:
             check(end)
         else:
@@ -92,54 +94,54 @@ def test_names_that_were_not_allowed_are_refused(
     # The same allowed names apply to a dialed server.
     if flags and "server" not in flags[0] and client == "client":
         with pytest.raises(CertificateRejectedError):
-            checks.check_outbound(dialer)
+            verifier.check_outbound(dialer)
 
 
-def dialing(certs: Site, name: str) -> tuple[str, str]:
+def client_cert_flags(certs: CertificateDirectory, name: str) -> tuple[str, str]:
     return (
         f"--peer-client-cert-file={certs.path(name)}.crt",
         f"--peer-client-key-file={certs.path(name)}.key",
     )
 
 
-def test_who_was_revoked_is_refused_as_soon_as_the_list_says_so(
-    certs: Site, logs: Lines, tmp_path: Path
+def test_verifier_rejects_certificate_after_crl_update(
+    certs: CertificateDirectory, logs: CapturedLog, tmp_path: Path
 ) -> None:
     path = tmp_path / "crl"
     path.write_bytes(certs.authority.build_crl())
-    settings = certs.peers(f"--peer-crl-file={path}")
-    checks = PeerCertVerifier(settings, logs.log)
-    bad = certs.write("bad", "bad")
-    revoked, _ = shaken_pair(settings, certs.peers(*dialing(certs, "bad")))
-    good, _ = shaken_pair(settings, certs.peers(*dialing(certs, "client")))
-    checks.check_inbound(revoked)
+    settings = certs.peer_config(f"--peer-crl-file={path}")
+    verifier = PeerCertVerifier(settings, logs.log)
+    bad = certs.issue("bad", "bad")
+    revoked, _ = handshake_in_memory(settings, certs.peer_config(*client_cert_flags(certs, "bad")))
+    good, _ = handshake_in_memory(settings, certs.peer_config(*client_cert_flags(certs, "client")))
+    verifier.check_inbound(revoked)
     certs.authority.revoke(bad)
     path.write_bytes(certs.authority.build_crl())
     serial = f"{bad.certificate.serial_number:x}"
     with pytest.raises(
         CertificateRejectedError, match=f"transport: certificate serial {serial} revoked"
     ):
-        checks.check_inbound(revoked)
-    checks.check_inbound(good)
+        verifier.check_inbound(revoked)
+    verifier.check_inbound(good)
     path.write_bytes(b"a list that is being written")
     with pytest.raises(CertificateRejectedError):
-        checks.check_inbound(revoked)
-    checks.check_inbound(good)
+        verifier.check_inbound(revoked)
+    verifier.check_inbound(good)
 
 
-def test_an_authority_between_that_was_revoked_is_found_too(
-    certs: Site, logs: Lines, tmp_path: Path
+def test_verifier_rejects_revoked_intermediate_ca(
+    certs: CertificateDirectory, logs: CapturedLog, tmp_path: Path
 ) -> None:
-    middle = certs.authority.create_intermediate("between")
-    issued = middle.issue("client of between")
-    issued.write(certs.folder, "far")
+    intermediate = certs.authority.create_intermediate("between")
+    issued = intermediate.issue("client of between")
+    issued.write(certs.directory, "far")
     with Path(certs.path("far.crt")).open("ab") as file:
-        file.write(middle.credential.certificate_pem)
-    certs.authority.revoke(middle.credential)
+        file.write(intermediate.credential.certificate_pem)
+    certs.authority.revoke(intermediate.credential)
     path = tmp_path / "crl"
     path.write_bytes(certs.authority.build_crl())
-    settings = certs.peers(f"--peer-crl-file={path}")
-    server, _ = shaken_pair(settings, certs.peers(*dialing(certs, "far")))
+    settings = certs.peer_config(f"--peer-crl-file={path}")
+    server, _ = handshake_in_memory(settings, certs.peer_config(*client_cert_flags(certs, "far")))
     with pytest.raises(CertificateRejectedError, match="revoked"):
         PeerCertVerifier(settings, logs.log).check_inbound(server)
 
@@ -158,7 +160,7 @@ def test_an_authority_between_that_was_revoked_is_found_too(
         (["127.0.0.1"], "", False),
     ],
 )
-def test_a_certificate_with_names_is_good_from_there_alone(
+def test_source_address_must_match_subject_alt_names(
     authority: CertificateAuthority, hosts: list[str], address: str, good: bool
 ) -> None:
     certificate = authority.issue("x", hosts).certificate
@@ -169,7 +171,7 @@ def test_a_certificate_with_names_is_good_from_there_alone(
             asyncio.run(verify._check_address(certificate, address))
 
 
-def test_a_certificate_that_expired_since_its_session_began_is_refused(
+def test_verifier_rejects_expired_certificate(
     authority: CertificateAuthority,
 ) -> None:
     verify._check_not_expired(authority.issue("x").certificate)

@@ -4,27 +4,27 @@ from collections.abc import Iterator
 
 import pytest
 
-from .harness import RawClient, Serving, serving
+from .harness import RawClient, RunningServer, serving
 
 
 @pytest.fixture(scope="module")
-def running() -> Iterator[Serving]:
+def running() -> Iterator[RunningServer]:
     """One server with the default limits, shared by all tests of a module."""
     with serving() as started:
         yield started
 
 
 @pytest.fixture
-def shared_server(running: Serving) -> Serving:
+def shared_server(running: RunningServer) -> RunningServer:
     """The module's server, with its service's records reset."""
-    running.service.forget()
+    running.service.reset()
     return running
 
 
 @pytest.fixture
-def client(shared_server: Serving) -> Iterator[RawClient]:
+def client(shared_server: RunningServer) -> Iterator[RawClient]:
     """A new connection to the shared server, which must still serve other clients afterwards."""
     with RawClient(shared_server.port) as raw:
         yield raw
     with RawClient(shared_server.port) as other:
-        other.works()
+        other.assert_echo_works()

@@ -22,13 +22,13 @@ from rusd.wire.http2.streams import Stream
 from rusd.wire.server import Server, ServerLimits
 from rusd.wire.service import StreamMethod, UnaryCall, UnaryMethod
 
-DEADLINE = 20.0
+TIMEOUT_S = 20.0
 """Maximum wait for an event that should happen immediately."""
 
 Event = tuple[str, str]
 
 
-class Service:
+class FakeService:
     """The gRPC methods that the tests call, and a record of their calls.
 
     Method paths are derived from the names of the handler methods and stream classes.
@@ -39,7 +39,7 @@ class Service:
         self.held: list[UnaryCall] = []
         self.streams: list[Stream] = []
 
-    def forget(self) -> None:
+    def reset(self) -> None:
         self.events = queue.Queue()
         self.held = []
         self.streams = []
@@ -82,8 +82,8 @@ class Service:
                 self.events.put(("made", str(stream_id)))
                 connection.reply(stream_id, bytes(int(message)))
             else:
-                again = partial(self.listing, [(connection, stream_id, head, message)])
-                connection.defer(stream_id, again)
+                resume = partial(self.listing, [(connection, stream_id, head, message)])
+                connection.defer(stream_id, resume)
 
     def metadata(self, calls: list[UnaryCall]) -> None:
         """Responds with the value of the header that the request names."""
@@ -92,7 +92,7 @@ class Service:
 
     def expect(self, *wanted: Event) -> None:
         """Waits for these events, in this order, skipping any others."""
-        deadline = time.monotonic() + DEADLINE
+        deadline = time.monotonic() + TIMEOUT_S
         for event in wanted:
             while self.events.get(timeout=max(0.01, deadline - time.monotonic())) != event:
                 pass
@@ -101,26 +101,26 @@ class Service:
 class Silent:
     """A stream handler that sends nothing, and records each callback as an event."""
 
-    def __init__(self, service: Service, stream: Stream) -> None:
+    def __init__(self, service: FakeService, stream: Stream) -> None:
         self.service = service
         self.stream = stream
         service.streams.append(stream)
-        self.note("open", "")
+        self.record("open", "")
 
-    def note(self, event: str, detail: str) -> None:
+    def record(self, event: str, detail: str) -> None:
         self.service.events.put((event, detail))
 
     def message(self, data: bytes) -> None:
-        self.note("message", str(len(data)))
+        self.record("message", str(len(data)))
 
     def half_closed(self) -> None:
-        self.note("half_closed", "")
+        self.record("half_closed", "")
 
     def closed(self) -> None:
-        self.note("closed", "")
+        self.record("closed", "")
 
     def writable(self) -> None:
-        self.note("writable", "")
+        self.record("writable", "")
 
 
 class Bidi(Silent):
@@ -138,19 +138,19 @@ class Push(Silent):
     congested.
     """
 
-    left = 0
+    remaining = 0
     size = 0
 
     def message(self, data: bytes) -> None:
-        self.left, self.size = map(int, data.split())
+        self.remaining, self.size = map(int, data.split())
         self.writable()
 
     def writable(self) -> None:
-        while self.left and not self.stream.congested:
-            self.left -= 1
+        while self.remaining and not self.stream.congested:
+            self.remaining -= 1
             self.stream.send(bytes(self.size))
-        self.note("pushed", str(self.left))
-        if not self.left:
+        self.record("pushed", str(self.remaining))
+        if not self.remaining:
             self.stream.finish()
 
 
@@ -166,11 +166,11 @@ def http(request: HttpRequest, exchange: HttpExchange) -> None:
     exchange.respond(HttpResponse(200 if request.path != "/missing" else 404, text.encode()))
 
 
-class Serving(NamedTuple):
+class RunningServer(NamedTuple):
     """A running test server, with its service, event loop and port."""
 
     server: Server
-    service: Service
+    service: FakeService
     loop: asyncio.AbstractEventLoop
     port: int
 
@@ -180,7 +180,7 @@ class Serving(NamedTuple):
         async def call() -> Any:
             return action()
 
-        return asyncio.run_coroutine_threadsafe(call(), self.loop).result(DEADLINE)
+        return asyncio.run_coroutine_threadsafe(call(), self.loop).result(TIMEOUT_S)
 
     def start(self, coroutine: Any) -> Any:
         """Runs `coroutine` on the server's event loop, and returns its future."""
@@ -191,12 +191,12 @@ class Serving(NamedTuple):
 def serving(
     limits: ServerLimits | None = None,
     http: HttpHandler = http,
-) -> Iterator[Serving]:
+) -> Iterator[RunningServer]:
     """Runs a server on a free port, with its event loop in a separate thread."""
     loop = uvloop.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
-    service = Service()
+    service = FakeService()
 
     async def start() -> Server:
         server = Server(
@@ -205,26 +205,26 @@ def serving(
         await server.listen("127.0.0.1", 0)
         return server
 
-    server = asyncio.run_coroutine_threadsafe(start(), loop).result(DEADLINE)
+    server = asyncio.run_coroutine_threadsafe(start(), loop).result(TIMEOUT_S)
     try:
-        yield Serving(server, service, loop, server.addresses[0][1])
+        yield RunningServer(server, service, loop, server.addresses[0][1])
     finally:
-        asyncio.run_coroutine_threadsafe(server.close(), loop).result(DEADLINE)
+        asyncio.run_coroutine_threadsafe(server.close(), loop).result(TIMEOUT_S)
         loop.call_soon_threadsafe(loop.stop)
-        thread.join(DEADLINE)
+        thread.join(TIMEOUT_S)
         loop.close()
 
 
 def dial(port: int) -> socket.socket:
-    return socket.create_connection(("127.0.0.1", port), DEADLINE)
+    return socket.create_connection(("127.0.0.1", port), TIMEOUT_S)
 
 
-def ends(raw: socket.socket) -> bytes:
+def read_until_closed(raw: socket.socket) -> bytes:
     """Reads and returns all bytes until the server closes the connection."""
     data = b""
     try:
-        while piece := raw.recv(1 << 16):
-            data += piece
+        while chunk := raw.recv(1 << 16):
+            data += chunk
     except ConnectionResetError:
         pass
     return data
@@ -237,7 +237,7 @@ class Frame(NamedTuple):
     payload: bytes
 
 
-class Answer(NamedTuple):
+class GrpcResponse(NamedTuple):
     messages: list[bytes]
     headers: dict[str, str]
     """The response's headers and trailers, merged."""
@@ -260,7 +260,7 @@ class RawClient:
             wanted = {Setting[name.upper()]: value for name, value in settings.items()}
             self.send(frames.PREFACE, frames.encode_settings(wanted), frames.encode_frame(4, 1, 0))
             # Consume the handshake, so that later frames are responses to the test.
-            self.until(lambda f: f.kind == frames.SETTINGS and f.flags == 1)
+            self.read_until(lambda f: f.kind == frames.SETTINGS and f.flags == 1)
 
     def close(self) -> None:
         self.socket.close()
@@ -271,10 +271,10 @@ class RawClient:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    def send(self, *pieces: bytes) -> None:
-        self.socket.sendall(b"".join(pieces))
+    def send(self, *chunks: bytes) -> None:
+        self.socket.sendall(b"".join(chunks))
 
-    def block(
+    def header_block(
         self, target: str = "/test.Test/Echo", *more: tuple[str, str], **changes: str
     ) -> bytes:
         """Encodes a request's header block. `changes` overrides pseudo-headers."""
@@ -286,25 +286,25 @@ class RawClient:
         fields += [field for field in usual if field[0] not in names]
         return self.encoder.encode([*fields, *more])
 
-    def stream_id(self) -> int:
+    def new_stream_id(self) -> int:
         """Allocates a new stream ID."""
         self._next_stream += 2
         return self._next_stream - 2
 
     def open(self, path: str = "/test.Test/Echo", *more: tuple[str, str], flags: int = 4) -> int:
-        stream_id = self.stream_id()
-        self.send(frames.encode_frame(1, flags, stream_id, self.block(path, *more)))
+        stream_id = self.new_stream_id()
+        self.send(frames.encode_frame(1, flags, stream_id, self.header_block(path, *more)))
         return stream_id
 
     def data(self, stream_id: int, payload: bytes, *, end: bool = True) -> None:
         self.send(frames.encode_frame(0, int(end), stream_id, payload))
 
-    def call(self, path: str, message: bytes, *more: tuple[str, str]) -> Answer:
+    def call(self, path: str, message: bytes, *more: tuple[str, str]) -> GrpcResponse:
         stream_id = self.open(path, *more)
         self.data(stream_id, prefixed(message))
-        return self.answer(stream_id)
+        return self.read_response(stream_id)
 
-    def next(self) -> Frame | None:
+    def read_frame(self) -> Frame | None:
         """Reads the next frame, or returns None if the server has closed the connection."""
         while True:
             if len(self._buffer) >= 9:
@@ -329,38 +329,38 @@ class RawClient:
                 return None
             self._buffer += data
 
-    def until(self, wanted: Callable[[Frame], object]) -> Frame:
+    def read_until(self, wanted: Callable[[Frame], object]) -> Frame:
         """Reads frames until one satisfies `wanted`, and returns it."""
-        while (frame := self.next()) is not None:
+        while (frame := self.read_frame()) is not None:
             if wanted(frame):
                 return frame
         raise AssertionError(f"connection closed after {self.received[-5:]}")
 
-    def answer(self, stream_id: int) -> Answer:
+    def read_response(self, stream_id: int) -> GrpcResponse:
         """Reads a stream's complete response, without sending WINDOW_UPDATE frames."""
-        if not any(f.stream_id == stream_id and self._ends(f) for f in self.received):
-            self.until(lambda f: f.stream_id == stream_id and self._ends(f))
+        if not any(f.stream_id == stream_id and self._ends_stream(f) for f in self.received):
+            self.read_until(lambda f: f.stream_id == stream_id and self._ends_stream(f))
         own = [f for f in self.received if f.stream_id == stream_id]
         data = b"".join(f.payload for f in own if f.kind == frames.DATA)
-        return Answer(messages(data), self._headers[stream_id])
+        return GrpcResponse(split_messages(data), self._headers[stream_id])
 
     @staticmethod
-    def _ends(frame: Frame) -> bool:
+    def _ends_stream(frame: Frame) -> bool:
         if frame.kind == frames.RST_STREAM:
             raise AssertionError(f"stream reset: {frame}")
         return frame.kind in (frames.HEADERS, frames.DATA) and bool(frame.flags & 1)
 
     def reset_code(self, stream_id: int) -> ErrorCode:
         """Waits for the server to reset a stream, and returns the error code."""
-        frame = self.until(lambda f: f.kind == frames.RST_STREAM and f.stream_id == stream_id)
+        frame = self.read_until(lambda f: f.kind == frames.RST_STREAM and f.stream_id == stream_id)
         return ErrorCode(int.from_bytes(frame.payload, "big"))
 
     def goaway(self) -> tuple[ErrorCode, str]:
         """Waits for GOAWAY and for the connection to close. Returns the error code and
         debug data.
         """
-        frame = self.until(lambda f: f.kind == frames.GOAWAY)
-        while (rest := self.next()) is not None:
+        frame = self.read_until(lambda f: f.kind == frames.GOAWAY)
+        while (rest := self.read_frame()) is not None:
             assert rest.kind != frames.DATA
         code = ErrorCode(int.from_bytes(frame.payload[4:8], "big"))
         return code, frame.payload[8:].decode()
@@ -368,21 +368,21 @@ class RawClient:
     def sync(self) -> None:
         """Waits until the server has handled everything sent so far, using a PING."""
         self.send(frames.encode_frame(frames.PING, 0, 0, bytes(8)))
-        self.until(lambda f: f.kind == frames.PING)
+        self.read_until(lambda f: f.kind == frames.PING)
 
-    def sync_or_end(self) -> None:
+    def sync_or_goaway(self) -> None:
         """Sends a PING, and waits for its ACK or for GOAWAY."""
         self.send(frames.encode_frame(frames.PING, 0, 0, bytes(8)))
-        self.until(lambda f: f.kind in (frames.PING, frames.GOAWAY))
+        self.read_until(lambda f: f.kind in (frames.PING, frames.GOAWAY))
 
-    def next_kinds(self) -> list[int]:
+    def remaining_frame_types(self) -> list[int]:
         """Returns the types of the frames received until the server closes the connection."""
         kinds = []
-        while (frame := self.next()) is not None:
+        while (frame := self.read_frame()) is not None:
             kinds.append(frame.kind)
         return kinds
 
-    def works(self) -> None:
+    def assert_echo_works(self) -> None:
         assert self.call("/test.Test/Echo", b"works").messages == [b"works"]
 
 
@@ -391,7 +391,7 @@ def prefixed(message: bytes, compressed: int = 0) -> bytes:
     return bytes((compressed,)) + len(message).to_bytes(4, "big") + message
 
 
-def messages(data: bytes) -> list[bytes]:
+def split_messages(data: bytes) -> list[bytes]:
     """Splits a response body into its gRPC messages."""
     found = []
     position = 0

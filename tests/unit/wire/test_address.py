@@ -16,5 +16,5 @@ from rusd.wire.address import client_network
         ("", ""),
     ],
 )
-def test_what_one_client_can_use_at_will_is_one_network(remote: str, expected: str) -> None:
+def test_client_network_is_ipv4_address_or_ipv6_prefix(remote: str, expected: str) -> None:
     assert client_network(remote) == expected

@@ -10,35 +10,35 @@ from rusd.wire.latency import LatencyRecorder
 from rusd.wire.service import UnaryCall
 from tests.members import wait_for
 
-from .harness import DEADLINE, RawClient, Serving, prefixed, serving
+from .harness import TIMEOUT_S, RawClient, RunningServer, prefixed, serving
 
 HOLD, ECHO, FAIL, BIDI = (
     f"/test.Test/{name}".encode() for name in ("Hold", "Echo", "Fail", "Bidi")
 )
 
 
-def counts(running: Serving) -> CallCounts:
+def counts(running: RunningServer) -> CallCounts:
     found: CallCounts = running.run(running.server.counts)
     return found
 
 
-def begin(client: RawClient, path: str, message: bytes, *more: tuple[str, str]) -> int:
+def start_call(client: RawClient, path: str, message: bytes, *more: tuple[str, str]) -> int:
     """Starts a unary call without waiting for the response, and returns its stream ID."""
     stream = client.open(path, *more)
     client.data(stream, prefixed(message))
     return stream
 
 
-def until(done: Callable[[], object]) -> None:
-    wait_for(lambda: bool(done()), DEADLINE, "the counts")
+def wait_until(done: Callable[[], object]) -> None:
+    wait_for(lambda: bool(done()), TIMEOUT_S, "the counts")
 
 
-def ended(found: CallCounts, path: bytes) -> dict[int, int]:
+def finished_by_code(found: CallCounts, path: bytes) -> dict[int, int]:
     """Returns the number of a method's finished calls, by status code."""
     return {code: n for (each, code), n in found.finished.items() if each == path and n}
 
 
-def test_calls_are_counted_by_how_they_end() -> None:
+def test_call_stats_count_status_codes() -> None:
     with serving() as running, RawClient(running.port) as client:
         for _ in range(3):
             client.call("/test.Test/Echo", b"x")
@@ -47,45 +47,48 @@ def test_calls_are_counted_by_how_they_end() -> None:
         client.call("/test.Test/Nothing", b"")
         found = counts(running)
         assert found.started[ECHO] == 3
-        assert ended(found, ECHO) == {Code.OK: 3}
-        assert ended(found, FAIL) == {Code.ABORTED: 1}
-        assert ended(found, b"/test.Test/Broken") == {Code.INTERNAL: 1}
+        assert finished_by_code(found, ECHO) == {Code.OK: 3}
+        assert finished_by_code(found, FAIL) == {Code.ABORTED: 1}
+        assert finished_by_code(found, b"/test.Test/Broken") == {Code.INTERNAL: 1}
         assert b"/test.Test/Nothing" not in found.started
         assert not +found.open
 
 
-def test_calls_that_are_reset_late_or_lost_have_ended_otherwise_than_well() -> None:
+def test_call_stats_count_reset_expired_and_disconnected_calls_as_failed() -> None:
     with serving() as running:
         with RawClient(running.port) as client:
-            held = [begin(client, "/test.Test/Hold", b"") for _ in range(4)]
-            late = begin(client, "/test.Test/Hold", b"", ("grpc-timeout", "20m"))
-            until(lambda: counts(running).started[HOLD] == 5)
+            held = [start_call(client, "/test.Test/Hold", b"") for _ in range(4)]
+            late = start_call(client, "/test.Test/Hold", b"", ("grpc-timeout", "20m"))
+            wait_until(lambda: counts(running).started[HOLD] == 5)
             client.send(frames.encode_rst_stream(held[0], ErrorCode.CANCEL))
-            client.answer(late)
+            client.read_response(late)
             client.sync()
             found = counts(running)
             assert found.open[HOLD] == 3
-            assert ended(found, HOLD) == {Code.CANCELLED: 1, Code.DEADLINE_EXCEEDED: 1}
-        until(lambda: not counts(running).open[HOLD])
-        assert ended(counts(running), HOLD) == {Code.CANCELLED: 4, Code.DEADLINE_EXCEEDED: 1}
+            assert finished_by_code(found, HOLD) == {Code.CANCELLED: 1, Code.DEADLINE_EXCEEDED: 1}
+        wait_until(lambda: not counts(running).open[HOLD])
+        assert finished_by_code(counts(running), HOLD) == {
+            Code.CANCELLED: 4,
+            Code.DEADLINE_EXCEEDED: 1,
+        }
 
 
-def test_messages_of_streams_are_counted_open_or_over() -> None:
+def test_call_stats_count_messages_of_open_and_finished_streams() -> None:
     with serving() as running, RawClient(running.port) as client:
         stream = client.open("/test.Test/Bidi")
         client.data(stream, prefixed(b"1") + prefixed(b"2"), end=False)
         client.data(stream, prefixed(b"3"), end=False)
-        until(lambda: counts(running).sent[BIDI] == 3)
+        wait_until(lambda: counts(running).sent[BIDI] == 3)
         found = counts(running)
         assert (found.started[BIDI], found.open[BIDI], found.received[BIDI]) == (1, 1, 3)
         client.data(stream, b"")
-        client.answer(stream)
+        client.read_response(stream)
         found = counts(running)
         assert (found.open[BIDI], found.received[BIDI], found.sent[BIDI]) == (0, 3, 3)
-        assert ended(found, BIDI) == {Code.OK: 1}
+        assert finished_by_code(found, BIDI) == {Code.OK: 1}
 
 
-def test_bytes_are_those_of_messages_and_stay_when_the_connection_is_gone() -> None:
+def test_byte_counters_count_data_and_survive_disconnect() -> None:
     with serving() as running:
         with RawClient(running.port) as client:
             for _ in range(20):
@@ -93,47 +96,49 @@ def test_bytes_are_those_of_messages_and_stay_when_the_connection_is_gone() -> N
             server = running.server
             received, sent = running.run(lambda: (server.bytes_received, server.bytes_sent))
             assert received == sent == 20 * 3005
-        until(lambda: not server.connections)
+        wait_until(lambda: not server.connections)
         assert running.run(lambda: (server.bytes_received, server.bytes_sent)) == (received, sent)
 
 
-def test_times_are_taken_of_calls_that_are_answered() -> None:
+def test_latency_is_recorded_when_call_completes() -> None:
     with serving() as running, RawClient(running.port) as client:
-        timer = running.server.dispatcher.latency = LatencyRecorder()
-        held = begin(client, "/test.Test/Hold", b"")
-        until(lambda: bool(running.service.held))  # so its interval contains that of the next call
+        latency = running.server.dispatcher.latency = LatencyRecorder()
+        held = start_call(client, "/test.Test/Hold", b"")
+        wait_until(
+            lambda: bool(running.service.held)
+        )  # so its interval contains that of the next call
         client.call("/test.Test/Echo", b"x")
         client.call("/test.Test/Fail", b"x")
-        assert sum(timer.histograms[ECHO].counts) == sum(timer.histograms[FAIL].counts) == 1
-        assert sum(timer.histograms[HOLD].counts) == 0
+        assert sum(latency.histograms[ECHO].counts) == sum(latency.histograms[FAIL].counts) == 1
+        assert sum(latency.histograms[HOLD].counts) == 0
         [(connection, stream, _, _)] = running.service.held
         running.run(lambda: connection.reply(stream, b""))
-        client.answer(held)
-        assert sum(timer.histograms[HOLD].counts) == 1
-        assert timer.histograms[HOLD].total > timer.histograms[ECHO].total > 0
+        client.read_response(held)
+        assert sum(latency.histograms[HOLD].counts) == 1
+        assert latency.histograms[HOLD].total > latency.histograms[ECHO].total > 0
 
 
-def test_a_call_that_waits_and_comes_again_counts_once() -> None:
+def test_requeued_call_is_counted_once() -> None:
     with serving() as running, RawClient(running.port) as client:
-        turn = running.server.dispatcher
-        timer = turn.latency = LatencyRecorder()
+        dispatcher = running.server.dispatcher
+        latency = dispatcher.latency = LatencyRecorder()
         parked: list[UnaryCall] = []
 
         def park(_: str, calls: list[UnaryCall]) -> list[UnaryCall]:
             parked.extend(calls)
             return []
 
-        turn.set_gate(park)
-        stream = begin(client, "/test.Test/Echo", b"x")
-        until(lambda: len(parked) == 1)
+        dispatcher.set_gate(park)
+        stream = start_call(client, "/test.Test/Echo", b"x")
+        wait_until(lambda: len(parked) == 1)
         assert counts(running).open[ECHO] == counts(running).started[ECHO] == 1
 
         def resume() -> None:
-            turn.set_gate(None)
-            turn.requeue("/test.Test/Echo", parked[0])
+            dispatcher.set_gate(None)
+            dispatcher.requeue("/test.Test/Echo", parked[0])
 
         running.run(resume)
-        client.answer(stream)
-        assert ended(counts(running), ECHO) == {Code.OK: 1}
+        client.read_response(stream)
+        assert finished_by_code(counts(running), ECHO) == {Code.OK: 1}
         assert counts(running).started[ECHO] == 1
-        assert sum(timer.histograms[ECHO].counts) == 1
+        assert sum(latency.histograms[ECHO].counts) == 1

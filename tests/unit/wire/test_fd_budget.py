@@ -21,34 +21,34 @@ def limited(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> 
 
 
 @pytest.mark.parametrize("limited", [151, 256, 1024, 20_000, 2**20], indirect=True)
-def test_clients_leave_enough_for_all_others(limited: int) -> None:
-    shares = FdBudget(NULL_LOGGER)
-    assert limited / 2 <= shares.clients.fd_ceiling
-    assert shares.clients.fd_ceiling < shares.monitoring.fd_ceiling < shares.peers.fd_ceiling
+def test_fd_budget_reserves_descriptors_from_clients(limited: int) -> None:
+    budget = FdBudget(NULL_LOGGER)
+    assert limited / 2 <= budget.clients.fd_ceiling
+    assert budget.clients.fd_ceiling < budget.monitoring.fd_ceiling < budget.peers.fd_ceiling
     # An incoming snapshot is a second database.
-    assert shares.peers.fd_ceiling + 2 * max_database_files() < limited
+    assert budget.peers.fd_ceiling + 2 * max_database_files() < limited
     assert max_database_files() >= 20, "RocksDB's minimum"
 
 
 @pytest.mark.parametrize("limited", [150], indirect=True)
 @pytest.mark.usefixtures("limited")
-def test_a_member_does_not_start_with_too_few() -> None:
+def test_fd_budget_rejects_too_low_limit() -> None:
     with pytest.raises(OSError, match=r"file descriptor limit .* too low.*it is 150"):
         FdBudget(NULL_LOGGER)
 
 
-def test_a_full_listener_is_logged_once_a_minute(tmp_path: Path) -> None:
+def test_exhausted_fd_quota_is_logged_once_per_minute(tmp_path: Path) -> None:
     log = tmp_path / "log"
-    shares = FdBudget(Logger(outputs=[str(log)]))
+    budget = FdBudget(Logger(outputs=[str(log)]))
     for _ in range(3):
-        shares.clients.on_exhausted()
-    shares.peers.on_exhausted()
+        budget.clients.on_exhausted()
+    budget.peers.on_exhausted()
     lines = [json.loads(line) for line in log.read_text().splitlines()]
     assert [line["listener"] for line in lines] == ["client", "peer"]
     assert "not accepting connections" in lines[0]["msg"]
 
 
-def test_the_soft_limit_is_raised_to_the_hard_one() -> None:
+def test_soft_fd_limit_is_raised_to_hard_limit() -> None:
     script = """if True:
         import resource
         from rusd.wire.fd_budget import raise_limit

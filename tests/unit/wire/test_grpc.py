@@ -17,11 +17,11 @@ from rusd.wire.grpc import parse_timeout
         (b"0S", 0.0),
     ],
 )
-def test_timeouts(value: bytes, seconds: float) -> None:
+def test_grpc_timeout_parses_all_units(value: bytes, seconds: float) -> None:
     assert parse_timeout(value) == pytest.approx(seconds)
 
 
 @pytest.mark.parametrize("value", [b"", b"S", b"5", b"5s", b"-5S", b"1.5S", b"123456789S", b"5 S"])
-def test_malformed_timeouts(value: bytes) -> None:
+def test_grpc_timeout_rejects_malformed_values(value: bytes) -> None:
     with pytest.raises(ValueError, match="malformed grpc-timeout"):
         parse_timeout(value)

@@ -18,45 +18,45 @@ from rusd.wire.listener import FdQuota, Listener, ProtocolFactory, with_optional
 class Echo(asyncio.Protocol):
     """Sends a greeting to each connection, and then echoes what it receives."""
 
-    def __init__(self, word: bytes) -> None:
-        self._word = word
+    def __init__(self, greeting: bytes) -> None:
+        self._greeting = greeting
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
-        transport.write(self._word)
+        transport.write(self._greeting)
 
     def data_received(self, data: bytes) -> None:
         self._transport.write(data)
 
 
-async def test_connections_wait_while_descriptors_are_short() -> None:
-    stops: list[int] = []
-    share = FdQuota(fd_ceiling=0, on_exhausted=lambda: stops.append(1))
-    listener = Listener("127.0.0.1", 0, lambda: Echo(b"x"), share)
+async def test_listener_pauses_while_fd_quota_is_exhausted() -> None:
+    pauses: list[int] = []
+    quota = FdQuota(fd_ceiling=0, on_exhausted=lambda: pauses.append(1))
+    listener = Listener("127.0.0.1", 0, lambda: Echo(b"x"), quota)
     await listener.start()
     clients = [await asyncio.open_connection(*listener.address) for _ in range(20)]
-    words = [asyncio.ensure_future(reader.read(1)) for reader, _ in clients]
-    while not share.paused_seconds:
+    greetings = [asyncio.ensure_future(reader.read(1)) for reader, _ in clients]
+    while not quota.paused_seconds:
         await asyncio.sleep(0.01)
     # A few were accepted before the listener paused. The others wait in the backlog.
-    assert sum(word.done() for word in words) <= 4
-    assert stops == [1]
-    share.fd_ceiling = sys.maxsize
-    assert await asyncio.gather(*words) == [b"x"] * 20
+    assert sum(greeting.done() for greeting in greetings) <= 4
+    assert pauses == [1]
+    quota.fd_ceiling = sys.maxsize
+    assert await asyncio.gather(*greetings) == [b"x"] * 20
     listener.close()
     for _, writer in clients:
         writer.close()
 
 
 @pytest.mark.parametrize("full", [False, True])
-async def test_a_closed_listener_refuses_connections(full: bool) -> None:
-    share = FdQuota(fd_ceiling=0 if full else sys.maxsize)
-    listener = Listener("127.0.0.1", 0, lambda: Echo(b"x"), share)
+async def test_closed_listener_refuses_connections(full: bool) -> None:
+    quota = FdQuota(fd_ceiling=0 if full else sys.maxsize)
+    listener = Listener("127.0.0.1", 0, lambda: Echo(b"x"), quota)
     await listener.start()
     address = listener.address
     reader, writer = await asyncio.open_connection(*address)
     assert await reader.read(1) == b"x"
-    while full and not share.paused_seconds:
+    while full and not quota.paused_seconds:
         await asyncio.sleep(0.01)
     listener.close()
     await asyncio.sleep(0)
@@ -67,7 +67,7 @@ async def test_a_closed_listener_refuses_connections(full: bool) -> None:
     writer.close()
 
 
-async def test_a_taken_address_is_named() -> None:
+async def test_bind_error_names_address() -> None:
     listener = Listener("127.0.0.1", 0, lambda: Echo(b""))
     host, port = listener.address
     with pytest.raises(OSError, match=f"listen tcp {host}:{port}: Address already in use"):
@@ -75,21 +75,21 @@ async def test_a_taken_address_is_named() -> None:
     listener.close()
 
 
-async def test_a_unix_socket_is_replaced_when_nothing_listens(tmp_path: Path) -> None:
+async def test_listener_replaces_only_stale_unix_socket(tmp_path: Path) -> None:
     path = f"{tmp_path}/socket"
     with socket.socket(socket.AF_UNIX) as killed:
         killed.bind(path)
     os.umask(umask := os.umask(0))
-    share = FdQuota(fd_ceiling=0)
+    quota = FdQuota(fd_ceiling=0)
     with private_files():
-        listener = Listener(path, 0, lambda: Echo(b"x"), share)
+        listener = Listener(path, 0, lambda: Echo(b"x"), quota)
     assert Path(path).stat().st_mode & 0o777 == 0o777 & ~umask, "the original umask applies"
     await listener.start()
     first = await asyncio.open_unix_connection(path)
-    while not share.paused_seconds:
+    while not quota.paused_seconds:
         await asyncio.sleep(0.01)
     second = await asyncio.open_unix_connection(path)  # the path stays while it is paused
-    share.fd_ceiling = sys.maxsize
+    quota.fd_ceiling = sys.maxsize
     assert await first[0].read(1) + await second[0].read(1) == b"xx"
     with pytest.raises(OSError, match=f"listen unix {path}: Address already in use"):
         Listener(path, 0, lambda: Echo(b""))
@@ -97,13 +97,13 @@ async def test_a_unix_socket_is_replaced_when_nothing_listens(tmp_path: Path) ->
     assert not Path(path).exists()
 
 
-async def test_a_short_path_serves_in_a_folder_with_a_long_one(
+async def test_relative_unix_socket_works_in_long_directory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Linux allows 107 bytes for the path of a socket."""
-    folder = tmp_path / ("long" * 30)
-    folder.mkdir()
-    monkeypatch.chdir(folder)
+    directory = tmp_path / ("long" * 30)
+    directory.mkdir()
+    monkeypatch.chdir(directory)
     url = parse_url("unix://localhost:2379")
     listener = Listener(url.host, url.port, lambda: Echo(b"x"))
     await listener.start()
@@ -113,17 +113,17 @@ async def test_a_short_path_serves_in_a_folder_with_a_long_one(
     listener.close()
 
 
-async def test_the_first_byte_tells_tls() -> None:
+async def test_listener_detects_tls_from_first_byte() -> None:
     def secure(_make: ProtocolFactory) -> ProtocolFactory:
         return lambda: Echo(b"tls ")
 
     make = with_optional_tls(lambda: Echo(b"plain "), secure, True, 0.2)
     listener = Listener("127.0.0.1", 0, make)
     await listener.start()
-    for first, answer in ((b"\x16\x03\x01", b"tls \x16\x03\x01"), (b"GET", b"plain GET")):
+    for first, response in ((b"\x16\x03\x01", b"tls \x16\x03\x01"), (b"GET", b"plain GET")):
         reader, writer = await asyncio.open_connection(*listener.address)
         writer.write(first)
-        assert await reader.readexactly(len(answer)) == answer
+        assert await reader.readexactly(len(response)) == response
         writer.close()
     reader, writer = await asyncio.open_connection(*listener.address)
     with suppress(ConnectionResetError):

@@ -16,13 +16,13 @@ from rusd.wire.inprocess import InProcessStream
 from rusd.wire.service import RequestHeaders
 from tests.members import wait_for
 
-from .harness import DEADLINE, RawClient, Serving, prefixed, serving
+from .harness import TIMEOUT_S, RawClient, RunningServer, prefixed, serving
 
 ROUNDS = 5
 
 
 @pytest.fixture(scope="module")
-def server_without_gc() -> Iterator[Serving]:
+def server_without_gc() -> Iterator[RunningServer]:
     """A server that runs with the garbage collector disabled."""
     logging.disable(logging.CRITICAL)  # pytest keeps records, and these keep tracebacks
     with serving() as running:
@@ -32,12 +32,12 @@ def server_without_gc() -> Iterator[Serving]:
     logging.disable(logging.NOTSET)
 
 
-def http2(act: Callable[[RawClient], object]) -> Callable[[int], None]:
+def http2(scenario: Callable[[RawClient], object]) -> Callable[[int], None]:
     """Returns a function that opens an HTTP/2 connection and runs `scenario` on it."""
 
     def connect(port: int) -> None:
         with RawClient(port) as client:
-            act(client)
+            scenario(client)
 
     return connect
 
@@ -46,7 +46,7 @@ def http1(request: bytes) -> Callable[[int], None]:
     """Returns a function that sends one complete or partial HTTP/1.1 request."""
 
     def connect(port: int) -> None:
-        with socket.create_connection(("127.0.0.1", port), DEADLINE) as connection:
+        with socket.create_connection(("127.0.0.1", port), TIMEOUT_S) as connection:
             connection.sendall(request)
             connection.shutdown(socket.SHUT_WR)
             while connection.recv(65536):
@@ -55,7 +55,7 @@ def http1(request: bytes) -> Callable[[int], None]:
     return connect
 
 
-def streams(client: RawClient) -> None:
+def open_streams(client: RawClient) -> None:
     """Opens five streams and resets one. The others close with the connection."""
     ids = [client.open("/test.Test/Bidi") for _ in range(5)]
     for each in ids:
@@ -64,26 +64,26 @@ def streams(client: RawClient) -> None:
     client.sync()
 
 
-def half_a_message(client: RawClient) -> None:
+def partial_message(client: RawClient) -> None:
     client.data(client.open(), prefixed(bytes(60_000))[:16384], end=False)
     client.sync()
 
 
-def unread_answer(client: RawClient) -> None:
+def unread_response(client: RawClient) -> None:
     client.data(client.open("/test.Test/Large"), prefixed(b"200000"))
     client.sync()
 
 
-def too_late(client: RawClient) -> None:
+def expired_call(client: RawClient) -> None:
     client.call("/test.Test/Hold", b"", ("grpc-timeout", "1m"))
 
 
-def malformed(client: RawClient) -> None:
+def malformed_request(client: RawClient) -> None:
     """Sends malformed headers, whose rejection the router caches for all connections."""
     client.reset_code(client.open("/test.Test/Echo", ("connection", "close")))
 
 
-def fault(client: RawClient) -> None:
+def connection_error(client: RawClient) -> None:
     client.send(frames.encode_window_update(0, 0))
     client.goaway()
 
@@ -91,14 +91,14 @@ def fault(client: RawClient) -> None:
 @pytest.mark.parametrize(
     "client",
     [
-        http2(RawClient.works),
-        http2(streams),
-        http2(half_a_message),
-        http2(unread_answer),
-        http2(too_late),
+        http2(RawClient.assert_echo_works),
+        http2(open_streams),
+        http2(partial_message),
+        http2(unread_response),
+        http2(expired_call),
         http2(lambda client: client.call("/test.Test/Broken", b"")),
-        http2(malformed),
-        http2(fault),
+        http2(malformed_request),
+        http2(connection_error),
         http2(lambda client: client.send(frames.encode_frame(1, 0, 1, b"\x82"))),
         http1(b"GET /x HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"),
         http1(b"GET /broken HTTP/1.1\r\nHost: a\r\nConnection: close\r\n\r\n"),
@@ -112,27 +112,27 @@ def fault(client: RawClient) -> None:
         *("a request", "a request that fails", "a bad request", "half a request", "no protocol"),
     ],
 )
-def test_a_client_that_is_gone_leaves_nothing(
-    server_without_gc: Serving, client: Callable[[int], None]
+def test_disconnected_client_leaves_no_objects(
+    server_without_gc: RunningServer, client: Callable[[int], None]
 ) -> None:
     def left() -> Counter[str]:
-        server_without_gc.service.forget()
+        server_without_gc.service.reset()
         kinds = (type(each) for each in gc.get_objects())
         return Counter(
             kind.__qualname__ for kind in kinds if str(kind.__module__).startswith("rusd.")
         )
 
     client(server_without_gc.port)  # fills the caches for all connections
-    wait_for(lambda: not server_without_gc.server._connections, DEADLINE, "the connection's end")
+    wait_for(lambda: not server_without_gc.server._connections, TIMEOUT_S, "the connection's end")
     gc.collect()
     before = left()
     for _ in range(ROUNDS):
         client(server_without_gc.port)
-    wait_for(lambda: not left() - before, DEADLINE, "nothing to be left")
+    wait_for(lambda: not left() - before, TIMEOUT_S, "nothing to be left")
 
 
-def test_a_caller_inside_the_process_may_keep_its_call_without_a_leak(
-    server_without_gc: Serving,
+def test_in_process_stream_leaves_no_reference_cycle(
+    server_without_gc: RunningServer,
 ) -> None:
     class Holder:
         """An observer that keeps a reference to its stream, as the gateway does."""
@@ -149,10 +149,10 @@ def test_a_caller_inside_the_process_may_keep_its_call_without_a_leak(
             RequestHeaders(b"/test.Test/Bidi", {}), holder
         )
         holder.stream.cancel()
-        server_without_gc.service.forget()
+        server_without_gc.service.reset()
 
     def holders() -> int:
         return sum(type(each) is Holder for each in gc.get_objects())
 
     server_without_gc.run(call)
-    wait_for(lambda: not holders(), DEADLINE, "nothing to be left")
+    wait_for(lambda: not holders(), TIMEOUT_S, "nothing to be left")

@@ -8,9 +8,9 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.server import ServerLimits
 
-from .harness import DEADLINE, RawClient, dial, ends, prefixed, serving
+from .harness import TIMEOUT_S, RawClient, dial, prefixed, read_until_closed, serving
 
-SOON = ServerLimits(
+SHORT_TIMEOUTS = ServerLimits(
     check_interval=0.02,
     handshake_timeout=0.5,
     keepalive_interval=0.1,
@@ -19,17 +19,17 @@ SOON = ServerLimits(
 )
 
 
-def test_the_protocol_is_known_from_bytes_that_come_one_by_one() -> None:
+def test_server_detects_protocol_from_single_bytes() -> None:
     with serving() as running:
         with RawClient(running.port, greet=False) as client:
             for byte in frames.PREFACE + frames.encode_settings({}):
                 client.send(bytes((byte,)))
-            client.works()
+            client.assert_echo_works()
         with dial(running.port) as raw:
             # Shares two bytes with the preface.
             for byte in b"PROPFIND / HTTP/1.0\r\n\r\n":
                 raw.sendall(bytes((byte,)))
-            assert ends(raw).startswith(b"HTTP/1.1 200")
+            assert read_until_closed(raw).startswith(b"HTTP/1.1 200")
 
 
 @pytest.mark.parametrize(
@@ -43,26 +43,28 @@ def test_the_protocol_is_known_from_bytes_that_come_one_by_one() -> None:
     ],
     ids=["nothing", "half a preface", "a preface", "half a request", "a request"],
 )
-def test_a_connection_that_does_not_go_on_is_closed(sent: bytes, response: bytes) -> None:
-    with serving(SOON) as running, dial(running.port) as raw:
+def test_server_closes_stalled_connection(sent: bytes, response: bytes) -> None:
+    with serving(SHORT_TIMEOUTS) as running, dial(running.port) as raw:
         raw.sendall(sent)
-        assert ends(raw).startswith(response)
+        assert read_until_closed(raw).startswith(response)
 
 
-def test_a_client_that_acknowledges_no_settings_is_served() -> None:
-    with serving(SOON) as running, RawClient(running.port, greet=False) as client:
+def test_server_serves_client_that_never_acks_settings() -> None:
+    with serving(SHORT_TIMEOUTS) as running, RawClient(running.port, greet=False) as client:
         client.send(frames.PREFACE, frames.encode_settings({}))
-        client.until(lambda f: f.kind == frames.PING and not f.flags)  # a timeout check has run
-        client.works()
+        client.read_until(
+            lambda f: f.kind == frames.PING and not f.flags
+        )  # a timeout check has run
+        client.assert_echo_works()
 
 
 def test_timeout_check_is_skipped_after_blocked_loop() -> None:
     """Data that clients sent while the event loop was blocked has not been read yet."""
 
     class Silent:
-        checks = held = 0
+        checks = buffered_bytes = 0
 
-        def check(self, _now: float) -> None:
+        def check_timeouts(self, _now: float) -> None:
             self.checks += 1
 
     def run_checks() -> list[int]:
@@ -80,40 +82,40 @@ def test_timeout_check_is_skipped_after_blocked_loop() -> None:
         assert running.run(run_checks) == [0, 1]
 
 
-def test_a_header_block_must_be_finished() -> None:
-    with serving(SOON) as running, RawClient(running.port) as client:
+def test_incomplete_header_block_times_out() -> None:
+    with serving(SHORT_TIMEOUTS) as running, RawClient(running.port) as client:
         client.send(frames.encode_frame(1, 0, 1, b"\x82"))
         assert client.goaway() == (ErrorCode.ENHANCE_YOUR_CALM, "header block timed out")
 
 
-def test_a_silent_client_is_pinged_and_lives_while_it_answers() -> None:
-    with serving(SOON) as running:
+def test_keepalive_closes_connection_only_without_ping_ack() -> None:
+    with serving(SHORT_TIMEOUTS) as running:
         with RawClient(running.port) as client:
             for _ in range(3):
-                ping = client.until(lambda f: f.kind == frames.PING and not f.flags)
+                ping = client.read_until(lambda f: f.kind == frames.PING and not f.flags)
                 client.send(frames.encode_frame(frames.PING, 1, 0, ping.payload))
-            client.works()
+            client.assert_echo_works()
         with RawClient(running.port) as client:
             client.open("/test.Test/Silent")
             running.service.expect(("open", ""), ("closed", ""))
-            assert client.next_kinds() == [frames.PING]
+            assert client.remaining_frame_types() == [frames.PING]
 
 
-def test_drain_lets_calls_finish_and_takes_no_more() -> None:
+def test_drain_finishes_open_calls_and_rejects_new_ones() -> None:
     with serving() as running, RawClient(running.port) as client:
         held = client.open("/test.Test/Hold")
         client.data(held, prefixed(b""))
         running.service.expect(("held", "1"))
-        drained = running.start(running.server.drain(DEADLINE))
-        first = client.until(lambda f: f.kind == frames.GOAWAY)
+        drained = running.start(running.server.drain(TIMEOUT_S))
+        first = client.read_until(lambda f: f.kind == frames.GOAWAY)
         assert int.from_bytes(first.payload[:4], "big") == 2**31 - 1
-        ping = client.until(lambda f: f.kind == frames.PING)
+        ping = client.read_until(lambda f: f.kind == frames.PING)
         stream = client.open("/test.Test/Silent")  # could delay the shutdown
-        refusal = client.until(lambda f: f.kind == frames.RST_STREAM and f.stream_id == stream)
+        refusal = client.read_until(lambda f: f.kind == frames.RST_STREAM and f.stream_id == stream)
         assert int.from_bytes(refusal.payload, "big") == ErrorCode.REFUSED_STREAM
-        client.works()  # an in-flight unary call is still served
+        client.assert_echo_works()  # an in-flight unary call is still served
         client.send(frames.encode_frame(frames.PING, 1, 0, ping.payload))
-        second = client.until(lambda f: f.kind == frames.GOAWAY)
+        second = client.read_until(lambda f: f.kind == frames.GOAWAY)
         last = int.from_bytes(second.payload[:4], "big")
         assert last > stream
         late = client.open()
@@ -123,40 +125,40 @@ def test_drain_lets_calls_finish_and_takes_no_more() -> None:
             dial(running.port)
         call = running.service.held.pop()
         running.run(lambda: call[0].reply(call[1], b"finished"))
-        assert client.answer(held).messages == [b"finished"]
-        while client.next() is not None:
+        assert client.read_response(held).messages == [b"finished"]
+        while client.read_frame() is not None:
             pass
         assert not [f for f in client.received if f.stream_id == late]
         client.close()
-        drained.result(DEADLINE)
+        drained.result(TIMEOUT_S)
 
 
-def test_drain_ends_when_its_time_is_up() -> None:
+def test_drain_closes_streams_after_timeout() -> None:
     with serving() as running, RawClient(running.port) as client:
         client.open("/test.Test/Silent")
         running.service.expect(("open", ""))
         drained = running.start(running.server.drain(0.1))
         running.service.expect(("closed", ""))
-        while client.next() is not None:
+        while client.read_frame() is not None:
             pass
         client.close()
-        drained.result(DEADLINE)
+        drained.result(TIMEOUT_S)
 
 
-def test_close_says_goaway() -> None:
+def test_close_sends_goaway() -> None:
     with serving() as running, RawClient(running.port) as client:
-        client.works()
+        client.assert_echo_works()
         closed = running.start(running.server.close())
         assert client.goaway() == (ErrorCode.NO_ERROR, "")
         client.close()
-        closed.result(DEADLINE)
+        closed.result(TIMEOUT_S)
 
 
-def test_several_addresses() -> None:
+def test_server_listens_on_several_addresses() -> None:
     with serving() as running:
-        running.start(running.server.listen("127.0.0.1", 0)).result(DEADLINE)
+        running.start(running.server.listen("127.0.0.1", 0)).result(TIMEOUT_S)
         ports = [port for _, port in running.server.addresses]
         assert len(set(ports)) == 2
         for port in ports:
             with RawClient(port) as client:
-                client.works()
+                client.assert_echo_works()

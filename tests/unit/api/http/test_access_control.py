@@ -6,31 +6,35 @@ import pytest
 
 from rusd.api.http.access_control import HostAndCorsFilter
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
-from tests.unit.api.http.test_gateway import Exchange
+from tests.unit.api.http.test_gateway import RecordingExchange
 
 
-def gateway(_request: HttpRequest, exchange: HttpExchange) -> None:
+def gateway_handler(_request: HttpRequest, exchange: HttpExchange) -> None:
     exchange.respond(HttpResponse(200, b"gateway"))
 
 
-def others(_request: HttpRequest, exchange: HttpExchange) -> None:
+def fallback_handler(_request: HttpRequest, exchange: HttpExchange) -> None:
     exchange.respond(HttpResponse(200, b"others"))
 
 
-def asked(
-    front: HostAndCorsFilter, path: str, method: str = "POST", secure: bool = False, **headers: str
+def send_through(
+    host_filter: HostAndCorsFilter,
+    path: str,
+    method: str = "POST",
+    secure: bool = False,
+    **headers: str,
 ) -> tuple[HttpResponse, dict[str, str]]:
     """Sends a request through the filter, and returns the response and the headers that
     it added.
     """
-    exchange = Exchange()
+    exchange = RecordingExchange()
     exchange.secure = secure
-    front.handle(HttpRequest(method, path, headers=headers), exchange)
+    host_filter.handle(HttpRequest(method, path, headers=headers), exchange)
     assert exchange.response is not None
     return exchange.response, dict(exchange.headers)
 
 
-def ask(
+def send_request(
     path: str = "/v3/kv/range",
     method: str = "POST",
     *,
@@ -39,8 +43,12 @@ def ask(
     secure: bool = False,
     **headers: str,
 ) -> tuple[HttpResponse, dict[str, str]]:
-    return asked(
-        HostAndCorsFilter(hosts, origins, gateway, others), path, method, secure, **headers
+    return send_through(
+        HostAndCorsFilter(hosts, origins, gateway_handler, fallback_handler),
+        path,
+        method,
+        secure,
+        **headers,
     )
 
 
@@ -55,10 +63,10 @@ def ask(
         ("/health", b"others"),
     ],
 )
-def test_where_requests_go(path: str, expected: bytes) -> None:
-    assert ask(path)[0].body == expected
-    without = HostAndCorsFilter((), (), None, others)
-    assert asked(without, path)[0].body == b"others"
+def test_only_v3_paths_reach_the_gateway(path: str, expected: bytes) -> None:
+    assert send_request(path)[0].body == expected
+    without = HostAndCorsFilter((), (), None, fallback_handler)
+    assert send_through(without, path)[0].body == b"others"
 
 
 @pytest.mark.parametrize(
@@ -75,16 +83,18 @@ def test_where_requests_go(path: str, expected: bytes) -> None:
         ("", False),
     ],
 )
-def test_hosts(host: str, allowed: bool) -> None:
-    assert ask(hosts=("good", "::1"), host=host)[0].status == (200 if allowed else 421)
-    assert ask(hosts=("good", "::1"), host=host, secure=True)[0].status == 200
+def test_host_whitelist_applies_without_tls(host: str, allowed: bool) -> None:
+    assert send_request(hosts=("good", "::1"), host=host)[0].status == (200 if allowed else 421)
+    assert send_request(hosts=("good", "::1"), host=host, secure=True)[0].status == 200
     for everything in ((), ("*",), ("good", "*")):
-        assert ask(hosts=everything, host=host)[0].status == 200
+        assert send_request(hosts=everything, host=host)[0].status == 200
 
 
-def test_who_is_not_known_is_told_what_to_do() -> None:
-    refused, added = ask(hosts=("good",), host="evil:1", method="OPTIONS", origin="http://a")
-    assert b'--host-whitelist "evil"' in refused.body
+def test_unknown_host_error_suggests_whitelist_flag() -> None:
+    rejection, added = send_request(
+        hosts=("good",), host="evil:1", method="OPTIONS", origin="http://a"
+    )
+    assert b'--host-whitelist "evil"' in rejection.body
     assert added == {}
 
 
@@ -100,8 +110,10 @@ def test_who_is_not_known_is_told_what_to_do() -> None:
         (("http://a:1",), "http://b:1", None),
     ],
 )
-def test_origins(method: str, origins: tuple[str, ...], origin: str, allowed: str | None) -> None:
-    response, added = ask(method=method, origins=origins, origin=origin)
+def test_cors_allows_only_configured_origins(
+    method: str, origins: tuple[str, ...], origin: str, allowed: str | None
+) -> None:
+    response, added = send_request(method=method, origins=origins, origin=origin)
     assert added.get("Access-Control-Allow-Origin") == allowed
     assert ("Access-Control-Allow-Methods" in added) == (allowed is not None)
     if method == "OPTIONS":
@@ -129,19 +141,23 @@ def test_origins(method: str, origins: tuple[str, ...], origin: str, allowed: st
         ("https://other.example:2379", "other.example:2379", True, True),
     ],
 )
-def test_pages_of_other_sites_change_nothing(
+def test_cross_origin_writes_are_rejected(
     origin: str | None, host: str, secure: bool, passes: bool
 ) -> None:
     headers = {"host": host} if origin is None else {"host": host, "origin": origin}
-    front = HostAndCorsFilter(("*",), (), gateway, others, ("etcd.example",))
+    host_filter = HostAndCorsFilter(
+        ("*",), (), gateway_handler, fallback_handler, ("etcd.example",)
+    )
     for method, path in (("POST", "/v3/kv/put"), ("POST", "/other"), ("DELETE", "/other")):
-        response, added = asked(front, path, method, secure, **headers)
+        response, added = send_through(host_filter, path, method, secure, **headers)
         assert response.status == (200 if passes else 403)
         assert added == {}
-    assert ask("/health", "GET", origins=(), origin="http://evil.example")[0].status == 200
+    assert send_request("/health", "GET", origins=(), origin="http://evil.example")[0].status == 200
 
 
-def test_a_named_host_is_trusted() -> None:
+def test_whitelisted_host_is_trusted_as_same_origin() -> None:
     for hosts, status in ((("*",), 403), (("my.example",), 200)):
-        found, _ = ask(hosts=hosts, origins=(), origin="http://my.example", host="my.example")
+        found, _ = send_request(
+            hosts=hosts, origins=(), origin="http://my.example", host="my.example"
+        )
         assert found.status == status

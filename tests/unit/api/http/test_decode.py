@@ -18,11 +18,11 @@ MESSAGES = DESCRIPTOR.message_types_by_name
 RANGE = MESSAGES["RangeRequest"]
 
 
-def read(text: str) -> RangeRequest:
+def decode_range(text: str) -> RangeRequest:
     return RangeRequest.FromString(decode_first_request(RANGE, text.encode()))
 
 
-def complaint(text: str | bytes) -> str:
+def decode_error(text: str | bytes) -> str:
     with pytest.raises(BadJsonError) as caught:
         decode_first_request(RANGE, text if isinstance(text, bytes) else text.encode())
     return str(caught.value)
@@ -45,9 +45,9 @@ def complaint(text: str | bytes) -> str:
         ('{"key":"Zm\\r\\n9v"}', {"key": b"foo"}),
     ],
 )
-def test_what_is_taken(text: str, expected: dict[str, Any]) -> None:
+def test_json_decoder_accepts_lenient_forms(text: str, expected: dict[str, Any]) -> None:
     """`tests/compat/test_gateway.py` compares more cases with etcd."""
-    assert read(text) == RangeRequest(**expected)
+    assert decode_range(text) == RangeRequest(**expected)
 
 
 @pytest.mark.parametrize(
@@ -68,40 +68,40 @@ def test_what_is_taken(text: str, expected: dict[str, Any]) -> None:
         ('{"key":"a\tb"}', "Invalid control character"),
     ],
 )
-def test_what_is_wrong_is_told(text: str, expected: str) -> None:
-    assert complaint(text).startswith(expected)
+def test_json_decoder_explains_invalid_input(text: str, expected: str) -> None:
+    assert decode_error(text).startswith(expected)
 
 
-def test_bytes_that_are_no_text() -> None:
-    assert complaint(b"\xff\xfe").startswith("Expecting value")
+def test_json_decoder_rejects_invalid_utf8() -> None:
+    assert decode_error(b"\xff\xfe").startswith("Expecting value")
     for text in (b'{"key":"\xff"}', b'{"\xc3":""}', b'{"no_such":\n["a\\"\\\\", "\xc3\xa9\xc3"]}'):
-        assert complaint(text) == "invalid UTF-8 in string"
+        assert decode_error(text) == "invalid UTF-8 in string"
 
 
-def test_too_deep_is_refused() -> None:
+def test_json_decoder_limits_nesting_depth() -> None:
     """The response to the deepest accepted transaction must be encodable.
 
     A deeper transaction used to be applied without its client getting a response.
     """
-    assert complaint('{"no_such":' + "[" * 200_000) == "exceeded max depth"
-    request, answer = '{"success":[{"request_put":{}}]}', TxnResponse()
-    answer.responses.add().response_put.header.revision = 2
+    assert decode_error('{"no_such":' + "[" * 200_000) == "exceeded max depth"
+    request, response = '{"success":[{"request_put":{}}]}', TxnResponse()
+    response.responses.add().response_put.header.revision = 2
     for _ in range(48):
-        request, inner, answer = (
+        request, inner, response = (
             f'{{"success":[{{"request_txn":{request}}}]}}',
-            answer,
+            response,
             TxnResponse(),
         )
-        answer.responses.add().response_txn.CopyFrom(inner)
+        response.responses.add().response_txn.CopyFrom(inner)
     assert decode_first_request(MESSAGES["TxnRequest"], request.encode())
-    assert b'"revision":"2"' in to_json(MESSAGES["TxnResponse"], answer.SerializeToString())
+    assert b'"revision":"2"' in to_json(MESSAGES["TxnResponse"], response.SerializeToString())
     with pytest.raises(BadJsonError, match="exceeded max depth"):
         decode_first_request(
             MESSAGES["TxnRequest"], f'{{"success":[{{"request_txn":{request}}}]}}'.encode()
         )
 
 
-def test_one_of_several_fields() -> None:
+def test_json_decoder_enforces_oneof() -> None:
     text = b'{"create_request":{},"cancelRequest":{}}'
     with pytest.raises(BadJsonError) as caught:
         decode_first_request(MESSAGES["WatchRequest"], text)
@@ -114,7 +114,7 @@ def test_one_of_several_fields() -> None:
     assert empty.WhichOneof("request_union") == "create_request"
 
 
-def test_requests_follow_each_other() -> None:
+def test_json_decoder_reads_concatenated_requests() -> None:
     read_all = decode_requests(RANGE, b' {"limit":1}{"limit":2}\n{"limit":3} {')
     assert [RangeRequest.FromString(next(read_all)).limit for _ in range(3)] == [1, 2, 3]
     with pytest.raises(BadJsonError):
@@ -136,18 +136,18 @@ ranges = st.builds(
 
 
 @given(ranges, st.booleans())
-def test_what_protobuf_writes_is_read(request: RangeRequest, own_names: bool) -> None:
+def test_json_decoder_reads_protobuf_json_output(request: RangeRequest, own_names: bool) -> None:
     text = json_format.MessageToJson(request, preserving_proto_field_name=own_names)
-    assert read(text) == request
+    assert decode_range(text) == request
 
 
 @given(st.text(max_size=40) | st.text('{}[],:"\\truefalsn0e.-x \n', max_size=40))
-def test_any_text_is_a_request_or_an_error(text: str) -> None:
+def test_json_decoder_raises_only_bad_json_error(text: str) -> None:
     with suppress(BadJsonError):
         decode_first_request(RANGE, text.encode("utf-8", "surrogatepass"))
 
 
-def test_a_response_has_names_strings_and_base64() -> None:
+def test_json_encoder_uses_proto_names_string_integers_and_base64() -> None:
     response = TxnResponse(succeeded=True)
     response.header.cluster_id = 2**64 - 1
     found = response.responses.add().response_range
@@ -172,6 +172,6 @@ def test_a_response_has_names_strings_and_base64() -> None:
     }
 
 
-def test_a_million_values_are_refused_before_they_are_read() -> None:
+def test_json_decoder_rejects_too_many_values_before_parsing() -> None:
     """Parsing them would hold the GIL, and so block the event loop."""
-    assert "more than 50000 values" in complaint('{"no_such":[' + "{}," * 1_000_000 + "{}]}")
+    assert "more than 50000 values" in decode_error('{"no_such":[' + "{}," * 1_000_000 + "{}]}")

@@ -15,10 +15,10 @@ from rusd.wire.http import HeaderFields, HttpRequest, HttpResponse, HttpStreamLi
 from rusd.wire.inprocess import InProcessChannel
 from rusd.wire.service import ServerStream, StreamMethod, UnaryCall, UnaryMethod
 
-SECONDS = 20.0
+TIMEOUT_S = 20.0
 
 
-class Exchange:
+class RecordingExchange:
     """An HTTP exchange that records the response."""
 
     remote = "10.0.0.1:4711"
@@ -28,7 +28,7 @@ class Exchange:
         self.listener: HttpStreamListener | None = None
         self.secure = self.congested = self.is_finished = False
         self.response: HttpResponse | None = None
-        self.begun: tuple[int, HeaderFields] | None = None
+        self.stream_head: tuple[int, HeaderFields] | None = None
         self.written = b""
         self.done = asyncio.Event()
 
@@ -38,23 +38,23 @@ class Exchange:
         self.done.set()
 
     def begin(self, status: int, headers: HeaderFields) -> None:
-        assert self.begun is None
-        self.begun = (status, headers)
+        assert self.stream_head is None
+        self.stream_head = (status, headers)
 
     def write(self, data: bytes) -> None:
-        assert self.begun is not None
+        assert self.stream_head is not None
         self.written += data
 
     def end(self) -> None:
-        assert self.begun is not None
+        assert self.stream_head is not None
         self.done.set()
 
-    async def wait(self) -> "Exchange":
-        await asyncio.wait_for(self.done.wait(), SECONDS)
+    async def wait(self) -> "RecordingExchange":
+        await asyncio.wait_for(self.done.wait(), TIMEOUT_S)
         return self
 
     @property
-    def error(self) -> tuple[int, Any]:
+    def status_and_json(self) -> tuple[int, Any]:
         """The status and the parsed JSON body of a non-streamed response."""
         assert self.response is not None
         assert self.response.content_type == "application/json"
@@ -65,43 +65,43 @@ class Exchange:
         return [json.loads(line) for line in self.written.splitlines()]
 
 
-class Services:
+class GatewayHarness:
     """A gateway in front of stubs for a few of etcd's methods."""
 
     def __init__(self) -> None:
         log = logging.getLogger("test")
         methods = [
             UnaryMethod("/etcdserverpb.KV/Put", self.put),
-            UnaryMethod("/etcdserverpb.KV/Range", self.hold),
+            UnaryMethod("/etcdserverpb.KV/Range", self.leave_pending),
         ]
-        self.turn = BatchDispatcher(methods, log)
+        self.dispatcher = BatchDispatcher(methods, log)
         streams = [
             StreamMethod("/etcdserverpb.Watch/Watch", self.open),
             StreamMethod("/v3lockpb.Lock/Lock", self.open),
         ]
-        self.calls = InProcessChannel(
-            self.turn, {method.path.encode(): method for method in streams}
+        self.channel = InProcessChannel(
+            self.dispatcher, {method.path.encode(): method for method in streams}
         )
-        self.gateway = JsonGateway(self.calls, ThreadPoolExecutor(1), 1_000_000)
-        self.held: list[UnaryCall] = []
+        self.gateway = JsonGateway(self.channel, ThreadPoolExecutor(1), 1_000_000)
+        self.pending_calls: list[UnaryCall] = []
         self.streams: list[ServerStream] = []
         self.events: list[object] = []
 
     def put(self, calls: list[UnaryCall]) -> None:
         for connection, stream, head, message in calls:
-            assert getattr(connection, "remote", "") == Exchange.remote
+            assert getattr(connection, "remote", "") == RecordingExchange.remote
             request = PutRequest.FromString(message)
             if request.key == b"fail":
                 connection.fail(stream, Status(Code.UNAUTHENTICATED, "who?"))
             else:
                 token = head.metadata.get(b"token", head.metadata.get(b"authorization", b"-"))
-                answer = PutResponse(prev_kv=KeyValue(key=token, value=request.value))
-                connection.reply(stream, answer.SerializeToString())
+                response = PutResponse(prev_kv=KeyValue(key=token, value=request.value))
+                connection.reply(stream, response.SerializeToString())
 
-    def hold(self, calls: list[UnaryCall]) -> None:
-        self.held += calls
+    def leave_pending(self, calls: list[UnaryCall]) -> None:
+        self.pending_calls += calls
 
-    def open(self, stream: ServerStream) -> "Services":
+    def open(self, stream: ServerStream) -> "GatewayHarness":
         self.streams.append(stream)
         return self
 
@@ -117,76 +117,81 @@ class Services:
     def writable(self) -> None:
         self.events.append("writable")
 
-    def ask(self, path: str, body: str | bytes, method: str = "POST", **headers: str) -> Exchange:
-        exchange = Exchange()
+    def send_request(
+        self, path: str, body: str | bytes, method: str = "POST", **headers: str
+    ) -> RecordingExchange:
+        exchange = RecordingExchange()
         data = body.encode() if isinstance(body, str) else body
         named = {name.replace("_", "-"): value for name, value in headers.items()}
         self.gateway.handle(HttpRequest(method, path, "", named, data), exchange)
         return exchange
 
 
-async def test_a_timeout_ends_a_call_and_a_bad_one_is_told() -> None:
-    services = Services()
-    bad = await services.ask("/v3/kv/range", "{}", grpc_timeout="1x").wait()
-    assert bad.error == (400, {"code": 3, "message": "invalid grpc-timeout: 1x"})
+async def test_gateway_enforces_and_validates_grpc_timeout() -> None:
+    services = GatewayHarness()
+    bad = await services.send_request("/v3/kv/range", "{}", grpc_timeout="1x").wait()
+    assert bad.status_and_json == (400, {"code": 3, "message": "invalid grpc-timeout: 1x"})
     for path in ("/v3/kv/range", "/v3/lock/lock"):
-        exchange = await services.ask(path, "{}", grpc_timeout="20m").wait()
-        assert exchange.error == (504, {"code": 4, "message": "context deadline exceeded"})
+        exchange = await services.send_request(path, "{}", grpc_timeout="20m").wait()
+        assert exchange.status_and_json == (
+            504,
+            {"code": 4, "message": "context deadline exceeded"},
+        )
     assert services.events[-1] == "closed"
-    ((connection, stream, _, _),) = services.held
+    ((connection, stream, _, _),) = services.pending_calls
     connection.reply(stream, b"")  # too late: the call has already timed out
 
 
-async def test_large_json_is_read_and_written_beside_the_loop() -> None:
-    services = Services()
+async def test_gateway_converts_large_json_on_a_thread() -> None:
+    services = GatewayHarness()
     body = json.dumps({"value": "A" * 400_000})
-    exchange = services.ask("/v3/kv/put", body)
+    exchange = services.send_request("/v3/kv/put", body)
     assert exchange.response is None
-    assert len((await exchange.wait()).error[1]["prev_kv"]["value"]) == 400_000
+    assert len((await exchange.wait()).status_and_json[1]["prev_kv"]["value"]) == 400_000
 
 
-async def test_who_leaves_ends_the_call() -> None:
-    services = Services()
-    exchange = services.ask("/v3/kv/range", "{}")
+async def test_client_disconnect_cancels_gateway_call() -> None:
+    services = GatewayHarness()
+    exchange = services.send_request("/v3/kv/range", "{}")
     await asyncio.sleep(0)
-    (held,) = services.held
+    (held,) = services.pending_calls
     assert exchange.listener is not None
     exchange.listener.closed()
     held[0].reply(held[1], RangeResponse(count=1).SerializeToString())
     assert exchange.response is None
-    waiting = services.ask("/v3/lock/lock", "{}")
+    waiting = services.send_request("/v3/lock/lock", "{}")
     assert waiting.listener is not None
     waiting.listener.closed()
     assert services.events == [b"", "half_closed", "closed"]
 
 
-async def test_who_leaves_while_the_request_is_read_has_made_no_call() -> None:
-    services = Services()
+async def test_disconnect_during_parsing_makes_no_call() -> None:
+    services = GatewayHarness()
     body = '{"create_request":{"key":"' + "A" * 400_000 + '"}}'
-    gone = services.ask("/v3/watch", body)
+    gone = services.send_request("/v3/watch", body)
     assert gone.listener is None
     gone.is_finished = True
-    other = services.ask("/v3/watch", body)
-    async with asyncio.timeout(SECONDS):
+    other = services.send_request("/v3/watch", body)
+    async with asyncio.timeout(TIMEOUT_S):
         while not services.streams:
             await asyncio.sleep(0.001)
     assert other.listener is not None
     assert len(services.streams) == 1
 
 
-async def test_a_stream_that_fails_at_once_has_the_errors_status() -> None:
-    services = Services()
-    exchange = services.ask("/v3/watch", "")
+async def test_stream_failing_before_first_message_sets_http_status() -> None:
+    services = GatewayHarness()
+    exchange = services.send_request("/v3/watch", "")
     services.streams[0].finish(Status(Code.UNAVAILABLE, "no"))
     await exchange.wait()
-    assert exchange.begun is not None
-    assert exchange.begun[0] == 503
+    assert exchange.stream_head is not None
+    assert exchange.stream_head[0] == 503
     assert exchange.lines == [{"error": {"code": 14, "message": "no"}}]
 
 
-async def test_lines_keep_their_order_whatever_their_size() -> None:
-    services = Services()
-    exchange = services.ask("/v3/watch", "{}")
+async def test_streamed_messages_of_mixed_size_stay_in_order() -> None:
+    services = GatewayHarness()
+    exchange = services.send_request("/v3/watch", "{}")
     (stream,) = services.streams
     sizes = [0, 100_000, 3, 50_000, 0, 40_000]
     for number, size in enumerate(sizes):
@@ -200,16 +205,16 @@ async def test_lines_keep_their_order_whatever_their_size() -> None:
     assert [len(each.get("cancel_reason", "")) for each in seen] == sizes
 
 
-async def test_a_service_waits_for_lines_that_are_not_written() -> None:
-    services = Services()
-    exchange = services.ask("/v3/watch", "{}")
+async def test_gateway_stream_applies_backpressure_to_service() -> None:
+    services = GatewayHarness()
+    exchange = services.send_request("/v3/watch", "{}")
     (stream,) = services.streams
     assert not stream.congested
     large = WatchResponse(cancel_reason="x" * 400_000).SerializeToString()
     for _ in range(4):
         stream.send(large)
     assert stream.congested
-    async with asyncio.timeout(SECONDS):
+    async with asyncio.timeout(TIMEOUT_S):
         while "writable" not in services.events:
             await asyncio.sleep(0.001)
     assert not stream.congested
@@ -222,9 +227,9 @@ async def test_a_service_waits_for_lines_that_are_not_written() -> None:
     assert services.events.count("writable") == before + 1
 
 
-async def test_who_leaves_a_stream_is_heard_of_once() -> None:
-    services = Services()
-    exchange = services.ask("/v3/watch", "{}")
+async def test_stream_disconnect_is_reported_once() -> None:
+    services = GatewayHarness()
+    exchange = services.send_request("/v3/watch", "{}")
     (stream,) = services.streams
     stream.send(WatchResponse(cancel_reason="x" * 400_000).SerializeToString())
     assert exchange.listener is not None
@@ -234,8 +239,8 @@ async def test_who_leaves_a_stream_is_heard_of_once() -> None:
     assert services.events.count("closed") == 1
 
 
-async def test_a_gate_before_the_services_sees_json_calls() -> None:
-    services = Services()
+async def test_gateway_calls_pass_through_interceptor() -> None:
+    services = GatewayHarness()
     seen = []
 
     def gate(path: str, calls: list[UnaryCall]) -> list[UnaryCall]:
@@ -245,7 +250,7 @@ async def test_a_gate_before_the_services_sees_json_calls() -> None:
             connection.fail(stream, Status(Code.PERMISSION_DENIED, "closed"))
         return []
 
-    services.turn.set_gate(gate)
-    exchange = await services.ask("/v3/kv/put", "{}").wait()
-    assert exchange.error == (403, {"code": 7, "message": "closed"})
+    services.dispatcher.set_gate(gate)
+    exchange = await services.send_request("/v3/kv/put", "{}").wait()
+    assert exchange.status_and_json == (403, {"code": 7, "message": "closed"})
     assert seen == ["/etcdserverpb.KV/Put"]

@@ -7,22 +7,22 @@ from concurrent.futures import ThreadPoolExecutor
 
 from rusd.api.http.lazy_handler import LazyHandler
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
-from tests.unit.api.http.test_gateway import Exchange
+from tests.unit.api.http.test_gateway import RecordingExchange
 
-SECONDS = 20.0
+TIMEOUT_S = 20.0
 
 
 def echo(request: HttpRequest, exchange: HttpExchange) -> None:
     exchange.respond(HttpResponse(200, request.path.encode()))
 
 
-async def test_the_loop_goes_on_while_it_loads() -> None:
-    may_go_on, threads = threading.Event(), list[threading.Thread]()
+async def test_lazy_handler_loads_without_blocking_event_loop() -> None:
+    proceed, threads = threading.Event(), list[threading.Thread]()
     errors: list[Exception] = []
 
     def load() -> Callable[[], HttpHandler]:
         threads.append(threading.current_thread())
-        assert may_go_on.wait(SECONDS)
+        assert proceed.wait(TIMEOUT_S)
         return made
 
     def made() -> HttpHandler:
@@ -30,24 +30,24 @@ async def test_the_loop_goes_on_while_it_loads() -> None:
         return echo
 
     with ThreadPoolExecutor(1) as pool:
-        late = LazyHandler(load, pool, errors.append)
-        exchanges = [Exchange() for _ in range(4)]
+        lazy = LazyHandler(load, pool, errors.append)
+        exchanges = [RecordingExchange() for _ in range(4)]
         for number, exchange in enumerate(exchanges[:3]):
-            late.handle(HttpRequest("POST", f"/v3/{number}"), exchange)
+            lazy.handle(HttpRequest("POST", f"/v3/{number}"), exchange)
         await asyncio.sleep(0.02)
         assert not any(exchange.is_finished for exchange in exchanges)
         exchanges[1].is_finished = True  # its client has disconnected
-        may_go_on.set()
+        proceed.set()
         for exchange in (exchanges[0], exchanges[2]):
             await exchange.wait()
-        late.handle(HttpRequest("POST", "/v3/3"), exchanges[3])
+        lazy.handle(HttpRequest("POST", "/v3/3"), exchanges[3])
         bodies = [each.response and each.response.body for each in exchanges]
         assert bodies == [b"/v3/0", None, b"/v3/2", b"/v3/3"]
     assert threads[1:] == [threading.main_thread()] != threads[:1]
     assert not errors
 
 
-async def test_what_cannot_be_loaded_is_tried_again() -> None:
+async def test_lazy_handler_retries_failed_load() -> None:
     broken, seen = [True], list[Exception]()
 
     def load() -> Callable[[], HttpHandler]:
@@ -56,11 +56,11 @@ async def test_what_cannot_be_loaded_is_tried_again() -> None:
         return lambda: echo
 
     with ThreadPoolExecutor(1) as pool:
-        late = LazyHandler(load, pool, seen.append)
+        lazy = LazyHandler(load, pool, seen.append)
         statuses = []
         for _ in range(2):
-            exchange = Exchange()
-            late.handle(HttpRequest("POST", "/v3/a"), exchange)
+            exchange = RecordingExchange()
+            lazy.handle(HttpRequest("POST", "/v3/a"), exchange)
             await exchange.wait()
             assert exchange.response is not None
             statuses.append(exchange.response.status)

@@ -2,10 +2,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.backup.archive.harness import Archive, speed_up
+from tests.unit.backup.archive.harness import ArchiveHarness, shorten_archive_intervals
 
 
 @pytest.fixture
-def archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Archive:
-    speed_up(monkeypatch)
-    return Archive(tmp_path)
+def archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ArchiveHarness:
+    shorten_archive_intervals(monkeypatch)
+    return ArchiveHarness(tmp_path)

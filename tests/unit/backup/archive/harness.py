@@ -22,20 +22,20 @@ from rusd.pb.overview_pb2 import Archive as Report
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.storage.objectstore.directory import DirectoryStore
 from rusd.storage.objectstore.interface import ByteWriter, ObjectInfo, StoreError
-from tests.sim.state_oracle import State, state_in
-from tests.unit.running import SECONDS, Running, running, until
+from tests.sim.state_oracle import RestorableState, read_backup_state
+from tests.unit.running import WAIT_TIMEOUT_S, RunningMember, running, until
 
 HOUR_S: Final = 3600.0
 DAY_S: Final = 24 * HOUR_S
 
 
-def speed_up(monkeypatch: pytest.MonkeyPatch) -> None:
+def shorten_archive_intervals(monkeypatch: pytest.MonkeyPatch) -> None:
     """Shortens the archive's polling intervals, and keeps a slow machine from changing results."""
     for module, name, seconds in (
         (archiver, "_TICK_S", 0.02),
         (archiver, "_MAX_BACKOFF_S", 0.1),
         (archiver, "_AGREEMENT_INTERVAL_S", 0.0),
-        (archiver, "_FLUSH_TIMEOUT_S", SECONDS),
+        (archiver, "_FLUSH_TIMEOUT_S", WAIT_TIMEOUT_S),
         (leader, "_FIRST_HEARTBEAT_S", 60.0),
         (leader, "_CUT_INTERVAL_S", 0.02),
         (leader, "_CHECK_INTERVAL_S", 0.1),
@@ -47,23 +47,23 @@ def speed_up(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(module, name, seconds)
 
 
-def report_of(member: Running) -> Report:
+def report_of(member: RunningMember) -> Report:
     """Returns a member's view of its archive."""
     return member.archiver.report() or Report(failure="there is no archive")
 
 
-def findings_of(member: Running) -> str:
+def findings_of(member: RunningMember) -> str:
     """Returns what `rusd doctor` would show of a member's own archive problems."""
     return "\n".join(each.message for each in member.archiver.findings())
 
 
-def new_key(path: Path) -> str:
+def write_key_file(path: Path) -> str:
     """Writes a key file, and returns its flag."""
     path.write_text(f"{pyrage.x25519.Identity.generate()}\n")
     return f"--archive-key-file={path}"
 
 
-class Archive:
+class ArchiveHarness:
     """An archive in a directory, with helpers that run members and `rusd archive` against it.
 
     The clocks start 1,000 days in the past, because `--at` rejects future times.
@@ -76,11 +76,11 @@ class Archive:
         """An offset that is added to all clocks, including the monotonic one."""
         self.member_error_s = self.store_error_s = 0.0
         """The errors of the member's wall clock and of the store's."""
-        self.failing: set[str] = set()
+        self.failing_methods: set[str] = set()
         """The names of the store's methods that fail."""
-        self.surveys = 0
+        self.full_listing_count = 0
         """The number of listings of the whole store. Each retention pass starts with one."""
-        self._numbers = count()
+        self._restore_counter = count()
 
     def time(self) -> float:
         """Returns the true Unix time."""
@@ -89,17 +89,17 @@ class Archive:
     def now(self) -> float:
         return time.monotonic() + self.elapsed_s
 
-    def at(self, seconds_ago: float = 0.0) -> str:
+    def at_flag(self, seconds_ago: float = 0.0) -> str:
         """Returns the `--at` flag for a point in time."""
         return f"--at={datetime.fromtimestamp(self.time() - seconds_ago, UTC).isoformat()}"
 
-    def member(
+    def run_member(
         self, name: str, *flags: str, has_url: bool = True, **parts: Any
-    ) -> AbstractAsyncContextManager[Running]:
+    ) -> AbstractAsyncContextManager[RunningMember]:
         """Runs a single-member cluster with the data directory `name`."""
         environment = replace(
             REAL_ENVIRONMENT,
-            open_object_store=lambda _url, _retry_s, create: _Store(self, create),
+            open_object_store=lambda _url, _retry_s, create: _FaultyDirectoryStore(self, create),
             time=lambda: self.time() + self.member_error_s,
             now=self.now,
         )
@@ -110,7 +110,7 @@ class Archive:
         """Returns the files that match a glob pattern, sorted by timeline and sequence number."""
         return sorted(self.directory.glob(f"*/*/{pattern}"))
 
-    async def caught_up(self, member: Running) -> None:
+    async def wait_caught_up(self, member: RunningMember) -> None:
         """Waits until everything that the member has applied is restorable."""
         now = self.now()
 
@@ -120,80 +120,80 @@ class Archive:
 
         await until(is_current, "the archive has caught up")
 
-    async def put(self, member: Running, value: bytes) -> int:
+    async def put(self, member: RunningMember, value: bytes) -> int:
         """Writes the key `k` after the first base backup, and waits until that is archived."""
-        await self.caught_up(member)
-        response = await member.ask(PutRequest(key=b"k", value=value))
-        await self.caught_up(member)
+        await self.wait_caught_up(member)
+        response = await member.request(PutRequest(key=b"k", value=value))
+        await self.wait_caught_up(member)
         return int(response.header.revision)
 
-    async def advance(self, member: Running, seconds: float) -> None:
+    async def advance(self, member: RunningMember, seconds: float) -> None:
         """Lets time pass, and waits until base backups and retention have caught up with it."""
         self.elapsed_s += seconds
-        await self.caught_up(member)
+        await self.wait_caught_up(member)
         interval = member.archiver.settings.base_interval
         time = self.time() + min(self.member_error_s, self.store_error_s)
         await until(lambda: report_of(member).last_base > time - interval, "a due base backup")
-        passes = self.surveys + 2
-        await until(lambda: self.surveys >= passes, "a whole retention pass")
+        passes = self.full_listing_count + 2
+        await until(lambda: self.full_listing_count >= passes, "a whole retention pass")
 
     @contextmanager
     def offline(self, *methods: str) -> Iterator[None]:
         """Makes the named store methods fail within the block; by default, all that write
         or list.
         """
-        self.failing = set(methods or ("create", "writer", "scan"))
+        self.failing_methods = set(methods or ("create", "writer", "scan"))
         try:
             yield
         finally:
-            self.failing = set()
+            self.failing_methods = set()
 
     def run(self, command: str, *flags: object) -> Result:
         """Runs `rusd archive` on this archive, with the test's clock."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("rusd.cli.archive.time", self)
-            words = [command, self.url, *map(str, flags)]
-            return CliRunner().invoke(archive_command, words, catch_exceptions=False)
+            arguments = [command, self.url, *map(str, flags)]
+            return CliRunner().invoke(archive_command, arguments, catch_exceptions=False)
 
-    def refusal(self, *flags: str) -> str:
+    def restore_error(self, *flags: str) -> str:
         """Returns the output of a restore that must fail."""
         data = self.root / "refused"
-        done = self.run("restore", f"--data-dir={data}", *flags)
-        assert done.exit_code, done.output
+        result = self.run("restore", f"--data-dir={data}", *flags)
+        assert result.exit_code, result.output
         assert not data.exists()
-        return done.output
+        return result.output
 
     def restore(self, *flags: str) -> str:
         """Restores into a new data directory, and returns its name."""
-        name = f"restored-{next(self._numbers)}"
-        done = self.run("restore", f"--data-dir={self.root / name}", *flags)
-        assert not done.exit_code, done.output
+        name = f"restored-{next(self._restore_counter)}"
+        result = self.run("restore", f"--data-dir={self.root / name}", *flags)
+        assert not result.exit_code, result.output
         return name
 
-    def state(self, *flags: str) -> State:
+    def restored_state(self, *flags: str) -> RestorableState:
         """Returns the state that a restore gives."""
-        path = self.root / f"restored-{next(self._numbers)}.db"
-        done = self.run("restore", f"--output={path}", *flags)
-        assert not done.exit_code, done.output
-        return state_in(path)
+        path = self.root / f"restored-{next(self._restore_counter)}.db"
+        result = self.run("restore", f"--output={path}", *flags)
+        assert not result.exit_code, result.output
+        return read_backup_state(path)
 
-    def value(self, *flags: str) -> bytes:
+    def restored_value(self, *flags: str) -> bytes:
         """Returns the value of `k` that a restore gives."""
-        return self.state(*flags).keys[b"k"].value
+        return self.restored_state(*flags).keys[b"k"].value
 
 
-class _Store(DirectoryStore):
+class _FaultyDirectoryStore(DirectoryStore):
     """A directory store that uses the harness's clock and injects its failures."""
 
-    def __init__(self, archive: Archive, create: bool) -> None:
+    def __init__(self, archive: ArchiveHarness, create: bool) -> None:
         super().__init__(archive.directory, create)
         self._archive = archive
 
-    def _fail(self, method: str) -> None:
-        if method in self._archive.failing:
+    def _raise_if_failing(self, method: str) -> None:
+        if method in self._archive.failing_methods:
             raise StoreError(f"{method} is unavailable")
 
-    def _stamp(self, name: str) -> None:
+    def _set_modification_time(self, name: str) -> None:
         time = self._archive.time() + self._archive.store_error_s
         try:
             os.utime(self._archive.directory / name, (time, time))
@@ -201,23 +201,23 @@ class _Store(DirectoryStore):
             raise StoreError("the test has deleted it") from None
 
     def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
-        self._fail("scan")
-        self._archive.surveys += not prefix
+        self._raise_if_failing("scan")
+        self._archive.full_listing_count += not prefix
         return super().scan(prefix, start_after)
 
     def create(self, name: str, data: bytes) -> None:
-        self._fail("create")
+        self._raise_if_failing("create")
         super().create(name, data)
-        self._stamp(name)
-        self._fail("respond")
+        self._set_modification_time(name)
+        self._raise_if_failing("respond")
 
     @contextmanager
     def writer(self, name: str) -> Iterator[ByteWriter]:
-        self._fail("writer")
+        self._raise_if_failing("writer")
         with super().writer(name) as writer:
             yield writer
-        self._stamp(name)
+        self._set_modification_time(name)
 
     def delete(self, names: Sequence[str]) -> None:
-        self._fail("delete")
+        self._raise_if_failing("delete")
         super().delete(names)

@@ -18,11 +18,16 @@ from rusd.backup.archive.layout import list_segments, segments_name
 from rusd.pb.archive_pb2 import Header
 from rusd.storage.objectstore.connect import open_store
 from rusd.storage.objectstore.interface import ObjectInfo, ObjectStore
-from tests.unit.backup.archive.harness import DAY_S, Archive, new_key, speed_up
+from tests.unit.backup.archive.harness import (
+    DAY_S,
+    ArchiveHarness,
+    shorten_archive_intervals,
+    write_key_file,
+)
 from tests.unit.backup.archive.test_leader import flip_bit
 
 
-class Sample(Archive):
+class SampleArchive(ArchiveHarness):
     """An encrypted archive that holds a base backup, the writes "a" and "b", another base backup,
     "c" and "d".
     """
@@ -30,7 +35,7 @@ class Sample(Archive):
     def __init__(self, root: Path, timeline: str, revisions: dict[bytes, int]) -> None:
         super().__init__(root)
         self.timeline, self.revisions = timeline, revisions
-        self.key = f"--archive-key-file={root / 'key'}"
+        self.key_flag = f"--archive-key-file={root / 'key'}"
         self.keyring = Keyring.load(str(root / "key"))
 
     def segment_of(self, value: bytes) -> Path:
@@ -42,7 +47,7 @@ class Sample(Archive):
                 return self.directory / listed.info.name
         raise AssertionError(value)
 
-    def append(
+    def append_segment(
         self, key: ArchiveKey, content: bytes = b"", raw_size: int = 0, **changed: int
     ) -> None:
         """Adds a well-formed segment that continues the chain."""
@@ -60,28 +65,28 @@ class Sample(Archive):
 
 
 @pytest.fixture(scope="module")
-def original(tmp_path_factory: pytest.TempPathFactory) -> Sample:
-    archive = Archive(tmp_path_factory.mktemp("original"))
+def original_archive(tmp_path_factory: pytest.TempPathFactory) -> SampleArchive:
+    archive = ArchiveHarness(tmp_path_factory.mktemp("original"))
 
-    async def write() -> Sample:
+    async def write() -> SampleArchive:
         revisions: dict[bytes, int] = {}
-        async with archive.member("data", new_key(archive.root / "key")) as member:
+        async with archive.run_member("data", write_key_file(archive.root / "key")) as member:
             for value in (b"a", b"b", b"c", b"d"):
                 if value == b"c":
                     await archive.advance(member, DAY_S)
                 revisions[value] = await archive.put(member, value)
-        return Sample(archive.root, member.archiver.timeline, revisions)
+        return SampleArchive(archive.root, member.archiver.timeline, revisions)
 
     with pytest.MonkeyPatch.context() as patch:
-        speed_up(patch)
+        shorten_archive_intervals(patch)
         return asyncio.run(write())
 
 
 @pytest.fixture
-def sample(original: Sample, tmp_path: Path) -> Sample:
-    shutil.copytree(original.directory, tmp_path / "archive")
-    shutil.copy(original.root / "key", tmp_path)
-    copy = Sample(tmp_path, original.timeline, original.revisions)
+def sample(original_archive: SampleArchive, tmp_path: Path) -> SampleArchive:
+    shutil.copytree(original_archive.directory, tmp_path / "archive")
+    shutil.copy(original_archive.root / "key", tmp_path)
+    copy = SampleArchive(tmp_path, original_archive.timeline, original_archive.revisions)
     copy.elapsed_s = DAY_S
     return copy
 
@@ -99,97 +104,105 @@ def sample(original: Sample, tmp_path: Path) -> Sample:
     ids=["missing", "truncated", "empty", "overwritten", "bit-flip", "swapped"],
 )
 def test_gap_needs_a_flag_that_accepts_the_loss(
-    sample: Sample, tamper: Callable[[Path, Path], object], reason: str
+    sample: SampleArchive, tamper: Callable[[Path, Path], object], reason: str
 ) -> None:
     tamper(sample.segment_of(b"d"), sample.segment_of(b"a"))
-    refusal = sample.refusal(sample.key)
-    assert reason in refusal
-    assert f"revision {sample.revisions[b'c']} " in refusal
-    assert "--accept-data-loss" in refusal
-    assert sample.run("verify", sample.key).exit_code == sample.run("status").exit_code == 1
-    assert sample.value(sample.key, "--accept-data-loss") == b"c"
-    assert sample.value(sample.key, f"--at={sample.revisions[b'a']}") == b"a"
+    error = sample.restore_error(sample.key_flag)
+    assert reason in error
+    assert f"revision {sample.revisions[b'c']} " in error
+    assert "--accept-data-loss" in error
+    assert sample.run("verify", sample.key_flag).exit_code == sample.run("status").exit_code == 1
+    assert sample.restored_value(sample.key_flag, "--accept-data-loss") == b"c"
+    assert sample.restored_value(sample.key_flag, f"--at={sample.revisions[b'a']}") == b"a"
 
 
 @pytest.mark.parametrize("pattern", ["*.manifest", "*.age"])
-def test_older_base_backup_replaces_a_corrupt_one(sample: Sample, pattern: str) -> None:
-    expected = sample.state(sample.key)
+def test_older_base_backup_replaces_a_corrupt_one(sample: SampleArchive, pattern: str) -> None:
+    expected = sample.restored_state(sample.key_flag)
     flip_bit(sample.objects(pattern)[-1])
-    assert sample.state(sample.key) == expected
-    assert "a restore would still succeed" in sample.run("verify", sample.key).output
+    assert sample.restored_state(sample.key_flag) == expected
+    assert "a restore would still succeed" in sample.run("verify", sample.key_flag).output
     flip_bit(sample.objects(pattern)[0])
-    assert "has no usable base backup" in sample.refusal(sample.key, "--accept-data-loss")
+    assert "has no usable base backup" in sample.restore_error(
+        sample.key_flag, "--accept-data-loss"
+    )
 
 
 @pytest.mark.parametrize("forger", ["plaintext", "other-key", "public-key"])
-def test_forged_segment_is_rejected(sample: Sample, forger: str) -> None:
-    new_key(sample.root / "other")
+def test_forged_segment_is_rejected(sample: SampleArchive, forger: str) -> None:
+    write_key_file(sample.root / "other")
     keys = {
         "plaintext": PLAINTEXT,
         "other-key": Keyring.load(str(sample.root / "other")).keys[0],
         "public-key": replace(sample.keyring.keys[0], mac_key=b"a guess"),
     }
-    sample.append(keys[forger])
-    assert "is rejected" in sample.refusal(sample.key)
-    assert sample.run("status", sample.key).exit_code == 1
-    assert sample.value(sample.key, "--accept-data-loss") == b"d"
+    sample.append_segment(keys[forger])
+    assert "is rejected" in sample.restore_error(sample.key_flag)
+    assert sample.run("status", sample.key_flag).exit_code == 1
+    assert sample.restored_value(sample.key_flag, "--accept-data-loss") == b"d"
 
 
-def test_segment_of_another_key_in_the_key_file_is_rejected(sample: Sample) -> None:
+def test_segment_of_another_key_in_the_key_file_is_rejected(sample: SampleArchive) -> None:
     """The other key may have been retired because it leaked."""
-    new_key(sample.root / "leaked")
+    write_key_file(sample.root / "leaked")
     with (sample.root / "key").open("a") as file:
         file.write((sample.root / "leaked").read_text())
-    sample.append(Keyring.load(str(sample.root / "leaked")).keys[0])
-    assert "belongs to another history" in sample.refusal(sample.key)
+    sample.append_segment(Keyring.load(str(sample.root / "leaked")).keys[0])
+    assert "belongs to another history" in sample.restore_error(sample.key_flag)
 
 
-def test_authentic_segment_of_another_writer_is_not_spliced(sample: Sample) -> None:
+def test_authentic_segment_of_another_writer_is_not_spliced(sample: SampleArchive) -> None:
     """In a store without conditional puts, another writer has overwritten the second-to-last
     segment.
     """
     key = sample.keyring.keys[0]
     for _ in range(2):
-        sample.append(key)
+        sample.append_segment(key)
     replaced, last = sample.objects("*.segments")[-2:]
     content = last.read_bytes()
     for path in (replaced, last):
         path.unlink()
-    sample.append(key, checksum=1)
+    sample.append_segment(key, checksum=1)
     last.write_bytes(content)
-    assert "two processes have written" in sample.refusal(sample.key)
+    assert "two processes have written" in sample.restore_error(sample.key_flag)
 
 
-def test_segment_that_lacks_its_events_is_rejected(sample: Sample) -> None:
-    sample.append(sample.keyring.keys[0], revision=sample.revisions[b"d"] + 1)
-    assert "are missing" in sample.refusal(sample.key)
+def test_segment_that_lacks_its_events_is_rejected(sample: SampleArchive) -> None:
+    sample.append_segment(sample.keyring.keys[0], revision=sample.revisions[b"d"] + 1)
+    assert "are missing" in sample.restore_error(sample.key_flag)
 
 
-def test_timeline_replayed_under_another_name_is_rejected(sample: Sample) -> None:
+def test_timeline_replayed_under_another_name_is_rejected(sample: SampleArchive) -> None:
     other = "20990101T000000Z-00000000"
     shutil.copytree(sample.directory / sample.timeline, sample.directory / other)
-    assert "2 candidate timelines" in sample.refusal(sample.key)
-    assert "content of another object" in sample.refusal(sample.key, f"--timeline={other}")
+    assert "2 candidate timelines" in sample.restore_error(sample.key_flag)
+    assert "content of another object" in sample.restore_error(
+        sample.key_flag, f"--timeline={other}"
+    )
 
 
-def test_plaintext_timeline_is_not_restored_with_a_key(archive: Archive, sample: Sample) -> None:
+def test_plaintext_timeline_is_not_restored_with_a_key(
+    archive: ArchiveHarness, sample: SampleArchive
+) -> None:
     async def write() -> None:
-        async with archive.member("attacker") as member:
+        async with archive.run_member("attacker") as member:
             await archive.put(member, b"evil")
 
     shutil.rmtree(sample.directory)
     asyncio.run(write())
-    assert "it is not encrypted, so it cannot be authenticated" in sample.refusal(sample.key)
+    assert "it is not encrypted, so it cannot be authenticated" in sample.restore_error(
+        sample.key_flag
+    )
 
 
-def test_encrypted_archive_needs_its_key(sample: Sample) -> None:
-    assert "Pass its secret key with --archive-key-file" in sample.refusal()
-    assert "does not contain" in sample.refusal(new_key(sample.root / "other"))
-    done = sample.run("status")
-    assert (done.exit_code, "not authenticated without the key" in done.output) == (0, True)
+def test_encrypted_archive_needs_its_key(sample: SampleArchive) -> None:
+    assert "Pass its secret key with --archive-key-file" in sample.restore_error()
+    assert "does not contain" in sample.restore_error(write_key_file(sample.root / "other"))
+    result = sample.run("status")
+    assert (result.exit_code, "not authenticated without the key" in result.output) == (0, True)
 
 
-def test_decompression_bomb_costs_no_memory(sample: Sample) -> None:
+def test_decompression_bomb_costs_no_memory(sample: SampleArchive) -> None:
     """This holds even for an authentic object, which any object is in an archive without a key."""
     compressor, key = zstandard.ZstdCompressor().compressobj(), sample.keyring.keys[0]
     bomb = b"".join(compressor.compress(bytes(1 << 20)) for _ in range(200)) + compressor.flush()
@@ -197,10 +210,10 @@ def test_decompression_bomb_costs_no_memory(sample: Sample) -> None:
         (100, "does not have the size"),
         (200 << 20, "exceeds the size limit"),
     ):
-        sample.append(key, key.encrypt(bomb), raw_size)
+        sample.append_segment(key, key.encrypt(bomb), raw_size)
         tracemalloc.start()
         try:
-            assert reason in sample.refusal(sample.key)
+            assert reason in sample.restore_error(sample.key_flag)
             assert tracemalloc.get_traced_memory()[1] < 50 << 20
         finally:
             tracemalloc.stop()
@@ -208,26 +221,26 @@ def test_decompression_bomb_costs_no_memory(sample: Sample) -> None:
 
 
 def test_foreign_objects_are_ignored_and_not_counted(
-    sample: Sample, monkeypatch: pytest.MonkeyPatch
+    sample: SampleArchive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     changes = sample.directory / sample.timeline / "changes"
     for path in (sample.directory / "notes.txt", changes / "0-1-2.zst", changes / "v1-x.segments"):
         path.write_text("foreign")
     monkeypatch.setattr(layout, "_MAX_LISTED_OBJECTS", len(sample.objects()) - 2)
-    assert sample.value(sample.key) == b"d"
+    assert sample.restored_value(sample.key_flag) == b"d"
 
 
-def test_timeline_of_a_newer_format_is_not_silently_ignored(sample: Sample) -> None:
+def test_timeline_of_a_newer_format_is_not_silently_ignored(sample: SampleArchive) -> None:
     (sample.directory / sample.timeline / "changes" / "v2-foreign").touch()
-    assert sample.value(sample.key) == b"d"
+    assert sample.restored_value(sample.key_flag) == b"d"
     newer = "20990101T000000Z-00000000"
     open_store(sample.url, 0).create(f"{newer}/changes/v2-anything", b"")
     for flags in ((), (f"--timeline={newer}",)):
-        assert "format 2, which needs a newer rusd" in sample.refusal(sample.key, *flags)
+        assert "format 2, which needs a newer rusd" in sample.restore_error(sample.key_flag, *flags)
 
 
 def test_unreadable_timeline_is_a_candidate(
-    sample: Sample, monkeypatch: pytest.MonkeyPatch
+    sample: SampleArchive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     store = open_store(sample.url, 0)
     objects = [*store.scan(), ObjectInfo("20990101T000000Z-00000000/", 0, 0, "unreadable")]
@@ -236,7 +249,7 @@ def test_unreadable_timeline_is_a_candidate(
 
 
 def test_restore_finds_segments_that_were_merged_after_the_listing(
-    sample: Sample, monkeypatch: pytest.MonkeyPatch
+    sample: SampleArchive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def list_and_merge(store: ObjectStore) -> dict[str, layout.TimelineListing]:
         listings, paths = layout.list_archive(store), sample.objects("*.segments")[:-1]
@@ -247,4 +260,4 @@ def test_restore_finds_segments_that_were_merged_after_the_listing(
         return listings
 
     monkeypatch.setattr(catalog, "list_archive", list_and_merge)
-    assert sample.value(sample.key) == b"d"
+    assert sample.restored_value(sample.key_flag) == b"d"

@@ -19,14 +19,14 @@ from rusd.backup.archive.codec import (
 )
 from rusd.backup.archive.errors import InvalidObjectError
 from rusd.storage.objectstore.interface import StoreError
-from tests.unit.backup.archive.harness import new_key
+from tests.unit.backup.archive.harness import write_key_file
 
 _DATA = b"one, two, " * 100_000
 
 
 @pytest.fixture(params=["plaintext", "encrypted"])
 def key(request: pytest.FixtureRequest, tmp_path: Path) -> ArchiveKey:
-    new_key(tmp_path / "key")
+    write_key_file(tmp_path / "key")
     return (
         PLAINTEXT if request.param == "plaintext" else Keyring.load(str(tmp_path / "key")).keys[0]
     )
@@ -68,7 +68,7 @@ def test_stream_must_have_the_stated_size(key: ArchiveKey) -> None:
         assert target.tell() <= size
 
 
-def test_error_of_the_store_is_not_taken_for_corruption(key: ArchiveKey) -> None:
+def test_store_error_is_not_reported_as_corruption(key: ArchiveKey) -> None:
     class Failing:
         def write(self, _: bytes, /) -> int:
             raise StoreError("no space")

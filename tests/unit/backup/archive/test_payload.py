@@ -42,7 +42,7 @@ def test_large_message_is_neither_written_nor_parsed(monkeypatch: pytest.MonkeyP
 
 
 @given(st.binary(max_size=60), st.booleans())
-def test_garbage_raises_no_other_error(data: bytes, is_framed: bool) -> None:
+def test_decoding_garbage_raises_only_invalid_object_error(data: bytes, is_framed: bool) -> None:
     for decode in (decode_changes, decode_events):
         with suppress(InvalidObjectError):
             list(decode(events_prefix(len(data)) + data if is_framed else data))

@@ -10,24 +10,24 @@ from rusd.backup.archive.query_client import QUERY_KEYS_AT, QueryClient
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.archive_pb2 import Settings
 from tests.unit.running import until
-from tests.upgrade.record_fixtures import ARCHIVES
+from tests.upgrade.record_fixtures import ARCHIVE_FIXTURES
 
 
-async def test_a_process_that_is_ended_leaves_no_data(
+async def test_stopped_query_worker_leaves_no_temporary_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This holds even during a read: the archive may be encrypted, and the worker's copy is not."""
-    with tarfile.open(max(ARCHIVES.iterdir())) as packed:
+    with tarfile.open(max(ARCHIVE_FIXTURES.iterdir())) as packed:
         packed.extractall(tmp_path, filter="data")
-    places = tmp_path / "scratch"
-    places.mkdir()
-    monkeypatch.setenv("TMPDIR", str(places))
+    scratch = tmp_path / "scratch"
+    scratch.mkdir()
+    monkeypatch.setenv("TMPDIR", str(scratch))
     settings = Settings(url=f"file://{tmp_path / 'archive'}")
     client = QueryClient(Mock(settings=settings, timeline=""), "")
     request = pb.KeysAtRequest(key=b"\0", range_end=b"\0")
     response = await client.query(QUERY_KEYS_AT, request.SerializeToString(), 0)
     assert b"changed" in {kv.key for kv in pb.KeysAtResponse.FromString(response).kvs}
-    (place,) = places.iterdir()
-    (place / "unpacked").touch()
+    (worker_directory,) = scratch.iterdir()
+    (worker_directory / "unpacked").touch()
     client.stop()
-    await until(lambda: not [*places.iterdir()], "it is empty")
+    await until(lambda: not [*scratch.iterdir()], "it is empty")

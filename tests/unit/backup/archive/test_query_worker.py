@@ -10,22 +10,22 @@ from rusd.backup.archive.query_client import QUERY_HISTORY, QUERY_KEYS_AT
 from rusd.backup.archive.query_worker import QueryServer
 from rusd.pb import insight_pb2 as pb
 from rusd.storage.objectstore.connect import open_store
-from tests.unit.backup.archive.harness import Archive
+from tests.unit.backup.archive.harness import ArchiveHarness
 
 
-def server_of(archive: Archive, timeline: str) -> closing[QueryServer]:
+def server_of(archive: ArchiveHarness, timeline: str) -> closing[QueryServer]:
     return closing(QueryServer(open_store(archive.url, 0), Keyring(), timeline))
 
 
-def value_at(server: QueryServer, current: int = 0, **moment: int) -> bytes:
-    request = pb.KeysAtRequest(key=b"k", at=pb.Moment(**moment)).SerializeToString()
+def value_at(server: QueryServer, current: int = 0, **target: int) -> bytes:
+    request = pb.KeysAtRequest(key=b"k", at=pb.Moment(**target)).SerializeToString()
     (kv,) = pb.KeysAtResponse.FromString(server.respond(QUERY_KEYS_AT, request, current)).kvs
     return kv.value
 
 
-async def test_repeated_query_sees_later_changes(archive: Archive) -> None:
-    async with archive.member("data") as member:
-        await archive.caught_up(member)
+async def test_repeated_query_sees_later_changes(archive: ArchiveHarness) -> None:
+    async with archive.run_member("data") as member:
+        await archive.wait_caught_up(member)
         with server_of(archive, member.archiver.timeline) as server:
             for value in (b"a", b"b"):
                 revision = await archive.put(member, value)
@@ -36,11 +36,13 @@ async def test_repeated_query_sees_later_changes(archive: Archive) -> None:
                 value_at(server, revision + 1, time=later)
 
 
-async def test_history_continues_in_the_parent_up_to_the_restored_point(archive: Archive) -> None:
-    async with archive.member("data") as member:
+async def test_history_continues_in_the_parent_up_to_the_restored_point(
+    archive: ArchiveHarness,
+) -> None:
+    async with archive.run_member("data") as member:
         shared = await archive.put(member, b"shared")
         undone = await archive.put(member, b"undone")
-    async with archive.member(archive.restore(f"--at={shared}")) as member:
+    async with archive.run_member(archive.restore(f"--at={shared}")) as member:
         new = await archive.put(member, b"new")
     with server_of(archive, member.archiver.timeline) as server:
         request = pb.ArchivedHistoryRequest(key=b"k", since=pb.Moment(revision=1))

@@ -11,7 +11,7 @@ from rusd.mvcc.backend import scan_prefix
 from rusd.mvcc.journal import JOURNAL_PREFIX
 from rusd.pb.archive_pb2 import Settings
 from rusd.pb.rpc_pb2 import PutRequest
-from tests.unit.backup.archive.harness import Archive
+from tests.unit.backup.archive.harness import ArchiveHarness
 from tests.unit.running import running, until
 
 NONE, OFF = Settings(), Settings(url="none")
@@ -48,24 +48,24 @@ def test_agreed_settings(
     assert agreed_settings(current, flags, is_complete) == expected
 
 
-async def test_archive_goes_on_without_the_flag_until_it_is_turned_off(archive: Archive) -> None:
-    async with archive.member("data") as member:
-        await archive.caught_up(member)
-    async with archive.member("data", has_url=False) as member:
+async def test_archiving_continues_without_the_flag_until_disabled(archive: ArchiveHarness) -> None:
+    async with archive.run_member("data") as member:
+        await archive.wait_caught_up(member)
+    async with archive.run_member("data", has_url=False) as member:
         await archive.put(member, b"inherited")
-    async with archive.member("data", "--archive-url=none", has_url=False) as member:
+    async with archive.run_member("data", "--archive-url=none", has_url=False) as member:
         await until(lambda: member.archiver.report() is None, "it is off")
-        missed = (await member.ask(PutRequest(key=b"k", value=b"missed"))).header.revision
-        await member.ask(PutRequest(key=b"k", value=b"last"))
+        missed = (await member.request(PutRequest(key=b"k", value=b"missed"))).header.revision
+        await member.request(PutRequest(key=b"k", value=b"last"))
         assert not [*scan_prefix(member.keyspace.backend.state, JOURNAL_PREFIX)]
-    assert archive.value() == b"inherited"
-    async with archive.member("data") as member:
-        await archive.caught_up(member)
-    assert "has a gap" in archive.refusal(f"--at={missed}")
-    assert archive.value() == b"last"
+    assert archive.restored_value() == b"inherited"
+    async with archive.run_member("data") as member:
+        await archive.wait_caught_up(member)
+    assert "has a gap" in archive.restore_error(f"--at={missed}")
+    assert archive.restored_value() == b"last"
 
 
-async def test_bad_settings_stop_the_start(tmp_path: Path) -> None:
+async def test_invalid_archive_settings_prevent_startup(tmp_path: Path) -> None:
     (tmp_path / "public").write_text(str(pyrage.x25519.Identity.generate().to_public()))
     (tmp_path / "invalid").write_text("AGE-SECRET-KEY-1")
     for flag, reason in (

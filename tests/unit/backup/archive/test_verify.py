@@ -7,24 +7,24 @@ import pytest
 
 from rusd.backup.archive.restore import PointInTimeBackup
 from rusd.pb import rpc_pb2 as rpc
-from tests.unit.backup.archive.harness import HOUR_S, Archive
-from tests.unit.running import Running, until
+from tests.unit.backup.archive.harness import HOUR_S, ArchiveHarness
+from tests.unit.running import RunningMember, until
 
 
-async def add_everything(archive: Archive, member: Running) -> int:
-    await archive.caught_up(member)
-    await member.ask(rpc.LeaseGrantRequest(ID=7, TTL=1000))
-    await member.ask(rpc.AuthRoleAddRequest(name="role"))
+async def add_everything(archive: ArchiveHarness, member: RunningMember) -> int:
+    await archive.wait_caught_up(member)
+    await member.request(rpc.LeaseGrantRequest(ID=7, TTL=1000))
+    await member.request(rpc.AuthRoleAddRequest(name="role"))
     return await archive.put(member, b"v")
 
 
-async def test_verify_says_which_revisions_it_has_covered(archive: Archive) -> None:
-    async with archive.member("data") as member:
+async def test_verify_reports_the_verified_revisions(archive: ArchiveHarness) -> None:
+    async with archive.run_member("data") as member:
         revision = await add_everything(archive, member)
-    done = archive.run("verify")
-    assert done.exit_code == 0
-    assert f"Verified revisions 1 to {revision} of timeline" in done.output
-    assert "1 keys, 1 leases" in done.output
+    result = archive.run("verify")
+    assert result.exit_code == 0
+    assert f"Verified revisions 1 to {revision} of timeline" in result.output
+    assert "1 keys, 1 leases" in result.output
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,11 @@ async def test_verify_says_which_revisions_it_has_covered(archive: Archive) -> N
     ],
 )
 async def test_verify_fails_if_the_restore_omits_something(
-    archive: Archive, monkeypatch: pytest.MonkeyPatch, part: str, is_hashed: bool, reason: str
+    archive: ArchiveHarness,
+    monkeypatch: pytest.MonkeyPatch,
+    part: str,
+    is_hashed: bool,
+    reason: str,
 ) -> None:
     """Either the cluster has hashed the changes since the base backup, or only counted them."""
     monkeypatch.setattr(
@@ -47,7 +51,7 @@ async def test_verify_fails_if_the_restore_omits_something(
     monkeypatch.setattr(
         "rusd.backup.archive.leader._MAX_DIGEST_INTERVAL_S", 0.02 if is_hashed else HOUR_S
     )
-    async with archive.member("data") as member:
+    async with archive.run_member("data") as member:
         await add_everything(archive, member)
         session, index = member.archiver._session, member.keyspace.consistent_index.position
         assert session is not None
@@ -64,6 +68,6 @@ async def test_verify_fails_if_the_restore_omits_something(
         return iter(())
 
     monkeypatch.setattr(PointInTimeBackup, part, nothing)
-    done = archive.run("verify")
-    assert done.exit_code == 1
-    assert reason in done.output
+    result = archive.run("verify")
+    assert result.exit_code == 1
+    assert reason in result.output

@@ -5,13 +5,13 @@ from pathlib import Path
 from rusd.backup.bbolt import BboltDatabase, measure, write
 from rusd.backup.bbolt.check import PageUsageChecker
 
-Buckets = dict[bytes, dict[bytes, bytes]]
+BucketDict = dict[bytes, dict[bytes, bytes]]
 
-SMALL = 1024
+SMALL_PAGE_BYTES = 1024
 """A page size that yields a deep tree from little data."""
 
 
-def written(path: Path, buckets: Buckets, page_size: int = SMALL) -> Path:
+def write_bbolt(path: Path, buckets: BucketDict, page_size: int = SMALL_PAGE_BYTES) -> Path:
     """Writes a bbolt file with the given buckets, and returns its path."""
     ordered = [(name, sorted(items.items())) for name, items in buckets.items()]
     layout = measure(ordered, page_size)
@@ -21,12 +21,12 @@ def written(path: Path, buckets: Buckets, page_size: int = SMALL) -> Path:
     return path
 
 
-def read(path: Path, *, strictly: bool = True) -> Buckets:
+def read_bbolt(path: Path, *, check_pages: bool = True) -> BucketDict:
     """Reads all buckets. With `check_pages`, also checks that every page is used once or free."""
     with BboltDatabase(path) as database:
-        accounting = PageUsageChecker(database) if strictly else None
-        visit = None if accounting is None else accounting.visit
+        page_checker = PageUsageChecker(database) if check_pages else None
+        visit = None if page_checker is None else page_checker.visit
         found = {name: dict(database.items(name, visit)) for name in database.buckets}
-        if accounting is not None:
-            accounting.finish()
+        if page_checker is not None:
+            page_checker.finish()
     return found

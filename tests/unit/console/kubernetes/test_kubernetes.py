@@ -16,7 +16,7 @@ from rusd.console.kubernetes.decode import MAX_YAML_LINES
 OBJECTS: Final = Path(__file__).with_name("objects")
 
 
-def field(number: int, content: bytes) -> bytes:
+def encode_field(number: int, content: bytes) -> bytes:
     """Encodes a length-delimited protobuf field with a number below 16 and up to 2 MiB of
     content.
     """
@@ -25,22 +25,32 @@ def field(number: int, content: bytes) -> bytes:
     return bytes([number << 3 | 2]) + length + content
 
 
-def stored(version: bytes, kind: bytes, content: bytes) -> bytes:
+def encode_object(version: bytes, kind: bytes, content: bytes) -> bytes:
     """Encodes an object in the API server's storage format."""
-    return b"k8s\0" + field(1, field(1, version) + field(2, kind)) + field(2, content)
+    return (
+        b"k8s\0"
+        + encode_field(1, encode_field(1, version) + encode_field(2, kind))
+        + encode_field(2, content)
+    )
 
 
 @pytest.mark.parametrize("name", [path.stem for path in sorted(OBJECTS.glob("*.yaml"))])
-def test_an_object_looks_as_kubectl_shows_it(name: str) -> None:
+def test_yaml_matches_kubectl_output(name: str) -> None:
     """The output matches byte for byte."""
     assert to_yaml((OBJECTS / name).read_bytes()) == (OBJECTS / f"{name}.yaml").read_text()
 
 
-def test_unknown_kinds_and_fields_are_shown_by_their_numbers() -> None:
+def test_decoder_shows_unknown_fields_by_number() -> None:
     """The metadata of an unknown kind is still decoded by name."""
-    inner = field(1, b"inner") + b"\x10\x05"
-    content = field(1, field(1, b"one") + field(15, b"new")) + field(2, inner) + field(3, b"\xff")
-    assert decode_object(stored(b"example.com/v1", b"Other", content + field(3, b"a\nb"))) == {
+    inner = encode_field(1, b"inner") + b"\x10\x05"
+    content = (
+        encode_field(1, encode_field(1, b"one") + encode_field(15, b"new"))
+        + encode_field(2, inner)
+        + encode_field(3, b"\xff")
+    )
+    assert decode_object(
+        encode_object(b"example.com/v1", b"Other", content + encode_field(3, b"a\nb"))
+    ) == {
         "apiVersion": "example.com/v1",
         "kind": "Other",
         "metadata": {"name": "one", "15": "new"},
@@ -53,40 +63,46 @@ def test_unknown_kinds_and_fields_are_shown_by_their_numbers() -> None:
     "value",
     [b"", b"text", b'"text"', b"k8s\0", b"k8s\0\xff", b'{"kind": "Pod"}', b'{"kind": ', b"[1]"],
 )
-def test_other_values_are_no_objects(value: bytes) -> None:
+def test_to_yaml_returns_none_for_other_values(value: bytes) -> None:
     """This includes objects with a corrupt envelope."""
     assert to_yaml(value) is None
 
 
 @pytest.mark.parametrize("name", ["controllerrevision", "secret"])
-def test_damage_raises_nothing(name: str) -> None:
+def test_decoder_tolerates_corrupt_bytes(name: str) -> None:
     """Drops each byte in turn, and flips a bit in it."""
     value = (OBJECTS / name).read_bytes()
-    for place in range(len(value)):
-        for other in (b"", bytes([value[place] ^ 8])):
-            to_yaml(value[:place] + other + value[place + 1 :])
+    for offset in range(len(value)):
+        for replacement in (b"", bytes([value[offset] ^ 8])):
+            to_yaml(value[:offset] + replacement + value[offset + 1 :])
 
 
-def test_a_time_after_the_last_year_is_shown_by_its_numbers() -> None:
+def test_decoder_shows_out_of_range_time_as_raw_fields() -> None:
     """The timestamp is beyond the range of `datetime`."""
     created = b"\x08" + b"\xff" * 8 + b"\x7f"
-    found = decode_object(stored(b"v1", b"Pod", field(1, field(8, created))))
-    assert found == {"apiVersion": "v1", "kind": "Pod", "metadata": {"8": {"1": 2**63 - 1}}}
+    document = decode_object(
+        encode_object(b"v1", b"Pod", encode_field(1, encode_field(8, created)))
+    )
+    assert document == {"apiVersion": "v1", "kind": "Pod", "metadata": {"8": {"1": 2**63 - 1}}}
 
 
-def test_an_object_that_would_be_shown_for_minutes_is_not() -> None:
+def test_decoder_rejects_oversized_objects() -> None:
     """Objects with too many lines or too much nesting would take minutes to format."""
     deep, wide = b"[" * 101 + b"]" * 101, b"[" + b"1," * MAX_YAML_LINES + b"1]"
     for content in (deep, wide, b'"' + b"\\n" * MAX_YAML_LINES + b'"', b"[" * 500_000):
         assert decode_object(b'{"apiVersion": "v1", "kind": "A", "data": ' + content + b"}") is None
     message = b""
     for _ in range(101):
-        message = field(9, message)
-    for content in (message, b"\x50\x01" * (MAX_YAML_LINES + 1), field(9, b"a\n" * MAX_YAML_LINES)):
-        assert decode_object(stored(b"v1", b"Pod", content)) is None
+        message = encode_field(9, message)
+    for content in (
+        message,
+        b"\x50\x01" * (MAX_YAML_LINES + 1),
+        encode_field(9, b"a\n" * MAX_YAML_LINES),
+    ):
+        assert decode_object(encode_object(b"v1", b"Pod", content)) is None
 
 
-def test_text_that_kubectl_would_read_as_another_type_is_quoted() -> None:
+def test_yaml_quotes_ambiguous_strings() -> None:
     """Kubectl accepts the scalars of both YAML 1.1 and YAML 1.2."""
     for text in ("", "y", "on", "null", "1", "1.5", "1e3", "08", "0o7", "0x1", "1:30", "~"):
         assert dump_yaml(text).startswith(f'"{text}"\n')

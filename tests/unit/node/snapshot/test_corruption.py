@@ -7,36 +7,36 @@ import pytest
 from rusd.mvcc.backend import EVENTS_TABLE, LATEST_TABLE
 from rusd.node.snapshot import protocol
 from rusd.storage.manifest import STATE_COLUMN_FAMILY
-from tests.unit.node.snapshot.transferring import pair
+from tests.unit.node.snapshot.transferring import snapshot_pair
 from tests.unit.running import until
-from tests.unit.storage.corruption import flip, largest_file
+from tests.unit.storage.corruption import flip_bit, largest_file
 
 
 @pytest.mark.parametrize("table", [EVENTS_TABLE, LATEST_TABLE, STATE_COLUMN_FAMILY])
 async def test_corrupt_snapshot_is_rejected_and_its_files_are_not_reused(
     tmp_path: Path, table: str
 ) -> None:
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         reports: list[None] = []
-        sender.sending.on_corrupt.append(lambda: reports.append(None))
+        sender.sender.on_corrupt.append(lambda: reports.append(None))
         sender.fill(20)
         sender.engine.compact()
         file = largest_file(sender.engine.path, table)
-        flip(file, 20)
-        sender.sending.send(sender.message())
-        assert not await sender.reported()
+        flip_bit(file, 20)
+        sender.sender.send(sender.message())
+        assert not await sender.wait_for_report()
         assert len(reports) == 1
         assert not receiver.arrived
-        await until(lambda: receiver.folders() == {"keyspace"}, "the removal of the files")
+        await until(lambda: receiver.directory_names() == {"keyspace"}, "the removal of the files")
 
-        flip(file, 20)
-        sender.sending.send(sender.message())
-        assert await sender.reported()
+        flip_bit(file, 20)
+        sender.sender.send(sender.message())
+        assert await sender.wait_for_report()
         assert len(reports) == 1
 
 
 @pytest.mark.parametrize("kind", [protocol.SnapshotError, protocol.CorruptSnapshotError])
-def test_refusal_is_classified_by_its_code_and_not_by_its_text(kind: type[Exception]) -> None:
+def test_rejection_is_classified_by_code_and_not_by_text(kind: type[Exception]) -> None:
     decoded = protocol.decode_refusal(protocol.encode_refusal(kind("\xff Corruption")))
     assert type(decoded) is kind
     assert str(decoded) == "refused: \xff Corruption"

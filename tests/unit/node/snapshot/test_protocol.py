@@ -33,7 +33,7 @@ FILES = [FileInfo("000012.sst", 1 << 40), FileInfo("CURRENT", 16), FileInfo("MAN
 OFFER = encode_manifest(SnapshotManifest(MESSAGE, FILES))
 
 
-def test_what_is_written_is_read() -> None:
+def test_snapshot_frames_round_trip() -> None:
     assert decode_manifest(OFFER) == SnapshotManifest(MESSAGE, FILES)
     assert decode_checksums(encode_checksums([(0, 7), (2, 2**32 - 1)])) == {0: 7, 2: 2**32 - 1}
     number, offset, data = decode_chunk(encode_chunk_header(7, 2**40) + b"data")
@@ -56,14 +56,14 @@ def test_what_is_written_is_read() -> None:
     ],
     ids=lambda names: "many" if len(names) > 2 else None,
 )
-def test_files_that_no_database_has_are_refused(names: list[str]) -> None:
+def test_manifest_with_invalid_file_names_is_rejected(names: list[str]) -> None:
     with pytest.raises(PeerProtocolError):
         decode_manifest(
             encode_manifest(SnapshotManifest(MESSAGE, [FileInfo(name, 1) for name in names]))
         )
 
 
-def test_the_largest_offer_fits_into_a_frame_and_none_is_longer() -> None:
+def test_largest_manifest_fits_frame_limit() -> None:
     files = [FileInfo(f"{10**19 + number}.sst", 1 << 60) for number in range(MAX_FILES)]
     offer = encode_manifest(SnapshotManifest(MESSAGE, files))
     assert decode_frame_header(encode_frame_header(1, offer))[0] == len(offer)
@@ -72,7 +72,7 @@ def test_the_largest_offer_fits_into_a_frame_and_none_is_longer() -> None:
         decode_frame_header(FRAME_HEADER.pack(1 << 30, 0, 1))
 
 
-def test_what_is_cut_off_is_refused() -> None:
+def test_truncated_payloads_are_rejected() -> None:
     ends = {
         len(encode_manifest(SnapshotManifest(MESSAGE, FILES[:count])))
         for count in range(len(FILES) + 1)
@@ -87,14 +87,16 @@ def test_what_is_cut_off_is_refused() -> None:
 
 
 @given(st.binary(max_size=300), st.integers(0, len(OFFER)), st.integers(0, 20))
-def test_any_bytes_are_read_or_refused(said: bytes, at: int, without: int) -> None:
+def test_arbitrary_payloads_decode_or_raise_protocol_error(
+    said: bytes, at: int, without: int
+) -> None:
     for payload in (said, OFFER[:at] + said + OFFER[at + without :]):
         for decode in (decode_manifest, decode_checksums, decode_chunk):
             with suppress(PeerProtocolError):
                 decode(payload)
 
 
-async def test_a_frame_with_any_bit_flipped_is_refused() -> None:
+async def test_frame_with_flipped_bit_is_rejected() -> None:
     async def read(data: bytes) -> tuple[int, bytes]:
         reader = asyncio.StreamReader()
         reader.feed_data(data)

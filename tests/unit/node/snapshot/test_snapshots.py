@@ -27,33 +27,33 @@ from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
-from tests.files import copy_at_one_moment
-from tests.unit.crash_injection import crashes
-from tests.unit.gc_cycles import uncollected
-from tests.unit.node.snapshot.transferring import SENDER, Site, pair, site
-from tests.unit.running import SECONDS, until
+from tests.files import copy_consistently
+from tests.unit.crash_injection import run_until_crash
+from tests.unit.gc_cycles import find_cyclic_garbage
+from tests.unit.node.snapshot.transferring import SENDER, SnapshotPeer, snapshot_pair, snapshot_peer
+from tests.unit.running import WAIT_TIMEOUT_S, until
 
 
-async def transferred(sender: Site, receiver: Site) -> StagedSnapshot:
+async def transfer_snapshot(sender: SnapshotPeer, receiver: SnapshotPeer) -> StagedSnapshot:
     """Sends a snapshot, and returns it as staged at the receiver."""
-    sender.sending.send(sender.message())
-    assert await sender.reported()
+    sender.sender.send(sender.message())
+    assert await sender.wait_for_report()
     message, staged = receiver.arrived.pop()
     assert message.snapshot == staged.snapshot
     return staged
 
 
-async def installed(sender: Site, receiver: Site) -> None:
-    staged = await transferred(sender, receiver)
+async def install_snapshot(sender: SnapshotPeer, receiver: SnapshotPeer) -> None:
+    staged = await transfer_snapshot(sender, receiver)
     staged.install(receiver.wal)
     staged.swap()
 
 
-async def test_what_arrived_whole_is_not_sent_again(
+async def test_retry_does_not_resend_complete_files(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(protocol, "CHUNK_BYTES", 1 << 14)
-    receivers: list[Site] = []
+    receivers: list[SnapshotPeer] = []
     written: list[tuple[int, int]] = []
     write = StagingDir.write
     cut = False
@@ -67,35 +67,35 @@ async def test_what_arrived_whole_is_not_sent_again(
         written.append((number, offset))
         write(staging, number, offset, data)
 
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         receivers.append(receiver)
         for part in range(6):
             sender.fill(30, first=30 * part)
             sender.engine.flush()
         monkeypatch.setattr(StagingDir, "write", recorded)
-        staged = await transferred(sender, receiver)
+        staged = await transfer_snapshot(sender, receiver)
         assert cut
         assert len(receiver.connections) == 2
         once = {number for number, offset in written if written.count((number, offset)) == 1}
-        again = {number for number, offset in written if written.count((number, offset)) > 1}
-        assert once - again, "files"
-        assert len(again) <= 2, "only the files in flight are resent"
+        resent = {number for number, offset in written if written.count((number, offset)) > 1}
+        assert once - resent, "files"
+        assert len(resent) <= 2, "only the files in flight are resent"
         staged.install(receiver.wal)
         staged.swap()
         assert receiver.content() == sender.content()
 
 
-async def test_what_was_kept_is_checked_against_the_sender(tmp_path: Path) -> None:
+async def test_kept_files_are_verified_against_sender_checksums(tmp_path: Path) -> None:
     """Files from another sender may have the same names and sizes."""
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.fill(50)
         staging = StagingDir(receiver.directory, 3)
-        receiver.receiving._staging = staging
-        content = sender.sending._create_checkpoint()
+        receiver.receiver._staging = staging
+        content = sender.sender._create_checkpoint()
         staging.begin(content.files)
         for number, file in enumerate(content.files):
             staging.write(number, 0, memoryview(os.urandom(file.size)))
-        await installed(sender, receiver)
+        await install_snapshot(sender, receiver)
         assert receiver.content() == sender.content()
         shutil.rmtree(content.path)
 
@@ -103,7 +103,7 @@ async def test_what_was_kept_is_checked_against_the_sender(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     "kind", [SnapshotFrame.OFFER, SnapshotFrame.PIECE, SnapshotFrame.CHECKSUMS]
 )
-async def test_a_flipped_bit_on_the_way_is_noticed(
+async def test_bit_flip_in_transit_fails_transfer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: SnapshotFrame
 ) -> None:
     flips = 0
@@ -116,47 +116,47 @@ async def test_a_flipped_bit_on_the_way_is_noticed(
             checked = checked[:4] + bytes((checked[4] ^ 1,)) + checked[5:]
         return checked
 
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.fill(50)
-        sender.sending.limits = sender.sending.limits._replace(max_attempts=1)
+        sender.sender.limits = sender.sender.limits._replace(max_attempts=1)
         monkeypatch.setattr(channel, "encode_frame_header", flipping)
-        sender.sending.send(sender.message())
-        assert not await sender.reported()
+        sender.sender.send(sender.message())
+        assert not await sender.wait_for_report()
         assert flips == 1
         assert not receiver.arrived
-        await installed(sender, receiver)
+        await install_snapshot(sender, receiver)
         assert receiver.content() == sender.content()
 
 
-async def test_content_that_is_not_what_it_is_called_is_refused(
+async def test_snapshot_with_wrong_index_is_rejected(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.fill(10)
-        checkpoint = sender.sending._create_checkpoint
+        checkpoint = sender.sender._create_checkpoint
 
         def lying() -> Any:
             content = checkpoint()
             snapshot = replace(content.snapshot, index=content.snapshot.index + 1)
             return content._replace(snapshot=snapshot)
 
-        monkeypatch.setattr(sender.sending, "_create_checkpoint", lying)
-        sender.sending.send(sender.message())
-        assert not await sender.reported()
+        monkeypatch.setattr(sender.sender, "_create_checkpoint", lying)
+        sender.sender.send(sender.message())
+        assert not await sender.wait_for_report()
         assert not receiver.arrived
-        await until(lambda: receiver.folders() == {"keyspace"}, "nothing of it is left")
+        await until(lambda: receiver.directory_names() == {"keyspace"}, "nothing of it is left")
 
 
-async def test_a_snapshot_that_cannot_be_sent_leaves_nothing(tmp_path: Path) -> None:
+async def test_failed_transfer_leaves_no_files(tmp_path: Path) -> None:
     """It leaves no reference cycles either, because the garbage collector rarely runs."""
-    async with pair(tmp_path) as (sender, receiver):
-        for refusing in (None, receiver.receiving, sender.sending):
-            port, receiver.port = receiver.port, receiver.port if refusing else 1
-            if refusing is not None:
-                refusing.is_wanted = lambda _: False
-            with uncollected() as found:
-                sender.sending.send(sender.message())
-                assert not await sender.reported()
+    async with snapshot_pair(tmp_path) as (sender, receiver):
+        for rejecting in (None, receiver.receiver, sender.sender):
+            port, receiver.port = receiver.port, receiver.port if rejecting else 1
+            if rejecting is not None:
+                rejecting.is_wanted = lambda _: False
+            with find_cyclic_garbage() as found:
+                sender.sender.send(sender.message())
+                assert not await sender.wait_for_report()
                 await asyncio.sleep(0)
             assert found == {}
             receiver.port = port
@@ -167,22 +167,22 @@ async def test_a_snapshot_that_cannot_be_sent_leaves_nothing(tmp_path: Path) -> 
         )
 
 
-async def test_without_space_for_it_a_snapshot_is_refused(
+async def test_snapshot_is_rejected_without_disk_space(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.fill(10)
         disk = SimpleNamespace(f_bavail=64, f_blocks=1000, f_frsize=1 << 20)
         monkeypatch.setattr(os, "statvfs", lambda _: disk)
-        sender.sending.send(sender.message())
-        assert not await sender.reported()
+        sender.sender.send(sender.message())
+        assert not await sender.wait_for_report()
         monkeypatch.undo()
-        await installed(sender, receiver)
+        await install_snapshot(sender, receiver)
 
 
-async def test_a_receiver_that_says_nothing_is_given_up(tmp_path: Path) -> None:
-    async with pair(tmp_path) as (sender, receiver):
-        sender.sending.limits = sender.sending.limits._replace(stall_timeout_s=0.1, max_attempts=2)
+async def test_transfer_to_silent_receiver_times_out(tmp_path: Path) -> None:
+    async with snapshot_pair(tmp_path) as (sender, receiver):
+        sender.sender.limits = sender.sender.limits._replace(stall_timeout_s=0.1, max_attempts=2)
 
         given_up = asyncio.Event()
 
@@ -192,49 +192,49 @@ async def test_a_receiver_that_says_nothing_is_given_up(tmp_path: Path) -> None:
 
         server = await asyncio.start_server(silent, "127.0.0.1", 0)
         receiver.port = server.sockets[0].getsockname()[1]
-        sender.sending.send(sender.message())
-        assert not await sender.reported()
+        sender.sender.send(sender.message())
+        assert not await sender.wait_for_report()
         given_up.set()
         server.close()
         await server.wait_closed()
 
 
-async def test_a_later_connection_takes_the_place_of_an_earlier_one(
+async def test_newer_transfer_preempts_older_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The earlier connection may be hanging without either side having noticed."""
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.fill(50)
         send, hanging, over = SnapshotChannel.send, threading.Event(), threading.Event()
 
         def hang(channel: SnapshotChannel, kind: int, *parts: bytes | memoryview) -> None:
             if kind == SnapshotFrame.PIECE and not hanging.is_set():
                 hanging.set()
-                over.wait(SECONDS)
+                over.wait(WAIT_TIMEOUT_S)
             send(channel, kind, *parts)
 
         monkeypatch.setattr(SnapshotChannel, "send", hang)
-        sender.sending.send(sender.message(term=3))
+        sender.sender.send(sender.message(term=3))
         await until(hanging.is_set, "the connection")
-        async with site(tmp_path / "other", SENDER, receiver) as other:
+        async with snapshot_peer(tmp_path / "other", SENDER, receiver) as other:
             other.fill(20)
-            other.sending.send(other.message(term=2))
-            assert not await other.reported(), "a leader of an earlier term is rejected"
-            other.sending.send(other.message(term=4))
-            assert await other.reported()
+            other.sender.send(other.message(term=2))
+            assert not await other.wait_for_report(), "a leader of an earlier term is rejected"
+            other.sender.send(other.message(term=4))
+            assert await other.wait_for_report()
             assert len(receiver.arrived) == 1
             receiver.arrived.pop()[1].discard()
-        receiver.receiving.is_wanted = lambda _: False  # the other one tries again
+        receiver.receiver.is_wanted = lambda _: False  # the other one tries again
         over.set()
-        assert not await sender.reported()
+        assert not await sender.wait_for_report()
 
 
-async def test_a_checkpoint_never_stands_for_half_an_entry(
+async def test_checkpoint_in_middle_of_entry_is_retried(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.fill(5)
-        whole, applier = sender.position, sender.applier
+        whole, applier = sender.applied_index, sender.applier
         applier.set_partial_progress(whole + 1, 2)
         applier.keyspace.write()
         checkpoint, made = Engine.checkpoint, 0
@@ -247,16 +247,16 @@ async def test_a_checkpoint_never_stands_for_half_an_entry(
                 applier.finish_entry(1, whole + 1)
 
         monkeypatch.setattr(Engine, "checkpoint", and_on)
-        staged = await transferred(sender, receiver)
+        staged = await transfer_snapshot(sender, receiver)
         assert made == 3
         assert staged.snapshot.index == whole + 1
         staged.discard()
-        await until(lambda: sender.folders() == {"keyspace"}, "no checkpoint is left")
+        await until(lambda: sender.directory_names() == {"keyspace"}, "no checkpoint is left")
 
 
-def test_a_busy_member_sends_slowly() -> None:
+def test_rate_limiter_throttles_while_member_is_busy() -> None:
     now, served = 0.0, 0
-    pace = SnapshotRateLimiter(
+    limiter = SnapshotRateLimiter(
         SnapshotLimits(bytes_per_s=1 << 30, busy_bytes_per_s=400_000, busy_requests_per_s=500),
         lambda: served,
         lambda: now,
@@ -266,7 +266,7 @@ def test_a_busy_member_sends_slowly() -> None:
         nonlocal now
         start = now
         for _ in range(size // 8000):
-            now += pace.delay_after(8000)
+            now += limiter.delay_after(8000)
         return now - start
 
     assert took(160_000) > 0.2, "the member counts as busy until the first sample"
@@ -281,11 +281,11 @@ def test_a_busy_member_sends_slowly() -> None:
     assert took(96_000) > 0.2, "the member counts as busy after a pause"
 
 
-Content = tuple[dict[bytes, bytes | None], int, int, int]
+RecoveredContent = tuple[dict[bytes, bytes | None], int, int, int]
 """A member's keys and values, its applied index, and the first and last index of its WAL."""
 
 
-def opened_after_a_crash(directory: Path) -> Content:
+def recover_content(directory: Path) -> RecoveredContent:
     """Recovers a member from `directory`, and returns its state."""
     engine, wal, log = Engine(directory), Wal(directory / "wal"), Logger(outputs=())
     applier, persisted = recover(engine, wal, Lessor(lambda: 0.0), None, log)
@@ -302,9 +302,7 @@ def opened_after_a_crash(directory: Path) -> Content:
 
 
 @pytest.mark.parametrize("behind", [True, False])
-async def test_a_crash_at_any_point_leaves_the_old_or_the_new_state_whole(
-    tmp_path: Path, behind: bool
-) -> None:
+async def test_snapshot_install_is_atomic_across_crashes(tmp_path: Path, behind: bool) -> None:
     """This holds even if the replaced log extends beyond the snapshot's index."""
     steps = [
         (syscalls, "sync"),
@@ -317,23 +315,23 @@ async def test_a_crash_at_any_point_leaves_the_old_or_the_new_state_whole(
         (Path, "unlink"),
     ]
 
-    async def received() -> tuple[Snapshot, str, Content, Content]:
+    async def received() -> tuple[Snapshot, str, RecoveredContent, RecoveredContent]:
         """A receiver's directory with a snapshot that has arrived, and its content before and after
         the installation.
         """
-        async with pair(tmp_path) as (sender, receiver):
+        async with snapshot_pair(tmp_path) as (sender, receiver):
             sender.fill(8)
-            await installed(sender, receiver)
-            await until(lambda: len(receiver.folders()) == 2, "the old keyspace is deleted")
+            await install_snapshot(sender, receiver)
+            await until(lambda: len(receiver.directory_names()) == 2, "the old keyspace is deleted")
             receiver.engine.flush()
             # Give it unapplied entries from an earlier leader.
-            since, more = receiver.position + 1, 2 if behind else 9
+            since, more = receiver.applied_index + 1, 2 if behind else 9
             receiver.wal.append([Entry(1, since + number, b"") for number in range(more)])
             before = (receiver.content(), since - 1, since, since + more - 1)
             sender.term = 2
             sender.fill(4, first=8)
-            staged = await transferred(sender, receiver)
-            copy_at_one_moment(receiver.directory, tmp_path / "base")
+            staged = await transfer_snapshot(sender, receiver)
+            copy_consistently(receiver.directory, tmp_path / "base")
             index = staged.snapshot.index
             after = (sender.content(), index, index + 1, index)
             staged.discard()
@@ -346,8 +344,8 @@ async def test_a_crash_at_any_point_leaves_the_old_or_the_new_state_whole(
         crash = shutil.copytree(tmp_path / "base", tmp_path / "crash")
         wal = Wal(crash / "wal")
         install = StagedSnapshot(snapshot, crash / name, lambda: None, lambda: None).install
-        finished_ = not crashes(partial(install, wal), len(outcomes), steps)
-        found = opened_after_a_crash(crash)
+        finished_ = not run_until_crash(partial(install, wal), len(outcomes), steps)
+        found = recover_content(crash)
         outcomes.append(found == after)
         assert found in (before, after)
         shutil.rmtree(crash)
@@ -356,35 +354,35 @@ async def test_a_crash_at_any_point_leaves_the_old_or_the_new_state_whole(
     assert outcomes.count(True) > 5, "the pointer is not the last step"
 
 
-async def test_the_applier_does_as_the_alarms_of_the_snapshot_say(tmp_path: Path) -> None:
+async def test_snapshot_replaces_active_alarms(tmp_path: Path) -> None:
     """Alarms from before the snapshot no longer reject requests."""
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         raised = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=SENDER, alarm=NOSPACE)
         receiver.apply((RequestKind.ALARM, raised.SerializeToString()))
         handler = receiver.applier.handlers[RequestKind.PUT]
         sender.fill(3)
-        await installed(sender, receiver)
+        await install_snapshot(sender, receiver)
         assert receiver.applier.handlers[RequestKind.PUT] is not handler
         receiver.fill(1, first=3)
         assert len(receiver.applier.keyspace.content) == 4
 
 
 async def test_snapshot_install_keeps_remaining_time_of_known_lease(tmp_path: Path) -> None:
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.grant(7, 100)
-        await installed(sender, receiver)
+        await install_snapshot(sender, receiver)
         lessor = receiver.applier.lessor
         lessor.restart_all(50)
         receiver.clock.now += 20
         sender.grant(8, 10)
-        await installed(sender, receiver)
+        await install_snapshot(sender, receiver)
         assert [lessor.seconds_left(lessor.get(lease)) for lease in (7, 8)] == [130, 10]
-        await until(lambda: len(receiver.folders()) == 2, "the old keyspaces are deleted")
+        await until(lambda: len(receiver.directory_names()) == 2, "the old keyspaces are deleted")
 
 
 async def test_discarded_snapshot_leaves_no_files(tmp_path: Path) -> None:
-    async with pair(tmp_path) as (sender, receiver):
+    async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.fill(50)
-        (await transferred(sender, receiver)).discard()
-        await until(lambda: receiver.folders() == {"keyspace"}, "its files are deleted")
-        assert receiver.position == 0
+        (await transfer_snapshot(sender, receiver)).discard()
+        await until(lambda: receiver.directory_names() == {"keyspace"}, "its files are deleted")
+        assert receiver.applied_index == 0

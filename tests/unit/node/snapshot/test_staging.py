@@ -22,34 +22,32 @@ def staging(tmp_path: Path) -> StagingDir:
     return made
 
 
-def piece(staging: StagingDir, number: int, offset: int, data: bytes) -> None:
+def write_chunk(staging: StagingDir, number: int, offset: int, data: bytes) -> None:
     staging.write(number, offset, memoryview(data))
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
-def test_a_file_that_is_missing_or_not_as_it_was_is_noticed(
-    staging: StagingDir, number: int
-) -> None:
+def test_missing_or_corrupt_file_is_detected(staging: StagingDir, number: int) -> None:
     """The intact files are kept, and only the bad one is sent again."""
     for each, content in enumerate(CONTENT):
-        piece(staging, each, 0, content[:3])
+        write_chunk(staging, each, 0, content[:3])
         if content[3:]:
-            piece(staging, each, 3, content[3:])
+            write_chunk(staging, each, 3, content[3:])
     with pytest.raises(SnapshotError, match=FILES[number].name):
         staging.finish({**CHECKSUMS, number: CHECKSUMS[number] ^ 1})
     assert staging.begin(FILES) == [pair for pair in CHECKSUMS.items() if pair[0] != number]
     with pytest.raises(SnapshotError, match=FILES[number].name):
         staging.finish(CHECKSUMS)
-    piece(staging, number, 0, CONTENT[number])
+    write_chunk(staging, number, 0, CONTENT[number])
     staging.finish(CHECKSUMS)
     assert {path.name: path.read_bytes() for path in staging.directory.iterdir()} == {
         file.name: content for file, content in zip(FILES, CONTENT, strict=True)
     }
 
 
-def test_what_was_cut_off_in_a_file_is_not_kept(staging: StagingDir) -> None:
-    piece(staging, 1, 0, b"name")
-    piece(staging, 0, 0, b"0123")
+def test_partial_file_is_discarded_on_retry(staging: StagingDir) -> None:
+    write_chunk(staging, 1, 0, b"name")
+    write_chunk(staging, 0, 0, b"0123")
     assert staging.begin(FILES) == [(1, crc32(b"name"))]
     assert [path.name for path in staging.directory.iterdir()] == ["CURRENT"]
     # A file of another size is another file.
@@ -68,9 +66,9 @@ def test_what_was_cut_off_in_a_file_is_not_kept(staging: StagingDir) -> None:
         (0, 5, b"x"),  # not yet
     ],
 )
-def test_a_piece_that_does_not_fit_ends_it(
+def test_invalid_chunk_raises_protocol_error(
     staging: StagingDir, number: int, offset: int, data: bytes
 ) -> None:
-    piece(staging, 0, 0, b"0123")
+    write_chunk(staging, 0, 0, b"0123")
     with pytest.raises(PeerProtocolError):
-        piece(staging, number, offset, data)
+        write_chunk(staging, number, offset, data)

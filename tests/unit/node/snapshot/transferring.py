@@ -21,24 +21,24 @@ from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
-from tests.unit.running import CLUSTER_ID, SECONDS, Clock
+from tests.unit.running import CLUSTER_ID, WAIT_TIMEOUT_S, ManualClock
 
 SENDER, RECEIVER = 1, 2
 MEMBERS = (Member(ID=SENDER, peerURLs=["http://a:2380"]), Member(ID=RECEIVER))
-QUICK = SnapshotLimits(retry_delay_s=0.01, stall_timeout_s=5.0)
+FAST_RETRY_LIMITS = SnapshotLimits(retry_delay_s=0.01, stall_timeout_s=5.0)
 
 
 @dataclass
-class Site:
+class SnapshotPeer:
     """A member's storage and state machine, with its snapshot sender and receiver."""
 
     directory: Path
     engine: Engine
     wal: Wal
     applier: Applier
-    sending: SnapshotSender
-    receiving: SnapshotReceiver
-    clock: Clock
+    sender: SnapshotSender
+    receiver: SnapshotReceiver
+    clock: ManualClock
     reports: list[tuple[int, bool]] = field(default_factory=list)
     arrived: list[tuple[Message, StagedSnapshot]] = field(default_factory=list)
     connect: Callable[[], "asyncio.Future[int]"] | None = None
@@ -48,13 +48,13 @@ class Site:
     """The term of the entries that it appends."""
 
     @property
-    def position(self) -> int:
+    def applied_index(self) -> int:
         return self.applier.keyspace.consistent_index.position
 
     def apply(self, *requests: tuple[int, bytes]) -> None:
         """Appends an entry to the log, and applies it."""
         batch = [EntryRequest(kind, message) for kind, message in requests]
-        entry = Entry(self.term, self.position + 1, encode(batch, 0, 0))
+        entry = Entry(self.term, self.applied_index + 1, encode(batch, 0, 0))
         self.wal.write((entry,))
         self.applier.replay(self.term, entry.index, entry.data)
 
@@ -76,26 +76,29 @@ class Site:
 
     def message(self, term: int = 3) -> Message:
         """Returns the SNAPSHOT message that a Raft core would emit."""
-        snapshot = Snapshot(self.position, 1)
+        snapshot = Snapshot(self.applied_index, 1)
         return Message(MessageKind.SNAPSHOT, RECEIVER, SENDER, term, snapshot=snapshot)
 
-    async def reported(self) -> bool:
-        async with asyncio.timeout(SECONDS):
+    async def wait_for_report(self) -> bool:
+        async with asyncio.timeout(WAIT_TIMEOUT_S):
             while not self.reports:
                 await asyncio.sleep(0.005)
         return self.reports.pop(0)[1]
 
-    def folders(self) -> set[str]:
+    def directory_names(self) -> set[str]:
         """Returns the names in the member's directory, except the WAL's."""
         return {path.name for path in self.directory.iterdir()} - {"wal"}
 
 
 @asynccontextmanager
-async def site(
-    directory: Path, local: int, other: "Site | None" = None, limits: SnapshotLimits = QUICK
-) -> AsyncIterator[Site]:
+async def snapshot_peer(
+    directory: Path,
+    local: int,
+    other: "SnapshotPeer | None" = None,
+    limits: SnapshotLimits = FAST_RETRY_LIMITS,
+) -> AsyncIterator[SnapshotPeer]:
     """Yields a member that listens for snapshots, and sends its own to `other`."""
-    clock, log = Clock(), Logger(outputs=())
+    clock, log = ManualClock(), Logger(outputs=())
     engine, wal = Engine(directory), Wal(directory / "wal")
     here = next(member for member in MEMBERS if local == member.ID)
     there = tuple(member for member in MEMBERS if local != member.ID)
@@ -106,8 +109,8 @@ async def site(
         assert other is not None
         return await asyncio.open_connection("127.0.0.1", other.port, limit=1 << 20)
 
-    opened = Site(directory, engine, wal, applier, None, None, clock)  # type: ignore[arg-type]
-    opened.sending = SnapshotSender(
+    opened = SnapshotPeer(directory, engine, wal, applier, None, None, clock)  # type: ignore[arg-type]
+    opened.sender = SnapshotSender(
         applier.keyspace,
         engine,
         connect,
@@ -116,7 +119,7 @@ async def site(
         log,
         limits,
     )
-    opened.receiving = SnapshotReceiver(
+    opened.receiver = SnapshotReceiver(
         applier,
         applier.keyspace,
         applier.membership,
@@ -130,7 +133,7 @@ async def site(
     async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         opened.connections.append(writer)
         try:
-            await opened.receiving.receive(SENDER, reader, writer)
+            await opened.receiver.receive(SENDER, reader, writer)
         except asyncio.CancelledError:
             pass  # by a later connection
         finally:
@@ -145,8 +148,8 @@ async def site(
         for _, staged in opened.arrived:
             staged.discard()
         opened.arrived.clear()
-        await opened.sending.stop()
-        await opened.receiving.stop()
+        await opened.sender.stop()
+        await opened.receiver.stop()
         wal.sync()
         wal.close()
         engine.close()
@@ -158,9 +161,11 @@ async def site(
 
 
 @asynccontextmanager
-async def pair(directory: Path, limits: SnapshotLimits = QUICK) -> AsyncIterator[tuple[Site, Site]]:
+async def snapshot_pair(
+    directory: Path, limits: SnapshotLimits = FAST_RETRY_LIMITS
+) -> AsyncIterator[tuple[SnapshotPeer, SnapshotPeer]]:
     async with (
-        site(directory / "receiver", RECEIVER, limits=limits) as receiver,
-        site(directory / "sender", SENDER, receiver, limits) as sender,
+        snapshot_peer(directory / "receiver", RECEIVER, limits=limits) as receiver,
+        snapshot_peer(directory / "sender", SENDER, receiver, limits) as sender,
     ):
         yield sender, receiver

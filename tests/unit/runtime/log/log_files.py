@@ -4,7 +4,7 @@ import json
 from pathlib import Path
 
 
-def events(path: Path) -> list[dict[str, object]]:
+def read_log_events(path: Path) -> list[dict[str, object]]:
     """Parses each line of a log file as strict JSON. NaN and other extensions are errors."""
 
     def refuse(constant: str) -> None:

@@ -16,10 +16,10 @@ from hypothesis import strategies as st
 
 from rusd.runtime.log import NULL_LOGGER, Logger
 from rusd.runtime.log.logger import LOG_LEVELS, MAX_FIELD_BYTES
-from tests.unit.runtime.log.log_files import events
+from tests.unit.runtime.log.log_files import read_log_events
 
 
-def here() -> int:
+def current_line() -> int:
     """Returns the caller's line number."""
     return sys._getframe(1).f_lineno
 
@@ -27,13 +27,13 @@ def here() -> int:
 # Lines
 
 
-def test_a_line_has_etcds_fields_first_and_in_order(path: Path) -> None:
+def test_log_line_starts_with_etcds_fields_in_order(path: Path) -> None:
     before = time.time()
     log = Logger(outputs=[str(path)])
     log.info("ready to serve client requests", data_dir="/d", count=3, listen_urls=["a", "b"])
-    line = here() - 1
+    line = current_line() - 1
     after = time.time()
-    (event,) = events(path)
+    (event,) = read_log_events(path)
     assert list(event) == ["level", "ts", "caller", "msg", "data-dir", "count", "listen-urls"]
     assert (event["level"], event["msg"]) == ("info", "ready to serve client requests")
     assert (event["data-dir"], event["count"], event["listen-urls"]) == ("/d", 3, ["a", "b"])
@@ -44,7 +44,7 @@ def test_a_line_has_etcds_fields_first_and_in_order(path: Path) -> None:
     assert before - 1 <= calendar.timegm(then) <= after
 
 
-def test_bytes_exceptions_and_long_values_are_shown(path: Path) -> None:
+def test_logger_formats_bytes_exceptions_and_long_values(path: Path) -> None:
     Logger(outputs=[str(path)]).warn(
         "slow",
         key=b"foo\x00\xff\n",
@@ -55,7 +55,7 @@ def test_bytes_exceptions_and_long_values_are_shown(path: Path) -> None:
         where={2, 1},
         none=None,
     )
-    (event,) = events(path)
+    (event,) = read_log_events(path)
     assert event["key"] == r"foo\x00\xff\n"
     assert event["view"] == "abc"
     assert event["long"] == "x" * MAX_FIELD_BYTES + "...(+5 bytes)"
@@ -64,10 +64,10 @@ def test_bytes_exceptions_and_long_values_are_shown(path: Path) -> None:
     assert event["none"] is None
 
 
-def test_a_field_cannot_hide_what_begins_the_line(path: Path) -> None:
+def test_log_field_cannot_override_a_reserved_field(path: Path) -> None:
     fields = {"level": "x", "ts": 1, "caller": 2, "msg": 3}
     Logger(outputs=[str(path)]).error("real", **fields)
-    (event,) = events(path)
+    (event,) = read_log_events(path)
     assert (event["level"], event["msg"], event["_level"], event["_msg"]) == (
         "error",
         "real",
@@ -76,26 +76,28 @@ def test_a_field_cannot_hide_what_begins_the_line(path: Path) -> None:
     )
 
 
-class Unwritable:
+class BrokenStr:
     """A value whose `__str__` raises."""
 
     def __str__(self) -> str:
         raise RuntimeError
 
 
-class Unprintable(Unwritable):
+class BrokenStrAndRepr(BrokenStr):
     """A value whose `__str__` and `__repr__` both raise."""
 
     def __repr__(self) -> str:
         raise RuntimeError
 
 
-def test_a_value_that_cannot_be_shown_costs_only_itself(path: Path) -> None:
+def test_unencodable_value_does_not_affect_other_fields(path: Path) -> None:
     cycle: list[object] = []
     cycle.append(cycle)
     log = Logger(outputs=[str(path)])
-    log.info("x", bad=[Unprintable()], nan=float("nan"), cycle=cycle, key=b"k", keys={b"a": 1}, n=1)
-    (event,) = events(path)
+    log.info(
+        "x", bad=[BrokenStrAndRepr()], nan=float("nan"), cycle=cycle, key=b"k", keys={b"a": 1}, n=1
+    )
+    (event,) = read_log_events(path)
     assert (event["level"], event["msg"], event["key"], event["n"]) == ("info", "x", "k", 1)
     assert event["bad"] == "<list that cannot be shown>"
     assert (event["nan"], event["cycle"], event["keys"]) == ("nan", "[[...]]", "{b'a': 1}")
@@ -103,14 +105,14 @@ def test_a_value_that_cannot_be_shown_costs_only_itself(path: Path) -> None:
 
 _values = st.recursive(
     st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.binary()
-    | st.builds(Unwritable) | st.builds(ValueError, st.text()),
+    | st.builds(BrokenStr) | st.builds(ValueError, st.text()),
     lambda inner: st.lists(inner) | st.dictionaries(st.text() | st.binary() | st.none(), inner),
     max_leaves=8,
 )  # fmt: skip
 
 
 @given(st.text(), st.dictionaries(st.text(max_size=5), _values, max_size=5))
-def test_every_message_and_value_is_one_line_that_parses(
+def test_every_event_is_one_valid_json_line(
     tmp_path_factory: pytest.TempPathFactory, msg: str, fields: dict[str, object]
 ) -> None:
     path = tmp_path_factory.mktemp("log") / "line"
@@ -125,7 +127,7 @@ def test_every_message_and_value_is_one_line_that_parses(
     assert event["msg"] == msg.encode("utf-8", "backslashreplace").decode()
 
 
-def test_surrogates_do_not_stop_a_line(path: Path) -> None:
+def test_logger_accepts_surrogates(path: Path) -> None:
     Logger(outputs=[str(path)]).info("file", path=os.fsdecode(b"\xff"))
     assert path.read_bytes().count(b"\n") == 1
 
@@ -145,7 +147,7 @@ def test_console_lines_have_tabs_and_the_fields_as_json(path: Path) -> None:
 
 
 @pytest.mark.parametrize("level", LOG_LEVELS)
-def test_what_is_below_the_level_is_not_written(path: Path, level: str) -> None:
+def test_logger_skips_events_below_its_level(path: Path, level: str) -> None:
     log = Logger(level=level, outputs=[str(path)])
     methods: dict[str, Callable[[str], None]] = {
         "debug": log.debug, "info": log.info, "warn": log.warn, "error": log.error,
@@ -154,17 +156,17 @@ def test_what_is_below_the_level_is_not_written(path: Path, level: str) -> None:
     for method in methods.values():
         method("x")
     wanted = [name for name in methods if LOG_LEVELS[name] >= LOG_LEVELS[level]]
-    assert [event["level"] for event in events(path)] == wanted
+    assert [event["level"] for event in read_log_events(path)] == wanted
     assert [name for name in methods if log.enabled(name)] == wanted
 
 
-def test_the_silent_logger_writes_nothing(capfd: pytest.CaptureFixture[str]) -> None:
+def test_null_logger_writes_nothing(capfd: pytest.CaptureFixture[str]) -> None:
     NULL_LOGGER.fatal("x")
     assert not NULL_LOGGER.enabled("fatal")
     assert capfd.readouterr() == ("", "")
 
 
-def test_a_logger_loads_nothing_else_of_rusd() -> None:
+def test_logger_imports_no_other_rusd_package() -> None:
     """In particular, it must not import the configuration package."""
     program = (
         "import sys; from rusd.runtime.log import Logger; Logger().info('x')\n"

@@ -17,7 +17,7 @@ import pytest
 
 from rusd.runtime.log import Logger, sinks
 from rusd.runtime.log.sinks import MAX_BACKLOG_BYTES, RotationConfig
-from tests.unit.runtime.log.log_files import events
+from tests.unit.runtime.log.log_files import read_log_events
 
 
 def test_several_outputs_get_every_line(path: Path, capfd: pytest.CaptureFixture[str]) -> None:
@@ -29,21 +29,21 @@ def test_several_outputs_get_every_line(path: Path, capfd: pytest.CaptureFixture
     assert json.loads(out)["msg"] == "yes"
 
 
-def test_a_file_is_appended_to_also_after_logrotate_has_cut_it_off(path: Path) -> None:
+def test_file_sink_appends_even_after_truncation(path: Path) -> None:
     for msg in ("one", "two"):
         log = Logger(outputs=[str(path)])
         log.info(msg)
         log.close()
-    assert [event["msg"] for event in events(path)] == ["one", "two"]
+    assert [event["msg"] for event in read_log_events(path)] == ["one", "two"]
     log = Logger(outputs=[str(path)])
     log.info("before")
     os.truncate(path, 0)
     log.info("after")
     log.close()
-    assert [event["msg"] for event in events(path)] == ["after"]
+    assert [event["msg"] for event in read_log_events(path)] == ["after"]
 
 
-def test_a_file_that_cannot_be_opened_is_an_error(tmp_path: Path) -> None:
+def test_file_sink_raises_if_it_cannot_be_opened(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         Logger(outputs=[str(tmp_path / "none" / "x")])
 
@@ -93,7 +93,7 @@ def _refuse_reopening(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("reopened", [True, False])
-def test_a_line_that_is_larger_than_the_pipe_arrives_whole(
+def test_line_larger_than_the_pipe_buffer_arrives_whole(
     reopened: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not reopened:
@@ -112,7 +112,7 @@ def test_a_line_that_is_larger_than_the_pipe_arrives_whole(
 
 @pytest.mark.parametrize("reopened", [True, False])
 @pytest.mark.parametrize("make", [os.pipe, _socket_pair])
-def test_a_reader_that_stops_loses_lines_but_never_blocks_the_writer(
+def test_stalled_reader_loses_lines_but_never_blocks_the_logger(
     make: Callable[[], tuple[int, int]], reopened: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if not reopened:
@@ -141,7 +141,7 @@ def test_a_reader_that_stops_loses_lines_but_never_blocks_the_writer(
     assert lines[-1]["msg"] == "last"
 
 
-def test_a_terminal_that_stands_still_does_not_block() -> None:
+def test_stalled_terminal_does_not_block_the_logger() -> None:
     with stderr_to(pty.openpty):
         log = Logger(outputs=["stderr"])
         for number in range(1000):
@@ -149,7 +149,7 @@ def test_a_terminal_that_stands_still_does_not_block() -> None:
         log.close()
 
 
-def test_a_shared_pipe_stays_blocking_for_others() -> None:
+def test_shared_pipe_stays_blocking_for_other_processes() -> None:
     with stderr_to(os.pipe):
         log = Logger(outputs=["stderr"])
         log.info("x")
@@ -158,7 +158,7 @@ def test_a_shared_pipe_stays_blocking_for_others() -> None:
 
 
 @pytest.mark.parametrize("make", [os.pipe, _socket_pair])
-def test_a_reader_that_is_gone_stops_nothing(make: Callable[[], tuple[int, int]]) -> None:
+def test_logger_survives_a_closed_reader(make: Callable[[], tuple[int, int]]) -> None:
     with stderr_to(make) as reader:
         log = Logger(outputs=["stderr"])
         os.dup2(2, reader)  # closes it
@@ -167,7 +167,7 @@ def test_a_reader_that_is_gone_stops_nothing(make: Callable[[], tuple[int, int]]
         log.close()
 
 
-def test_a_closed_stderr_and_a_full_disk_stop_nothing() -> None:
+def test_logger_survives_a_closed_stderr_and_a_full_disk() -> None:
     program = (
         "import sys; from rusd.runtime.log import Logger\n"
         "log = Logger(outputs=['stderr', '/dev/full'])\n"
@@ -187,21 +187,21 @@ def _fill(log: Logger, megabytes: int) -> None:
         log.info("filling", number=number, padding="x" * (1 << 18))
 
 
-def test_a_file_is_set_aside_at_its_size_and_no_line_is_lost(path: Path) -> None:
+def test_log_file_is_rotated_at_maxsize_without_losing_lines(path: Path) -> None:
     log = Logger(outputs=[str(path)], rotation=RotationConfig(maxsize=1))
     _fill(log, 3)
     log.close()
     files = sorted(path.parent.iterdir())
     assert len(files) == 4
     assert all(file.stat().st_size <= 1 << 20 for file in files)
-    aside = [file for file in files if file != path]
-    for file in aside:
+    rotated = [file for file in files if file != path]
+    for file in rotated:
         assert re.fullmatch(r"member-\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{3}\.log", file.name)
-    numbers = [event["number"] for file in [*aside, path] for event in events(file)]
+    numbers = [event["number"] for file in [*rotated, path] for event in read_log_events(file)]
     assert numbers == list(range(12))
 
 
-def test_files_set_aside_are_compressed_and_counted(path: Path) -> None:
+def test_rotated_files_are_compressed_and_limited_to_maxbackups(path: Path) -> None:
     other = path.with_name("member-notes.log")
     other.touch()
     log = Logger(
@@ -209,14 +209,14 @@ def test_files_set_aside_are_compressed_and_counted(path: Path) -> None:
     )
     _fill(log, 3)
     log.close()
-    (aside,) = set(path.parent.iterdir()) - {path, other}
-    assert aside.name.endswith(".log.gz")
-    lines = gzip.decompress(aside.read_bytes()).splitlines()
+    (rotated,) = set(path.parent.iterdir()) - {path, other}
+    assert rotated.name.endswith(".log.gz")
+    lines = gzip.decompress(rotated.read_bytes()).splitlines()
     numbers = [json.loads(line)["number"] for line in lines]
     assert numbers == [6, 7, 8]
 
 
-def test_old_files_are_removed(path: Path) -> None:
+def test_rotated_files_are_deleted_after_maxage(path: Path) -> None:
     old = path.with_name("member-2001-01-01T00-00-00.000.log")
     old.touch()
     os.utime(old, (0, 0))
@@ -227,7 +227,7 @@ def test_old_files_are_removed(path: Path) -> None:
     assert len(list(path.parent.iterdir())) > 1
 
 
-def test_a_rotating_file_makes_its_folder_and_keeps_its_mode(path: Path) -> None:
+def test_rotating_sink_creates_its_directory_and_keeps_the_file_mode(path: Path) -> None:
     path = path.parent / "some" / "logs" / path.name
     log = Logger(outputs=[str(path)], rotation=RotationConfig(maxsize=1, compress=True))
     path.chmod(0o640)
@@ -244,10 +244,10 @@ def test_a_rotating_file_makes_its_folder_and_keeps_its_mode(path: Path) -> None
 @pytest.fixture
 def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
     """A socket that stands in for journald."""
-    where = str(tmp_path / "journal")
-    monkeypatch.setattr(sinks, "JOURNAL_SOCKET_PATH", where)
+    socket_path = str(tmp_path / "journal")
+    monkeypatch.setattr(sinks, "JOURNAL_SOCKET_PATH", socket_path)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
-        listener.bind(where)
+        listener.bind(socket_path)
         yield listener
 
 
@@ -256,7 +256,7 @@ def _entry(journal: socket.socket) -> dict[bytes, bytes]:
     return dict(line.split(b"=", 1) for line in lines)
 
 
-def test_the_journal_gets_each_event_with_its_priority(journal: socket.socket) -> None:
+def test_journal_sink_sends_each_event_with_its_priority(journal: socket.socket) -> None:
     log = Logger(outputs=["systemd/journal"])
     log.info("one", key=b"a\nb")
     log.error("two")
@@ -272,7 +272,7 @@ def test_the_journal_gets_each_event_with_its_priority(journal: socket.socket) -
     log.close()
 
 
-def test_a_journal_that_stands_still_loses_lines_and_says_how_many(
+def test_stalled_journal_drops_lines_and_reports_the_count(
     journal: socket.socket,
 ) -> None:
     log = Logger(outputs=["systemd/journal"])
@@ -290,7 +290,7 @@ def test_a_journal_that_stands_still_loses_lines_and_says_how_many(
     log.close()
 
 
-def test_a_journal_that_does_not_exist_is_an_error(
+def test_journal_sink_raises_without_journald(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     missing = str(tmp_path / "none")

@@ -9,10 +9,10 @@ import pytest
 
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings, standard_logger
-from tests.unit.runtime.log.log_files import events
+from tests.unit.runtime.log.log_files import read_log_events
 
 
-def test_an_exception_that_no_code_handles_is_logged(path: Path) -> None:
+def test_unhandled_event_loop_exception_is_logged(path: Path) -> None:
     log = Logger(outputs=[str(path)])
 
     async def run() -> None:
@@ -28,25 +28,23 @@ def test_an_exception_that_no_code_handles_is_logged(path: Path) -> None:
         await asyncio.wait_for(done, 60)
 
     asyncio.run(run())
-    (event,) = events(path)
+    (event,) = read_log_events(path)
     assert (event["level"], event["error"]) == ("error", "'lost'")
     assert 'raise KeyError("lost")' in str(event["stacktrace"])
 
 
-def test_a_librarys_warning_is_a_line_of_the_log(
-    path: Path, capfd: pytest.CaptureFixture[str]
-) -> None:
+def test_python_warning_is_logged(path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     with warnings.catch_warnings():
         warnings.simplefilter("always")
         log_warnings(Logger(outputs=[str(path)]))
         warnings.warn("a certificate is odd", stacklevel=1)
-    (event,) = events(path)
+    (event,) = read_log_events(path)
     assert (event["level"], event["msg"]) == ("warn", "a certificate is odd")
     assert str(event["caller"]).startswith("log/test_stdlib_handler.py:")
     assert capfd.readouterr().err == ""
 
 
-def test_events_of_a_standard_logger_keep_their_level_place_and_fields(path: Path) -> None:
+def test_stdlib_records_keep_their_level_location_and_fields(path: Path) -> None:
     logger = standard_logger(Logger(outputs=[str(path)]), "rusd.tests")
     logger.debug("no")
     logger.warning("%s is slow", "disk", extra={"took": 3})
@@ -55,7 +53,7 @@ def test_events_of_a_standard_logger_keep_their_level_place_and_fields(path: Pat
     except KeyError:
         logger.exception("failed")
     assert not logging.getLogger("rusd.tests").propagate
-    slow, failed = events(path)
+    slow, failed = read_log_events(path)
     assert (slow["level"], slow["msg"], slow["took"]) == ("warn", "disk is slow", 3)
     assert str(slow["caller"]).startswith("log/test_stdlib_handler.py:")
     assert (failed["level"], failed["error"]) == ("error", "'lost'")

@@ -9,7 +9,7 @@ import pytest
 from rusd.server.metrics.disk import free_space_family
 
 
-def test_each_folder_has_the_free_space_of_its_disk(tmp_path: Path) -> None:
+def test_free_space_metric_reports_each_directory(tmp_path: Path) -> None:
     read = free_space_family({"data": str(tmp_path), "wal": str(tmp_path)}).read()
     assert isinstance(read, Mapping)
     assert list(read) == [("data",), ("wal",)]

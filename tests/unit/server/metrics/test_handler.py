@@ -10,15 +10,15 @@ from rusd.server.metrics.family import MetricFamily, MetricReading, counter, gau
 from rusd.server.metrics.handler import CONTENT_TYPE, MetricsHandler, render_metrics
 from rusd.server.metrics.process import process_families
 from rusd.wire.http import HttpRequest, HttpResponse
-from tests.compat.scrape import parse
-from tests.unit.api.http.test_gateway import Exchange
+from tests.compat.scrape import parse_metrics
+from tests.unit.api.http.test_gateway import RecordingExchange
 
 
 def rendered(*families: MetricFamily) -> str:
     return render_metrics([(family, family.read()) for family in families]).decode()
 
 
-def test_each_kind_is_written_as_etcd_writes_it() -> None:
+def test_each_metric_type_is_formatted_as_in_etcd() -> None:
     observed = Histogram((0.5, 1, 1_000_000))
     for value in (0.25, 1, 3):
         observed.observe(value)
@@ -50,8 +50,8 @@ def test_each_kind_is_written_as_etcd_writes_it() -> None:
     assert "# HELP b_success Without an ending." in text
 
 
-def test_the_process_is_told_of() -> None:
-    found = parse(rendered(*process_families()))
+def test_process_metrics_are_exported() -> None:
+    found = parse_metrics(rendered(*process_families()))
     assert found("os_fd_used") >= 3
     assert found("os_fd_limit") >= found("os_fd_used")
     assert found("process_virtual_memory_max_bytes") > 1 << 20
@@ -62,7 +62,7 @@ def test_the_process_is_told_of() -> None:
 REQUEST = HttpRequest("GET", "/metrics")
 
 
-async def answer(exchange: Exchange) -> HttpResponse:
+async def wait_response(exchange: RecordingExchange) -> HttpResponse:
     response = (await exchange.wait()).response
     assert response is not None
     return response
@@ -72,10 +72,10 @@ def family(read: Callable[[], MetricReading]) -> MetricFamily:
     return gauge("a", "A.", read)
 
 
-async def test_scrapes_that_come_while_one_is_under_way_share_the_next() -> None:
+async def test_requests_during_a_scrape_share_the_next_scrape() -> None:
     reads: list[threading.Thread] = []
     written: list[threading.Thread] = []
-    going = threading.Event()
+    may_continue = threading.Event()
 
     def read() -> float:
         reads.append(threading.current_thread())
@@ -83,25 +83,25 @@ async def test_scrapes_that_come_while_one_is_under_way_share_the_next() -> None
 
     def outside() -> float:
         written.append(threading.current_thread())
-        going.wait(30)
+        may_continue.wait(30)
         return 1.0
 
-    exposition = MetricsHandler([family(read)], [gauge("b", "B.", outside)], _fail)
-    exchanges = [Exchange() for _ in range(4)]
+    handler = MetricsHandler([family(read)], [gauge("b", "B.", outside)], _fail)
+    exchanges = [RecordingExchange() for _ in range(4)]
     for exchange in exchanges:
-        exposition.handle(REQUEST, exchange)
+        handler.handle(REQUEST, exchange)
     assert len(reads) == 1
-    going.set()
-    answers = [await answer(exchange) for exchange in exchanges]
-    assert [parse(each.body.decode())("a") for each in answers] == [1, 2, 2, 2]
-    assert all(each.content_type == CONTENT_TYPE for each in answers)
+    may_continue.set()
+    responses = [await wait_response(exchange) for exchange in exchanges]
+    assert [parse_metrics(each.body.decode())("a") for each in responses] == [1, 2, 2, 2]
+    assert all(each.content_type == CONTENT_TYPE for each in responses)
     assert set(reads) == {threading.main_thread()}
     assert threading.main_thread() not in written
     assert len(reads) == 2
-    exposition.stop()
+    handler.stop()
 
 
-async def test_a_metric_that_cannot_be_read_fails_its_scrapes_and_no_later_one() -> None:
+async def test_failing_metric_does_not_affect_later_scrapes() -> None:
     broken = [True]
     errors: list[Exception] = []
 
@@ -110,31 +110,31 @@ async def test_a_metric_that_cannot_be_read_fails_its_scrapes_and_no_later_one()
             raise ValueError("broken")
         return 1.0
 
-    exposition = MetricsHandler([family(read)], [], errors.append)
-    first, second, later = Exchange(), Exchange(), Exchange()
-    exposition.handle(REQUEST, first)
-    exposition.handle(REQUEST, second)
-    assert (await answer(first)).status == (await answer(second)).status == 500
+    handler = MetricsHandler([family(read)], [], errors.append)
+    first, second, later = RecordingExchange(), RecordingExchange(), RecordingExchange()
+    handler.handle(REQUEST, first)
+    handler.handle(REQUEST, second)
+    assert (await wait_response(first)).status == (await wait_response(second)).status == 500
     assert [str(error) for error in errors] == ["broken"] * 2
     broken.clear()
-    exposition.handle(REQUEST, later)
-    assert (await answer(later)).status == 200
-    exposition.stop()
+    handler.handle(REQUEST, later)
+    assert (await wait_response(later)).status == 200
+    handler.stop()
 
 
 def _fail(error: Exception) -> None:
     raise AssertionError from error
 
 
-async def test_a_histogram_is_copied_before_the_thread_sees_it() -> None:
+async def test_histogram_is_copied_before_formatting() -> None:
     observed = Histogram((1,))
-    going = threading.Event()
+    may_continue = threading.Event()
 
     def outside() -> float:
-        going.wait(30)
+        may_continue.wait(30)
         return 1.0
 
-    exposition = MetricsHandler(
+    handler = MetricsHandler(
         [
             histogram("h", "H.", lambda: {("x",): observed}, ("l",)),
             histogram("i", "I.", lambda: observed),
@@ -142,10 +142,10 @@ async def test_a_histogram_is_copied_before_the_thread_sees_it() -> None:
         [gauge("b", "B.", outside)],
         _fail,
     )
-    exchange = Exchange()
-    exposition.handle(REQUEST, exchange)
+    exchange = RecordingExchange()
+    handler.handle(REQUEST, exchange)
     observed.observe(1)
-    going.set()
-    found = parse((await answer(exchange)).body.decode())
+    may_continue.set()
+    found = parse_metrics((await wait_response(exchange)).body.decode())
     assert found("h_count") == found("i_count") == 0
-    exposition.stop()
+    handler.stop()

@@ -12,7 +12,7 @@ from rusd.server.metrics.family import MetricType, counter, gauge, histogram
 from rusd.server.metrics.history import MetricsHistory, quantile_bound, request_families
 from rusd.wire.grpc import Code
 from rusd.wire.http import HttpRequest
-from tests.unit.api.http.test_gateway import Exchange
+from tests.unit.api.http.test_gateway import RecordingExchange
 from tests.unit.running import until
 from tests.unit.trio import Trio
 
@@ -27,11 +27,15 @@ from tests.unit.trio import Trio
         ([0, 0, 0, 3], 0.5, 4.0),  # beyond all bounds
     ],
 )
-def test_what_most_are_within(counts: list[int], part: float, expected: float) -> None:
+def test_quantile_bound_is_the_lowest_covering_bucket(
+    counts: list[int], part: float, expected: float
+) -> None:
     assert quantile_bound((1.0, 2.0, 4.0), counts, part) == expected
 
 
-async def test_samples_are_what_happened_between_them(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_history_samples_report_rates_and_means_per_interval(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     monkeypatch.setattr(history, "_SAMPLE_INTERVAL_S", 0.001)
     monkeypatch.setattr(history, "_METRICS_BY_SERIES", {"reads": "a", "keys": "b", "sync": "c"})
     times, reads = Histogram((1.0, 2.0)), count()
@@ -47,12 +51,12 @@ async def test_samples_are_what_happened_between_them(monkeypatch: pytest.Monkey
     assert [family.kind for family in kept._families] == list(MetricType)
 
     def series() -> dict[str, list[float]]:
-        exchange = Exchange()
+        exchange = RecordingExchange()
         kept.handle(HttpRequest("GET", "/metrics/recent"), exchange)
         assert exchange.response is not None
-        answer = json.loads(exchange.response.body)["series"]
-        assert isinstance(answer, dict)
-        return answer
+        response = json.loads(exchange.response.body)["series"]
+        assert isinstance(response, dict)
+        return response
 
     assert series() == {}
     await until(lambda: len(series().get("reads", [])) > 2, "three samples")
@@ -80,7 +84,7 @@ async def test_latency_is_observed_on_the_member_that_serves_the_request(trio: T
     follower = trio[2]
     writes, reads = follower.entry_applier.write_latency, follower.reads.read_latency
     writes_before, reads_before = sum(writes.counts), sum(reads.counts)
-    await follower.ask_all(PutRequest(key=b"a"))
+    await follower.request_all(PutRequest(key=b"a"))
     assert sum(writes.counts) > writes_before
     await follower.reads.confirm()
     assert sum(reads.counts) > reads_before

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 
-def isolate(monkeypatch: pytest.MonkeyPatch, home: Path) -> None:
+def isolate_cloud_settings(monkeypatch: pytest.MonkeyPatch, home: Path) -> None:
     """Removes credentials, endpoints and proxies, and keeps botocore from asking for a role."""
     for name in list(os.environ):
         is_proxy = name.upper().endswith("_PROXY")

@@ -49,7 +49,7 @@ def fail_with(code: int) -> Callable[..., None]:
 
 
 @pytest.mark.usefixtures("store")
-def test_files_are_private(root: Path) -> None:
+def test_directory_store_creates_private_files(root: Path) -> None:
     modes = [stat.S_IMODE((root / name).stat().st_mode) for name in ("", "a", "a/1")]
     assert modes == [0o700, 0o700, 0o600]
 
@@ -125,7 +125,7 @@ def test_special_files_and_links_are_not_objects(store: ObjectStore, root: Path)
     assert sorted(os.listdir(root.parent)) == ["archive", "outside"]
 
 
-def test_unreadable_directory_is_reported_and_fails_only_if_asked_for(
+def test_unreadable_directory_fails_only_scans_with_a_prefix(
     store: ObjectStore, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real_open = os.open

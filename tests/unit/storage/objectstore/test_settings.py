@@ -10,7 +10,7 @@ from rusd.storage.objectstore.connect import INSTALL_HINT, check_settings
 from rusd.storage.objectstore.interface import StoreError
 from rusd.storage.objectstore.location import StoreLocation, parse_url
 from rusd.storage.objectstore.s3 import part_bytes
-from tests.unit.storage.objectstore.environment import isolate
+from tests.unit.storage.objectstore.environment import isolate_cloud_settings
 
 _KEYS = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "hidden"}
 _ACCOUNT = {"AZURE_STORAGE_ACCOUNT_NAME": "account"}
@@ -18,7 +18,7 @@ _ACCOUNT = {"AZURE_STORAGE_ACCOUNT_NAME": "account"}
 
 @pytest.fixture(autouse=True)
 def _isolated(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    isolate(monkeypatch, tmp_path)
+    isolate_cloud_settings(monkeypatch, tmp_path)
 
 
 @pytest.mark.parametrize(

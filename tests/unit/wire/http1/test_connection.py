@@ -11,26 +11,26 @@ import pytest
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.server import ServerLimits
 
-from ..harness import DEADLINE, Serving, dial, ends, serving
+from ..harness import TIMEOUT_S, RunningServer, dial, read_until_closed, serving
 
 
 @pytest.fixture
-def raw(shared_server: Serving) -> Iterator[socket.socket]:
+def raw(shared_server: RunningServer) -> Iterator[socket.socket]:
     with dial(shared_server.port) as connection:
         yield connection
 
 
-def exchange(raw: socket.socket, *pieces: bytes) -> bytes:
+def round_trip(raw: socket.socket, *chunks: bytes) -> bytes:
     """Sends the chunks, and returns everything received until the server closes the connection."""
-    for piece in pieces:
-        raw.sendall(piece)
-    return ends(raw)
+    for chunk in chunks:
+        raw.sendall(chunk)
+    return read_until_closed(raw)
 
 
-def test_head_has_no_body(raw: socket.socket) -> None:
-    answer = exchange(raw, b"HEAD /abc HTTP/1.0\r\n\r\n")
-    assert b"Content-Length: 11\r\n" in answer
-    assert answer.endswith(b"\r\n\r\n")
+def test_head_response_has_no_body(raw: socket.socket) -> None:
+    response = round_trip(raw, b"HEAD /abc HTTP/1.0\r\n\r\n")
+    assert b"Content-Length: 11\r\n" in response
+    assert response.endswith(b"\r\n\r\n")
 
 
 @pytest.mark.parametrize(
@@ -46,33 +46,35 @@ def test_head_has_no_body(raw: socket.socket) -> None:
     ],
     ids=["a whole URL", "a handler that raises", "another coding"],
 )
-def test_a_request_gets_its_answer(
+def test_request_gets_expected_status_and_body(
     raw: socket.socket, request_: bytes, begin: bytes, end: bytes
 ) -> None:
-    answer = exchange(raw, request_)
-    assert answer.startswith(begin)
-    assert answer.endswith(end)
+    response = round_trip(raw, request_)
+    assert response.startswith(begin)
+    assert response.endswith(end)
 
 
-def test_http_10_closes_and_keeps_when_asked(shared_server: Serving, raw: socket.socket) -> None:
-    assert exchange(raw, b"GET /a HTTP/1.0\r\n\r\n").startswith(b"HTTP/1.1 200")
+def test_http_10_closes_unless_keep_alive_is_requested(
+    shared_server: RunningServer, raw: socket.socket
+) -> None:
+    assert round_trip(raw, b"GET /a HTTP/1.0\r\n\r\n").startswith(b"HTTP/1.1 200")
     with dial(shared_server.port) as other:
         keep = b"GET /a HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
-        assert exchange(other, keep, b"GET /b HTTP/1.0\r\n\r\n").count(b"HTTP/1.1 200") == 2
+        assert round_trip(other, keep, b"GET /b HTTP/1.0\r\n\r\n").count(b"HTTP/1.1 200") == 2
 
 
-def test_continue_is_said_before_the_body(raw: socket.socket) -> None:
+def test_100_continue_is_sent_before_body(raw: socket.socket) -> None:
     raw.sendall(
         b"POST / HTTP/1.1\r\nHost: x\r\nConnection: close\r\nContent-Length: 2\r\n"
         b"Expect: 100-continue\r\n\r\n"
     )
     assert raw.recv(100) == b"HTTP/1.1 100 Continue\r\n\r\n"
-    assert exchange(raw, b"ok").endswith(b"POST /  ok")
+    assert round_trip(raw, b"ok").endswith(b"POST /  ok")
 
 
 POST = b"POST / HTTP/1.1\r\nHost: x\r\n"
 CHUNKED = POST + b"Transfer-Encoding: chunked\r\n"
-BAD = {
+BAD_REQUESTS = {
     "two lengths": b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 1\r\nContent-Length: 2\r\n\r\n",
     "length and coding": (
         b"POST / HTTP/1.1\r\nHost: x\r\nContent-Length: 4\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -115,51 +117,53 @@ BAD = {
 }
 
 
-@pytest.mark.parametrize("case", BAD)
-def test_a_bad_request_is_http_400_and_the_end(raw: socket.socket, case: str) -> None:
-    answer = exchange(raw, BAD[case], b"")
-    assert answer.startswith(b"HTTP/1.1 400 Bad Request\r\n")
-    assert b"Connection: close\r\n" in answer
-    assert answer.count(b"HTTP/1.1") == 1
+@pytest.mark.parametrize("case", BAD_REQUESTS)
+def test_bad_request_gets_400_and_closes_connection(raw: socket.socket, case: str) -> None:
+    response = round_trip(raw, BAD_REQUESTS[case], b"")
+    assert response.startswith(b"HTTP/1.1 400 Bad Request\r\n")
+    assert b"Connection: close\r\n" in response
+    assert response.count(b"HTTP/1.1") == 1
 
 
-def test_an_answer_comes_before_that_to_a_bad_request_behind(raw: socket.socket) -> None:
-    answer = exchange(raw, b"GET /good HTTP/1.1\r\nHost: x\r\n\r\n" + BAD["two lengths"])
-    good, bad = answer.split(b"GET /good  ")
+def test_valid_request_is_served_before_pipelined_bad_request(raw: socket.socket) -> None:
+    response = round_trip(
+        raw, b"GET /good HTTP/1.1\r\nHost: x\r\n\r\n" + BAD_REQUESTS["two lengths"]
+    )
+    good, bad = response.split(b"GET /good  ")
     assert good.startswith(b"HTTP/1.1 200 OK\r\n")
     assert bad.startswith(b"HTTP/1.1 400 Bad Request\r\n")
 
 
-def test_a_chunked_body_is_put_together(raw: socket.socket) -> None:
+def test_chunked_body_is_reassembled(raw: socket.socket) -> None:
     request = (
         CHUNKED + b"Connection: close\r\n\r\n2;name=value\r\nbo\r\n2\r\ndy\r\n0\r\nA: b\r\n\r\n"
     )
-    assert exchange(raw, *(request[at : at + 7] for at in range(0, len(request), 7))).endswith(
+    assert round_trip(raw, *(request[at : at + 7] for at in range(0, len(request), 7))).endswith(
         b"POST /  body"
     )
 
 
-def test_a_trailer_is_no_header(raw: socket.socket) -> None:
+def test_trailers_are_ignored_but_count_towards_limit(raw: socket.socket) -> None:
     request = CHUNKED + b"Connection: close\r\n\r\n0\r\nHost: evil\r\nExpect: 100-continue\r\n\r\n"
-    answer = exchange(raw, request)
-    assert answer.startswith(b"HTTP/1.1 200 ")
+    response = round_trip(raw, request)
+    assert response.startswith(b"HTTP/1.1 200 ")
     too_many = CHUNKED + b"\r\n0\r\n" + b"A: b\r\n" * 3000
     with dial(raw.getpeername()[1]) as other:
-        assert exchange(other, too_many).startswith(b"HTTP/1.1 431 ")
+        assert round_trip(other, too_many).startswith(b"HTTP/1.1 431 ")
 
 
-def test_a_wish_for_another_protocol_is_ignored(raw: socket.socket) -> None:
+def test_upgrade_header_is_ignored(raw: socket.socket) -> None:
     upgrade = POST + b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nContent-Length: 2\r\n"
     after = b"GET /after HTTP/1.1\r\nHost: x\r\nConnection: close\r\n\r\n"
-    answer = exchange(raw, upgrade + b"\r\nok" + after)
-    assert b"POST /  ok" in answer
-    assert answer.endswith(b"GET /after  ")
+    response = round_trip(raw, upgrade + b"\r\nok" + after)
+    assert b"POST /  ok" in response
+    assert response.endswith(b"GET /after  ")
 
 
 @pytest.mark.parametrize("headers", [b"A: " + b"b" * 20_000, b"A: b\r\n" * 3000 + b"\r\n"])
-def test_a_head_over_the_limit_is_http_431(raw: socket.socket, headers: bytes) -> None:
-    answer = exchange(raw, b"GET / HTTP/1.1\r\nHost: x\r\n" + headers)
-    assert answer.startswith(b"HTTP/1.1 431 ")
+def test_oversized_headers_get_431(raw: socket.socket, headers: bytes) -> None:
+    response = round_trip(raw, b"GET / HTTP/1.1\r\nHost: x\r\n" + headers)
+    assert response.startswith(b"HTTP/1.1 431 ")
 
 
 @pytest.mark.parametrize(
@@ -170,12 +174,12 @@ def test_a_head_over_the_limit_is_http_431(raw: socket.socket, headers: bytes) -
     ],
     ids=["announced", "chunked"],
 )
-def test_a_body_over_the_limit_is_http_413(body: bytes) -> None:
+def test_oversized_body_gets_413(body: bytes) -> None:
     with serving(ServerLimits(max_http1_body_bytes=10)) as small, dial(small.port) as raw:
-        assert exchange(raw, POST + body).startswith(b"HTTP/1.1 413 ")
+        assert round_trip(raw, POST + body).startswith(b"HTTP/1.1 413 ")
 
 
-SLOW = {
+STALLED_REQUESTS = {
     "head": b"GET / HTTP/1.1\r\nHo",
     "body": POST + b"Content-Length: 5\r\n\r\nbod",
     "chunk": CHUNKED + b"\r\n5\r\nbod",
@@ -183,33 +187,33 @@ SLOW = {
 }
 
 
-@pytest.mark.parametrize("case", SLOW)
-def test_a_request_that_does_not_go_on_ends_the_connection(case: str) -> None:
-    with serving(ServerLimits(handshake_timeout=0.5, check_interval=0.05)) as hasty:
-        with dial(hasty.port) as raw:
-            assert exchange(raw, SLOW[case]) == b""
-        with dial(hasty.port) as raw:
-            kept = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n" + SLOW[case]
-            answer = exchange(raw, kept) if case != "nothing" else b"GET /a  "
-            assert answer.endswith(b"GET /a  ")
+@pytest.mark.parametrize("case", STALLED_REQUESTS)
+def test_stalled_request_closes_connection(case: str) -> None:
+    with serving(ServerLimits(handshake_timeout=0.5, check_interval=0.05)) as running:
+        with dial(running.port) as raw:
+            assert round_trip(raw, STALLED_REQUESTS[case]) == b""
+        with dial(running.port) as raw:
+            kept = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n" + STALLED_REQUESTS[case]
+            response = round_trip(raw, kept) if case != "nothing" else b"GET /a  "
+            assert response.endswith(b"GET /a  ")
 
 
-def test_a_large_body_may_take_its_time() -> None:
+def test_large_body_extends_request_timeout() -> None:
     with (
-        serving(ServerLimits(handshake_timeout=0.3, check_interval=0.05)) as hasty,
-        dial(hasty.port) as raw,
+        serving(ServerLimits(handshake_timeout=0.3, check_interval=0.05)) as running,
+        dial(running.port) as raw,
     ):
         raw.sendall(POST + b"Content-Length: 100001\r\nConnection: close\r\n\r\n" + bytes(100_000))
         time.sleep(0.8)  # at 1 KiB a second, 100,000 bytes are allowed 98 s
-        assert exchange(raw, b"!").startswith(b"HTTP/1.1 200 ")
+        assert round_trip(raw, b"!").startswith(b"HTTP/1.1 200 ")
 
 
-def test_a_client_that_does_not_read_its_answers_is_not_read() -> None:
+def test_server_stops_reading_when_client_does_not_read() -> None:
     with serving() as running, dial(running.port) as raw:
         raw.setblocking(False)
         request = b"GET /" + b"a" * 4000 + b" HTTP/1.1\r\nHost: x\r\n\r\n"
         sent, stuck_since, rest = 0, None, b""
-        deadline = time.monotonic() + DEADLINE
+        deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             try:
                 rest = rest or request
@@ -223,10 +227,10 @@ def test_a_client_that_does_not_read_its_answers_is_not_read() -> None:
         assert stuck_since, f"the server took {sent} bytes though its responses were not read"
 
 
-class Slow:
+class ManualHandler:
     """An HTTP handler that leaves requests open for the test to respond to."""
 
-    running: Serving
+    running: RunningServer
 
     def __init__(self) -> None:
         self.open: queue.Queue[HttpExchange] = queue.Queue()
@@ -245,21 +249,21 @@ class Slow:
     def writable(self) -> None:
         self.events.put("writable")
 
-    def ask(self, raw: socket.socket, *paths: bytes) -> HttpExchange:
+    def send_requests(self, raw: socket.socket, *paths: bytes) -> HttpExchange:
         """Sends pipelined requests, and returns the first exchange that the handler leaves open."""
         raw.sendall(b"".join(b"GET /%b HTTP/1.1\r\nHost: x\r\n\r\n" % path for path in paths))
-        return self.open.get(timeout=DEADLINE)
+        return self.open.get(timeout=TIMEOUT_S)
 
 
 @pytest.fixture
-def manual() -> Iterator[Slow]:
-    made = Slow()
+def manual() -> Iterator[ManualHandler]:
+    handler = ManualHandler()
     limits = ServerLimits(stream_high_water=100_000, stream_low_water=10_000)
-    with serving(limits, http=made.handle) as made.running:
-        yield made
+    with serving(limits, http=handler.handle) as handler.running:
+        yield handler
 
 
-def head_of(raw: socket.socket) -> bytes:
+def read_response_head(raw: socket.socket) -> bytes:
     """Reads the status line and headers of the next response."""
     data = b""
     while b"\r\n\r\n" not in data:
@@ -267,29 +271,29 @@ def head_of(raw: socket.socket) -> bytes:
     return data
 
 
-def test_a_client_that_has_ended_its_side_gets_its_answers_in_order(manual: Slow) -> None:
+def test_half_closed_client_gets_responses_in_order(manual: ManualHandler) -> None:
     """`printf ... | nc -N` and socat half-close like this."""
     with dial(manual.running.port) as raw:
-        exchange = manual.ask(raw, b"alone", b"now")
+        exchange = manual.send_requests(raw, b"alone", b"now")
         raw.shutdown(socket.SHUT_WR)
         raw.settimeout(0.1)
         with pytest.raises(TimeoutError):
             raw.recv(1)
-        raw.settimeout(DEADLINE)
+        raw.settimeout(TIMEOUT_S)
         manual.running.run(lambda: exchange.respond(HttpResponse(200, b"late")))
-        late, now = ends(raw).split(b"late")
+        late, now = read_until_closed(raw).split(b"late")
         assert late.startswith(b"HTTP/1.1 200")
         assert now.startswith(b"HTTP/1.1 200")
 
 
-def test_an_answer_in_parts_is_chunked(manual: Slow) -> None:
+def test_streamed_response_uses_chunked_encoding(manual: ManualHandler) -> None:
     run = manual.running.run
     with dial(manual.running.port) as raw:
-        exchange = manual.ask(raw, b"parts")
+        exchange = manual.send_requests(raw, b"parts")
         exchange.headers.append(("X-More", "yes"))
         run(lambda: exchange.begin(201, [("Content-Type", "a/b")]))
         assert not run(lambda: exchange.is_finished)
-        head = head_of(raw)
+        head = read_response_head(raw)
         assert head.startswith(b"HTTP/1.1 201 Created\r\nX-More: yes\r\nContent-Type: a/b\r\n")
         assert b"Transfer-Encoding: chunked\r\n" in head
         run(lambda: exchange.write(b"0123456789abcdef"))
@@ -299,58 +303,58 @@ def test_an_answer_in_parts_is_chunked(manual: Slow) -> None:
         assert raw.recv(100) == b"0\r\n\r\n"
         run(lambda: exchange.write(b"too late"))
         raw.sendall(b"GET /now HTTP/1.1\r\nHost: x\r\n\r\n")
-        assert head_of(raw).startswith(b"HTTP/1.1 200 OK\r\n")
+        assert read_response_head(raw).startswith(b"HTTP/1.1 200 OK\r\n")
 
 
-def test_parts_for_http_10_end_with_the_connection(manual: Slow) -> None:
+def test_streamed_http_10_response_ends_with_close(manual: ManualHandler) -> None:
     run = manual.running.run
     with dial(manual.running.port) as raw:
         raw.sendall(b"GET /parts HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
-        exchange = manual.open.get(timeout=DEADLINE)
+        exchange = manual.open.get(timeout=TIMEOUT_S)
         run(lambda: exchange.begin(200, []))
         run(lambda: exchange.write(b"all"))
         run(exchange.end)
-        answer = ends(raw)
-        assert b"chunked" not in answer
-        assert answer.endswith(b"\r\n\r\nall")
+        response = read_until_closed(raw)
+        assert b"chunked" not in response
+        assert response.endswith(b"\r\n\r\nall")
 
 
 @pytest.mark.parametrize("begun", [True, False])
-def test_a_handler_learns_that_its_client_has_left(manual: Slow, begun: bool) -> None:
+def test_handler_is_notified_of_disconnect(manual: ManualHandler, begun: bool) -> None:
     run = manual.running.run
     with dial(manual.running.port) as raw:
-        exchange = manual.ask(raw, b"parts", b"behind")
+        exchange = manual.send_requests(raw, b"parts", b"behind")
         if begun:
             run(lambda: exchange.begin(200, []))
-    assert manual.events.get(timeout=DEADLINE) == "closed"
+    assert manual.events.get(timeout=TIMEOUT_S) == "closed"
     assert run(lambda: exchange.is_finished)
     run(lambda: exchange.respond(HttpResponse(200)))
     run(exchange.end)
     assert manual.open.empty()
 
 
-def test_a_handler_learns_that_its_client_reads_again(manual: Slow) -> None:
+def test_handler_is_notified_when_writable(manual: ManualHandler) -> None:
     run = manual.running.run
     with dial(manual.running.port) as raw:
-        exchange = manual.ask(raw, b"parts")
+        exchange = manual.send_requests(raw, b"parts")
         run(lambda: exchange.begin(200, []))
         written = 0
-        deadline = time.monotonic() + DEADLINE
+        deadline = time.monotonic() + TIMEOUT_S
         while not run(lambda: exchange.congested):
             run(lambda: exchange.write(bytes(65536)))
             written += 65536
             assert time.monotonic() < deadline
         while written > 0:
             written -= len(raw.recv(1 << 20))
-        assert manual.events.get(timeout=DEADLINE) == "writable"
+        assert manual.events.get(timeout=TIMEOUT_S) == "writable"
         assert not run(lambda: exchange.congested)
 
 
-def test_requests_without_end_behind_an_answer_without_end_are_too_much(manual: Slow) -> None:
+def test_pipelining_flood_behind_streamed_response_closes_connection(manual: ManualHandler) -> None:
     with dial(manual.running.port) as raw:
-        exchange = manual.ask(raw, b"parts")
+        exchange = manual.send_requests(raw, b"parts")
         manual.running.run(lambda: exchange.begin(200, []))
         with contextlib.suppress(ConnectionError):
             for _ in range(100):
                 raw.sendall(b"GET /now HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
-        assert manual.events.get(timeout=DEADLINE) == "closed"
+        assert manual.events.get(timeout=TIMEOUT_S) == "closed"

@@ -14,15 +14,15 @@ from rusd.wire.http2.router import Router
 from rusd.wire.limits import ServerLimits
 from rusd.wire.service import StreamMethod, UnaryMethod
 
-from ..harness import Service, prefixed
+from ..harness import FakeService, prefixed
 
-FIELDS = [(":method", "POST"), (":scheme", "http"), (":authority", "somewhere")]
-USUAL = [("content-type", "application/grpc"), ("te", "trailers")]
-OPEN = frames.encode_window_update(0, 2**31 - 1 - frames.DEFAULT_WINDOW_BYTES)
+PSEUDO_HEADERS = [(":method", "POST"), (":scheme", "http"), (":authority", "somewhere")]
+GRPC_HEADERS = [("content-type", "application/grpc"), ("te", "trailers")]
+MAX_WINDOW_UPDATE = frames.encode_window_update(0, 2**31 - 1 - frames.DEFAULT_WINDOW_BYTES)
 """A WINDOW_UPDATE that raises the connection-level send window to its maximum."""
 
 
-class Pipe(asyncio.Transport):
+class FakeTransport(asyncio.Transport):
     """A fake transport that records written bytes. Set `stalled` to simulate a client that does not
     read.
     """
@@ -31,7 +31,7 @@ class Pipe(asyncio.Transport):
         super().__init__()
         self.written = bytearray()
         self.unread = 0
-        self.stuck = False
+        self.stalled = False
         self.closed = False
         self.reading = True
 
@@ -40,7 +40,7 @@ class Pipe(asyncio.Transport):
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self.written += data
-        if self.stuck:
+        if self.stalled:
             self.unread += len(data)
 
     def get_write_buffer_size(self) -> int:
@@ -68,7 +68,7 @@ class Pipe(asyncio.Transport):
     abort = close
 
 
-class Registry:
+class NullConnectionOwner:
     """A connection owner that ignores all calls."""
 
     def add_connection(self, connection: Http2Connection) -> None: ...
@@ -81,7 +81,7 @@ class Registry:
     def on_buffered(self, size: int) -> None: ...
 
 
-class Memory:
+class InMemoryConnection:
     """An in-memory connection with its transport and service. Create it inside a running event
     loop.
     """
@@ -89,7 +89,7 @@ class Memory:
     def __init__(
         self,
         limits: ServerLimits | None = None,
-        beside: "Memory | None" = None,
+        beside: "InMemoryConnection | None" = None,
         *,
         greet: bool = True,
         window: int = frames.DEFAULT_WINDOW_BYTES,
@@ -99,52 +99,58 @@ class Memory:
         """
         limits = limits or ServerLimits()
         log = logging.getLogger("wire")
-        self.service: Service = Service() if beside is None else beside.service
+        self.service: FakeService = FakeService() if beside is None else beside.service
         methods = self.service.methods()
         unary = [m for m in methods if isinstance(m, UnaryMethod)]
-        self.turn: BatchDispatcher = BatchDispatcher(unary, log) if beside is None else beside.turn
+        self.dispatcher: BatchDispatcher = (
+            BatchDispatcher(unary, log) if beside is None else beside.dispatcher
+        )
         streams = [m for m in methods if isinstance(m, StreamMethod)]
-        self.router = Router(self.turn.batches, streams, limits)
-        self.pipe = Pipe()
-        self.connection = Http2Connection(self.turn, self.router, Registry(), limits, log)
-        self.connection.connection_made(self.pipe)
+        self.router = Router(self.dispatcher.batches, streams, limits)
+        self.transport = FakeTransport()
+        self.connection = Http2Connection(
+            self.dispatcher, self.router, NullConnectionOwner(), limits, log
+        )
+        self.connection.connection_made(self.transport)
         self.calls = self.connection.calls
         self._encoder = Encoder()
         if greet:
             settings = frames.encode_settings({Setting.INITIAL_WINDOW_SIZE: window})
             self.connection.data_received(settings + frames.encode_frame(4, 1, 0))
 
-    def headers(self, number: int, method: str, *more: tuple[str, str]) -> bytes:
+    def headers(self, stream_id: int, method: str, *more: tuple[str, str]) -> bytes:
         """Returns the HEADERS frame of a call."""
-        fields = [*FIELDS, (":path", f"/test.Test/{method}"), *USUAL, *more]
-        return frames.encode_frame(1, 4, number, self._encoder.encode(fields))
+        fields = [*PSEUDO_HEADERS, (":path", f"/test.Test/{method}"), *GRPC_HEADERS, *more]
+        return frames.encode_frame(1, 4, stream_id, self._encoder.encode(fields))
 
     def call(
-        self, number: int, message: bytes = b"", method: str = "Echo", *more: tuple[str, str]
+        self, stream_id: int, message: bytes = b"", method: str = "Echo", *more: tuple[str, str]
     ) -> bytes:
         """Returns the frames of a complete unary call."""
-        data = frames.encode_frame(0, 1, number, prefixed(message, "grpc-encoding" in dict(more)))
-        return self.headers(number, method, *more) + data
+        data = frames.encode_frame(
+            0, 1, stream_id, prefixed(message, "grpc-encoding" in dict(more))
+        )
+        return self.headers(stream_id, method, *more) + data
 
-    async def feed(self, *pieces: bytes) -> bytes:
+    async def feed(self, *chunks: bytes) -> bytes:
         """Delivers the chunks one at a time, and returns the bytes that the server writes
         meanwhile.
         """
-        start = len(self.pipe.written)
-        for piece in pieces:
-            if not self.pipe.closed:
-                self.connection.data_received(piece)
-                await settle()
-        return bytes(self.pipe.written[start:])
+        start = len(self.transport.written)
+        for chunk in chunks:
+            if not self.transport.closed:
+                self.connection.data_received(chunk)
+                await run_pending()
+        return bytes(self.transport.written[start:])
 
 
-async def settle() -> None:
+async def run_pending() -> None:
     """Runs a few event loop iterations, so that scheduled work completes."""
     for _ in range(4):
         await asyncio.sleep(0)
 
 
-def answers(data: bytes) -> dict[int, tuple[bytes, bytes]]:
+def parse_responses(data: bytes) -> dict[int, tuple[bytes, bytes]]:
     """Returns the concatenated header blocks and the body of each stream in `data`, by
     stream ID.
     """

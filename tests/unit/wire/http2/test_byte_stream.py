@@ -13,20 +13,26 @@ from hypothesis import strategies as st
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 
-from ..harness import RawClient, Serving, prefixed
-from .in_memory import FIELDS, USUAL, Memory, Pipe, answers
+from ..harness import RawClient, RunningServer, prefixed
+from .in_memory import (
+    GRPC_HEADERS,
+    PSEUDO_HEADERS,
+    FakeTransport,
+    InMemoryConnection,
+    parse_responses,
+)
 
-HELLO = frames.encode_settings({}) + frames.encode_frame(4, 1, 0)
+HANDSHAKE = frames.encode_settings({}) + frames.encode_frame(4, 1, 0)
 
 
-def conversation(rng: random.Random) -> bytes:
+def random_session(rng: random.Random) -> bytes:
     """Returns the bytes of a valid random client session, with varied calls and framing."""
     encoder = Encoder()
     queues: list[list[bytes]] = []
     for index in range(rng.randint(1, 8)):
         stream_id = 2 * index + 1
         method = rng.choice(["Echo", "Bidi", "Large", "Fail", "None"])
-        fields = [*FIELDS, (":path", f"/test.Test/{method}"), *USUAL]
+        fields = [*PSEUDO_HEADERS, (":path", f"/test.Test/{method}"), *GRPC_HEADERS]
         if rng.random() < 0.5:
             fields.append(("grpc-timeout", f"{rng.randint(1, 99999999)}S"))
         fields += [(f"x-{n}", "y" * rng.randint(0, 300)) for n in range(rng.randint(0, 3))]
@@ -42,14 +48,14 @@ def conversation(rng: random.Random) -> bytes:
         body = prefixed(message) * count
         while body:
             cut = rng.randint(1, len(body))
-            piece, body = body[:cut], body[cut:]
+            chunk, body = body[:cut], body[cut:]
             end = not body and rng.random() < 0.7
             if rng.random() < 0.3:
                 pad = rng.randint(0, 20)
-                piece = bytes((pad,)) + piece + bytes(pad)
-                queues[-1].append(frames.encode_frame(0, 8 | end, stream_id, piece))
+                chunk = bytes((pad,)) + chunk + bytes(pad)
+                queues[-1].append(frames.encode_frame(0, 8 | end, stream_id, chunk))
             else:
-                queues[-1].append(frames.encode_frame(0, end, stream_id, piece))
+                queues[-1].append(frames.encode_frame(0, end, stream_id, chunk))
             if end:
                 break
         else:
@@ -58,7 +64,7 @@ def conversation(rng: random.Random) -> bytes:
             queues[-1].insert(1, frames.encode_window_update(stream_id, rng.randint(1, 1000)))
         if rng.random() < 0.1:
             queues[-1].append(frames.encode_rst_stream(stream_id, ErrorCode.CANCEL))
-    out = [HELLO, *(queue.pop(0) for queue in queues)]
+    out = [HANDSHAKE, *(queue.pop(0) for queue in queues)]
     while queues:
         queue = rng.choice(queues)
         if queue:
@@ -70,15 +76,15 @@ def conversation(rng: random.Random) -> bytes:
 
 @settings(max_examples=60, deadline=None)
 @given(seed=st.integers(0, 2**32), data=st.data())
-def test_how_the_bytes_are_cut_does_not_matter(seed: int, data: st.DataObject) -> None:
-    stream = conversation(random.Random(seed))
+def test_responses_do_not_depend_on_chunk_boundaries(seed: int, data: st.DataObject) -> None:
+    stream = random_session(random.Random(seed))
     cuts = data.draw(st.lists(st.integers(0, len(stream)), max_size=20)) if seed % 3 else None
     edges = sorted({0, len(stream), *(cuts if cuts is not None else range(len(stream)))})
-    pieces = [stream[a:b] for a, b in pairwise(edges)]
+    chunks = [stream[a:b] for a, b in pairwise(edges)]
 
     async def both() -> tuple[bytes, bytes]:
-        whole, cut = Memory(greet=False), Memory(greet=False)
-        return await whole.feed(stream), await cut.feed(*pieces)
+        whole, cut = InMemoryConnection(greet=False), InMemoryConnection(greet=False)
+        return await whole.feed(stream), await cut.feed(*chunks)
 
     whole, cut = asyncio.run(both())
     # Whether a cancelled call gets a response depends on batching. Everything else must match.
@@ -87,24 +93,24 @@ def test_how_the_bytes_are_cut_does_not_matter(seed: int, data: st.DataObject) -
         for i in range(len(stream) - 12)
         if stream[i : i + 5] == b"\0\0\4\3\0"
     }
-    in_whole, in_cut = answers(whole), answers(cut)
+    in_whole, in_cut = parse_responses(whole), parse_responses(cut)
     assert in_whole.keys() - reset == in_cut.keys() - reset
     assert all(in_whole[i] == in_cut[i] for i in in_whole.keys() - reset)
-    assert 0 not in answers(whole), "a valid client received GOAWAY"
+    assert 0 not in parse_responses(whole), "a valid client received GOAWAY"
 
 
 @settings(max_examples=150, deadline=None)
 @given(seed=st.integers(0, 2**32), flips=st.integers(1, 6), cut=st.booleans())
-def test_damaged_bytes_end_in_an_answer_or_a_named_error(seed: int, flips: int, cut: bool) -> None:
+def test_corrupt_input_causes_no_internal_error_or_leak(seed: int, flips: int, cut: bool) -> None:
     rng = random.Random(seed)
-    stream = bytearray(conversation(rng))
+    stream = bytearray(random_session(rng))
     for _ in range(flips):
         stream[rng.randrange(len(stream))] ^= 1 << rng.randrange(8)
     if cut:
         del stream[rng.randrange(len(stream)) :]
 
-    async def feed() -> Memory:
-        memory = Memory(greet=False)
+    async def feed() -> InMemoryConnection:
+        memory = InMemoryConnection(greet=False)
         await memory.feed(bytes(stream))
         connection = memory.connection
         connection.connection_lost(None)
@@ -117,38 +123,38 @@ def test_damaged_bytes_end_in_an_answer_or_a_named_error(seed: int, flips: int, 
     memory = asyncio.run(feed())
     codes = [
         int.from_bytes(block[4:8], "big")
-        for stream_id, (block, _) in answers(bytes(memory.pipe.written)).items()
+        for stream_id, (block, _) in parse_responses(bytes(memory.transport.written)).items()
         if stream_id == 0
     ]
     assert ErrorCode.INTERNAL_ERROR not in codes
 
 
-def test_damage_on_one_connection_does_not_harm_another(shared_server: Serving) -> None:
+def test_corrupt_input_does_not_affect_other_connections(shared_server: RunningServer) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     rng = random.Random(seed)
     with RawClient(shared_server.port) as healthy:
         for _ in range(60):
-            with RawClient(shared_server.port, greet=False) as damaged:
-                stream = bytearray(frames.PREFACE + conversation(rng))
+            with RawClient(shared_server.port, greet=False) as corrupt:
+                stream = bytearray(frames.PREFACE + random_session(rng))
                 stream[rng.randrange(len(stream))] ^= 1 << rng.randrange(8)
-                damaged.send(bytes(stream[: rng.randint(1, len(stream))]))
-            healthy.works()
+                corrupt.send(bytes(stream[: rng.randint(1, len(stream))]))
+            healthy.assert_echo_works()
 
 
 @settings(max_examples=100, deadline=None)
 @given(junk=st.binary(max_size=300))
-def test_any_header_block_is_decoded_or_refused(junk: bytes) -> None:
+def test_arbitrary_header_block_is_decoded_or_rejected(junk: bytes) -> None:
     async def feed() -> bytes:
-        memory = Memory()
+        memory = InMemoryConnection()
         written = await memory.feed(frames.encode_frame(1, 5, 1, junk))
-        assert memory.pipe.closed or 1 in answers(written)
+        assert memory.transport.closed or 1 in parse_responses(written)
         return written
 
     assert b"internal error" not in asyncio.run(feed())
 
 
-class HalfClosingPipe(Pipe):
+class HalfClosingTransport(FakeTransport):
     """Supports `write_eof`, and raises on later writes as asyncio's transports do."""
 
     has_eof = False
@@ -166,8 +172,8 @@ class HalfClosingPipe(Pipe):
 
 
 async def test_connection_writes_nothing_after_half_close() -> None:
-    memory = Memory()
-    memory.calls.transport = pipe = HalfClosingPipe()
+    memory = InMemoryConnection()
+    memory.calls.transport = pipe = HalfClosingTransport()
     count = 4 * memory.calls.MAX_CLOSED_PER_STEP
     await memory.feed(*(memory.headers(2 * each + 1, "Silent") for each in range(count)))
     assert len(memory.service.streams) == count

@@ -9,34 +9,34 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.server import ServerLimits
 
-from ..harness import RawClient, Serving, prefixed, serving
-from .in_memory import Memory, answers
+from ..harness import RawClient, RunningServer, prefixed, serving
+from .in_memory import InMemoryConnection, parse_responses
 
 FRAME = frames.encode_frame
 
 
 def test_padding_and_priority_are_ignored(client: RawClient) -> None:
-    stream_id = client.stream_id()
-    block = client.block()
+    stream_id = client.new_stream_id()
+    block = client.header_block()
     client.send(FRAME(2, 0, stream_id, bytes(5)))
     client.send(FRAME(1, 4 | 8 | 32, stream_id, b"\3" + bytes(5) + block + bytes(3)))
     client.send(FRAME(0, 1 | 8, stream_id, b"\7" + prefixed(b"padded") + bytes(7)))
-    assert client.answer(stream_id).messages == [b"padded"]
+    assert client.read_response(stream_id).messages == [b"padded"]
 
 
 def test_unknown_frames_and_settings_are_ignored(client: RawClient) -> None:
     client.send(FRAME(0xBB, 0xFF, 77, b"junk"), FRAME(4, 0, 0, b"\x7f\x7f\0\0\0\1"))
-    client.works()
+    client.assert_echo_works()
 
 
-def test_the_reserved_bit_of_a_stream_id_is_ignored(client: RawClient) -> None:
-    stream_id = client.stream_id()
-    client.send(FRAME(1, 4, stream_id | 1 << 31, client.block()))
+def test_reserved_stream_id_bit_is_ignored(client: RawClient) -> None:
+    stream_id = client.new_stream_id()
+    client.send(FRAME(1, 4, stream_id | 1 << 31, client.header_block()))
     client.send(FRAME(0, 1, stream_id | 1 << 31, prefixed(b"bit")))
-    assert client.answer(stream_id).messages == [b"bit"]
+    assert client.read_response(stream_id).messages == [b"bit"]
 
 
-def test_an_answer_after_the_connection_is_lost_is_no_error(shared_server: Serving) -> None:
+def test_reply_after_disconnect_is_ignored(shared_server: RunningServer) -> None:
     service = shared_server.service
     with RawClient(shared_server.port) as client:
         client.data(client.open("/test.Test/Hold"), prefixed(b""))
@@ -50,7 +50,7 @@ def test_an_answer_after_the_connection_is_lost_is_no_error(shared_server: Servi
 # --- send windows -------------------------------------------------------------------------------
 
 
-def test_streams_share_the_connections_window_fairly(shared_server: Serving) -> None:
+def test_streams_share_connection_window_fairly(shared_server: RunningServer) -> None:
     with RawClient(shared_server.port, initial_window_size=1 << 20) as client:
         ids = [client.open("/test.Test/Large") for _ in range(4)]
         for stream_id in ids:
@@ -59,7 +59,7 @@ def test_streams_share_the_connections_window_fairly(shared_server: Serving) -> 
 
         def read(size: int) -> None:
             while size:
-                frame = client.until(lambda f: f.kind == 0)
+                frame = client.read_until(lambda f: f.kind == 0)
                 got[frame.stream_id] += len(frame.payload)
                 size -= len(frame.payload)
 
@@ -71,31 +71,31 @@ def test_streams_share_the_connections_window_fairly(shared_server: Serving) -> 
         assert max(got.values()) - min(got.values()) <= 16384
 
 
-def test_a_new_initial_window_adjusts_open_streams(shared_server: Serving) -> None:
+def test_new_initial_window_adjusts_open_streams(shared_server: RunningServer) -> None:
     with RawClient(shared_server.port, initial_window_size=10) as client:
         stream_id = client.open("/test.Test/Large")
         client.data(stream_id, prefixed(b"100"))
-        client.until(lambda f: f.kind == 0)
+        client.read_until(lambda f: f.kind == 0)
         # All 10 bytes are used, so an initial window of 4 leaves -6, and one of 30 leaves 20.
         client.send(frames.encode_settings({frames.Setting.INITIAL_WINDOW_SIZE: 4}))
-        client.until(lambda f: f.kind == 4 and f.flags == 1)
+        client.read_until(lambda f: f.kind == 4 and f.flags == 1)
         client.send(frames.encode_settings({frames.Setting.INITIAL_WINDOW_SIZE: 30}))
         # The acknowledgement comes first: until then the old window holds.
-        assert client.until(lambda f: f.kind in (0, 4)).kind == frames.SETTINGS
-        assert len(client.until(lambda f: f.kind == 0).payload) == 20
+        assert client.read_until(lambda f: f.kind in (0, 4)).kind == frames.SETTINGS
+        assert len(client.read_until(lambda f: f.kind == 0).payload) == 20
 
 
 # --- receive windows ----------------------------------------------------------------------------
 
 
-def test_overrunning_a_streams_window_is_a_stream_error(client: RawClient) -> None:
+def test_stream_window_overrun_is_stream_error(client: RawClient) -> None:
     stream_id = client.open()
     body = prefixed(bytes(200_000))
     # The first frame gives the message length, and the window opens for exactly that much.
     for _ in range(13):
         client.data(stream_id, body[:16384], end=False)
     assert client.reset_code(stream_id) == ErrorCode.FLOW_CONTROL_ERROR
-    client.works()
+    client.assert_echo_works()
 
 
 # --- stream errors ------------------------------------------------------------------------------
@@ -124,28 +124,26 @@ def test_overrunning_a_streams_window_is_a_stream_error(client: RawClient) -> No
 def test_malformed_headers_are_a_stream_error(
     client: RawClient, more: list[tuple[str, str]], changes: dict[str, str]
 ) -> None:
-    stream_id = client.stream_id()
-    client.send(FRAME(1, 4, stream_id, client.block("/test.Test/Echo", *more, **changes)))
+    stream_id = client.new_stream_id()
+    client.send(FRAME(1, 4, stream_id, client.header_block("/test.Test/Echo", *more, **changes)))
     assert client.reset_code(stream_id) == ErrorCode.PROTOCOL_ERROR
     client.data(stream_id, prefixed(b"on its way"))  # is ignored
-    client.works()
+    client.assert_echo_works()
 
 
 @pytest.mark.parametrize("length", [5, 7, 100])
-def test_a_body_of_another_size_than_content_length_is_a_stream_error(
-    client: RawClient, length: int
-) -> None:
+def test_content_length_mismatch_is_stream_error(client: RawClient, length: int) -> None:
     stream_id = client.open("/test.Test/Echo", ("content-length", str(length)))
     client.data(stream_id, prefixed(b"a"))
     assert client.reset_code(stream_id) == ErrorCode.PROTOCOL_ERROR
-    client.works()
+    client.assert_echo_works()
 
 
 REQUEST = prefixed(b"")
 STREAM_ERRORS: dict[str, tuple[Callable[[RawClient, int], bytes], str]] = {
     "DATA after the request": (lambda _, i: FRAME(0, 1, i, REQUEST) * 2, "STREAM_CLOSED"),
     "HEADERS after the request": (
-        lambda client, i: FRAME(0, 1, i, REQUEST) + FRAME(1, 5, i, client.block()),
+        lambda client, i: FRAME(0, 1, i, REQUEST) + FRAME(1, 5, i, client.header_block()),
         "STREAM_CLOSED",
     ),
     "trailers that do not end the stream": (
@@ -166,29 +164,29 @@ STREAM_ERRORS: dict[str, tuple[Callable[[RawClient, int], bytes], str]] = {
 
 
 @pytest.mark.parametrize("case", STREAM_ERRORS)
-def test_stream_error(client: RawClient, case: str) -> None:
+def test_invalid_frame_resets_stream(client: RawClient, case: str) -> None:
     wrong, code = STREAM_ERRORS[case]
     stream_id = client.open("/test.Test/Hold")
     client.send(wrong(client, stream_id))
     assert client.reset_code(stream_id).name == code
-    client.works()
+    client.assert_echo_works()
 
 
-async def test_overrunning_the_connections_window_is_a_connection_error() -> None:
-    memory = Memory(ServerLimits(receive_window=65535))
+async def test_connection_window_overrun_is_connection_error() -> None:
+    memory = InMemoryConnection(ServerLimits(receive_window=65535))
     data = prefixed(bytes(60000))[:16384]
-    pieces = [memory.headers(i, "Echo") for i in (1, 3, 5)]
-    pieces += [FRAME(0, 0, i, data) for i in (1, 3, 5) * 2]
-    goaway = answers(await memory.feed(b"".join(pieces)))[0][0]
+    chunks = [memory.headers(i, "Echo") for i in (1, 3, 5)]
+    chunks += [FRAME(0, 0, i, data) for i in (1, 3, 5) * 2]
+    goaway = parse_responses(await memory.feed(b"".join(chunks)))[0][0]
     assert int.from_bytes(goaway[4:8], "big") == ErrorCode.FLOW_CONTROL_ERROR
 
 
-def test_too_many_streams_are_refused() -> None:
+def test_streams_over_limit_get_refused_stream() -> None:
     with serving(ServerLimits(max_concurrent_streams=3)) as small, RawClient(small.port) as client:
         ids = [client.open("/test.Test/Hold") for _ in range(4)]
         assert client.reset_code(ids[3]) == ErrorCode.REFUSED_STREAM
         client.send(frames.encode_rst_stream(ids[0], ErrorCode.CANCEL))
-        client.works()
+        client.assert_echo_works()
 
 
 # --- connection errors --------------------------------------------------------------------------
@@ -250,7 +248,7 @@ CONNECTION_ERRORS = {
 
 
 @pytest.mark.parametrize("case", CONNECTION_ERRORS)
-def test_connection_error(client: RawClient, case: str) -> None:
+def test_invalid_frame_closes_connection(client: RawClient, case: str) -> None:
     wrong, code = CONNECTION_ERRORS[case]
     client.open()  # stream 1
     client.send(wrong)
@@ -258,13 +256,13 @@ def test_connection_error(client: RawClient, case: str) -> None:
 
 
 @pytest.mark.parametrize("kind", [0, 1])
-def test_a_frame_on_a_finished_stream_is_a_connection_error(client: RawClient, kind: int) -> None:
-    client.works()
-    client.send(FRAME(kind, 5, 1, client.block() if kind else prefixed(b"")))
+def test_frame_on_closed_stream_is_connection_error(client: RawClient, kind: int) -> None:
+    client.assert_echo_works()
+    client.send(FRAME(kind, 5, 1, client.header_block() if kind else prefixed(b"")))
     assert client.goaway()[0] == ErrorCode.STREAM_CLOSED
 
 
-def test_a_changed_initial_window_that_overflows_a_stream_is_a_connection_error(
+def test_initial_window_overflow_is_connection_error(
     client: RawClient,
 ) -> None:
     stream_id = client.open()
@@ -273,7 +271,7 @@ def test_a_changed_initial_window_that_overflows_a_stream_is_a_connection_error(
     assert client.goaway()[0] == ErrorCode.FLOW_CONTROL_ERROR
 
 
-def test_the_first_frame_must_be_settings(shared_server: Serving) -> None:
+def test_first_frame_must_be_settings(shared_server: RunningServer) -> None:
     with RawClient(shared_server.port, greet=False) as client:
         client.send(frames.PREFACE, FRAME(6, 0, 0, bytes(8)))
         assert client.goaway()[0] == ErrorCode.PROTOCOL_ERROR
@@ -290,25 +288,25 @@ def test_the_first_frame_must_be_settings(shared_server: Serving) -> None:
         ("/nothing", 'malformed method name: "/nothing"'),
     ],
 )
-def test_an_unknown_method_is_unimplemented(client: RawClient, path: str, text: str) -> None:
-    answer = client.call(path, b"")
-    assert (answer.headers["grpc-status"], answer.headers["grpc-message"]) == ("12", text)
+def test_unknown_method_is_unimplemented(client: RawClient, path: str, text: str) -> None:
+    response = client.call(path, b"")
+    assert (response.headers["grpc-status"], response.headers["grpc-message"]) == ("12", text)
 
 
-def test_other_content_types_are_http_415(client: RawClient) -> None:
+def test_non_grpc_content_type_gets_415(client: RawClient) -> None:
     for kind in ("text/plain", "application/grpcx", ""):
-        answer = client.call("/test.Test/Echo", b"", ("content-type", kind))
-        assert answer.headers[":status"] == "415"
+        response = client.call("/test.Test/Echo", b"", ("content-type", kind))
+        assert response.headers[":status"] == "415"
         text = f'invalid gRPC request content-type "{kind}"'
-        assert (answer.headers["grpc-status"], answer.headers["grpc-message"]) == ("3", text)
+        assert (response.headers["grpc-status"], response.headers["grpc-message"]) == ("3", text)
     for kind in ("application/grpc+proto", "application/grpc;x=y"):
         assert client.call("/test.Test/Echo", b"", ("content-type", kind)).messages == [b""]
 
 
-def test_other_methods_are_http_405(client: RawClient) -> None:
-    stream_id = client.stream_id()
-    client.send(FRAME(1, 5, stream_id, client.block(method="GET")))
-    assert client.answer(stream_id).headers[":status"] == "405"
+def test_non_post_method_gets_405(client: RawClient) -> None:
+    stream_id = client.new_stream_id()
+    client.send(FRAME(1, 5, stream_id, client.header_block(method="GET")))
+    assert client.read_response(stream_id).headers[":status"] == "405"
 
 
 @pytest.mark.parametrize(
@@ -316,21 +314,21 @@ def test_other_methods_are_http_405(client: RawClient) -> None:
     [None, b"", b"\0", b"\0\0\0\0\1", prefixed(b"abc")[:-1], prefixed(b"one") + prefixed(b"two")],
     ids=["no body", "empty", "1 byte", "5 bytes", "cut", "two messages"],
 )
-def test_a_unary_call_without_exactly_one_message_fails_at_once(
+def test_unary_call_without_exactly_one_message_fails(
     client: RawClient, body: bytes | None
 ) -> None:
     stream_id = client.open(flags=5 if body is None else 4)
     if body is not None:
         client.data(stream_id, body)
-    assert client.answer(stream_id).headers["grpc-status"] == "13"
+    assert client.read_response(stream_id).headers["grpc-status"] == "13"
 
 
-def test_a_message_over_the_limit_is_refused_when_its_length_is_seen(client: RawClient) -> None:
+def test_oversized_message_is_rejected_from_its_prefix(client: RawClient) -> None:
     stream_id = client.open()
     client.data(stream_id, b"\0" + (2097153).to_bytes(4, "big"), end=False)
-    answer = client.answer(stream_id)
-    assert answer.headers["grpc-status"] == "8"
-    assert answer.headers["grpc-message"] == (
+    response = client.read_response(stream_id)
+    assert response.headers["grpc-status"] == "8"
+    assert response.headers["grpc-message"] == (
         "grpc: received message larger than max (2097153 vs. 2097152)"
     )
 
@@ -352,29 +350,31 @@ def test_bad_compression_fails_the_call(
 ) -> None:
     stream_id = client.open("/test.Test/Echo", ("grpc-encoding", encoding))
     client.data(stream_id, body)
-    assert client.answer(stream_id).headers["grpc-status"] == status
-    client.works()
+    assert client.read_response(stream_id).headers["grpc-status"] == status
+    client.assert_echo_works()
 
 
-def test_every_call_has_its_own_deadline_also_while_it_is_incomplete(client: RawClient) -> None:
+def test_deadline_applies_to_each_incomplete_call(client: RawClient) -> None:
     late = client.open("/test.Test/Hold", ("grpc-timeout", "300m"))
     never = client.open("/test.Test/Hold", ("grpc-timeout", "1H"))
     soon = client.open("/test.Test/Hold", ("grpc-timeout", "30m"))
     for call in (soon, late):
-        assert client.answer(call).headers["grpc-status"] == "4"
+        assert client.read_response(call).headers["grpc-status"] == "4"
         assert client.reset_code(call) == ErrorCode.NO_ERROR
     assert not [f for f in client.received if f.stream_id == never]
 
 
-def test_a_malformed_timeout_fails_the_call(client: RawClient) -> None:
-    answer = client.call("/test.Test/Echo", b"", ("grpc-timeout", "5 parsecs"))
-    assert answer.headers["grpc-status"] == "13"
+def test_malformed_timeout_fails_call(client: RawClient) -> None:
+    response = client.call("/test.Test/Echo", b"", ("grpc-timeout", "5 parsecs"))
+    assert response.headers["grpc-status"] == "13"
 
 
-def test_requests_on_their_way_to_streams_that_were_refused_are_ignored(client: RawClient) -> None:
+def test_in_flight_data_for_rejected_streams_is_ignored(client: RawClient) -> None:
     """This happens when thousands of watches are reopened while the member has no leader."""
-    ids = [client.stream_id() for _ in range(3000)]
-    client.send(*(frames.encode_frame(1, 4, each, client.block("/test.Test/None")) for each in ids))
+    ids = [client.new_stream_id() for _ in range(3000)]
+    client.send(
+        *(frames.encode_frame(1, 4, each, client.header_block("/test.Test/None")) for each in ids)
+    )
     client.sync()
     client.send(*(frames.encode_frame(0, 0, each, prefixed(b"x")) for each in ids))
-    client.works()
+    client.assert_echo_works()

@@ -9,37 +9,37 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode, Setting
 from rusd.wire.server import ServerLimits
 
-from ..harness import RawClient, Serving, prefixed, serving
-from .in_memory import Memory, settle
+from ..harness import RawClient, RunningServer, prefixed, serving
+from .in_memory import InMemoryConnection, run_pending
 
 CALM = ErrorCode.ENHANCE_YOUR_CALM
-FEW = ServerLimits(control_frame_burst=50, control_frames_per_second=0.1)
+STRICT_LIMITS = ServerLimits(control_frame_burst=50, control_frames_per_second=0.1)
 
 
 @pytest.fixture(scope="module")
-def strict() -> "Serving":  # type: ignore[misc]
+def strict() -> "RunningServer":  # type: ignore[misc]
     """A server with a low limit on control frames."""
-    with serving(FEW) as running:
+    with serving(STRICT_LIMITS) as running:
         yield running
 
 
-def reset_at_once(memory: Memory, count: int) -> bytes:
+def rapid_reset_frames(memory: InMemoryConnection, count: int) -> bytes:
     """Returns the frames of `count` calls that are each reset immediately."""
     ids = range(1, 2 * count, 2)
     cancel = ErrorCode.CANCEL
     return b"".join(memory.call(i, b"", "Hold") + frames.encode_rst_stream(i, cancel) for i in ids)
 
 
-async def test_a_call_that_is_reset_as_it_comes_is_never_begun() -> None:
-    memory = Memory()
-    await memory.feed(reset_at_once(memory, 50))
+async def test_immediately_reset_call_is_not_dispatched() -> None:
+    memory = InMemoryConnection()
+    await memory.feed(rapid_reset_frames(memory, 50))
     assert memory.service.held == []
-    assert memory.turn.stats.started == {b"/test.Test/Hold": 50}
-    assert memory.turn.stats.failed == {(b"/test.Test/Hold", Code.CANCELLED): 50}
+    assert memory.dispatcher.stats.started == {b"/test.Test/Hold": 50}
+    assert memory.dispatcher.stats.failed == {(b"/test.Test/Hold", Code.CANCELLED): 50}
 
 
-async def test_calls_that_never_begin_count_as_memory() -> None:
-    memory = Memory()
+async def test_incomplete_and_reset_streams_count_as_memory() -> None:
+    memory = InMemoryConnection()
     ids = range(1, 201, 2)
     await memory.feed(*(memory.headers(each, "Echo") for each in ids))
     opened = memory.connection.buffered_bytes
@@ -48,28 +48,28 @@ async def test_calls_that_never_begin_count_as_memory() -> None:
     assert memory.connection.buffered_bytes >= opened  # their ids are remembered
 
 
-async def test_calls_that_were_reset_count_until_they_are_answered() -> None:
+async def test_abandoned_calls_count_until_service_responds() -> None:
     """Otherwise a client could have unlimited calls in flight, despite the limit on open
     streams.
     """
-    memory = Memory(ServerLimits(max_concurrent_streams=10))
+    memory = InMemoryConnection(ServerLimits(max_concurrent_streams=10))
     held = memory.service.held
     for number in range(1, 41):
-        assert memory.pipe.reading
+        assert memory.transport.reading
         stream_id = 2 * number - 1
         await memory.feed(memory.call(stream_id, b"", "Hold"))
         await memory.feed(frames.encode_rst_stream(stream_id, ErrorCode.CANCEL))
         assert len(held) == number
         if number > 10:
-            assert not memory.pipe.reading
+            assert not memory.transport.reading
             connection, tag, _, _ = held[number - 11]
             connection.reply(tag, b"too late")
-            await settle()
-    assert b"too late" not in memory.pipe.written
+            await run_pending()
+    assert b"too late" not in memory.transport.written
 
 
 @pytest.mark.parametrize("provoked", [False, True])
-def test_streams_may_be_reset_in_any_number(strict: Serving, provoked: bool) -> None:
+def test_mass_stream_reset_keeps_connection_open(strict: RunningServer, provoked: bool) -> None:
     """Thousands of watches may close or expire together. As with etcd, the connection and its other
     streams survive.
     """
@@ -86,18 +86,18 @@ def test_streams_may_be_reset_in_any_number(strict: Serving, provoked: bool) -> 
             )
         )
         client.data(other, prefixed(b"lives"))
-        assert client.answer(other).messages == [b"lives"]
-        client.works()
+        assert client.read_response(other).messages == [b"lives"]
+        client.assert_echo_works()
 
 
-def test_answered_calls_may_be_reset_without_end(strict: Serving) -> None:
+def test_resets_of_completed_calls_are_not_limited(strict: RunningServer) -> None:
     with RawClient(strict.port) as client:
         for _ in range(100):
             stream_id = client.open()
             client.data(stream_id, prefixed(b""))
-            client.answer(stream_id)
+            client.read_response(stream_id)
             client.send(frames.encode_rst_stream(stream_id, ErrorCode.CANCEL))
-        client.works()
+        client.assert_echo_works()
 
 
 @pytest.mark.parametrize(
@@ -111,7 +111,7 @@ def test_answered_calls_may_be_reset_without_end(strict: Serving) -> None:
     ],
     ids=["settings", "empty data", "data of padding", "priority", "unknown"],
 )
-def test_control_frames(strict: Serving, flood: bytes) -> None:
+def test_control_frame_flood_closes_connection(strict: RunningServer, flood: bytes) -> None:
     with RawClient(strict.port) as client:
         client.open()
         client.send(flood * 60)
@@ -121,25 +121,25 @@ def test_control_frames(strict: Serving, flood: bytes) -> None:
 @pytest.mark.parametrize(
     "flood", [frames.encode_frame(9, 0, 1) * 100, frames.encode_frame(9, 0, 1, bytes(16384)) * 6]
 )
-def test_a_header_block_without_end(strict: Serving, flood: bytes) -> None:
+def test_continuation_flood_closes_connection(strict: RunningServer, flood: bytes) -> None:
     with RawClient(strict.port) as client:
         client.send(frames.encode_frame(1, 0, 1, b"\x82") + flood)
         assert client.goaway() == (CALM, "header block too long")
 
 
-def test_a_header_list_over_the_limit_is_http_431_and_hpack_stays_in_step(
-    strict: Serving,
+def test_oversized_header_list_gets_431_and_keeps_hpack_in_sync(
+    strict: RunningServer,
 ) -> None:
     with RawClient(strict.port) as client:
-        stream_id = client.stream_id()
-        block = client.block("/test.Test/Echo", ("large", "y" * 20_000))
+        stream_id = client.new_stream_id()
+        block = client.header_block("/test.Test/Echo", ("large", "y" * 20_000))
         client.send(frames.encode_frame(1, 0, stream_id, block[:10_000]))
         client.send(frames.encode_frame(9, 4, stream_id, block[10_000:]))
-        assert client.answer(stream_id).headers[":status"] == "431"
-        client.works()
+        assert client.read_response(stream_id).headers[":status"] == "431"
+        client.assert_echo_works()
 
 
-def test_a_header_list_that_hpack_blows_up_ends_the_connection(strict: Serving) -> None:
+def test_hpack_bomb_closes_connection(strict: RunningServer) -> None:
     with RawClient(strict.port) as client:
         # One entry of 4,000 bytes in the table, then named 10,000 times: 40 MB in 14 KB.
         entry = b"\x40\x01a\x7f\xa1\x1e" + b"b" * 4000
@@ -147,7 +147,7 @@ def test_a_header_list_that_hpack_blows_up_ends_the_connection(strict: Serving) 
         assert client.goaway() == (CALM, "header list far over the limit")
 
 
-def test_pings_without_need_are_too_many(strict: Serving) -> None:
+def test_ping_flood_closes_connection(strict: RunningServer) -> None:
     with RawClient(strict.port) as client:
         client.open("/test.Test/Hold")
         for _ in range(4):
@@ -156,35 +156,35 @@ def test_pings_without_need_are_too_many(strict: Serving) -> None:
 
 
 @pytest.mark.parametrize("kind", [frames.PING, frames.SETTINGS, 0xEE])
-def test_control_frames_with_answers_between_them_are_welcome(strict: Serving, kind: int) -> None:
+def test_control_frames_between_responses_are_allowed(strict: RunningServer, kind: int) -> None:
     """grpc-go sends one PING per round trip while data flows, to estimate the bandwidth."""
     with RawClient(strict.port) as client:
         for _ in range(100):
             client.send(frames.encode_frame(kind, 0, 0, bytes(8) if kind == frames.PING else b""))
-            client.works()
+            client.assert_echo_works()
 
 
-def test_an_answer_forgives_the_pings_before_it(strict: Serving) -> None:
+def test_response_resets_ping_strikes(strict: RunningServer) -> None:
     with RawClient(strict.port) as client:
         client.open("/test.Test/Hold")
         for _ in range(4):
             for _ in range(2):
                 client.sync()
-            client.works()
+            client.assert_echo_works()
 
 
-def test_pings_of_an_idle_client_are_too_many_whatever_their_pace() -> None:
+def test_pings_without_open_calls_close_connection() -> None:
     with (
         serving(ServerLimits(keepalive_min_time=0.001)) as running,
         RawClient(running.port) as client,
     ):
         for _ in range(4):
-            client.sync_or_end()
+            client.sync_or_goaway()
             time.sleep(0.002)  # this pace is under test
         assert client.received[-1].payload.endswith(b"too_many_pings")
 
 
-def test_pings_at_the_allowed_pace_are_welcome_while_a_call_is_open() -> None:
+def test_pings_at_allowed_rate_are_accepted_during_call() -> None:
     with (
         serving(ServerLimits(keepalive_min_time=0.001)) as running,
         RawClient(running.port) as client,
@@ -193,23 +193,23 @@ def test_pings_at_the_allowed_pace_are_welcome_while_a_call_is_open() -> None:
         for _ in range(10):
             client.sync()
             time.sleep(0.002)
-        client.works()
+        client.assert_echo_works()
 
 
-def test_unfinished_messages_are_bounded() -> None:
+def test_incomplete_message_memory_is_bounded() -> None:
     limits = ServerLimits(max_incomplete_message_bytes=100_000)
     with serving(limits) as running, RawClient(running.port) as client:
         ids = [client.open() for _ in range(3)]
         for stream_id in ids:
             for _ in range(3):
                 client.data(stream_id, prefixed(bytes(60_000))[:16384], end=False)
-        answer = client.answer(ids[2])
-        assert answer.headers["grpc-status"] == "8"
+        response = client.read_response(ids[2])
+        assert response.headers["grpc-status"] == "8"
         client.send(frames.encode_rst_stream(ids[0], ErrorCode.CANCEL))
-        client.works()
+        client.assert_echo_works()
 
 
-def test_large_messages_are_let_in_one_after_another() -> None:
+def test_large_messages_are_admitted_one_at_a_time() -> None:
     limits = ServerLimits(large_message_budget=2_100_000)
     with serving(limits) as running, RawClient(running.port) as client:
         client.send(frames.encode_window_update(0, 1 << 30))
@@ -228,10 +228,10 @@ def test_large_messages_are_let_in_one_after_another() -> None:
             admitted = [i for i in ids if window[i] + sent[i] > 65535 and sent[i] < len(body)]
             assert len(admitted) <= 1
             if any(sent[i] < len(body) for i in ids):
-                update = client.until(lambda f: f.kind == frames.WINDOW_UPDATE and f.stream_id)
+                update = client.read_until(lambda f: f.kind == frames.WINDOW_UPDATE and f.stream_id)
                 window[update.stream_id] += int.from_bytes(update.payload, "big")
         client.send(*(frames.encode_window_update(i, 1 << 30) for i in ids))
         remaining = set(ids)
         while remaining:
-            frame = client.until(lambda f: f.kind == frames.HEADERS and bool(f.flags & 1))
+            frame = client.read_until(lambda f: f.kind == frames.HEADERS and bool(f.flags & 1))
             remaining.remove(frame.stream_id)

@@ -7,11 +7,11 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from ..harness import DEADLINE, Serving
+from ..harness import TIMEOUT_S, RunningServer
 
 
 @pytest.fixture
-def channel(shared_server: Serving) -> Iterator[grpc.Channel]:
+def channel(shared_server: RunningServer) -> Iterator[grpc.Channel]:
     options = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
     with grpc.insecure_channel(f"127.0.0.1:{shared_server.port}", options) as opened:
         yield opened
@@ -25,36 +25,38 @@ def stream(channel: grpc.Channel, method: str) -> grpc.StreamStreamMultiCallable
     return channel.stream_stream(f"/test.Test/{method}")
 
 
-def test_messages_of_any_size_both_ways(channel: grpc.Channel) -> None:
+def test_grpcio_exchanges_messages_of_any_size(channel: grpc.Channel) -> None:
     for size in (0, 16_379, 16_380, 65_535, 2_000_000):
         body = (bytes(range(256)) * (size // 256 + 1))[:size]
-        assert unary(channel, "Echo")(body, timeout=DEADLINE) == body
+        assert unary(channel, "Echo")(body, timeout=TIMEOUT_S) == body
     bodies = [bytes((n,)) * 1_000_000 for n in range(10)]
-    assert list(stream(channel, "Bidi")(iter(bodies), timeout=DEADLINE)) == bodies
+    assert list(stream(channel, "Bidi")(iter(bodies), timeout=TIMEOUT_S)) == bodies
 
 
-def test_calls_and_streams_beside_a_long_list_are_answered(channel: grpc.Channel) -> None:
-    large = unary(channel, "Large").future(b"80000000", timeout=DEADLINE)
+def test_grpcio_calls_complete_during_large_response(channel: grpc.Channel) -> None:
+    large = unary(channel, "Large").future(b"80000000", timeout=TIMEOUT_S)
     beside = 0
     while not large.done():
-        assert unary(channel, "Echo")(b"beside", timeout=DEADLINE) == b"beside"
-        assert list(stream(channel, "Bidi")(iter([b"x"]), timeout=DEADLINE)) == [b"x"]
+        assert unary(channel, "Echo")(b"beside", timeout=TIMEOUT_S) == b"beside"
+        assert list(stream(channel, "Bidi")(iter([b"x"]), timeout=TIMEOUT_S)) == [b"x"]
         beside += 1
     assert len(large.result()) == 80_000_000
     assert beside
 
 
-def test_gzip(shared_server: Serving) -> None:
+def test_grpcio_gzip_request_is_decompressed(shared_server: RunningServer) -> None:
     gzip = grpc.Compression.Gzip
     with grpc.insecure_channel(f"127.0.0.1:{shared_server.port}", compression=gzip) as channel:
-        assert unary(channel, "Echo")(b"q" * 100_000, timeout=DEADLINE) == b"q" * 100_000
+        assert unary(channel, "Echo")(b"q" * 100_000, timeout=TIMEOUT_S) == b"q" * 100_000
 
 
-def test_a_thousand_streams_at_once(shared_server: Serving, channel: grpc.Channel) -> None:
+def test_grpcio_runs_thousand_concurrent_calls(
+    shared_server: RunningServer, channel: grpc.Channel
+) -> None:
     echo = unary(channel, "Echo")
-    held = [unary(channel, "Hold").future(b"%d" % n, timeout=DEADLINE) for n in range(1000)]
+    held = [unary(channel, "Hold").future(b"%d" % n, timeout=TIMEOUT_S) for n in range(1000)]
     while len(shared_server.service.held) < 1000:
-        assert echo(b"between", timeout=DEADLINE) == b"between"
+        assert echo(b"between", timeout=TIMEOUT_S) == b"between"
     calls, shared_server.service.held = shared_server.service.held, []
 
     def respond() -> None:

@@ -36,7 +36,7 @@ blocks = st.lists(st.lists(st.tuples(names, values, st.booleans()), max_size=6),
 
 @settings(deadline=None)
 @given(blocks, st.booleans(), st.lists(st.sampled_from([0, 64, 200, 4096]), max_size=12))
-def test_the_quick_decoder_agrees_with_hpack(
+def test_decoder_agrees_with_hpack_library(
     lists: list[list[tuple[str, str, bool]]], huffman: bool, sizes: list[int]
 ) -> None:
     encoder, ours, theirs = Encoder(), decoder(), Decoder()
@@ -49,30 +49,30 @@ def test_the_quick_decoder_agrees_with_hpack(
 
 @settings(deadline=None, max_examples=300)
 @given(st.lists(st.binary(max_size=40), max_size=5))
-def test_the_quick_decoder_refuses_what_hpack_refuses(junk: list[bytes]) -> None:
+def test_decoder_rejects_what_hpack_library_rejects(junk: list[bytes]) -> None:
     ours, theirs = decoder(), Decoder()
     for block in junk:
         try:
             expected = [tuple(f) for f in theirs.decode(block, raw=True)]
         except (HPACKError, IndexError):
-            with pytest.raises(Http2ConnectionError) as fault:
+            with pytest.raises(Http2ConnectionError) as error:
                 ours.decode_fields(block)
-            assert fault.value.code == ErrorCode.COMPRESSION_ERROR
+            assert error.value.code == ErrorCode.COMPRESSION_ERROR
             return
         assert ours.decode_fields(block) == expected
 
 
-def test_equal_blocks_give_the_same_opening() -> None:
+def test_repeated_block_uses_cached_route() -> None:
     encoder, ours = Encoder(), decoder()
     ours.decode(encoder.encode(CALL))
     block = encoder.encode(CALL)
     assert block not in ours.route_cache
-    opening = ours.decode(block)
-    assert ours.route_cache[block] is opening
-    assert opening.batch is BATCH
+    route = ours.decode(block)
+    assert ours.route_cache[block] is route
+    assert route.batch is BATCH
 
 
-def test_calls_that_differ_in_their_timeout_share_their_metadata() -> None:
+def test_calls_with_different_timeouts_share_metadata() -> None:
     """grpc-go inserts a new grpc-timeout into the table with every call, evicting old entries."""
     encoder, ours = Encoder(), decoder()
     metadata = set()
@@ -82,7 +82,7 @@ def test_calls_that_differ_in_their_timeout_share_their_metadata() -> None:
     assert len(metadata) == 1
 
 
-def test_the_caches_are_bounded() -> None:
+def test_header_caches_are_bounded() -> None:
     ours = decoder()
     router = ours._router
     for index in range(router.MAX_CACHED_ROUTES + 10):
@@ -93,7 +93,7 @@ def test_the_caches_are_bounded() -> None:
 
 @settings(deadline=None, max_examples=20)
 @given(st.integers(0, 2**32), st.booleans(), st.sampled_from([0, 100, 300, 1000, 4096]))
-def test_the_caches_never_give_another_calls_headers(seed: int, huffman: bool, size: int) -> None:
+def test_header_caches_never_return_stale_headers(seed: int, huffman: bool, size: int) -> None:
     """Makes hundreds of calls with timeouts, so that the entry IDs wrap around more than once."""
     rng = random.Random(seed)
     encoder, ours, theirs = Encoder(), decoder(), Decoder()
@@ -113,7 +113,7 @@ def test_the_caches_never_give_another_calls_headers(seed: int, huffman: bool, s
         assert head.metadata == regular
 
 
-def test_an_entry_that_was_evicted_is_gone_from_the_caches_too() -> None:
+def test_evicted_entry_is_removed_from_caches() -> None:
     ours = decoder()
     timeout = b"\x00\x0cgrpc-timeout\x021S"
     static = b"\x83\x86\x5f\x10application/grpc"  # the content type is inserted
@@ -121,6 +121,6 @@ def test_an_entry_that_was_evicted_is_gone_from_the_caches_too() -> None:
     assert ours.decode(b"\x83\x86\xbe\xbf" + timeout).batch is BATCH
     assert ours.decode(b"\x83\x86\xbe\xbf" + timeout).batch is BATCH
     ours.decode_fields(b"\x40\x01x\x7f\xa9\x1e" + bytes(4008))  # evicts both entries
-    with pytest.raises(Http2ConnectionError) as fault:
+    with pytest.raises(Http2ConnectionError) as error:
         ours.decode(b"\x83\x86\xbf\xc0" + timeout)
-    assert fault.value.code == ErrorCode.COMPRESSION_ERROR
+    assert error.value.code == ErrorCode.COMPRESSION_ERROR

@@ -9,13 +9,13 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.server import ListenerProtocols, ServerLimits
 
-from ..harness import Frame, RawClient, Serving, serving
+from ..harness import Frame, RawClient, RunningServer, serving
 
 JSON = ("content-type", "application/json")
 WINDOW = 65_535
 
 
-class Site:
+class RecordingHandler:
     """An HTTP handler that responds immediately, except on /parts, where the test streams the
     response.
     """
@@ -43,12 +43,12 @@ class Site:
 
 
 @pytest.fixture(name="handler")
-def recording_handler() -> Site:
-    return Site()
+def recording_handler() -> RecordingHandler:
+    return RecordingHandler()
 
 
 @pytest.fixture(name="running")
-def running_server(handler: Site) -> Iterator[Serving]:
+def running_server(handler: RecordingHandler) -> Iterator[RunningServer]:
     """A plaintext server that routes requests as it would over TLS."""
     with serving(ServerLimits(max_http1_body_bytes=100_000), http=handler.handle) as running:
         running.server.grpc_router = running.server.tls_routers[ListenerProtocols.ALL]
@@ -56,17 +56,17 @@ def running_server(handler: Site) -> Iterator[Serving]:
 
 
 @pytest.fixture(name="client")
-def connected(running: Serving) -> Iterator[RawClient]:
+def connected(running: RunningServer) -> Iterator[RawClient]:
     with RawClient(running.port) as client:
         yield client
-        client.works()  # gRPC still works on the same connection
+        client.assert_echo_works()  # gRPC still works on the same connection
 
 
 def body(client: RawClient, stream: int) -> bytes:
     """Waits for a stream's response to complete, and returns its body."""
     ends = any(frame.stream_id == stream and frame.flags & 1 for frame in client.received)
     if not ends:
-        client.until(lambda frame: frame.stream_id == stream and frame.flags & 1)
+        client.read_until(lambda frame: frame.stream_id == stream and frame.flags & 1)
     return b"".join(
         frame.payload
         for frame in client.received
@@ -78,7 +78,7 @@ def status(client: RawClient, stream: int) -> str:
     return client._headers[stream][":status"]
 
 
-def test_a_request_with_a_body(client: RawClient) -> None:
+def test_http2_request_with_body_reaches_handler(client: RawClient) -> None:
     stream = client.open("/v3/kv%2Frange?a=%20b", JSON, ("content-length", "9"))
     client.data(stream, b"\0\0\0", end=False)  # the beginning of a gRPC message
     client.data(stream, b"", end=False)
@@ -92,34 +92,36 @@ def test_a_request_with_a_body(client: RawClient) -> None:
 
 
 @pytest.mark.parametrize("method", ["GET", "HEAD", "DELETE"])
-def test_a_request_without_one(client: RawClient, method: str) -> None:
-    stream = client.stream_id()
-    client.send(frames.encode_frame(1, 5, stream, client.block("/health", method=method)))
+def test_http2_request_without_body_reaches_handler(client: RawClient, method: str) -> None:
+    stream = client.new_stream_id()
+    client.send(frames.encode_frame(1, 5, stream, client.header_block("/health", method=method)))
     expected = b"" if method == "HEAD" else f"{method} /health  test ".encode()
     assert body(client, stream) == expected
     assert status(client, stream) == "200"
 
 
-def test_a_body_over_the_limit_is_http_413(client: RawClient) -> None:
+def test_oversized_body_gets_413(client: RawClient) -> None:
     stream = client.open("/x", JSON)
     for _ in range(4):
         client.data(stream, bytes(16_000), end=False)
-    client.until(lambda frame: frame.kind == frames.WINDOW_UPDATE and frame.stream_id == stream)
+    client.read_until(
+        lambda frame: frame.kind == frames.WINDOW_UPDATE and frame.stream_id == stream
+    )
     for _ in range(3):
         client.data(stream, bytes(16_000), end=False)
-    client.until(lambda frame: frame.stream_id == stream and frame.kind == frames.HEADERS)
+    client.read_until(lambda frame: frame.stream_id == stream and frame.kind == frames.HEADERS)
     assert status(client, stream) == "413"
 
 
-def test_a_handler_that_raises_is_http_500(client: RawClient) -> None:
+def test_handler_exception_gets_500(client: RawClient) -> None:
     stream = client.open("/broken", JSON)
     client.data(stream, b"{}")
-    client.until(lambda frame: frame.stream_id == stream and frame.kind == frames.HEADERS)
+    client.read_until(lambda frame: frame.stream_id == stream and frame.kind == frames.HEADERS)
     assert status(client, stream) == "500"
 
 
-def test_an_answer_in_parts_waits_for_the_window(
-    client: RawClient, running: Serving, handler: Site
+def test_streamed_response_respects_flow_control(
+    client: RawClient, running: RunningServer, handler: RecordingHandler
 ) -> None:
     stream = client.open("/parts", JSON)
     client.data(stream, b"{}")
@@ -146,8 +148,8 @@ def test_an_answer_in_parts_waits_for_the_window(
     assert handler.events == []
 
 
-def test_a_handler_learns_that_its_client_has_left(
-    client: RawClient, running: Serving, handler: Site
+def test_handler_is_notified_of_stream_reset(
+    client: RawClient, running: RunningServer, handler: RecordingHandler
 ) -> None:
     stream = client.open("/parts", JSON)
     client.data(stream, b"{}")
@@ -162,9 +164,11 @@ def test_a_handler_learns_that_its_client_has_left(
     running.run(exchange.end)
 
 
-def test_without_tls_only_grpc_is_answered(handler: Site) -> None:
+def test_plaintext_http2_serves_only_grpc(handler: RecordingHandler) -> None:
     with serving(http=handler.handle) as plain, RawClient(plain.port) as client:
         stream = client.open("/x", JSON)
-        frame: Frame = client.until(lambda f: f.stream_id == stream and f.kind == frames.HEADERS)
+        frame: Frame = client.read_until(
+            lambda f: f.stream_id == stream and f.kind == frames.HEADERS
+        )
         assert frame.flags & 1
         assert status(client, stream) == "415"

@@ -10,86 +10,86 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.streams import Stream
 
 from ..harness import prefixed
-from .in_memory import OPEN, Memory, answers, settle
+from .in_memory import MAX_WINDOW_UPDATE, InMemoryConnection, parse_responses, run_pending
 
 _MESSAGES = [number.to_bytes(2, "big") for number in range(9000)]
 _BODY = b"".join(map(prefixed, _MESSAGES))
 
 
-def data(stream_id: int, body: bytes, *, last: bool = False) -> bytes:
+def data_frames(stream_id: int, body: bytes, *, last: bool = False) -> bytes:
     """Splits `body` into DATA frames of the maximum size."""
-    pieces = [body[at : at + 16_384] for at in range(0, len(body), 16_384)]
-    sent = [frames.encode_frame(0, 0, stream_id, piece) for piece in pieces]
+    chunks = [body[at : at + 16_384] for at in range(0, len(body), 16_384)]
+    sent = [frames.encode_frame(0, 0, stream_id, chunk) for chunk in chunks]
     return b"".join((*sent, frames.encode_frame(0, 1, stream_id) if last else b""))
 
 
-def echoed(memory: Memory, stream_id: int) -> bytes:
+def echoed(memory: InMemoryConnection, stream_id: int) -> bytes:
     """Returns the response bytes that the client has received on a stream."""
-    return answers(bytes(memory.pipe.written)).get(stream_id, (b"", b""))[1]
+    return parse_responses(bytes(memory.transport.written)).get(stream_id, (b"", b""))[1]
 
 
-async def until_idle(memory: Memory) -> None:
+async def wait_until_idle(memory: InMemoryConnection) -> None:
     """Waits until all calls have finished. END_STREAM may be parsed one iteration after the last
     response.
     """
     async with asyncio.timeout(20):
         while not memory.calls.streams.is_idle:
-            await settle()
+            await run_pending()
 
 
 @pytest.mark.parametrize("together", [True, False])
-async def test_others_are_served_between_the_messages_and_none_is_lost(together: bool) -> None:
+async def test_message_burst_yields_to_other_connections_without_loss(together: bool) -> None:
     """Covers both many messages per frame and one frame per message."""
-    memory = Memory(window=2**20)
-    other = Memory(beside=memory)
-    await memory.feed(OPEN, memory.headers(1, "Bidi"))
+    memory = InMemoryConnection(window=2**20)
+    other = InMemoryConnection(beside=memory)
+    await memory.feed(MAX_WINDOW_UPDATE, memory.headers(1, "Bidi"))
     body = [_BODY] if together else [prefixed(message) for message in _MESSAGES]
-    memory.connection.data_received(b"".join(data(1, piece) for piece in body))
-    memory.connection.data_received(data(1, b"", last=True))
+    memory.connection.data_received(b"".join(data_frames(1, chunk) for chunk in body))
+    memory.connection.data_received(data_frames(1, b"", last=True))
     other.connection.data_received(other.call(1, b"one"))
-    await settle()
+    await run_pending()
     assert echoed(other, 1) == prefixed(b"one")
     assert 0 < len(echoed(memory, 1)) < len(_BODY) // 2
-    await until_idle(memory)
+    await wait_until_idle(memory)
     assert echoed(memory, 1) == _BODY
 
 
-async def test_messages_wait_while_their_answers_are_not_read() -> None:
-    memory = Memory(window=0)
-    await memory.feed(OPEN, memory.headers(1, "Bidi"))
+async def test_message_delivery_pauses_while_responses_are_unread() -> None:
+    memory = InMemoryConnection(window=0)
+    await memory.feed(MAX_WINDOW_UPDATE, memory.headers(1, "Bidi"))
     (stream,) = memory.calls.streams.stream_objects()
-    most = memory.calls.limits.max_stream_backlog_bytes
+    max_backlog = memory.calls.limits.max_stream_backlog_bytes
     long = b"".join([prefixed(bytes(8000))] * 8)
-    memory.connection.data_received(data(1, long))
-    await settle()
-    assert stream.send_queue.size == len(long) <= most
-    await memory.feed(data(1, prefixed(bytes(3000))))
-    await _handled(stream)
-    assert stream.send_queue.size > most
+    memory.connection.data_received(data_frames(1, long))
+    await run_pending()
+    assert stream.send_queue.size == len(long) <= max_backlog
+    await memory.feed(data_frames(1, prefixed(bytes(3000))))
+    await _wait_until_delivered(stream)
+    assert stream.send_queue.size > max_backlog
     # No further message is delivered, and the stream's window is not extended.
-    await memory.feed(data(1, _BODY[:21_000], last=True))
+    await memory.feed(data_frames(1, _BODY[:21_000], last=True))
     before = stream.messages_received
-    await settle()
+    await run_pending()
     assert stream.messages_received == before
     assert (
         stream.receive_window.available + stream.reader.buffered_bytes
         <= frames.DEFAULT_WINDOW_BYTES
     )
     await memory.feed(frames.encode_window_update(1, 2**20))
-    await until_idle(memory)
+    await wait_until_idle(memory)
     assert echoed(memory, 1) == long + prefixed(bytes(3000)) + _BODY[:21_000]
 
 
-async def _handled(stream: Stream) -> None:
+async def _wait_until_delivered(stream: Stream) -> None:
     async with asyncio.timeout(20):
         while stream.reader.buffered_bytes:
-            await settle()
+            await run_pending()
 
 
-async def test_a_connection_whose_answers_are_not_read_has_one_answer_for_each_stream() -> None:
-    memory = Memory(window=0)
+async def test_saturated_connection_queues_one_response_per_stream() -> None:
+    memory = InMemoryConnection(window=0)
     await memory.feed(memory.call(1, b"70000000", "Large"), memory.call(3, b"70000000", "Large"))
     assert memory.calls.backpressure.is_saturated
-    await memory.feed(memory.headers(5, "Bidi"), data(5, _BODY[:7000]))
-    await settle()
+    await memory.feed(memory.headers(5, "Bidi"), data_frames(5, _BODY[:7000]))
+    await run_pending()
     assert [each.messages_received for each in memory.calls.streams.stream_objects()] == [0, 0, 1]

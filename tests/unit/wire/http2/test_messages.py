@@ -14,7 +14,7 @@ from rusd.wire.http2.messages import MessageReader, RequestRejectedError, decomp
 from ..harness import prefixed
 
 
-def fed(reader: MessageReader, data: bytes) -> Iterator[bytes]:
+def feed_and_read(reader: MessageReader, data: bytes) -> Iterator[bytes]:
     """Feeds `data` to the reader, and yields the messages that it completes."""
     reader.feed(data)
     while reader.has_message:
@@ -25,7 +25,7 @@ def fed(reader: MessageReader, data: bytes) -> Iterator[bytes]:
 
 
 @given(st.lists(st.binary(max_size=50), max_size=8), st.data())
-def test_messages_are_put_together_however_they_are_cut(
+def test_reader_reassembles_messages_from_any_chunking(
     messages: list[bytes], data: st.DataObject
 ) -> None:
     body = b"".join(map(prefixed, messages))
@@ -33,47 +33,47 @@ def test_messages_are_put_together_however_they_are_cut(
     found: list[bytes] = []
     while body:
         size = data.draw(st.integers(1, len(body)))
-        found += fed(reader, body[:size])
+        found += feed_and_read(reader, body[:size])
         body = body[size:]
     assert found == messages
     assert (reader.buffered_bytes, reader.missing_bytes) == (0, 0)
 
 
-def test_the_missing_bytes_are_known_from_the_prefix_on() -> None:
+def test_reader_reports_missing_bytes_after_prefix() -> None:
     reader = MessageReader(b"identity", 100)
     body = prefixed(bytes(40))
-    assert (list(fed(reader, body[:4])), reader.missing_bytes) == ([], 0)
-    assert (list(fed(reader, body[4:15])), reader.missing_bytes, reader.buffered_bytes) == (
-        [],
-        30,
-        15,
-    )
+    assert (list(feed_and_read(reader, body[:4])), reader.missing_bytes) == ([], 0)
+    assert (
+        list(feed_and_read(reader, body[4:15])),
+        reader.missing_bytes,
+        reader.buffered_bytes,
+    ) == ([], 30, 15)
 
 
-def test_messages_before_a_bad_one_are_delivered() -> None:
+def test_reader_delivers_messages_before_oversized_one() -> None:
     reader = MessageReader(b"identity", 10)
-    found = fed(reader, prefixed(b"good") + prefixed(bytes(11)))
+    found = feed_and_read(reader, prefixed(b"good") + prefixed(bytes(11)))
     assert next(found) == b"good"
     with pytest.raises(RequestRejectedError) as refused:
         next(found)
     assert refused.value.status.code == Code.RESOURCE_EXHAUSTED
 
 
-def test_gzip_with_several_members() -> None:
+def test_decompress_joins_gzip_members_within_limit() -> None:
     assert decompress(b"gzip", gzip.compress(b"one ") + gzip.compress(b"two"), 7) == b"one two"
     with pytest.raises(RequestRejectedError) as refused:
         decompress(b"gzip", gzip.compress(b"one ") + gzip.compress(b"two"), 6)
     assert refused.value.status.code == Code.RESOURCE_EXHAUSTED
 
 
-def test_gzip_with_very_many_members() -> None:
+def test_decompress_rejects_too_many_gzip_members() -> None:
     """Each member costs a copy of the rest."""
     with pytest.raises(RequestRejectedError) as refused:
         decompress(b"gzip", gzip.compress(b"") * 17, 6)
     assert refused.value.status.code == Code.RESOURCE_EXHAUSTED
 
 
-def test_a_zip_bomb_is_not_unpacked() -> None:
+def test_decompress_rejects_zip_bomb_in_bounded_memory() -> None:
     bomb = gzip.compress(bytes(100_000_000))
     tracemalloc.start()
     with pytest.raises(RequestRejectedError):

@@ -11,13 +11,13 @@ from rusd.wire.http2.responses import encode_trailers, percent_encode
 
 
 @given(st.text())
-def test_a_message_survives_percent_encoding(text: str) -> None:
+def test_percent_encoding_round_trip(text: str) -> None:
     encoded = percent_encode(text)
     assert all(0x20 <= byte <= 0x7E for byte in encoded)
     assert unquote(encoded.decode(), errors="strict") == text.encode("utf-8", "replace").decode()
 
 
-def test_trailers_are_hpack() -> None:
+def test_trailers_are_valid_hpack() -> None:
     def decoded(status: Status | None) -> list[tuple[str, str]]:
         return [(str(n), str(v)) for n, v in Decoder().decode(encode_trailers(status))]
 
@@ -28,5 +28,5 @@ def test_trailers_are_hpack() -> None:
         assert decoded(Status(Code.INTERNAL, text)) == expected
 
 
-def test_a_status_text_is_bounded() -> None:
+def test_status_message_is_truncated() -> None:
     assert len(encode_trailers(Status(Code.INTERNAL, "\0" * 1_000_000))) < 8192

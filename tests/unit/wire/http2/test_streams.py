@@ -11,13 +11,13 @@ from rusd.wire.http2.streams import NO_DEADLINE
 from rusd.wire.server import ServerLimits
 from tests.members import wait_for
 
-from ..harness import DEADLINE, RawClient, Serving, prefixed, serving
-from .in_memory import Memory, settle
+from ..harness import TIMEOUT_S, RawClient, RunningServer, prefixed, serving
+from .in_memory import InMemoryConnection, run_pending
 
 TIMEOUT = ("grpc-timeout", "1H")
 
 
-def test_messages_that_end_alike_are_messages_of_their_own(shared_server: Serving) -> None:
+def test_common_suffix_send_produces_separate_messages(shared_server: RunningServer) -> None:
     def respond() -> None:
         stream.send_with_common_suffix([b"1", b"", b"22"], b"rest")
         stream.finish()
@@ -28,10 +28,10 @@ def test_messages_that_end_alike_are_messages_of_their_own(shared_server: Servin
         shared_server.service.expect(("open", ""))
         stream = shared_server.service.streams[-1]
         shared_server.run(respond)
-        assert client.answer(stream_id).messages == [b"1rest", b"rest", b"22rest"]
+        assert client.read_response(stream_id).messages == [b"1rest", b"rest", b"22rest"]
 
 
-def test_a_reset_closes_the_stream_once(shared_server: Serving) -> None:
+def test_reset_closes_stream_exactly_once(shared_server: RunningServer) -> None:
     def respond_too_late() -> None:
         stream.send(b"x")
         stream.finish()
@@ -44,14 +44,14 @@ def test_a_reset_closes_the_stream_once(shared_server: Serving) -> None:
         shared_server.service.expect(("closed", ""))
         stream = shared_server.service.streams[-1]
         shared_server.run(respond_too_late)
-        client.works()
+        client.assert_echo_works()
         assert not [f for f in client.received if f.stream_id == stream_id]
     while shared_server.server._connections:
         shared_server.run(lambda: None)
     assert ("closed", "") not in list(shared_server.service.events.queue)
 
 
-def test_a_lost_connection_and_the_deadline_close_streams(shared_server: Serving) -> None:
+def test_disconnect_and_deadline_close_streams(shared_server: RunningServer) -> None:
     with RawClient(shared_server.port) as client:
         client.open("/test.Test/Silent", ("grpc-timeout", "10m"))
         shared_server.service.expect(("open", ""), ("closed", ""))
@@ -61,7 +61,7 @@ def test_a_lost_connection_and_the_deadline_close_streams(shared_server: Serving
     shared_server.service.expect(("closed", ""), ("closed", ""))
 
 
-def test_a_stream_finished_by_the_server_hears_no_more(shared_server: Serving) -> None:
+def test_finished_stream_gets_no_more_callbacks(shared_server: RunningServer) -> None:
     def finish() -> None:
         stream.send(b"last")
         stream.finish(Status(Code.ABORTED, "enough"))
@@ -71,25 +71,28 @@ def test_a_stream_finished_by_the_server_hears_no_more(shared_server: Serving) -
         shared_server.service.expect(("open", ""))
         stream = shared_server.service.streams[-1]
         shared_server.run(finish)
-        answer = client.answer(stream_id)
-        assert answer.messages == [b"last"]
-        assert (answer.headers["grpc-status"], answer.headers["grpc-message"]) == ("10", "enough")
+        response = client.read_response(stream_id)
+        assert response.messages == [b"last"]
+        assert (response.headers["grpc-status"], response.headers["grpc-message"]) == (
+            "10",
+            "enough",
+        )
         assert client.reset_code(stream_id) == ErrorCode.NO_ERROR
         client.data(stream_id, prefixed(b"on its way"))
-        client.works()
+        client.assert_echo_works()
     assert not {e[0] for e in list(shared_server.service.events.queue)} & {"message", "closed"}
 
 
-def test_a_handler_that_raises_ends_its_stream_alone(shared_server: Serving) -> None:
+def test_handler_exception_fails_only_its_stream(shared_server: RunningServer) -> None:
     with RawClient(shared_server.port) as client:
         stream_id = client.open("/test.Test/Raising")
         client.data(stream_id, prefixed(b"abc") * 2, end=False)
-        assert client.answer(stream_id).headers["grpc-status"] == "13"
-        client.works()
+        assert client.read_response(stream_id).headers["grpc-status"] == "13"
+        client.assert_echo_works()
     shared_server.service.expect(("open", ""), ("closed", ""))
 
 
-def test_a_stream_that_is_congested_is_told_when_it_may_send() -> None:
+def test_congested_stream_is_notified_when_writable() -> None:
     limits = ServerLimits(stream_high_water=100_000, stream_low_water=50_000)
     with serving(limits) as running, RawClient(running.port) as client:
         stream_id = client.open("/test.Test/Push")
@@ -100,7 +103,7 @@ def test_a_stream_that_is_congested_is_told_when_it_may_send() -> None:
         # The kernel may slow it down before that.
         left = 100
         while left > 89:
-            _, text = service.events.get(timeout=DEADLINE)
+            _, text = service.events.get(timeout=TIMEOUT_S)
             left = int(text)
         client.sync()
         assert min([left, *(int(text) for _, text in list(service.events.queue))]) >= 80
@@ -109,12 +112,12 @@ def test_a_stream_that_is_congested_is_told_when_it_may_send() -> None:
         client.send(
             frames.encode_window_update(0, 1 << 30), frames.encode_window_update(stream_id, 1 << 30)
         )
-        answer = client.answer(stream_id)
-        assert answer.messages == [bytes(10000)] * 100
-        assert answer.headers["grpc-status"] == "0"
+        response = client.read_response(stream_id)
+        assert response.messages == [bytes(10000)] * 100
+        assert response.headers["grpc-status"] == "0"
 
 
-def test_a_stream_is_congested_while_its_peer_does_not_read() -> None:
+def test_stream_is_congested_while_client_does_not_read() -> None:
     limits = ServerLimits(stream_high_water=100_000, stream_low_water=50_000)
     with (
         serving(limits) as running,
@@ -125,30 +128,30 @@ def test_a_stream_is_congested_while_its_peer_does_not_read() -> None:
         client.data(stream_id, prefixed(b"2000 10000"), end=False)
         service = running.service
         service.expect(("open", ""))
-        _, left = service.events.get(timeout=DEADLINE)
+        _, left = service.events.get(timeout=TIMEOUT_S)
         assert int(left) > 0, "20 MB were sent without backpressure"
         stream = service.streams[-1]
         assert running.run(lambda: stream.backlog_bytes) < 150_000
-        assert client.answer(stream_id).messages == [bytes(10000)] * 2000
+        assert client.read_response(stream_id).messages == [bytes(10000)] * 2000
 
 
-def test_a_slow_stream_does_not_slow_another(shared_server: Serving) -> None:
+def test_blocked_stream_does_not_block_another(shared_server: RunningServer) -> None:
     with RawClient(shared_server.port, initial_window_size=100) as client:
         slow = client.open("/test.Test/Push")
         client.data(slow, prefixed(b"3 1000"), end=False)
         quick = client.open("/test.Test/Bidi")
         client.data(quick, prefixed(b"quick"))
-        assert client.answer(quick).messages == [b"quick"]
+        assert client.read_response(quick).messages == [b"quick"]
 
 
-def test_an_aborted_stream_drops_its_queued_messages() -> None:
+def test_aborted_stream_drops_queued_messages() -> None:
     with serving() as running, RawClient(running.port, initial_window_size=0) as client:
         client.send(
             frames.encode_rst_stream(client.open("/test.Test/Push", TIMEOUT), ErrorCode.CANCEL)
         )
         stream_id = client.open("/test.Test/Push", ("grpc-timeout", "100m"))
         client.data(stream_id, prefixed(b"10 10000"), end=False)
-        assert client.answer(stream_id).headers["grpc-status"] == "4"
+        assert client.read_response(stream_id).headers["grpc-status"] == "4"
         calls = running.service.streams[-1].connection
         assert running.run(lambda: (calls.outbound.queued_bytes, calls.streams.is_idle)) == (
             0,
@@ -157,34 +160,34 @@ def test_an_aborted_stream_drops_its_queued_messages() -> None:
 
 
 @pytest.mark.parametrize(("path", "asked"), [("Large", b"100000"), ("Push", b"100 10000")])
-def test_a_deadline_cuts_no_message_in_two(path: str, asked: bytes) -> None:
+def test_deadline_does_not_truncate_message(path: str, asked: bytes) -> None:
     """Go clients would report a truncated message as an internal error, "unexpected EOF"."""
     limits = ServerLimits(stream_high_water=100_000, stream_low_water=50_000)
     with serving(limits) as running, RawClient(running.port) as client:
         stream_id = client.open(f"/test.Test/{path}", ("grpc-timeout", "100m"))
         client.data(stream_id, prefixed(asked), end=path == "Large")
-        client.until(lambda frame: frame.stream_id == stream_id and frame.kind == frames.DATA)
+        client.read_until(lambda frame: frame.stream_id == stream_id and frame.kind == frames.DATA)
         (calls,) = [each.calls for each in running.server.connections]
-        wait_for(lambda: calls.next_deadline == NO_DEADLINE, DEADLINE, "the call's end")
+        wait_for(lambda: calls.next_deadline == NO_DEADLINE, TIMEOUT_S, "the call's end")
         client.send(
             frames.encode_window_update(0, 1 << 30), frames.encode_window_update(stream_id, 1 << 30)
         )
-        answer = client.answer(stream_id)
+        response = client.read_response(stream_id)
         if path == "Large":
-            assert (answer.messages, answer.headers["grpc-status"]) == ([bytes(100_000)], "0")
+            assert (response.messages, response.headers["grpc-status"]) == ([bytes(100_000)], "0")
         else:
-            assert set(answer.messages) == {bytes(10_000)}
-            assert answer.headers["grpc-status"] == "4"
+            assert set(response.messages) == {bytes(10_000)}
+            assert response.headers["grpc-status"] == "4"
             running.service.expect(("open", ""))
             assert ("closed", "") in list(running.service.events.queue)
 
 
-async def test_thousands_of_streams_of_a_lost_connection_are_closed_in_slices() -> None:
-    memory, left = Memory(), []
+async def test_streams_of_lost_connection_are_closed_in_batches() -> None:
+    memory, left = InMemoryConnection(), []
     for number in range(1, 2001, 2):
         memory.connection.data_received(memory.headers(number, "Silent"))
     while len(memory.service.streams) < 1000:
-        await settle()
+        await run_pending()
     assert len(memory.service.streams) == 1000
     memory.connection.connection_lost(None)
     while not memory.calls.streams.is_idle:

@@ -7,7 +7,7 @@ from rusd.wire.http2.windows import LargeMessageBudget, ReceiveWindow, SendQueue
 
 
 @given(st.lists(st.integers(0, 400), max_size=50))
-def test_a_receive_window_gives_back_the_consumed_bytes_and_no_more(sizes: list[int]) -> None:
+def test_receive_window_returns_only_consumed_bytes(sizes: list[int]) -> None:
     window = ReceiveWindow(1000)
     granted = 1000
     for size in sizes:
@@ -18,7 +18,7 @@ def test_a_receive_window_gives_back_the_consumed_bytes_and_no_more(sizes: list[
 
 
 @given(st.lists(st.binary(max_size=30), max_size=10), st.data())
-def test_a_send_queue_gives_its_bytes_in_order(pieces: list[bytes], data: st.DataObject) -> None:
+def test_send_queue_preserves_byte_order(pieces: list[bytes], data: st.DataObject) -> None:
     queue = SendQueue()
     queue.push(pieces, sum(map(len, pieces)))
     out = b""
@@ -30,14 +30,14 @@ def test_a_send_queue_gives_its_bytes_in_order(pieces: list[bytes], data: st.Dat
     assert out == b"".join(pieces)
 
 
-def test_a_whole_piece_is_not_copied() -> None:
+def test_send_queue_does_not_copy_whole_chunk() -> None:
     queue = SendQueue()
-    piece = bytes(1000)
-    queue.push([piece], 1000)
-    assert queue.pop(1000)[0] is piece
+    chunk = bytes(1000)
+    queue.push([chunk], 1000)
+    assert queue.pop(1000)[0] is chunk
 
 
-def test_a_budget_serves_in_order_and_never_overspends() -> None:
+def test_budget_admits_in_order_within_limit() -> None:
     budget: LargeMessageBudget[str] = LargeMessageBudget(100)
     assert budget.reserve("a", 60)
     assert not budget.reserve("b", 60)
@@ -50,7 +50,7 @@ def test_a_budget_serves_in_order_and_never_overspends() -> None:
     assert budget.release("b") == []
 
 
-def test_a_waiting_owner_that_gives_up_lets_the_next_one_in() -> None:
+def test_budget_admits_next_owner_when_waiter_leaves() -> None:
     budget: LargeMessageBudget[str] = LargeMessageBudget(100)
     budget.reserve("a", 60)
     budget.reserve("b", 90)
