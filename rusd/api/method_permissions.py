@@ -58,7 +58,7 @@ ACCESS_LEVELS: Final = {
     "/etcdserverpb.Auth/Authenticate": AccessLevel.PUBLIC,
     "/etcdserverpb.Auth/AuthEnable": AccessLevel.PER_REQUEST,
     "/etcdserverpb.Auth/AuthDisable": AccessLevel.PER_REQUEST,
-    "/etcdserverpb.Auth/AuthStatus": AccessLevel.PER_REQUEST,  # for any client; for root only before etcd 3.6
+    "/etcdserverpb.Auth/AuthStatus": AccessLevel.PER_REQUEST,  # root only before etcd 3.6
     "/etcdserverpb.Auth/UserAdd": AccessLevel.PER_REQUEST,
     "/etcdserverpb.Auth/UserGet": AccessLevel.PER_REQUEST,
     "/etcdserverpb.Auth/UserList": AccessLevel.PER_REQUEST,

@@ -59,7 +59,8 @@ class JwtTokens:
         self._method = options.get("sign-method", "")
         if self._method not in SIGN_METHODS:
             raise TokenOptionsError(
-                f'--auth-token: sign-method "{self._method}" is not one of {", ".join(SIGN_METHODS)}: '
+                f'--auth-token: sign-method "{self._method}" is not one of '
+                f"{', '.join(SIGN_METHODS)}: "
                 "invalid auth options"
             )
         self._ttl = _parse_ttl(options.get("ttl"))

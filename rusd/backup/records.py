@@ -103,7 +103,8 @@ class RecordBatch(NamedTuple):
             main, _ = REVISION.unpack(row)
             if value and not is_tombstone and kv.mod_revision != main:
                 raise SchemaError(
-                    f"bucket key: revision {format_revision(row)} has mod_revision {kv.mod_revision}"
+                    f"bucket key: revision {format_revision(row)} has mod_revision "
+                    f"{kv.mod_revision}"
                 )
 
 

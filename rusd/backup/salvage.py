@@ -302,8 +302,9 @@ class _SalvagedDatabase:
                 and self._may_be_replaced(key, position, metadata.compacted_revision, large_deletes)
             ):
                 losses.append(
-                    f"key {quote_key(key)}: it existed at revision {_main_revision(max(position, indexed))}; "
-                    "its latest value or its deletion is unreadable"
+                    f"key {quote_key(key)}: it existed at revision "
+                    f"{_main_revision(max(position, indexed))}; its latest value or its deletion "
+                    "is unreadable"
                 )
             elif is_put:
                 item = (get(tables.events, position) or b"")[REVISION.size :]
@@ -316,8 +317,8 @@ class _SalvagedDatabase:
                 yield key, meta + item
         if self._events.gaps:
             losses += [
-                f"keys from {quote_key(gap.first)} to {quote_key(gap.last)} that were last written in a "
-                "lost revision: their names are unknown"
+                f"keys from {quote_key(gap.first)} to {quote_key(gap.last)} that were last written "
+                "in a lost revision: their names are unknown"
                 for gap in self._latest.gaps
             ]
 

@@ -138,7 +138,8 @@ class AsyncLock:
     def _lost_error(self) -> LockLostError:
         name = self._prefix[:-1].decode(errors="backslashreplace")
         return LockLostError(
-            f"the session of {name!r} is lost: {self._require_acquisition().session._describe_loss()}"
+            f"the session of {name!r} is lost: "
+            f"{self._require_acquisition().session._describe_loss()}"
         )
 
     async def wait_lost(self, timeout: float | None = None) -> bool:

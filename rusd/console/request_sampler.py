@@ -1,4 +1,5 @@
-"""Samples this member's requests and watch events while an `InsightService.Top` call is in progress.
+"""Samples this member's requests and watch events while an `InsightService.Top` call is in
+progress.
 
 The sampling rate falls as the load rises (decision 0027).
 """

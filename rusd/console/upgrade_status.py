@@ -62,8 +62,8 @@ def upgrade_steps(members: Sequence[MemberState], level: int, release: str) -> I
     )
     if finalizes_in_s and not needs_finalization:
         yield (
-            f"Begin the rollback within {_format_duration(finalizes_in_s)}. Then the upgrade is finalized "
-            "automatically, and a rollback is no longer possible."
+            f"Begin the rollback within {_format_duration(finalizes_in_s)}. Then the upgrade is "
+            "finalized automatically, and a rollback is no longer possible."
         )
     responding = [member for member in members if member.HasField("status")]
     for member in members:

@@ -191,7 +191,8 @@ def _check_identity(views: Mapping[str, MembersResponse]) -> Iterator[Finding]:
         Severity.CRITICAL,
         f"the endpoints report different cluster IDs or member lists: {described}",
         "Check --endpoints, and repeat the command if the membership has just changed. Otherwise "
-        f"the cluster has split: stop client writes, and run `rusd conflict show`. {_KEEP_DATA_ADVICE}",
+        "the cluster has split: stop client writes, and run `rusd conflict show`. "
+        f"{_KEEP_DATA_ADVICE}",
     )
 
 

@@ -17,8 +17,9 @@ class Compactor:
     """Runs the physical compaction (the sweep) after each logical one, with a pause between
     batches.
 
-    A sweep that reads corrupt data reports it to `Keyspace.on_corruption`, and sweeping is suspended
-    until `restart`. The member keeps running, because its exit could cost the cluster its quorum.
+    A sweep that reads corrupt data reports it to `Keyspace.on_corruption`, and sweeping is
+    suspended until `restart`. The member keeps running, because its exit could cost the cluster its
+    quorum.
     """
 
     def __init__(

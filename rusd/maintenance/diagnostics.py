@@ -83,7 +83,9 @@ class Finding:
 
     @classmethod
     def from_proto(cls, encoded: pb.Finding) -> Self:
-        """Decodes a finding. One from a newer version's check is kept, under `DoctorCheck.UPGRADE`."""
+        """Decodes a finding. One from a newer version's check is kept, under
+        `DoctorCheck.UPGRADE`.
+        """
         check = next((each for each in DoctorCheck if each == encoded.check), DoctorCheck.UPGRADE)
         severity = Severity.WARNING if encoded.severity == Severity.WARNING else Severity.CRITICAL
         return cls(check, severity, encoded.message, encoded.remedy, encoded.member)

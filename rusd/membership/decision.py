@@ -206,9 +206,9 @@ def _decide_restored(
     holders = [reply for reply in others if reply.phase != pb.EMPTY]
     if holders:
         return Wait(
-            f"this member was restored from a snapshot, but {_format_peer_names(holders)} has other data. "
-            "Restore every member from the same snapshot, or keep the other data by running "
-            f"`rusd conflict resolve` there; {_SEE_RECOVERY}",
+            f"this member was restored from a snapshot, but {_format_peer_names(holders)} has "
+            "other data. Restore every member from the same snapshot, or keep the other data by "
+            f"running `rusd conflict resolve` there; {_SEE_RECOVERY}",
             needs_attention=True,
         )
     awaited_event = "to be restored from the same snapshot and started"
@@ -304,8 +304,8 @@ def _decide_empty(
     if holders:
         return Wait(
             f"this member has no data, and will not bootstrap a new cluster because "
-            f"{_format_peer_names(holders)} has data. If that was restored from a snapshot, restore this "
-            f"member from the same one; {_SEE_RECOVERY}",
+            f"{_format_peer_names(holders)} has data. If that was restored from a snapshot, "
+            f"restore this member from the same one; {_SEE_RECOVERY}",
             needs_attention=True,
         )
     if local.disk is DataDirState.QUARANTINED:
@@ -357,8 +357,8 @@ def _wait_for_initial_members(
     silent = [each for each in replies if each.phase is None and each.urls not in initial]
     if silent:
         return Wait(
-            f"not starting a new cluster: {_format_peer_names(silent)} belongs to an existing cluster that "
-            "has contacted this member, and is now unreachable",
+            f"not starting a new cluster: {_format_peer_names(silent)} belongs to an existing "
+            "cluster that has contacted this member, and is now unreachable",
             needs_attention=True,
         )
     missing = [urls for urls in initial if urls not in {reply.urls for reply in ready}]
@@ -426,8 +426,8 @@ def _decide_with_running_peers(
     if not slots:
         return Refuse(
             f"{best.label} belongs to a cluster that has no member at "
-            f"{', '.join(own_peer_urls(local, config))}: start this one with --join, or with the peer "
-            "URL that `etcdctl member list` shows"
+            f"{', '.join(own_peer_urls(local, config))}: start this one with --join, or with the "
+            "peer URL that `etcdctl member list` shows"
         )
     return _take_slot(next((each for each in running if each.slot and each.slot.clientURLs), best))
 

@@ -166,9 +166,9 @@ def _check_wal_dir(data_dir: Path, wal: str) -> None:
     )
     if is_restored_elsewhere or is_foreign_wal(data_dir, wal):
         raise BootstrapError(
-            f"the WAL in {wal} belongs to another database than the one in {data_dir}; both were left "
-            "untouched. Check that the right volumes are mounted. To restore a snapshot, move both "
-            "directories away, and pass --wal-dir to the restore command"
+            f"the WAL in {wal} belongs to another database than the one in {data_dir}; both were "
+            "left untouched. Check that the right volumes are mounted. To restore a snapshot, "
+            "move both directories away, and pass --wal-dir to the restore command"
         )
 
 
@@ -185,18 +185,10 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
         tables = None  # a crash interrupted the creation of the database
     if tables is None:
         if _has_voted_or_logged(log):
-            return (
-                DataDirState.CORRUPT,
-                None,
-                f"there is a log in {log}, and no database in {data_dir}",
-            )
-        return (
-            DataDirState.QUARANTINED
-            if quarantine.has_quarantined_data(data_dir)
-            else DataDirState.EMPTY,
-            None,
-            "",
-        )
+            problem = f"there is a log in {log}, and no database in {data_dir}"
+            return DataDirState.CORRUPT, None, problem
+        was_quarantined = quarantine.has_quarantined_data(data_dir)
+        return DataDirState.QUARANTINED if was_quarantined else DataDirState.EMPTY, None, ""
     position = tables.position
     is_initial = position.index == BOOTSTRAP_SNAPSHOT.index and position.epoch not in (
         b"",

@@ -61,8 +61,10 @@ _DEFAULT_REMEDY: Final = (
 _REMEDIES: Final = {
     ConflictVerdict.UNLISTED: "stop it, move its data directory away, and start it with --join",
     ConflictVerdict.PEER_BLOCKED: "the logs of the other members say what they need",
-    ConflictVerdict.MISPLACED: "attach each disk to its own machine; if the member has moved on purpose, "
-    "change its peer URLs with `etcdctl member update`",
+    ConflictVerdict.MISPLACED: (
+        "attach each disk to its own machine; if the member has moved on purpose, "
+        "change its peer URLs with `etcdctl member update`"
+    ),
 }
 _BLOCKING_VERDICTS: Final = frozenset(ConflictVerdict) - {
     ConflictVerdict.NO_CONFLICT,
@@ -76,7 +78,9 @@ _PROBLEM_MESSAGES: Final = {
     "--initial-advertise-peer-urls",
     ConflictVerdict.PEER_BLOCKED: "there is no leader, and another member is waiting to start, or "
     "reports a conflict or a quorum loss",
-    ConflictVerdict.STOP: "this member has stopped serving because its history conflicts with the others'",
+    ConflictVerdict.STOP: (
+        "this member has stopped serving because its history conflicts with the others'"
+    ),
 }
 
 
@@ -167,7 +171,10 @@ class HistoryMonitor:
         return _REMEDIES.get(self.verdict, _DEFAULT_REMEDY)
 
     def _describe(self, view: ClusterView) -> str:
-        return f"{_PROBLEM_MESSAGES[self.verdict]}: {'; '.join(map(str, conflicts.member_histories(view)))}"
+        return (
+            f"{_PROBLEM_MESSAGES[self.verdict]}: "
+            f"{'; '.join(map(str, conflicts.member_histories(view)))}"
+        )
 
     async def _poll(self) -> None:
         if self._has_leader:

@@ -16,8 +16,8 @@ from rusd.raft.history import Position, Relation
 PeerUrls = tuple[str, ...]
 """The peer URLs of one member, sorted."""
 BootstrapRpc = Callable[[Sequence[str], int, bytes, float], Awaitable[bytes]]
-"""Sends one RPC to a process's peer URLs without being a member: `rusd.peers.bootstrap_client.call_as_non_member`,
-bound to this member's certificate.
+"""Sends one RPC to a process's peer URLs without being a member:
+`rusd.peers.bootstrap_client.call_as_non_member`, bound to this member's certificate.
 """
 
 PROBE_TIMEOUT_S: Final = 2.0

@@ -115,7 +115,7 @@ class TxnPlan:
         required = [(False, compare.key, compare.range_end, 0) for compare in self.compares]
         for kind, request in (*self.success, *self.failure):
             if kind == TXN:
-                required += request.needs()
+                required += request.required_permissions()
             elif kind:
                 required += permissions_for_op(kind, request)
         return required

@@ -8,7 +8,9 @@ class AfterEntryPhase(IntEnum):
     """The steps that follow an applied entry, in order. Its responses are already queued."""
 
     OBSERVE = auto()
-    """Inspects the entry's changes in `Keyspace.undelivered_txns`, before the watchers consume them."""
+    """Inspects the entry's changes in `Keyspace.undelivered_txns`, before the watchers consume
+    them.
+    """
     MAINTAIN = auto()
     """Truncates the Raft log and checks the quota."""
     NOTIFY_WATCHERS = auto()

@@ -83,7 +83,7 @@ class Environment:
     """Returns the free and the total bytes of the file system that holds a directory."""
     create_peer_transport: Callable[..., PeerTransport] = PeerTransport
     """Creates the transport to the other members."""
-    call_peer: Callable[..., Any] = call_peer
+    call_peer: Callable[..., Any] = call_as_non_member
     """Makes a one-off call to a peer, for use before this member belongs to the cluster."""
     connect_client: Callable[[Options], Any] = _connect_client
     """Opens a blocking gRPC connection to a member's client port, for `--join`."""

@@ -48,7 +48,9 @@ def is_corruption(error: Exception) -> bool:
 
 
 def advice_fields(error: Exception) -> dict[str, str]:
-    """Returns an `advice_fields` log field for an error that stopped the member, or an empty dict."""
+    """Returns an `advice_fields` log field for an error that stopped the member, or an
+    empty dict.
+    """
     if is_corruption(error):
         return {"advice": CORRUPTION_ADVICE}
     if os.strerror(errno.ENOSPC) in str(error):

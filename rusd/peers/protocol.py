@@ -439,7 +439,8 @@ def check_compatible(other: Hello | HelloResponse, purpose: int, expected: int, 
 
 
 def check_history(history: CommittedHistory | None, other: Position) -> None:
-    """Raises HandshakeRejectedError if the other member's position conflicts with the committed log.
+    """Raises HandshakeRejectedError if the other member's position conflicts with the committed
+    log.
 
     Both sides of a connection call this, so the one with the longer history detects any conflict.
     """

@@ -543,7 +543,7 @@ class Applier:
             self.handlers[RequestKind.PUT] = self.handlers[RequestKind.LEASE_GRANT] = refuse
             allowed = self.handlers[RequestKind.TXN]
             self.handlers[RequestKind.TXN] = lambda plan: (
-                refuse(plan) if plan.puts else allowed(plan)
+                refuse(plan) if plan.has_puts else allowed(plan)
             )
 
     def change_members(self, change: MemberChange) -> MembershipError | InternalError | None:

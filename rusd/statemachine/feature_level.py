@@ -34,8 +34,8 @@ class FeatureLevel:
             callback()
 
     def has(self, name: str) -> bool:
-        """Returns whether the feature `name`, a key of `feature_levels.FEATURE_MIN_LEVELS`, is enabled at this
-        level.
+        """Returns whether the feature `name`, a key of `feature_levels.FEATURE_MIN_LEVELS`, is
+        enabled at this level.
         """
         return feature_levels.FEATURE_MIN_LEVELS[name] <= self.number
 

@@ -204,12 +204,12 @@ class _RangeCursor(Generic[_Range]):
     """Finds the ranges that contain each key of an ascending sequence."""
 
     def __init__(self, ranges: list[_Range]) -> None:
-        self._ahead: list[_Range] = sorted(ranges, key=lambda each: each.first, reverse=True)
+        self._upcoming: list[_Range] = sorted(ranges, key=lambda each: each.first, reverse=True)
         self._active: list[_Range] = []
 
     def containing(self, key: bytes) -> list[_Range]:
-        while self._ahead and self._ahead[-1].first <= key:
-            self._active.append(self._ahead.pop())
+        while self._upcoming and self._upcoming[-1].first <= key:
+            self._active.append(self._upcoming.pop())
         if self._active:
             self._active = [each for each in self._active if key <= each.last]
         return self._active

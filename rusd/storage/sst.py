@@ -50,7 +50,9 @@ class SstBlockHandle(NamedTuple):
 
 
 class SstFile:
-    """An open table file. All methods raise CorruptBackendError for corrupt contents, or OSError."""
+    """An open table file. All methods raise CorruptBackendError for corrupt contents, or
+    OSError.
+    """
 
     def __init__(self, path: Path, descriptor: int) -> None:
         self.path, self._descriptor = path, descriptor

@@ -118,6 +118,6 @@ def _warn_ignored_settings(settings: TlsConfig, urls: Sequence[Url], log: Logger
     )
     if has_restrictions and not settings.requires_client_certificate:
         log.warn(
-            f"{settings.endpoint} certificates are not required, so the allowed names and the CRL have "
-            "no effect; set a trusted CA file"
+            f"{settings.endpoint} certificates are not required, so the allowed names and the CRL "
+            "have no effect; set a trusted CA file"
         )

@@ -16,7 +16,7 @@ class RatioGoal:
     strict: bool = False
 
     def __str__(self) -> str:
-        return f"{'>' if self.strict else '≥'} {self.least:.1f}"
+        return f"{'>' if self.strict else '≥'} {self.minimum:.1f}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -30,7 +30,7 @@ class AbsoluteGoal:
     is_minimum: bool = False
 
     def __str__(self) -> str:
-        return f"{'≥' if self.reached else '<'} {self.bound:g} {self.unit}"
+        return f"{'≥' if self.is_minimum else '<'} {self.bound:g} {self.unit}"
 
 
 @dataclass(frozen=True, slots=True)
@@ -295,8 +295,8 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
     "three-serial": (f"{_SINGLE_PUT_NOTE} {_SHARED_CORES_NOTE}"),
     "three-64": _SHARED_CORES_NOTE,
     "serving": (
-        f"{_SHARED_CORES_NOTE} Six other runs gave 70 to 84 %, with and without long time slices for the "
-        "snapshot's threads. Half the snapshot rate gave 78 and 99 %, but doubles the "
+        f"{_SHARED_CORES_NOTE} Six other runs gave 70 to 84 %, with and without long time slices "
+        "for the snapshot's threads. Half the snapshot rate gave 78 and 99 %, but doubles the "
         "catch-up time; twice the rate gave 67 %."
     ),
     "delay-p50": _SINGLE_PUT_NOTE,

@@ -150,7 +150,8 @@ def description(directory: Path, etcd: Sequence[str] | None) -> list[tuple[str, 
         ),
         (
             "Python",
-            f"{platform.python_implementation()} {platform.python_version()}, {describe_python_build()}",
+            f"{platform.python_implementation()} {platform.python_version()}, "
+            f"{describe_python_build()}",
         ),
         ("rusd", f"{rusd.__version__}, {'compiled' if rusd.is_compiled() else 'interpreted'}"),
     ]

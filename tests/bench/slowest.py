@@ -129,14 +129,16 @@ def trace(testbed: BenchmarkTestbed, work: Callable[[BenchmarkTestbed], object],
     calls = [call for call in latencies.calls if samples[0].time_ns < call[0] < samples[-1].time_ns]
     percentiles = quantiles((duration / 1e6 for _, duration in calls), n=100)
     print(
-        f"{len(calls)} puts, p50 {percentiles[49]:.1f} ms, p99 {percentiles[98]:.1f} ms. In ms and MB:"
+        f"{len(calls)} puts, p50 {percentiles[49]:.1f} ms, p99 {percentiles[98]:.1f} ms. In ms and "
+        "MB:"
     )
     print("second puts slowest loop ran   queued  unseen   written    freed  waits of threads")
     for begin, end, durations in _stalls(sorted(calls, key=itemgetter(1))[-_REPORTED_PUTS:]):
         first, last = (bisect_left(samples, at, key=attrgetter("time_ns")) for at in (begin, end))
         second, during = (begin - samples[0].time_ns) / 1e9, samples[first - 1 : last + 1]
         print(
-            f"{second:6.2f} {len(durations):4} {max(durations) / 1e6:7.1f}{_format_activity(during)}"
+            f"{second:6.2f} {len(durations):4} "
+            f"{max(durations) / 1e6:7.1f}{_format_activity(during)}"
         )
     print("queued: the loop waited for a CPU. unseen: the longest time without a sample.")
 

@@ -40,7 +40,8 @@ class WatchLog:
         wait_for(
             lambda: self._last_revision >= revision or bool(self.violations),
             seconds,
-            f"revision {revision} at a watcher on {self.member.name}, which is at {self._last_revision}",
+            f"revision {revision} at a watcher on {self.member.name}, which is at "
+            f"{self._last_revision}",
         )
 
     @property

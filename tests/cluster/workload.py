@@ -72,8 +72,8 @@ class RandomWorkload:
     def check(self, events: Sequence[kv.Event]) -> None:
         """Checks all responses against the watch events of all keys. Call it after `stop`."""
         print(
-            f"{len(self._completed)} responses, {len(self.ledger.acknowledged)} acknowledged writes,"
-            f" {len(self._indeterminate)} of unknown outcome; errors: {self._errors}"
+            f"{len(self._completed)} responses, {len(self.ledger.acknowledged)} acknowledged "
+            f"writes, {len(self._indeterminate)} of unknown outcome; errors: {self._errors}"
         )
         history = KeyspaceHistory()
         for revision, changes in itertools.groupby(events, lambda event: event.kv.mod_revision):

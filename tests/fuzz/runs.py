@@ -87,7 +87,7 @@ def _small_limits() -> Iterator[None]:
     with ExitStack() as stack:
         stack.enter_context(patch.object(wal, "SEGMENT_BYTES", 4 << 20))
         for module in (bulk_delete, incremental_txn, apply):
-            stack.enter_context(patch.object(module, "LARGE", 6))
+            stack.enter_context(patch.object(module, "INCREMENTAL_THRESHOLD_KEYS", 6))
         stack.enter_context(patch.object(bulk_delete, "_KEYS_PER_STEP", 4))
         stack.enter_context(patch.object(tombstone_blocks, "MAX_BLOCK_KEYS", 3))
         yield

@@ -134,16 +134,17 @@ MUTATIONS: Final = {
     ),
     "quarantine-forgotten": SourceMutation(
         "membership/local.py",
-        "DataDirState.QUARANTINED if quarantine.has_quarantined_data(data_dir) else DataDirState.EMPTY",
+        "DataDirState.QUARANTINED if was_quarantined else DataDirState.EMPTY",
         "DataDirState.EMPTY",
         ("tests/unit/membership/test_startup.py",),
     ),
     "wal-without-data-bootstraps": SourceMutation(
         "membership/local.py",
-        "        if _has_voted_or_logged(log):\n            return DataDirState.CORRUPT",
-        "        if False:\n            return DataDirState.CORRUPT",
+        "        if _has_voted_or_logged(log):\n            problem =",
+        "        if False:\n            problem =",
         (
-            f"{_STARTUP_SLOW}::test_members_with_a_wal_do_not_bootstrap_while_their_data_disk_is_missing",
+            f"{_STARTUP_SLOW}"
+            "::test_members_with_a_wal_do_not_bootstrap_while_their_data_disk_is_missing",
         ),
     ),
     "existing-bootstraps": SourceMutation(
@@ -166,7 +167,8 @@ MUTATIONS: Final = {
     ),
     "bootstraps-beside-restored": SourceMutation(
         "membership/decision.py",
-        "        reply.comparison is HistoryComparison.COVERS\n        and reply.slot is not None\n",
+        "        reply.comparison is HistoryComparison.COVERS\n        and reply.slot is not "
+        "None\n",
         "        reply.slot is not None\n",
         (_DECISION,),
     ),
@@ -178,8 +180,8 @@ MUTATIONS: Final = {
     ),
     "join-ignores-foreign-data": SourceMutation(
         "membership/decision.py",
-        "if is_other and all(is_other)",
-        "if False and all(is_other)",
+        "and all(is_other)",
+        "and False",
         (_DECISION,),
     ),
     "forces-new-cluster-again": SourceMutation(
@@ -187,7 +189,8 @@ MUTATIONS: Final = {
         "config.force_new_cluster and not forced_marker.exists()",
         "config.force_new_cluster",
         (
-            f"{_STARTUP_SLOW}::test_force_new_cluster_left_in_the_flags_does_not_remove_members_again",
+            f"{_STARTUP_SLOW}"
+            "::test_force_new_cluster_left_in_the_flags_does_not_remove_members_again",
         ),
     ),
     # Rejoin and promotion.
@@ -437,7 +440,8 @@ MUTATIONS: Final = {
     ),
     "repairs-two-at-once": SourceMutation(
         "membership/repair.py",
-        "if any(membership.origin(each) is LearnerOrigin.REPLACES for each in membership.learners):",
+        "if any(membership.origin(each) is LearnerOrigin.REPLACES for each in "
+        "membership.learners):",
         "if False:",
         ("tests/unit/membership/test_repair.py",),
     ),
@@ -452,7 +456,8 @@ MUTATIONS: Final = {
         '(data / "member").rename(quarantine_dir / "member")',
         'shutil.rmtree(data / "member")',
         (
-            f"{_STARTUP_SLOW}::test_quarantine_keeps_the_corrupt_data_and_is_not_repeated_on_the_same_day",
+            f"{_STARTUP_SLOW}"
+            "::test_quarantine_keeps_the_corrupt_data_and_is_not_repeated_on_the_same_day",
         ),
     ),
     "divergence-forgotten": SourceMutation(
@@ -622,7 +627,8 @@ MUTATIONS: Final = {
         "elif self.remaining_s == 0 and",
         "elif not self.remaining_s and",
         (
-            f"{_FINALIZATION}::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
+            f"{_FINALIZATION}"
+            "::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
         ),
     ),
     "finalize-when-disabled": SourceMutation(
@@ -630,7 +636,8 @@ MUTATIONS: Final = {
         "if self._ready_since is None or not self._delay_s:",
         "if self._ready_since is None:",
         (
-            f"{_FINALIZATION}::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
+            f"{_FINALIZATION}"
+            "::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
         ),
     ),
     "finalize-before-delay": SourceMutation(
@@ -638,7 +645,8 @@ MUTATIONS: Final = {
         "self._ready_since + self._delay_s -",
         "self._ready_since -",
         (
-            f"{_FINALIZATION}::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
+            f"{_FINALIZATION}"
+            "::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
         ),
     ),
     "finalize-by-follower": SourceMutation(
@@ -664,7 +672,8 @@ MUTATIONS: Final = {
         "min([self.supported_level, *peer_levels])",
         "max([self.supported_level, *peer_levels])",
         (
-            f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version",
+            f"{_FINALIZATION}"
+            "::test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version",
         ),
     ),
     "finalize-unknown-level": SourceMutation(
@@ -672,7 +681,8 @@ MUTATIONS: Final = {
         "if level > self.supported_level:",
         "if False:",
         (
-            f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version",
+            f"{_FINALIZATION}"
+            "::test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version",
         ),
     ),
     "finalize-unprepared": SourceMutation(
@@ -722,15 +732,17 @@ MUTATIONS: Final = {
         "alarm == NOSPACE and is_down and",
         "alarm == NOSPACE and",
         (
-            f"{_ALARMS}::test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence",
+            f"{_ALARMS}"
+            "::test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence",
         ),
     ),
     "disarm-restarting-member": SourceMutation(
         "maintenance/quota_recovery.py",
-        "has_lost(member, _MEMBER_DOWN_TIMEOUT_S)",
-        "has_lost(member, 0)",
+        "is_unreachable_for(member, _MEMBER_DOWN_TIMEOUT_S)",
+        "is_unreachable_for(member, 0)",
         (
-            f"{_ALARMS}::test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence",
+            f"{_ALARMS}"
+            "::test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence",
         ),
     ),
     "disarm-by-follower": SourceMutation(
@@ -738,7 +750,8 @@ MUTATIONS: Final = {
         " and is_down and self._replica.is_ready_leader:",
         " and is_down:",
         (
-            f"{_ALARMS}::test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence",
+            f"{_ALARMS}"
+            "::test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence",
         ),
     ),
     "disarm-present-member": SourceMutation(

@@ -79,7 +79,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     test = pyfuncitem.obj(**{name: pyfuncitem.funcargs[name] for name in names})
     stage: Any = pyfuncitem.funcargs.get("stage")
     if stage is not None:
-        stage.play(test)
+        stage.run_test(test)
         return True
     unhandled: list[dict[str, Any]] = []
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -1,8 +1,8 @@
 """The archive's work on the leader, from the takeover of a timeline until it stops writing.
 
 Four tasks run beside the uploads: one cuts segments, one checks the store, one takes base backups,
-and one applies retention. A failure in a cut or a conflict ends them all, and the next `ArchiveSession`
-starts from what the store has.
+and one applies retention. A failure in a cut or a conflict ends them all, and the next
+`ArchiveSession` starts from what the store has.
 """
 
 import asyncio
@@ -203,8 +203,8 @@ class ArchiveSession:
         warning = partial(Finding, DoctorCheck.BACKUP, Severity.WARNING)
         if self._other_candidates:
             yield warning(
-                f"the archive has other timelines ({', '.join(self._other_candidates[:3])}), so a restore "
-                f"of this cluster needs --timeline {self._timeline.name}",
+                f"the archive has other timelines ({', '.join(self._other_candidates[:3])}), so a "
+                f"restore of this cluster needs --timeline {self._timeline.name}",
                 "If this cluster has lost data, restore it from one of them. Otherwise give other "
                 "clusters their own --archive-url, and run `rusd archive delete` for old timelines",
             )

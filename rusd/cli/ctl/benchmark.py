@@ -162,7 +162,8 @@ def _require_empty_prefix(session: CommandSession, prefix: bytes) -> None:
     if session.call(RANGE, request).kvs:
         prefix_text = os.fsdecode(prefix)
         raise CommandError(
-            f'prefix "{prefix_text}" has keys. Delete with "rusd ctl del --prefix {prefix_text}" first.',
+            f'prefix "{prefix_text}" has keys. Delete with "rusd ctl del --prefix {prefix_text}" '
+            "first.",
             ExitCode.INVALID_INPUT,
         )
 

@@ -19,7 +19,7 @@ _SETTINGS_FRAME_TYPE: Final = b"\4"
 _MAX_PROBE_TIMEOUT_S: Final = 1.0
 
 
-class EndpointUnreachableError(Exception):  # noqa: N818
+class EndpointUnreachableError(Exception):
     """A connection to an endpoint failed. The message is the reason."""
 
 

@@ -32,7 +32,7 @@ class CommandError(click.ClickException):
             click.echo(f"{click.style('Error:', 'red')} {self.message}", file, err=True)
 
 
-class CtlRequestError(Exception):  # noqa: N818
+class CtlRequestError(Exception):
     """A request failed or timed out. `text` is etcdctl's error message."""
 
     def __init__(self, text: str) -> None:

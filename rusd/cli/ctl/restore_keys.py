@@ -84,7 +84,8 @@ def restore(
     groups = list(_split_into_txns(operations, max(1, max_txn_ops)))
     for each in differences[:_MAX_LISTED_KEYS]:
         click.echo(
-            f"{_ACTION_BY_CHANGE_TYPE[change_type(*before_and_after(each))]:8} {format_key(changed_key(each))}"
+            f"{_ACTION_BY_CHANGE_TYPE[change_type(*before_and_after(each))]:8} "
+            f"{format_key(changed_key(each))}"
         )
     if len(differences) > _MAX_LISTED_KEYS:
         click.echo(
@@ -92,11 +93,13 @@ def restore(
         )
     if missing_leases:
         click.echo(
-            f"the leases of {_format_key_count(missing_leases)} no longer exist: restoring without a lease"
+            f"the leases of {_format_key_count(missing_leases)} no longer exist: restoring without "
+            "a lease"
         )
     txn_count_text = "one transaction" if len(groups) == 1 else f"{len(groups)} transactions"
     if not yes:
-        text = f"Restore {_format_key_count(len(differences))} as of revision {revision}, in {txn_count_text}?"
+        key_count = _format_key_count(len(differences))
+        text = f"Restore {key_count} as of revision {revision}, in {txn_count_text}?"
         click.confirm(text, abort=True)
     restored = 0
     for group in groups:
@@ -105,8 +108,8 @@ def restore(
         )
         if not session.call(TXN, request).succeeded:
             raise CommandError(
-                f"a key has changed meanwhile: restored {restored} of {_format_key_count(len(differences))}; "
-                "the command can be repeated"
+                f"a key has changed meanwhile: restored {restored} of "
+                f"{_format_key_count(len(differences))}; the command can be repeated"
             )
         restored += len(group)
     click.echo(f"restored {_format_key_count(restored)} as of revision {revision}")

@@ -181,7 +181,9 @@ class DirectoryStore:
 
     @contextmanager
     def _locate_object(self, name: str) -> Iterator[tuple[int, str, os.stat_result]]:
-        """Yields an object's directory, its name there, and its status. Raises ObjectNotFoundError."""
+        """Yields an object's directory, its name there, and its status. Raises
+        ObjectNotFoundError.
+        """
         parent, _, leaf = check_name(name).rpartition("/")
         with self._ignoring_absence(), self._directory(parent) as directory:
             status = os.lstat(leaf, dir_fd=directory)

@@ -10,7 +10,7 @@ from rusd.wire.http import HttpRequest, HttpResponse
 from rusd.wire.limits import ServerLimits
 
 
-class HttpParseError(Exception):  # noqa: N818
+class HttpParseError(Exception):
     """A request is malformed or too large. Send `response`, then close the connection."""
 
     def __init__(self, status: int, reason: str) -> None:

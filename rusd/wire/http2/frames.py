@@ -72,7 +72,7 @@ class ErrorCode(IntEnum):
     HTTP_1_1_REQUIRED = 0xD
 
 
-class Http2ConnectionError(Exception):  # noqa: N818 - the builtin has the RFC's name
+class Http2ConnectionError(Exception):
     """A connection error (RFC 9113 section 5.4.1): send GOAWAY with `code`, then close."""
 
     def __init__(self, code: ErrorCode, reason: str) -> None:
@@ -81,7 +81,7 @@ class Http2ConnectionError(Exception):  # noqa: N818 - the builtin has the RFC's
         self.reason = reason
 
 
-class Http2StreamError(Exception):  # noqa: N818
+class Http2StreamError(Exception):
     """A stream error (RFC 9113 section 5.4.2): send RST_STREAM with `code`. The connection stays
     open.
     """

@@ -12,7 +12,7 @@ MESSAGE_PREFIX_BYTES: Final = 5
 unpack_prefix: Final = Struct(">BI").unpack_from
 
 
-class RequestRejectedError(Exception):  # noqa: N818
+class RequestRejectedError(Exception):
     """A request message is invalid or too large. The call fails with `status`, and no service sees
     the message.
     """

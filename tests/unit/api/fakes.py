@@ -38,7 +38,7 @@ class RecordedStream:
             self.sent.append(b"".join(parts))
             self._changed.set()
 
-    def send_alike(self, starts: Sequence[bytes], rest: bytes) -> None:
+    def send_with_common_suffix(self, starts: Sequence[bytes], rest: bytes) -> None:
         for start in starts:
             self.send(start, rest)
 
@@ -60,7 +60,7 @@ class RecordedStream:
         return cast(Stream, self)
 
     @property
-    def ending(self) -> bytes | None:
+    def final_status(self) -> bytes | None:
         return b"trailers" if self.final_statuses else None
 
 

@@ -115,11 +115,11 @@ async def test_calls_are_not_authenticated_while_auth_is_disabled(tmp_path: Path
         await harness.users.disable()
         assert harness.dispatcher.gate is None, "calls bypass the interceptor"
         for path in (PUT, STATUS, DEFRAGMENT, UNLISTED_METHOD):
-            assert await harness.ask(path, {b"token": b"no"}, "root") == SERVED
-        assert harness.open(SNAPSHOT, {b"token": b"no"})[0].ended == []
+            assert await harness.call_once(path, {b"token": b"no"}, "root") == SERVED
+        assert harness.open(SNAPSHOT, {b"token": b"no"})[0].final_statuses == []
         await harness.users.enable()
-        assert harness.turn.gate is not None
-        assert await harness.ask(DEFRAGMENT, {}) == errors.USER_EMPTY
+        assert harness.dispatcher.gate is not None
+        assert await harness.call_once(DEFRAGMENT, {}) == errors.USER_EMPTY
 
 
 async def test_token_is_valid_until_it_expires(

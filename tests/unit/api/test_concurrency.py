@@ -87,7 +87,7 @@ async def test_cancelled_lock_call_deletes_its_new_key(tmp_path: Path) -> None:
         for is_held in (False, True):
             if is_held:
                 holder, _ = harness.lock(FIRST_LOCK_REQUEST)
-                await until(lambda holder=holder: holder.answers, "the lock")
+                await until(lambda holder=holder: holder.responses, "the lock")
             disk.block()
             _, stream = harness.lock(FIRST_LOCK_REQUEST)
             await until(disk.waiting.is_set, "its key is being written")

@@ -144,7 +144,7 @@ async def test_forged_token_with_a_future_index_opens_no_stream(tmp_path: Path, 
         for path in streams:
             if access_level_of(path) not in (AccessLevel.PUBLIC, AccessLevel.PER_REQUEST):
                 client, _handler = _open(member, path, token)
-                await until(lambda client=client: client.ended or client.sent, path)
+                await until(lambda client=client: client.final_statuses or client.sent, path)
                 assert not client.sent
                 assert client.final_statuses[0] is not None
                 assert client.final_statuses[0].message == errors.INVALID_AUTH_TOKEN.message

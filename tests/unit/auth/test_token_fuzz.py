@@ -75,7 +75,9 @@ def _forged_tokens() -> dict[str, str]:
         "another key": jwt.encode(CLAIMS, other, "RS256"),
         "another hash": jwt.encode(CLAIMS, private_key("RSA"), "RS512"),
         "another padding": jwt.encode(CLAIMS, private_key("RSA"), "PS256"),
-        "the algorithms as a list": f"{base64url({**HEADER, 'alg': ['RS256']})}.{base64url(CLAIMS)}.",
+        "the algorithms as a list": (
+            f"{base64url({**HEADER, 'alg': ['RS256']})}.{base64url(CLAIMS)}."
+        ),
         "a claim set that is a list": jwt.api_jws.encode(b"[1]", private_key("RSA"), "RS256"),
         "claims that are not UTF-8": jwt.api_jws.encode(b"\xff", private_key("RSA"), "RS256"),
         "huge": ".".join(["A" * 10**6] * 3),

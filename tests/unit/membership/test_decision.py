@@ -302,8 +302,11 @@ DECISION_CASES = {
         [running_peer(1, ETCD_ORDER)],
         Refuse,
         [EXISTING_FLAG, NO_AUTO_REJOIN_FLAG, OTHER_URL_FLAG],
-        text=f"{ETCD_VALIDATION_ERROR_PREFIX}PeerURLs: no match found for existing member ({M2:x}, [{url(2)}]), "
-        f'last resolver error (resolved urls: "{url(2)}" != "{url(4)}")',
+        text=(
+            f"{ETCD_VALIDATION_ERROR_PREFIX}PeerURLs: no match found for existing member ({M2:x}, "
+            f"[{url(2)}]), "
+            f'last resolver error (resolved urls: "{url(2)}" != "{url(4)}")'
+        ),
     ),
     "added, wrong flags": DecisionCase(
         EMPTY, [running_peer(1, M3_ADDED)], Refuse, [EXISTING_FLAG, FOUR_MEMBERS_FLAG]

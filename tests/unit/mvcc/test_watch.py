@@ -155,7 +155,7 @@ class WatchScenario:
                 for watcher in present:
                     self.record_removal(watcher)
             case ("capacity", client, capacity):
-                self.clients[client].room = capacity
+                self.clients[client].capacity = capacity
                 self.hub.on_writable(self.clients[client])
             case ("yield",):
                 await asyncio.sleep(0)

@@ -169,7 +169,7 @@ async def test_snapshot_interrupting_large_entry_times_out_its_callers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for module in (apply, bulk_delete, incremental_txn):
-        monkeypatch.setattr(module, "LARGE", 10)
+        monkeypatch.setattr(module, "INCREMENTAL_THRESHOLD_KEYS", 10)
     monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 2)
     async with running(tmp_path) as member:
         caller = ResponseRecorder()
@@ -207,7 +207,7 @@ async def test_oversized_response_undoes_its_transaction(
     would crash.
     """
     for module in (ranges, txn, incremental_txn):
-        monkeypatch.setattr(module, "MOST_BYTES", 5000)
+        monkeypatch.setattr(module, "MAX_RESPONSE_BYTES", 5000)
     monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", large)
 
     async with running(tmp_path) as member:

@@ -120,7 +120,7 @@ def test_member_with_outdated_disk_stops_participating(is_idle: bool) -> None:
 
 def test_member_without_fsync_refetches_lost_entries() -> None:
     """With --unsafe-no-fsync, a power failure has the same effect as an outdated disk."""
-    net = RaftTestNetwork(may_forget=True)
+    net = RaftTestNetwork(may_lose_entries=True)
     net.elect(1).propose(*OLD)
     net.tick()
     old = net[2].disk

@@ -283,7 +283,7 @@ def test_snapshot_replaces_log() -> None:
     assert not log.has_committed
     log.mark_durable(2)
     assert not log.is_installing
-    assert [entry.index for entry in log.hand_out_committed(100)] == [21]
+    assert [entry.index for entry in log.take_committed(100)] == [21]
 
 
 def test_up_to_date_is_by_last_term_and_then_by_length() -> None:

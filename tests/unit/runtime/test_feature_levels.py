@@ -26,8 +26,8 @@ def test_released_identifiers_keep_their_numbers(release: str) -> None:
 
 
 def test_every_new_identifier_has_a_feature_level() -> None:
-    """A new entry kind, field or message needs a row in `FEATURE_MIN_LEVELS`, so that older members never see
-    it.
+    """A new entry kind, field or message needs a row in `FEATURE_MIN_LEVELS`, so that older members
+    never see it.
     """
     released = [
         level for level in RELEASE_BY_LEVEL if (_RELEASES_DIR / RELEASE_BY_LEVEL[level]).is_dir()

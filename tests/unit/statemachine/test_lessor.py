@@ -85,11 +85,11 @@ def test_full_ttl_is_logged_only_without_pending_checkpoint() -> None:
     lease.pending_checkpoints += 1  # proposed
     assert not lease.is_full_ttl_logged
     lessor.checkpoint(1, 0)  # an earlier renewal's checkpoint
-    assert not lease.logged_in_full
+    assert not lease.is_full_ttl_logged
     lessor.checkpoint(1, 30)
-    assert not lease.logged_in_full
+    assert not lease.is_full_ttl_logged
     lessor.checkpoint(1, 0)
-    assert lease.logged_in_full
+    assert lease.is_full_ttl_logged
 
 
 def test_revoked_leases_with_distinct_ids_leave_no_heap_items() -> None:

@@ -161,7 +161,9 @@ async def test_failed_transfer_leaves_no_files(tmp_path: Path) -> None:
             assert found == {}
             receiver.port = port
             for each in (sender, receiver):
-                await until(lambda each=each: each.folders() == {"keyspace"}, "no files are left")
+                await until(
+                    lambda each=each: each.directory_names() == {"keyspace"}, "no files are left"
+                )
         assert len(receiver.connections) == 1, (
             "the sender does not connect for an unneeded snapshot"
         )
