@@ -159,7 +159,7 @@ async def test_range_stream_matches_range_and_respects_backpressure(
             await asyncio.sleep(0)
         assert len(client.sent) == 1, "no chunk is built for a congested client"
         client.congested = False
-        handler.on_writable()
+        handler.writable()
         messages = await client.messages(9)
         assert client.final_statuses == [None]
         expected = await member.request(request)

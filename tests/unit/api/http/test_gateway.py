@@ -223,7 +223,7 @@ async def test_gateway_stream_applies_backpressure_to_service() -> None:
     exchange.congested = False
     before = services.events.count("writable")
     assert exchange.listener is not None
-    exchange.listener.on_writable()
+    exchange.listener.writable()
     assert services.events.count("writable") == before + 1
 
 
