@@ -105,7 +105,9 @@ class JoinClient:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     async def _call(self, url: Url, method: str, request: Message) -> bytes:
-        """Calls a method of the Cluster service. Raises OSError, StatusError and _RejectedError."""
+        """Calls a method of the Cluster service. Raises OSError, StatusError and
+        _JoinRejectedError.
+        """
         try:
             return await self._run_blocking(partial(self._call_blocking, url, method, request))
         except StatusError as error:
@@ -117,7 +119,7 @@ class JoinClient:
             ) from None
 
     def _call_blocking(self, url: Url, method: str, request: Message) -> bytes:
-        """Raises _RejectedError, without sending the request, if the server is not rusd."""
+        """Raises _JoinRejectedError, without sending the request, if the server is not rusd."""
         path, message = f"/etcdserverpb.Cluster/{method}", request.SerializeToString()
         connection: SingleConnection = self._environment.connect_client(self._client_options(url))
         with closing(connection):

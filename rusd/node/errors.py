@@ -58,7 +58,7 @@ class NotEnoughStartedError(ReconfigurationError):
 
 
 class UnhealthyError(ReconfigurationError):
-    """Too few voters have been connected for `HEALTH_INTERVAL` to make the change safely."""
+    """Too few voters have been connected for `HEALTH_INTERVAL_S` to make the change safely."""
 
 
 class LearnerNotReadyError(ReconfigurationError):

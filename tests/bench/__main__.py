@@ -54,7 +54,7 @@ def _parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, help="duration of each throughput measurement")
     parser.add_argument("--rounds", type=int, help="rounds per row (default: 3)")
     parser.add_argument(
-        "--folder", type=Path, help="directory for the members' data (default: temp)"
+        "--directory", type=Path, help="directory for the members' data (default: temp)"
     )
     parser.add_argument(
         "--subject",
@@ -206,11 +206,11 @@ def main(argv: Sequence[str] | None = None) -> int:
         for row in ROWS:
             print(f"{row.name:20} {row.goal or ''!s:10} {row.title}")
         return 0
-    directory = arguments.folder or Path(tempfile.gettempdir())
+    directory = arguments.directory or Path(tempfile.gettempdir())
     sections = _selected_sections(arguments)
     publishable = _publishable_sections(arguments, sections)
     if publishable and filesystem(directory) == "tmpfs":
-        raise SystemExit(f"{directory} is in memory, where fsync costs nothing: use --folder")
+        raise SystemExit(f"{directory} is in memory, where fsync costs nothing: use --directory")
     if publishable and shutil.which("h2load") is None:
         raise SystemExit("h2load is missing: install nghttp2-client")
     started_at = time.monotonic()

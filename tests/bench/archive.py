@@ -248,18 +248,18 @@ def main() -> None:
     parser.add_argument(
         "--keys", type=int, default=1_000_000, help="keys to restore; 0 skips the restore"
     )
-    parser.add_argument("--folder", help="directory for the members' data (default: temp)")
+    parser.add_argument("--directory", help="directory for the members' data (default: temp)")
     arguments = parser.parse_args()
     # An archive is on another machine: it must not share the members' disk.
     memory = "/dev/shm" if os.path.isdir("/dev/shm") else None
     if arguments.rounds:
         with (
-            tempfile.TemporaryDirectory(dir=arguments.folder) as name,
+            tempfile.TemporaryDirectory(dir=arguments.directory) as name,
             tempfile.TemporaryDirectory(dir=memory) as stores,
         ):
             measure_overhead(Path(name), Path(stores), arguments.rounds)
     if arguments.keys:
-        with tempfile.TemporaryDirectory(dir=arguments.folder) as name:
+        with tempfile.TemporaryDirectory(dir=arguments.directory) as name:
             measure_restore(Path(name), arguments.keys, _HOUR_S * _CHANGES_PER_S)
 
 

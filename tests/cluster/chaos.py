@@ -263,7 +263,7 @@ def _is_active_voter(member: Member) -> bool:
 
 
 class ChaosFaults:
-    """Injects faults into machines. Each public method is a value of `--accidents`.
+    """Injects faults into machines. Each public method is a value of `--faults`.
 
     A method returns when its fault is over, and does not repair the effects.
     """
@@ -501,13 +501,11 @@ def _seconds_without_writes(load: ChaosLoad, begin: float, end: float) -> list[i
 @click.command()
 @click.option("--minutes", type=float, default=10.0, show_default=True)
 @click.option("--seed", type=int, default=lambda: int(time.time()))
-@click.option(
-    "--accidents", default=",".join(FAULT_NAMES), help="faults to inject, comma-separated"
-)
+@click.option("--faults", default=",".join(FAULT_NAMES), help="faults to inject, comma-separated")
 @click.option(
     "--command", default=" ".join(rusd_command()), help="the server command, with any leading flags"
 )
-def main(minutes: float, seed: int, accidents: str, command: str) -> None:
+def main(minutes: float, seed: int, faults: str, command: str) -> None:
     """Runs the chaos test and reports the cluster's availability."""
     directory = Path(tempfile.mkdtemp(prefix="rusd-chaos-"))
     print(f"--seed {seed}", flush=True)
@@ -515,7 +513,7 @@ def main(minutes: float, seed: int, accidents: str, command: str) -> None:
     machines = Machines(command.split(), directory, seed, network=True, disks=True, tls=True)
     try:
         violations = run_chaos(
-            machines, seed, minutes, accidents.split(","), lambda text: print(text, flush=True)
+            machines, seed, minutes, faults.split(","), lambda text: print(text, flush=True)
         )
     finally:
         machines.close()

@@ -24,7 +24,7 @@ from tests.members import Cluster, Member, free_ports, running_cluster, rusd_com
 
 TIMEOUT_S: Final = 30.0
 SEPARATE_WAL: Final = ("--wal-dir=wal-disk",)
-"""Flags that put the WAL beside the data directory, in `member.folder`."""
+"""Flags that put the WAL beside the data directory, in `member.directory`."""
 NO_AUTO_REJOIN: Final = ("--auto-rejoin=false",)
 _CORRUPTED: Final = slice(10, 18)
 """Bytes at the start of a WAL file, far from its tail: this cannot be taken for a torn write."""

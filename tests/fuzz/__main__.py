@@ -22,7 +22,9 @@ def main() -> int:
     parser.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**9))
     parser.add_argument("--calls", type=int, default=100_000)
     parser.add_argument("--shrink", action=argparse.BooleanOptionalAction, default=True)
-    parser.add_argument("--answers", action="store_true", help="print counts by method and status")
+    parser.add_argument(
+        "--responses", action="store_true", help="print counts by method and status"
+    )
     args = parser.parse_args()
     start_time, remaining, seed = time.monotonic(), args.calls, args.seed
     print(f"--seed {seed} --calls {remaining}", flush=True)
@@ -40,7 +42,7 @@ def main() -> int:
         remaining, seed = remaining - _CALLS_PER_RUN, seed + 1
         if seed % 20 == 0:
             print(f"up to seed {seed - 1}, {time.monotonic() - start_time:.0f} s", flush=True)
-    if args.answers:
+    if args.responses:
         for outcome, count in sorted(response_counts.items()):
             print(f"{count:9} {outcome}")
     seconds = time.monotonic() - start_time

@@ -305,14 +305,14 @@ async def check_replay(target: FuzzTarget, directory: Path) -> None:
     await target.drain()
     expected = _replicated_state(target.member)
     _checkpoint(target.member, directory / _RESTARTED)
-    for folder in (directory / name for name in (_FOLLOWER, _INTERRUPTED, _RESTARTED)):
-        if not folder.exists():
+    for copy in (directory / name for name in (_FOLLOWER, _INTERRUPTED, _RESTARTED)):
+        if not copy.exists():
             continue
         log, wal = ErrorCollector(), Path("member", "wal")
-        shutil.rmtree(folder / wal, ignore_errors=True)
-        shutil.copytree(target.member.directory / wal, folder / wal)
+        shutil.rmtree(copy / wal, ignore_errors=True)
+        shutil.copytree(target.member.directory / wal, copy / wal)
         async with running(
-            folder,
+            copy,
             *_MEMBER_FLAGS,
             log=log,
             environment=Environment(create_peer_transport=_DisconnectedPeers),
@@ -323,12 +323,12 @@ async def check_replay(target: FuzzTarget, directory: Path) -> None:
             del actual["state"][max(row for row in actual["state"] if row.startswith(EPOCH_PREFIX))]
             if member.failures or log.lines:
                 raise FuzzFailureError(
-                    "\n".join([folder.name, *map(repr, member.failures), *log.lines])
+                    "\n".join([copy.name, *map(repr, member.failures), *log.lines])
                 )
         for name, value in expected.items():
             if actual[name] != value:
                 raise FuzzFailureError(
-                    f"{folder.name} differs in {name}:\n  {value}\n  {actual[name]}"
+                    f"{copy.name} differs in {name}:\n  {value}\n  {actual[name]}"
                 )
 
 

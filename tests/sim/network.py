@@ -1,4 +1,4 @@
-"""The simulated peer network, and the replacement for `Peers` that members use on it.
+"""The simulated peer network, and the replacement for `PeerTransport` that members use on it.
 
 Messages are delayed, and may be lost or duplicated. They stay in order within each peer stream (one
 for messages with entries, one for the rest). A link can be cut in one or both directions.
@@ -90,7 +90,7 @@ class SimulatedNetwork:
     def _handshake(self, one: SimulatedPeerTransport, other: SimulatedPeerTransport) -> bool:
         """Returns whether two processes are connected, performing the handshake if necessary.
 
-        As in `Peers`, histories are compared only when a connection is opened.
+        As in `PeerTransport`, histories are compared only when a connection is opened.
         """
         pair = frozenset((one, other))
         if not self.can_reach(one.machine, other.machine):
@@ -214,7 +214,9 @@ class SimulatedNetwork:
 
 
 class SimulatedPeerTransport:
-    """One member's peer transport on the simulated network. It mirrors the interface of `Peers`."""
+    """One member's peer transport on the simulated network. It mirrors the interface of
+    `PeerTransport`.
+    """
 
     def __init__(
         self,

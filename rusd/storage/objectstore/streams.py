@@ -32,7 +32,7 @@ class ChunkReader:
 
 
 class ChunkWriter:
-    """A `Writer` that passes on chunks of `chunk_bytes`. The remainder stays in `pending`."""
+    """A `ByteWriter` that passes on chunks of `chunk_bytes`. The remainder stays in `pending`."""
 
     def __init__(self, write_chunk: Callable[[bytes], object], chunk_bytes: int) -> None:
         self._write_chunk = write_chunk

@@ -27,13 +27,13 @@ async def running_scrubber(
     site: SnapshotPeer, interval_s: float = 0, environment: Environment = REAL_ENVIRONMENT
 ) -> AsyncIterator[tuple[Scrubber, CorruptionReporter]]:
     log = Logger(outputs=())
-    damage = CorruptionReporter(log)
+    reporter = CorruptionReporter(log)
     scrubber = Scrubber(
-        site.engine, lambda: site.applied_index, damage, interval_s, log, environment
+        site.engine, lambda: site.applied_index, reporter, interval_s, log, environment
     )
     scrubber.start()
     try:
-        yield scrubber, damage
+        yield scrubber, reporter
     finally:
         async with asyncio.timeout(WAIT_TIMEOUT_S):
             await scrubber.close()
@@ -44,7 +44,7 @@ async def test_scrub_covers_only_recent_verified_entries_without_corruption(tmp_
         site.fill(10)
         async with running_scrubber(site, 0, replace(REAL_ENVIRONMENT, now=site.clock)) as (
             scrubber,
-            damage,
+            reporter,
         ):
             assert not scrubber.has_verified(0, HOUR_S)
             scrubber.request_urgent_pass()
@@ -52,9 +52,9 @@ async def test_scrub_covers_only_recent_verified_entries_without_corruption(tmp_
             assert scrubber.completed_at
             assert not scrubber.has_verified(site.applied_index + 1, HOUR_S)
             assert not scrubber.has_verified(site.applied_index, -1)
-            damage.report(CorruptBackendError("Corruption"))
+            reporter.report(CorruptBackendError("Corruption"))
             assert not scrubber.has_verified(site.applied_index, HOUR_S)
-            damage.found = False
+            reporter.found = False
             assert not scrubber.has_verified(site.applied_index, HOUR_S)
         assert site.directory_names() == {"keyspace"}
 
@@ -62,16 +62,16 @@ async def test_scrub_covers_only_recent_verified_entries_without_corruption(tmp_
 async def test_periodic_scrub_finds_corruption_behind_the_block_cache(tmp_path: Path) -> None:
     async with (
         snapshot_pair(tmp_path) as (site, _),
-        running_scrubber(site, 0.01) as (scrubber, damage),
+        running_scrubber(site, 0.01) as (scrubber, reporter),
     ):
         site.fill(10)
         await until(lambda: scrubber.has_verified(site.applied_index, HOUR_S), "a pass")
         assert all(site.engine.tables.events.values())
         file = largest_file(site.engine.path, EVENTS_TABLE)
         flip_bit(file, 100)
-        await until(lambda: damage.found, "the report")
-        assert str(file) in damage.last_error
-        assert damage.count == 1
+        await until(lambda: reporter.found, "the report")
+        assert str(file) in reporter.last_error
+        assert reporter.count == 1
 
 
 async def test_scrub_starts_again_on_the_database_of_a_snapshot(tmp_path: Path) -> None:
@@ -84,7 +84,7 @@ async def test_scrub_starts_again_on_the_database_of_a_snapshot(tmp_path: Path) 
     slow = replace(REAL_ENVIRONMENT, thread_time=count().__next__, sleep=sleep)
     async with (
         snapshot_pair(tmp_path) as (sender, site),
-        running_scrubber(site, 0, slow) as (scrubber, damage),
+        running_scrubber(site, 0, slow) as (scrubber, reporter),
     ):
 
         async def install_snapshot() -> None:
@@ -102,7 +102,7 @@ async def test_scrub_starts_again_on_the_database_of_a_snapshot(tmp_path: Path) 
         await until(lambda: scrubber.has_verified(sender.applied_index, HOUR_S), "a second pass")
         await install_snapshot()
         assert not scrubber.has_verified(0, HOUR_S)
-        assert not damage.found
+        assert not reporter.found
 
 
 async def test_closing_cancels_a_paused_scrub(tmp_path: Path) -> None:

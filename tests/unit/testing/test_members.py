@@ -191,7 +191,7 @@ def test_members_exit_when_their_parent_is_killed(how: str) -> None:
         try:
             if how == "tests":
                 tests.kill()
-                wait_for(lambda: not Path(directory).exists(), TIMEOUT_S, "the folder's end")
+                wait_for(lambda: not Path(directory).exists(), TIMEOUT_S, "the directory's removal")
                 wait_for(lambda: has_exited(server), TIMEOUT_S, "the fork server's end")
             else:
                 os.kill(server, signal.SIGKILL)
