@@ -5,11 +5,14 @@ from enum import IntEnum, auto
 
 
 class AfterEntryPhase(IntEnum):
-    """The steps that follow an applied entry, in order. Its responses are already queued."""
+    """The phases, in order, of the callbacks that run after a log entry is applied.
+
+    By then the responses to the entry's requests are queued, but not yet written to the sockets.
+    """
 
     OBSERVE = auto()
-    """Inspects the entry's changes in `Keyspace.undelivered_txns`, before the watchers consume
-    them.
+    """The phase for callbacks that inspect the applied entry's key changes
+    (`Keyspace.undelivered_txns`), before the watchers consume them.
     """
     MAINTAIN = auto()
     """Truncates the Raft log and checks the quota."""
@@ -24,9 +27,11 @@ class AfterEntryHooks:
 
     def __init__(self) -> None:
         self.callbacks: list[Callable[[], None]] = []
-        """In calling order. Change it only with `subscribe` and `unsubscribe`."""
+        """The callbacks to run after each applied entry, in calling order. Change the list only
+        with `subscribe` and `unsubscribe`.
+        """
         self._phases: list[AfterEntryPhase] = []
-        """The phase of each callback."""
+        """The phase of each callback, in the same order as `callbacks`."""
 
     def subscribe(self, phase: AfterEntryPhase, callback: Callable[[], None]) -> None:
         """Adds a callback at the end of its phase. Must not be called from a callback."""

@@ -1,4 +1,4 @@
-"""Stops serving clients on a member whose log is not part of the cluster's history, and logs why.
+"""Stops serving clients on a member whose Raft log has diverged from the cluster's, and logs why.
 
 The process keeps running, so that health checks and metrics can report the reason and no supervisor
 restarts it in a loop. `rusd.membership.monitor` decides whether and how the member returns.
@@ -34,10 +34,11 @@ def report_divergence(
     log: Logger,
     divergence: Divergence,
 ) -> None:
-    """Logs that this member, or one of its followers, has diverged.
+    """Logs that the Raft log of this member, or of one of its followers, has diverged from the
+    cluster's.
 
-    If it is this member, its clients are rejected from now on, and a file in the data directory
-    `data` keeps it stopped across restarts.
+    If it is this member's log, all client requests are rejected from now on, and a marker file in
+    the data directory `data_dir` keeps the member out of service across restarts.
     """
     if divergence.member == local_id:
         text = "this member has diverged from the cluster; it stopped voting and serving clients"
@@ -62,7 +63,7 @@ def report_divergence(
 
 
 def divergence_reason(divergence: Divergence) -> str:
-    """Returns an explanation of a divergence for the operator."""
+    """Returns a sentence for the operator on how a member's Raft log differs from the cluster's."""
     if divergence.is_loss:
         return (
             f"the member acknowledged the log's entries up to {divergence.index}, and lacks some of"

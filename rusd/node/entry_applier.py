@@ -1,6 +1,7 @@
-"""Applies committed Raft entries to the state machine and responds to the callers that wait.
+"""Applies committed Raft entries to the state machine, and responds to the waiting clients.
 
-`Replica` decides when an entry is applied. This module never proposes and never runs the replica.
+`Replica` decides when an entry is applied. This module never proposes an entry and never calls
+`Replica.run`.
 """
 
 from collections.abc import Callable
@@ -54,9 +55,13 @@ class EntryApplier:
         self._on_conf_change, self._headers, self._status_of = on_conf_change, headers, status_of
         self._log, self._limits, self._now = log, limits, now
         self.after_entry = AfterEntryHooks()
-        """Called after every entry, once its callers have their responses."""
+        """The callbacks that run after each applied entry, once the responses to its requests are
+        queued.
+        """
         self.on_epoch: list[Callable[[], None]] = []
-        """Called when an EPOCH entry is applied."""
+        """Callbacks that run when an EPOCH entry is applied: a leader's first entry in its term,
+        whose random ID identifies the Raft log's history.
+        """
         self.apply_durations = Histogram(_APPLY_DURATION_BUCKETS_S)
         """Seconds taken to apply each entry that this member proposed."""
         self.write_latency = Histogram(REQUEST_LATENCY_BUCKETS_S)
@@ -65,10 +70,12 @@ class EntryApplier:
         """The number of this member's entries that exceeded `ProposalLimits.slow_apply_s`."""
 
     def apply(self, entry: Entry) -> Steps[None] | None:
-        """Applies an entry, after `Proposer.before_apply` has looked up its batch.
+        """Applies a committed entry to the state machine, and responds to the local clients that
+        wait for it.
 
-        Returns None if the entry is done. For a large entry, returns the remaining steps, which the
-        caller must run before it applies another entry.
+        Returns None if the entry is fully applied. For a large entry, returns a generator of the
+        remaining steps, which must be exhausted before another entry is applied. Call
+        `Proposer.before_apply` first.
         """
         if entry.kind == EntryKind.CONF_CHANGE:
             self._apply_conf_change(entry)
@@ -135,13 +142,19 @@ class EntryApplier:
                 self._report_response_error(caller, tag, error)
 
     def _report_response_error(self, caller: Any, tag: int, error: Exception) -> None:
-        """Fails a call whose response could not be built or sent. Its request has been applied."""
+        """Logs that a response could not be built or sent, and fails the RPC with an internal
+        error. The request itself has been applied.
+        """
         self._applier.on_internal_error(error, RequestKind.BATCH, b"")
         with suppress(Exception):
             caller.fail(tag, self._status_of(InternalError()))
 
     def _apply_conf_change(self, entry: Entry) -> None:
-        """Applies a configuration change. One that the membership rejects changes nothing."""
+        """Applies a CONF_CHANGE entry to the membership and the Raft core, and wakes its local
+        proposer.
+
+        An invalid change counts as applied, but leaves the configuration as it is.
+        """
         change = ConfChange.decode(entry.data)
         decoded = MemberChange.from_conf_change(change)
         origin = sequence = 0

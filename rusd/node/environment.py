@@ -73,7 +73,9 @@ class Environment:
     sleep: Callable[[float], None] = clocks.sleep
     """Blocks the calling thread. Never call it on the event loop."""
     has_tick_timer: bool = True
-    """Whether a timer ticks the Raft core; otherwise the caller does."""
+    """Whether a timer drives the Raft ticks. If False, a test or the simulator must tick
+    manually.
+    """
     random: Random = _RANDOM
     write: Callable[[int, bytes, int], None] = syscalls.write
     """Writes to a file, given its descriptor, the data and an offset."""
@@ -93,9 +95,11 @@ class Environment:
     immediately.
     """
     open_object_store: Callable[[str, float, bool], ObjectStore] = open_store
-    """Opens the object store at a URL, for the archive."""
+    """Opens the object store that holds the backup archive. See `open_store` for the arguments."""
     max_feature_level: int = MAX_FEATURE_LEVEL
-    """The highest feature level that this member's version supports."""
+    """The highest feature level (comparable to etcd's cluster version) that this member
+    supports.
+    """
 
     def create_executor(self, threads: int, name: str) -> Executor:
         """Returns a thread pool for blocking background work that is not on the write path."""

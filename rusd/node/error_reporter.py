@@ -30,7 +30,7 @@ DISK_FULL_ADVICE: Final = "free up disk space and restart the member; no acknowl
 _REPEAT_INTERVAL_S: Final = 60.0
 """The minimum interval between log lines about the same error."""
 _MAX_DISTINCT_ERRORS: Final = 100
-"""The maximum number of distinct errors that are logged within that interval."""
+"""The maximum number of distinct errors that are logged within `_REPEAT_INTERVAL_S` seconds."""
 
 _LOGGED_FIELDS: Final = ("key", "range_end")
 """The only request fields whose contents are logged. Keys help identify the client application."""
@@ -48,8 +48,8 @@ def is_corruption(error: Exception) -> bool:
 
 
 def advice_fields(error: Exception) -> dict[str, str]:
-    """Returns an `advice_fields` log field for an error that stopped the member, or an
-    empty dict.
+    """Returns `{"advice": ...}` for the log line about a fatal error, if its cause is corruption or
+    a full disk. Returns an empty dict for other errors.
     """
     if is_corruption(error):
         return {"advice": CORRUPTION_ADVICE}
@@ -78,17 +78,17 @@ class _LogRateLimiter:
 
 
 class CorruptionReporter:
-    """Logs and counts the corruption that reads and scrubs have found on this member since
-    startup.
+    """Logs and counts the corrupt data that this member has found since startup, in reads and in
+    background checksum verification (scrubs).
     """
 
     def __init__(self, log: Logger, now: Callable[[], float] = REAL_ENVIRONMENT.now) -> None:
         self._log, self._rate_limiter = log, _LogRateLimiter(now)
         self.found = False
         self.last_error = ""
-        """The text of the latest error."""
+        """The text of the latest corruption error; empty if there was none."""
         self.count = 0
-        """The number of reported errors."""
+        """The number of corruption errors reported since startup."""
 
     def report(self, error: CorruptBackendError) -> None:
         """Records a corruption error, and logs it with advice for the operator."""

@@ -18,7 +18,7 @@ class ConnectionLostError(TimedOutError):
 
 
 class FeatureNotEnabledError(Exception):
-    """The request needs a higher feature level, which is enabled when the upgrade is finalized."""
+    """The request uses a feature that the cluster enables only once its upgrade is finalized."""
 
 
 class StoppedError(Exception):
@@ -26,7 +26,9 @@ class StoppedError(Exception):
 
 
 class DivergedError(Exception):
-    """The member serves no clients, because its log is not part of the cluster's history."""
+    """The member serves no clients, because its Raft log has lost acknowledged entries or conflicts
+    with the cluster's.
+    """
 
 
 class NoLeaderError(TimedOutError):
@@ -34,7 +36,9 @@ class NoLeaderError(TimedOutError):
 
 
 class ReadTimeoutError(Exception):
-    """A linearizable read was not confirmed by a quorum, or its index not applied, in time."""
+    """A linearizable read timed out: either no quorum confirmed the read index, or this member did
+    not apply up to that index in time.
+    """
 
 
 class LeaderChangedError(Exception):
@@ -54,11 +58,13 @@ class BadPeerUrlsError(ReconfigurationError):
 
 
 class NotEnoughStartedError(ReconfigurationError):
-    """The change would leave too few started voters for a quorum."""
+    """A membership change would leave too few started voters for a quorum."""
 
 
 class UnhealthyError(ReconfigurationError):
-    """Too few voters have been connected for `HEALTH_INTERVAL_S` to make the change safely."""
+    """A membership change is unsafe, because too few voters have been connected for the last
+    `HEALTH_INTERVAL_S` seconds.
+    """
 
 
 class LearnerNotReadyError(ReconfigurationError):

@@ -10,7 +10,11 @@ from rusd.statemachine.membership import Membership
 
 
 class MemberIdentity(NamedTuple):
-    """The identity of a new member. Later starts read it from the data directory."""
+    """The cluster ID, member record and peers with which a member initializes an empty data
+    directory.
+
+    Later starts read them from the data directory.
+    """
 
     cluster_id: int
     member: Member

@@ -27,20 +27,28 @@ EXPIRY_CHECK_INTERVAL_S: Final = 0.2
 """The interval between expiry checks. A lease may be revoked up to this much late."""
 
 _BACKLOG_CHECK_INTERVAL_S: Final = 0.02
-"""The interval between expiry checks while there is a backlog of due leases."""
+"""The shorter interval between expiry checks while more leases have expired than one check
+handles.
+"""
 _MAX_SILENT_TICKS: Final = 2
-"""The number of Raft ticks without a quorum's response that is still normal."""
+"""After more Raft ticks than this without a response from a quorum, the leader assumes that it
+cannot serve lease renewals.
+"""
 _MAX_EXPIRY_CHECKS_PER_TICK: Final = 500
-"""The maximum number of due leases checked per tick. Their revocations fill one or two entries."""
+"""The maximum number of possibly expired leases that one periodic check examines. Their revocations
+fill one or two log entries.
+"""
 
 _CHECKPOINT_SCAN_INTERVAL_S: Final = 1.0
 """The minimum interval between the starts of two checkpoint scans over all leases."""
 
 _SCANNED_LEASES_PER_TICK: Final = 2000
-"""The number of leases that a checkpoint scan visits per tick, which takes about 1 ms."""
+"""The number of leases that each periodic check examines to see whether their remaining TTL needs a
+checkpoint. That takes about 1 ms.
+"""
 
 _MAX_CHECKPOINTS_PER_REQUEST: Final = 1000
-"""The maximum number of checkpoints in one request."""
+"""The maximum number of leases in one LeaseCheckpointRequest."""
 
 
 class LeaseExpirer:
@@ -55,8 +63,8 @@ class LeaseExpirer:
         grace: float,
         now: Callable[[], float],
     ) -> None:
-        """`grace` is the number of seconds added to every lease after a failover, because the
-        previous leader may have renewed leases until its election timeout passed.
+        """`failover_grace_s` is the number of seconds added to every lease after a failover,
+        because the previous leader may have renewed leases until its election timeout passed.
 
         `now` is a monotonic clock. The event loop's own clock is cached, and so misses a stall in
         the current iteration.
@@ -66,11 +74,15 @@ class LeaseExpirer:
         self._loop, self._now = asyncio.get_running_loop(), now
         self._timer: asyncio.TimerHandle | None = None
         self._next_tick_at = inf
-        """When the next tick is due. A late tick reveals a stalled process."""
+        """When the next periodic expiry check is due. A late check reveals that the process was
+        stalled.
+        """
         self._blocked_since = inf
-        """When the first of the latest consecutive blocked ticks was due; see `_is_blocked`."""
+        """Since when the periodic checks have found Raft unable to commit (see `_is_raft_blocked`);
+        infinity while it makes progress.
+        """
         self._last_commit_index = 0
-        """The commit index at the last tick."""
+        """The Raft commit index at the previous periodic expiry check."""
         self._scan: Iterator[int] = iter(())
         self._next_scan_at = self._now() + _CHECKPOINT_SCAN_INTERVAL_S
         self._replica.on_ready_leader.append(self._restart_leases)
@@ -78,21 +90,22 @@ class LeaseExpirer:
             self._restart_leases()
 
     def start(self) -> None:
-        """Starts the periodic checks."""
+        """Starts checking periodically for expired leases."""
         self._schedule(EXPIRY_CHECK_INTERVAL_S)
 
     def run_overdue_tick(self) -> None:
-        """Runs an overdue tick now.
+        """Runs the periodic expiry check now if it is overdue, which means that the process was
+        stalled.
 
-        After a stall, the event loop may reach the queued renewals before the timer, and they must
-        find the grace period in place.
+        The check gives a grace period to leases that expired during the stall. That must happen
+        before queued renewals are served, and the event loop may reach those before the timer.
         """
         if self._timer is not None and self._now() - self._next_tick_at > EXPIRY_CHECK_INTERVAL_S:
             self._timer.cancel()
             self._tick()
 
     def stop(self) -> None:
-        """Stops the checks and, on the leader, checkpoints the remaining TTL of every lease.
+        """Stops expiring leases and, on the leader, checkpoints the remaining TTL of every lease.
 
         Call it after the clients are disconnected and before the proposer stops.
         """
@@ -103,14 +116,16 @@ class LeaseExpirer:
             self._checkpoint(self._lessor)
 
     def restore_full_ttl(self, lease: Lease, caller: Any) -> None:
-        """Proposes a checkpoint that restores a lease's full TTL. `caller` gets the lease ID as its
-        tag.
+        """Proposes a lease checkpoint that resets the persisted remaining TTL to the full TTL, for
+        a renewal.
+
+        `caller` is notified of the outcome, with the lease ID as the tag.
         """
         self._propose_checkpoints([LeaseCheckpoint(ID=lease.id)], caller, lease.id)
 
     def _restart_leases(self) -> None:
-        """Restarts all leases, because a new leader cannot know which ones its predecessor
-        renewed.
+        """Restarts the expiry countdown of every lease when this member becomes the leader, because
+        it cannot know which leases the previous leader renewed.
         """
         self._lessor.restart_all(0 if self._membership.is_single_member else self._failover_grace_s)
 
@@ -136,8 +151,12 @@ class LeaseExpirer:
         self._schedule(_BACKLOG_CHECK_INTERVAL_S if is_behind else EXPIRY_CHECK_INTERVAL_S)
 
     def _is_blocked(self) -> bool:
-        """Returns whether nothing was committed since the last tick, although entries are pending
-        or the quorum is silent. Renewals need the quorum, and some need a log entry.
+        """Returns whether Raft is stuck, so that lease renewals may be failing through no fault of
+        the clients.
+
+        Raft is stuck if nothing was committed since the previous call, and either entries are
+        pending or no quorum has responded recently. Renewals need a quorum, and some need a log
+        entry.
         """
         raw, previous = self._replica.raw, self._last_commit_index
         self._last_commit_index = raw.commit
@@ -146,7 +165,9 @@ class LeaseExpirer:
         )
 
     def _scan_for_checkpoints(self) -> None:
-        """Advances the checkpoint scan by one slice, and checkpoints the leases that need it."""
+        """Examines the next `_SCANNED_LEASES_PER_TICK` leases, and proposes TTL checkpoints for
+        those that need one. Starts a new pass over all leases when one is due.
+        """
         lessor = self._lessor
         scanned = [
             lessor.get(lease)

@@ -38,8 +38,8 @@ _LEADERSHIP_ERRORS: Final = (*UNCONFIRMED_READ_ERRORS, LeaderChangedError, Diver
 
 
 class LeaseRenewer:
-    """Sends this member's lease renewals and TTL queries to the leader, and serves them as the
-    leader.
+    """Serves LeaseKeepAlive and LeaseTimeToLive: locally on the leader, and otherwise by forwarding
+    them to it.
     """
 
     def __init__(
@@ -136,8 +136,8 @@ class LeaseRenewer:
         body: bytes,
         serve_locally: Callable[[int, bytes], Awaitable[bytes]],
     ) -> bytes:
-        """Returns the leader's response to a call, using `serve_locally` if this member is the
-        leader.
+        """Sends a lease RPC to the leader and returns its response. If this member is the leader,
+        calls `serve_locally` instead.
 
         Retries after a leader change. Raises TimedOutError or NoLeaderError.
         """
@@ -197,8 +197,10 @@ class LeaseRenewer:
 async def _serve_forwarded(
     serve: Callable[[int, bytes], Awaitable[bytes]], member: int, body: bytes
 ) -> bytes:
-    """Serves a forwarded call. If leadership is unconfirmed, raises PeerCallError so that the peer
-    retries.
+    """Runs `serve` for a lease RPC that the follower `member` has forwarded.
+
+    Raises PeerCallError, so that the follower retries, if this member cannot confirm that it is the
+    leader.
     """
     try:
         return await serve(member, body)

@@ -28,14 +28,14 @@ _READ_INDEX_RETRY_S: Final = 0.5
 
 
 UNCONFIRMED_READ_ERRORS: Final = (ReadTimeoutError, InternalReadError, StoppedError)
-"""The errors with which a read fails when it could not be confirmed."""
+"""The errors with which a linearizable read fails while it waits for ReadIndex confirmation."""
 
 
 class ReadIndexBatcher:
-    """Batches a member's linearizable reads into ReadIndex rounds, and releases them when it is
-    safe.
+    """Batches a member's linearizable reads so that they share one ReadIndex request (a round).
 
-    A read is released once its round is confirmed and the confirmed index is applied locally.
+    A read may be served once a quorum has confirmed its round, and this member has applied up to
+    the confirmed index.
     """
 
     def __init__(
@@ -51,18 +51,22 @@ class ReadIndexBatcher:
         # Random, so that it is unique across members and restarts.
         self._context = environment.random.getrandbits(96)
         self._unapplied: list[tuple[int, list[tuple[float, ReadCallback]]]] = []
-        """The confirmed rounds whose index is not applied yet, in ascending order of index."""
+        """The reads that wait for this member to apply up to their confirmed read index, as pairs
+        of that index and its reads, in ascending order of index.
+        """
         self._scheduled = False
         self.round_sizes = Histogram(BATCH_SIZE_BUCKETS)
-        """Number of reads in each round."""
+        """A histogram of the number of reads that shared each ReadIndex request."""
         self.read_latency = Histogram(REQUEST_LATENCY_BUCKETS_S)
-        """Seconds that the oldest read of each round waited until it could be served."""
+        """A histogram of the seconds until a read could be served, for the oldest read of each
+        ReadIndex batch.
+        """
         self.retried_rounds = 0
         """The number of ReadIndex requests that were sent again because they were slow or lost."""
         self.failed_reads = 0
         """The number of reads that timed out or were aborted."""
         self.on_released: list[Callable[[], None]] = []
-        """Called once after each group of reads has been released."""
+        """Callbacks that run once after each batch of linearizable reads has been served."""
         replica.on_read_index.append(self._on_read_index)
         replica.on_applied_index.append(self._release_applied)
         replica.on_leader_change.append(self._on_leader_change)
@@ -75,7 +79,9 @@ class ReadIndexBatcher:
         return len(self._waiting) + len(self._round) + unapplied
 
     def wait(self, done: ReadCallback) -> None:
-        """Calls `done` in a later event loop iteration, when a read may be served or has failed."""
+        """Queues a linearizable read. In a later event loop iteration, `done` is called with None
+        if the read may be served from local state, or with an error.
+        """
         self._waiting.append((self._loop.time(), done))
         if not self._round and not self._scheduled:
             self._scheduled = True
@@ -116,7 +122,9 @@ class ReadIndexBatcher:
         self._complete_reads(waiting, reason())
 
     def _start_round(self) -> None:
-        """Starts a round for all waiting reads, unless one is in flight or no leader is known."""
+        """Sends one ReadIndex request for all waiting reads, unless one is in flight or no leader
+        is known.
+        """
         self._scheduled = False
         if self._round or not self._waiting:
             return
@@ -154,7 +162,9 @@ class ReadIndexBatcher:
         self._start_round()
 
     def _release_applied(self) -> None:
-        """Releases the reads whose index is applied."""
+        """Runs the callbacks of the reads whose confirmed read index this member has now
+        applied.
+        """
         waiting, index = self._unapplied, self._replica.applied_index
         if not waiting or waiting[0][0] > index:
             return
@@ -167,9 +177,10 @@ class ReadIndexBatcher:
             callback()
 
     def _on_leader_change(self) -> None:
-        """Restarts the current round with a new leader, which also has every acknowledged write.
+        """Sends the unconfirmed reads to the new leader in a new ReadIndex request.
 
-        etcd fails these reads instead, and its clients have to retry.
+        That is safe because the new leader also has every acknowledged write. etcd fails these
+        reads instead, and its clients have to retry.
         """
         replica = self._replica
         if (
@@ -182,7 +193,9 @@ class ReadIndexBatcher:
             self._start_round()
 
     def _check_timeouts(self) -> None:
-        """Fails the reads that have timed out, and retries a round that may have been lost."""
+        """Fails the reads that have timed out, and resends a ReadIndex request that may have been
+        lost.
+        """
         self._loop.call_later(_READ_INDEX_RETRY_S / 2, self._check_timeouts)
         now = self._loop.time()
         cutoff = now - self._timeout

@@ -17,19 +17,24 @@ from rusd.runtime.log import Logger
 from rusd.statemachine.membership import Membership
 
 _MARK_INTERVAL_BYTES, _MARK_INTERVAL_ENTRIES = 1 << 20, 1000
-"""The granularity of in-memory truncation: a mark is set after this many bytes or entries."""
+"""The distance, in applied bytes or entries, between the indexes at which the in-memory Raft log
+can be truncated.
+"""
 
 _RETAINED_MARKS: Final = 100
 _RETAINED_BYTES_DURING_SNAPSHOT, _RETAINED_MARKS_DURING_SNAPSHOT = 512 << 20, 1000
-"""The higher retention limits while a snapshot is being sent. Without the entries that follow it,
-the receiver would need another snapshot.
+"""How much of the Raft log stays in memory while a snapshot is being sent, in bytes and in
+truncation points. Without the entries that follow the snapshot, the receiver would need another
+one.
 """
 
 
 class LogTruncator:
-    """Truncates the in-memory log in steps, and the WAL after each flush of the backend.
+    """Truncates the in-memory Raft log as entries are applied, and the WAL after each flush of the
+    backend.
 
-    It flushes after every `entries` applied entries or `size` applied bytes.
+    It starts a flush after every `flush_interval_entries` applied entries or `flush_interval_bytes`
+    applied bytes.
     """
 
     def __init__(
@@ -44,10 +49,10 @@ class LogTruncator:
         needed: Callable[[], int | None] = lambda: None,
         size: int = 64 << 20,
     ) -> None:
-        """`flush` flushes the backend; it blocks, and runs on `executor`.
+        """`flush` writes the backend's memtables to disk. It blocks, and runs on `executor`.
 
-        `needed` returns the index after which a snapshot's receiver will soon need entries, or
-        None.
+        `needed_index` returns the index of a snapshot that is being sent, whose receiver will need
+        the entries after it, or None.
         """
         self._replica = replica
         self._keyspace, self._membership = keyspace, membership
@@ -57,13 +62,13 @@ class LogTruncator:
         self._flushed_bytes = 0
         self._is_flushing = False
         self._marks: deque[tuple[int, int]] = deque([(self._flushed_index, 0)])
-        """The possible truncation points: pairs of an applied index and the total bytes applied by
-        then.
+        """The indexes at which the in-memory log can be truncated, oldest first. Each is paired
+        with the total bytes applied up to it.
         """
 
     def check(self) -> None:
-        """Truncates the in-memory log and starts a flush, if they are due. Call it after each
-        entry.
+        """Truncates the in-memory log and starts a flush of the backend, if either is due. Call it
+        after each applied entry.
         """
         applied, size = self._keyspace.consistent_index.position, self._replica.applied_bytes
         self._compact_memory(applied, size)

@@ -11,8 +11,10 @@ from rusd.raft.confchange import ConfChange
 from rusd.statemachine.entry import EntryRequest
 
 UNCERTAIN_TERM: Final = 1 << 63
-"""Replaces the term of a batch that an installed snapshot may already contain. It is higher than
-any real term, so the batch is never considered lost and never proposed again."""
+"""A sentinel term for a proposed batch that a newly installed snapshot may already contain.
+
+It is higher than any real term, so the batch is never considered lost and never proposed again.
+"""
 
 
 class ProposedBatch(NamedTuple):
@@ -52,8 +54,9 @@ class PendingProposals:
         self.is_applying = False
         """Whether an entry is being applied. A large one takes many event loop iterations."""
         self.current_batch: ProposedBatch | None = None
-        """The batch of the entry that is being applied; None if no caller here waits for it. It
-        cannot time out or be requeued."""
+        """The locally proposed requests of the entry that is being applied, or None if no local
+        client waits for that entry. They can no longer time out or be requeued.
+        """
 
     @property
     def is_empty(self) -> bool:
@@ -61,11 +64,17 @@ class PendingProposals:
         return not (self.batches or self.conf_changes or self.is_applying)
 
     def begin_entry(self, sequence: int | None) -> None:
-        """Marks the start of an entry. `sequence` is None if another member proposed it."""
+        """Records that an entry is being applied, and moves its batch of requests to
+        `current_batch`.
+
+        `sequence` is the batch's sequence number, or None if another member proposed the entry.
+        """
         self.is_applying = True
         self.current_batch = None if sequence is None else self.batches.pop(sequence, None)
 
     def end_entry(self) -> ProposedBatch | None:
-        """Marks the end of the current entry. Returns its batch, whose callers need a response."""
+        """Records that the current entry is no longer being applied. Returns its batch of requests,
+        which still need responses, or None if no local client waits for it.
+        """
         batch, self.current_batch, self.is_applying = self.current_batch, None, False
         return batch

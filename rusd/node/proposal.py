@@ -1,4 +1,6 @@
-"""Callers for the requests that a member proposes on its own behalf."""
+"""Stand-ins for a client's RPC, which receive the outcome of requests that the member itself
+proposes.
+"""
 
 import asyncio
 from typing import Final
@@ -7,7 +9,9 @@ from rusd.statemachine.entry import MEMBER_IDENTITY
 
 
 class _IgnoringCaller:
-    """A caller that acts as the member itself and ignores the outcome of its requests."""
+    """Stands in for a client's RPC in a request that the member itself proposes, and discards the
+    outcome.
+    """
 
     identity: Final = MEMBER_IDENTITY
 
@@ -19,11 +23,15 @@ class _IgnoringCaller:
 
 
 MEMBER_CALLER: Final = _IgnoringCaller()
-"""The caller of requests that a member proposes on its own behalf without waiting for them."""
+"""The `caller` to pass to `Proposer.propose` for an internal request whose outcome is not
+needed.
+"""
 
 
 class ProposalWaiter:
-    """The caller of one of the member's own requests, whose outcome can be awaited."""
+    """Lets the member await the outcome of an internal request. Pass it as the `caller` of
+    `Proposer.propose`.
+    """
 
     identity: Final = MEMBER_IDENTITY
 

@@ -59,7 +59,7 @@ class ProposalLimits(NamedTuple):
     about 8 ms.
     """
     max_batch_bytes: int = 16 << 20
-    """A batch that has reached this size takes no further request."""
+    """The size at which a batch is full. Its last request may take it over this limit."""
     request_timeout_s: float = 7.0
     """The time after which a request fails with a timeout."""
     slow_apply_s: float = 0.1
@@ -67,18 +67,20 @@ class ProposalLimits(NamedTuple):
     slow_request_s: float = 0.3
     """The time from arrival to response above which a request is logged."""
     batch_interval_s: float = 0.003
-    """The minimum interval between batches while one is in flight: about one commit on a fast
-    cluster. A shorter one makes smaller batches, which cost more per request.
+    """The minimum interval between proposals while an earlier batch is in flight.
+
+    It is about one commit on a fast cluster. A shorter interval makes smaller batches, which cost
+    more per request.
     """
     max_inflight_batches: int = 64
     """The maximum number of batches in flight."""
 
 
 class Proposer:
-    """Queues write requests, proposes them in batches, and fails those that time out.
+    """Queues write requests, proposes them to Raft in batches, and fails those that time out.
 
-    It never applies an entry. The replica calls `before_apply` and `on_snapshot_installed`, and
-    neither of them runs the replica.
+    It never applies an entry. `Replica` calls `before_apply` and `on_snapshot_installed`, so
+    neither may call `Replica.run`.
     """
 
     def __init__(
@@ -110,8 +112,8 @@ class Proposer:
         self._queued_bytes = 0
         self._oldest_arrived_at = 0.0
         self._arrival_marks: list[tuple[float, int]] = []
-        """Pairs of a time and a count N: the first N queued requests had arrived by that time. They
-        detect timeouts without a timestamp per request.
+        """Samples of the queue's length, which detect timeouts without a timestamp per request. A
+        pair `(time, N)` means that the first N queued requests had arrived by that time.
         """
         self._flush_scheduled = False
         # Start at random, because batches from before a restart may still be in the log.
@@ -144,11 +146,12 @@ class Proposer:
     # Accepting requests.
 
     def propose(self, kind: int, message: bytes, request: Any, caller: Any, tag: int) -> bool:
-        """Queues a write request for the next batch. See `EntryRequest` for the arguments.
+        """Queues a write request for the next Raft entry. Returns False if it is rejected
+        immediately.
 
-        `caller` gets the outcome later. The member's own requests pass `MEMBER_CALLER` or a
-        `ProposalWaiter`. Returns False if the request was rejected, in which case `caller` has
-        already received the error.
+        `caller.reply` or `caller.fail` receives the outcome, including a rejection, together with
+        `tag`. Internal requests pass `MEMBER_CALLER` or a `ProposalWaiter`. See `EntryRequest` for
+        the other arguments.
         """
         waiting = self._queue
         if not waiting:
@@ -231,7 +234,11 @@ class Proposer:
             del done, waiter
 
     def _propose_conf_change(self, waiter: PendingConfChange) -> None:
-        """Proposes a membership change, unless that is done already or no leader accepts it yet."""
+        """Passes a pending membership change to the Raft core, at most once.
+
+        If there is no leader or the proposal is dropped, the change stays pending and is retried
+        later.
+        """
         replica = self._replica
         if waiter.is_proposed or not replica.leader:
             return
@@ -254,8 +261,8 @@ class Proposer:
             raise self._replica.failure
 
     async def stop(self, timeout: float | None = None) -> None:
-        """Rejects new requests, waits up to `timeout` seconds for the others, and stops the
-        replica.
+        """Rejects new requests, waits up to `timeout` seconds for pending ones to be applied, and
+        stops the replica.
         """
         self._closed_error = self._closed_error or StoppedError
         with suppress(TimeoutError):
@@ -286,9 +293,10 @@ class Proposer:
         self.flush()
 
     def flush(self) -> None:
-        """Proposes the queued requests as a batch now, if the in-flight limits allow it.
+        """Proposes the queued requests as a batch now, if the limits on in-flight batches allow it.
 
-        `propose` schedules a flush. A caller that has no more requests may flush at once.
+        `propose` already schedules a flush. Calling it directly after the last available request
+        only saves latency.
         """
         if self._propose_next_batch():
             self._replica.run()
@@ -319,7 +327,8 @@ class Proposer:
     def _is_at_inflight_limit(self) -> bool:
         """Returns whether the in-flight batches have reached their limit in number or in bytes.
 
-        Old batches may have been lost with their leader, so they count only towards the bytes.
+        Batches older than `_PRESUMED_LOST_AFTER_S` may have been lost with their leader, so they
+        count only towards the byte limit.
         """
         limits, since = self.limits, self._loop.time() - _PRESUMED_LOST_AFTER_S
         batches = self._pending.batches.values()
@@ -365,7 +374,9 @@ class Proposer:
         return True
 
     def _reject_disabled_kinds(self) -> None:
-        """Rejects the queued requests that the cluster's feature level does not allow yet."""
+        """Rejects the queued requests of types that the cluster enables only once its upgrade is
+        finalized.
+        """
         disabled = self._level.disabled_kinds
         for request in self._filter_queue([each.kind not in disabled for each in self._queue]):
             self._reject(request.caller, request.tag, FeatureNotEnabledError())
@@ -389,13 +400,12 @@ class Proposer:
     # Called by the replica.
 
     def before_apply(self, entry: Entry) -> bool:
-        """Prepares for a committed entry that is about to be applied.
+        """Prepares for applying a committed entry. Returns whether it proposed a new batch, which
+        the replica must then write and send.
 
         1. At the first entry of a term, requeues the batches that can no longer commit.
-        2. Makes the entry's batch, if this member proposed it, the current batch.
+        2. If this member proposed the entry, sets `PendingProposals.current_batch`.
         3. Proposes the next batch, so that its fsync overlaps with applying this entry.
-
-        Returns whether it proposed a batch, which the replica must then write and send.
         """
         if entry.term > self._applied_term:
             self._applied_term = entry.term
@@ -493,8 +503,8 @@ class Proposer:
         self._check_idle()
 
     def _time_out(self, requests: list[EntryRequest], started: float) -> None:
-        """Fails requests with a timeout error that names the likely cause since the time
-        `started`.
+        """Fails requests with a timeout error. The error's type tells whether the leader changed,
+        or the connection to it was lost, after the time `started`.
         """
         error: TimedOutError = TimedOutError()
         if started < self._replica.leader_since:
@@ -510,12 +520,14 @@ _TIMEOUT_CHECK_INTERVAL_S: Final = 0.25
 """The interval between checks for timed-out requests and for proposals to retry."""
 
 _PRESUMED_LOST_AFTER_S: Final = 0.5
-"""The age at which an unapplied batch is presumed lost, and stops counting towards the limit."""
+"""The age at which an unapplied batch is presumed lost, and stops counting towards
+`max_inflight_batches`.
+"""
 
 
 def _with_identities(batch: list[EntryRequest]) -> list[EntryRequest]:
-    """Returns the batch with an IDENTITY record before each request whose identity differs from the
-    last.
+    """Returns the batch with IDENTITY records inserted, which name the authenticated user of the
+    requests that follow. A record is needed only where the user changes.
     """
     identified: list[EntryRequest] = []
     last: AuthIdentity | None = MEMBER_IDENTITY
@@ -535,21 +547,24 @@ def _with_identities(batch: list[EntryRequest]) -> list[EntryRequest]:
 
 
 def _is_leader_only(request: EntryRequest) -> bool:
-    """Returns whether a request depends on the leader's clock, so that only that leader may propose
-    it.
+    """Returns whether a request is a lease expiry or a periodic lease checkpoint. Both depend on
+    the current leader's clock, so they must not be proposed in a later term.
     """
     return request.kind == RequestKind.LEASE_EXPIRE or _is_periodic_checkpoint(request)
 
 
 def _may_be_requeued(request: EntryRequest) -> bool:
-    """Returns whether a request may be proposed to a new leader. IDENTITY records are rebuilt per
-    batch.
+    """Returns whether a request from a batch that was lost in a leader change may be proposed
+    again.
+
+    Lease expiries and periodic checkpoints may not. IDENTITY records are dropped too, because each
+    batch generates its own.
     """
     return request.kind != RequestKind.IDENTITY and not _is_leader_only(request)
 
 
 def _is_periodic_checkpoint(request: EntryRequest) -> bool:
-    """Returns whether a request is a periodic lease checkpoint, rather than one that a renewal
-    awaits.
+    """Returns whether a request is a lease checkpoint that the leader proposes in the background,
+    as opposed to one that restores the full TTL for a waiting renewal.
     """
     return request.kind == RequestKind.LEASE_CHECKPOINT and request.caller is MEMBER_CALLER

@@ -13,21 +13,25 @@ factor of up to 1.2.
 
 
 class RaftTransport:
-    """The network of a `Replica`, with the connection history of each peer."""
+    """Sends a `Replica`'s Raft messages and snapshots, and tracks when each peer disconnected and
+    reconnected.
+    """
 
     def __init__(self, replica: Replica, peers: PeerTransport, snapshots: SnapshotSender) -> None:
         self._replica, self._peers = replica, peers
         self.send = peers.send
         self.send_snapshot = snapshots.send
         self._lost_at: dict[int, float] = {}
-        """When each currently disconnected member was lost."""
+        """When each currently disconnected peer became unreachable, by member ID."""
         self._clients_reconnected_at: dict[int, float] = {}
-        """For each member that came back, the time by which its clients should have reconnected to
-        it.
+        """For each peer that is reachable again after an outage, the estimated time by which gRPC
+        clients will have reconnected to it.
         """
 
     def disconnect(self, member: int) -> None:
-        """Closes the connections to a member whose history has diverged since the handshake."""
+        """Closes the connections to a peer whose messages contradict this member's committed Raft
+        log.
+        """
         self._peers.disconnect(member, "the members have conflicting histories")
 
     def is_reachable(self, member: int) -> bool:
@@ -62,10 +66,10 @@ class RaftTransport:
 
     @property
     def client_reconnect_wait_s(self) -> float:
-        """The seconds for which clients may still be connected to this member only.
+        """The estimated seconds until clients have reconnected to at least one other voter, or 0.
 
-        It is positive if all other reachable voters came back recently, because clients retry a
-        lost member with exponential backoff.
+        It is positive if all other reachable voters were down recently, because gRPC clients
+        reconnect with exponential backoff. Until then, clients may depend on this member alone.
         """
         voters = self._replica.raw.conf_state.voters
         others = [each for each in voters if each != self._replica.id and self.is_reachable(each)]

@@ -33,7 +33,9 @@ joins later must receive a real snapshot.
 
 
 CATCH_UP_ENTRY_BYTES: Final = 32 << 20
-"""The size of the applied entries kept in memory for lagging followers: seconds of heavy load."""
+"""The total size of the applied entries that stay in memory, so that a lagging follower can catch
+up without a snapshot. It covers a few seconds of heavy load.
+"""
 
 
 class RecoveredState(NamedTuple):
@@ -60,8 +62,9 @@ def recover(
 ) -> RecoveredState:
     """Loads a member's state from its backend and WAL, initializing both on the first start.
 
-    `identity` and `level` are used only on the first start. Raises CorruptDataDirError if the
-    backend and WAL are inconsistent, and BootstrapError if `force_new_cluster` is impossible.
+    `identity` and the feature level `level` are used only on the first start. Raises
+    CorruptDataDirError if the backend and WAL are inconsistent, and BootstrapError if
+    `force_new_cluster` is impossible.
     """
     if wal.torn_tail is not None:
         log.warn(
@@ -122,10 +125,10 @@ def _initialize_member(
 
 
 def _reset_lagging_wal(wal: Wal, keyspace: Keyspace) -> bool:
-    """Resets the WAL to the backend's position if entries were applied before their local fsync.
+    """Restarts the WAL at the backend's applied index, if the member crashed after applying entries
+    that it had not yet fsynced. Returns whether it did.
 
-    Those entries are durable on a quorum, so the backend is as good as a snapshot. Returns whether
-    the WAL was reset.
+    Those entries are durable on a quorum, so the backend is as good as a snapshot.
     """
     extent, logged = keyspace.consistent_index, keyspace.content.durable_log_position
     if logged is None or logged.last_index > wal.last_index:
@@ -142,7 +145,9 @@ def _reset_lagging_wal(wal: Wal, keyspace: Keyspace) -> bool:
 
 
 def _check_wal_covers(wal: Wal, applied: int) -> None:
-    """Raises CorruptDataDirError unless the WAL connects to the backend's applied index."""
+    """Raises CorruptDataDirError if the WAL ends before the backend's applied index, or starts
+    after it with a gap.
+    """
     if wal.last_index and wal.first_index > applied + 1:
         raise CorruptDataDirError(
             f"the keyspace has entries up to {applied}, the log begins at {wal.first_index}: "
@@ -189,8 +194,8 @@ def _load_raft_state(wal: Wal, applier: Applier) -> InitialState:
 
 
 def _load_entries(wal: Wal, applied: int, alone: bool) -> Iterable[Entry]:
-    """Returns the entries after `applied` and, unless `alone`, earlier ones that followers may
-    need.
+    """Returns the WAL's entries after the index `applied`. Unless this is the only member, up to
+    `CATCH_UP_ENTRY_BYTES` of earlier entries precede them, for lagging followers.
     """
     entries: deque[Entry] = deque()
     earlier_bytes = 0
@@ -204,10 +209,12 @@ def _load_entries(wal: Wal, applied: int, alone: bool) -> Iterable[Entry]:
 
 
 def _force_new_cluster(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> None:
-    """Appends committed entries that start a new incarnation and remove all other members.
+    """Implements --force-new-cluster: appends committed entries to the WAL that remove all other
+    members.
 
-    This implements --force-new-cluster. The whole log counts as committed, because its last entries
-    may have been acknowledged.
+    If the cluster supports EPOCH entries, one with the random ID `incarnation` comes first, to
+    distinguish the new cluster's log from the old one's. The whole log counts as committed, because
+    its last entries may have been acknowledged.
     """
     if not wal.last_index:
         raise BootstrapError(

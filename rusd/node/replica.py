@@ -73,7 +73,7 @@ _APPLY_SLICE_S: Final = 0.005
 
 
 class ProposalSource(Protocol):
-    """The replica's view of `Proposer`. No method may call `Replica.run`."""
+    """The methods of `Proposer` that `Replica` calls. None of them may call `Replica.run`."""
 
     def before_apply(self, entry: Entry, /) -> bool:
         """Called before an entry is applied. Returns whether it proposed a new entry."""
@@ -83,14 +83,18 @@ class ProposalSource(Protocol):
 
 
 class StateMachine(Protocol):
-    """The replica's view of `EntryApplier`."""
+    """The interface through which `Replica` applies committed entries. `EntryApplier` implements
+    it.
+    """
 
     def apply(self, entry: Entry, /) -> Steps[None] | None:
-        """Applies a committed entry. Returns the remaining steps of a large entry, or None."""
+        """Applies a committed entry. Returns None if it is fully applied, or, for a large entry, a
+        generator that applies the rest in steps.
+        """
 
 
 class RaftNetwork(Protocol):
-    """The replica's view of `RaftTransport`."""
+    """The interface through which `Replica` sends to its peers. `RaftTransport` implements it."""
 
     def send(self, messages: Sequence[Message], /) -> None:
         """Sends Raft messages without blocking. They may be lost."""
@@ -99,7 +103,9 @@ class RaftNetwork(Protocol):
         """Starts sending a SNAPSHOT message together with the snapshot's data."""
 
     def disconnect(self, member: int, /) -> None:
-        """Closes the connections to a member whose history conflicts with this one's."""
+        """Closes the connections to a peer whose messages contradict this member's committed Raft
+        log.
+        """
 
 
 class Replica:
@@ -133,7 +139,9 @@ class Replica:
         self.on_leader_change: list[Callable[[], None]] = []
         """Called when this member's leader, term or role has changed."""
         self.on_ready_leader: list[Callable[[], None]] = []
-        """Called when this member becomes a ready leader; see `is_ready_leader`."""
+        """Callbacks that run when this member, as a new leader, has applied the first entry of its
+        own term.
+        """
         self.on_conf_change: list[Callable[[], None]] = []
         """Called when a configuration change is applied or a snapshot is installed."""
         self.on_divergence: list[Callable[[Divergence], None]] = []
@@ -141,7 +149,9 @@ class Replica:
         diverged.
         """
         self._reported_divergences: dict[int, Divergence] = {}
-        """The divergences already reported, by member ID."""
+        """The Raft log divergences for which `on_divergence` was already called, by the diverged
+        member's ID.
+        """
         self.leader_changes = 0
         """The number of leader changes that this member has seen, including the first election."""
         self.late_heartbeats = 0
@@ -152,16 +162,21 @@ class Replica:
         """When the current leader became known, on the event loop's clock."""
         self._ready_leader_term = 0
         self.is_only_voter = False
-        """Whether this member is a ready leader and the only voter. It has then applied every
-        acknowledged write, so a linearizable read needs no ReadIndex round.
+        """Whether this member is the only voter and, as the leader, has applied an entry of its own
+        term.
+
+        It has then applied every acknowledged write, so a linearizable read needs no ReadIndex
+        request.
         """
         self.max_inline_sync_bytes = _MAX_INLINE_SYNC_BYTES
-        """The size of the largest entry that the only voter may fsync on the event loop; negative
-        disables that. With several voters a commit need not wait for this disk, so the loop never
-        does.
+        """In a cluster with one voter, entries up to this size may be fsynced directly on the event
+        loop, for lower latency. A negative value disables that.
+
+        With several voters, the WAL writer thread always does the fsync, because a commit need not
+        wait for this disk.
         """
         self.disk_full_error: WalDiskFullError | None = None
-        """The error while the WAL waits for disk space; otherwise None."""
+        """The error that blocks WAL writes while the disk is full; None while there is space."""
         self.on_disk_full_change: list[Callable[[], None]] = []
         """Called when the WAL starts or stops waiting for disk space."""
         self.failure: Exception | None = None
@@ -181,7 +196,9 @@ class Replica:
         self._large_entry_task: asyncio.Task[None] | None = None
         """The task that applies a large entry in steps. Later entries wait for it."""
         self._delayed_commits: dict[int, Message] = {}
-        """The delayed commit notification for each member; see `_delay_commits`."""
+        """The empty APPEND messages that only announce a new commit index and are held back
+        briefly, by follower ID. See `_delay_commits`.
+        """
         self._delayed_since = 0.0
         self._is_delay_timer_set = False
         self._staged_snapshot: StagedSnapshot | None = None
@@ -225,12 +242,15 @@ class Replica:
 
     @property
     def divergence(self) -> Divergence | None:
-        """The divergence that made this member stop taking part in Raft, or None."""
+        """How this member's Raft log differs from the cluster's, if that made it stop taking part
+        in Raft; otherwise None.
+        """
         return self.raw.divergence
 
     @property
     def local_alarms(self) -> list[ActiveAlarm]:
-        """The local alarms, which only this member's clients see.
+        """The alarms that only this member reports: NOSPACE for a full WAL disk, CORRUPT for a
+        diverged log.
 
         They are not replicated, because that would stop writes on the healthy members too.
         """
@@ -272,7 +292,8 @@ class Replica:
         self.run()
 
     async def lead_if_only_voter(self) -> None:
-        """Elects this member if it is the only voter, and waits until it is a ready leader.
+        """Elects this member if it is the only voter, and waits until it has applied an entry of
+        its new term.
 
         Returns early if the applied entries add another voter.
         """
@@ -412,7 +433,9 @@ class Replica:
             self._running = False
 
     def _process_ready(self) -> None:
-        """Handles every `Ready` of the core and reports state changes. Applies no entry."""
+        """Handles every pending `Ready` of the Raft core, and runs the callbacks for leader changes
+        and divergences. Committed entries are only queued, not applied.
+        """
         if self._installing or self._stopped:
             return
         raw = self.raw
@@ -483,10 +506,11 @@ class Replica:
             self._network.send(ready.messages_after_sync)
 
     def _delay_commits(self, ready: Ready) -> Sequence[Message]:
-        """Returns the messages to send now, and delays those that carry only a commit index.
+        """Returns the messages of `ready` to send now, and briefly holds back empty APPENDs that
+        only announce a new commit index.
 
-        The next append is likely to carry that index anyway. A follower with waiting clients gets
-        it immediately.
+        The next APPEND is likely to carry that index anyway. A follower that proposed one of the
+        committed entries gets it immediately, because its clients are waiting.
         """
         messages = ready.messages
         if not messages or not all(map(_is_commit_only, messages)):
@@ -514,7 +538,9 @@ class Replica:
             self._send_delayed_commits()
 
     def _send_delayed_commits(self) -> None:
-        """Sends the delayed messages whose commit index no append has carried."""
+        """Sends the held-back commit index announcements that no later APPEND has made
+        redundant.
+        """
         delayed, self._delayed_commits = self._delayed_commits, {}
         if delayed and not self._stopped:
             self._network.send(list(delayed.values()))

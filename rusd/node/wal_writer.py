@@ -1,7 +1,7 @@
 """Appends to the WAL and fsyncs it.
 
-Small writes run inline while fsync is fast. All others run on a writer thread, so that they cannot
-block the event loop.
+Small writes may run inline, that is, directly on the event loop, while fsync is fast. All others
+run on a writer thread, so that they cannot block the event loop.
 """
 
 from asyncio import AbstractEventLoop
@@ -13,7 +13,9 @@ from rusd.storage.errors import WalDiskFullError
 from rusd.storage.wal import Wal
 
 WalJob = Callable[[Wal], None]
-"""Writes to the WAL or otherwise modifies it. `WalWriter` fsyncs afterwards."""
+"""A function that appends to the WAL or otherwise modifies it. `WalWriter` runs it, and then
+fsyncs.
+"""
 
 
 class WalWriter:
@@ -85,8 +87,8 @@ class WalWriter:
         done()
 
     def _penalize_slow_sync(self, started_at: float) -> None:
-        """Disables inline writes for a while after a slow fsync, unless slow ones have
-        been rare.
+        """If the fsync that began at `started_at` was slow, moves all WAL writes from the event
+        loop to the writer thread for a while. An occasional slow fsync is tolerated.
         """
         now = self._now()
         if now - started_at > _SLOW_SYNC_THRESHOLD_S:
@@ -143,8 +145,8 @@ class WalWriter:
         return None
 
     def _take_jobs(self, is_disk_full: bool) -> list[tuple[WalJob, Callable[[], None]] | None]:
-        """Waits for jobs and returns them. While the disk is full, gives up after
-        `_DISK_FULL_RETRY_S`.
+        """Blocks until jobs are queued, and returns them. While the disk is full, returns an empty
+        list after `_DISK_FULL_RETRY_S` seconds, so that the fsync is retried.
         """
         try:
             jobs = [self._jobs.get(timeout=_DISK_FULL_RETRY_S if is_disk_full else None)]
@@ -167,19 +169,20 @@ def _noop_job(_: Wal) -> None:
 
 
 _MAX_JOBS_PER_SYNC = 64
-"""The maximum number of further queued jobs that share an fsync with the first one."""
+"""The maximum number of queued jobs that are added to the first job of a group commit."""
 _DISK_FULL_RETRY_S = 0.5
 """The interval between fsync attempts while the disk is full."""
 
 _SLOW_SYNC_THRESHOLD_S = 0.001
-"""An fsync that takes longer than this counts as slow."""
+"""An fsync that takes longer than this is too slow to run on the event loop."""
 
 _SLOW_SYNC_PENALTY_FACTOR = 50
-"""A slow fsync disables inline writes for this multiple of its duration. So slow fsyncs take at
-most 2% of the event loop's time.
+"""After a slow fsync, WAL writes stay off the event loop for this multiple of its duration. So slow
+fsyncs take at most 2% of the event loop's time.
 """
 
 _MAX_PENALTY_CREDIT_S = 1.0
-"""The maximum credit earned by time without a slow fsync. The penalty for a slow one is paid from
-this credit first, so a rare slow fsync does not disable inline writes.
+"""After a slow fsync, WAL writes stay off the event loop for a penalty period. Preceding time
+without a penalty is deducted from that period, up to this many seconds, so a rare slow fsync has no
+effect.
 """

@@ -1,5 +1,5 @@
-"""A blocking, framed connection for a snapshot, so that a thread moves its data off the
-event loop.
+"""A blocking connection for snapshot frames, so that a worker thread can transfer the data without
+the event loop.
 """
 
 import asyncio
@@ -121,8 +121,10 @@ class SnapshotChannel:
             view = view[count:]
 
     async def wait_for_worker(self, work: "asyncio.Future[T]") -> T:
-        """Awaits the thread that uses this channel. If cancelled, aborts the connection and waits
-        for it.
+        """Returns the result of `work`, the future of the worker thread that uses this channel.
+
+        If the awaiting task is cancelled, aborts the connection and waits for that thread to
+        finish.
         """
         try:
             return await asyncio.shield(work)

@@ -7,23 +7,29 @@ from typing import Final, NamedTuple
 _LOAD_SAMPLE_INTERVAL_S: Final = 0.25
 """The interval at which the rate limiter samples the member's request rate."""
 _MAX_BURST_S: Final = 0.01
-"""The maximum idle time that may be made up for with a burst."""
+"""The rate limiter saves up at most this many seconds of unused bandwidth for a burst."""
 
 
 class SnapshotLimits(NamedTuple):
     """The limits on the snapshots that a member sends and receives."""
 
     bytes_per_s: int = 1 << 30
-    """The total bandwidth for outgoing snapshots while the member is not busy."""
+    """The total bandwidth for outgoing snapshots while the client request rate is at most
+    `busy_requests_per_s`.
+    """
     busy_bytes_per_s: int = 64 << 20
-    """The total bandwidth for outgoing snapshots while the member is busy."""
+    """The total bandwidth for outgoing snapshots while the client request rate exceeds
+    `busy_requests_per_s`.
+    """
     busy_requests_per_s: float = 500.0
-    """The request rate above which the member counts as busy."""
+    """The client request rate above which snapshots are throttled to `busy_bytes_per_s`."""
     max_concurrent_sends: int = 2
     max_attempts: int = 4
-    """The maximum number of connection attempts for one checkpoint."""
+    """The maximum number of connection attempts for sending one snapshot."""
     retry_delay_s: float = 0.5
-    """The delay before the second attempt. It doubles for each further one."""
+    """The delay before an interrupted snapshot transfer is first retried. It doubles with each
+    further retry.
+    """
     stall_timeout_s: float = 20.0
     """The time without progress after which a connection is closed."""
 
@@ -34,7 +40,9 @@ class SnapshotRateLimiter:
     def __init__(
         self, limits: SnapshotLimits, served: Callable[[], int], now: Callable[[], float]
     ) -> None:
-        """`served` returns the number of requests served so far."""
+        """`request_count` returns the number of client requests that this member has served
+        so far.
+        """
         self._limits, self._request_count = limits, served
         self._now = now
         self._lock = Lock()

@@ -24,7 +24,7 @@ from rusd.raft.message import Message
 CHUNK_BYTES: Final = 1 << 20
 MAX_FILES: Final = 1 << 16
 _MAX_FRAME_BYTES: Final = 4 << 20
-"""The maximum payload size. It is enough for a manifest of `MAX_FILES` files."""
+"""The maximum size of a frame's payload. It is enough for a manifest of `MAX_FILES` files."""
 FRAME_HEADER: Final = struct.Struct(">IIB")
 """A frame's header: the payload's length, its CRC-32, and the frame kind."""
 _LENGTH_STRUCT: Final = struct.Struct(">I")
@@ -45,8 +45,11 @@ class CorruptSnapshotError(SnapshotError):
 
 
 class RefusalCode(IntEnum):
-    """The first byte of a REFUSED frame. No UTF-8 text begins with one of these values, so a frame
-    without a code is unambiguous. 0.1.0 sends no code, and logs one as a replacement character.
+    """Why the receiver rejected a snapshot: the optional first byte of a REFUSED frame, before the
+    reason as text.
+
+    No UTF-8 text begins with one of these values, so a frame without a code is unambiguous. rusd
+    0.1.0 sends no code, and logs one as a replacement character.
     """
 
     CORRUPT = 0xFF
@@ -62,7 +65,9 @@ class SnapshotFrame(IntEnum):
     WORKING = 5
     DONE = 6
     REFUSED = 7
-    """Payload: an optional `RefusalCode`, then the reason as text."""
+    """The receiver rejects the snapshot. The payload is an optional `RefusalCode`, then the reason
+    as text.
+    """
 
 
 class FileInfo(NamedTuple):
@@ -73,7 +78,9 @@ class FileInfo(NamedTuple):
 
 
 class SnapshotManifest(NamedTuple):
-    """The payload of an OFFER frame: a snapshot's Raft message and the list of its files."""
+    """A snapshot's Raft message and the list of its files, which the sender announces first, in an
+    OFFER frame.
+    """
 
     message: Message
     files: list[FileInfo]
@@ -122,7 +129,7 @@ async def read_frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
 
 
 def encode_manifest(manifest: SnapshotManifest) -> bytes:
-    """Returns the payload of an OFFER frame."""
+    """Serializes a snapshot's Raft message and file list as the payload of an OFFER frame."""
     message = b"".join(encode_message(manifest.message))[PEER_FRAME_HEADER_BYTES:]
     parts: list[bytes] = [_LENGTH_STRUCT.pack(len(message)), message]
     for file in manifest.files:
@@ -132,8 +139,10 @@ def encode_manifest(manifest: SnapshotManifest) -> bytes:
 
 
 def decode_manifest(payload: bytes) -> SnapshotManifest:
-    """Parses an OFFER frame. Raises PeerProtocolError if it is malformed or names a
-    foreign file.
+    """Parses a snapshot's Raft message and file list from the payload of an OFFER frame.
+
+    Raises PeerProtocolError if it is malformed, or if a file name is repeated or is not one that
+    RocksDB uses.
     """
     try:
         (size,) = _LENGTH_STRUCT.unpack_from(payload)
@@ -184,12 +193,16 @@ def decode_checksums(payload: bytes | memoryview) -> dict[int, int]:
 
 
 def encode_chunk_header(file: int, offset: int) -> bytes:
-    """Returns the prefix of a PIECE payload. The file's bytes from `offset` follow it."""
+    """Encodes the file number and byte offset that precede a chunk of file data in a
+    PIECE frame.
+    """
     return _CHUNK_HEADER.pack(file, offset)
 
 
 def decode_chunk(payload: bytes | memoryview) -> tuple[int, int, memoryview]:
-    """Returns the file number, offset and data of a PIECE payload. Raises PeerProtocolError."""
+    """Parses the payload of a PIECE frame, which holds one chunk of a file, into the file number,
+    byte offset and data. Raises PeerProtocolError.
+    """
     if len(payload) < _CHUNK_HEADER.size:
         raise PeerProtocolError("snapshot chunk is truncated")
     file, offset = _CHUNK_HEADER.unpack_from(payload)

@@ -28,7 +28,9 @@ from rusd.storage.engine import Engine
 T = TypeVar("T")
 
 _DELETE_RETRY_INTERVAL_S: Final = 0.25
-"""The interval between attempts to delete a database that is still being read."""
+"""The interval between attempts to delete a replaced or discarded database that readers still keep
+open.
+"""
 
 
 class SnapshotReceiver:
@@ -48,9 +50,9 @@ class SnapshotReceiver:
     ) -> None:
         """Removes the files left over from earlier snapshots. Raises OSError.
 
-        `wanted` returns whether a SNAPSHOT message is still needed: this member lacks its index,
-        and its term is not stale. `received` gets each complete snapshot, and must call either its
-        `install` and `swap`, or its `discard`.
+        `is_wanted` returns whether this member still needs the snapshot of a SNAPSHOT message: it
+        lacks that index, and the term is not stale. `on_received` gets each complete snapshot, and
+        must call either its `install` and `swap`, or its `discard`.
         """
         self._applier, self._engine, self._log = applier, engine, log
         self._keyspace, self._membership = keyspace, membership
@@ -74,8 +76,8 @@ class SnapshotReceiver:
             log.info("removed leftover snapshot files", path=str(path))
 
     async def stop(self) -> None:
-        """Cancels the current transfer and stops deleting old databases. The next start deletes
-        them.
+        """Cancels the current transfer, and stops the background deletion of replaced databases.
+        Whatever remains is deleted at the next startup.
         """
         self._stopped = True
         if self._receiving is not None:
@@ -192,8 +194,9 @@ class SnapshotReceiver:
             channel.close()
 
     async def _prepare(self, staging: StagingDir, snapshot: Snapshot) -> StagedKeyspace:
-        """Verifies and opens the received database. The next snapshot starts with an empty
-        directory.
+        """Verifies and opens the fully received database. Raises SnapshotError if that fails.
+
+        Either way, `staging` is not reused: the next transfer starts with an empty directory.
         """
         cluster_row = self._membership.cluster_row()
         preparing = self._loop.run_in_executor(
@@ -264,7 +267,10 @@ class SnapshotReceiver:
         await self._remove(directory)
 
     async def _remove(self, directory: Path) -> None:
-        """Deletes a database once nothing reads it. A closed one may still write for a while."""
+        """Deletes an unused database directory, retrying until RocksDB has released it.
+
+        Even after it is closed, a database may still have readers or write files for a while.
+        """
         while not self._stopped and not await self._run_in_thread(
             partial(remove_database, directory)
         ):

@@ -40,7 +40,9 @@ StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 """A connection to another member that carries one snapshot."""
 
 _MAX_CHECKPOINT_ATTEMPTS: Final = 20
-"""The maximum number of attempts to take a checkpoint that is not in the middle of an entry."""
+"""The maximum number of attempts to take a RocksDB checkpoint for a snapshot. An attempt fails if
+it captures a partly applied log entry.
+"""
 _RETAIN_ENTRIES_S: Final = 15.0
 """How long after a transfer the entries that follow the snapshot are retained for its receiver."""
 
@@ -76,11 +78,11 @@ class SnapshotSender:
         limits: SnapshotLimits | None = None,
         environment: Environment = REAL_ENVIRONMENT,
     ) -> None:
-        """`open_stream` connects to a member.
+        """`open_stream` opens a snapshot connection to a member.
 
-        `wanted` returns whether a SNAPSHOT message is still needed, which requires that this member
-        is the leader in its term. `report` is called with the receiver's ID and whether the
-        transfer succeeded.
+        `is_wanted` returns whether a SNAPSHOT message should still be sent, which requires that
+        this member is the leader in the message's term. `report_result` is called with the
+        receiver's ID and whether the transfer succeeded.
         """
         self._keyspace, self._engine, self._log = keyspace, engine, log
         self._open_stream, self.is_wanted, self._report = open_stream, wanted, report
@@ -208,7 +210,9 @@ class SnapshotSender:
             creation.result().remove()
 
     def _create_checkpoint(self) -> _SnapshotCheckpoint:
-        """Creates a checkpoint at an entry boundary. Blocks; raises SnapshotError or OSError."""
+        """Creates a RocksDB checkpoint that contains only fully applied log entries. Blocks. Raises
+        SnapshotError or OSError.
+        """
         for _ in range(_MAX_CHECKPOINT_ATTEMPTS):
             with ExitStack() as cleanup:
                 path = cleanup.enter_context(temporary_checkpoint_dir(self._engine.path.parent))
@@ -318,7 +322,9 @@ class SnapshotSender:
 
 
 def _checkpoint_error(path: Path, reason: str) -> protocol.SnapshotError:
-    """Returns the error for a checkpoint that cannot be read, after testing it for corruption."""
+    """Returns the error to raise for a RocksDB checkpoint that could not be read:
+    CorruptSnapshotError if its checksums fail, and otherwise a SnapshotError with `reason`.
+    """
     try:
         verify_database(path)
     except CorruptBackendError as error:

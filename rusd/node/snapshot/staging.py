@@ -32,9 +32,13 @@ from rusd.storage.verification import verify_database
 from rusd.storage.wal import Wal
 
 _SYNC_INTERVAL_BYTES: Final = 4 << 20
-"""The bytes written between fsyncs. This bounds what a WAL fsync on the same disk waits for."""
+"""A file that is being received is fsynced after every this many bytes. That limits the dirty data
+behind which a WAL fsync on the same disk can queue.
+"""
 _MAX_PENDING_SYNCS: Final = 4
-"""The maximum number of pending fsyncs while further chunks are written."""
+"""The maximum number of unfinished background fsyncs. Beyond it, receiving waits for the oldest
+one.
+"""
 _MIN_FREE_BYTES: Final = 64 << 20
 """The free disk space that must remain after a snapshot is received."""
 
@@ -47,7 +51,9 @@ class StagingDir:
     def __init__(
         self, member: Path, index: int, environment: Environment = REAL_ENVIRONMENT
     ) -> None:
-        """`member` is the `member` directory within the data directory."""
+        """`member_dir` is `<data-dir>/member`, in which the staging directory is created. `index`
+        is the snapshot's Raft index, and becomes part of the directory's name.
+        """
         self.thread = environment.create_executor(1, "snapshot")
         self._max_feature_level = environment.max_feature_level
         self.directory = (
@@ -63,10 +69,11 @@ class StagingDir:
         """The file being received: its number, its descriptor, and its size and CRC-32 so far."""
 
     def begin(self, files: list[FileInfo]) -> list[tuple[int, int]]:
-        """Prepares to receive `files`. Returns the number and CRC-32 of each that is already
-        complete.
+        """Prepares the directory for receiving `files`, keeping those that an earlier attempt
+        completed.
 
-        Raises SnapshotError if there is not enough disk space.
+        Returns the position in `files` and the CRC-32 of each kept file. Raises SnapshotError if
+        there is not enough disk space.
         """
         self._close_current_file()
         self.directory.mkdir(mode=0o700, exist_ok=True)
@@ -170,8 +177,8 @@ class StagingDir:
         return prepared
 
     def _check_level(self, engine: Engine) -> None:
-        """Checks the snapshot's feature level, and raises the data directory's format version to
-        match.
+        """Raises SnapshotError if the snapshot's feature level needs a newer rusd. Otherwise
+        upgrades the data directory's format version to match it.
 
         This must happen before the installation, so that an older version never opens the newer
         data.
