@@ -32,7 +32,9 @@ class Transition(IntEnum):
     """Whether a configuration change uses joint consensus. The values are stored in the log."""
 
     AUTO = 0
-    """Changes a single member in one step, and several members as with IMPLICIT."""
+    """Changes a single member directly. A change of several members enters a joint configuration,
+    which the leader leaves automatically.
+    """
     IMPLICIT = 1
     """Enters a joint configuration, which the leader leaves automatically."""
     EXPLICIT = 2
@@ -63,8 +65,9 @@ _CHANGE_STRUCT: Final = struct.Struct(">BQ")
 class ConfChange:
     """A proposed configuration change, like etcd's `ConfChangeV2`.
 
-    `context` is opaque data for the node, and may be all there is: without `changes`, the
-    configuration stays the same. A LEAVE has neither changes nor context.
+    `context` is application data that Raft does not interpret. With empty `changes`, only the
+    context is replicated and the configuration stays the same. A LEAVE has neither changes nor
+    context.
     """
 
     changes: tuple[ConfChangeSingle, ...] = ()

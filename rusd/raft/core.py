@@ -82,12 +82,16 @@ class RaftCore:
         self.leader_state: Leader | None = None
         """The leader's state while this member is the leader; otherwise None."""
         self.divergence = initial_state.divergence
-        """The divergence that made this member stop taking part in Raft, or None."""
+        """How this member's log differs from the cluster's, if that made it stop taking part in
+        Raft; otherwise None.
+        """
         self.new_epoch_id: Callable[[], bytes] | None = None
-        """Returns a random epoch ID. It is None until all members support EPOCH entries."""
+        """A function that generates the random ID for the EPOCH entry with which a leader starts
+        its term. It is None until all members support such entries.
+        """
         self.conflicts: list[int] = []
-        """The senders of messages that contradicted the committed log, until the node collects
-        them.
+        """The IDs of the peers whose messages contradicted this member's committed log.
+        `RawNode.take_conflicting_peers` returns and clears them.
         """
         self.messages: list[Message] = []
         self.messages_after_sync: list[Message] = []
@@ -129,7 +133,9 @@ class RaftCore:
 
     @property
     def has_deferred_snapshot(self) -> bool:
-        """Whether a received snapshot is waiting for the entries that are being applied."""
+        """Whether a received snapshot is held back until the entries that are being applied have
+        finished.
+        """
         return self._deferred_snapshot is not None
 
     @property
@@ -218,7 +224,7 @@ class RaftCore:
             handler(message)
 
     def _on_newer_term(self, message: Message) -> bool:
-        """Becomes a follower of a higher term where required (figure 2, all servers 2).
+        """Becomes a follower of a higher term where required (Raft paper, figure 2).
 
         Returns whether the message should be handled further.
         """
@@ -250,7 +256,7 @@ class RaftCore:
         return message.term < self.term
 
     def _reject_stale(self, message: Message) -> None:
-        """Rejects a request from an earlier term (figure 2, AppendEntries 1 and RequestVote 1).
+        """Rejects a request from an earlier term (Raft paper, figure 2).
 
         The reply carries the current term, so that the sender can step down or campaign in a newer
         term.
@@ -280,7 +286,7 @@ class RaftCore:
             self.shorten_election_timeout()
 
     def become_candidate(self, context: bytes = b"") -> None:
-        """Starts an election in the next term (figure 2, candidates 1).
+        """Starts an election in the next term (Raft paper, figure 2).
 
         The vote requests wait until the log, term and vote are fsynced. Otherwise a candidate that
         crashed could be elected by votes that were cast for a longer log.
@@ -292,7 +298,7 @@ class RaftCore:
         self._count_own_vote()
 
     def become_leader(self) -> None:
-        """Becomes the leader after winning an election (figure 2, candidates 2)."""
+        """Becomes the leader after winning an election (Raft paper, figure 2)."""
         self._set_role(Role.LEADER, self.id)
         self.leader_state = Leader(self)
         self.leader_state.begin_term()
@@ -351,11 +357,12 @@ class RaftCore:
             self.become_leader()
 
     def _is_granted(self, message: Message) -> bool:
-        """Whether a reply grants a vote that may be counted.
+        """Returns whether a vote reply is a grant from a voter whose last committed entry this
+        candidate also has.
 
-        A voter compares only terms and indexes, which a log of another history can also exceed. So
-        the candidate must have the voter's last committed entry. Within one history this costs no
-        valid election, because a leader has all committed entries (paper, 5.4).
+        A voter compares only terms and indexes, which an unrelated log (after a restore or disk
+        loss) can also exceed. Normally the extra check costs no valid election, because a leader
+        has all committed entries (Raft paper, 5.4).
         """
         log = self.log
         is_unidentified = not message.epoch and not log.history.epoch_at(message.commit)
@@ -377,7 +384,7 @@ class RaftCore:
             self._learn_commit(message)
 
     def _on_vote(self, message: Message) -> None:
-        """Grants or rejects a vote request (figure 2, RequestVote 2).
+        """Grants or rejects a vote request (Raft paper, figure 2, RequestVote rule 2).
 
         Learners vote too, because they may be voters in a configuration that they have not received
         yet.
@@ -472,7 +479,7 @@ class RaftCore:
             self.become_follower(self.term, message.sender)
 
     def _on_append(self, message: Message) -> None:
-        """Handles an AppendEntries request (figure 2, AppendEntries 2 to 5)."""
+        """Handles an AppendEntries request (Raft paper, figure 2, receiver rules 2 to 5)."""
         self._follow_sender(message)
         log, previous, term, entries = self.log, message.index, message.log_term, message.entries
         if not _is_contiguous(entries, message):
@@ -502,11 +509,13 @@ class RaftCore:
             self._on_conflict(message, conflicts[0])
 
     def _on_conflict(self, message: Message, index: int) -> None:
-        """Rejects a leader whose log contradicts the committed entry at `index`.
+        """Handles a leader whose log contradicts this member's committed entry at `index`: stops
+        following it, and adds it to `conflicting_peers`.
 
         The sender may be a single stray member that elected itself, and that must not stop an
-        intact quorum. So the node compares the members' histories and decides which side stops.
-        A history without epochs cannot be compared; then the leader is trusted, as in 0.1.0.
+        intact quorum. So the node compares the members' logs and decides which side stops. A log
+        without EPOCH entries cannot be compared; then the leader is trusted, as in 0.1.0, and this
+        member stops.
         """
         if self.log.history.epoch_at(self.log.commit):
             self.become_follower(self.term, NO_MEMBER)
@@ -515,7 +524,8 @@ class RaftCore:
             self._diverge(message, index, is_loss=False)
 
     def _diverge(self, message: Message, index: int, is_loss: bool) -> None:
-        """Stops this member, because the leader's message proves that its log is not the cluster's.
+        """Stops this member and notifies the leader, whose `message` proves that the local log has
+        lost or conflicting entries at `index`.
 
         Raft guarantees that an elected leader has all committed entries, so a disk has lost data,
         here or elsewhere. This member must neither vote nor serve its data.
@@ -524,7 +534,9 @@ class RaftCore:
         self._report_divergence(message)
 
     def stop(self, divergence: Divergence) -> None:
-        """Stops leading, voting and accepting entries until the member is restarted."""
+        """Stops leading, voting and accepting entries until the member is restarted, because its
+        log has diverged from the cluster's.
+        """
         self.become_follower(self.term, NO_MEMBER)
         self.divergence = divergence
         self._deferred_snapshot = None
@@ -598,8 +610,8 @@ class RaftCore:
         )
 
     def _on_snapshot(self, message: Message) -> None:
-        """Handles InstallSnapshot (figure 13, steps 6 to 8), deferring it while entries are being
-        applied.
+        """Handles an InstallSnapshot request (Raft paper, figure 13, steps 6 to 8). While entries
+        are being applied, the snapshot is held back until they have finished.
         """
         self._follow_sender(message)
         snapshot, log = message.snapshot, self.log
@@ -638,7 +650,11 @@ class RaftCore:
             self.campaign(TRANSFER_CONTEXT)
 
     def _on_read_index_reply(self, message: Message) -> None:
-        """Records a confirmed read index. The entry there is always of the leader's own term."""
+        """Records the read index that the leader has confirmed, unless the reply contradicts the
+        committed log.
+
+        The check relies on the entry at a read index always being of the leader's own term.
+        """
         self._follow_sender(message)
         if self.log.contradicts(message.index, message.term, message.epoch):
             self._on_conflict(message, min(message.index, self.log.commit))
@@ -682,7 +698,9 @@ class RaftCore:
     # Progress reports from the node.
 
     def mark_durable(self, number: int, hard_state: HardState) -> None:
-        """Records that the writes up to `number`, and `hard_state`, have been fsynced."""
+        """Records that every `Ready` up to the sequence number `number` has been fsynced, including
+        `hard_state`.
+        """
         durable_vote = hard_state[:2]
         self.log.durable_commit = hard_state.commit
         if durable_vote != self.durable_vote:
@@ -720,7 +738,7 @@ class RaftCore:
 
     @property
     def hard_state(self) -> HardState:
-        """The current term, vote and commit index (figure 2, persistent state)."""
+        """The current term, vote and commit index (Raft paper, figure 2)."""
         return HardState(self.term, self.vote, self.log.commit)
 
     @property
@@ -729,7 +747,9 @@ class RaftCore:
         return self._deferred_snapshot is None and self.log.has_committed
 
     def take_committed(self) -> tuple[Entry, ...]:
-        """Returns the next committed entries to apply; none while a snapshot is deferred."""
+        """Returns the next committed entries to apply, or none while a received snapshot waits to
+        be installed.
+        """
         if self._deferred_snapshot is not None:
             return ()
         return self.log.take_committed(self.config.max_committed_bytes)
@@ -745,7 +765,7 @@ _STALE_TERM_REPLY_KINDS: Final[dict[int, int]] = {
 
 
 _ELECTION_JITTER_TICKS: Final = 3
-"""The number of ticks over which members randomize an election that skips the full timeout."""
+"""The range, in ticks, of the random part of the election timeout when pre-vote is enabled."""
 
 
 def _is_contiguous(entries: tuple[Entry, ...], message: Message) -> bool:

@@ -1,4 +1,4 @@
-"""Identifies a log's history, so that two logs can be compared after their entries are compacted.
+"""Lets two members check that they have the same Raft log, even after its entries are compacted.
 
 Raft identifies an entry by `(term, index)`. That holds only while disks keep what was fsynced:
 after a second bootstrap, a restore or a disk rollback, the same pair names different entries. So
@@ -23,49 +23,77 @@ EPOCH_ID_BYTES: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class Epoch:
-    """The start of an epoch."""
+    """The start index and random ID of an epoch: the run of log entries that one leader appended in
+    one term.
+
+    Unlike a term number, the ID is never reused after a restore or a disk rollback.
+    """
 
     index: int
-    """Log index of the epoch's first entry."""
+    """The Raft log index at which this epoch (one leader's run of entries) starts."""
     id: bytes
-    """Random. At index 1, which no leader writes, it is a digest of the initial data."""
+    """The random ID that distinguishes this leader's entries from any others with the same term and
+    index.
+
+    The epoch at index 1 is written by no leader; its ID is a digest of the cluster's initial data.
+    """
     is_root: bool = False
-    """Whether the epoch starts an incarnation: the first one that a leader writes after a
-    bootstrap, a restore or the finalization of an upgrade from 0.1.0, or one that
-    `--force-new-cluster` writes."""
+    """Whether this epoch starts a new lineage of the cluster's log, called an incarnation.
+
+    That is true of the first epoch that a leader writes after a bootstrap, a restore or the
+    finalization of an upgrade from 0.1.0, and of one that `--force-new-cluster` writes.
+    """
 
     def encode(self) -> bytes:
-        """Returns the data of the EPOCH entry, which is also the value of the epoch's state row."""
+        """Serializes `is_root` and `id`, as the data of an EPOCH log entry and for storage in the
+        backend.
+        """
         return bytes((self.is_root,)) + self.id
 
 
 def decode_epoch(index: int, data: bytes) -> Epoch:
-    """Reverses `Epoch.encode` for the entry at `index`."""
+    """Parses the `data` of the EPOCH log entry at `index`, with which a leader starts its term."""
     return Epoch(index, data[1:], data[:1] == b"\x01")
 
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """A committed log position that identifies the whole history up to it."""
+    """A committed Raft log index, with IDs that identify the log's contents up to it. Members
+    exchange positions to detect that their logs have diverged.
+    """
 
     index: int = 0
     epoch: bytes = b""
-    """ID of the epoch at `index`. Empty for entries written before feature level 2."""
+    """The random ID with which the leader that wrote the entry at `index` started its term. It is
+    empty for entries written before feature level 2.
+    """
     incarnation: bytes = b""
-    """ID of the last root epoch up to `index`. Empty until the first one is committed."""
+    """The random ID of the cluster's lineage at `index`, which changes with each bootstrap, restore
+    or `--force-new-cluster`.
+
+    It is the ID of the last root epoch, and is empty until the first one is committed.
+    """
 
 
 class Relation(IntEnum):
-    """How a committed history relates to a position. The numbers are on the wire."""
+    """Whether a member's committed Raft log contains another member's log position, or conflicts
+    with it.
+
+    The values are sent to peers, so they must never change.
+    """
 
     UNKNOWN = 0
-    """The history ends before the position. Only the longer history can tell."""
+    """The local committed log ends before the other member's position, so only that member can
+    compare the two logs.
+    """
     CONTAINS = 1
     CONFLICTS = 2
 
 
 class History:
-    """The epochs of one log, in ascending order of index."""
+    """The list of a Raft log's epochs in ascending order of index. An epoch is the run of entries
+    that one leader appended, and is identified by a random ID.
+    """
 
     __slots__ = ("_epochs",)
 
@@ -73,17 +101,23 @@ class History:
         self._epochs = list(epochs)
 
     def append(self, epoch: Epoch) -> None:
-        """Adds an epoch that starts after all others."""
+        """Records the start of a new epoch (one leader's run of entries). Its index must exceed all
+        earlier ones.
+        """
         self._epochs.append(epoch)
 
     def truncate(self, last_index: int) -> None:
-        """Drops the epochs that start after `last_index`, whose entries were never committed."""
+        """Forgets the epochs (leaders' runs of entries) that start after `last_index`, when
+        uncommitted entries are removed from the log.
+        """
         epochs = self._epochs
         while epochs and epochs[-1].index > last_index:
             epochs.pop()
 
     def epoch_at(self, index: int) -> bytes:
-        """Returns the ID of the epoch that contains `index`; empty before the first epoch."""
+        """Returns the random ID of the epoch (one leader's run of entries) that contains the log
+        index `index`, or empty bytes if the index precedes all epochs.
+        """
         epochs = self._epochs
         number = len(epochs) - 1
         while number >= 0:  # replication asks for the last epoch nearly always
@@ -94,13 +128,15 @@ class History:
         return b""
 
     def position(self, index: int) -> Position:
-        """Returns the position of the entry at `index`."""
+        """Returns `index` together with the IDs that identify the log up to it, for comparison with
+        another member's log.
+        """
         roots = [each.id for each in self._epochs if each.is_root and each.index <= index]
         return Position(index, self.epoch_at(index), roots[-1] if roots else b"")
 
     def compare(self, commit: int, other: Position) -> Relation:
-        """Compares this history, which is committed up to `commit`, with another member's
-        position.
+        """Returns whether the local Raft log, which is committed up to the index `commit`, contains
+        another member's position, conflicts with it, or is too short to tell.
         """
         incarnation = self.position(commit).incarnation
         if incarnation and other.incarnation and incarnation != other.incarnation:

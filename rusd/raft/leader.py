@@ -57,11 +57,13 @@ class Leader:
         self.last_conf_index = core.log.last_index
         """An upper bound on the index of the last configuration change in the log."""
         self._step_down_commit = 0
-        """The commit index at which this leader ceased to be a voter, or 0. It steps down once a
-        quorum of the voters knows that index.
+        """The commit index at which this leader ceased to be a voter, or 0 while it is one. The
+        leader steps down once a quorum of the remaining voters has acknowledged that commit index.
         """
         self.diverged: dict[int, Divergence] = {}
-        """The divergences that followers have reported to this leader, by member ID."""
+        """The reports of followers that have stopped because their log has lost or conflicting
+        entries, by member ID.
+        """
         self._ticks = 0
         """The number of ticks since this member became the leader."""
         self.progress: dict[int, Progress] = {}
@@ -88,7 +90,12 @@ class Leader:
         self.on_own_log_durable()
 
     def begin_epoch(self, epoch_id: bytes) -> None:
-        """Appends an EPOCH entry. The first one in a history starts its incarnation."""
+        """Appends an EPOCH entry, whose random `epoch_id` identifies the entries that this leader
+        appends after it.
+
+        If the log has no root epoch yet, this one becomes the root, which identifies the cluster's
+        lineage.
+        """
         log = self.log
         is_root = not log.history.position(log.last_index).incarnation
         self._append((Epoch(log.last_index + 1, epoch_id, is_root).encode(),), EntryKind.EPOCH)
@@ -162,7 +169,7 @@ class Leader:
             self._on_acknowledgement(message, progress)
 
     def _on_rejection(self, message: Message, progress: Progress) -> None:
-        """Lowers a follower's next index, using its conflict hint (figure 2, leaders 3)."""
+        """Lowers a follower's next index, using its conflict hint (Raft paper, figure 2)."""
         hint = message.hint
         if message.log_term > 0:
             hint, _ = self.log.conflict_hint(hint, message.log_term)
@@ -170,8 +177,8 @@ class Leader:
             self._appends_due = True
 
     def _on_divergence(self, message: Message, progress: Progress) -> None:
-        """Records that a follower has diverged. It gets no entries until it responds to a
-        heartbeat.
+        """Records a follower's report that its log has lost or conflicting entries, and pauses
+        replication to it until it responds to a heartbeat.
         """
         member = message.sender
         self.diverged[member] = Divergence(
@@ -181,7 +188,7 @@ class Leader:
         progress.probe_sent = True
 
     def _on_acknowledgement(self, message: Message, progress: Progress) -> None:
-        """Advances a follower's match index, and commits if possible (figure 2, leaders 3)."""
+        """Advances a follower's match index, and commits if possible (Raft paper, figure 2)."""
         has_advanced = progress.record_acknowledged(message.index)
         if progress.state is ProgressState.REPLICATE:
             progress.inflights.free_to(message.index)
@@ -228,7 +235,7 @@ class Leader:
     # Proposals.
 
     def propose(self, data: Sequence[bytes], kind: int) -> None:
-        """Appends all of `data` as entries, or none of it (figure 2, leaders 2).
+        """Appends all of `data` as entries, or none of it (Raft paper, figure 2).
 
         Raises ProposalDroppedError, or ConfChangeError for an invalid configuration change.
         """
@@ -289,9 +296,10 @@ class Leader:
     # Sending.
 
     def prepare_messages(self) -> None:
-        """Builds the heartbeats and appends that are due.
+        """Adds the heartbeats and APPEND messages that are due to the core's outgoing messages.
 
-        It runs as late as possible, so that all new entries reach each follower in one message.
+        It is called as late as possible, so that all new entries reach each follower in one
+        message.
         """
         if self._heartbeat_due:
             self._send_heartbeats()
@@ -404,8 +412,8 @@ class Leader:
             self.maybe_commit()
 
     def maybe_commit(self) -> None:
-        """Advances the commit index to the highest entry that a quorum has fsynced (figure 2,
-        leaders 4).
+        """Advances the commit index to the highest entry of this term that a quorum has fsynced
+        (Raft paper, figure 2).
         """
         progress = self.progress
         index = quorum.quorum_index(self.core.conf_state, lambda voter: progress[voter].match)
@@ -421,8 +429,8 @@ class Leader:
             self._retry_early_reads()
 
     def may_commit(self, index: int) -> bool:
-        """Returns whether the entry is of this term; only those commit by counting replicas (paper,
-        5.4.2).
+        """Returns whether the entry at `index` is of the current term. A leader may commit only
+        such entries by counting replicas (Raft paper, 5.4.2).
         """
         return self.log.term(index) == self.term
 
@@ -517,8 +525,8 @@ class Leader:
             self._maybe_step_down()
 
     def _maybe_step_down(self) -> None:
-        """Steps down after ceasing to be a voter, once a quorum has fsynced that fact (thesis,
-        4.2.2).
+        """Makes a removed or demoted leader step down, once a quorum knows that the change is
+        committed (Raft thesis, 4.2.2).
 
         Until then the others might need this member's vote, which it would deny to a shorter log.
         On stepping down, it tells the voter with the longest log to campaign immediately.

@@ -24,7 +24,7 @@ _EPOCH: Final = EntryKind.EPOCH
 
 
 class LogError(Exception):
-    """The node violated an invariant of the Raft log, or the state on disk is inconsistent."""
+    """A caller violated an invariant of the Raft log, or the state on disk is inconsistent."""
 
 
 class RaftLog:
@@ -72,7 +72,9 @@ class RaftLog:
         `commit`.
         """
         self.history = History(snapshot.epochs)
-        """The epochs of all entries up to `last_index`, including the compacted ones."""
+        """The start index and random ID of each leader's run of entries (epoch) up to `last_index`,
+        including compacted ones. It is used to detect diverged logs.
+        """
         self._record_epochs([entry for entry in entries if entry.index > snapshot.index])
         if not self.matches(snapshot.index, snapshot.term):
             raise LogError(
@@ -91,28 +93,30 @@ class RaftLog:
         self.committed_conf_index = 0
         """The index of the last configuration change committed since startup, or 0."""
         self.applied = snapshot.index
-        """The highest index that the node has reported as applied. A snapshot raises it at once,
-        before the node has installed the snapshot.
+        """The highest index that has been reported as applied to the state machine. Accepting a
+        snapshot advances it immediately, before the snapshot is installed.
         """
         self.applying = snapshot.index
-        """The highest index returned to the node for applying. It never decreases."""
+        """The highest index that has been handed out in a `Ready` to be applied. It never
+        decreases.
+        """
         self.persisted = self.last_index
-        """The index up to which the WAL durably holds exactly these entries. It drops when entries
-        are replaced, and is 0 while a snapshot is being installed.
+        """The highest index up to which this in-memory log is fsynced to the WAL. It decreases when
+        conflicting entries are replaced, and is 0 while a snapshot is being installed.
         """
         self.persisting = self.last_index
-        """The highest index returned to the node for writing. It drops when entries are
-        replaced.
+        """The highest index that has been handed out in a `Ready` to be written to the WAL. It
+        decreases when conflicting entries are replaced.
         """
         self.applies_unwritten = False
         """Whether committed entries may be applied before they are durable on this member."""
         self.snapshot: Snapshot | None = None
-        """A snapshot that replaces the log and the state machine, until it is returned in a
-        `Ready`.
+        """A snapshot that was accepted from the leader, but not yet handed out in a `Ready` for
+        installation; otherwise None.
         """
         self._inflight_writes: deque[list[int]] = deque()
-        """`[number, index]` for each in-flight write, oldest first. Once that write is durable, the
-        current log is durable up to `index`.
+        """The WAL writes that are not yet fsynced, oldest first. Each is `[Ready number, index]`:
+        once that write is durable, the log is durable up to `index`.
         """
 
     # Queries.
@@ -139,20 +143,22 @@ class RaftLog:
         return self.compacted_term if position == 0 else 0
 
     def matches(self, index: int, term: int) -> bool:
-        """Returns whether the log has an entry with this index and term (figure 2, AppendEntries
-        2).
+        """Returns whether the log has an entry with this index and term (the AppendEntries
+        consistency check).
         """
         return self.compacted <= index <= self.last_index and self.term(index) == term
 
     def has_epoch(self, index: int, epoch: bytes) -> bool:
-        """Returns whether the log reaches `index` and its entry there belongs to `epoch`."""
+        """Returns whether the log reaches `index`, and the entry there was written by the leader
+        whose random epoch ID is `epoch`.
+        """
         return index <= self.last_index and self.history.epoch_at(index) == epoch
 
     def contradicts(self, index: int, term: int, epoch: bytes) -> bool:
-        """Returns whether a leader's entry with this index, term and epoch contradicts the
-        committed log.
+        """Returns whether a leader's entry, given by its index, term and the random ID of its
+        epoch, is incompatible with this member's committed entries.
 
-        A compacted entry is checked by its epoch, and by the rule that terms in a log never
+        A compacted entry is checked by its epoch ID, and by the rule that terms in a log never
         decrease.
         """
         if index > self.commit:
@@ -182,8 +188,8 @@ class RaftLog:
         return index, self.term(index)
 
     def slice(self, start: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Returns the entries from `start` for one APPEND: up to `max_bytes`, but at least one if
-        any.
+        """Returns the entries from index `start` on that fit into one APPEND message of
+        `max_bytes`. The first entry is included even if it is larger.
         """
         end = min(self.last_index, start + MAX_MESSAGE_ENTRIES - 1)
         return self._slice(start, end, max_bytes)
@@ -214,7 +220,9 @@ class RaftLog:
     # Appending.
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """Appends entries that directly follow the last one (figure 3, Leader Append-Only)."""
+        """Appends entries that directly follow the last one (Raft paper, figure 3, Leader
+        Append-Only).
+        """
         self._entries.extend(entries)
         self.last_index += len(entries)
         self._record_epochs(entries)
@@ -284,9 +292,11 @@ class RaftLog:
     # Persisting.
 
     def take_unwritten(self, number: int) -> tuple[Entry, ...]:
-        """Returns the entries that still need writing, and assigns them to the write `number`.
+        """Returns the entries that have not been handed out for writing to the WAL, and records
+        them as in flight in the `Ready` with the sequence number `number`.
 
-        That write also covers the pending snapshot, if any, which the caller must have read first.
+        It also clears the pending `snapshot`, which belongs to the same `Ready`, so the caller must
+        read that first.
         """
         entries: tuple[Entry, ...] = ()
         if self.persisting < self.last_index:
@@ -298,8 +308,8 @@ class RaftLog:
         return entries
 
     def mark_durable(self, number: int) -> bool:
-        """Records that the writes up to `number` are durable. Returns whether `persisted`
-        advanced.
+        """Records that every `Ready` up to the sequence number `number` is fsynced. Returns whether
+        the `persisted` index advanced.
         """
         writes, before = self._inflight_writes, self.persisted
         while writes and writes[0][0] <= number:

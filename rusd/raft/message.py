@@ -16,11 +16,13 @@ class EntryKind(IntEnum):
 
     NORMAL = 0
     CONF_CHANGE = 1
-    """`data` is an encoded `ConfChange`. It is empty for a change that leaves a joint
-    configuration.
+    """A membership change. The entry's data is an encoded `ConfChange`, and is empty for a change
+    that leaves a joint configuration.
     """
     EPOCH = 2
-    """A leader's first entry in its term. `data` is an encoded `rusd.raft.history.Epoch`."""
+    """A leader's first entry in its term. It carries a random ID (`rusd.raft.history.Epoch`), with
+    which members detect that their logs have diverged.
+    """
 
 
 @dataclass(slots=True)
@@ -66,7 +68,9 @@ class Snapshot:
     term: int = 0
     conf_state: ConfState = field(default_factory=ConfState)
     epochs: tuple[Epoch, ...] = ()
-    """All epochs up to `index`. They travel with the snapshot's data, not in the Raft message."""
+    """The start index and random ID of each leader's run of entries up to `index`, for detecting
+    diverged logs. They travel with the snapshot's data, not in the Raft message.
+    """
 
 
 class MessageKind(IntEnum):
@@ -81,8 +85,9 @@ class MessageKind(IntEnum):
     VOTE = 7
     VOTE_REPLY = 8
     SNAPSHOT = 9
-    """InstallSnapshot. The core fills in its applied index. The node sends the data and updates the
-    message, because the data may cover more entries.
+    """Raft's InstallSnapshot request. The Raft core sets the snapshot's index to its applied index.
+    `SnapshotSender` attaches the data and updates that index, because the data may cover more
+    entries.
     """
     PROPOSE = 10
     """A follower forwards entries for the leader to append. Their term and index are 0."""
@@ -147,18 +152,23 @@ class ReadState:
 
 DIVERGENCE_LOSS: Final = b"loss"
 DIVERGENCE_CONFLICT: Final = b"conflict"
-"""The kinds of divergence that a member reports to its leader. They must never change."""
+"""The message context with which a follower reports that a committed entry differs from the
+leader's. `DIVERGENCE_LOSS` reports missing entries instead. Both are sent to peers, and must never
+change.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """Evidence that a member's log is not part of the cluster's history, because a disk lost
-    entries.
+    """A record that a member's Raft log lacks entries that it acknowledged, or conflicts with the
+    cluster's committed log. Either means that some disk has lost data.
     """
 
     member: int
     leader: int
-    """The member whose message or history revealed the divergence."""
+    """The ID of the peer, usually the leader, whose message or log position revealed the
+    divergence.
+    """
     index: int
     """The index of a committed entry that differs from the leader's, or the last index that the
     member is known to have acknowledged.

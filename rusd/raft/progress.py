@@ -23,7 +23,7 @@ class Inflights:
     max_messages: int
     max_bytes: int
     bytes: int = 0
-    """The sum of the sizes in `_messages`."""
+    """The total size of the entries in all unacknowledged APPEND messages."""
     _messages: deque[tuple[int, int]] = field(default_factory=deque)
     """The last entry index and the size of each message, in ascending order of index."""
 
@@ -32,7 +32,9 @@ class Inflights:
 
     @property
     def is_full(self) -> bool:
-        """Whether a limit is reached. The last message may have exceeded `max_bytes`."""
+        """Whether the unacknowledged messages have reached `max_messages` or `max_bytes`, so that
+        no more may be sent. The last message may overshoot `max_bytes`.
+        """
         return len(self._messages) >= self.max_messages or self.bytes >= self.max_bytes
 
     def add(self, last: int, size: int) -> None:
@@ -91,8 +93,8 @@ class Progress:
     needs_empty_append: bool = False
     """Whether to send an APPEND even without entries. Its response reveals lost messages."""
     has_lost_entries: bool = False
-    """In PROBE: whether the follower has rejected the entry at `match`, which it acknowledged
-    earlier.
+    """Whether the follower has rejected the entry at `match`, although it acknowledged that entry
+    earlier. It is set only in the PROBE state.
     """
     pending_snapshot: int = 0
     """The index of the snapshot being sent. It is 0 unless the state is SNAPSHOT."""

@@ -190,8 +190,8 @@ class RawNode:
         self._core.mark_durable(ready.number, self._durable_hard_state)
 
     def applied_to(self, index: int) -> None:
-        """Reports that the entries up to `index` are applied. Raises LogError if no `Ready` had
-        them.
+        """Reports that the entries up to `index` are applied. Raises LogError if `ready` has not
+        yet returned them as committed.
         """
         self._core.applied_to(index)
 
@@ -213,10 +213,11 @@ class RawNode:
         self._core.log.applies_unwritten = True
 
     def enable_epochs(self, new_epoch_id: Callable[[], bytes]) -> None:
-        """Starts each term that this member leads with an EPOCH entry, and the current one now.
+        """Makes this member start each term that it leads with an EPOCH entry, whose random ID lets
+        members detect diverged logs. A current leader appends one immediately.
 
-        Call it once all members know such entries. `new_epoch_id` returns `EPOCH_ID_BYTES` random
-        bytes. Further calls do nothing.
+        Call it once all members support such entries. `new_epoch_id` returns `EPOCH_ID_BYTES`
+        random bytes. Further calls do nothing.
         """
         core = self._core
         if core.new_epoch_id is None:
@@ -225,7 +226,9 @@ class RawNode:
                 core.leader_state.begin_epoch(new_epoch_id())
 
     def stop(self, divergence: Divergence) -> None:
-        """Stops leading, voting and accepting entries, because this history is not the quorum's."""
+        """Stops leading, voting and accepting entries, because this member's log has diverged from
+        the quorum's.
+        """
         self._core.stop(divergence)
 
     def take_conflicts(self) -> tuple[int, ...]:
@@ -306,13 +309,15 @@ class RawNode:
 
     @property
     def divergence(self) -> Divergence | None:
-        """The divergence that made this member stop taking part in Raft, or None."""
+        """How this member's log differs from the cluster's, if that made it stop taking part in
+        Raft; otherwise None.
+        """
         return self._core.divergence
 
     @property
     def diverged(self) -> Mapping[int, Divergence]:
-        """The known divergences by member ID: this member's own or, on the leader, its
-        followers'.
+        """The members whose log is known to have lost or conflicting entries, by member ID. A
+        leader reports its followers, and any other member only itself.
         """
         core = self._core
         if core.leader_state is not None:
@@ -321,7 +326,9 @@ class RawNode:
 
     @property
     def has_deferred_snapshot(self) -> bool:
-        """Whether a received snapshot is waiting for the entries that are being applied."""
+        """Whether a received snapshot is held back until the entries that are being applied have
+        finished.
+        """
         return self._core.has_deferred_snapshot
 
     @property
@@ -334,12 +341,16 @@ class RawNode:
         return core.role == Role.FOLLOWER and core.elapsed_ticks >= 2 * core.config.election_ticks
 
     def position(self) -> Position:
-        """Returns the position of the last committed entry."""
+        """Returns the commit index, with the IDs that let another member check that its log is the
+        same up to there.
+        """
         log = self._core.log
         return log.history.position(log.commit)
 
     def position_at(self, index: int) -> Position:
-        """Returns the position of a committed entry, even if the log no longer has it."""
+        """Returns the committed `index`, with the IDs that identify the log up to it. It works for
+        compacted entries too.
+        """
         return self._core.log.history.position(index)
 
     def log_end(self) -> tuple[int, int]:
@@ -348,7 +359,9 @@ class RawNode:
         return log.last_term, log.last_index
 
     def compare(self, other: Position) -> Relation:
-        """Compares the committed log with another member's position."""
+        """Returns whether the local committed log contains another member's log position, conflicts
+        with it, or is too short to tell.
+        """
         log = self._core.log
         return log.history.compare(log.commit, other)
 

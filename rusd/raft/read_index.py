@@ -23,8 +23,8 @@ class ReadIndexRequest(NamedTuple):
 
 
 class ReadIndexQueue:
-    """The unconfirmed ReadIndex requests of one leader. Their numbers are valid for one
-    term only.
+    """A leader's ReadIndex requests that no quorum has confirmed yet. Each gets a sequence number,
+    which heartbeats carry and which is valid for one term only.
     """
 
     def __init__(self) -> None:
@@ -41,8 +41,8 @@ class ReadIndexQueue:
         self._waiting.append(ReadIndexRequest(self._last_number, commit, member, context))
 
     def heartbeat_context(self) -> bytes:
-        """Returns the context for the next heartbeats: the latest number, or empty if no request
-        waits.
+        """Returns the context for the next heartbeats: the sequence number of the newest ReadIndex
+        request, or empty bytes if no request is waiting.
         """
         return self._last_number.to_bytes(_NUMBER_BYTES, "big") if self._waiting else b""
 
