@@ -41,9 +41,10 @@ _NON_OWNER_PERMISSIONS: Final = 0o077
 
 
 def current_database(member: Path) -> Path:
-    """Returns the directory of the active database in the member directory `member`.
+    """Returns the directory of the active RocksDB database in `member_dir`, which is
+    `<data-dir>/member`.
 
-    Raises OSError if `CURRENT` names a directory that does not exist.
+    Raises OSError if the pointer file `CURRENT` names a directory that does not exist.
     """
     pointer = member / _CURRENT_FILE
     if not pointer.exists():
@@ -69,7 +70,9 @@ def set_current_database(directory: Path) -> None:
 
 @contextmanager
 def temporary_checkpoint_dir(member: Path) -> Iterator[Path]:
-    """Yields an unused path for a checkpoint in the member directory, and deletes it on exit."""
+    """Yields an unused path for a RocksDB checkpoint in `<data-dir>/member`, and deletes that path
+    on exit.
+    """
     path = member / f"{_CHECKPOINT_DIR_PREFIX}-{secrets.token_hex(8)}"
     try:
         yield path
@@ -162,5 +165,7 @@ def sync_directory(path: Path) -> None:
 
 
 def wal_directory(data: Path, wal: str) -> Path:
-    """Returns the WAL directory: `wal` (--wal-dir), or `member/wal` in `data` if that is empty."""
+    """Returns the WAL directory: the value of --wal-dir (`wal`) if it is set, and otherwise
+    `<data_dir>/member/wal`.
+    """
     return Path(wal) if wal else data / "member" / "wal"

@@ -46,17 +46,21 @@ files, on a disk that writes 780 MB/s.
 _L0_COMPACTION_TRIGGER: Final = 8
 """The number of level-0 files that triggers a compaction into level 1."""
 _MAX_L0_SLOWDOWN_TRIGGER: Final = 120
-"""RocksDB delays writes, and with them the event loop, at this number of level-0 files.
+"""The upper bound on the number of level-0 files at which RocksDB delays writes, and with them the
+event loop.
 
-A million puts create 85. A scan opens all of them, so the trigger is at most a quarter of the limit
-on open files.
+A million puts create 85 such files. A scan opens all of them, so the trigger is also limited to a
+quarter of the allowed open files.
 """
 _MIN_L0_SLOWDOWN_TRIGGER: Final = 40
-"""The lower bound of the slowdown trigger, for processes that may open few files."""
+"""The lower bound on the number of level-0 files at which RocksDB delays writes. It applies when
+the limit on open files is low.
+"""
 _L1_TARGET_BYTES: Final = 64 * _MIB
 """The target size of level 1: twice the size of the level-0 files that are compacted at once."""
 _SMALL_ARENA_BLOCK_BYTES: Final = 16 << 10
-"""The allocation unit of memtables in small databases, so that their size is known precisely.
+"""The allocation unit of memtables when the quota is small, so that the database size is known
+precisely.
 
 Other databases allocate 1 MiB at a time, because the process does not return small freed blocks to
 the operating system.
@@ -75,7 +79,9 @@ With a quota below this, a few MiB matter, so the database size is measured more
 database below this, the member defragments after each compaction.
 """
 _KEY_AFTER_STATE_ROWS: Final = b"\xff" * 16
-"""A key that sorts after all rows of the state table."""
+"""A key that sorts after all keys of the default column family. Compacting the empty range after it
+only triggers a flush.
+"""
 _CURRENT_FILE: Final = "CURRENT"
 """RocksDB's file with the name of the current MANIFEST."""
 _BACKGROUND_ERRORS_PROPERTY: Final = "rocksdb.background-errors"
@@ -127,7 +133,9 @@ class Engine:
             self.tables = Backend.from_db(self._db)
             self._set_bottommost_delay(_BOTTOMMOST_COMPACTION_DELAY_S)
         self._errors_at_last_flush: dict[Path, int | None] = {}
-        """For each database, its background error count at the last flush that succeeded anyway."""
+        """RocksDB's count of background errors at the last flush that was verified to succeed, by
+        database path. A different count means that the next flush must be verified too.
+        """
         self._non_exclusive_compaction = CompactOptions()
         self._non_exclusive_compaction.set_exclusive_manual_compaction(False)
 
@@ -160,7 +168,9 @@ class Engine:
             self._db.get_column_family(table).ingest_external_file([str(path)], options)
 
     def _flush_by_checkpoint(self, db: Rdict, path: Path) -> None:
-        """Flushes by creating a checkpoint, which reports errors but holds the GIL."""
+        """Flushes the memtables by creating a temporary RocksDB checkpoint. Unlike the usual flush,
+        this raises OSError on failure, but it holds the GIL.
+        """
         failure = f"the database in {path} could not be flushed"
         with temporary_checkpoint_dir(path.parent) as checkpoint, _as_os_error(failure):
             Checkpoint(db).create_checkpoint(str(checkpoint))
@@ -304,9 +314,9 @@ def _link_checkpoint(database: Path, copy: Path) -> None:
 
 
 def prune_checkpoint(copy: Path, state: Rdict) -> None:
-    """Deletes the SST files of a checkpoint that its MANIFEST does not list.
+    """Deletes the SST files in the RocksDB checkpoint `copy` that its MANIFEST does not list.
 
-    `state` is the checkpoint's state table, from `open_state_table`.
+    `state` is the checkpoint's default column family, opened with `open_state_table`.
     """
     files = {file["name"].lstrip("/") for file in state.live_files()}
     for file in copy.glob("*.sst"):
@@ -366,7 +376,8 @@ def _as_os_error(prefix: str) -> Iterator[None]:
 
 @contextmanager
 def open_state_table(path: Path) -> Iterator[Rdict]:
-    """Opens the state table of a checkpoint, or of another idle database, read-only.
+    """Opens a checkpoint or another idle database read-only, and yields its default column family,
+    which holds metadata such as the applied index and the membership.
 
     Opening holds the GIL for 20 us per file. Raises OSError.
     """

@@ -6,7 +6,7 @@ from pathlib import Path
 class WalDiskFullError(OSError):
     """The disk has too little free space for a new WAL segment.
 
-    Nothing was written and the pending frame is kept, so it is safe to call `Wal.sync` again.
+    Nothing was written and the buffered records are kept, so it is safe to call `Wal.sync` again.
     """
 
 

@@ -20,7 +20,9 @@ from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.datadir import replace_file
 
 _FORMAT_OF_LEVEL_1: Final = 2
-"""The format of feature level 1, which is that of rusd 0.1.0."""
+"""The data directory format version of rusd 0.1.0 (feature level 1). Each later feature level adds
+one.
+"""
 _FORMAT_FILE: Final = "FORMAT"
 
 
@@ -36,17 +38,15 @@ class EtcdDataError(OSError):
 
 
 def ensure_format(data: Path, level: int = MAX_FEATURE_LEVEL) -> int | None:
-    """Checks that a rusd with feature level `level` can read `data`, and initializes its format.
+    """Checks that this rusd, which supports feature levels up to `level`, can read the data
+    directory. Writes the format version file if it is missing or predates 0.1.0.
 
     A new directory gets the format of `level`, and one that predates 0.1.0 gets that of 0.1.0. The
     change is durable on return.
 
-    Returns:
-        The previous format if the directory predates 0.1.0, otherwise None.
-
-    Raises:
-        OSError: A newer rusd wrote the directory, or etcd did (`rusd.backup.etcd_import` must
-            convert it first). Nothing was changed.
+    Returns the previous format if the directory predates 0.1.0, and otherwise None. Raises OSError,
+    and changes nothing, if a newer rusd wrote the directory, or if etcd did
+    (`rusd.backup.etcd_import` must convert it first).
     """
     found = _read_format(data)
     if found is None:
@@ -64,19 +64,26 @@ def ensure_format(data: Path, level: int = MAX_FEATURE_LEVEL) -> int | None:
 
 
 def set_format(data: Path, level: int) -> None:
-    """Durably sets a data directory's format to that of a feature level."""
+    """Durably writes the data directory's FORMAT file, with the format version that belongs to the
+    feature level `level`.
+    """
     text = f"format {_format_of(level)}\nprogram rusd {rusd.__version__}\n"
     replace_file(data / _FORMAT_FILE, text)
 
 
 def raise_format(data: Path, level: int) -> None:
-    """Like `set_format`, but does nothing if the directory's format is already as high."""
+    """Durably upgrades the data directory's format version to that of the feature level `level`, so
+    that older versions of rusd reject the directory. It never lowers the version.
+    """
     if (_read_format(data) or 0) < _format_of(level):
         set_format(data, level)
 
 
 def is_etcd_data_dir(data: Path) -> bool:
-    """Returns whether `data` is a data directory of etcd. Costs one `stat` for one of rusd."""
+    """Returns whether a data directory was written by etcd rather than by rusd.
+
+    For a directory of rusd, the check costs one `stat` call.
+    """
     return (data / "member" / "snap" / "db").exists() and not (data / _FORMAT_FILE).exists()
 
 

@@ -19,9 +19,13 @@ from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.encoding import varint_at
 
 STATE_COLUMN_FAMILY: Final = "default"
-"""RocksDB's name for the column family of the state table."""
+"""The name of the RocksDB column family that holds metadata, such as the applied index, members and
+leases.
+"""
 KEY_SUFFIX_BYTES: Final = 8
-"""RocksDB appends the row's type (1) and sequence number (7) to each key."""
+"""The size of the suffix that RocksDB appends to each stored key: the value type (1 byte) and the
+sequence number (7 bytes).
+"""
 
 _BLOCK_BYTES: Final = 32 << 10
 _FRAGMENT_HEADER: Final = struct.Struct("<IHB")
@@ -51,7 +55,9 @@ _IGNORABLE_TAG_BIT: Final = 1 << 13
 
 @dataclass(frozen=True, slots=True)
 class LiveFile:
-    """A table file that belongs to the database. The bounds are inclusive."""
+    """An SST file that the MANIFEST lists as part of the database, with its column family
+    (`table`), and its inclusive ranges of keys and sequence numbers.
+    """
 
     number: int
     table: str
@@ -100,7 +106,9 @@ class _FileSet:
         self.has_records = False
         self._tables = {0: STATE_COLUMN_FAMILY}
         self._pending: list[tuple[int, LiveFile | None]] = []
-        """Changes of an atomic group, which take effect only with its last record."""
+        """The file additions and deletions of a RocksDB atomic group, which take effect only with
+        the group's last record. None stands for a deletion.
+        """
 
     def apply(self, record: bytes) -> None:
         fields, family, remaining, name = _FieldReader(record), 0, 0, None
@@ -172,7 +180,9 @@ class _FieldReader:
 
 
 def _records(path: Path) -> Iterator[bytes]:
-    """Yields the complete records. A crash or a checkpoint may have cut the last one short."""
+    """Yields the complete records of a MANIFEST file, and ignores a last record that a crash or a
+    checkpoint has truncated. Raises CorruptBackendError on a checksum mismatch.
+    """
     fragments: list[bytes] = []
     with path.open("rb") as file:
         while block := file.read(_BLOCK_BYTES):

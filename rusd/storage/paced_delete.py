@@ -13,9 +13,13 @@ from typing import Final
 from rusd.storage.datadir import sync_directory
 
 _STEP_BYTES: Final = 2 << 20
-"""The amount freed per step. It takes 1 ms, whereas 64 MiB at once take 35 ms."""
+"""The bytes by which a deleted file is truncated in each step. A step takes 1 ms, whereas freeing
+64 MiB at once takes 35 ms.
+"""
 _MAX_PAUSE_S: Final = 0.01
-"""The longest pause between steps: during a disk stall, the deletion may have become urgent."""
+"""The longest pause between two truncation steps. A pause normally lasts as long as the step before
+it, but after a disk stall the space may be needed urgently.
+"""
 
 
 def remove_in_steps(path: Path, is_urgent: Callable[[], bool]) -> None:

@@ -24,7 +24,9 @@ from rusd.storage.datadir import (
 from rusd.storage.wal_dir import WAL_ID_FILE
 
 IDENTITY_FILE: Final = "IDENTITY"
-"""Records the member's identity in case its data becomes unreadable (`rusd.membership.local`)."""
+"""The name of the file that records the member's identity outside the database, in case the
+database becomes unreadable (see `rusd.membership.local`).
+"""
 _DIVERGED_FILE: Final = "DIVERGED"
 _QUARANTINE_PREFIX: Final = "aside-"
 _QUARANTINE_NAME_FORMAT: Final = f"{_QUARANTINE_PREFIX}%Y%m%dT%H%M%SZ"
@@ -33,7 +35,9 @@ _MAX_QUARANTINE_DIRS: Final = 3
 
 
 def read_divergence(data: Path) -> Divergence | None:
-    """Returns the divergence recorded in the data directory, or None. Raises OSError."""
+    """Returns the record that this member's Raft log has diverged from the cluster's, from the
+    DIVERGED file in the data directory. Returns None without that file. Raises OSError.
+    """
     try:
         text = (data / _DIVERGED_FILE).read_text(encoding="utf-8")
     except FileNotFoundError:
@@ -47,12 +51,15 @@ def read_divergence(data: Path) -> Divergence | None:
 
 
 def write_divergence(data: Path, divergence: Divergence) -> None:
-    """Durably records a divergence in the data directory. Raises OSError."""
+    """Durably writes the DIVERGED file, which records that this member's Raft log has diverged from
+    the cluster's and keeps it out of service after a restart. Raises OSError.
+    """
     replace_file(data / _DIVERGED_FILE, json.dumps(asdict(divergence)) + "\n")
 
 
 def move_to_quarantine(data: Path, wal: str, now: float) -> Path:
-    """Moves the member's files to a new quarantine directory in `data`, and returns its path.
+    """Moves the member's files to a new quarantine directory within the data directory, and returns
+    its path.
 
     The WAL files in --wal-dir (`wal`) move to a subdirectory of the same name there. No process may
     be using the files. `now` is a Unix time in seconds. Raises OSError.
@@ -88,11 +95,12 @@ def has_quarantined_data(data: Path) -> bool:
 
 
 def blocking_quarantine_dir(data: Path, now: float) -> Path | None:
-    """Returns the quarantine directory that forbids quarantining corrupt data again, or None.
+    """Rate-limits quarantining: returns None if corrupt data may be quarantined now, and otherwise
+    the existing quarantine directory that prevents it.
 
-    That is one with corrupt (not diverged) data from the last 24 hours, or the oldest one if there
-    are three or more. This way, a disk that keeps corrupting data gets noticed and does not fill up
-    with copies. `now` is a Unix time in seconds.
+    That is a directory with corrupt (not diverged) data from the last 24 hours, or the oldest
+    directory if there are three or more. This way, a disk that keeps corrupting data gets noticed
+    and does not fill up with copies. `now` is a Unix time in seconds.
     """
     quarantine_dirs = sorted(data.glob(f"{_QUARANTINE_PREFIX}*"))
     yesterday = time.strftime(
@@ -110,6 +118,8 @@ def separate_wal_segments(wal: str) -> list[Path]:
 
 
 def clear_divergence(data: Path) -> None:
-    """Removes the divergence record, when the member's data starts a new cluster."""
+    """Deletes the DIVERGED file, which keeps a member with a diverged Raft log out of service. Call
+    it when the member's data starts a new cluster.
+    """
     with suppress(FileNotFoundError):
         (data / _DIVERGED_FILE).unlink()

@@ -28,7 +28,9 @@ _VALUE_TYPE_PUT: Final = 1
 """RocksDB's value type of a row with a value. All other types that rusd writes are deletions."""
 _TRAILER_BYTES: Final = 5
 _MAX_BLOCK_BYTES: Final = 16 << 20
-"""Without the index, the search for the end of a block stops after this many bytes."""
+"""When an SST file's index is corrupt, the search for the end of a data block gives up after this
+many bytes.
+"""
 _MAX_SEQUENCE: Final = 1 << 56
 
 
@@ -39,11 +41,15 @@ class SalvagedRow(NamedTuple):
     value: bytes | None
     """The value, or None if the row is deleted."""
     is_verified: bool
-    """False if unreadable data may hold a newer version."""
+    """Whether this is certainly the row's newest version. It is False if a corrupt block may hold a
+    newer one.
+    """
 
 
 class UnreadableRange(NamedTuple):
-    """Keys from `first` to `last`, inclusive, for which `file` may have unreadable changes."""
+    """A key range, from `first` to `last` inclusive, in which the SST file `file` is corrupt, so
+    that writes or deletions may be missing.
+    """
 
     first: bytes
     last: bytes
@@ -83,13 +89,17 @@ class SalvageReader:
         self._database = database
         self.gaps: list[UnreadableRange] = []
         self.errors: list[str] = []
-        """The corruption that was found, whether or not it left a gap."""
+        """A message for each corruption that was found, whether or not it made any rows
+        unreadable.
+        """
         self._deletions: list[_RangeDeletion] = []
         self._scans = [self._scan_file(file) for file in files]
         self._verified_in_gaps: set[bytes] = set()
 
     def rows(self, advance: Callable[[int], object]) -> Iterator[SalvagedRow]:
-        """Yields all rows in key order. `advance` is called with the size of each block."""
+        """Yields the newest readable version of each row, in key order. `advance` reports progress:
+        it is called with the size in bytes of each block that was read.
+        """
         runs: list[list[_FileScan]] = []  # files that do not overlap are opened one at a time
         for scan in sorted(self._scans, key=lambda scan: scan.file.first_key):
             run = next((run for run in runs if run[-1].file.last_key < scan.file.first_key), None)
@@ -117,13 +127,15 @@ class SalvageReader:
             yield SalvagedRow(key, value, is_verified)
 
     def is_unverified(self, key: bytes) -> bool:
-        """Returns whether unreadable data may affect a key's row. Call it after exhausting
-        `rows`.
+        """Returns whether a corrupt block may hide a newer write or deletion of `key`. Call it only
+        after iterating over all of `rows`.
         """
         return key not in self._verified_in_gaps and self.has_gap(key, key)
 
     def has_gap(self, first: bytes, last: bytes) -> bool:
-        """Returns whether a gap overlaps the keys from `first` to `last`, inclusive."""
+        """Returns whether any key from `first` to `last`, inclusive, is in a range that corruption
+        made unreadable.
+        """
         return any(gap.first <= last and first <= gap.last for gap in self.gaps)
 
     def _versions(
@@ -216,7 +228,8 @@ class _RangeCursor(Generic[_Range]):
 
 
 def describe_file(path: Path) -> LiveFile | None:
-    """Describes a table file without the MANIFEST. Returns None for a file without rows.
+    """Reconstructs an SST file's metadata (column family and key range) from the file itself, for
+    when the MANIFEST is unreadable. Returns None for a file without rows.
 
     Raises CorruptBackendError and OSError.
     """
@@ -254,7 +267,11 @@ def _infer_column_family(value: bytes) -> str:
 
 
 def _blocks_without_index(table: SstFile, file: LiveFile) -> Iterator[SstBlockHandle]:
-    """Yields the data blocks up to the first corrupt one. They are contiguous, and in key order."""
+    """Finds the data blocks of an SST file whose index is corrupt, by scanning from the start of
+    the file.
+
+    The blocks are contiguous and in key order. The scan stops at the first corrupt one.
+    """
     offset, last = 0, file.first_key
     with suppress(CorruptBackendError, IndexError):  # the filter follows them: it has no entries
         while handle := table.find_block(offset, _MAX_BLOCK_BYTES):

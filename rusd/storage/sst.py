@@ -39,7 +39,9 @@ _COMPRESSION_TYPE: Final = re.compile(b"[\0\4]")
 _TYPE_MULTIPLIER: Final = 0x6B9083D9
 """RocksDB mixes the compression type into the checksum with this factor."""
 _READAHEAD_BYTES: Final = 1 << 20
-"""The read size. Each read releases the GIL, and a busy event loop is slow to return it."""
+"""The bytes read from an SST file at a time. It is large because each read releases the GIL, and a
+busy event loop is slow to give it back.
+"""
 
 
 class SstBlockHandle(NamedTuple):
@@ -79,7 +81,9 @@ class SstFile:
         return {name: _handle_at(value, 0)[0] for name, value in block_entries(metaindex)}
 
     def data_blocks(self) -> Iterator[tuple[bytes, SstBlockHandle]]:
-        """Yields each data block's index key, which is not less than its last key, and handle."""
+        """Yields `(index key, handle)` for each data block, in key order. The index key is an upper
+        bound on the block's keys.
+        """
         index = self.block(self.footer()[1])
         position, end = 0, _entries_end(index)
         while position < end:
@@ -90,7 +94,8 @@ class SstFile:
             yield key, handle
 
     def find_block(self, offset: int, limit_bytes: int) -> SstBlockHandle | None:
-        """Finds the block at `offset` without the index, by trying each end against the checksum.
+        """Finds the extent of the block that starts at `offset` without using the index, by trying
+        each possible length until the checksum matches.
 
         Returns None if no intact block of up to `limit_bytes` starts there.
         """
@@ -164,7 +169,9 @@ def open_sst(path: Path) -> Iterator[SstFile]:
 
 
 def block_entries(block: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the keys and values in the contents of any block but an index or a filter."""
+    """Yields the key-value pairs of a decompressed SST block. It cannot parse index or filter
+    blocks.
+    """
     key, position, end = b"", 0, _entries_end(block)
     while position < end:
         shared, position = varint_at(block, position)

@@ -55,7 +55,7 @@ PositionalWriter = Callable[[int, bytes, int], None]
 
 SEGMENT_BYTES = 64 << 20  # not Final: the simulation lowers it, also where it is compiled
 _NEXT_SEGMENT_NAME: Final = "next"
-"""The temporary name of a new segment until its first frame is durable."""
+"""The temporary file name of a new WAL segment, until its first write is durable."""
 _RESERVED_BYTES, _RESERVED_DISK_DIVISOR = 192 << 20, 8
 """Free space that must remain after a new segment is allocated: 192 MiB, or an eighth of the disk
 if that is less. The backend needs it to apply the segment's entries.
@@ -72,9 +72,12 @@ _KIND_ENTRY, _KIND_HARD_STATE, _KIND_TYPED_ENTRY, _KIND_SNAPSHOT, _KIND_RESET = 
 _SECTOR_BYTES: Final = 512
 _MAX_FRAME_BYTES: Final = 1 << 30
 _AUTO_SYNC_BYTES: Final = 64 << 20
-"""A pending frame larger than this is written without waiting for a call of `sync`."""
+"""Once the buffered entries exceed this size, `Wal.write` syncs them without waiting for a call of
+`sync`.
+"""
 _SMALL_FRAME_BYTES, _ZERO_FILL_EXTENT_BYTES = 8 << 10, 64 << 10
-"""A small frame that enters a new 64 KiB extent is padded with zeros to the extent's end.
+"""A WAL write of up to 8 KiB that reaches a new 64 KiB extent of the file is padded with zeros to
+the extent's end.
 
 The first write to a block that is only preallocated costs a commit of the file system's journal,
 which waits for other files (decision 0003). The padding pays that cost once for many frames.
@@ -93,7 +96,7 @@ class SnapshotRecord:
 
 @dataclass(frozen=True, slots=True)
 class TornTail:
-    """The location of a partially written last frame, which recovery dropped."""
+    """The location of a torn write at the end of the WAL, which recovery dropped."""
 
     path: Path
     offset: int
@@ -150,9 +153,9 @@ class Wal:
         self.snapshot = SnapshotRecord()
         """The last snapshot that was recorded, whether or not it was then installed."""
         self.fsync_seconds = Histogram(DISK_LATENCY_BUCKETS_S)
-        """Latency of writing and syncing a frame, in seconds."""
+        """A histogram of the seconds that each WAL write and its fsync took."""
         self.bytes_written = 0
-        """Total size of the frames written since the WAL was opened."""
+        """The total bytes appended to the WAL since it was opened, without padding."""
         self._failed = False
         self._remover = remover or ThreadPoolExecutor(1, "log-remover")
         self._removal: Future[None] | None = None
@@ -166,7 +169,9 @@ class Wal:
         self._pending_records: list[bytes] = []
         self._pending_bytes = 0
         self._pending_first_index = self._pending_last_index = 0
-        """The lowest and the last index in the pending frame; 0 if it has no entries."""
+        """The lowest and the last index among the entries buffered for the next `sync`; 0 if there
+        are none.
+        """
         self._pending_hard_state: HardState | None = None
         self._scan_segments()
         if not self._segments:
@@ -199,12 +204,14 @@ class Wal:
                     yield kept[index]
 
     def append(self, entries: Sequence[Entry], hard_state: HardState | None = None) -> None:
-        """Calls `write` and `sync`: the entries and the hard state are durable on return."""
+        """Writes entries and a hard state to the WAL and fsyncs it, so that they are durable on
+        return.
+        """
         self.write(entries, hard_state)
         self.sync()
 
     def write(self, entries: Sequence[Entry], hard_state: HardState | None = None) -> None:
-        """Adds entries and a hard state to the pending frame. They are not durable until `sync`."""
+        """Buffers entries and a hard state for the next `sync`. They are not durable until then."""
         parts = self._pending_records
         for entry in entries:
             data = entry.data
@@ -232,10 +239,11 @@ class Wal:
                 self.sync()
 
     def sync(self) -> None:
-        """Writes the pending frame, and returns when it is durable. Blocks, releasing the GIL.
+        """Writes all buffered records as one atomic frame, and fsyncs it. Blocks, releasing the
+        GIL.
 
         Raises:
-            WalDiskFullError: There is no space for a new segment. The frame stays pending.
+            WalDiskFullError: There is no space for a new segment. The records stay buffered.
             OSError: This write or an earlier one failed. The WAL cannot be used any more.
         """
         if self._failed:
@@ -294,10 +302,11 @@ class Wal:
         self.first_index, self.last_index = index + 1, index
 
     def reconcile(self, applied: int) -> None:
-        """Completes a `reset` that a crash prevented. `applied` is the backend's applied index.
+        """Finishes a snapshot installation that a crash interrupted, by resetting the WAL to the
+        snapshot's index.
 
-        If `applied` is the index of the last recorded snapshot, and the WAL has no entry with that
-        index and term, then the snapshot was installed but the WAL was not reset.
+        That is needed if `applied`, the backend's applied index, is the index of the last recorded
+        snapshot, and the WAL has no entry with that index and term. Otherwise it does nothing.
         """
         index, term = self.snapshot.index, self.snapshot.term
         if applied != index or not index or self.first_index > index:
@@ -325,7 +334,9 @@ class Wal:
         return len(self._segments)
 
     def close(self) -> None:
-        """Closes the WAL and waits for background deletions. A pending frame is discarded."""
+        """Closes the WAL and waits for the background deletion of old segments. Records that were
+        not synced are discarded.
+        """
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -333,7 +344,9 @@ class Wal:
         self._remover.shutdown()
 
     def _finish_removal(self) -> None:
-        """Makes a background deletion run at full speed, waits for it, and raises its error."""
+        """Waits for the background deletion of old segments, if one is running, and turns off its
+        throttling. Raises the deletion's error if it failed.
+        """
         if self._removal is not None:
             removal, self._removal = self._removal, None
             self._is_removal_urgent = True
@@ -362,8 +375,8 @@ class Wal:
         self._start_segment(first, descriptor)
 
     def _allocate_segment_with_reserve(self) -> int:
-        """Like `_allocate_segment`, but raises WalDiskFullError unless enough space remains for the
-        backend.
+        """Preallocates a new segment and returns its file descriptor. Raises WalDiskFullError if
+        that would leave too little disk space for the backend.
         """
         free, disk_size = self._disk_space(self.directory)
         reserved = min(_RESERVED_BYTES, disk_size // _RESERVED_DISK_DIVISOR)
@@ -469,7 +482,10 @@ class Wal:
             self.first_index = self._segments[0].first_index if self.last_index else 0
 
     def _bad_frame_handler(self, position: int) -> "Callable[[bytes, int], None]":
-        """Returns a callback for `_frames` that records a torn tail or raises CorruptWalError."""
+        """Returns the callback for an invalid frame in the segment at list index `position`. The
+        callback records a torn write at the end of the WAL in `torn_tail`, and raises
+        CorruptWalError for any other damage.
+        """
         segment = self._segments[position]
         is_last = position == len(self._segments) - 1
 
@@ -492,10 +508,12 @@ class ReadableWal:
     """The entries by index, in order. Some indexes may be missing."""
     errors: list[str]
     commit: int = 0
-    """The entries up to this index are committed."""
+    """The highest commit index that could be recovered from the WAL."""
     last_index: int = 0
     has_corrupt_tail: bool = False
-    """Whether entries after `last_index` may be lost."""
+    """Whether the WAL is corrupt after its last readable entry, so that entries after `last_index`
+    may be lost.
+    """
 
 
 def read_past_corruption(directory: Path, first: int) -> ReadableWal:
@@ -567,7 +585,8 @@ def is_unused(directory: Path) -> bool:
 
 
 def read_intact(directory: Path) -> Iterator[tuple[list[Entry], HardState]]:
-    """Yields the entries and hard state of each intact frame, in the order of writing.
+    """Yields the entries and the hard state of each WAL frame (one fsynced write) whose checksum is
+    valid, in the order of writing.
 
     Skips corrupt frames and changes nothing. A frame without a hard state yields an empty one.
     Raises OSError.
@@ -596,7 +615,9 @@ def _encode_frame(records: list[bytes]) -> bytes:
 
 
 def _with_zero_fill(frame: bytes, offset: int) -> bytes:
-    """Returns the frame to write at `offset`, with any padding: see `_ZERO_FILL_EXTENT_BYTES`."""
+    """Returns the bytes to write for `frame` at `offset`. A small frame that reaches a new 64 KiB
+    extent is padded with zeros to the extent's end, which makes the following fsyncs faster.
+    """
     end = offset + len(frame)
     if (
         len(frame) > _SMALL_FRAME_BYTES

@@ -16,9 +16,11 @@ WAL_ID_FILE: Final = "WAL-ID"
 
 
 def last_wal_directory(data: Path, wal: str) -> Path:
-    """Returns the WAL directory of a data directory or a quarantine directory. Changes nothing.
+    """Returns the directory that holds the WAL of `data_dir`, which may also be a quarantine
+    directory. Changes nothing.
 
-    `wal` is the value of --wal-dir; if it is empty, that of the member's last start is used.
+    `wal` is the value of --wal-dir. If it is empty, the value recorded at the member's last start
+    is used.
     """
     data = data.resolve()
     is_quarantine = data.name.startswith("aside-")
@@ -57,10 +59,12 @@ def resolve_wal_directory(data: Path, wal: str) -> Path:
 
 
 def is_foreign_wal(data: Path, wal: str) -> bool:
-    """Returns whether the WAL in --wal-dir was written for another database. Raises OSError.
+    """Returns whether the WAL in --wal-dir (`wal`) was written for another database than the one in
+    `data_dir`. Raises OSError.
 
-    Entries do not identify their database, so replaying them would silently merge two histories. A
-    WAL without an ID cannot be checked: 0.1.0 wrote it, or it was moved here without the ID file.
+    Entries do not identify their database, so replaying them would silently mix two unrelated logs.
+    A WAL without an ID file cannot be checked, and is accepted: 0.1.0 wrote it, or it was moved
+    here without that file.
     """
     if not wal or not any(Path(wal).glob("*.log")):
         return False
@@ -68,7 +72,11 @@ def is_foreign_wal(data: Path, wal: str) -> bool:
 
 
 def pair_wal_with_database(data: Path, wal: str) -> None:
-    """Marks --wal-dir, if it is set, as the WAL of the database in `data`. Raises OSError."""
+    """Writes the same random ID to --wal-dir (`wal`) and to the data directory, so that a WAL of
+    another database can be detected.
+
+    Does nothing if the flag is not set or the IDs already match. Raises OSError.
+    """
     if not wal or _read_id(data / "member") == _read_id(Path(wal)) != "":
         return
     # A new WAL gets a new ID, so that the WAL it replaced is rejected if it reappears. The order of

@@ -1,4 +1,4 @@
-"""AWS settings and credentials, from where the AWS SDKs take them.
+"""Loads AWS settings and credentials from the same sources as the AWS SDKs.
 
 Source: "AWS SDKs and Tools Reference Guide", settings reference and credential providers.
 """
@@ -30,7 +30,9 @@ _SETTINGS_ERRORS: Final = (
     exceptions.PartialCredentialsError,
     exceptions.ProfileNotFound,
 )
-"""botocore errors that are safe to quote: they name files and settings, but no values."""
+"""The botocore errors whose messages are safe to log, because they name files and settings but
+contain no secrets.
+"""
 
 # These libraries log response bodies and headers, which can contain credentials.
 logging.getLogger("botocore").setLevel(logging.CRITICAL)
@@ -45,7 +47,9 @@ class AwsSettings:
     """The endpoint URL without a trailing slash; empty for Amazon S3."""
     region: str
     addressing_style: str
-    """`auto`, `path` or `virtual`."""
+    """How S3 URLs name the bucket: in the `path`, in the host name (`virtual`), or chosen
+    automatically (`auto`).
+    """
     ca_bundle: str
     """The path of a CA bundle; empty for the system's certificates."""
 
@@ -85,7 +89,11 @@ def load_settings() -> AwsSettings:
 
 
 def _first_setting(variables: tuple[str, ...], key: str, *sections: Any) -> tuple[str, str]:
-    """Returns the name and value of the first variable or profile setting that is not blank."""
+    """Looks up a setting in the environment `variables`, and then under `key` in the AWS profile's
+    `sections`.
+
+    Returns where the first non-blank value was found and that value, or two empty strings.
+    """
     found = [(name, os.environ.get(name, "")) for name in variables]
     found += [
         (f"{key} in the AWS profile", str(section.get(key, "")))
@@ -112,7 +120,12 @@ def _check_credential_sources(profile: dict[str, Any]) -> None:
 
 
 def _validated_credentials(source: str, *values: str | None) -> Credentials:
-    """Strips the whitespace that `echo SECRET | base64` adds, and rejects what cannot be sent."""
+    """Returns AWS credentials from a key ID, secret key and session token, without surrounding
+    whitespace, such as the newline that `echo SECRET | base64` adds.
+
+    Raises StoreError, which names `source`, if the key ID or secret is missing or a value has
+    invalid characters.
+    """
     key_id, secret, token = ((value or "").strip() for value in values)
     for name, is_valid in (
         ("AWS_ACCESS_KEY_ID", _KEY_ID_PATTERN.fullmatch(key_id)),

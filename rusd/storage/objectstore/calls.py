@@ -1,4 +1,6 @@
-"""Runs and retries blocking calls, and releases their callers when the store is closed."""
+"""Runs and retries blocking object store calls, and unblocks their callers when the object store is
+closed.
+"""
 
 import random
 import threading
@@ -18,24 +20,26 @@ _MAX_BACKOFF_S: Final = 5.0
 
 
 class TransientStoreError(StoreError):
-    """A failure that may not recur if the request is repeated."""
+    """An object store failure that a retry may fix, such as a timeout or throttling."""
 
 
 @dataclass(frozen=True, slots=True)
 class StoreTimeouts:
-    """The time limits of a remote store, in seconds. A transfer that makes progress has
-    no limit.
+    """The time limits of a remote object store, in seconds. A transfer that makes progress has no
+    limit.
     """
 
     retry_s: float
     """For how long after its first failure a request is retried."""
     stall_s: float = 20.0
-    """For how long a connection may move no data."""
+    """The seconds without any data transferred after which a connection times out."""
     min_stream_retry_s: float = 120.0
 
     @property
     def stream_retry_s(self) -> float:
-        """`retry_s` for a stream that is in progress, and expensive to restart."""
+        """For how long a failed request within a large upload or download is retried. It is at
+        least `min_stream_retry_s`, because restarting the whole transfer is expensive.
+        """
         return max(self.retry_s, self.min_stream_retry_s)
 
     def response_s(self, sent_bytes: int) -> float:
@@ -96,7 +100,9 @@ class CallRunner:
             backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
 
     def clean_up(self, call: Callable[[], object]) -> None:
-        """Runs `call` and ignores its errors. After `close`, waits for it only briefly."""
+        """Runs the cleanup function `call` on a thread, waits for it, and ignores its errors. Once
+        the runner is closed, the wait is limited to `_CLEANUP_GRACE_S` seconds.
+        """
         result: Future[Any] = start_daemon_call(call)
         wait((result, self._closed), return_when=FIRST_COMPLETED)
         wait((result,), _CLEANUP_GRACE_S)

@@ -12,7 +12,8 @@ INSTALL_HINT: Final = "pip install botocore obstore pyrage zstandard"
 
 
 def open_store(url: str, retry_s: float, create: bool = False) -> ObjectStore:
-    """Returns the store at `url`, which is not contacted before its first operation.
+    """Returns a client for the object store at `url`. It makes no request before its first
+    operation.
 
     `retry_s` is for how many seconds an operation's transient errors are retried. With `create`,
     the first operation makes a missing `file://` directory. Raises StoreError for a bad URL, bad
@@ -42,5 +43,7 @@ def open_store(url: str, retry_s: float, create: bool = False) -> ObjectStore:
 
 
 def check_settings(url: str) -> None:
-    """Raises StoreError for a bad URL, bad settings or a missing package. Uses no network."""
+    """Checks, without using the network, that the object store at `url` can be opened. Raises
+    StoreError for a bad URL, bad settings or a missing Python package.
+    """
     open_store(url, retry_s=0).close()

@@ -1,4 +1,4 @@
-"""The `file://` store: a directory on a local or network file system.
+"""The `file://` object store: a directory on a local or network file system.
 
 Only regular files are objects. Symbolic links below the root are never followed, so an attacker who
 can write to the directory cannot make a member read, write or delete anything outside it.
@@ -37,7 +37,9 @@ _T = TypeVar("_T")
 
 _TEMPORARY_PREFIX: Final = ".rusd-tmp-"
 _STALE_AFTER_S: Final = 3600
-"""A temporary file that has not been written for this long was left by a killed process."""
+"""The age at which an unmodified temporary file is presumed to be left by a killed process, and is
+deleted.
+"""
 _SCAN_BATCH_SIZE: Final = 1000
 _MAX_DEPTH: Final = 16
 _PUBLISH_ATTEMPTS: Final = 8
@@ -57,7 +59,9 @@ _ADVICE_BY_ERRNO: Final = {
 
 
 class DirectoryStore:
-    """A `Store` in the directory `root`. With `create`, the first operation makes the directory."""
+    """An `ObjectStore` that keeps each object as a file under the directory `root`. With `create`,
+    the first operation creates that directory if it is missing.
+    """
 
     def __init__(self, root: Path, create: bool) -> None:
         self._root = root
@@ -132,7 +136,9 @@ class DirectoryStore:
 
     @contextmanager
     def _cleanup(self) -> Iterator[ExitStack]:
-        """An ExitStack whose callbacks may hang with the file system."""
+        """Yields an ExitStack whose callbacks run on a separate thread, which can be abandoned if
+        the file system hangs.
+        """
         cleanup = ExitStack()
         try:
             yield cleanup
@@ -153,7 +159,9 @@ class DirectoryStore:
 
     @contextmanager
     def _directory(self, path: str, create: bool = False) -> Iterator[int]:
-        """Opens a directory below the root without following links."""
+        """Yields a file descriptor for the directory `path` under the root, without following
+        symbolic links. With `create`, missing directories are created durably.
+        """
         directory = self._open_root()
         try:
             for part in path.split("/") if path else ():
@@ -181,8 +189,8 @@ class DirectoryStore:
 
     @contextmanager
     def _locate_object(self, name: str) -> Iterator[tuple[int, str, os.stat_result]]:
-        """Yields an object's directory, its name there, and its status. Raises
-        ObjectNotFoundError.
+        """Yields the descriptor of an object's parent directory, its file name and its `lstat`
+        result. Raises ObjectNotFoundError unless it is a regular file.
         """
         parent, _, leaf = check_name(name).rpartition("/")
         with self._ignoring_absence(), self._directory(parent) as directory:
@@ -233,7 +241,11 @@ class DirectoryStore:
         return cleanup.enter_context(io.BufferedWriter(io.FileIO(descriptor, "w"))), path
 
     def _remove_stale_files(self, now: float) -> None:
-        """`now` is by the file system's clock, so that a member's wrong clock does not matter."""
+        """Deletes the temporary files that killed processes have left in the root directory.
+
+        `now` must come from the file system's clock, so that a member's wrong clock does not
+        matter.
+        """
         for path in self._root.glob(_TEMPORARY_PREFIX + "*"):
             with suppress(OSError):
                 if path.lstat().st_mtime < now - _STALE_AFTER_S:

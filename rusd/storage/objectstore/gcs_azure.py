@@ -42,7 +42,9 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 _PART_BYTES: Final = 16 << 20
-"""The multipart chunk size. Objects can have 156 GiB on GCS (10,000 parts), 781 GiB on Azure."""
+"""The size of each part of a multipart upload. It limits objects to 156 GiB on GCS (10,000 parts)
+and 781 GiB on Azure.
+"""
 _LIST_BATCH_SIZE: Final = 1000
 _DELETE_BATCH_SIZE: Final = 256
 _POLL_INTERVAL_S: Final = 0.1
@@ -56,7 +58,9 @@ _ERROR_CODE_PATTERN: Final = re.compile(r"<Code>([A-Za-z]{1,64})</Code>")
 
 
 class GcsAzureStore:
-    """A `Store` below a prefix of a bucket or container. Raises StoreError for bad settings."""
+    """An `ObjectStore` under a key prefix in Google Cloud Storage or Azure Blob Storage. The
+    constructor raises StoreError for bad settings.
+    """
 
     def __init__(self, location: StoreLocation, timeouts: StoreTimeouts) -> None:
         self._location, self._timeouts = location, timeouts
@@ -266,7 +270,11 @@ def _store_error(context: str, error: BaseException) -> StoreError:
 
 
 def _check_environment(scheme: str) -> list[str]:
-    """Rejects the values at which obstore would panic. Returns the credentials among them."""
+    """Validates the GOOGLE_* or AZURE_* environment variables, and returns the values that are
+    credentials, for redaction.
+
+    Raises StoreError for a value that would make the obstore library panic.
+    """
     secrets = []
     for name, value in os.environ.items():
         if not name.startswith(_VARIABLE_PREFIX[scheme]):

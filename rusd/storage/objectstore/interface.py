@@ -1,6 +1,6 @@
-"""The operations that the archive needs from an object store.
+"""The operations that the backup archive needs from an object store.
 
-The store's content is untrusted: no operation holds more than a few MiB of it in memory.
+Stored objects are untrusted input, so no operation holds more than a few MiB of them in memory.
 """
 
 from collections.abc import Iterator, Sequence
@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 UNREADABLE_VERSION: Final = "unreadable"
-"""The `version` with which a scan of the whole store reports a directory that it may not read."""
+"""The `ObjectInfo.version` of a placeholder that a listing yields for a directory that it lacks
+permission to read. Only a listing without a prefix does that.
+"""
 
 
 class StoreError(Exception):
@@ -35,7 +37,9 @@ class ObjectInfo:
     modified: float
     """Unix time of the last write by the store's clock. It may be rounded down to a second."""
     version: str
-    """Changes whenever the object is rewritten or modified in place, like an ETag."""
+    """An opaque string that changes whenever the object is rewritten or modified in place, like an
+    ETag.
+    """
 
 
 class ByteReader(Protocol):
@@ -72,8 +76,10 @@ class ObjectStore(Protocol):
         """
 
     def writer(self, name: str) -> AbstractContextManager[ByteWriter]:
-        """Streams a large object, which appears when the block exits without an exception.
-        Otherwise the upload is aborted and leaves nothing behind.
+        """Returns a context manager for uploading a large object as a stream.
+
+        The object appears when the `with` block exits without an exception. Otherwise the upload is
+        aborted and leaves nothing behind.
         """
 
     def reader(self, name: str) -> AbstractContextManager[ByteReader]:

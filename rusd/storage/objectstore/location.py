@@ -1,4 +1,4 @@
-"""Validation of store URLs, endpoints and object names."""
+"""Validation of object store URLs, endpoints and object names."""
 
 import re
 from dataclasses import dataclass
@@ -20,10 +20,10 @@ _URL_FORMS: Final = (
 
 @dataclass(frozen=True, slots=True)
 class StoreLocation:
-    """A parsed store URL."""
+    """A parsed object store URL, such as `s3://bucket/prefix`."""
 
     scheme: str
-    """`file`, `s3`, `gs` or `az`."""
+    """The URL scheme, which selects the kind of object store: `file`, `s3`, `gs` or `az`."""
     bucket: str
     """The bucket or container; empty for `file`."""
     path: str
@@ -34,7 +34,9 @@ class StoreLocation:
 
 
 def parse_url(url: str) -> StoreLocation:
-    """Parses a store URL. Raises StoreError, which never quotes it: it may contain a secret."""
+    """Parses an object store URL. Raises StoreError if it is invalid; the message omits the URL,
+    which may contain a secret.
+    """
     if "?" in url or "#" in url or re.match(r"\w+://([^/]*|[^/]*:.*)@", url):
         raise StoreError(
             "the archive URL must not contain a user, password, query or fragment, because it is"
@@ -66,7 +68,9 @@ def is_valid_name(name: str) -> bool:
 
 
 def check_name(name: str) -> str:
-    """Returns `name`. Raises StoreError if it could refer to something outside the store."""
+    """Validates an object name and returns it. Raises StoreError unless it is a printable relative
+    path that stays within the object store.
+    """
     if not is_valid_name(name):
         raise StoreError(f"{name[:200]!r} is not a valid object name")
     return name

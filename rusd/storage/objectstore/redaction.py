@@ -1,4 +1,6 @@
-"""Makes text from a store or a library safe to log."""
+"""Removes credentials from the error texts of an object store or its client library, so that they
+are safe to log.
+"""
 
 import re
 from collections.abc import Iterable
@@ -7,7 +9,9 @@ from urllib.parse import quote
 
 _MAX_CHARACTERS: Final = 300
 _POSSIBLE_SECRET_PATTERN: Final = re.compile(r"(?<=://)\S*@|(?=[\w+/=%-]{0,40}\d)[\w+/=%-]{20,}")
-"""A URL's userinfo, and what could be a signature or a part of a token."""
+"""Matches text that may be a secret: the user and password in a URL, and long strings with digits
+that could be a signature or a token.
+"""
 
 
 def redact(text: str, secrets: Iterable[str | None]) -> str:

@@ -28,7 +28,9 @@ from rusd.storage.objectstore.streams import ChunkWriter, Download, resuming_rea
 _FIRST_PART_BYTES: Final = 8 << 20
 _DELETE_BATCH_SIZE: Final = 1000
 _COMPLETION_TIMEOUT_S: Final = 300
-"""For how long a store may assemble the parts of an upload without responding."""
+"""The extra time that S3 may take to respond when it completes a multipart upload or a batch
+deletion.
+"""
 _ABANDONED_AFTER_S: Final = 7 * 86400
 _UPLOAD_MARKER: Final = "x-amz-meta-rusd-upload"
 _XMLNS: Final = 'xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
@@ -47,14 +49,18 @@ def part_bytes(parts: int) -> int:
 class _MultipartUpload:
     key: str
     marker: str = field(default_factory=lambda: secrets.token_hex(16))
-    """Stored with the object, to recognize it if the response to the completion is lost."""
+    """A random token that is stored in the object's metadata. If the response to
+    CompleteMultipartUpload is lost, it shows whether this upload succeeded.
+    """
     upload_id: str = ""
-    """Empty until the store has started the multipart upload."""
+    """The ID that S3 assigned to the multipart upload; empty until the upload is initiated."""
     etags: list[str] = field(default_factory=list)
 
 
 class S3Store:
-    """A `Store` below a key prefix of a bucket. Raises StoreError for bad settings."""
+    """An `ObjectStore` under a key prefix of an S3 bucket. The constructor raises StoreError for
+    bad settings.
+    """
 
     def __init__(self, location: StoreLocation, timeouts: StoreTimeouts) -> None:
         self._location, self._timeouts = location, timeouts
@@ -232,7 +238,9 @@ class S3Store:
         self._has_conditional_put = False
 
     def _delete_batch(self, keys: list[str]) -> bool:
-        """Returns whether all keys were deleted."""
+        """Deletes `keys` with one DeleteObjects request, and returns whether all of them were
+        deleted.
+        """
         objects = "".join(f"<Object><Key>{escape(key)}</Key></Object>" for key in keys)
         body = f"<Delete {_XMLNS}><Quiet>true</Quiet>{objects}</Delete>".encode()
         request = BucketRequest(
@@ -280,9 +288,10 @@ class S3Store:
             self._http.call(BucketRequest("DELETE", upload.key, {"uploadId": upload.upload_id}))
 
     def _abort_abandoned(self, key: str) -> None:
-        """Aborts the uploads that killed processes have left in the directory of `key`.
+        """Aborts the multipart uploads in the directory of `key` that are over a week old, and so
+        were left by killed processes.
 
-        Other directories may belong to other programs. Age is measured by the store's clock.
+        Other directories may belong to other programs. Age is measured by the object store's clock.
         """
         directory = key[: key.rfind("/") + 1]
         request = BucketRequest("GET", query={"uploads": "", "prefix": directory, "delimiter": "/"})

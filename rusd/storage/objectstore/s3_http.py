@@ -99,7 +99,9 @@ class S3Http:
     def __init__(
         self, bucket: str, timeouts: StoreTimeouts, check_open: Callable[[], None]
     ) -> None:
-        """`check_open` raises to interrupt an upload."""
+        """Loads the AWS settings and creates the connection pool. `check_open` is called before
+        each block of a request body is sent, and may raise to interrupt the upload.
+        """
         self._bucket, self._timeouts, self._check_open = bucket, timeouts, check_open
         self._settings = load_settings()
         self._region = self._settings.region
@@ -128,13 +130,17 @@ class S3Http:
         return self._send(request, current, self._region)
 
     def call(self, request: BucketRequest) -> Mapping[str, str]:
-        """Like `send`, but discards the body and returns the headers."""
+        """Sends a request, discards the response body, and returns the response headers. Raises the
+        errors of `send`.
+        """
         response = self.send(request)
         _read_bounded(response.chunks)
         return response.headers
 
     def request_xml(self, request: BucketRequest, tag: str) -> tuple[Element, Mapping[str, str]]:
-        """Like `send`, but returns the XML body, whose root must be `tag`, and the headers."""
+        """Sends a request, and returns the parsed XML response and its headers. Raises StoreError
+        if the request fails or the root element is not `tag`.
+        """
         response = self.send(request)
         root = _parse_xml(_read_bounded(response.chunks))
         if root.tag == "Error":  # S3 sends the status of a slow operation before it has a result
@@ -275,7 +281,7 @@ def _connection_pool(url: str, ca_bundle: str) -> urllib3.PoolManager:
 
 
 def _read_bounded(chunks: Generator[bytes, None, None]) -> bytes:
-    """Returns a whole body, or nothing if it is too large."""
+    """Returns the whole response body, or empty bytes if it exceeds `_MAX_DOCUMENT_BYTES`."""
     body = bytearray()
     for chunk in chunks:
         body += chunk
@@ -286,7 +292,9 @@ def _read_bounded(chunks: Generator[bytes, None, None]) -> bytes:
 
 
 def _parse_xml(body: bytes) -> Element:
-    """Returns the root, or an element without a tag for a malformed or hostile document."""
+    """Parses an XML response and returns its root element. Returns an element with an empty tag if
+    the document is malformed, has a DOCTYPE or has too many nodes.
+    """
 
     def reject_doctype(*_: object) -> None:
         raise ValueError  # it could declare entities that expand without bound

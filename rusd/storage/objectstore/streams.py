@@ -1,4 +1,4 @@
-"""Adapters between the small reads and writes of a caller and the large transfers of a store."""
+"""Adapters between a caller's small reads and writes and an object store's large transfers."""
 
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
@@ -12,7 +12,9 @@ CHUNK_BYTES: Final = 1 << 20
 
 
 class ChunkReader:
-    """A `ByteReader` over a function that returns the next chunk, or nothing at the end."""
+    """A `ByteReader` that gets its data from `next_chunk`, a function that returns empty bytes at
+    the end of the stream.
+    """
 
     def __init__(self, next_chunk: Callable[[], bytes]) -> None:
         self._next_chunk = next_chunk
@@ -32,7 +34,9 @@ class ChunkReader:
 
 
 class ChunkWriter:
-    """A `ByteWriter` that passes on chunks of `chunk_bytes`. The remainder stays in `pending`."""
+    """A `ByteWriter` that buffers its input, and calls `write_chunk` for every `chunk_bytes` bytes.
+    The caller must write the final partial chunk, which stays in `pending`.
+    """
 
     def __init__(self, write_chunk: Callable[[bytes], object], chunk_bytes: int) -> None:
         self._write_chunk = write_chunk
@@ -53,7 +57,9 @@ class ChunkWriter:
         return len(data)
 
     def flush(self) -> None:
-        """Does nothing: the object appears only when it is complete. `pyrage` calls this."""
+        """Does nothing, because an object becomes visible only when it is complete. It exists
+        because the encryption library `pyrage` calls it.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,8 +80,11 @@ class _ResumingDownload:
         self._offset = 0
 
     def next_chunk(self) -> bytes:
-        """Makes one attempt to read the next chunk. Raises StoreError only if nothing was
-        received.
+        """Returns the next bytes of the object, resuming at the current offset if the previous
+        request failed. Returns empty bytes at the end.
+
+        After an error, it returns what it has received, and raises StoreError only if that is
+        nothing.
         """
         received = bytearray()
         try:
@@ -110,7 +119,11 @@ class _ResumingDownload:
 def resuming_reader(
     name: str, request: Callable[[int], Download], calls: CallRunner, timeouts: StoreTimeouts
 ) -> Iterator[ByteReader]:
-    """Reads one version of an object, and resumes after failures. `request` takes an offset."""
+    """Yields a reader for the object `name` that resumes the download after transient failures.
+
+    `request(offset)` starts a download at a byte offset. Reading raises StoreError if the object
+    was replaced before a resumption.
+    """
     download = calls.retry(lambda: _ResumingDownload(name, request), timeouts.retry_s)
     try:
         yield ChunkReader(lambda: calls.retry(download.next_chunk, timeouts.stream_retry_s))
