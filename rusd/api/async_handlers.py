@@ -33,7 +33,9 @@ class HandlerTasks:
     """Adapts a service's async handlers to gRPC methods, and tracks their running tasks."""
 
     def __init__(self, channel: InProcessChannel) -> None:
-        """`channel` carries the calls that the handlers make to this member."""
+        """`channel` is the in-process gRPC channel through which the handlers call this member's
+        other services, such as KV and Watch.
+        """
         self._channel = channel
         self._open_calls: set[_CallTask] = set()
 

@@ -48,13 +48,15 @@ _DIRECTLY_PROPOSED_METHODS: Final = {
     "RoleGrantPermission": RequestKind.ROLE_GRANT_PERMISSION,
     "RoleRevokePermission": RequestKind.ROLE_REVOKE_PERMISSION,
 }
-"""Methods whose requests are proposed unmodified."""
+"""The Auth RPCs whose requests are proposed to Raft unmodified, each with the kind of its log
+entry.
+"""
 
 _Request = TypeVar("_Request")
 
 
 class _AuthResponse(Protocol):
-    """A protobuf response message."""
+    """Any protobuf response message of the Auth service."""
 
     def SerializeToString(self) -> bytes: ...  # noqa: N802 - protobuf's name
 
@@ -105,7 +107,9 @@ class AuthService:
         ]
 
     def _proposing_handler(self, kind: RequestKind) -> Callable[[list[UnaryCall]], None]:
-        """Returns a handler that proposes each request unmodified."""
+        """Returns an RPC handler that proposes each request to Raft unmodified, as a log entry of
+        type `kind`.
+        """
 
         def handle(calls: list[UnaryCall]) -> None:
             for connection, stream, message, request in parse_calls(calls, AUTH_PARSERS[kind]):
@@ -141,7 +145,9 @@ class AuthService:
         return UnaryMethod(_SERVICE + name, handle)
 
     def _status(self, _: AuthIdentity | None, __: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
-        """Any client may call AuthStatus, as in etcd since 3.6."""
+        """Handles AuthStatus: returns whether auth is enabled, and the auth revision. Any client
+        may call it, as in etcd since 3.6.
+        """
         return rpc.AuthStatusResponse(
             enabled=self._store.enabled, authRevision=self._store.revision
         )
@@ -149,7 +155,9 @@ class AuthService:
     def _user_get(
         self, identity: AuthIdentity | None, request: rpc.AuthUserGetRequest
     ) -> rpc.AuthUserGetResponse:
-        """Root may see any user; other users see only themselves."""
+        """Handles UserGet: returns a user's roles. Root may query any user; other users may query
+        only themselves.
+        """
         if request.name != (identity.user if identity is not None else ""):
             self._store.check_admin(identity)
         return rpc.AuthUserGetResponse(roles=self._store.roles_of(request.name))
@@ -163,7 +171,9 @@ class AuthService:
     def _role_get(
         self, identity: AuthIdentity | None, request: rpc.AuthRoleGetRequest
     ) -> rpc.AuthRoleGetResponse:
-        """Root may see any role; other users see only roles that they have."""
+        """Handles RoleGet: returns a role's permissions. Root may query any role; other users may
+        query only the roles that they have.
+        """
         user = None if identity is None else self._store.find_user(identity.user)
         if user is None or request.role not in user.roles:
             self._store.check_admin(identity)
@@ -233,7 +243,9 @@ class AuthService:
         self._propose(RequestKind.USER_CHANGE_PASSWORD, request, caller, tag)
 
     async def _check_may_set_password(self, caller: Responder, password: str) -> None:
-        """Raises unless the password is short enough and the caller is root, before bcrypt runs."""
+        """Raises `AuthError` unless the caller is root and the password fits bcrypt's length limit.
+        This runs before the expensive hashing.
+        """
         check_password_length(password)
         await self._reads.confirm()
         self._store.check_admin(identity_of(caller))
@@ -289,7 +301,9 @@ class AuthService:
         return hashed
 
     def _password_hash(self, name: str) -> bytes | None:
-        """Returns a user's password hash, or None for an unknown user. Raises `AuthError`."""
+        """Returns a user's bcrypt password hash, or None for an unknown user. Raises `AuthError` if
+        auth is disabled or the user has no password.
+        """
         if not self._store.enabled:
             raise AuthNotEnabledError
         user = self._store.find_user(name)
@@ -301,12 +315,17 @@ class AuthService:
 
 
 class _LoginResponder:
-    """Completes a simple token in a login response: prepends the secret to the entry's
-    log index.
+    """Forwards an Authenticate response to the client, and adds the random secret to its simple
+    token.
+
+    A simple token is the secret followed by the index of the login's Raft log entry. The state
+    machine supplies only the index.
     """
 
     identity: Final = None
-    """A login needs no permission."""
+    """The caller's identity for permission checks. Always None, because logging in requires no
+    permission.
+    """
 
     def __init__(self, caller: Responder, secret: str) -> None:
         self._caller, self._secret = caller, secret
@@ -321,10 +340,11 @@ class _LoginResponder:
 
 
 def _make_retryable(status: Status) -> Status:
-    """Prefixes the message of an UNAVAILABLE login failure, so that clients retry it.
+    """Returns the status to send for a failed login: an UNAVAILABLE status gets a message prefix,
+    so that clients retry.
 
-    Go's client drops the gRPC code of a message that it knows from etcd, and would then cancel a
-    user's watches permanently after a leader change.
+    etcd's Go client drops the gRPC code of any error message that it recognizes. Without the
+    prefix, it would cancel a user's watches permanently after a leader change.
     """
     if status.code != Code.UNAVAILABLE:
         return status

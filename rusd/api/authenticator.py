@@ -22,20 +22,28 @@ _GATEWAY_HEADER: Final = b"grpcgateway-accept"
 _BEARER_PREFIX: Final = b"Bearer "
 
 _TOKEN_CACHE_TTL_S: Final = 0.1
-"""How long a resolved token is cached. Any change to the auth store clears the cache."""
+"""How long the user identity of an auth token is cached. Any change to the auth store clears the
+cache.
+"""
 
 _MAX_CACHED_READ_BYTES: Final = 128
+"""The size of the largest read request whose successful permission check is cached."""
 _MAX_CACHED_READS_PER_IDENTITY: Final = 500
+"""The maximum number of read requests per user whose successful permission check is cached."""
 _MAX_CACHED_IDENTITIES: Final = 200
-"""Limits on the cache of permitted reads: request size, requests per identity, and identities."""
+"""The maximum number of user identities for which successful read permission checks are cached."""
 
 _MAX_PARKED_CALLS: Final = 1000
 _TOKEN_WAIT_TIMEOUT_S: Final = 1.0
-"""How long a call waits for this member to apply its token's log entry."""
+"""How long a call with a newly issued auth token waits for this member to apply the Raft log entry
+that created the token.
+"""
 
 _PARKED_POLL_INTERVAL_S: Final = 0.01
 _MAX_TOKEN_AHEAD_ENTRIES: Final = 10_000
-"""A call waits for its token only if that is at most this far beyond this member's log."""
+"""How far an auth token's log index may be beyond this member's last log index. A call whose token
+is further ahead is rejected instead of waiting for the member to catch up.
+"""
 
 
 class AuthenticatedClient:
@@ -63,18 +71,20 @@ class AuthenticatedClient:
 
 
 class StreamIdentity:
-    """The user of a stream. It is resolved once, so the stream outlives its token's expiry."""
+    """The authenticated user of a gRPC stream. The user is looked up only once, so the stream keeps
+    working after its token expires.
+    """
 
     __slots__ = ("_authenticator", "_stream", "name")
 
     def __init__(self, authenticator: "Authenticator", stream: ServerStream) -> None:
         self._authenticator, self._stream = authenticator, stream
         self.name = ""
-        """Empty until the user is known."""
+        """The name of the stream's user; empty until the stream has been authenticated."""
 
     def identity(self) -> AuthIdentity | None:
-        """Returns the user's current identity, or None if anonymous. Raises
-        `InvalidAuthTokenError`.
+        """Returns the stream's user name with the current auth revision, or None if the client is
+        anonymous. Raises `InvalidAuthTokenError`.
         """
         store = self._authenticator.store
         if self.name:
@@ -93,14 +103,17 @@ class StreamIdentity:
 
 
 def identity_of(caller: object) -> AuthIdentity | None:
-    """Returns a caller's identity; None if it is anonymous or called while auth was disabled."""
+    """Returns the authenticated identity of an RPC's caller. Returns None if the caller is
+    anonymous, or if auth was disabled when the call arrived.
+    """
     return getattr(caller, "identity", None)
 
 
 class Authenticator:
-    """Authenticates calls and streams, and enforces the access level of each gRPC method.
+    """Authenticates gRPC calls and streams, and checks that the user may call the method.
 
-    A call whose token refers to an entry that is not applied yet is parked until it is.
+    A token may have been issued by a Raft log entry that this member has not applied yet. A call
+    with such a token is parked (held back) until the entry is applied.
     """
 
     def __init__(
@@ -117,9 +130,13 @@ class Authenticator:
         self._permitted_reads: dict[AuthIdentity | None, set[bytes]] = {}
         self._token_cache_expires_at = 0.0
         self._parked_calls: list[tuple[float, int, str, UnaryCall]] = []
-        """Calls that wait for their token: (deadline, the token's log index, method path, call)."""
+        """Calls that wait for this member to apply the log entry that issued their auth token. Each
+        item is (deadline, log index, gRPC method path, call).
+        """
         self._requeue = requeue
-        """Dispatches a parked call again, as if it had just arrived."""
+        """Callback that dispatches a waiting call again, once this member has applied the log entry
+        that issued its auth token.
+        """
         store.on_change.append(self._clear_caches)
 
     def _clear_caches(self) -> None:
@@ -127,11 +144,12 @@ class Authenticator:
         self._permitted_reads.clear()
 
     def authenticate_calls(self, path: str, calls: list[UnaryCall]) -> list[UnaryCall]:
-        """Authenticates unary calls, and returns those admitted, each with an
-        `AuthenticatedClient`.
+        """Authenticates unary calls, and returns the accepted ones with their connection wrapped in
+        an `AuthenticatedClient`.
 
-        The others fail with an error, or are parked until their token's entry is applied. Calls of
-        methods with the access level `PUBLIC` or `DEFERRED_READ` are returned unchanged.
+        Any other call fails, or waits until this member has applied the log entry that issued its
+        token. Calls of methods with the access level `PUBLIC` or `DEFERRED_READ` are returned
+        unchanged.
         """
         access_level = method_permissions.access_level_of(path)
         if access_level in (AccessLevel.PUBLIC, AccessLevel.DEFERRED_READ):
@@ -162,9 +180,10 @@ class Authenticator:
         return admitted
 
     def is_token_ahead(self, path: str, stream: ServerStream) -> bool:
-        """Returns whether a stream's token refers to entries that this member has not applied yet.
+        """Returns whether a stream's auth token was issued at a point in the Raft log that this
+        member has not applied yet.
 
-        One of these entries may enable auth, so this is also checked while auth is disabled.
+        One of the missing entries may enable auth, so this is also checked while auth is disabled.
         """
         if method_permissions.access_level_of(path) is AccessLevel.PUBLIC:
             return False
@@ -227,9 +246,11 @@ class Authenticator:
     def identify_call(
         self, connection: ClientIdentity, head: RequestHeaders
     ) -> AuthIdentity | None:
-        """Returns the identity of a call's token, else of its client certificate, else None.
+        """Returns the user that a call's auth token names or, without a token, the user of its
+        client certificate. Returns None if it has neither.
 
-        Raises `InvalidAuthTokenError` or `TokenAheadError`.
+        Raises `InvalidAuthTokenError`, or `TokenAheadError` if this member has not yet applied the
+        log entry that issued the token.
         """
         metadata = head.metadata
         token = metadata.get(_TOKEN_HEADER)
@@ -272,9 +293,9 @@ class Authenticator:
     ) -> list[UnaryCall]:
         """Authenticates and authorizes read calls, and returns those that may be served now.
 
-        The others fail with an error, or are parked until their token's entry is applied. `check`
-        parses a message and raises `AuthError` if the identity may not read it. Permitted messages
-        are cached until the auth store changes.
+        Any other call fails, or waits until this member has applied the log entry that issued its
+        token. `check` parses a request and raises `AuthError` if the user may not read its keys.
+        Successful checks are cached until the auth store changes.
         """
         admitted: list[UnaryCall] = []
         last: UnaryClient | None = None
@@ -312,12 +333,14 @@ class Authenticator:
         return permitted
 
     def _is_index_plausible(self, index: int) -> bool:
-        """Returns whether a log index is close enough that this member may apply it soon."""
+        """Returns whether an auth token's log index is close enough to the end of this member's log
+        that waiting for it is worthwhile.
+        """
         return index <= self._replica.raw.last_index + _MAX_TOKEN_AHEAD_ENTRIES
 
     def _poll_parked_calls(self) -> None:
-        """Requeues parked calls whose token's entry is applied, and fails those that have timed
-        out.
+        """Checks the calls that wait for the log entry that issued their auth token. Dispatches a
+        call again once its entry is applied, and fails it after its deadline.
         """
         now, applied = monotonic(), self._replica.applied_index
         parked, self._parked_calls = self._parked_calls, []

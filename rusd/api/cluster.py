@@ -15,21 +15,23 @@ from rusd.wire.service import Responder, UnaryCall, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Cluster/"
 _NO_REVISION: Final = 0
-"""As in etcd, the header of a Cluster response has no revision."""
+"""The revision in the header of Cluster service responses, which is always 0, as in etcd."""
 _MAX_CONCURRENT_CHANGES: Final = 16
-"""Further membership change calls wait until one of these finishes."""
+"""The maximum number of membership change RPCs that run at once. Further calls wait."""
 
 _Request = TypeVar("_Request")
 
 
 class _ClusterResponse(Protocol):
-    """A protobuf response message."""
+    """Any protobuf response message of the Cluster service."""
 
     def SerializeToString(self) -> bytes: ...  # noqa: N802 - protobuf's name
 
 
 class ReadBarrier(Protocol):
-    """The part of `rusd.node.linearizable_read` that a linearizable MemberList needs."""
+    """The interface through which a linearizable MemberList waits for ReadIndex. `ReadIndexBatcher`
+    implements it.
+    """
 
     def wait(self, done: ReadCallback) -> None:
         """Calls `done` when a linearizable read may proceed, or with the error that prevents it."""

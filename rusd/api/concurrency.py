@@ -13,7 +13,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event, KeyValue
 
 _DEFAULT_LEASE_TTL_S: Final = 60
-"""The TTL of the lease that is granted if a request has none."""
+"""The TTL of the lease that the server grants when a Lock or Campaign request names no lease."""
 
 
 class LockWaiter(NamedTuple):
@@ -25,11 +25,17 @@ class LockWaiter(NamedTuple):
     revision: int
     """The revision at which the key was created."""
     header: rpc.ResponseHeader
-    """Header of the transaction that found or created the key."""
+    """The response header of the transaction that created the waiter's key, or found that it
+    already existed.
+    """
     existing_kv: KeyValue | None
-    """The existing key, if the same lease was already in the queue."""
+    """The waiter's key-value if its lease already had a key in the lock's queue; None if the key
+    was newly created.
+    """
     is_first: bool
-    """Whether this key was the oldest when it was written, so that it need not wait."""
+    """Whether the waiter's key was the oldest in the queue when it was written. If so, the waiter
+    already owns the lock.
+    """
 
 
 def queue_prefix(name: bytes) -> bytes:
@@ -49,16 +55,19 @@ def oldest_key_request(prefix: bytes) -> rpc.RangeRequest:
 
 
 def create_revision_equals(key: bytes, revision: int) -> rpc.Compare:
-    """Builds a compare that a key has a create revision. 0 means that the key does not exist."""
+    """Builds a Txn compare that succeeds if the create revision of `key` equals `revision`. A
+    revision of 0 tests that the key does not exist.
+    """
     return rpc.Compare(
         key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision
     )
 
 
 async def enqueue_waiter(client: LocalClient, name: bytes, lease: int, value: bytes) -> LockWaiter:
-    """Puts the caller's key in the wait queue, and grants a lease if `lease` is 0.
+    """Adds the caller to the wait queue of the lock or election `name`, by putting a key attached
+    to `lease`. Grants a new lease if `lease` is 0.
 
-    If cancelled meanwhile, it deletes the key again unless that already existed. Raises
+    If the task is cancelled meanwhile, a newly created key is deleted again. Raises
     `LocalCallError`.
     """
     lease = lease or await client.grant_lease(_DEFAULT_LEASE_TTL_S)
@@ -96,10 +105,11 @@ async def _write_waiter_key(
 
 
 async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.ResponseHeader | None:
-    """Waits until all older keys are deleted, and returns a response header from that time.
+    """Waits until `waiter` owns the lock, that is, until all older keys in the queue are deleted.
+    Returns the header of the response that showed this.
 
-    Returns None as soon as the waiter's own key is gone. If cancelled or failed, it deletes that
-    key.
+    Returns None as soon as the waiter's own key is gone. On cancellation or error, deletes the
+    waiter's key.
     """
     if waiter.is_first:
         return waiter.header
@@ -124,7 +134,9 @@ async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.Respo
 async def _read_key_and_predecessor(
     client: LocalClient, waiter: LockWaiter
 ) -> tuple[rpc.ResponseHeader, KeyValue | None, KeyValue | None]:
-    """Reads the waiter's own key and its predecessor, both at the returned header's revision."""
+    """Reads the waiter's own key and the key just ahead of it in the lock's queue, in one
+    transaction. Returns the response header and both key-values (None if missing).
+    """
     predecessor_request = rpc.RangeRequest(
         key=waiter.prefix,
         range_end=prefix_range_end(waiter.prefix),

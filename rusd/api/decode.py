@@ -14,8 +14,9 @@ T = TypeVar("T")
 def parse_calls(
     calls: Iterable[UnaryCall], parse: Callable[[bytes], T]
 ) -> Iterator[tuple[UnaryClient, int, bytes, T]]:
-    """Yields (connection, stream ID, message, parsed request) per call, and fails
-    malformed calls.
+    """Parses the request of each unary call with `parse`, and yields (connection, stream ID,
+    serialized request, parsed request). A call with a malformed request gets an error response and
+    is skipped.
     """
     for connection, stream, _, message in calls:
         try:

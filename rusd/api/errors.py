@@ -1,5 +1,5 @@
-"""The gRPC status of every API error, with etcd's codes and messages, and the exceptions'
-mapping.
+"""Defines the gRPC status of every API error, with etcd's codes and messages, and maps exceptions
+to these statuses.
 """
 
 from typing import Final
@@ -37,7 +37,9 @@ DISK_FULL: Final = Status(
     f"{NO_SPACE.message}: the disk that holds this member's WAL is full; free some space or enlarge"
     " the disk, and writes will resume automatically",
 )
-"""Specific to rusd. The message starts with that of `NO_SPACE`, which clients match."""
+"""The error for a write while the disk that holds the WAL is full. etcd has no such error, so the
+message starts with etcd's "database space exceeded", which clients recognize.
+"""
 LEASE_NOT_FOUND: Final = Status(Code.NOT_FOUND, "etcdserver: requested lease not found")
 LEASE_EXIST: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
 LEASE_TTL_TOO_LARGE: Final = Status(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
@@ -49,7 +51,9 @@ REQUEST_TOO_MANY_REQUESTS: Final = Status(Code.RESOURCE_EXHAUSTED, "etcdserver: 
 TOO_MANY_LOGINS: Final = Status(
     Code.UNAVAILABLE, "etcdserver: too many concurrent logins, try again later"
 )
-"""Specific to rusd: etcd queues logins without a limit. Clients retry after this code."""
+"""The error for an Authenticate call while too many password checks are queued. Its code,
+UNAVAILABLE, makes clients retry. etcd has no such error: it queues logins without a limit.
+"""
 USER_EMPTY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
 AUTH_FAILED: Final = Status(
     Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
@@ -60,9 +64,10 @@ AUTH_NOT_ENABLED: Final = Status(
 )
 INVALID_AUTH_TOKEN: Final = Status(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
 LOGIN_EXPIRED: Final = Status(Code.UNAVAILABLE, "etcdserver: the login has ended, log in again")
-"""Ends a stream that can be resumed after a new login. Specific to rusd.
+"""The error that ends a watch or keep-alive stream whose token is no longer valid, so that the
+client logs in again and resumes.
 
-Go's client logs in again and resumes after UNAVAILABLE, but only if the message is not one of
+etcd has no such error. Its Go client resumes after UNAVAILABLE only if the message is not one of
 etcd's.
 """
 AUTH_OLD_REVISION: Final = Status(
@@ -86,7 +91,9 @@ DIVERGED: Final = Status(
     f"{CORRUPT.message}: this member's data has diverged from the cluster's; use another member, and"
     " run `rusd conflict show`",
 )
-"""Specific to rusd: etcd would exit or keep serving. The code makes clients try another member."""
+"""The error from a member whose data has diverged from the cluster's. Its code, UNAVAILABLE, makes
+clients try another member. etcd has no such error: it would exit or keep serving.
+"""
 NOT_SUPPORTED_FOR_LEARNER: Final = Status(
     Code.FAILED_PRECONDITION, "etcdserver: rpc not supported for learner"
 )
@@ -121,7 +128,9 @@ UNKNOWN_TIME: Final = Status(
     Code.OUT_OF_RANGE,
     "rusd: this member knows the times of revisions since {}: give a later time, or a revision",
 )
-"""`status_of` fills in the earliest known time from the exception."""
+"""The error for a query by a time that is earlier than this member's records of revision times.
+`status_of` inserts the earliest known time into the message.
+"""
 
 RESPONSE_TOO_LARGE: Final = Status(
     Code.RESOURCE_EXHAUSTED, "grpc: trying to send message larger than max (2147483647 bytes)"

@@ -1,4 +1,6 @@
-"""The standard gRPC health service. As in etcd, the only service name is "", the whole member."""
+"""The standard gRPC health service. As in etcd, it knows only the empty service name, which stands
+for the whole member.
+"""
 
 from typing import Final
 
@@ -19,7 +21,9 @@ def _encode_response(status: HealthCheckResponse.ServingStatus) -> bytes:
 
 
 class HealthService:
-    """Implements `grpc.health.v1.Health`. Reports SERVING until the member stops or diverges."""
+    """Implements `grpc.health.v1.Health`. Reports SERVING until the member stops or its data
+    diverges from the cluster's.
+    """
 
     def __init__(self) -> None:
         self.status = HealthCheckResponse.SERVING

@@ -50,17 +50,25 @@ _DIVERGED_MEMBER_METHODS: Final = frozenset(
         "/grpc.health.v1.Health/Watch",
     )
 )
-"""The methods that a diverged member still serves, in order to report its state."""
+"""The gRPC methods that a member still serves after its data has diverged from the cluster's, so
+that it can report its state.
+"""
 _MAX_ELECTION_TIMEOUTS_WITHOUT_LEADER: Final = 3
 """A stream that requires a leader is ended after this many election timeouts without one."""
 _MAX_PENDING_STREAM_BYTES: Final = 16 << 10
-"""What a pending stream may buffer, including five bytes of gRPC framing per message."""
+"""The maximum bytes of client messages buffered for a stream that waits for admission. Each message
+counts five extra bytes of gRPC framing.
+"""
 _MAX_CATCHING_UP_STREAMS: Final = 1000
-"""Limit on the streams that are pending because their tokens are ahead of this member."""
+"""The maximum number of streams that may wait for this member to apply the log entries that issued
+their auth tokens.
+"""
 
 
 class _TokenCatchUp(Enum):
-    """Whether a stream has waited for this member to apply the entries that its token refers to."""
+    """The state of a new stream's wait for this member to catch up with the Raft log, which is
+    needed if its auth token was issued by an entry that is not applied yet.
+    """
 
     NOT_TRIED = auto()
     DONE = auto()
@@ -68,9 +76,11 @@ class _TokenCatchUp(Enum):
 
 
 class AdmissionInterceptor:
-    """Rejects calls that this member must not serve, and attaches an identity to the others.
+    """Rejects gRPC calls that this member must not serve, and attaches the authenticated user to
+    the others.
 
-    It intercepts unary calls in the dispatcher, and only while there is something to check.
+    For speed, unary calls are checked only while there is no leader, this member is a learner, or
+    auth is enabled.
     """
 
     def __init__(
@@ -82,12 +92,14 @@ class AdmissionInterceptor:
         dispatcher: BatchDispatcher,
         election_timeout: float,
     ) -> None:
-        """`election_timeout` is in seconds."""
+        """Subscribes to leader, membership and auth changes, which determine what is checked.
+        `election_timeout` is in seconds.
+        """
         self._replica, self._membership = replica, membership
         self._authenticator, self._reads = authenticator, reads
         self._catching_up: set[_PendingStream] = set()
-        """Streams whose tokens are ahead of this member. They move to `_pending_streams` for
-        release.
+        """Streams that wait for this member to apply the log entries that issued their auth tokens.
+        Afterwards they move to `_pending_streams`, from which they are admitted.
         """
         self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
@@ -97,15 +109,16 @@ class AdmissionInterceptor:
         )
         self._pending_streams: WeakSet[_PendingStream] = WeakSet()
         self._grace_timer: asyncio.TimerHandle | None = None
-        """Runs during the first election timeout without a leader, when new streams wait for one.
+        """A timer that runs for one election timeout after the leader is lost. Meanwhile, new
+        streams that require a leader wait instead of being rejected.
 
-        Clients of the old leader arrive at exactly that time, and would treat a rejection as
+        Clients of the old leader reconnect at exactly that time, and would treat a rejection as
         permanent.
         """
         self._require_leader_streams: WeakSet[_RequireLeaderStream] = WeakSet()
         self._no_leader_timer: asyncio.TimerHandle | None = None
-        """Ends the streams that require a leader, once per leaderless period. None if there is a
-        leader.
+        """A timer that starts when the leader is lost and, when it fires, ends all streams that
+        require a leader. None while there is a leader.
         """
         replica.on_leader_change.append(self._on_state_change)
         replica.on_conf_change.append(self._on_state_change)
@@ -113,8 +126,8 @@ class AdmissionInterceptor:
         self._on_state_change()
 
     def intercept_streams(self, methods: Sequence[Method]) -> list[Method]:
-        """Returns `methods` with the streaming ones intercepted. The dispatcher intercepts unary
-        ones.
+        """Returns `methods` with admission checks added to each streaming method. Unary methods are
+        unchanged, because the dispatcher checks their calls.
         """
         return [
             self._intercept_stream(method) if isinstance(method, StreamMethod) else method
@@ -122,7 +135,9 @@ class AdmissionInterceptor:
         ]
 
     def stop(self) -> None:
-        """Ends the pending streams at shutdown, so that their clients try another member."""
+        """Ends the streams that still wait for admission at shutdown, so that their clients try
+        another member.
+        """
         for streams in (self._pending_streams, self._catching_up):
             while streams:
                 streams.pop().stream.finish(errors.STOPPED)
@@ -135,7 +150,9 @@ class AdmissionInterceptor:
     def _admit_stream(
         self, method: StreamMethod, catch_up: _TokenCatchUp, stream: ServerStream
     ) -> StreamHandler:
-        """Passes a stream to its service, rejects it, or holds it and is called again later."""
+        """Admits a new stream to its service, or rejects it. A stream that must wait for a leader,
+        or for this member to catch up with its auth token, is held and checked again later.
+        """
         if self._replica.divergence is not None and method.path not in _DIVERGED_MEMBER_METHODS:
             return _reject(stream, errors.DIVERGED)
         if self._membership.is_learner and method.path not in _LEARNER_METHODS:
@@ -166,8 +183,9 @@ class AdmissionInterceptor:
         return guarded
 
     def _hold_until_caught_up(self, method: StreamMethod, stream: ServerStream) -> StreamHandler:
-        """Holds a stream until this member has applied the leader's commit index (ReadIndex), which
-        includes everything that the member that issued the stream's token had applied.
+        """Holds a stream whose auth token is newer than this member's applied state, until a
+        ReadIndex completes. By then, this member has applied everything that the token's issuer had
+        applied.
         """
         pending = _PendingStream(
             stream,
@@ -248,7 +266,9 @@ class AdmissionInterceptor:
 
 
 class _RequireLeaderStream:
-    """Wraps the handler of a stream that requires a leader, so that it can be ended without one."""
+    """Wraps the handler of a stream that has etcd's require-leader header, so that the stream can
+    be ended when the member has no leader.
+    """
 
     def __init__(self, stream: ServerStream, handler: StreamHandler) -> None:
         self._stream, self._handler = stream, handler
@@ -272,8 +292,8 @@ class _RequireLeaderStream:
 
 
 class _PendingStream:
-    """A stream that waits for a leader, or for its token's entry. It buffers the client's
-    messages.
+    """A new stream that waits for admission: for a leader, or for this member to apply the log
+    entry that issued its auth token. It buffers the client's messages meanwhile.
     """
 
     def __init__(
@@ -282,7 +302,9 @@ class _PendingStream:
         on_release: Callable[[], StreamHandler],
         on_abandon: Callable[[], StreamHandler],
     ) -> None:
-        """One of the two callbacks is called, once, and returns the handler that takes over."""
+        """`on_release` is called if the stream's wait for admission succeeds, and `on_abandon` if
+        it fails. At most one is called, and it returns the handler that takes over the stream.
+        """
         self.stream, self._on_release, self._on_abandon = stream, on_release, on_abandon
         self._handler: StreamHandler | None = None
         self._messages: list[bytes] = []
@@ -312,11 +334,15 @@ class _PendingStream:
             self._handler.writable()
 
     def release(self) -> None:
-        """Ends the wait because it has succeeded."""
+        """Ends the stream's wait for admission normally, and replays the buffered messages to the
+        handler that `on_release` returns.
+        """
         self._replay_to_handler(self._on_release)
 
     def abandon(self) -> None:
-        """Ends the wait because it has failed, or because the buffer is full."""
+        """Gives up the stream's wait for admission, because the wait failed or the buffer is full.
+        Replays the buffered messages to the handler that `on_abandon` returns.
+        """
         self._replay_to_handler(self._on_abandon)
 
     def _replay_to_handler(self, open_: Callable[[], StreamHandler]) -> None:

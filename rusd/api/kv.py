@@ -75,8 +75,8 @@ _SERIALIZABLE_FIELD: Final = b"\x38\x01"
 
 
 class KVService:
-    """Implements `etcdserverpb.KV`. Each unary handler gets all calls of one event loop
-    iteration.
+    """Implements `etcdserverpb.KV`. Each unary handler receives a batch: all calls that arrived in
+    one event loop iteration.
     """
 
     def __init__(
@@ -137,10 +137,8 @@ class KVService:
         self._serve_ranges(calls)
 
     def _defer_linearizable(self, calls: list[UnaryCall]) -> list[UnaryCall]:
-        """Returns the serializable calls, and defers the linearizable ones.
-
-        Those are served once a quorum has confirmed the commit index and this member has applied
-        it.
+        """Returns the serializable Range calls, which can be served now, and schedules the
+        linearizable ones to be served after ReadIndex.
         """
         serializable: list[UnaryCall] = []
         linearizable: list[UnaryCall] = []
@@ -160,8 +158,8 @@ class KVService:
         return serializable
 
     def _serve_ranges(self, calls: list[UnaryCall]) -> None:
-        """Serves Range calls from the applied state. The point reads among them see one
-        revision.
+        """Serves a batch of Range calls from the local keyspace. All single-key reads in the batch
+        see the same revision.
         """
         if self._auth_store.enabled:
             calls = self._authenticator.authorize_reads(_RANGE_PATH, calls, self._authorize_range)
@@ -199,7 +197,9 @@ class KVService:
         keyspace.counters.ranges += len(calls)
 
     def _authorize_range(self, identity: AuthIdentity | None, message: bytes) -> None:
-        """Raises `AuthError` if the caller may not read a range. An invalid request passes."""
+        """Raises `AuthError` if `identity` may not read the keys of the serialized RangeRequest
+        `message`. An invalid request raises nothing here; validation rejects it later.
+        """
         size = len(message)
         if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
             self._auth_store.check(identity, READ, message[2:], b"")
@@ -272,7 +272,7 @@ class KVService:
                 connection.fail(stream, error)
 
     def txn(self, calls: list[UnaryCall]) -> None:
-        """Validates Txn calls. Serves read-only ones like ranges, and proposes the others.
+        """Validates Txn calls, serves the read-only ones locally, and proposes the others to Raft.
 
         A read-only transaction whose compares cover many keys is proposed too.
         """
@@ -437,7 +437,9 @@ class _RangeStream:
             current_read_scheduler().schedule_next_step(self._send_next_chunk)
 
     def _send_next_chunk(self) -> None:
-        """Sends one chunk. If the stream is congested, `writable` resumes it later."""
+        """Sends the next chunk of the range's keys. If the client is not reading, it sends nothing,
+        and is scheduled again once the stream is writable.
+        """
         self._scheduled = False
         if self._chunks is None or self._stream.congested:
             return

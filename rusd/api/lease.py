@@ -40,7 +40,9 @@ _MAX_DEFERRED_RESPONSES: Final = 10_000
 """Limit on the responses that a keep-alive stream defers while its client does not read."""
 
 _MAX_PENDING_RENEWALS: Final = 100_000
-"""Limit on a stream's renewals in flight."""
+"""The maximum number of lease renewals in flight on one keep-alive stream. Beyond it, the stream
+fails with "too many requests".
+"""
 
 _random_bits: Final = SystemRandom().getrandbits
 
@@ -61,7 +63,9 @@ class LeaseService:
         min_ttl: int,
         authenticator: Authenticator,
     ) -> None:
-        """`min_ttl` is in seconds. A shorter TTL in a grant is raised to it."""
+        """`min_ttl` is the minimum lease TTL in seconds. A LeaseGrant that asks for less gets
+        `min_ttl`.
+        """
         self.authenticator, self.authorizer = authenticator, authenticator.authorizer
         self.auth_store = self.authorizer.store
         self.lessor, self.expirer, self.renewer = lessor, expirer, renewer
@@ -153,8 +157,8 @@ class LeaseService:
         keys: Iterable[Iterable[bytes]],
         respond: Callable[[None], None],
     ) -> None:
-        """Calls `respond` if the caller may read all attached keys, and otherwise fails
-        the call.
+        """Calls `respond` if the caller has read permission for all `keys`, which holds the
+        attached keys of each lease. Otherwise fails the call.
         """
         check = self.authorizer.check_lease_read(identity_of(connection), keys)
         run_incremental_read(check, connection, stream, respond, self._keyspace.on_corruption)
@@ -221,11 +225,15 @@ def _encode_lease_list(ids: list[int]) -> Generator[None, None, bytes]:
 
 
 _LEASES_PER_STEP: Final = 1000
-"""Leases encoded per step: about a millisecond."""
+"""How many leases of a LeaseLeases response are encoded before yielding to the event loop. That
+many take about a millisecond.
+"""
 
 
 class KeepAliveStream:
-    """The handler of a LeaseKeepAlive stream. It survives a password change, so no lock is lost."""
+    """The handler of a LeaseKeepAlive stream. The stream stays open when its user's password
+    changes, so that the user's leases and locks do not expire.
+    """
 
     def __init__(self, service: LeaseService, stream: ServerStream) -> None:
         self._stream, self._streams = stream, service.streams
@@ -235,7 +243,9 @@ class KeepAliveStream:
         self._user = StreamIdentity(service.authenticator, stream)
         self._authorizer, self._auth_store = service.authorizer, service.auth_store
         self._deferred_leases: dict[int, None] = {}
-        """Leases whose responses are deferred until the client reads."""
+        """IDs of the leases whose keep-alive responses are held back because the client is not
+        reading. Used as an ordered set.
+        """
         self._pending_renewals = 0
         self._half_closed = False
 
@@ -286,13 +296,17 @@ class KeepAliveStream:
     # From the proposer, once a checkpoint that restores a lease's full TTL is applied.
 
     def reply(self, tag: int, _message: bytes, /) -> None:
-        """Resumes the renewal of the lease whose ID is `tag`."""
+        """Continues renewing the lease with the ID `tag`. The proposer calls this once the lease
+        checkpoint that resets the remaining TTL is applied.
+        """
         self._pending_renewals -= 1
         self._renew(tag)
         self._finish_if_done()
 
     def fail(self, _tag: int, status: Status, /) -> None:
-        """Ends the stream because the checkpoint failed. The client retries."""
+        """Ends the keep-alive stream with `status`; the client then retries. The proposer calls
+        this if the lease checkpoint that a renewal needs could not be committed.
+        """
         self.finish(status)
 
     def _renew(self, lease: int) -> None:

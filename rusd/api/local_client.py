@@ -21,18 +21,24 @@ from rusd.wire.service import RequestHeaders, ServerStream
 M = TypeVar("M", bound=Message)
 
 _MAX_QUEUED_RESPONSES: Final = 64
-"""A watch is congested once this many of its responses are unread."""
+"""How many unread responses an in-process watch may queue before it applies backpressure to the
+Watch service.
+"""
 
 
 class LocalCallError(Exception):
-    """A call made on a client's behalf failed. The message is etcd's."""
+    """An in-process call that the Lock or Election service made for a client has failed. The
+    exception's text is etcd's error message.
+    """
 
 
 class LocalClient:
     """Calls this member's services on behalf of one client. Its methods raise `LocalCallError`."""
 
     def __init__(self, channel: InProcessChannel, stream: ServerStream) -> None:
-        """`stream` is the client's call, whose credentials are forwarded."""
+        """`stream` is the external client's gRPC call. Its token and certificate name are forwarded
+        with every call made through `channel`.
+        """
         self._channel, self._metadata = channel, stream.head.metadata
         self._origin = InProcessPeer(stream.connection.common_name)
 
@@ -73,7 +79,9 @@ class LocalClient:
     async def watch_events(
         self, *create_requests: rpc.WatchCreateRequest
     ) -> AsyncGenerator[tuple[rpc.ResponseHeader, Event], None]:
-        """Opens watchers, and yields their events. Returns if the next events were compacted."""
+        """Creates a watcher for each request, and yields (response header, event) pairs. The
+        iteration ends if a watcher's next revision has been compacted.
+        """
         head = RequestHeaders(b"/etcdserverpb.Watch/Watch", self._metadata)
         stream: InProcessStream | None = None
 
@@ -141,8 +149,8 @@ class _WatchResponseQueue:
 async def wait_for_event(
     client: LocalClient, kind: Event.EventType, *create_requests: rpc.WatchCreateRequest
 ) -> tuple[rpc.ResponseHeader, Event] | None:
-    """Waits for the first event of a type on any of the watches; None if it may have been
-    compacted.
+    """Creates the given watchers, and returns the first event of type `kind` with its response
+    header. Returns None if compaction canceled a watcher, so the event may have been missed.
     """
     async with aclosing(client.watch_events(*create_requests)) as events:
         async for header, event in events:

@@ -53,7 +53,9 @@ class MaintenanceService:
         headers: ResponseHeaderCache,
         quota: int,
     ) -> None:
-        """`quota` is --quota-backend-bytes."""
+        """`quota` is the backend size limit in bytes (--quota-backend-bytes), which Status reports.
+        0 selects the default.
+        """
         self._pipeline, self._replica = proposer, replica
         self._keyspace, self._membership, self._alarms = keyspace, membership, alarms
         self._engine, self._compactor = engine, compactor
@@ -115,8 +117,8 @@ class MaintenanceService:
             connection.reply(stream, response)
 
     def encode_alarms(self, kind: int = rpc.NONE) -> bytes:
-        """Encodes an AlarmResponse body with the active alarms of one type, or of all types for
-        NONE.
+        """Returns a serialized AlarmResponse, without a header, that lists the active alarms of
+        type `kind`. `NONE` selects all types.
         """
         return self._alarms.encode_response(kind, self._replica.local_alarms)
 
@@ -131,7 +133,9 @@ class MaintenanceService:
                 self._pipeline.propose(RequestKind.ALARM, message, request, connection, stream)
 
     def downgrade(self, calls: list[UnaryCall]) -> None:
-        """Rejects Downgrade calls. For rusd's rollback, see `rusd.membership.upgrade_finalizer`."""
+        """Rejects etcd's Downgrade RPC, which rusd does not support. To roll back a rusd upgrade,
+        see `rusd.membership.upgrade_finalizer`.
+        """
         for connection, stream, _, request in parse_calls(calls, rpc.DowngradeRequest.FromString):
             if request.action in (rpc.DowngradeRequest.VALIDATE, rpc.DowngradeRequest.ENABLE):
                 connection.fail(stream, errors.NOTHING_TO_DOWNGRADE)

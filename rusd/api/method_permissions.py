@@ -11,17 +11,23 @@ class AccessLevel(Enum):
     """Who may call a gRPC method, and when that is checked."""
 
     PUBLIC = auto()
-    """No login is required, and an invalid token is ignored."""
+    """Any client may call the method without logging in. An invalid token is ignored."""
     DEFERRED_READ = auto()
-    """Like `PER_REQUEST`, but the token is resolved when the read is served, not on arrival."""
+    """Permissions are checked for each request, and the auth token is resolved only when the read
+    is served (after ReadIndex) rather than on arrival. Used for Range.
+    """
     PER_REQUEST = auto()
-    """Checked for each request, by the service or by the state machine when it applies it."""
+    """Permissions depend on the request, so each one is checked by its service, or by the state
+    machine when the request is applied.
+    """
     DELEGATED = auto()
-    """Any user may call. The calls that the service makes on the user's behalf are checked too."""
+    """Any authenticated user may call the method. The KV, Lease and Watch calls that it makes for
+    the user have their own permission checks. Used for Lock and Election.
+    """
     ANY_USER = auto()
-    """Any user may call."""
+    """Any authenticated user may call the method."""
     ROOT = auto()
-    """Only users with the role root may call."""
+    """Only users with the root role may call the method."""
 
 
 # As in etcd since the fixes of CVE-2026-33413: earlier versions let any client list the members,
@@ -97,15 +103,17 @@ ACCESS_LEVELS: Final = {
 
 
 def access_level_of(path: str) -> AccessLevel:
-    """Returns the access level of the gRPC method at `path`."""
+    """Returns who may call the gRPC method at `path` while auth is enabled. An unlisted method
+    requires root.
+    """
     return ACCESS_LEVELS.get(path, AccessLevel.ROOT)
 
 
 def check_access_level(
     authorizer: Authorizer, access_level: AccessLevel, identity: AuthIdentity | None
 ) -> None:
-    """Raises an `AuthError` if the access level requires a user or root, and the caller is
-    not one.
+    """Raises `AuthError` if `identity` does not meet `access_level`, which may require an
+    authenticated user or the root role. Other access levels are not checked here.
     """
     if access_level in (AccessLevel.ANY_USER, AccessLevel.DELEGATED):
         authorizer.check_user(identity)

@@ -17,18 +17,24 @@ from rusd.wire.service import UnaryClient
 T = TypeVar("T")
 
 _READ_BUDGET_S: Final = 0.004
-"""Time for long reads per event loop iteration. The last step may overrun it."""
+"""The total time that long reads, such as large ranges, may use per event loop iteration. The last
+step may overrun it.
+"""
 
 
 class ReadScheduler:
-    """Runs the steps of one event loop's long reads within a time budget per iteration."""
+    """Runs long reads, such as large ranges, in small steps with a time budget per event loop
+    iteration, so that they do not block other requests.
+    """
 
     def __init__(self) -> None:
         self._new_reads: deque[Callable[[], None]] = deque()
         """Reads that have not started. They have priority, because they may be short."""
         self._running_reads: deque[Callable[[], None]] = deque()
         self._deadline = 0.0
-        """When this iteration's budget runs out; 0 if the iteration has had no long read."""
+        """The monotonic time at which long reads must stop for the current event loop iteration; 0
+        if none has run in it.
+        """
 
     def start(self, read: Callable[[], None]) -> None:
         """Runs the first step of a read: immediately if the budget allows, and otherwise later."""
@@ -87,10 +93,11 @@ def run_incremental_read(
     done: Callable[[T], None],
     on_corruption: Callable[[CorruptBackendError], None],
 ) -> None:
-    """Runs an incremental read for the call `tag`, and passes its result to `done`.
+    """Runs the generator `steps` in time slices, and passes its result to `done`. `client` and
+    `tag` identify the RPC that the read serves.
 
-    The read waits while the client has too many unread responses, and is abandoned if the call is
-    cancelled. An error fails the call; corruption is also passed to `on_corruption`.
+    The read waits while the client has too many unread responses, and is abandoned if the RPC is
+    cancelled. An error fails the RPC; corruption is also passed to `on_corruption`.
     """
     if client.may_build_large_response(tag):
         current_read_scheduler().start(partial(_run_step, steps, client, tag, done, on_corruption))

@@ -14,7 +14,9 @@ class SlowReadLog:
         self._threshold_s, self._log = threshold, log
 
     def log_if_slow(self, request: RangeRequest, started_at: float, response_bytes: int) -> None:
-        """Logs a range if it was slow. `started_at` is monotonic time in seconds."""
+        """Logs a warning if a Range request took longer than the threshold. `started_at` is its
+        start as monotonic time in seconds.
+        """
         took = time.monotonic() - started_at
         if took > self._threshold_s:
             self._log.warn(

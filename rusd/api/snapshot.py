@@ -20,21 +20,33 @@ from rusd.wire.inprocess import InProcessStream
 from rusd.wire.service import ServerStream, StreamMethod
 
 _GRPC_BLOB_BYTES: Final = 256 << 10
-"""Payload per gRPC message. With etcd's 32 KiB, a Python client needs twice the CPU time."""
+"""Snapshot bytes per gRPC response message. This is larger than etcd's 32 KiB, with which a Python
+client needs twice the CPU time.
+"""
 _GATEWAY_BLOB_BYTES: Final = 32 << 10
-"""Payload per message through the JSON gateway, as in etcd: clients limit the length of a line."""
+"""Snapshot bytes per response message through the JSON gateway. This is etcd's size, because each
+message is one line and clients limit the line length.
+"""
 _READ_CHUNK_BYTES: Final = 1 << 20
 """Bytes read from the backup at a time. Sending them takes the event loop under a millisecond."""
 _IDLE_TIMEOUT_S: Final = 600.0
-"""A client that reads nothing for this long is disconnected, since its backup holds disk space."""
+"""How long a client may read nothing before its snapshot download is aborted. The limit exists
+because an open snapshot holds disk space.
+"""
 _MIN_RATE_BYTES_PER_S: Final = 256 << 10
-"""The slowest acceptable client. An open backup keeps compacted data on disk."""
+"""The minimum average rate at which a client must download a snapshot. Slower downloads are
+aborted, because an open snapshot keeps compacted data on disk.
+"""
 _CONTENDED_IDLE_TIMEOUT_S: Final = 10.0
-"""Replaces `_IDLE_TIMEOUT_S` while other clients are queued."""
+"""How long a client may read nothing of its snapshot while other clients are queued for one. It
+replaces the longer `_IDLE_TIMEOUT_S`.
+"""
 _CONTENDED_QUEUE_LENGTH: Final = 4
-"""With more queued clients than this, the idle timeout shrinks in proportion."""
+"""The number of clients queued for a snapshot above which the idle timeout of a running download
+shrinks, in inverse proportion to the queue length.
+"""
 _IDLE_POLL_INTERVAL_S: Final = 1.0
-"""How often an idle client is checked."""
+"""How often a stalled snapshot download is checked against its idle timeout."""
 
 
 class _ClientTooSlowError(Exception):
@@ -57,8 +69,8 @@ class SnapshotService:
             self.last_backup_time = min(int(last_backup_file.read_bytes()), int(time.time()))
 
     def record_backup(self) -> None:
-        """Sets `last_backup_time` to now. The file is not fsynced: losing it only causes a
-        warning.
+        """Records the current time as that of the last completed backup, in memory and in a file.
+        The file is not fsynced, because losing it only causes a warning.
         """
         self.last_backup_time = int(time.time())
         with suppress(OSError):
@@ -188,7 +200,9 @@ class SnapshotStream:
 
 
 def _idle_timeout_s(queued_clients: int) -> float:
-    """Returns the idle timeout in seconds, given the number of queued clients."""
+    """Returns how many seconds a client may read nothing of its snapshot. The more clients are
+    queued for a snapshot, the shorter the timeout.
+    """
     return (
         _CONTENDED_IDLE_TIMEOUT_S * min(1.0, _CONTENDED_QUEUE_LENGTH / queued_clients)
         if queued_clients

@@ -13,7 +13,9 @@ from rusd.wire.grpc import Status
 
 
 def check_range(request: RangeRequest) -> Status | None:
-    """Checks that a range has a key and valid sort options."""
+    """Returns the error status if a RangeRequest has no key or invalid sort options, and None if it
+    is valid.
+    """
     if not request.key:
         return errors.EMPTY_KEY
     if not 0 <= request.sort_order <= 2 or not 0 <= request.sort_target <= 4:
@@ -22,7 +24,9 @@ def check_range(request: RangeRequest) -> Status | None:
 
 
 def check_put(request: PutRequest) -> Status | None:
-    """Checks that a put has a key, and no value or lease that it also asks to ignore."""
+    """Returns the error status for an invalid PutRequest, or None. A put needs a key, and must not
+    combine a value with `ignore_value` or a lease with `ignore_lease`.
+    """
     if not request.key:
         return errors.EMPTY_KEY
     if request.ignore_value and request.value:
@@ -33,14 +37,19 @@ def check_put(request: PutRequest) -> Status | None:
 
 
 def check_delete_range(request: DeleteRangeRequest) -> Status | None:
-    """Checks that a delete has a key."""
+    """Returns the error status if a DeleteRangeRequest has no key, and None if it is valid."""
     return None if request.key else errors.EMPTY_KEY
 
 
 SMALL_TXN_BYTES: Final = 4096
-"""A transaction up to this size needs no `has_too_many_fields`: it parses in a few milliseconds."""
+"""The largest serialized TxnRequest that is parsed without first counting its fields
+(`has_too_many_fields`). At this size, parsing takes a few milliseconds at most.
+"""
 _MAX_FIELDS_PER_OP: Final = 32
-"""Protobuf fields allowed per permitted operation. Three full lists need six."""
+"""A TxnRequest is rejected without parsing if it has more protobuf fields than this number times
+--max-txn-ops. A transaction with full compare, success and failure lists needs a factor of only
+six.
+"""
 
 
 def has_too_many_fields(message: bytes, max_operations: int) -> bool:
@@ -75,7 +84,9 @@ def has_too_many_fields(message: bytes, max_operations: int) -> bool:
 
 
 _FIXED_FIELD_BYTES: Final = {1: 8, 5: 4}
-"""Size in bytes by protobuf wire type. The fields of a group are counted individually."""
+"""Maps protobuf's fixed-width wire types (1: 64-bit, 5: 32-bit) to their size in bytes. Group
+markers have no payload, so the fields inside a group are counted individually.
+"""
 
 
 def check_txn(plan: TxnPlan, max_operations: int) -> Status | None:
@@ -116,7 +127,9 @@ _CHECK_BY_OP_KIND: Final[dict[int, Callable[[Any], Status | None]]] = {
 
 
 class _WriteSet:
-    """Keys that a branch puts, and ranges that it deletes."""
+    """The keys that one branch of a transaction (success or failure) puts, and the ranges that it
+    deletes.
+    """
 
     def __init__(self) -> None:
         self.puts: set[bytes] = set()
@@ -140,7 +153,9 @@ class _OverlapError(Exception):
 
 
 def _collect_write_set(operations: list[TxnOp]) -> _WriteSet:
-    """Collects the puts and deletes of a branch. Raises `_OverlapError` if they conflict."""
+    """Collects the keys that one branch of a transaction puts and the ranges that it deletes.
+    Raises `_OverlapError` if a key could be put twice, or both put and deleted.
+    """
     total = _WriteSet()
     total.deletes = [
         _deleted_range(request) for kind, request in operations if kind == DELETE_RANGE

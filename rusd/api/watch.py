@@ -24,7 +24,9 @@ _NO_WATCH_ID: Final = -1
 """The watch ID in responses that are not for one particular watcher."""
 
 _PROGRESS_BATCH_WATCHERS: Final = 500
-"""Watchers checked for a progress notification per event loop iteration: 2 ms."""
+"""How many watchers are checked for a progress notification per event loop iteration. That many
+take about 2 ms.
+"""
 _FRAGMENT_FIELD: Final = b"\x38\x01"
 _EMPTY_RANGE_REASON: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID_REASON: Final = "mvcc: duplicate watch ID provided on the WatchStream"
@@ -42,9 +44,8 @@ class WatchService:
         progress_interval: float,
         authenticator: Authenticator,
     ) -> None:
-        """Watchers that ask for fragments get them above `max_response_bytes`.
-
-        `progress_interval` is in seconds.
+        """`max_response_bytes` is the size above which responses are split for watchers that set
+        `fragment`. `progress_interval` is the time between progress notifications, in seconds.
         """
         self.keyspace, self.hub, self.headers = keyspace, hub, headers
         self.max_response_bytes = max_response_bytes
@@ -71,7 +72,9 @@ class WatchService:
         return opened
 
     def _recheck_permissions(self) -> None:
-        """Cancels watchers whose users have lost read permission. etcd lets them continue."""
+        """Cancels the watchers whose users have lost read permission, after a change to the auth
+        store. etcd lets such watchers continue.
+        """
         for stream in list(self.streams):
             stream.recheck_permissions()
 
@@ -106,9 +109,13 @@ class WatchStream:
         self._id_fields: dict[int, bytes] = {}
         self._next_id = 0
         self._progress_requested_at_revision: int | None = None
-        """The revision at which the client requested progress, while that request is pending."""
+        """The keyspace revision at the time of the client's pending progress request; None if no
+        request is pending.
+        """
         self._future_start_revisions: dict[int, int] = {}
-        """Start revisions, by watch ID, that were beyond the synced revision when last checked."""
+        """Maps watch ID to start revision, for watchers that start at a revision this member had
+        not reached when last checked. They must not get progress notifications yet.
+        """
         self._header_revision, self._header = 0, b""
 
     @property
@@ -239,10 +246,11 @@ class WatchStream:
     # From the auth store.
 
     def recheck_permissions(self) -> None:
-        """Cancels the watchers whose user has lost read permission, which clients treat as
-        permanent.
+        """Cancels the watchers whose ranges the stream's user may no longer read. Clients treat the
+        cancellation as permanent.
 
-        If a new login may help, it ends the stream instead, and the client resumes.
+        If the token is invalid instead, the whole stream is ended, so that the client logs in again
+        and resumes.
         """
         if not self._auth_store.enabled or not self._watchers_by_id:
             return
@@ -287,6 +295,9 @@ class WatchStream:
         self._stream.send_with_common_suffix(starts, chunk.events)
 
     def deliver(self, watcher: Watcher, chunk: EventChunk, /) -> None:
+        """Sends a chunk of events to one watcher, in fragments if it is too large and the watcher
+        allows that.
+        """
         header = self._header_at(chunk.revision)
         id_field = self._id_fields[watcher.id]
         if watcher.fragment and len(chunk.events) > self._service.max_response_bytes:
@@ -313,12 +324,15 @@ class WatchStream:
         self._respond(WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=reason))
 
     def on_caught_up(self) -> None:
-        """Retries a progress request that was waiting for the stream's watchers, if any."""
+        """Responds to the client's pending progress request, if any, now that the stream's watchers
+        may have caught up.
+        """
         self._respond_to_progress_request()
 
     def notify_progress(self) -> Iterator[None]:
-        """Sends the synced revision to each idle watcher with `progress_notify`. Yields per
-        watcher.
+        """Sends a progress notification to each synced watcher that has `progress_notify` set and
+        got no events in the last interval. Yields after each watcher, so that the caller can work
+        in batches.
         """
         self._drop_reached_start_revisions(self._hub.synced_revision)
         for watcher in list(self._watchers_by_id.values()):
@@ -353,7 +367,9 @@ class WatchStream:
             self._respond(WatchResponse(watch_id=_NO_WATCH_ID), synced_revision)
 
     def _drop_reached_start_revisions(self, revision: int) -> None:
-        """Stops tracking the future start revisions that `revision` has reached."""
+        """Removes the watchers that start at or before `revision` from `_future_start_revisions`,
+        so that they can get progress notifications.
+        """
         if self._future_start_revisions:
             self._future_start_revisions = {
                 watch_id: start

@@ -35,13 +35,15 @@ This requirement has been added to help prevent "DNS Rebinding" attacks (CVE-201
 
 
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
-"""These methods change nothing, and a page from another origin cannot read their responses."""
+"""HTTP methods that are exempt from the Origin check. They change nothing, and a page from another
+origin cannot read their responses.
+"""
 _PERMISSION_DENIED: Final = 7
 
 
 class HostAndCorsFilter:
-    """Enforces --host-whitelist and --cors, then passes a request to the gateway or the
-    fallback.
+    """Enforces --host-whitelist and --cors on HTTP requests. It passes accepted requests under /v3/
+    to the JSON gateway, and all others to a fallback handler.
     """
 
     def __init__(
@@ -52,7 +54,9 @@ class HostAndCorsFilter:
         fallback: HttpHandler,
         names: Collection[str] = (),
     ) -> None:
-        """`hosts` is --host-whitelist, `origins` --cors, `names` the member's own host names."""
+        """`allowed_hosts` is the value of --host-whitelist, and `allowed_origins` the value of
+        --cors. `own_host_names` are the member's own host names, which are safe from DNS rebinding.
+        """
         self._hosts = None if not hosts or _WILDCARD in hosts else frozenset(hosts)
         self._origins, self._own_host_names = frozenset(origins), frozenset(names)
         self._gateway, self._fallback = gateway, fallback

@@ -29,7 +29,7 @@ class _JsonObject(list[tuple[str, Any]]):
 
 
 class _JsonNumber(str):
-    """A JSON number that is not a small integer."""
+    """A JSON float or very long integer, kept as text so that it loses no precision."""
 
     __slots__ = ()
 
@@ -46,14 +46,17 @@ _decoder: Final = json.JSONDecoder(
     parse_constant=_reject_constant,
 )
 _MAX_NESTING_DEPTH: Final = 147
-"""The depth of a put in a transaction nested in 48 others.
+"""The maximum nesting depth of JSON objects and lists in a request. It allows a put inside 49
+nested transactions.
 
-protobuf parses at most 100 levels of nesting, and a response has one more than its request.
+protobuf parses at most 100 levels of nested messages, and a response has one level more than its
+request.
 """
 _MAX_COMMAS: Final = 50_000
-"""Bounds the number of values in a body. A transaction of 10,000 puts has 20,000 commas.
+"""The maximum number of commas in a JSON request body, as a cheap limit on its number of values. A
+transaction of 10,000 puts has 20,000 commas.
 
-Python's `json` holds the GIL while it parses a message, for up to 2 µs per value.
+The limit is needed because Python's `json` holds the GIL while it parses, for up to 2 µs per value.
 """
 _match_whitespace: Final = re.compile(r"[ \t\r\n]*").match
 
@@ -240,4 +243,6 @@ _CONVERTERS: Final[dict[int, Callable[[FieldDescriptor, Any], object]]] = {
     FieldDescriptor.TYPE_BYTES: _convert_bytes,
     FieldDescriptor.TYPE_ENUM: _convert_enum,
 }
-"""Converters for every field type that requests use, except messages."""
+"""Functions that convert a JSON value to a protobuf field value, by field type. Covers every
+non-message type that etcd's requests use.
+"""

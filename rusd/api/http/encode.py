@@ -17,7 +17,9 @@ def to_json(descriptor: Descriptor, message: bytes) -> bytes:
 
 
 def error_json(code: int, message: str) -> dict[str, object]:
-    """Returns the JSON object of a google.rpc.Status."""
+    """Returns the JSON object for a gRPC error with `code` and `message`, in the format of
+    google.rpc.Status.
+    """
     return {"code": code, "message": message} if message else {"code": code}
 
 

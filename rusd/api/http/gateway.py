@@ -30,10 +30,14 @@ _JSON_CONTENT_TYPE_HEADER: Final = ("Content-Type", _JSON_CONTENT_TYPE)
 _METADATA_HEADER_PREFIX: Final = "grpc-metadata-"
 _OK_HEADERS: Final[HeaderFields] = (("Grpc-Metadata-Content-Type", "application/grpc"),)
 _MAX_INLINE_JSON_BYTES: Final = 32 * 1024
-"""JSON above this size is converted on a thread. This much takes about a millisecond."""
+"""The largest message that is converted to or from JSON on the event loop, which takes about a
+millisecond. Larger ones are converted on a thread.
+"""
 
 _MAX_QUEUED_RESPONSE_BYTES: Final = 1024 * 1024
-"""A stream is congested once this much of its output is waiting to be converted to JSON."""
+"""How many bytes of a stream's responses may wait for conversion to JSON. Beyond this, the gateway
+applies backpressure to the service.
+"""
 
 
 class JsonGateway:
@@ -65,8 +69,8 @@ class JsonGateway:
                 self._parse_body(route, head, request.body, exchange)
 
     def run_conversion(self, size: int, work: Callable[[], T], done: Callable[[T], None]) -> None:
-        """Calls `done` with the result of `work`, which runs on a thread if `size` bytes
-        is large.
+        """Runs the JSON conversion `convert`, and passes its result to `on_done`. It runs on a
+        thread if the input, of `size_bytes` bytes, is too large for the event loop.
         """
         if size <= _MAX_INLINE_JSON_BYTES:
             done(work())
@@ -108,7 +112,9 @@ class JsonGateway:
 
 
 class RequestBodyParser:
-    """Parses the messages of a request body incrementally, since there may be a million."""
+    """Parses the JSON messages of an HTTP request body into protobuf. It works in short time
+    slices, because a streaming request may contain a million messages.
+    """
 
     TIME_SLICE_S: Final = 0.001
     """How long one call of `parse_more` runs."""
@@ -116,7 +122,9 @@ class RequestBodyParser:
     def __init__(
         self, descriptor: Descriptor, body: bytes, max_message_bytes: int, *, client_streaming: bool
     ) -> None:
-        """Unless `client_streaming` is set, only the first message is parsed."""
+        """Prepares to parse `body` as messages of the protobuf type `descriptor`. Unless
+        `client_streaming` is set, only the first message is parsed.
+        """
         self._unparsed = (
             decode_requests(descriptor, body)
             if client_streaming
@@ -150,7 +158,9 @@ class RequestBodyParser:
 
 
 class _RequestFeeder:
-    """Feeds a body's messages to a streaming service, as fast as the client reads the responses."""
+    """Passes the messages of an HTTP request body to a streaming gRPC service. It pauses while the
+    client is not reading the responses.
+    """
 
     def __init__(
         self,
@@ -162,10 +172,14 @@ class _RequestFeeder:
         self._gateway, self._body, self.stream = gateway, body, stream
         self._scheduler = scheduler
         self._busy = False
-        """True while more of the body is being parsed, and after the stream was half-closed."""
+        """Whether no messages may be passed to the service: either more of the request body is
+        being parsed, or the whole body has been delivered.
+        """
 
     def resume(self) -> None:
-        """Resumes after the client has read responses, or more of the body has been parsed."""
+        """Continues to pass request messages to the service, for example after the client has read
+        pending responses.
+        """
         while self._scheduler.has_time():
             if not self.run_step():
                 return
@@ -230,7 +244,7 @@ class _StreamResponder:
         self._feeder: _RequestFeeder | None = None
         self._headers_sent = False
         self._queued_messages: deque[bytes] = deque()
-        """Messages queued behind the one that is being converted to JSON."""
+        """Serialized response messages that wait to be converted to JSON."""
         self._queued_bytes = 0
         self._is_converting = False
         self._final_status: list[Status | None] = []

@@ -20,13 +20,17 @@ from rusd.wire.grpc import Code
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 
 CheckCallback = Callable[[str], None]
-"""Called once with the reason why a check failed, or with "" if it passed."""
+"""Receives the result of a health check: the reason for its failure, or "" if it passed. It is
+called exactly once.
+"""
 
 HealthCheck = Callable[[CheckCallback], None]
 
 _ALARMS: Final = ((NOSPACE, "NOSPACE"), (CORRUPT, "CORRUPT"))
 _DISK_SPACE_CHECK: Final = "disk_space"
-"""A check that etcd lacks. To match etcd's output, `verbose` lists it only when it fails."""
+"""The name of the /readyz check that fails while the WAL's disk is full. etcd has no such check, so
+to match its output, `?verbose` lists this one only when it fails.
+"""
 
 
 class HealthChecks:
@@ -42,7 +46,9 @@ class HealthChecks:
         corruption_reporter: CorruptionReporter,
         conflict: Callable[[], str],
     ) -> None:
-        """`conflict` describes a history conflict or quorum loss that blocks this member."""
+        """`describe_conflict` returns text for /health that explains why this member cannot serve:
+        its Raft log conflicts with its peers', or quorum is lost. It returns "" otherwise.
+        """
         self._describe_conflict = conflict
         self._keyspace, self._membership = keyspace, membership
         self._alarms, self._replica = alarms, replica
@@ -52,7 +58,9 @@ class HealthChecks:
         self.last_check_results: dict[tuple[str, str], bool] = {}
         """Whether each check passed when it last ran, by (endpoint name, check name)."""
         self.check_counts: Counter[tuple[str, str, bool]] = Counter()
-        """The number of runs by (endpoint name, check name, passed)."""
+        """How often each /livez and /readyz check has run, keyed by (endpoint name, check name,
+        whether it passed).
+        """
 
     def routes(self) -> dict[str, HttpHandler]:
         """Returns the HTTP handlers by path, including one path per individual check."""
@@ -170,9 +178,11 @@ class HealthChecks:
 
 
 def startup_routes(status: Callable[[], tuple[str, bool]]) -> dict[str, HttpHandler]:
-    """Returns the HTTP handlers, by path, to use before the process has opened its member.
+    """Returns the HTTP handlers, by path, that serve health checks and metrics while the member is
+    still starting.
 
-    `status` returns why startup is waiting (empty if it is not), and whether an operator must act.
+    `get_status` returns why startup is waiting (empty if it is not), and whether an operator must
+    act.
     """
 
     def handle(request: HttpRequest, exchange: HttpExchange) -> None:

@@ -19,15 +19,17 @@ class LazyHandler:
         executor: Executor,
         on_error: Callable[[Exception], None],
     ) -> None:
-        """`load` runs on a thread, and returns a factory that then creates the handler on the event
-        loop.
+        """`load` runs on `executor` at the first request and returns a factory. The factory then
+        creates the real HTTP handler on the event loop.
 
-        If either raises, `on_error` gets the exception and the next request tries again.
+        If either step raises, `on_error` gets the exception and the next request tries again.
         """
         self._load, self._executor, self._on_error = load, executor, on_error
         self._handler: HttpHandler | None = None
         self._queued_requests: list[tuple[HttpRequest, HttpExchange]] = []
-        """Holds at most one request per HTTP/1 connection or HTTP/2 stream."""
+        """Requests that arrived while the handler is being loaded. There is at most one per HTTP/1
+        connection or HTTP/2 stream.
+        """
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Passes a request to the handler, or queues it until the handler is loaded."""

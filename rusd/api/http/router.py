@@ -14,8 +14,8 @@ class HttpRouter:
     """Dispatches an HTTP request to the handler for its path."""
 
     def __init__(self, routes: Mapping[str, HttpHandler]) -> None:
-        """A top-level path that ends in a slash, such as "/console/", matches all paths
-        under it.
+        """`routes` maps URL paths to handlers. A top-level path that ends in a slash, such as
+        "/console/", matches all paths under it.
         """
         self._routes = routes
 

@@ -95,7 +95,7 @@ class GatewayRoute(NamedTuple):
     """The gRPC method behind a gateway path, with its message types and streaming mode."""
 
     method: bytes
-    """As in gRPC's `:path` header: "/package.Service/Method"."""
+    """The full gRPC method path, in the form "/package.Service/Method"."""
     request: Descriptor
     response: Descriptor
     client_streaming: bool
@@ -120,4 +120,6 @@ def _build_routes() -> Mapping[str, GatewayRoute]:
 
 
 ROUTES: Final = _build_routes()
-"""The routes by HTTP path. The caller replaces the prefix "/v3beta/" with "/v3/"."""
+"""Maps each HTTP path of the JSON gateway, such as "/v3/kv/range", to its gRPC method. Callers must
+first replace the prefix "/v3beta/" with "/v3/".
+"""
