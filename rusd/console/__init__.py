@@ -1,1 +1,3 @@
-"""The web console, and the Insight and Overview services that it and `rusd ctl` call."""
+"""The web console, and two rusd-specific gRPC services that the console and `rusd ctl` call:
+Insight (key usage, history and load) and Overview (cluster status).
+"""

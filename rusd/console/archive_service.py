@@ -1,5 +1,5 @@
-"""Insight.KeysAt and Insight.ArchivedHistory: reads of past revisions from the continuous
-backup.
+"""Serves the Insight.KeysAt and Insight.ArchivedHistory RPCs, which read past revisions, even
+compacted ones, from the continuous backup.
 """
 
 from typing import Final
@@ -23,8 +23,8 @@ _SERVICE_PATH: Final = "/rusd.Insight/"
 
 
 class ArchiveQueryService:
-    """Checks permissions for queries of the continuous backup, and runs them in a worker
-    process.
+    """Serves the RPCs that read past revisions from the continuous backup. It checks the caller's
+    permissions, and runs each query in a worker process.
     """
 
     def __init__(

@@ -1,4 +1,6 @@
-"""The Overview service: any member reports the status of all members."""
+"""The `rusd.Overview` gRPC service, through which a client gets the status of all members from any
+one member, or finalizes an upgrade.
+"""
 
 import asyncio
 import math
@@ -47,10 +49,10 @@ class ClusterStatusService:
         backup: SnapshotService,
         archiver: Archiver,
     ) -> None:
-        """Registers the STATUS peer method.
+        """Registers the handler through which peers request this member's status.
 
-        `level` is the cluster's feature level. `diagnostics` are the sources of this member's
-        findings.
+        `feature_level` is the cluster's feature level, which rises when an upgrade is finalized.
+        `diagnostics` are functions that return the problems found on this member.
         """
         self._archiver = archiver
         self._remediations, self._diagnostics, self._backup = remediations, diagnostics, backup
@@ -68,7 +70,9 @@ class ClusterStatusService:
         ]
 
     def members(self, calls: list[UnaryCall]) -> None:
-        """Handles Overview.Members. Calls that arrive together share one query of the peers."""
+        """Handles Overview.Members, which returns the status of every member. Calls that arrive
+        together share one round of requests to the peers.
+        """
         callers = [
             (client, tag) for client, tag, _, _ in parse_calls(calls, pb.MembersRequest.FromString)
         ]
@@ -121,7 +125,9 @@ class ClusterStatusService:
         return self._encode_local_status()
 
     def _encode_local_status(self) -> bytes:
-        """Returns this member's StatusResponse and Report, serialized and concatenated."""
+        """Returns this member's status as two concatenated protobuf messages: etcd's
+        StatusResponse, and rusd's Report with its version, diagnostics and backup state.
+        """
         local_id = self._membership.local_id
         name = display_name(self._membership.members.get(local_id) or Member(ID=local_id))
         report = pb.Report(

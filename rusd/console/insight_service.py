@@ -1,4 +1,6 @@
-"""The Insight service: storage usage, top clients, key history, diffs and key search."""
+"""The `rusd.Insight` gRPC service, which reports storage usage, the busiest clients, key history
+and diffs, and searches for keys.
+"""
 
 import asyncio
 from collections import defaultdict
@@ -49,11 +51,17 @@ _MAX_SEARCH_TERMS: Final = 10
 _MIN_TOP_INTERVAL_MS: Final = 500
 _MAX_TOP_INTERVAL_MS: Final = 60_000
 _SAMPLES_PER_YIELD: Final = 500
-"""The number of samples or watchers to count between two yields: about a millisecond."""
+"""How many request samples or watchers Insight.Top aggregates before yielding to the event loop.
+That many take about a millisecond.
+"""
 _AUTHOR_LOOKUPS_PER_YIELD: Final = 50
-"""The number of revision authors to look up between two yields: about a millisecond."""
+"""For how many revisions Insight.History looks up the user who wrote them before yielding to the
+event loop. That many take about a millisecond.
+"""
 _MAX_ATTRIBUTED_WATCHERS: Final = 20
-"""An event is attributed to the clients of at most this many of its watchers."""
+"""In the per-client statistics of Insight.Top, the load of a sampled watch event is divided among
+at most this many of its watchers.
+"""
 _INITIAL_REVISION: Final = 1
 """The revision of a keyspace before its first write."""
 
@@ -95,7 +103,9 @@ class InsightService:
         ]
 
     def _authorize_read(self, caller: UnaryClient, tag: int, keys: KeyRange) -> bool:
-        """Returns whether the caller may read the whole range. If not, it also fails the call."""
+        """Returns whether the caller may read all keys in the range `keys`. If not, it also fails
+        the RPC with the auth error.
+        """
         try:
             self._auth.check(identity_of(caller), READ, keys.start, keys.range_end)
         except AuthError as error:
@@ -104,16 +114,16 @@ class InsightService:
         return True
 
     def _may_see_users(self, caller: UnaryClient) -> bool:
-        """Returns whether the caller may see other users and clients: root, or anyone
-        without auth.
+        """Returns whether responses to the caller may include user names and client addresses. They
+        may if the caller is root, or auth is disabled.
         """
         return not self._auth.enabled or self._auth.is_root(identity_of(caller))
 
     def _run_sliced(
         self, caller: UnaryClient, tag: int, steps: Generator[None, None, Message]
     ) -> None:
-        """Runs a response generator in time slices, and replies with the revision at its
-        completion.
+        """Runs the generator `steps` in time slices, so that it does not block the event loop, and
+        sends its result to the caller. The response header has the revision at completion.
         """
 
         def reply(response: Message) -> None:
@@ -125,8 +135,8 @@ class InsightService:
     def _run_linearizable(
         self, caller: UnaryClient, tag: int, steps: Generator[None, None, Message]
     ) -> None:
-        """Like `_run_sliced`, but first waits until this member has applied every entry committed
-        before the call.
+        """Waits for ReadIndex, so that the read is linearizable. Then runs the generator `steps` in
+        time slices, and sends its result to the caller.
         """
 
         def on_read_index(error: Exception | None) -> None:
@@ -183,7 +193,9 @@ class InsightService:
     def _finish_sampling(
         self, caller: UnaryClient, tag: int, request: pb.TopRequest, since: float
     ) -> None:
-        """Ends the sampling interval that started at the monotonic time `since`, and responds."""
+        """Ends the sampling interval of an Insight.Top call, and responds with the load measured
+        since the monotonic time `since`.
+        """
         # Copy the weights now: they double whenever the sampler drops samples.
         samples = [
             (sample, sample.weight) for sample in self.sampler.samples if sample.taken_at >= since
@@ -334,10 +346,11 @@ class InsightService:
         )
 
     def _resolve_start_revision(self, point: pb.Moment) -> int:
-        """Returns the revision that a diff starts from: 1 for a time before the first write.
+        """Resolves the start of a diff, given as a time or revision, to a revision. A time before
+        the first write resolves to revision 1.
 
-        Only the start of a diff gets this fallback. At its end such a time raises UnknownTimeError,
-        because `rusd ctl restore` would otherwise delete all keys.
+        The end of a diff has no such fallback and raises UnknownTimeError, because `rusd ctl
+        restore` would otherwise delete all keys.
         """
         try:
             return self._resolve_revision(point)
@@ -383,8 +396,8 @@ class InsightService:
                 caller.reply(tag, header + response.SerializeToString())
 
     def _resolve_revision(self, point: pb.Moment) -> int:
-        """Resolves a time or revision to a revision; 0 means the current one. Raises
-        UnknownTimeError.
+        """Returns the revision for `point`, which holds either a time or a revision (0 for the
+        current one). Raises UnknownTimeError if the time is too old to be mapped.
         """
         if point.WhichOneof("moment") == "time":
             return self._revision_times.revision_at(point.time)
@@ -392,8 +405,8 @@ class InsightService:
 
 
 def _parse_grouping(requested: pb.Grouping) -> tuple[PrefixGrouping, int]:
-    """Returns the requested grouping and the maximum number of groups, with defaults and limits
-    applied.
+    """Converts a request's options for grouping keys by prefix, applying defaults and limits.
+    Returns the `PrefixGrouping` and the maximum number of groups to report.
     """
     depth = min(requested.depth or 1, _MAX_GROUP_DEPTH)
     limit = min(requested.limit or _MAX_GROUPS, _MAX_GROUPS)
@@ -411,7 +424,9 @@ def _usage_to_proto(prefix: bytes, group: PrefixUsage) -> pb.Usage:
 
 
 def _add_sample(sample: LoadSample, weight: float, loads: Iterable[pb.Load]) -> None:
-    """Adds a sample to each of `loads`, counting it `weight` times."""
+    """Adds a sampled request or watch event to the operation and byte counters of each of `loads`,
+    counting it `weight` times.
+    """
     count, size = round(weight), round(weight * sample.size)
     for load in loads:
         if sample.kind is SampleKind.READ:
@@ -426,7 +441,9 @@ def _add_sample(sample: LoadSample, weight: float, loads: Iterable[pb.Load]) -> 
 
 
 def _top_loads(loads: LoadsByName, limit: int) -> list[pb.Load]:
-    """Returns up to `limit` loads, ordered by operations and then by watchers, highest first."""
+    """Returns the load counters of the `limit` busiest prefixes, clients or users, ordered by their
+    number of operations and then of watchers.
+    """
     for name, load in loads.items():
         load.name = name
     nonempty = [each for each in loads.values() if each.ByteSize() > 0]

@@ -24,13 +24,19 @@ from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.ranges import prefix_range
 
 _MAX_PAGE_BYTES: Final = 2 << 20
-"""A page ends with the first item that takes it over this size."""
+"""The soft size limit of one page of key history or diff results. The item that exceeds it is the
+last of the page.
+"""
 _EVENTS_PER_YIELD: Final = 20
-"""The number of events to read between two yields: 1 to 2 ms if they are not cached."""
+"""How many stored events are read before yielding to the event loop. That many take 1 to 2 ms if
+they are not cached.
+"""
 
 
 _NOT_REPLACED: Final = 0
-"""The "replaced at" revision of a key's current event, which nothing has replaced."""
+"""Stands in for the revision at which a key's value was overwritten or deleted, when the value is
+still current.
+"""
 
 
 class KeyHistoryPage(NamedTuple):
@@ -43,7 +49,8 @@ class KeyHistoryPage(NamedTuple):
 def read_key_history(
     keyspace: Keyspace, key: bytes, before: int, limit: int
 ) -> Generator[None, None, KeyHistoryPage]:
-    """Returns up to `limit` events of `key` with revisions below `before`, newest first.
+    """Returns up to `limit` put and delete events of `key` with revisions below `before_revision`,
+    newest first.
 
     The generator yields between batches of reads. Compacted revisions are omitted.
     """
@@ -83,8 +90,8 @@ def read_key_history(
 
 
 def _replaced_event_rows(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
-    """Maps rows of the history table to (row key in the events table, revision that replaced the
-    event).
+    """Yields (row key in the events table, revision at which it was overwritten or deleted) for
+    each old version of a key in `replaced`, a scan of the history table.
     """
     for row, value in replaced:
         yield row[-8:] + value[8:], U64.unpack_from(value)[0]
@@ -93,8 +100,9 @@ def _replaced_event_rows(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tu
 def _range_deleted_event_rows(
     content: KeyspaceState, key: bytes
 ) -> Generator[None, None, list[tuple[bytes, int]]]:
-    """Returns (event row key, delete revision) for each large range delete that removed `key`,
-    newest first.
+    """Finds the versions of `key` that large range deletes removed, which are recorded in tombstone
+    blocks instead of the history table. Returns (row key in the events table, revision of the
+    delete) pairs, newest first.
     """
     rows = []
     events = content.backend.events
@@ -124,7 +132,7 @@ def diff_revisions(
 ) -> Generator[None, None, tuple[list[KeyDiff], bool]]:
     """Returns the keys under `prefix` whose value or lease differs between two revisions.
 
-    The result has up to `limit` keys greater than `after`, and a flag that is set if there are
+    The result has up to `limit` keys greater than `after_key`, and a flag that is set if there are
     more. Raises CompactedError and FutureRevisionError.
     """
     older, newer = sorted(revisions)

@@ -8,11 +8,13 @@ from rusd.mvcc.keyspace import Keyspace
 
 _CHUNK_KEYS: Final = 1000
 _CHUNK_BYTES: Final = 1 << 20
-"""Limits a chunk, together with `_CHUNK_KEYS`. One chunk takes 0.5 ms, or 1 ms if all its keys
-match.
+"""The maximum total size of the keys that a search scans before yielding to the event loop;
+`_CHUNK_KEYS` limits their number. One such chunk takes 0.5 ms, or 1 ms if all its keys match.
 """
 _MAX_PAGE_BYTES: Final = 2 << 20
-"""A page ends with the first key that takes it over this size."""
+"""The soft size limit of one page of search results. The key that exceeds it is the last of the
+page.
+"""
 
 
 class SearchPage(NamedTuple):

@@ -27,23 +27,33 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.ranges import prefix_end, prefix_range
 
 _ROWS_PER_CHUNK: Final = 1000
-"""The number of keys or rows between two yields: about half a millisecond."""
+"""How many keys or history rows the usage scan processes before yielding to the event loop. That
+many take about half a millisecond.
+"""
 _MAX_SAMPLED_KEYS: Final = 10_000
 """The maximum number of live keys whose values are read to estimate sizes."""
 _HISTORY_STRIDE_DIVISOR: Final = 20
-"""The sampling stride for old revisions is the number of rows scanned so far, divided by this."""
+"""Controls how many old revisions are sampled to estimate their size: after n rows have been
+scanned, one in every n / `_HISTORY_STRIDE_DIVISOR` is read.
+"""
 _MAX_HISTORY_STRIDE: Final = 500
-"""At least one in this many old revisions is read for its size."""
+"""The largest sampling interval for estimating the size of old revisions: at least one in this many
+is read from disk.
+"""
 _READS_PER_YIELD: Final = 20
-"""The number of rows to read between two yields: up to 2 ms if they are not cached."""
+"""How many rows are read from the backend before yielding to the event loop. That many take up to 2
+ms if they are not cached.
+"""
 _TOMBSTONE_STRIDE: Final = 100
-"""One in this many keys of a tombstone block is read for its size."""
+"""The sampling interval for estimating the size of keys that a large range delete removed: one in
+this many is read from disk.
+"""
 _MAX_GROUPS: Final = 100_000
 
 
 class PrefixGrouping(NamedTuple):
-    """Groups keys by their prefix up to `depth` delimiters below `prefix`. See `PrefixGrouping` in
-    insight.proto.
+    """A rule for grouping keys like directories: by their prefix up to `depth` delimiters below
+    `prefix`. See `Grouping` in insight.proto.
     """
 
     prefix: bytes
@@ -51,11 +61,12 @@ class PrefixGrouping(NamedTuple):
     delimiter: bytes = b"/"
 
     def group_of(self, key: bytes) -> tuple[bytes, int]:
-        """Returns a key's group prefix, and the offset from which to search for a further
-        delimiter.
+        """Returns the prefix under which `key` is grouped, and an offset for recognizing other keys
+        of the group.
 
-        The offset is -1 if the group is at the full depth. Then every key with that prefix belongs
-        to the group.
+        Another key with that prefix is in the same group if it has no delimiter at or after the
+        offset. The offset is -1 if the prefix has the full depth, so that all keys with it are in
+        the group.
         """
         find, delimiter = key.find, self.delimiter
         end, start = len(self.prefix), len(self.prefix) + 1
@@ -69,11 +80,10 @@ class PrefixGrouping(NamedTuple):
     def split_runs(
         self, keys: Sequence[bytes], key_of: Callable[[bytes], bytes] = bytes
     ) -> Iterator[tuple[bytes, int, int]]:
-        """Splits sorted keys into runs of one group, and yields (group prefix, start index, end
-        index).
+        """Splits sorted keys into runs of consecutive keys that have the same group prefix. Yields
+        (group prefix, start index, exclusive end index) for each run.
 
-        The end index is exclusive. `keys` may also be rows in key order, from which `key_of`
-        extracts the key.
+        `keys` may also be rows in key order, from which `key_of` extracts the key.
         """
         first, count = 0, len(keys)
         while first < count:
@@ -98,7 +108,9 @@ class PrefixGrouping(NamedTuple):
 
 @dataclass(slots=True)
 class PrefixUsage:
-    """The number and total bytes of a group's live keys and of its old revisions."""
+    """The number and estimated total bytes of the live keys under a prefix, and of their old
+    revisions.
+    """
 
     keys: int = 0
     size: float = 0
@@ -113,7 +125,8 @@ def compute_usage(
     keys_only: bool = False,
     random_below: Callable[[int], int] = randrange,
 ) -> Generator[None, None, dict[bytes, PrefixUsage]]:
-    """Returns the usage of each group under the grouping's prefix. Concurrent writes may be missed.
+    """Returns the storage used by the keys under `grouping.prefix`, broken down by sub-prefix.
+    Concurrent writes may be missed.
 
     With `keys_only`, only live keys are counted and the disk is not read. `random_below(n)` picks
     the offset of the first sample in a chunk. Raises TooManyGroupsError and CorruptBackendError.
@@ -181,7 +194,9 @@ def _add_old_revisions(totals: PrefixUsage, count: int, size: float) -> None:
 
 
 def _check_limit_and_yield(groups: Sized) -> Generator[None, None, None]:
-    """Yields to the event loop. Raises TooManyGroupsError if there are too many groups."""
+    """Raises TooManyGroupsError if the usage scan has found too many distinct key prefixes, and
+    otherwise yields to the event loop.
+    """
     if len(groups) > _MAX_GROUPS:
         raise TooManyGroupsError
     yield
@@ -216,10 +231,10 @@ def _event_sizes(tables: Backend, events: list[bytes]) -> Generator[None, None, 
 
 
 def _estimate_bytes(sizes: list[int], step: int, first: int, last: int) -> float:
-    """Estimates the total bytes of a chunk's rows [first, last), indexed from its first sampled
-    row.
+    """Estimates the total bytes of the rows [first, last) from a sample: `sizes` has the size of
+    every `step`th row, starting at row 0.
 
-    `sizes` has the size of every `step`th row. A run that contains no sample uses the chunk's mean.
+    If no sampled row lies in the range, the mean of all `sizes` is used.
     """
     sampled = sizes[max(0, -(-first // step)) : max(0, -(-last // step))] or sizes
     return sum(sampled) / len(sampled) * (last - first) if sampled else 0

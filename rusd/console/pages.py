@@ -19,7 +19,9 @@ _STATIC_FILES: Final = {
     for path in Path(__file__).with_name("static").iterdir()
     if path.suffix[1:] in _CONTENT_TYPES
 }
-"""Read at import, because an upgrade may replace the files."""
+"""The contents of the web console's static files, by file name. They are read at import, because an
+upgrade may replace the files on disk.
+"""
 _SECURITY_HEADERS: Final[HeaderFields] = (
     (
         "Content-Security-Policy",
@@ -29,7 +31,9 @@ _SECURITY_HEADERS: Final[HeaderFields] = (
     ("Referrer-Policy", "same-origin"),
 )
 _OPENER_POLICY: Final = ("Cross-Origin-Opener-Policy", "same-origin-allow-popups")
-"""Lets the page open another member's console and hand the login over to it."""
+"""A response header that lets the console open another member's console in a new window and pass
+the user's login to it.
+"""
 _NOT_FOUND: Final = HttpResponse(404, b"404 page not found\n")
 
 

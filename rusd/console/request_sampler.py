@@ -21,9 +21,11 @@ from rusd.wire.grpc import Status
 from rusd.wire.service import ClientIdentity, ObservedClient, RequestHeaders, UnaryCall
 
 _MAX_SAMPLES: Final = 1000
-"""Above this number of samples, half are dropped at random and the sampling rate is halved."""
+"""The maximum number of request and event samples kept. When it is exceeded, half are dropped at
+random and the sampling rate is halved.
+"""
 _MAX_CHANGES_PER_TXN: Final = 100
-"""At most this many changes of one transaction are sampled."""
+"""The maximum number of watch events that are sampled from a single transaction."""
 
 
 class SampleKind(Enum):
@@ -63,7 +65,7 @@ class RequestSampler:
         self._active_callers = 0
         self.samples: list[LoadSample] = []
         self._stride = 1
-        """The mean stride: one in this many requests is sampled."""
+        """The current sampling interval: on average, one in this many requests is sampled."""
         self._requests_to_skip = self._txns_to_skip = 0
         """The numbers of requests and of transactions to skip before the next sample."""
 
@@ -88,8 +90,8 @@ class RequestSampler:
             self.samples = []
 
     def _next_gap(self) -> int:
-        """Returns a random distance to the next sample. A fixed stride could always hit the same
-        client.
+        """Returns how many requests ahead the next sample is. The gap is random, because a fixed
+        one could always hit the same client.
         """
         return 1 + int(random() * (2 * self._stride - 1))
 
@@ -104,7 +106,10 @@ class RequestSampler:
     def _sample_calls(
         self, path: bytes, calls: list[UnaryCall], passed: list[UnaryCall]
     ) -> list[UnaryCall]:
-        """Samples a batch of calls. This is a `CallObserver`."""
+        """Takes samples from a batch of incoming calls, as a `CallObserver` of the dispatcher.
+        Returns `passed`, the calls to dispatch, with each sampled read wrapped to record its
+        response size.
+        """
         index, count = self._requests_to_skip, len(calls)
         if index < count:
             passed = passed.copy()
@@ -139,7 +144,7 @@ class RequestSampler:
         return ObservedClient(passed[0], record_response_size), tag, head, message
 
     def _sample_changes(self) -> None:
-        """Samples the changes that are about to be sent to watchers."""
+        """Takes samples from the key changes that are about to be sent to watchers as events."""
         transactions = self._keyspace.undelivered_txns
         index, count = self._txns_to_skip, len(transactions)
         while index < count:
@@ -155,8 +160,8 @@ class RequestSampler:
 
 
 def _classify_txn(message: bytes) -> tuple[SampleKind, bytes]:
-    """Returns the kind and key of a serialized TxnRequest: those of its first write, or else of its
-    first read.
+    """Returns whether a serialized TxnRequest counts as a read or a write, and the key to attribute
+    it to: that of its first write, or else of its first compare or read.
     """
     request = TxnRequest.FromString(message)
     read = request.compare[0].key if request.compare else b""
@@ -171,7 +176,9 @@ def _classify_txn(message: bytes) -> tuple[SampleKind, bytes]:
 def _make_classifier(
     kind: SampleKind, request_type: Any
 ) -> Callable[[bytes], tuple[SampleKind, bytes]]:
-    """Returns a function that extracts the kind and key from a serialized request of one type."""
+    """Returns a function that parses a serialized request of `request_type`, and returns `kind`
+    (read or write) with the request's key.
+    """
     parse = request_type.FromString
     return lambda message: (kind, parse(message).key)
 

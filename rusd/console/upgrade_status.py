@@ -17,10 +17,12 @@ def newest_version(versions: Sequence[str]) -> str:
 
 
 def check_target_version(members: Sequence[MemberState], level: int, target: str) -> None:
-    """Raises UnsafeVersionError unless a rolling restart can move the members to `target`.
+    """Raises UnsafeVersionError unless a rolling restart can move the members to the version
+    `target`, such as "0.2.0".
 
-    `target` is a version such as "0.2.0", and `level` is the cluster's feature level. A release
-    interoperates with the previous and the next minor release only.
+    `feature_level` is the cluster's finalized feature level, which determines the oldest release
+    that can open its data. A release interoperates with the previous and the next minor release
+    only.
     """
     series = _major_minor(target)
     if series < _major_minor(RELEASE_BY_LEVEL[1]):
@@ -51,10 +53,10 @@ def check_target_version(members: Sequence[MemberState], level: int, target: str
 
 
 def upgrade_steps(members: Sequence[MemberState], level: int, release: str) -> Iterator[str]:
-    """Yields the operator's remaining steps until all members run `release` and the upgrade is
-    finalized.
+    """Yields instructions for the operator: the steps that remain until all members run the version
+    `release` and the upgrade is finalized.
 
-    `level` is the cluster's feature level.
+    `feature_level` is the cluster's current feature level, which finalization raises.
     """
     finalizes_in_s = max((member.report.finalizes_in for member in members), default=0)
     needs_finalization = level not in RELEASE_BY_LEVEL or _major_minor(release) > _major_minor(
@@ -100,7 +102,9 @@ def _major_minor(version: str) -> tuple[int, int]:
 
 
 def _version_of(member: MemberState) -> str:
-    """Returns the version of a member that responds. Only the first release reports none."""
+    """Returns the rusd version of a reachable member. A member that reports no version runs the
+    first release, which lacked that field.
+    """
     return member.rusd_version or RELEASE_BY_LEVEL[1]
 
 

@@ -13,12 +13,16 @@ from rusd.pb.insight_pb2 import YamlRequest, YamlResponse
 from rusd.wire.service import UnaryCall, UnaryClient, UnaryMethod
 
 _MAX_REQUEST_BYTES: Final = 256 << 10
-"""A request of this size takes a quarter of a second of CPU time on the worker thread."""
+"""The maximum size of a request to convert Kubernetes objects to YAML. Converting this much takes a
+quarter of a second of CPU time on the worker thread.
+"""
 _MAX_PENDING_REQUESTS: Final = 16
 
 
 class YamlService:
-    """Converts values to YAML on a worker thread, one request at a time."""
+    """Serves Insight.Yaml, which converts stored Kubernetes objects to YAML. It works on one
+    thread, one request at a time.
+    """
 
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="yaml")

@@ -18,7 +18,9 @@ MAX_YAML_LINES: Final = 100_000
 MAX_NESTING_DEPTH: Final = 100
 
 _FIELDS_JSON: Final = Path(__file__).with_name("fields.json").read_bytes()
-"""Read at import, because an upgrade may replace the file. It is parsed on first use."""
+"""The contents of fields.json, the protobuf schema of Kubernetes' types. It is read at import,
+because an upgrade may replace the file, and parsed on first use.
+"""
 _PROTOBUF_MAGIC: Final = b"k8s\0"
 _VARINT, _BYTES, _GROUP = 0, 2, 3  # protobuf's wire types
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -46,8 +48,8 @@ class _ObjectTooLargeError(Exception):
 
 
 class _ObjectDecoder:
-    """Decodes the protobuf messages of one object. Raises _ObjectTooLargeError if it exceeds the
-    limits.
+    """Decodes one Kubernetes object from protobuf to dicts and lists. Raises _ObjectTooLargeError
+    if it is nested too deeply or would have too many lines as YAML.
     """
 
     def __init__(self) -> None:
@@ -68,8 +70,9 @@ class _ObjectDecoder:
         return {"apiVersion": version, "kind": kind, **content}
 
     def count_lines(self, value: Any, depth: int) -> None:
-        """Adds a value's lines to the total. Raises ValueError for a string that is not valid
-        Unicode.
+        """Adds the number of YAML lines that `value` will need to the object's total. Raises
+        _ObjectTooLargeError above the line or depth limit, and ValueError for a string that is not
+        valid Unicode.
         """
         self._line_count += 1 + (value.encode().count(b"\n") if isinstance(value, str) else 0)
         if self._line_count > MAX_YAML_LINES or depth > MAX_NESTING_DEPTH:
@@ -83,7 +86,9 @@ class _ObjectDecoder:
                 self.count_lines(each, depth + 1)
 
     def _decode_message(self, raw_fields: Iterable[Any], fields: dict[str, str], depth: int) -> Any:
-        """Decodes a message to a dict, or to a list if the message only wraps one."""
+        """Decodes a protobuf message to a dict, with `fields` as its schema. Returns a list instead
+        if the message is only a wrapper around a list.
+        """
         result: dict[str, Any] = {}
         unknown: dict[str, list[Any]] = {}
         for field in raw_fields:
@@ -110,8 +115,8 @@ class _ObjectDecoder:
         return result.get("", result)
 
     def _decode_field(self, field: Any, kind: str, depth: int) -> Any:
-        """Decodes a field of the type `kind`. Raises ValueError or DecodeError if that is unknown
-        or does not match.
+        """Decodes a protobuf field whose schema type is `kind`. Raises ValueError or DecodeError if
+        the field is not in the schema, or its data does not match the type.
         """
         if kind in _SCALAR_DECODERS:
             value = _SCALAR_DECODERS[kind](field)

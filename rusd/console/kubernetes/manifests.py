@@ -31,7 +31,9 @@ _ASSIGNED_SPEC_FIELDS: Final = {
     "PersistentVolumeClaim": ("volumeName",),
     "Pod": ("nodeName",),
 }
-"""By kind, the fields of `spec` that the cluster assigns when an object is created."""
+"""Maps a Kubernetes kind to the fields of its `spec` that the cluster assigns at creation, and that
+a manifest must therefore omit.
+"""
 _AUTO_CREATED_OBJECTS: Final = {
     ("ConfigMap", "kube-root-ca.crt"),
     ("ServiceAccount", "default"),
@@ -40,8 +42,8 @@ _AUTO_CREATED_OBJECTS: Final = {
 
 
 def to_manifest(stored: dict[str, Any]) -> dict[str, Any] | None:
-    """Returns an object without its status and server-assigned fields, or None if a controller
-    creates it.
+    """Converts a stored Kubernetes object to a manifest for `kubectl apply`, by removing its status
+    and server-assigned fields. Returns None for an object that Kubernetes recreates by itself.
     """
     kind, metadata = stored.get("kind"), dict(stored.get("metadata") or {})
     if (
