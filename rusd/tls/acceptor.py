@@ -29,16 +29,16 @@ class HandshakeLimits:
     """Limits on inbound TLS handshakes."""
 
     timeout: float = 10.0
-    """Time allowed from accepting a connection until its handshake and certificate checks are
-    complete.
+    """Seconds allowed from accepting a connection until its TLS handshake and certificate checks
+    are complete.
     """
     max_pending: int = 1024
     """Maximum concurrent handshakes. Beyond this, the oldest one is aborted."""
 
 
 class TlsAcceptor:
-    """Performs TLS handshakes for the client or peer listeners, and passes verified
-    connections on.
+    """Performs the TLS handshakes of inbound client or peer connections, and hands each verified
+    connection to its application protocol.
     """
 
     def __init__(
@@ -62,10 +62,10 @@ class TlsAcceptor:
         self._suppressed_count = 0
 
     def wrap(self, factory: _ProtocolFactory, rejection: bytes = b"") -> _ProtocolFactory:
-        """Returns a protocol factory that runs the protocols from `factory` inside TLS.
+        """Returns an asyncio protocol factory that runs the protocols from `factory` inside TLS.
 
-        `rejection` is sent to a peer whose certificate fails the checks after the handshake, when
-        OpenSSL can no longer send an alert.
+        `rejection` is a message to send if the remote certificate fails the checks after the
+        handshake, when OpenSSL can no longer send an alert.
         """
         on_handshake_done = partial(self._on_handshake_done, factory, rejection)
         return lambda: TlsTransport(

@@ -34,7 +34,9 @@ _DEFAULT_CIPHER_LIST = "ECDHE+AESGCM:ECDHE+CHACHA20"
 _TLS_1_3_SUITES = frozenset(
     ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256")
 )
-"""TLS 1.3 suites are always enabled. As in Go, `--cipher-suites` cannot restrict them."""
+"""The names of the TLS 1.3 cipher suites. They are always enabled: as in Go, `--cipher-suites`
+cannot restrict them.
+"""
 _HTTP2_REQUIRED_SUITES = frozenset(
     ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256")
 )

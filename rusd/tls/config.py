@@ -28,8 +28,8 @@ class TlsConfig:
     allowed_common_names: tuple[str, ...]
     allowed_hostnames: tuple[str, ...]
     verify_client_address: bool
-    """Whether a certificate's subject alternative names must match the address that it connects
-    from.
+    """Whether the subject alternative names in a client certificate must match the IP address that
+    the connection comes from.
     """
     cipher_suites: tuple[str, ...]
     min_version: str

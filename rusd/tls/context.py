@@ -17,8 +17,8 @@ _TLS_VERSIONS = {"TLS1.2": TLSVersion.TLSv1_2, "TLS1.3": TLSVersion.TLSv1_3}
 def server_context(settings: TlsConfig, *, expired: bool = False) -> ssl.SSLContext:
     """Returns the SSL context for inbound connections.
 
-    Raises TlsError if the files are unusable, or if the certificate has expired and `expired` is
-    false.
+    Raises TlsError if the certificate, key or CA files are unusable. An expired certificate is
+    accepted only if `expired` is set.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _set_versions_and_ciphers(context, settings)
@@ -39,8 +39,8 @@ def server_context(settings: TlsConfig, *, expired: bool = False) -> ssl.SSLCont
 def dial_context(settings: TlsConfig, *, expired: bool = False) -> ssl.SSLContext:
     """Returns the SSL context for outbound connections.
 
-    Raises TlsError if the files are unusable, or if the certificate has expired and `expired` is
-    false.
+    Raises TlsError if the certificate, key or CA files are unusable. An expired certificate is
+    accepted only if `expired` is set.
     """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _set_versions_and_ciphers(context, settings)

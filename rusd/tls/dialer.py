@@ -19,8 +19,8 @@ class TlsDialer:
         verifier: PeerCertVerifier,
         server_name: str = "",
     ) -> None:
-        """If `server_name` is given, certificates must be valid for it instead of for the dialed
-        host.
+        """`contexts` supplies the current SSL context. If `server_name` is given, a server's
+        certificate must be valid for that name instead of the dialed host.
         """
         self._contexts, self._verifier, self._server_name = contexts, verifier, server_name
 

@@ -19,7 +19,9 @@ class CertExpiryMonitor:
     """
 
     def __init__(self, files: Iterable[str], log: Logger) -> None:
-        """Raises TlsError if a certificate file cannot be read."""
+        """Reads the expiry times of the certificate `files`, and starts the daily check. Raises
+        TlsError if a file cannot be read.
+        """
         self._files, self._log = sorted({*files} - {""}), log
         self._expiry_times = FileReloader(self._read_expiry_times, self._files, log)
         self._warn_daily()
@@ -37,7 +39,9 @@ class CertExpiryMonitor:
         return self._expiry_times.get()
 
     def expiring(self) -> Iterator[tuple[str, bool]]:
-        """Yields a message for each certificate that expires soon, and whether it has expired."""
+        """Yields (warning message, whether it has already expired) for each certificate that has
+        expired or expires within 30 days.
+        """
         now = datetime.now(UTC).timestamp()
         for (file,), expires_at in self.expiry_times().items():
             days = int((expires_at - now) // _SECONDS_PER_DAY)

@@ -27,13 +27,16 @@ class TlsEndpoints(NamedTuple):
     expiry: "CertExpiryMonitor | None" = None
 
     def client_wrapper(self, address: ListenAddress) -> TlsWrapper | None:
-        """Returns the TLS wrapper for a client listener, or None if `address` is plaintext."""
+        """Returns the function that adds TLS to a client listener's protocol factory, or None if
+        `address` is plaintext.
+        """
         return _wrapper_for(self.clients, address)
 
     def peer_wrapper(self, address: ListenAddress, rejection: bytes) -> TlsWrapper | None:
-        """Returns the TLS wrapper for a peer listener, or None if `address` is plaintext.
+        """Returns the function that adds TLS to a peer listener's protocol factory, or None if
+        `address` is plaintext.
 
-        `rejection` is sent to peers whose certificate is not accepted.
+        `rejection` is the message sent to peers whose certificate is not accepted.
         """
         return _wrapper_for(self.peers, address, rejection)
 

@@ -33,10 +33,11 @@ class FileReloader(Generic[T]):
         log: Logger,
         build_expired: Callable[[], T] | None = None,
     ) -> None:
-        """Builds the first object, and raises any TlsError from `build`.
+        """Calls `build` to create the initial object from `files`, such as an SSL context. Raises
+        TlsError if that fails.
 
-        If a certificate has already expired, `build_expired` is used instead when it is given, so
-        that the member still serves clients that do not verify it.
+        If a certificate has already expired and `build_expired` is given, that is called instead,
+        so that the member still serves clients that do not verify the certificate.
         """
         self._build, self._files, self._log = build, files, log
         self._file_versions = self._stat_files()

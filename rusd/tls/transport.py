@@ -1,7 +1,7 @@
-"""A TLS layer between a TCP transport and its protocol.
+"""An asyncio TLS layer between a TCP transport and its application protocol.
 
-Unlike asyncio's, it lets the caller observe and abort handshakes, lets a thread take over the
-connection, and keeps all unsent bytes in one buffer.
+Unlike asyncio's own TLS layer, it lets the caller observe and abort handshakes, lets a thread take
+over the connection, and keeps all unsent bytes in one buffer.
 """
 
 import asyncio
@@ -28,7 +28,8 @@ class _TlsState(Enum):
 
 
 class TlsTransport(asyncio.Protocol, asyncio.Transport):
-    """Acts as the protocol of a TCP transport, and as the transport of the protocol inside TLS.
+    """An asyncio TLS layer: it is the protocol of the TCP transport below it, and the transport of
+    the application protocol above it.
 
     It reports the result of the handshake once, and then reads nothing until `open` is called.
     """
@@ -110,7 +111,9 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
                 self._scheduler.enqueue(self)
 
     def run_step(self) -> bool:
-        """Continues the handshake. Implements `Schedulable`."""
+        """Continues a TLS handshake that the scheduler had postponed. Returns False, because the
+        next step needs more data from the network.
+        """
         self._continue_handshake()
         return False
 
@@ -267,8 +270,8 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         return self._tcp_transport.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """Returns transport information. The extra key `common_name` gives the user in the client's
-        certificate.
+        """Returns transport information, as in asyncio. The additional name "common_name" gives the
+        common name of the client's certificate, if that authenticates a user.
         """
         if name == "ssl_object":
             return self.ssl

@@ -1,5 +1,5 @@
-"""The client-side SSL context for the HTTP requests and connection checks of commands and
-`--join`.
+"""Builds the client-side SSL context that rusd's CLI commands and `--join` use for HTTP requests
+and connection checks.
 """
 
 from typing import TYPE_CHECKING

@@ -28,10 +28,14 @@ class CertificateRejectedError(OSError):
 
 
 class PeerCertVerifier:
-    """Verifies remote certificates against one endpoint's settings, after OpenSSL's own checks."""
+    """Checks the certificate of the remote side of a TLS connection, client or peer, after OpenSSL
+    has verified it: key usage, allowed names, source address and revocation.
+    """
 
     def __init__(self, settings: TlsConfig, log: Logger) -> None:
-        """Raises TlsError if the CRL file cannot be read."""
+        """Loads the certificate revocation list, if `settings` names one. Raises TlsError if the
+        file cannot be read.
+        """
         self._settings = settings
         self._crl: FileReloader[x509.CertificateRevocationList] | None = None
         if settings.crl_file:
@@ -40,7 +44,9 @@ class PeerCertVerifier:
 
     @property
     def requires_address_check(self) -> bool:
-        """Whether inbound connections must also pass `check_address`."""
+        """Whether the certificate of an inbound connection must also match its source IP address
+        (see `check_address`).
+        """
         return self._settings.verify_client_address and self._settings.requires_client_certificate
 
     def check_inbound(self, connection: ssl.SSLObject) -> None:
@@ -97,8 +103,8 @@ def _peer_certificate(connection: ssl.SSLObject) -> x509.Certificate | None:
 
 
 def _check_not_expired(certificate: x509.Certificate) -> None:
-    """Rejects an expired certificate. Only resumed sessions need this, since a full handshake
-    checks it.
+    """Raises CertificateRejectedError if the certificate has expired. Only resumed TLS sessions
+    need this check, because OpenSSL does it in a full handshake.
     """
     if certificate.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
         raise CertificateRejectedError("tls: failed to verify certificate: certificate has expired")
