@@ -1,7 +1,7 @@
 """Continuous backups to an object store, and point-in-time recovery from them (decision 0063).
 
-An archive contains *timelines*. A timeline is one history: a hash chain of *segments* with the
-changes between two log positions, and *base backups* from which they are replayed.
+An archive contains *timelines*. A timeline is one cluster history: a hash chain of *segments* with
+the changes between two log positions, and *base backups* from which they are replayed.
 
 - Format: `layout` (object names), `envelope` (authentication), `codec`, `payload`.
 - Reading: `catalog` (timelines and chains), `restore`, `verify`, `check`, `query_worker`.

@@ -40,27 +40,35 @@ if TYPE_CHECKING:
     from rusd.backup.archive.leader import ArchiveSession
 
 LEADER_MODULES: Final = ("rusd.backup.archive.leader", "rusd.backup.archive.takeover")
-"""The modules that write the archive. They need optional packages, so they are imported late."""
+"""The modules that write the backup archive. They need optional packages, so they are imported on
+first use.
+"""
 _TICK_S: Final = 1.0
 _CALL_TIMEOUT_S: Final = 2.0
 _MAX_BACKOFF_S: Final = 8.0
 _AGREEMENT_INTERVAL_S: Final = 5.0
 _FIRST_AGREEMENT_TIMEOUT_S: Final = 10.0
-"""How long a new archive waits for the flags of all voters, one of which may have a key."""
+"""How long a member waits for every voter to report its `--archive-*` flags before it enables
+archiving anyway. It waits because any voter may have an encryption key.
+"""
 _PROBE_INTERVAL_S: Final = 60.0
 _MAX_STATUS_AGE_S: Final = 30.0
 _LEADER_TRANSFER_AFTER_S: Final = 15.0
-"""If a leader's store fails, leadership moves to a follower that has reached the store this long.
+"""How long a follower must have had object store access, while the leader has none, before
+leadership is transferred to that follower.
 
-That exceeds the leader's backoff, so the end of an outage does not cause a leader transfer.
+This exceeds the leader's retry backoff, so the end of a general outage does not cause a leader
+transfer.
 """
 _TAKEOVER_COOLDOWN_S: Final = 3600.0
-"""After transferring leadership because of store errors, a member does not offer to take over for
-this long.
+"""How long a member that gave up leadership because of object store errors waits before it
+volunteers to become the leader again.
 """
 _NEW_TIMELINE_INTERVAL_S: Final = 240.0
 _FLUSH_TIMEOUT_S: Final = 5.0
-"""The time limit for archiving at shutdown. Docker kills a container 10 s after SIGTERM."""
+"""The time limit for archiving the remaining changes at shutdown. It is short because Docker kills
+a container 10 s after SIGTERM.
+"""
 _CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
 _WRITE_ERRORS: Final = (
     ArchiveError,
@@ -78,7 +86,10 @@ def _import_leader_modules() -> None:
 
 
 def load_keyring(config: Config) -> "Keyring | None":
-    """Validates a member's archive flags. Returns None if it has none. Raises ConfigError."""
+    """Validates this member's `--archive-*` flags, and loads the keys from `--archive-key-file`.
+
+    Returns None if the member has neither an archive URL nor a key file. Raises ConfigError.
+    """
     has_url = config.archive_url not in ("", DISABLED_URL)
     if not has_url and not config.archive_key_file:
         return None
@@ -97,7 +108,9 @@ def load_keyring(config: Config) -> "Keyring | None":
 
 
 class Archiver:
-    """Runs the archive's tasks on one member, from `start` to `stop`."""
+    """Runs the continuous backup tasks on one member: writing the archive while it is the leader,
+    and monitoring the archive while it is a follower.
+    """
 
     def __init__(
         self,
@@ -107,7 +120,9 @@ class Archiver:
         peers: PeerTransport,
         transfer: LeaderTransfer,
     ) -> None:
-        """`keyring` comes from `load_keyring`."""
+        """Registers the archive's peer RPC handlers and callbacks; `start` starts the tasks.
+        `keyring` is the result of `load_keyring`.
+        """
         self._context, self._peers, self._transfer = context, peers, transfer
         self._replica, self._log = context.replica, context.log
         self._now, self._time = context.environment.now, context.environment.time
@@ -116,23 +131,33 @@ class Archiver:
         self.counters = context.counters
         self._status = ArchiveStatus()
         self._status_updated_at = self._now()
-        """When a leader last updated the status."""
+        """The monotonic time at which `_status` was last refreshed, either by this member as the
+        leader or from the leader's response.
+        """
         self._logged_failure = self._status.failure
         self._clocks = WallClocks(self._now, self._time)
         self._client: StoreClient | None = None
         self._session: ArchiveSession | None = None
         self._member_failure = ""
-        """Why this member could not write the archive, as found before it tried."""
+        """Why this member is unable to write the archive, such as a missing package, key or object
+        store access; empty if no such problem is known.
+        """
         self._timelines_started: deque[float] = deque(maxlen=3)
         self._transferred_at = -inf
         self._takeover_offers: dict[int, tuple[float, float]] = {}
-        """When each follower first and last offered to take over, since writing began to fail."""
+        """By follower ID, the monotonic times of the first and the latest report that the follower
+        can write the archive. The leader clears it while its own writes succeed.
+        """
         self._has_proposed = asyncio.Event()
-        """Set once this member has tried to bring its own flags into effect."""
+        """Set after this member's first attempt to make its `--archive-*` flags the cluster's
+        archive settings, whether or not the settings changed.
+        """
         self._tasks = BackgroundTasks()
         self._is_started = False
         self._changed = asyncio.Event()
-        """Set when the leader or the replicated state has changed."""
+        """Wakes up `_run_role` when the Raft leader, the cluster's archive settings or the current
+        archive timeline changes.
+        """
         peers.register_rpc_handler(PeerMethod.ARCHIVE_FLAGS, self._serve_flags)
         peers.register_rpc_handler(PeerMethod.ARCHIVE_STATUS, self._serve_status)
         context.rows.on_change.append(self._on_change)
@@ -146,7 +171,9 @@ class Archiver:
 
     @property
     def timeline(self) -> str:
-        """The name of the cluster's timeline; empty if it has none."""
+        """The name of the archive timeline (sequence of backups and changes) that the cluster
+        writes to; empty if there is none yet.
+        """
         return self._timeline.name
 
     @property
@@ -154,7 +181,9 @@ class Archiver:
         return pb.Timeline.FromString(self._context.rows.values[TIMELINE_ROW])
 
     def start(self) -> None:
-        """Starts the tasks, now or when the cluster gets an archive."""
+        """Starts the background archiving tasks. If no archive is configured, they start as soon as
+        one is.
+        """
         self._is_started = True
         self._on_change()
 
@@ -186,7 +215,9 @@ class Archiver:
                 await asyncio.sleep(_MAX_BACKOFF_S)
 
     async def _wait(self, seconds: float) -> None:
-        """Waits for `seconds`, or until the leader or the replicated state changes."""
+        """Sleeps for `seconds`, but wakes up early if the Raft leader, the archive settings or the
+        current timeline changes.
+        """
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
                 await self._changed.wait()
@@ -195,7 +226,9 @@ class Archiver:
     # Reports.
 
     def report(self) -> Archive | None:
-        """Returns this member's view of the archive; None if the cluster has none."""
+        """Returns the archive's status (URL, newest restorable point, failures) as this member
+        knows it; None if no archive is configured.
+        """
         settings, flags = self.settings, self._flags
         if not settings.url:
             if flags.url in ("", DISABLED_URL):
@@ -214,7 +247,9 @@ class Archiver:
         return report
 
     def findings(self) -> Iterator[Finding]:
-        """Yields this member's problems with the archive. Those of the cluster are in `report`."""
+        """Yields `rusd doctor` findings for archive problems on this member, such as missing object
+        store access or ignored flags. `report` covers cluster-wide failures.
+        """
         if self._member_failure:
             yield Finding(
                 DoctorCheck.BACKUP,
@@ -236,7 +271,9 @@ class Archiver:
     # Settings.
 
     async def _agree_on_settings(self) -> None:
-        """Proposes new settings while this member's flags are not in effect."""
+        """Runs forever, and periodically tries to update the cluster's archive settings while they
+        differ from this member's `--archive-*` flags.
+        """
         waiting_since = inf
         if not self._context.level.has("entry ARCHIVE"):
             self._log.info("archiving starts when the upgrade is finalized")
@@ -293,7 +330,10 @@ class Archiver:
         return self._flags.SerializeToString()
 
     async def _record_commit_times(self) -> None:
-        """Confirms once a second that this member is up to date, which bounds the commit times."""
+        """Performs a linearizable read once a second, and records its start time. Entries that are
+        applied later must have been committed after that time, which gives restore-to-time a lower
+        bound.
+        """
         while True:
             started_at = self._now()
             if self.settings.url:
@@ -305,8 +345,8 @@ class Archiver:
     # Writing, or following the member that does.
 
     async def _run_role(self) -> None:
-        """Runs the leader's or the follower's task, and restarts it when the role or settings
-        change.
+        """Runs `_lead` while this member is the leader and `_follow` otherwise. Restarts that task
+        when leadership or the archive settings change.
         """
         while True:
             settings, is_leading, _ = role = self._role()
@@ -331,8 +371,8 @@ class Archiver:
         return self.settings, is_leading, self._replica.raw.term if is_leading else 0
 
     async def _connect(self, settings: pb.Settings) -> "tuple[StoreClient, Keyring]":
-        """Returns the store client and the keyring. Raises ArchiveError if a package or key is
-        missing.
+        """Returns an object store client for `settings.url`, and this member's encryption keys.
+        Raises ArchiveError if an optional package is missing or the keys do not fit `settings`.
         """
         try:
             await self._context.run(_import_leader_modules)
@@ -380,9 +420,10 @@ class Archiver:
             backoff = min(2 * backoff, _MAX_BACKOFF_S)
 
     async def _limit_new_timelines(self, reason: str) -> None:
-        """Waits if this member has started several timelines recently.
+        """Rate-limits new archive timelines: sleeps if this member has started three recently, and
+        reports `reason` as the archive's failure meanwhile.
 
-        Each forged object can force a new timeline, and with it a base backup.
+        Each forged object can force a new timeline, and with it a full base backup.
         """
         started, now = self._timelines_started, self._now()
         if len(started) == started.maxlen and now - started[0] < 4 * _NEW_TIMELINE_INTERVAL_S:
@@ -414,7 +455,9 @@ class Archiver:
             self._session = None
 
     async def _follow(self, settings: pb.Settings) -> None:
-        """Tests whether this member could take over. Followers never write to the store."""
+        """Periodically tests, on a follower, whether this member could write the archive if it
+        became the leader. The test only reads from the object store.
+        """
         next_probe = -inf
         while True:
             if self._now() >= next_probe or self._status.failure or self._member_failure:
@@ -466,7 +509,12 @@ class Archiver:
             self._logged_failure = failure
 
     async def _poll_leader(self, stopping_at_index: int = 0) -> bool:
-        """Copies the leader's status. Returns whether the leader has responded."""
+        """Requests the archive status from the leader and stores it locally. Returns whether the
+        request succeeded.
+
+        A member that is shutting down passes its applied index as `stopping_at_index`. The request
+        then fails unless the leader will archive up to that index.
+        """
         leader, sent = self._replica.leader, self._now()
         if leader in (0, self._replica.id):
             return False
@@ -539,7 +587,9 @@ class Archiver:
         await self.cancel()
 
     async def cancel(self) -> None:
-        """Stops the tasks without archiving any further changes."""
+        """Stops the background archiving tasks immediately, without archiving the remaining
+        changes.
+        """
         self._is_started = False
         tasks = list(self._tasks)
         for task in tasks:

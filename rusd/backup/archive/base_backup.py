@@ -1,4 +1,4 @@
-"""Takes a base backup of the running member, and uploads it."""
+"""Takes a base backup (a full snapshot) of the running member, and uploads it to the archive."""
 
 from contextlib import suppress
 from functools import partial
@@ -25,11 +25,13 @@ async def take_base_backup(
     key: ArchiveKey,
     follows_gap: bool,
 ) -> pb.Header:
-    """Takes and uploads a base backup, and returns its manifest once the store has it.
+    """Takes a full snapshot of the member, uploads it to the object store, and returns the uploaded
+    manifest.
 
     The snapshot is taken on a thread while the log advances, so its position is only known to be
-    between two segment ends. It becomes restorable at the later one. Raises StoreError,
-    BackupError, ArchiveError, and what `SegmentWriter.cut` raises.
+    between two segment ends. It becomes restorable at the later one. `follows_gap` records that
+    earlier changes are missing from the archive. Raises StoreError, BackupError, ArchiveError, and
+    what `SegmentWriter.cut` raises.
     """
     first = writer.last_complete_sequence + 1
     async with BackupProducer(context.engine, context.threads).open() as backup:
@@ -56,7 +58,9 @@ async def take_base_backup(
 
 
 def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: ObjectStore) -> None:
-    """Uploads the data and reads it back, then completes `manifest` and uploads it."""
+    """Uploads a base backup's snapshot and reads it back to verify it. Then adds its size, checksum
+    and object version to `manifest`, and uploads the manifest.
+    """
     name_parts = manifest.timeline, manifest.base.first_sequence, manifest.sequence
     name, source = base_data_name(*name_parts, bool(key.id)), _ChecksumAppendingReader(backup)
     with store.writer(name) as target:

@@ -1,4 +1,9 @@
-"""Finds the timeline to read, and follows its chain of segments. Everything here blocks."""
+"""Lists an archive's timelines, chooses one to restore from, and reads its base backups and
+segments.
+
+A timeline is one cluster history in the archive, and a segment is a batch of its changes. All
+functions do blocking I/O.
+"""
 
 from collections import deque
 from collections.abc import Callable, Generator, Iterator, Sequence
@@ -16,11 +21,15 @@ from rusd.pb.archive_pb2 import Content, Header
 from rusd.storage.objectstore.interface import ObjectNotFoundError, ObjectStore
 
 DOWNLOAD_CONCURRENCY: Final = 8
-"""The number of parallel downloads, which hide the store's latency."""
+"""The number of objects that are downloaded in parallel, to hide the object store's latency."""
 OBJECT_ERRORS: Final = (InvalidObjectError, ArchiveKeyError, ObjectNotFoundError)
-"""Errors that make a single object unusable. Other StoreErrors say nothing about the archive."""
+"""The errors that mean that one archive object is corrupt, missing or encrypted with an unknown
+key. Any other StoreError means that the object store could not be accessed.
+"""
 _MAX_TAIL_OBJECTS: Final = 16
-"""How many invalid objects at the end of a timeline are skipped to find a valid one."""
+"""How many of a timeline's newest objects are tried, at most, in the search for its last
+valid one.
+"""
 
 
 def format_time(time_ms: int) -> str:
@@ -29,24 +38,32 @@ def format_time(time_ms: int) -> str:
 
 
 def describe_end(header: Header) -> str:
-    """Returns the position at the end of a segment, for messages."""
+    """Formats the log index, revision and time at which a segment or base backup ends, for error
+    messages.
+    """
     when = f" ({format_time(header.time)})" if header.time else ""
     return f"log index {header.end.index}, revision {header.end.revision}{when}"
 
 
 def describe_error(listed: ArchiveObject, error: Exception) -> str:
-    """Returns why an object is unusable, for messages."""
+    """Formats a message that says that the archive object `listed` is missing, or was rejected
+    because of `error`.
+    """
     is_missing = isinstance(error, ObjectNotFoundError)
     return f"{listed.info.name} {'is missing' if is_missing else f'is rejected: {error}'}"
 
 
 @dataclass(frozen=True, slots=True)
 class FetchedSegments:
-    """The valid segments at the start of a downloaded object."""
+    """The result of downloading one archive object: its segments up to the first invalid one, and
+    the error, if any.
+    """
 
     segments: Sequence[Segment]
     error: str = ""
-    """Why the rest of the object is unusable; empty if all of it is valid."""
+    """Why reading the object stopped before its end (missing, corrupt or wrong key); empty if the
+    whole object is valid.
+    """
 
 
 def fetch_segments(
@@ -56,7 +73,11 @@ def fetch_segments(
     listed: ArchiveObject,
     keeps_content: bool = False,
 ) -> FetchedSegments:
-    """Downloads and verifies an object with segments. Raises StoreError."""
+    """Downloads the archive object `listed`, and verifies the segments (batches of changes) in it.
+    Their payloads are kept only if requested.
+
+    A missing or invalid object is reported in the result. Raises StoreError for other failures.
+    """
     segments: list[Segment] = []
     try:
         with store.reader(listed.info.name) as source:
@@ -68,7 +89,9 @@ def fetch_segments(
 
 
 def find_tail(store: ObjectStore, keyring: Keyring, listing: TimelineListing) -> Segment | None:
-    """Returns a timeline's last valid segment; None if there is none. Raises StoreError."""
+    """Downloads the newest objects in `listing`, and returns the last valid segment (batch of
+    changes); None if none is found. Raises StoreError.
+    """
     newest = sorted(listing.segments, key=lambda each: (-each.last, each.first))
     for listed in newest[:_MAX_TAIL_OBJECTS]:
         if segments := fetch_segments(store, keyring, listing.timeline, listed).segments:
@@ -83,10 +106,11 @@ def follow_chain(
     fetch: Callable[[ArchiveObject], FetchedSegments],
     threads: Executor | None = None,
 ) -> Generator[Segment, None, None]:
-    """Yields the segments that a base backup needs and all later ones, up to the timeline's last.
+    """Yields, in order, the segments (batches of changes) to replay on top of the base backup
+    `base`, up to the last one in `listing`.
 
-    Each continues the one before. With `threads`, `fetch` runs ahead on them. Raises StoreError,
-    and GapError where the chain breaks.
+    `fetch` downloads one object; with `threads`, objects are prefetched in parallel. Raises
+    GapError if a segment is missing, invalid or does not continue its predecessor, and StoreError.
     """
     next_sequence, last = base.base.first_sequence, listing.last_sequence
     objects, previous, relisted_at = listing.segments, None, 0
@@ -148,11 +172,13 @@ def _prefetched(
 
 @dataclass(frozen=True, slots=True)
 class BaseBackup:
-    """A base backup with a valid manifest."""
+    """A base backup (full snapshot) in the archive: its verified manifest, and the objects that
+    hold the manifest and the snapshot.
+    """
 
     manifest: Header
     listed: ArchiveObject
-    """The manifest's object."""
+    """The object store entry of the base backup's manifest file."""
     data: ArchiveObject
 
 
@@ -163,13 +189,18 @@ class BaseBackupSet:
     valid: list[BaseBackup] = field(default_factory=list)
     """The valid base backups, oldest first."""
     errors: dict[ArchiveObject, str] = field(default_factory=dict)
-    """The reason why each other base backup is unusable, by manifest, oldest first."""
+    """Maps the manifest object of each unusable base backup to the reason why it is unusable,
+    oldest first.
+    """
 
 
 def read_base(
     store: ObjectStore, keyring: Keyring, listing: TimelineListing, listed: ArchiveObject
 ) -> BaseBackup:
-    """Reads the manifest `listed`, but not the data. Raises StoreError and `OBJECT_ERRORS`."""
+    """Reads and authenticates the base backup manifest `listed`, and checks that its snapshot
+    object exists with the right size. The snapshot is not downloaded. Raises StoreError and
+    `OBJECT_ERRORS`.
+    """
     manifest = read_manifest(store, listing.timeline, listed, keyring)
     data = listing.data_of(listed, bool(manifest.key_id))
     if data is None or data.info.size != manifest.content.size:
@@ -178,15 +209,17 @@ def read_base(
 
 
 def verify_data(store: ObjectStore, name: str, content: Content) -> None:
-    """Verifies the size and SHA-256 of a base backup's data. Raises StoreError and
-    `OBJECT_ERRORS`.
+    """Downloads the base backup snapshot `name`, and checks its size and SHA-256 against `content`.
+    Raises StoreError and `OBJECT_ERRORS`.
     """
     with store.reader(name) as source:
         copy_content(source, content, None)
 
 
 def read_bases(store: ObjectStore, keyring: Keyring, listing: TimelineListing) -> BaseBackupSet:
-    """Reads all manifests of a timeline. Raises StoreError."""
+    """Reads the manifests of all base backups in `listing`, and separates the valid backups from
+    the unusable ones. Raises StoreError.
+    """
     bases = BaseBackupSet()
     for listed in listing.manifests:
         try:
@@ -198,11 +231,15 @@ def read_bases(store: ObjectStore, keyring: Keyring, listing: TimelineListing) -
 
 @dataclass(frozen=True, slots=True)
 class StoredTimeline:
-    """A timeline's objects, and its newest valid header."""
+    """One timeline (cluster history) as found in the object store: the list of its objects, and the
+    header of its newest valid segment or base backup.
+    """
 
     listing: TimelineListing
     header: Header | None
-    """The newest valid header; None if no recent object can be read with the available keys."""
+    """The header of the timeline's newest valid segment, or else of its newest base backup; None if
+    no recent object can be read with the available keys.
+    """
 
     @property
     def name(self) -> str:
@@ -211,10 +248,14 @@ class StoredTimeline:
 
 
 class Catalog:
-    """The timelines of an archive, as of one listing of the store."""
+    """An index of the timelines (cluster histories) in an archive, built by listing the object
+    store once.
+    """
 
     def __init__(self, store: ObjectStore, keyring: Keyring) -> None:
-        """Lists the archive. Raises StoreError and ArchiveError."""
+        """Lists all objects in the archive, and reads each timeline's newest header. Raises
+        StoreError and ArchiveError.
+        """
         self.store, self.keyring = store, keyring
         self.timelines = {name: self._describe(each) for name, each in list_archive(store).items()}
 
@@ -231,8 +272,8 @@ class Catalog:
         return None if timeline.header is None else self.timelines.get(timeline.header.parent.name)
 
     def superseded_parent(self, timeline: StoredTimeline) -> StoredTimeline | None:
-        """Returns a timeline's parent if the timeline provably continues all of it,
-        otherwise None.
+        """Returns the parent of `timeline` if `timeline` provably continues from the parent's last
+        valid segment. Returns None if it has no parent or may be a fork, as after a restore.
         """
         parent = self.parent_of(timeline)
         if parent is None or timeline.header is None or parent.listing.unreadable_reason:
@@ -247,13 +288,19 @@ class Catalog:
         return parent if is_whole else None
 
     def candidates(self) -> list[StoredTimeline]:
-        """Returns the timelines that could be the current one."""
+        """Returns the timelines that no later timeline has superseded. A restore without
+        `--timeline` requires exactly one.
+        """
         parents = map(self.superseded_parent, self.timelines.values())
         superseded = {parent.name for parent in parents if parent is not None}
         return [each for name, each in self.timelines.items() if name not in superseded]
 
     def choose(self, name: str = "") -> StoredTimeline:
-        """Returns the timeline `name`, or else the only candidate. Raises TargetError."""
+        """Returns the timeline to restore from: the one called `name`, or by default the only one
+        that has not been superseded.
+
+        Raises TargetError if it is missing, ambiguous or unreadable.
+        """
         if not self.timelines:
             raise TargetError("there is no archive at this URL")
         if name and name not in self.timelines:
@@ -271,7 +318,9 @@ class Catalog:
         return timeline
 
     def explain(self, timeline: StoredTimeline) -> str:
-        """Returns where a timeline comes from and where it ends, for messages."""
+        """Returns a description for operators of where `timeline` ends, and of which timeline it
+        continues or was forked from.
+        """
         header = timeline.header
         if header is None:
             return (

@@ -1,4 +1,4 @@
-"""Determines a timeline's newest restorable point from the objects in the store."""
+"""Checks the backup archive in the object store, to find the newest point that can be restored."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -25,29 +25,45 @@ from rusd.storage.objectstore.interface import ObjectStore
 T = TypeVar("T")
 
 _SCRUB_BYTES_PER_CHECK: Final = 1 << 20
-"""How much already verified data each check reads again, least recently verified first.
+"""How many bytes of already verified archive objects each periodic check downloads and verifies
+again, least recently verified first.
 
-Corruption at rest does not change an object's version. With a check every 30 s, this is 3 GB a day.
+This detects corruption at rest, which does not change an object's version. With a check every 30 s,
+it reads 3 GB a day.
 """
 _SCRUB_BYTES_PER_REQUEST: Final = 128 << 10
-"""The minimum size that an object counts as, which limits the number of requests."""
+"""The minimum that re-verifying one object is charged against `_SCRUB_BYTES_PER_CHECK`, so that
+small objects do not cause too many requests.
+"""
 _SCRUB_MIN_AGE_CHECKS: Final = 4
 _MAX_SCRUBBED_BYTES: Final = 64 << 20
-"""A larger base backup is only read again if its version changes, or by `verify`."""
+"""The size of the largest base backup that is periodically re-verified. A larger one is read again
+only if its object version changes, or by `rusd archive verify`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ChainCheckResult:
-    """The result of checking a timeline's objects in the store."""
+    """The result of one check of the archive: how far the newest base backup and the segments after
+    it can be restored.
+    """
 
     last_sequence: int
-    """The highest sequence number in any object's name."""
+    """The highest segment sequence number in the names of the listed objects, whether or not those
+    objects are valid.
+    """
     base: Header | None = None
-    """The manifest of the newest base backup, if that can be restored."""
+    """The manifest of the newest base backup; None if that backup is missing or cannot be
+    restored.
+    """
     newest: Segment | None = None
-    """The last segment that can be replayed on that base backup."""
+    """The last segment (batch of changes) that can be replayed on top of the base backup `base`;
+    None if `base` is None.
+    """
     failure: str = ""
-    """Why the timeline's last segment cannot be restored from its newest base backup."""
+    """Why the newest archived changes cannot be restored from the newest base backup; empty if they
+    can.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,15 +71,23 @@ class _CachedVerification(Generic[T]):
     """The cached result of verifying one object."""
 
     key: object
-    """The cached result is valid as long as this value is unchanged."""
+    """The object's metadata at the time of verification. The cached result is reused only while the
+    current metadata is equal.
+    """
     size: int
     check_number: int
-    """The number of the check that verified the object."""
+    """The value of `ChainChecker._check_count` when the object was last verified. The oldest are
+    re-verified first.
+    """
     result: T
 
 
 class ChainChecker:
-    """Checks a timeline repeatedly, and reads only new and changed objects and a few old ones."""
+    """Verifies that the newest base backup and the segments after it form an unbroken chain.
+
+    Results are cached, so a repeated check downloads only new and changed objects, and a few old
+    ones to detect corruption at rest.
+    """
 
     def __init__(self, timeline: str, keyring: Keyring) -> None:
         self._timeline, self._keyring = timeline, keyring
@@ -74,9 +98,10 @@ class ChainChecker:
         self._is_base_due = False
 
     def check(self, store: ObjectStore) -> ChainCheckResult:
-        """Returns the timeline's newest restorable point. Blocks.
+        """Verifies the newest base backup and the segments after it, and returns how far they can
+        be restored. Does blocking I/O.
 
-        Raises StoreError and ArchiveError if the store cannot be read.
+        Raises StoreError and ArchiveError if the object store cannot be read.
         """
         listing = list_recent(store, self._timeline)
         last = listing.last_sequence
@@ -100,7 +125,9 @@ class ChainChecker:
         return ChainCheckResult(last, None if newest is None else base, newest, failure)
 
     def _schedule_scrub(self) -> None:
-        """Evicts the oldest cached verifications, so that this check repeats them."""
+        """Evicts the oldest cached verification results, about `_SCRUB_BYTES_PER_CHECK` worth, so
+        that the current check downloads and verifies those objects again.
+        """
         self._scrub_credit = min(self._scrub_credit, 0) + _SCRUB_BYTES_PER_CHECK
         due: list[tuple[int, int, Callable[[], object]]] = [
             (each.check_number, each.size, partial(self._segments.pop, name))
@@ -149,9 +176,11 @@ class ChainChecker:
 
 
 def _summarize(fetched: FetchedSegments, first: int, starts: set[int]) -> FetchedSegments:
-    """Joins the segments from `first` on, to save memory. Each of `starts` begins a new summary.
+    """Collapses runs of consecutive segments into one range each, to save memory in the cache.
 
-    The first segment after a gap is the last one kept, because the chain ends there.
+    Segments before sequence number `first` are dropped, and each sequence number in `starts` begins
+    a new range. The result ends with the first segment after a gap, because nothing later can be
+    restored.
     """
     summaries: list[Segment] = []
     for segment in (each for each in fetched.segments if each.header.sequence >= first):

@@ -1,8 +1,9 @@
-"""Time labels for log positions. Log positions order the archive; times only label them.
+"""Computes the commit timestamps that let the archive be restored to a wall-clock time.
 
-Times are kept on the monotonic clock, and converted when a segment is made. Two wall clocks take
-part: the member's and the object store's. Where they disagree, a label covers both, so a restore
-to a time is either right or refused, as long as one of them is right.
+The archive is ordered by log index; timestamps are only annotations ("time labels"). Times are kept
+on the monotonic clock, and converted when a segment is made. Two wall clocks take part: the
+member's and the object store's. Where they disagree, a label covers both, so a restore to a time is
+either right or refused, as long as one of them is right.
 """
 
 from collections import deque
@@ -14,38 +15,57 @@ from typing import Final
 from rusd.mvcc.keyspace import Keyspace
 
 _MAX_COMMIT_INTERVALS: Final = 20_000
-"""The number of commit intervals kept. At most two are added per second while the log advances."""
+"""How many `CommitInterval` records (commit time bounds for a range of log entries) are kept in
+memory. At most two are added per second.
+"""
 _MAX_SKEW_S: Final = 1.0
-"""Up to this difference, the store's clock confirms the member's."""
+"""The largest difference between the member's and the object store's wall clocks at which they are
+considered to agree.
+"""
 _MAX_READING_UNCERTAINTY_S: Final = 3.0
-"""A reading of the store's clock that is less precise than this confirms nothing."""
+"""The largest uncertainty that an estimate of the object store's clock may have and still be used
+to validate the member's wall clock. Slow uploads give imprecise estimates.
+"""
 _CLOCK_STEP_THRESHOLD_S: Final = 5.0
-"""A clock that advances by this much more than the monotonic one has been stepped."""
+"""How far the wall clock must jump ahead, relative to the monotonic clock, to count as a clock
+step. Retention pauses after a step.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class CommitInterval:
-    """The entries in (`after`, `index`] were committed between two monotonic times."""
+    """Bounds on when a range of log entries was committed: the entries with indexes in
+    (`after_index`, `last_index`] were committed between the monotonic times `earliest_time` and
+    `latest_time`.
+    """
 
     after: int
     index: int
     since: float
-    """The lower bound of the commit times; -inf if it is not known."""
+    """The earliest monotonic time at which the interval's log entries can have been committed; -inf
+    if it is not known.
+    """
     time: float
 
 
 class CommitTimes:
-    """Records when entries were committed. Every member does so, in case it becomes the leader."""
+    """Records approximately when each Raft log entry was committed, for restores to a point in
+    time. Every member keeps this record, in case it becomes the leader.
+    """
 
     def __init__(self, keyspace: Keyspace, now: Callable[[], float]) -> None:
         self._keyspace, self._now = keyspace, now
         self._intervals: deque[CommitInterval] = deque(maxlen=_MAX_COMMIT_INTERVALS)
         self._index = 0
         self.up_to_date_at = -inf
-        """Every entry that was committed before this monotonic time has been recorded."""
+        """The latest monotonic time at which this member is known to have been up to date: it has
+        applied every log entry that was committed earlier.
+        """
 
     def record_applied(self) -> None:
-        """Records a commit interval for the entries that were applied since the last call."""
+        """Records that the log entries applied since the last call were committed between
+        `up_to_date_at` and now.
+        """
         index = self._keyspace.consistent_index.position
         if index > self._index:
             self._intervals.append(
@@ -59,7 +79,9 @@ class CommitTimes:
         self.up_to_date_at = max(self.up_to_date_at, time)
 
     def between(self, after: int, last: int) -> list[CommitInterval]:
-        """Returns the commit intervals that cover the entries in (`after`, `last`], in order."""
+        """Returns the recorded commit time bounds for the log entries with indexes in (`after`,
+        `last`], in log order.
+        """
         self.record_applied()
         intervals: list[CommitInterval] = []
         for interval in reversed(self._intervals):
@@ -83,11 +105,15 @@ class ClockOffsets:
     latest: float
 
     def lower_ms(self, time: float) -> int:
-        """Returns a Unix time in milliseconds that is not after `time`; 0 for -inf."""
+        """Converts the monotonic time `time` to the earliest Unix time that it can correspond to,
+        in milliseconds. Returns 0 for -inf.
+        """
         return max(0, int(1000 * (time + self.earliest))) if time > -inf else 0
 
     def upper_ms(self, time: float) -> int:
-        """Returns a Unix time in milliseconds that is not before `time`."""
+        """Converts the monotonic time `time` to the latest Unix time that it can correspond to, in
+        milliseconds.
+        """
         return max(0, int(1000 * (time + self.latest))) + 1
 
 
@@ -95,15 +121,23 @@ class WallClocks:
     """Compares the member's wall clock with the object store's."""
 
     def __init__(self, now: Callable[[], float], time: Callable[[], float]) -> None:
-        """`now` is the monotonic clock, `time` the wall clock."""
+        """Starts without an estimate of the object store's clock. `now` reads the member's
+        monotonic clock, and `time` its wall clock.
+        """
         self._now, self._time = now, time
         self._store_offset_bounds = (-inf, inf)
-        """Bounds of the store's clock minus the monotonic clock."""
+        """The lower and upper bounds, in seconds, of the object store's wall clock minus this
+        member's monotonic clock.
+        """
         self._previous_offset = inf
         self._stepped_at = now()
 
     def observe_store(self, modified: float, sent: float, received: float) -> None:
-        """Records the store's timestamp of a write that ran between two monotonic times."""
+        """Updates the estimate of the object store's clock from one upload.
+
+        `modified` is the Unix time that the store gave the object. `sent` and `received` are the
+        monotonic times of the request and the response.
+        """
         low, high = modified - received, modified + 1 - sent  # it may be rounded down
         known_low, known_high = self._store_offset_bounds
         if high - low > _MAX_READING_UNCERTAINTY_S and low <= known_high and known_low <= high:
@@ -112,13 +146,17 @@ class WallClocks:
 
     @property
     def skew(self) -> float:
-        """Seconds by which the member's clock is provably ahead of the store's; 0 if they agree."""
+        """How many seconds the member's wall clock is provably ahead of the object store's;
+        negative if it is behind, and 0 if they agree within `_MAX_SKEW_S`.
+        """
         local_offset, (low, high) = self._time() - self._now(), self._store_offset_bounds
         skew = local_offset - min(max(local_offset, low), high)
         return skew if abs(skew) > _MAX_SKEW_S else 0.0
 
     def offsets(self) -> ClockOffsets:
-        """Returns the current offsets from monotonic time to Unix time."""
+        """Returns the bounds for converting monotonic time to Unix time. They span both the
+        member's and the object store's clocks unless the two are known to agree.
+        """
         local_offset, (low, high) = self._time() - self._now(), self._store_offset_bounds
         assert high < inf, "a writer reads the store's clock before it makes a label"
         is_confirmed = not self.skew and high - low <= _MAX_READING_UNCERTAINTY_S
@@ -133,6 +171,11 @@ class WallClocks:
         return offsets
 
     def steady_time(self, seconds: float) -> float | None:
-        """Returns the earlier clock's Unix time; None if it has not run steadily for `seconds`."""
+        """Returns the current Unix time by the member's or the object store's clock, whichever is
+        earlier.
+
+        Returns None if that time has jumped forward, or this object was created, within the last
+        `seconds`.
+        """
         offsets, now = self.offsets(), self._now()
         return now + offsets.earliest if now - self._stepped_at >= seconds else None

@@ -21,29 +21,37 @@ from rusd.storage.objectstore.interface import ByteReader, ByteWriter
 CHUNK_BYTES: Final = 1 << 20
 _BASE_ZSTD_LEVEL: Final = 3
 _SEGMENT_ZSTD_LEVEL: Final = 1
-"""The zstd level for segments, which compete with writes. It takes half the CPU time of level 3."""
+"""The zstd compression level for archived changes. It is low because compression competes with
+client writes for CPU: level 1 takes half the time of level 3.
+"""
 _MAX_WINDOW_BYTES: Final = 8 << 20
-"""Limits a decompressor's memory. These levels use at most 2 MiB."""
+"""The largest zstd window that decompression accepts, which limits its memory use. The compression
+levels that rusd uses need at most 2 MiB.
+"""
 _KEY_ID_BYTES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
 class ArchiveKey:
-    """The key that encrypts and authenticates a timeline. `PLAINTEXT` only detects corruption."""
+    """A key that encrypts (age) and authenticates (HMAC) archive objects. The special key
+    `PLAINTEXT` does not encrypt, and only detects corruption.
+    """
 
     id: bytes
     mac_key: bytes = field(repr=False)
     identity: Any = field(repr=False)
-    """A `pyrage.x25519.Identity`, or None."""
+    """The age secret key (a `pyrage.x25519.Identity`); None for an unencrypted archive."""
 
     def encrypt(self, data: bytes) -> bytes:
-        """Returns `data` as an age file."""
+        """Encrypts `data` in the age format. The `PLAINTEXT` key returns it unchanged."""
         if self.identity is None:
             return data
         return bytes(pyrage.encrypt(data, [self.identity.to_public()]))
 
     def decrypt(self, content: bytes) -> bytes:
-        """Returns the plaintext of an age file. Raises InvalidObjectError."""
+        """Decrypts age-encrypted `content`. The `PLAINTEXT` key returns it unchanged. Raises
+        InvalidObjectError.
+        """
         if self.identity is None:
             return content
         try:
@@ -57,12 +65,18 @@ PLAINTEXT: Final = ArchiveKey(b"", b"", None)
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
-    """The keys that a reader accepts. With any secret key, it does not accept plaintext."""
+    """The keys with which archive objects may be decrypted and authenticated. A keyring with secret
+    keys rejects unencrypted objects, which could be forged.
+    """
 
     keys: Sequence[ArchiveKey] = (PLAINTEXT,)
-    """The accepted keys. A member proposes the first one as the cluster's key."""
+    """The keys from `--archive-key-file`, or only `PLAINTEXT` without one. A member proposes the
+    first one as the key that the cluster encrypts with.
+    """
     skips_authentication: bool = False
-    """Whether to accept headers of unknown keys. Only for reports, never for a restore."""
+    """Whether object headers written with an unknown key are accepted without checking their HMAC.
+    This is only for status reports, never for a restore.
+    """
 
     @classmethod
     def load(cls, path: str) -> Self:
@@ -112,7 +126,9 @@ def _derive_key(secret: str) -> ArchiveKey:
 
 
 class Compressor:
-    """Compresses parts of segments into zstd frames, which may be concatenated. Thread-safe."""
+    """A thread-safe zstd compressor for archived changes. Each call returns one frame, and frames
+    may be concatenated.
+    """
 
     def __init__(self) -> None:
         self._idle: list[zstandard.ZstdCompressor] = []

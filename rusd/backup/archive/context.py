@@ -30,7 +30,9 @@ from rusd.storage.objectstore.interface import ObjectStore, StoreError
 T = TypeVar("T")
 
 _STORE_RETRY_TIMEOUT_S: Final = 5.0
-"""For how long the store's client retries a request before the member reports a failure."""
+"""How long a failing object store request is retried before the member reports an archive
+failure.
+"""
 
 
 @dataclass(slots=True)
@@ -38,7 +40,7 @@ class ArchiveCounters:
     """The archive's metrics, since the member started."""
 
     spooled_bytes: int = 0
-    """The size of the segments that are waiting for upload."""
+    """The total size of the archive segments that are queued for upload to the object store."""
     written_bytes: int = 0
     failures: int = 0
 
@@ -53,7 +55,9 @@ class ArchiveContext:
     auth_store: AuthStore
     level: FeatureLevel
     rows: ArchiveRows
-    """The archive's replicated state."""
+    """The archive's Raft-replicated state: the cluster's archive settings and the current
+    timeline.
+    """
     engine: Engine
     pipeline: Proposer
     replica: Replica
@@ -61,9 +65,13 @@ class ArchiveContext:
     times: CommitTimes
     environment: Environment
     threads: Executor
-    """A thread pool reserved for the archive, because the store may block its threads."""
+    """A thread pool reserved for the archive, because a slow object store can block its threads for
+    a long time.
+    """
     directory: Path
-    """A directory for temporary files. It is emptied whenever this member starts to write."""
+    """The directory for the archive's temporary files. It is emptied each time this member starts
+    writing the archive.
+    """
     spool_limit_bytes: int
     """The limit on the size of segments that wait for upload, in bytes."""
     key_file: str
@@ -72,11 +80,15 @@ class ArchiveContext:
     log: Logger
 
     def run(self, work: Callable[[], T]) -> "asyncio.Future[T]":
-        """Runs blocking work on a thread."""
+        """Runs the blocking function `work` on the archive's thread pool, and returns a future for
+        its result.
+        """
         return asyncio.get_running_loop().run_in_executor(self.threads, work)
 
     async def update_row(self, update: ArchiveUpdate) -> None:
-        """Commits a change of the archive's replicated state. Raises ArchiveError."""
+        """Proposes `update`, a compare-and-swap of the archive settings or the current timeline,
+        through Raft, and waits for the result. Raises ArchiveError if it did not take effect.
+        """
         proposal = ProposalWaiter()
         self.pipeline.propose(RequestKind.ARCHIVE, update.encode(), update, proposal, 0)
         await proposal.failure
@@ -85,10 +97,14 @@ class ArchiveContext:
 
 
 class StoreClient:
-    """Runs requests to one object store on threads."""
+    """An asyncio wrapper for an object store: it opens the store on first use, and runs its
+    blocking requests on threads.
+    """
 
     def __init__(self, context: ArchiveContext, url: str, may_create: bool) -> None:
-        """`may_create` says whether to create the directory of a `file://` URL."""
+        """Creates a client for the object store at `url`, without connecting yet. If `may_create`
+        is true, the missing directory of a `file://` URL is created.
+        """
         self._context, self.url, self._may_create = context, url, may_create
         self._store: ObjectStore | None = None
         self._opening = asyncio.Lock()
@@ -111,6 +127,6 @@ class StoreClient:
         )
 
     def close(self) -> None:
-        """Aborts the requests in progress."""
+        """Closes the object store connection, which aborts the requests in progress."""
         if self._store is not None:
             self._store.close()

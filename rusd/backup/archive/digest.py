@@ -17,9 +17,11 @@ _ROWS_PER_STEP: Final = 500
 
 
 def compute_digest(keyspace: Keyspace) -> Generator[None, None, Digest]:
-    """Hashes keys, leases, users, roles and the auth flag, as they are at the first step.
+    """Hashes the member's keys, leases, users, roles and auth-enabled flag incrementally, and
+    returns the `Digest`.
 
-    Each step takes about a millisecond. Raises CorruptBackendError.
+    The generator yields about every millisecond, so that the event loop can run. It hashes the
+    state as of the first `next` call. Raises CorruptBackendError.
     """
     index, state = keyspace.consistent_index.position, keyspace.backend.state
     digest = sha256(get(state, AUTH_ENABLED_ROW) or b"\0")

@@ -1,11 +1,12 @@
-"""The stored form of a segment or a manifest: an authenticated header, then the content.
+"""Encodes and verifies archive objects (segments and manifests): an authenticated header, followed
+by the payload.
 
     magic (8) | size of the header (4) | header | HMAC-SHA256 of the header (32) | content
 
 The header (`Header` in protos/archive.proto) has the content's size and SHA-256, so the HMAC covers
-both. A reader authenticates the header before it reads any content, so a forged object costs it
-1 KiB. The header names its timeline, its sequence number and its predecessor's hash, so an
-authentic object is valid under one name and at one position in one chain.
+both. A reader authenticates the header before it reads any content, so a forged object costs it 1
+KiB. The header names its timeline, its sequence number and its predecessor's hash, so an authentic
+object is valid under one name and at one position in one chain.
 """
 
 import hmac
@@ -24,7 +25,7 @@ from rusd.pb.archive_pb2 import Content, Header
 from rusd.storage.objectstore.interface import ByteReader, ByteWriter, ObjectStore
 
 MAX_PAYLOAD_BYTES: Final = 128 << 20
-"""Limits a segment's payload, compressed or not."""
+"""The maximum size of the changes in one archive segment, both before and after compression."""
 _MAGIC: Final = b"rusdarch"
 _ENVELOPE_PREFIX: Final = Struct(">8sI")
 _MAX_HEADER_BYTES: Final = 1024
@@ -35,16 +36,25 @@ _MAX_TIME_MS: Final = 250_000_000_000_000
 
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """One segment, or a summary of consecutive ones whose links have been checked."""
+    """One or more consecutive archive segments (batches of changes), represented by the first and
+    the last header.
+
+    It is usually a single segment, and then both headers are the same. For several, the hash chain
+    between them has been verified.
+    """
 
     header: Header
-    """The header of the last segment."""
+    """The header of the last segment in the range, which is usually the only one."""
     hash: bytes
-    """SHA-256 of that header, as the next segment names it."""
+    """The SHA-256 of the last segment's header. The next segment stores it in its `previous` field,
+    forming a hash chain.
+    """
     first: Header
-    """The header of the first segment."""
+    """The header of the first segment in the range; the same as `header` for a single segment."""
     content: bytes = b""
-    """The stored payload; empty unless it was requested."""
+    """The segment's changes as stored (compressed, and possibly encrypted); empty unless the reader
+    was asked to keep them.
+    """
 
     def is_linked_to(self, previous: "Segment") -> bool:
         """Returns whether this segment directly follows `previous` in the hash chain."""
@@ -58,9 +68,11 @@ class Segment:
 
 
 def seal(header: Header, key: ArchiveKey, content: bytes = b"") -> tuple[Segment, bytes]:
-    """Completes and authenticates `header`, and returns the segment and its stored form.
+    """Serializes an archive object: fills in the format, key ID and checksum of `header`, signs it
+    with an HMAC, and appends `content`. Returns the segment and the bytes to upload.
 
-    `content` is already encrypted. A manifest has none: its header describes the data object.
+    `content` must already be encrypted. A base backup's manifest has no content: its header
+    describes the separate snapshot object.
     """
     header.format, header.key_id = ARCHIVE_FORMAT, key.id
     if not header.HasField("base"):
@@ -81,7 +93,8 @@ def read_segments(
     keyring: Keyring,
     keeps_content: bool = False,
 ) -> Iterator[Segment]:
-    """Yields the segments of an object, each after it has been verified.
+    """Reads the archive object `listed` from `source`, and yields each segment in it after
+    verifying its HMAC, checksum and link to the previous segment.
 
     Raises InvalidObjectError, ArchiveKeyError and StoreError.
     """
@@ -113,7 +126,9 @@ def read_manifest(
 
 
 def copy_content(source: ByteReader, content: Content, target: ByteWriter | None) -> None:
-    """Copies content to `target`, or only verifies it. Raises InvalidObjectError and StoreError."""
+    """Reads `content.size` bytes from `source`, writes them to `target` unless that is None, and
+    checks them against `content.sha256`. Raises InvalidObjectError and StoreError.
+    """
     digest, remaining = sha256(), content.size
     while remaining:
         chunk = _read_exactly(source, min(remaining, CHUNK_BYTES))

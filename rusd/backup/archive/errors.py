@@ -1,4 +1,4 @@
-"""The archive's errors. Their texts are for operators."""
+"""The exceptions of the backup archive. Their messages are shown to operators."""
 
 
 class ArchiveError(Exception):
@@ -22,8 +22,12 @@ class TargetError(ArchiveError):
 
 
 class ConflictError(ArchiveError):
-    """Another process has written to the timeline."""
+    """Another process has written to the archive timeline that this member is writing, such as a
+    former leader or a cloned member.
+    """
 
 
 class ListingLimitError(ArchiveError):
-    """The store has too many objects with the archive's names."""
+    """The archive has more objects or timelines than rusd will list, a limit that bounds memory
+    use.
+    """

@@ -1,4 +1,4 @@
-"""Implements `rusd archive status URL` and `rusd archive delete`. All functions block."""
+"""Implements `rusd archive status URL` and `rusd archive delete`. All functions do blocking I/O."""
 
 from dataclasses import dataclass
 from itertools import pairwise
@@ -23,25 +23,30 @@ _MAX_CLOCK_ERROR_S: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class TimelineReport:
-    """The state of one timeline in the store."""
+    """What `rusd archive status` shows for one archive timeline: its restorable range, age, base
+    backup count and problems.
+    """
 
     timeline: StoredTimeline
     is_candidate: bool
     """Whether a restore without `--timeline` considers this timeline."""
     oldest: Header | None
     newest: Header | None
-    """The newest restorable point."""
+    """The header of the newest segment that can be restored; None if there is none."""
     age_s: float
     """The age of the newest restorable point; inf if there is none."""
     bases: int
     failure: str
     """Why the timeline is not a healthy, current backup; empty if it is."""
     gaps: list[str]
-    """Earlier periods that cannot be restored."""
+    """Messages about unusable base backups, and about periods between base backups that cannot be
+    restored.
+    """
 
 
 def inspect_timeline(catalog: Catalog, timeline: StoredTimeline, now: float) -> TimelineReport:
-    """Reports a timeline's state, from all manifests and the segments since the newest base backup.
+    """Checks the health of `timeline` for `rusd archive status`, by reading all base backup
+    manifests and the segments since the newest base backup.
 
     `now` is a Unix time. Raises StoreError and ArchiveError.
     """
@@ -72,7 +77,9 @@ def inspect_timeline(catalog: Catalog, timeline: StoredTimeline, now: float) -> 
 
 
 def _find_gaps(listing: TimelineListing, bases: list[BaseBackup]) -> list[str]:
-    """Returns the gaps that manifests and object names show. It reads no segments."""
+    """Returns a message for each pair of consecutive base backups between which archived changes
+    are missing. It uses only manifests and object names, and downloads no segments.
+    """
     gaps: list[str] = []
     for earlier, later in pairwise(bases):
         reached = earlier.listed.first - 1
@@ -88,7 +95,9 @@ def _find_gaps(listing: TimelineListing, bases: list[BaseBackup]) -> list[str]:
 
 
 def check_deletable(catalog: Catalog, timeline: StoredTimeline, now: float) -> None:
-    """Raises ArchiveError if a timeline may be in use, or is the archive's last usable one."""
+    """Raises ArchiveError if deleting `timeline` is unsafe: it was written in the last five
+    minutes, or no other timeline in the archive can be restored.
+    """
     written = max((each.info.modified for each in timeline.listing.objects), default=-inf)
     if timeline.header is not None:  # the store's clock may be behind
         written = max(written, timeline.header.clock_time / 1000)

@@ -22,7 +22,9 @@ from rusd.storage.objectstore.interface import UNREADABLE_VERSION, ObjectInfo, O
 ARCHIVE_FORMAT: Final = 1
 MAX_SEGMENTS_PER_OBJECT: Final = 1024
 _MAX_LISTED_OBJECTS: Final = 250_000
-"""Limits the memory for a listing to about 100 MB. A busy cluster writes 20,000 in a month."""
+"""The maximum number of objects in an archive listing, which bounds its memory to about 100 MB. A
+busy cluster writes 20,000 objects in a month.
+"""
 _MAX_TIMELINES: Final = 1000
 _TIMELINE_PATTERN: Final = r"\d{8}T\d{6}Z-[0-9a-f]{8}"
 _DIRECTORY_PATTERN: Final = re.compile(rf"({_TIMELINE_PATTERN})/(changes/|bases/)?", re.ASCII)
@@ -35,22 +37,30 @@ _NAME_SUFFIX_PATTERN: Final = re.compile(
 
 
 def new_timeline_name(time: float, random_bits: int) -> str:
-    """Returns a name from a Unix time and 32 random bits. The time only helps operators."""
+    """Returns a unique name for a new archive timeline, such as `20260102T030405Z-0badcafe`, from a
+    Unix time and 32 random bits. The time is only informational.
+    """
     return f"{strftime('%Y%m%dT%H%M%SZ', gmtime(time))}-{random_bits:08x}"
 
 
 def segments_name(timeline: str, first: int, last: int) -> str:
-    """Returns the name of the object with the segments `first` to `last`."""
+    """Returns the object store key of the object that holds the segments with sequence numbers
+    `first` to `last`.
+    """
     return _object_name(timeline, "changes", first, last, "segments")
 
 
 def manifest_name(timeline: str, first: int, last: int) -> str:
-    """Returns the name of the manifest of the base backup that needs these segments."""
+    """Returns the object store key of a base backup's manifest. `first` and `last` are the sequence
+    numbers of the segments that were written while the backup was taken.
+    """
     return _object_name(timeline, "bases", first, last, "manifest")
 
 
 def base_data_name(timeline: str, first: int, last: int, is_encrypted: bool) -> str:
-    """Returns the name of the data object of the base backup that needs these segments."""
+    """Returns the object store key of a base backup's snapshot file. `first` and `last` are the
+    sequence numbers of the segments that were written while the backup was taken.
+    """
     return _object_name(timeline, "bases", first, last, "db.zst.age" if is_encrypted else "db.zst")
 
 
@@ -60,7 +70,9 @@ def _object_name(timeline: str, directory: str, first: int, last: int, extension
 
 @dataclass(frozen=True, slots=True)
 class ArchiveObject:
-    """An object of a timeline, with the sequence numbers in its name."""
+    """An entry of an object store listing, with the first and last segment sequence numbers parsed
+    from its name.
+    """
 
     first: int
     last: int
@@ -73,7 +85,12 @@ def _sort_key(listed: ArchiveObject) -> tuple[int, int]:
 
 @dataclass(slots=True)
 class TimelineListing:
-    """The objects of one timeline. Each list is sorted by `first`, longer objects first."""
+    """The objects of one archive timeline, grouped into segments, base backup manifests and base
+    backup snapshots.
+
+    Each list is sorted by first sequence number, and then with the objects that span more segments
+    first.
+    """
 
     timeline: str
     segments: list[ArchiveObject] = field(default_factory=list)
@@ -99,7 +116,9 @@ class TimelineListing:
 
     @property
     def last_sequence(self) -> int:
-        """The highest segment that is known to have been written; 0 for an empty timeline."""
+        """The highest segment sequence number in the names of the listed objects; 0 if there are no
+        objects.
+        """
         return max((each.last for each in self.objects), default=0)
 
     @property
@@ -109,11 +128,15 @@ class TimelineListing:
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether the name of any base backup marks it as encrypted."""
+        """Whether the timeline has an encrypted base backup, judging by the `.age` suffix of the
+        object names.
+        """
         return any(each.info.name.endswith(".age") for each in self.base_data)
 
     def data_of(self, manifest: ArchiveObject, is_encrypted: bool) -> ArchiveObject | None:
-        """Returns a base backup's data object; None if it is missing."""
+        """Returns the listed snapshot object that belongs to the base backup `manifest`; None if it
+        is missing.
+        """
         name = base_data_name(self.timeline, manifest.first, manifest.last, is_encrypted)
         at = bisect_left(self.base_data, _sort_key(manifest), key=_sort_key)
         return next((each for each in self.base_data[at : at + 2] if each.info.name == name), None)
@@ -125,21 +148,26 @@ def list_archive(store: ObjectStore) -> dict[str, TimelineListing]:
 
 
 def list_segments(store: ObjectStore, timeline: str, first: int = 1) -> list[ArchiveObject]:
-    """Lists the objects with segments from `first` on. Raises StoreError and ArchiveError."""
+    """Lists the objects of `timeline` that hold segments with sequence number `first` or later.
+    Raises StoreError and ArchiveError.
+    """
     prefix = f"{timeline}/changes/"
     found = _group_by_timeline(store.scan(prefix, f"{prefix}v{ARCHIVE_FORMAT}-{first:019}"))
     return found[timeline].segments if timeline in found else []
 
 
 def list_bases(store: ObjectStore, timeline: str) -> TimelineListing:
-    """Lists a timeline's base backups only. Raises StoreError and ArchiveError."""
+    """Lists the base backups (manifests and snapshots) of `timeline`, without its segments. Raises
+    StoreError and ArchiveError.
+    """
     return _group_by_timeline(store.scan(f"{timeline}/bases/")).get(timeline) or TimelineListing(
         timeline
     )
 
 
 def list_recent(store: ObjectStore, timeline: str) -> TimelineListing:
-    """Lists a timeline's base backups, and the segments that the newest one needs or that follow.
+    """Lists all base backups of `timeline`, but only the segments that would be replayed on top of
+    the newest base backup.
 
     Raises StoreError and ArchiveError.
     """
@@ -150,7 +178,9 @@ def list_recent(store: ObjectStore, timeline: str) -> TimelineListing:
 
 
 def _group_by_timeline(objects: Iterable[ObjectInfo]) -> dict[str, TimelineListing]:
-    """Groups objects by timeline, and ignores foreign ones."""
+    """Sorts an object store listing into one `TimelineListing` per timeline. Objects whose names do
+    not follow the archive's naming scheme are ignored.
+    """
     listings: dict[str, TimelineListing] = {}
     count = 0
     for info in objects:
@@ -167,7 +197,9 @@ def _group_by_timeline(objects: Iterable[ObjectInfo]) -> dict[str, TimelineListi
 
 
 def _add_to_listing(listings: dict[str, TimelineListing], info: ObjectInfo) -> bool:
-    """Adds an object to its timeline's listing. Returns False for a foreign object."""
+    """Adds the object `info` to the entry of `listings` for its timeline. Returns False, and adds
+    nothing, if its name does not follow the archive's naming scheme.
+    """
 
     def listing(timeline: str) -> TimelineListing:
         return listings.get(timeline) or listings.setdefault(timeline, TimelineListing(timeline))

@@ -1,8 +1,9 @@
-"""The archive's work on the leader, from the takeover of a timeline until it stops writing.
+"""Runs the leader's archiving tasks, from when it takes over the archive until it stops writing.
 
-Four tasks run beside the uploads: one cuts segments, one checks the store, one takes base backups,
-and one applies retention. A failure in a cut or a conflict ends them all, and the next
-`ArchiveSession` starts from what the store has.
+Five tasks run beside the uploads. They batch changes into segments, check the uploaded objects,
+take base backups, apply retention, and hash the state. A failure to create a segment, or a conflict
+with another writer, ends them all. The next `ArchiveSession` then starts from what the object store
+has.
 """
 
 import asyncio
@@ -41,25 +42,34 @@ from rusd.storage.objectstore.interface import ObjectInfo, ObjectStore, StoreErr
 
 _CUT_INTERVAL_S: Final = 1.0
 _FIRST_HEARTBEAT_S, _HEARTBEAT_INTERVAL_S = 2.0, 60.0
-"""An idle cluster writes empty segments, which prove that nothing has changed until then.
+"""The initial and the maximum interval between the empty heartbeat segments that an idle cluster
+writes, to prove that the archive is still up to date.
 
-The interval between them doubles from the first value to the second.
+The interval doubles after each heartbeat.
 """
 _CHECK_INTERVAL_S: Final = 30.0
 _MAX_CHECK_AGE_S: Final = 120.0
-"""After this time without a completed check, uploads no longer count as restorable."""
+"""If the leader has not verified the archive's objects for this long, new uploads no longer advance
+the reported recovery point.
+"""
 _RETENTION_INTERVAL_S: Final = 300.0
 _STEADY_CLOCK_S: Final = 600.0
-"""Retention waits until the clock has run without a forward step for this long."""
+"""How long the wall clock must have run without a forward jump before retention deletes anything. A
+clock that jumps ahead would make recent backups look expired.
+"""
 _RETRY_INTERVAL_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.05
 _MIN_DIGEST_INTERVAL_S, _MAX_DIGEST_INTERVAL_S = 60.0, 3600.0
 _DIGEST_DUTY_CYCLE: Final = 0.002
-"""The fraction of time spent hashing the state."""
+"""The fraction of time that the leader aims to spend hashing its key-value state for `rusd archive
+verify`. It determines the interval between hashes.
+"""
 
 
 class ArchiveSession:
-    """The leader's tasks that write, check and apply retention to one timeline."""
+    """One uninterrupted period in which the leader writes the archive. It uploads changes, takes
+    base backups, verifies the uploads and applies retention.
+    """
 
     def __init__(
         self,
@@ -72,7 +82,9 @@ class ArchiveSession:
         timeline: pb.Timeline,
         end: TimelineEnd,
     ) -> None:
-        """The session keeps `status` up to date."""
+        """Prepares to append to `timeline`, whose last stored segment is described by `end`. The
+        session updates the caller's `status` object as it runs.
+        """
         self._context, self._client, self._settings = context, client, settings
         self._clocks, self._status, self._timeline = clocks, status, timeline
         self._key = keyring.require(settings.key_id)
@@ -88,16 +100,22 @@ class ArchiveSession:
         self._last_check: ChainCheckResult | None = None
         self._checked_at = -inf
         self._errors: dict[str, str] = {}
-        """The last failure of each task, until it succeeds."""
+        """The latest error message of each failing background task, by task name. An entry is
+        removed when its task succeeds.
+        """
         self._has_cut = asyncio.Event()
         self._base_wanted = asyncio.Event()
         self._base_sequence, self._next_base_at = 0, inf
         self._other_candidates: list[str] = []
-        """Other timelines that a restore would consider."""
+        """The names of other timelines in the archive that have not been superseded. If there are
+        any, a restore needs `--timeline`, and `rusd doctor` warns.
+        """
 
     async def run(self) -> None:
-        """Runs all tasks until it is canceled. Raises ConflictError and the errors of
-        `SegmentWriter.cut`.
+        """Writes the archive until canceled: uploads changes, takes base backups, verifies the
+        uploads and applies retention.
+
+        Raises ConflictError and the errors of `SegmentWriter.cut`.
         """
         await self._with_uploads(
             self._cut_segments,
@@ -108,7 +126,9 @@ class ArchiveSession:
         )
 
     async def run_once(self) -> None:
-        """Archives what this member has applied, and nothing else. Raises as `run` does."""
+        """Uploads the changes that this member has applied so far, and returns. Unlike `run`, it
+        takes no base backup and applies no retention. Raises the same errors as `run`.
+        """
 
         async def write() -> None:
             await self._writer.start()
@@ -129,7 +149,9 @@ class ArchiveSession:
         await self._spool.wait_uploaded(cut.upload.segment.header.sequence)
 
     async def _with_uploads(self, *jobs: Callable[[], Awaitable[None]]) -> None:
-        """Runs `jobs` and the uploads until one of them returns or raises."""
+        """Runs `jobs` concurrently with the segment upload loop. As soon as any of them returns or
+        raises, cancels the rest and stops the session.
+        """
         await self._context.run(self._reset_directory)
         tasks = [asyncio.ensure_future(job()) for job in (self._spool.run, *jobs)]
         try:
@@ -164,7 +186,9 @@ class ArchiveSession:
 
     @property
     def _is_intact(self) -> bool:
-        """Whether the last check found no gap, and this writer has left none since."""
+        """Whether the archive is restorable up to its newest segment: the last check found a valid
+        base backup and no missing changes, and this session has skipped no changes since.
+        """
         checked = self._last_check
         return (
             checked is not None
@@ -175,18 +199,24 @@ class ArchiveSession:
 
     @property
     def _needs_base(self) -> bool:
-        """Whether the timeline's end is known not to be restorable."""
+        """Whether a new base backup is required, because there is no usable one or changes after it
+        are missing from the archive.
+        """
         if self._last_check is None:
             return self._starts_without_base or bool(self._writer.gap_sequence)
         return not self._is_intact
 
     @property
     def store_error(self) -> str:
-        """Why this member cannot write or check the archive at present."""
+        """The current error of uploading segments, checking the archive or taking a base backup;
+        empty if none of them is failing.
+        """
         return self._spool.error or self._errors.get("check") or self._errors.get("base backup", "")
 
     def update_status(self) -> None:
-        """Brings the shared `ArchiveStatus` up to date."""
+        """Copies the session's current failure and newest restorable point into the `ArchiveStatus`
+        that was passed to the constructor.
+        """
         status, checked, uploaded = self._status, self._last_check, self._spool.uploaded
         status.needs_base = self._needs_base
         if failure := self.store_error or self._errors.get("listing"):
@@ -199,7 +229,9 @@ class ArchiveSession:
             status.set_recovery_point(uploaded.segment.header, uploaded.up_to_date_at)
 
     def findings(self) -> Iterator[Finding]:
-        """Yields the problems that do not affect the newest restorable point."""
+        """Yields `rusd doctor` warnings for archive problems that do not stop archiving: ambiguous
+        timelines, failing retention and clock skew.
+        """
         warning = partial(Finding, DoctorCheck.BACKUP, Severity.WARNING)
         if self._other_candidates:
             yield warning(
@@ -246,7 +278,9 @@ class ArchiveSession:
             await asyncio.sleep(max(0.0, started_at + _CUT_INTERVAL_S - self._now()))
 
     async def _hash_periodically(self) -> None:
-        """Records hashes of the whole state, with which `verify` tests the replay of segments."""
+        """Periodically hashes the member's keys, leases and auth data, and has the hash stored in
+        the next segment. `rusd archive verify` compares a test restore with it.
+        """
         interval, hashed = _MIN_DIGEST_INTERVAL_S, 0
         while True:
             await asyncio.sleep(interval)
@@ -265,7 +299,10 @@ class ArchiveSession:
         await asyncio.sleep(_CHECK_INTERVAL_S)
 
     async def _check(self) -> None:
-        """Compares the store's objects with what this writer has uploaded."""
+        """Verifies that the object store holds an unbroken chain up to the last segment that this
+        session uploaded, and updates the status. Raises ConflictError if another process has
+        written segments.
+        """
         async with self._check_lock:
             uploaded, started_at = self._spool.uploaded, self._now()
             assert uploaded is not None
@@ -285,7 +322,9 @@ class ArchiveSession:
             self._apply_check_result(result, started_at)
 
     def _apply_check_result(self, result: ChainCheckResult, started_at: float) -> None:
-        """Updates the status from a check's result, and requests a base backup after a gap."""
+        """Updates the archive status from `result`, the outcome of verifying the stored objects.
+        Requests a new base backup if changes are missing.
+        """
         status, was_intact = self._status, self._last_check is None or not self._last_check.failure
         self._last_check, self._checked_at, status.checked_at = result, started_at, started_at
         offsets = self._clocks.offsets()
@@ -382,7 +421,9 @@ class ArchiveSession:
         await asyncio.sleep(max(_CUT_INTERVAL_S, min(_RETENTION_INTERVAL_S, keep or inf)))
 
     def _list_timelines(self, store: ObjectStore) -> tuple[list[str], TimelineListing]:
-        """Returns the other candidate timelines, and this one's objects."""
+        """Lists the whole archive. Returns the names of the other timelines that have not been
+        superseded, and the objects of the timeline that this session writes.
+        """
         catalog, name = Catalog(store, self._all_keys), self._timeline.name
         own = catalog.timelines.get(name)
         other_candidates = [each.name for each in catalog.candidates() if each.name != name]
@@ -391,9 +432,11 @@ class ArchiveSession:
     def _trim(
         self, listing: TimelineListing, cutoff: float, store: ObjectStore
     ) -> tuple[float, int]:
-        """Deletes expired objects and merges segments.
+        """Deletes the objects that are only needed to restore to before the Unix time `cutoff`, and
+        merges small segment objects.
 
-        Returns the Unix time of the oldest remaining point, and the number of deleted objects.
+        Returns the Unix time of the oldest remaining base backup, and the number of deleted
+        objects.
         """
         bases = read_bases(store, self._keyring, listing).valid
         expired = expired_objects(listing, bases, cutoff, partial(self._has_intact_data, store))
@@ -436,7 +479,8 @@ async def flush_without_leader(
     clocks: WallClocks,
     status: ArchiveStatus,
 ) -> None:
-    """Appends what this member has applied to the cluster's timeline, without a quorum.
+    """Uploads this member's applied but unarchived changes at shutdown, when no leader will archive
+    them. It needs no quorum.
 
     That is safe on any member: applied entries are committed, and a conditional put decides between
     writers. Raises StoreError, ArchiveError and what `ArchiveSession.run` raises.

@@ -1,5 +1,7 @@
-"""The payload of a segment: an `Object` of protos/archive.proto, handled one `Changes` at a time.
+"""Encodes and decodes the payload of an archive segment: key-value events, and changes of leases
+and auth data.
 
+A payload is an `Object` message of protos/archive.proto, processed one `Changes` message at a time.
 Events are framed and sliced by hand, because protobuf would copy them twice.
 """
 
@@ -14,11 +16,15 @@ from rusd.mvcc.encoding import REVISION, varint, varint_at
 from rusd.pb.archive_pb2 import Changes
 
 EventRow = tuple[bytes, bytes]
-"""The key and the value of a row of the events table."""
+"""One MVCC put or delete as the RocksDB `events` table stores it: the encoded revision, and the
+encoded event.
+"""
 
 _CHANGES_TAG, _EVENTS_TAG = b"\x0a", b"\x1a"
 _MAX_CHANGES_BYTES: Final = 16 << 20
-"""Limits a message that is parsed. The writer ends one after 1 MiB and one more row."""
+"""The maximum size of a `Changes` protobuf message that is written or parsed. The writer normally
+starts a new message as soon as one exceeds 1 MiB.
+"""
 
 
 def events_prefix(size: int) -> bytes:
@@ -28,7 +34,9 @@ def events_prefix(size: int) -> bytes:
 
 
 def encode_changes(changes: Changes) -> bytes:
-    """Returns the stored form of a message without events. Raises ArchiveError."""
+    """Serializes `changes` (lease and auth changes and timestamps, but no key-value events) for a
+    segment's payload. Raises ArchiveError if it is too large.
+    """
     encoded = changes.SerializeToString()
     if len(encoded) > _MAX_CHANGES_BYTES:
         raise ArchiveError("a user or role is too large to be archived")
@@ -50,7 +58,9 @@ def split_events(chunk: bytes, max_bytes: int) -> Iterator[bytes]:
 
 
 def decode_events(payload: bytes) -> Iterator[EventRow]:
-    """Yields a payload's rows of the events table. Raises InvalidObjectError."""
+    """Yields the key-value events (puts and deletes) in a segment's decompressed payload, as rows
+    of the `events` table. Raises InvalidObjectError.
+    """
     for message in _split_messages(payload):
         if message.startswith(_EVENTS_TAG):
             try:
@@ -61,7 +71,9 @@ def decode_events(payload: bytes) -> Iterator[EventRow]:
 
 
 def decode_changes(payload: bytes) -> Iterator[Changes]:
-    """Yields a payload's messages without events. Raises InvalidObjectError."""
+    """Yields the `Changes` messages in a segment's decompressed payload that hold lease and auth
+    changes and timestamps. Key-value events are skipped. Raises InvalidObjectError.
+    """
     for message in _split_messages(payload):
         if message.startswith(_EVENTS_TAG):
             continue

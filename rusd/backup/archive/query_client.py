@@ -20,13 +20,15 @@ RESPONSE_HEADER: Final = Struct(">BI")
 """The header of a response: its status (0, or 1 for an error message), and its size in bytes."""
 QUERY_KEYS_AT, QUERY_HISTORY = 0, 1
 _IDLE_TIMEOUT_S: Final = 300.0
-"""An idle worker is stopped after this time. Until then, it caches the keys of the last query."""
+"""How long the query worker process may be idle before it is stopped. While it runs, it caches the
+key history that it loaded for the last query.
+"""
 _QUERY_TIMEOUT_S: Final = 1800.0
 _MAX_WAITING_QUERIES: Final = 16
 
 
 class QueryError(Exception):
-    """A query has failed. The text says why."""
+    """A historical query against the archive has failed. The message gives the reason."""
 
 
 class ArchiveLocation(Protocol):

@@ -46,7 +46,9 @@ from rusd.storage.objectstore.connect import open_store
 from rusd.storage.objectstore.interface import ObjectStore
 
 _MAX_HISTORY_BYTES: Final = 512 << 20
-"""Limits the keys and values of a query, with all their revisions: they are held in memory."""
+"""The maximum total size of the archived revisions that are loaded for a queried key range. They
+are all held in memory.
+"""
 _PAGE_BYTES: Final = 2 << 20
 _PAGE_REVISIONS: Final = 1000
 _STORE_RETRY_TIMEOUT_S: Final = 20.0
@@ -55,7 +57,7 @@ _NICE_INCREMENT: Final = 10
 
 
 class KeyEvent(NamedTuple):
-    """A change of a key."""
+    """One put or delete of a key, read from the archive."""
 
     revision: int
     key: bytes
@@ -64,12 +66,16 @@ class KeyEvent(NamedTuple):
 
 
 class ContiguousHistory:
-    """The changes of a range of keys from a base backup up to the next gap."""
+    """The archived puts and deletes of a key range, from one base backup up to the first missing
+    change or the end of the archive.
+    """
 
     def __init__(
         self, chain: BackupChain, start: bytes, end: bytes | None, last_revision: int
     ) -> None:
-        """Reads a downloaded chain up to `last_revision`. Raises `READ_ERRORS`."""
+        """Loads the events of the keys in [`start`, `end`) up to `last_revision` from `chain`, a
+        downloaded base backup with its later changes. Raises `READ_ERRORS`.
+        """
         self.chain, self.base = chain, chain.base.manifest
         self.last_revision = min(last_revision, chain.end.end.revision)
         self.events: list[KeyEvent] = []
@@ -89,15 +95,18 @@ class ContiguousHistory:
         self.writers = [(at, user.decode()) for at, user in writers if at <= last_revision]
         labels = [(each.last, each.time // 1000) for each in chain.changes() if each.time]
         self.times = [(self.base.end.revision, self.base.time // 1000), *labels]
-        """Revisions, and a Unix time at which each had been written."""
+        """Pairs of a revision and a Unix time in seconds by which that revision had been
+        written.
+        """
         self.times = [each for each in self.times if each[0] <= last_revision]
         chain.discard_base()
 
     def adjacent_revisions(self, revision: int) -> tuple[int, int]:
-        """Returns the neighboring revisions at which the keys differ from those at `revision`.
+        """Returns the nearest earlier and later revisions at which the key range differs from its
+        state at `revision`.
 
-        These are the revision before their last change and that of their next change; 0 if there is
-        none.
+        These are the revision just before the range's last change, and the revision of its next
+        change. Each is 0 if there is none.
         """
         at = bisect_right(self.events, revision, key=itemgetter(0))
         before = self.events[at - 1].revision - 1 if at else 0
@@ -118,12 +127,17 @@ class ContiguousHistory:
 
 
 class ArchivedRange:
-    """The history of a range of keys since a target, or since the archive's start."""
+    """The archived history of a key range, loaded into memory to serve historical queries. It may
+    span several base backups and timelines.
+    """
 
     def __init__(
         self, catalog: Catalog, name: str, start: bytes, end: bytes | None, since: RecoveryTarget
     ) -> None:
-        """Reads the timeline `name`, and what its ancestors share. Raises `READ_ERRORS`."""
+        """Downloads the history of the keys in [`start`, `end`), from the point `since` onward. It
+        reads the timeline `name`, and its ancestors up to where it branched off. Raises
+        `READ_ERRORS`.
+        """
         self.start, self.end = start, end
         self._scratch = TemporaryDirectory(prefix="rusd-archive-")
         self._timeline = catalog.choose(name)
@@ -149,13 +163,17 @@ class ArchivedRange:
         self._scratch.cleanup()
 
     def starts_before(self, target: RecoveryTarget) -> bool:
-        """Returns whether the loaded history starts early enough for a target."""
+        """Returns whether the loaded history reaches back to the revision or time `target`, or at
+        least as far back as the archive does.
+        """
         return self.starts_at_oldest_base or bool(
             target.usable_bases([self._histories[0].chain.base])
         )
 
     def is_current(self, store: ObjectStore, target: RecoveryTarget) -> bool:
-        """Returns whether the archive has nothing newer that a target needs. Raises StoreError."""
+        """Returns whether the loaded history can be reused for `target`: it already reaches
+        `target`, or nothing has been archived since it was loaded. Raises StoreError.
+        """
         if target.is_reached(self._histories[-1].chain.end):
             return True
         listing = list_recent(store, self._timeline.name)
@@ -164,9 +182,11 @@ class ArchivedRange:
     def locate(
         self, target: RecoveryTarget, current_revision: int
     ) -> tuple[ContiguousHistory, int]:
-        """Returns the history that has a target, and its revision. Raises ArchiveError.
+        """Resolves `target` to a revision. Returns the gap-free part of the loaded history that
+        contains it, and that revision.
 
-        `current_revision` is the running cluster's.
+        `current_revision` is the running cluster's revision. Raises ArchiveError if the archive
+        does not cover `target`.
         """
         history = next(
             (each for each in self._histories[::-1] if target.usable_bases([each.chain.base])), None
@@ -190,7 +210,7 @@ class ArchivedRange:
         return history, history.last_revision
 
     def events(self) -> Iterator[KeyEvent]:
-        """Yields all changes, the newest first."""
+        """Yields all loaded puts and deletes of the key range, newest first."""
         before = _MAX_REVISION
         for history in reversed(self._histories):
             for event in reversed(history.events):
@@ -212,8 +232,10 @@ class ArchivedRange:
 def _lineage_bases(
     catalog: Catalog, own: StoredTimeline
 ) -> list[tuple[StoredTimeline, BaseBackup, int]]:
-    """Returns the base backups in a timeline's history, the oldest first, each with the last
-    revision of its timeline that belongs to that history.
+    """Returns the base backups of the timeline `descendant` and of its ancestors, oldest first.
+
+    Each item is (timeline, base backup, last revision), where the last revision is the one up to
+    which that timeline has the same history as `descendant`.
     """
     found: list[tuple[StoredTimeline, BaseBackup, int]] = []
     seen: set[str] = set()
@@ -233,19 +255,24 @@ class QueryServer:
     """Serves historical queries from the archive, one at a time."""
 
     def __init__(self, store: ObjectStore, keyring: Keyring, timeline: str) -> None:
-        """`timeline` is the cluster's current one."""
+        """Creates a server that reads from `store`. `timeline` names the archive timeline that the
+        cluster currently writes to.
+        """
         self._store, self._keyring, self._timeline = store, keyring, timeline
         self._cached: ArchivedRange | None = None
 
     def respond(self, kind: int, request: bytes, current_revision: int) -> bytes:
-        """Returns the serialized response, given the cluster's revision. Raises `READ_ERRORS`."""
+        """Runs the serialized query `request`, whose `kind` is `QUERY_KEYS_AT` or `QUERY_HISTORY`,
+        and returns the serialized response. `current_revision` is the running cluster's revision.
+        Raises `READ_ERRORS`.
+        """
         if kind == QUERY_KEYS_AT:
             keys_at = pb.KeysAtRequest.FromString(request)
             return self._keys_at(keys_at, current_revision).SerializeToString()
         return self._history(pb.ArchivedHistoryRequest.FromString(request)).SerializeToString()
 
     def close(self) -> None:
-        """Drops the cached history."""
+        """Discards the key history cached from the last query, and deletes its downloaded files."""
         if self._cached is not None:
             self._cached.close()
         self._cached = None
@@ -258,7 +285,12 @@ class QueryServer:
         until: RecoveryTarget,
         is_first_page: bool,
     ) -> ArchivedRange:
-        """Returns the history between two targets. All pages of a response come from one read."""
+        """Returns the archived history of the keys in [`start`, `end`) that covers `since` to
+        `until`, from the cache if possible.
+
+        Only the first page of a paginated query checks for newer changes, so that all pages see the
+        same history.
+        """
         cached = self._cached
         if (
             cached is not None

@@ -1,7 +1,8 @@
-"""Point-in-time recovery: finds a recovery target in a timeline, and presents it as a backup.
+"""Point-in-time recovery: downloads a base backup and the later changes from the archive, and
+presents the state at a given revision, log index or time as a snapshot.
 
 Invariant: the result is the state that the cluster had at one log position. Wherever that cannot be
-proved, an error says why. Everything here blocks.
+proved, an error says why. All functions do blocking I/O.
 """
 
 import shutil
@@ -58,11 +59,15 @@ from rusd.statemachine.revision_authors import AUTHOR_ROW_PREFIX as WRITER_PREFI
 from rusd.storage.objectstore.interface import ByteWriter, StoreError
 
 TIME_RESOLUTION_MS: Final = 2000
-"""A restore to a time has no later change, and every change that is at least this much older."""
+"""The precision of a restore to a time T. The result contains no change made after T, and every
+change made at least this long before T.
+"""
 READ_ERRORS: Final = (ArchiveError, BboltError, OSError, SchemaError, StoreError)
 """The errors that reading an archive can raise."""
 _MAX_LIVE_BYTES: Final = 2 << 30
-"""Up to this size, history that a restore discards is filtered out in memory."""
+"""The largest backup for which a restore without history drops old revisions in memory, before
+writing. Larger backups are written with all their revisions.
+"""
 _RECORDS_PER_BATCH: Final = 2000
 
 ProgressBarFactory = Callable[[str, int], AbstractContextManager[ProgressCallback]]
@@ -76,17 +81,23 @@ def no_progress(_label: str, _total: int) -> AbstractContextManager[ProgressCall
 
 @dataclass(frozen=True, slots=True)
 class RecoveryTarget:
-    """A recovery target. At most one field is set; none means the newest restorable point."""
+    """The point to restore to: a revision, a Raft log index or a time. At most one field is set;
+    none means the newest restorable point.
+    """
 
     revision: int | None = None
-    """The state right after this revision was written."""
+    """If set, restore the state right after this revision was written."""
     index: int | None = None
-    """The state after this log entry."""
+    """If set, restore the state right after the Raft log entry with this index was applied."""
     time_ms: int | None = None
-    """The state at this Unix time, to within `TIME_RESOLUTION_MS`."""
+    """If set, restore the state at this Unix time in milliseconds, to within
+    `TIME_RESOLUTION_MS`.
+    """
 
     def is_reached(self, header: pb.Header) -> bool:
-        """Returns whether the segment with this header is the last one that the target needs."""
+        """Returns whether the segment with this `header` ends at or after the recovery target, so
+        that no later segment has to be replayed.
+        """
         if self.revision is not None:
             return header.end.revision >= self.revision
         if self.index is not None:
@@ -96,7 +107,9 @@ class RecoveryTarget:
         return min(header.time, header.complete_until + TIME_RESOLUTION_MS) >= self.time_ms
 
     def usable_bases(self, bases: Sequence[BaseBackup]) -> list[BaseBackup]:
-        """Returns the base backups that are not after the target, the best first."""
+        """Returns those of `bases` that were taken at or before the recovery target, in the order
+        in which to try them: normally newest first.
+        """
         newest = bases[::-1]
         if (revision := self.revision) is not None:
             # One with exactly this revision may have later changes of leases and users.
@@ -114,17 +127,25 @@ NEWEST_TARGET: Final = RecoveryTarget()
 
 @dataclass(frozen=True, slots=True)
 class RecoveryPoint:
-    """A restorable log position."""
+    """An exact point in the cluster's history that the archive can restore: a Raft log index, with
+    its revision and time.
+    """
 
     index: int
     revision: int
     time_ms: int
-    """A Unix time by which the cluster had reached this position."""
+    """A Unix time in milliseconds by which the cluster had applied the log entry `index`; 0 if
+    unknown.
+    """
     is_whole_entry: bool = True
-    """If false, the entry's requests after the one that wrote `revision` are left out."""
+    """Whether all requests batched in the log entry `index` are restored. If false, the restore
+    stops after the request that wrote `revision`.
+    """
 
     def includes(self, row: pb.Row) -> bool:
-        """Returns whether a change of the state table was made at or before this point."""
+        """Returns whether `row`, an archived change of a lease, user, role or other metadata, was
+        made at or before this recovery point.
+        """
         if row.index != self.index:
             return row.index < self.index
         return self.is_whole_entry or row.next_revision <= self.revision
@@ -135,30 +156,42 @@ class RecoveryPoint:
 
 
 def end_of(header: pb.Header) -> RecoveryPoint:
-    """Returns the point at the end of a segment."""
+    """Returns the recovery point (log index, revision and time) at which the segment or base backup
+    with this `header` ends.
+    """
     return RecoveryPoint(header.end.index, header.end.revision, header.time)
 
 
 class UncertainTimeError(TargetError):
-    """The archive has the changes around a time, but cannot tell which ones came before it."""
+    """A restore to a time is refused because the archive cannot tell which changes came before that
+    time: the cluster was unavailable then, or a clock was wrong.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class _SegmentGroup:
-    """The changes between two restorable points: a segment and the partial ones before it."""
+    """One batch of archived changes, which is usually one segment. A large batch is split into
+    partial segments and a final one, whose header is `header`.
+    """
 
     header: pb.Header
     payloads: list[tuple[int, int, int]]
-    """Offset and size in the chain's file, and size after decompression."""
+    """For each segment of the group: its payload's offset and compressed size in the local download
+    file, and its uncompressed size.
+    """
 
 
 class BackupChain:
-    """A base backup and the unbroken segments after it, downloaded into a directory."""
+    """A base backup and the gap-free sequence of segments (batches of changes) after it, downloaded
+    into a local directory for a restore.
+    """
 
     def __init__(
         self, catalog: Catalog, timeline: StoredTimeline, base: BaseBackup, scratch: Path
     ) -> None:
-        """Creates a directory in `scratch`. Raises OSError."""
+        """Creates an empty download directory under `scratch` for the base backup `base` and its
+        segments. Raises OSError.
+        """
         self._store, self._keyring = catalog.store, catalog.keyring
         self._key = catalog.keyring.require(base.manifest.key_id)
         self.timeline, self.base = timeline, base
@@ -167,11 +200,15 @@ class BackupChain:
         self.end = base.manifest
         """The header of the last segment that has been downloaded."""
         self.gap = ""
-        """Why the chain ends before the timeline does."""
+        """Why the download of segments stopped early (a segment is missing or invalid); empty if no
+        gap was found.
+        """
 
     @property
     def start(self) -> pb.Position:
-        """The position before the first segment, after `download_segments`."""
+        """The log position at which the first downloaded segment starts. Call `download_segments`
+        first.
+        """
         return self._groups[0].header.start
 
     @property
@@ -181,7 +218,9 @@ class BackupChain:
 
     @property
     def headers(self) -> list[pb.Header]:
-        """The headers of the restorable segment ends, starting with the base backup's manifest."""
+        """The base backup's manifest, followed by the header of each later downloaded segment that
+        is not partial. Each ends at a restorable point.
+        """
         manifest = self.base.manifest
         later = [
             group.header for group in self._groups if group.header.sequence > manifest.sequence
@@ -189,9 +228,11 @@ class BackupChain:
         return [manifest, *later]
 
     def download_segments(self, target: RecoveryTarget, progress: ProgressBarFactory) -> None:
-        """Downloads segments until `target` is reached, or the chain ends.
+        """Downloads the segments to replay on top of the base backup, until `target`, a gap or the
+        end of the archive is reached.
 
-        Raises GapError if the base backup itself is incomplete, StoreError and OSError.
+        Raises GapError if a segment that the base backup needs to be consistent is missing,
+        StoreError and OSError.
         """
         listing, manifest = self.timeline.listing, self.base.manifest
         fetch = partial(
@@ -263,16 +304,22 @@ class BackupChain:
             stored.unlink(missing_ok=True)
 
     def open(self, point: RecoveryPoint, keeps_history: bool = True) -> "PointInTimeBackup":
-        """Returns the state at a point, after `download_base`. Raises `READ_ERRORS`."""
+        """Returns a snapshot reader for the cluster's state at `point`. Call `download_segments`
+        and `download_base` first. Raises `READ_ERRORS`.
+        """
         return PointInTimeBackup(self._directory / "base", self, point, keeps_history)
 
     def covers(self, base: BaseBackup) -> bool:
-        """Returns whether the chain reaches a later base backup, which is then redundant."""
+        """Returns whether the downloaded segments already extend to the later base backup `base`,
+        so that `base` need not be downloaded.
+        """
         manifest = base.manifest
         return manifest.timeline == self.timeline.name and manifest.sequence <= self.end.sequence
 
     def discard_base(self) -> None:
-        """Deletes the downloaded base backup. `locate` does not need it."""
+        """Deletes the downloaded base backup to free disk space, but keeps the downloaded segments.
+        `locate` still works afterwards, but `open` does not.
+        """
         (self._directory / "base").unlink()
 
     def discard(self) -> None:
@@ -291,12 +338,17 @@ class BackupChain:
             yield from decode_changes(payload)
 
     def changes(self) -> Iterator[pb.Changes]:
-        """Yields the labels and the changes of the state table. Raises InvalidObjectError."""
+        """Yields the downloaded `Changes` messages in log order. They hold commit timestamps and
+        changes of leases, users, roles and other metadata, but no key-value events. Raises
+        InvalidObjectError.
+        """
         for group in self._groups:
             yield from self._changes(group)
 
     def events(self, last_revision: int, advance: ProgressCallback) -> Iterator[EventRow]:
-        """Yields the events up to a revision. Raises InvalidObjectError if one is missing."""
+        """Yields the key-value events in the downloaded segments, up to `last_revision`. Raises
+        InvalidObjectError if a revision is missing.
+        """
         revision = self.start.revision
         for payload in (each for group in self._groups for each in self._payloads(group)):
             for event in expand_blocks(decode_events(payload), b""):
@@ -312,9 +364,11 @@ class BackupChain:
             raise InvalidObjectError(f"the events after revision {revision} are missing")
 
     def locate(self, target: RecoveryTarget) -> RecoveryPoint | None:
-        """Returns the point for a target; None if it is after the chain's end.
+        """Resolves `target` to an exact log index and revision. Returns None if it lies beyond the
+        downloaded segments.
 
-        The base backup must be usable for it. Raises UncertainTimeError and InvalidObjectError.
+        The base backup must not be later than `target`. Raises UncertainTimeError and
+        InvalidObjectError.
         """
         if target.time_ms is not None:
             return self._locate_time(target.time_ms)
@@ -337,7 +391,9 @@ class BackupChain:
         return RecoveryPoint(target.index, revision, time_ms)
 
     def _locate_time(self, time_ms: int) -> RecoveryPoint | None:
-        """Returns the last labeled point that is not after `time_ms`."""
+        """Returns the last point whose commit timestamp is at or before the Unix time `time_ms`;
+        None if the downloaded segments end earlier. Raises UncertainTimeError.
+        """
         manifest = self.base.manifest
         point, after = end_of(manifest), None
         # The changes after `point`, of which `after` is the first, were committed later than this.
@@ -372,10 +428,11 @@ class BackupChain:
         return point
 
     def _has_clock_jumped_back(self, time_ms: int) -> bool:
-        """Returns whether the clocks jumped forward over `time_ms`, and later went back to before
-        it.
+        """Returns whether the wall clock jumped forward past `time_ms` while the archive was
+        written, and was later set back to before `time_ms`.
 
-        The time labels after the jump are then too late.
+        The commit timestamps after such a jump are too late, so a restore to `time_ms` would miss
+        changes.
         """
         headers = self.headers
         before = max((each.time for each in headers if each.time < time_ms), default=time_ms)
@@ -399,7 +456,9 @@ class PreparedRecovery:
     chain: BackupChain
     point: RecoveryPoint
     warnings: Sequence[str]
-    """Unusable objects that others have replaced, and data loss that was accepted."""
+    """Messages for the operator about unusable archive objects that the restore worked around, and
+    about changes lost with `--accept-data-loss`.
+    """
 
 
 def prepare_recovery(
@@ -410,10 +469,12 @@ def prepare_recovery(
     progress: ProgressBarFactory = no_progress,
     accepts_data_loss: bool = False,
 ) -> PreparedRecovery:
-    """Downloads what `target` needs from a timeline, or from those that it supersedes.
+    """Downloads and verifies the base backup and the segments that are needed to restore `timeline`
+    to `target`.
 
-    With `accepts_data_loss`, a target behind a gap becomes the last point before the gap. Raises
-    GapError, TargetError and the other `READ_ERRORS`.
+    It falls back to older base backups, including those of superseded parent timelines. With
+    `accepts_data_loss`, it stops at the last point before missing changes. Raises GapError,
+    TargetError and the other `READ_ERRORS`.
     """
     problems: list[str] = []
     fallbacks: list[BackupChain] = []
@@ -453,7 +514,9 @@ def prepare_recovery(
 
 
 def _may_bridge(broken: BackupChain, base: BaseBackup) -> bool:
-    """Returns whether `base` is after the end of a broken chain, and so avoids the same gap."""
+    """Returns whether the base backup `base` was taken after the point at which the chain `broken`
+    ends, so that restoring from it may avoid the missing segments.
+    """
     return base.manifest.end.index > broken.end.end.index
 
 
@@ -500,7 +563,8 @@ def _unrestorable_error(
 
 
 class PointInTimeBackup(BackupReader):
-    """A base backup plus its segments, replayed up to a point.
+    """A snapshot reader that presents the cluster's state at a recovery point, by replaying
+    archived changes on top of a base backup.
 
     The base backup already contains some of the first segments' changes. Replaying those again is
     harmless, because every point is at or after the base backup's own position.
@@ -509,7 +573,10 @@ class PointInTimeBackup(BackupReader):
     def __init__(
         self, base: Path, chain: BackupChain, point: RecoveryPoint, keeps_history: bool
     ) -> None:
-        """Without `keeps_history`, `records` may omit all but the last record of each live key."""
+        """Opens the base backup file `base`, to be read with the changes in `chain` up to `point`.
+
+        If `keeps_history` is false, `records` may omit all but the last record of each live key.
+        """
         self._chain, self._point, self._keeps_history = chain, point, keeps_history
         self._rows: dict[bytes, bytes | None] = {
             row.name: row.value if row.HasField("value") else None
@@ -586,12 +653,16 @@ class PointInTimeBackup(BackupReader):
         return {name: value for name, value in auth.items() if value}
 
     def extra_state_rows(self) -> list[BucketItem]:
-        """Returns the rows with each revision's author, and with the new timeline's parent."""
+        """Returns rusd-specific rows for the restored database: which user wrote each revision, and
+        the archive timeline and revision that it was restored from.
+        """
         parent = pb.Parent(name=self._chain.timeline.name, shared_revision=self._point.revision)
         return [*self.writers(), (TIMELINE_ROW, pb.Timeline(parent=parent).SerializeToString())]
 
     def writers(self) -> list[BucketItem]:
-        """Returns the rows of `rusd.statemachine.revision_authors`."""
+        """Returns the archived rows that record which user wrote each revision (see
+        `rusd.statemachine.revision_authors`).
+        """
         return self._existing_rows(WRITER_PREFIX)
 
     def _existing_rows(self, prefix: bytes) -> list[BucketItem]:
@@ -605,7 +676,9 @@ class PointInTimeBackup(BackupReader):
 
 
 def _live_records(history: Iterator[RecordBatch]) -> Iterator[RecordBatch]:
-    """Yields the last record of each live key, and a record for the last revision."""
+    """Filters the MVCC records in `history` down to the newest record of each key that is not
+    deleted. If that drops the final revision, an empty placeholder record preserves its number.
+    """
     live: dict[bytes, tuple[bytes, bytes]] = {}
     last = b""
     for records in history:

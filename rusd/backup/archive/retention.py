@@ -1,6 +1,8 @@
-"""Keeps one timeline small: merges its segments into larger objects, and deletes expired ones.
+"""Applies the archive's retention policy: deletes expired objects, and merges small segment objects
+into larger ones.
 
-Nothing here touches another timeline, or decrypts or decompresses anything. Everything blocks.
+It works on one timeline at a time, and never decrypts or decompresses anything. It does blocking
+I/O.
 """
 
 from collections import defaultdict
@@ -21,7 +23,9 @@ _MAX_MERGED_BYTES: Final = 16 << 20
 """The size limit of a merged object, which is built in memory."""
 _MAX_MERGES_PER_PASS: Final = 256
 _UNMERGED_SEGMENTS: Final = 128
-"""This many of the newest segments keep their names, so that a stale writer collides with them."""
+"""How many of the newest segments are never merged. They keep their object names, so that a deposed
+leader's conditional put of the same name fails.
+"""
 
 
 def expired_objects(
@@ -30,10 +34,12 @@ def expired_objects(
     cutoff: float,
     is_intact: Callable[[BaseBackup], bool],
 ) -> list[str]:
-    """Returns the objects that no point at or after the Unix time `cutoff` needs, manifests first.
+    """Returns the names of the objects that are not needed to restore to any time at or after the
+    Unix time `cutoff`, manifests first.
 
-    `bases` have valid manifests, the oldest first. One replaces older ones only if both its own
-    label and the store's timestamp are before `cutoff`, and `is_intact` has verified its data.
+    `bases` are the valid base backups, oldest first. One makes older objects expire only if both
+    its own timestamp and the object store's are before `cutoff`, and `is_intact` has verified its
+    data.
     """
     for base in reversed(bases):
         if max(base.manifest.base.latest_time / 1000, base.listed.info.modified) <= cutoff:
@@ -50,7 +56,8 @@ def merge_segments(
     listing: TimelineListing,
     delete: Callable[[list[str]], None],
 ) -> int:
-    """Replaces runs of small objects by one each. Returns how many it has passed to `delete`.
+    """Merges runs of single-segment objects into one larger object each, and passes the originals'
+    names to `delete`. Returns the number of deleted objects.
 
     An object is deleted only after its replacement has been read back and verified, so a crash
     leaves no gap. Raises StoreError.
@@ -80,7 +87,9 @@ def merge_segments(
 
 
 def _full_groups(singles: Sequence[ArchiveObject]) -> Iterator[list[ArchiveObject]]:
-    """Yields runs of consecutive objects, except the last one, which may still grow."""
+    """Splits the single-segment objects `singles` into groups to merge: consecutive, and within the
+    count and size limits. The last group is not yielded, because it may still grow.
+    """
     group: list[ArchiveObject] = []
     size = 0
     for listed in singles:
@@ -99,7 +108,9 @@ def _full_groups(singles: Sequence[ArchiveObject]) -> Iterator[list[ArchiveObjec
 def _merge(
     store: ObjectStore, keyring: Keyring, timeline: str, group: list[ArchiveObject]
 ) -> ArchiveObject | None:
-    """Writes the concatenation of `group`. Returns None if that would not be a valid object."""
+    """Concatenates the segment objects in `group`, uploads the result as one object and returns it.
+    Returns None if any of them is missing or invalid.
+    """
     first, last = group[0].first, group[-1].last
     content = BytesIO()
     try:

@@ -1,6 +1,7 @@
-"""Derives the cluster's archive settings from its members' flags.
+"""Derives the cluster-wide archive settings from the `--archive-*` flags of its members.
 
-A member's *flags* are a `Settings` message. Without `--archive-url`, only `key_id` can be set.
+Each member's flags are represented as a `Settings` message. Without `--archive-url`, only `key_id`
+can be set.
 """
 
 from collections.abc import Sequence
@@ -29,11 +30,12 @@ def flags_of(config: Config, key_id: bytes) -> Settings:
 
 
 def agreed_settings(current: Settings, flags: Sequence[Settings], is_complete: bool) -> Settings:
-    """Returns the settings that the cluster should have; empty for no archive.
+    """Combines the members' `--archive-*` flags into the cluster's next archive settings; empty for
+    no archive.
 
-    `flags` are those of the members that have responded, ordered by member ID. `is_complete` says
-    that all voters have. Encryption starts as soon as one member has a key, and is never turned off
-    while the archive is on. Any other change needs the same flags on all members that have any.
+    `flags` has one item per member that responded, ordered by member ID, and `is_complete` is true
+    if all voters responded. Encryption starts as soon as one member has a key, and is never turned
+    off while the archive is on. Any other change needs the same flags on all members that have any.
     """
     choices = [_without_key(each) for each in flags if each.url]
     keys = [each.key_id for each in flags if each.key_id]
@@ -52,7 +54,9 @@ def agreed_settings(current: Settings, flags: Sequence[Settings], is_complete: b
 
 
 def differing_flags(current: Settings, flags: Settings) -> list[str]:
-    """Returns the names of a member's flags that are not in effect."""
+    """Returns the names of the `--archive-*` flags that a member has set (`flags`) to other values
+    than the cluster's archive settings (`current`).
+    """
     if flags.url == DISABLED_URL:
         return ["--archive-url"] if current.url else []
     pairs = {

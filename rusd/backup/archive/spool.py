@@ -1,6 +1,8 @@
-"""Uploads a timeline's segments in order. Those that have to wait are kept on the local disk.
+"""Queues archive segments and uploads them in order. A backlog is kept in temporary files on the
+local disk.
 
-The spool does not outlive its writer. The next writer reads the changes from its own tables again.
+The queue is discarded when the member stops writing the archive. The next writer reads the changes
+from its own database again.
 """
 
 import asyncio
@@ -27,11 +29,15 @@ class Upload:
     segment: Segment
     size: int
     stored: bytes | Path
-    """The segment's stored form, or the file that holds it."""
+    """The serialized segment to upload, or the path of the temporary file that holds it."""
     up_to_date_at: float
-    """The timeline up to this segment has everything committed before this monotonic time."""
+    """Once this segment is uploaded, the archive contains every change that was committed before
+    this monotonic time.
+    """
     first_sent_at: float | None = None
-    """When the first attempt to upload it started. Any attempt may have written it."""
+    """The monotonic time at which the first upload attempt started. It is kept across retries,
+    because an attempt whose response was lost may have created the object.
+    """
 
 
 class UploadSpool:
@@ -42,9 +48,11 @@ class UploadSpool:
         self._queue: deque[Upload] = deque()
         self._changed = asyncio.Condition()
         self.uploaded: Upload | None = None
-        """The last segment that the store has accepted."""
+        """The most recent segment that was uploaded successfully; None before the first."""
         self.error = ""
-        """Why the oldest waiting segment could not be uploaded."""
+        """Why the upload of the oldest queued segment is failing; empty after a successful
+        upload.
+        """
         context.counters.spooled_bytes = 0
 
     @property
@@ -66,7 +74,9 @@ class UploadSpool:
         return upload
 
     async def wait_uploaded(self, sequence: int) -> None:
-        """Waits until the store has accepted the segment with this sequence number."""
+        """Waits until the segment with this sequence number has been uploaded to the
+        object store.
+        """
         async with self._changed:
             await self._changed.wait_for(
                 lambda: self.uploaded and self.uploaded.segment.header.sequence >= sequence

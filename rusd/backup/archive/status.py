@@ -1,4 +1,4 @@
-"""What a member knows about the archive's health."""
+"""Tracks the health of the backup archive on each member, for status reports."""
 
 from dataclasses import dataclass
 from math import inf
@@ -9,12 +9,13 @@ from rusd.pb.archive_pb2 import Header
 from rusd.pb.overview_pb2 import Archive
 
 MAX_RECOVERY_POINT_AGE_S: Final = 300.0
-"""An archive whose newest restorable point is older is failing."""
+"""The archive is reported as failing once its newest restorable point is older than this."""
 
 
 @dataclass(slots=True)
 class ArchiveStatus:
-    """The archive's health. The leader derives it from the store, and followers copy the leader's.
+    """The health of the backup archive. The leader determines it by checking the object store, and
+    followers copy it from the leader.
 
     Ages are measured on the monotonic clock, so they grow when no update arrives, and no wall clock
     can hide that.
@@ -22,29 +23,42 @@ class ArchiveStatus:
 
     failure: str = "the archive has not been checked yet"
     recovery_point_at: float = -inf
-    """The newest restorable point has everything committed before this monotonic time."""
+    """The monotonic time up to which the archive is complete: every change committed earlier can be
+    restored.
+    """
     timeline: str = ""
     index: int = 0
     revision: int = 0
     checked_at: float = -inf
-    """The monotonic time of the leader's last check of the store."""
+    """The monotonic time at which the leader last verified the archive's objects in the object
+    store.
+    """
     last_base_time: float = 0.0
     """The Unix time of the newest base backup."""
     oldest_point_time: float = 0.0
     """Unix time of the oldest restorable point."""
     size: int = 0
-    """The timeline's size in bytes, minus what this member has written since it started."""
+    """The size of the cluster's archive timeline in bytes, excluding this member's `written_bytes`
+    counter. `encode` adds that counter, so the reported size grows with each upload.
+    """
     unrestorable: bool = False
     needs_base: bool = False
 
     def set_recovery_point(self, header: Header, at: float, may_go_back: bool = False) -> None:
-        """Sets the newest restorable point to the end of a segment, current as of `at`."""
+        """Records that the archive can be restored up to the end of the segment `header`, which
+        includes all changes committed before the monotonic time `at`.
+
+        An earlier `at` than the current one is ignored unless `may_go_back` is true.
+        """
         if may_go_back or at >= self.recovery_point_at:
             self.recovery_point_at, self.timeline = at, header.timeline
             self.index, self.revision = header.end.index, header.end.revision
 
     def encode(self, now: float, time: float, written_bytes: int) -> Archive:
-        """Returns the report at the monotonic time `now`, which is the Unix time `time`."""
+        """Returns the status as an `Archive` protobuf message. `now` and `time` are the current
+        monotonic and Unix times, and `written_bytes` is how much this member has uploaded since it
+        started.
+        """
         age = max(0.0, now - self.recovery_point_at)
         failure = self.failure
         if not failure and self.unrestorable:
@@ -67,7 +81,9 @@ class ArchiveStatus:
         )
 
     def copy_from(self, leader: Archive, sent: float, written_bytes: int) -> None:
-        """Adopts the leader's response to a request that was sent at the monotonic time `sent`."""
+        """Replaces this follower's status with the leader's report `leader`. The ages in the report
+        are counted from `sent`, the monotonic time at which it was requested.
+        """
         self.failure, self.recovery_point_at = leader.failure, sent - recovery_point_age(leader)
         self.timeline, self.index, self.revision = leader.timeline, leader.index, leader.revision
         is_checked = leader.HasField("check_age_ms")

@@ -1,7 +1,9 @@
-"""Decides which timeline a member continues.
+"""Decides whether a new leader continues the archive's current timeline (sequence of backups and
+changes) or starts a new one.
 
-Invariant: a member appends to a timeline only if the timeline's last segment is authentic and part
-of the member's own history. Otherwise it starts a new timeline that names the old one as parent.
+Invariant: a member appends to a timeline only if the timeline's last segment is authentic and
+matches the member's own Raft log. Otherwise it starts a new timeline that names the old one as
+parent.
 """
 
 from dataclasses import dataclass
@@ -21,23 +23,33 @@ from rusd.storage.objectstore.interface import ObjectStore
 
 @dataclass(frozen=True, slots=True)
 class TimelineEnd:
-    """Where a timeline ends in the store."""
+    """What the object store holds at the end of an archive timeline: the last segment, and whether
+    there is a base backup. A new leader resumes archiving from it.
+    """
 
     last_sequence: int = 0
-    """The highest sequence number in any object's name; 0 for an empty timeline."""
+    """The highest segment sequence number in the names of the timeline's objects, valid or not; 0
+    for an empty timeline.
+    """
     tail: Segment | None = None
-    """The last valid segment."""
+    """The timeline's newest segment that passed verification; None if there is none."""
     has_base: bool = False
-    """Whether the name of a manifest is listed."""
+    """Whether the object store lists a base backup manifest for the timeline. The manifest has not
+    been verified.
+    """
 
     @property
     def is_intact(self) -> bool:
-        """Whether the last segment is valid, or there is none."""
+        """Whether the timeline's highest-numbered segment passed verification, or the timeline is
+        empty.
+        """
         return self.last_sequence == (0 if self.tail is None else self.tail.header.sequence)
 
 
 def read_timeline_end(keyring: Keyring, timeline: pb.Timeline, store: ObjectStore) -> TimelineEnd:
-    """Finds the end of a timeline. Blocks. Raises StoreError and ArchiveError."""
+    """Reads the last valid segment of `timeline` from the object store, so that archiving can
+    resume after it. Does blocking I/O. Raises StoreError and ArchiveError.
+    """
     key = keyring.find(timeline.key_id) if timeline.key_id else PLAINTEXT
     if not timeline.name or key is None:
         return TimelineEnd()
@@ -48,8 +60,8 @@ def read_timeline_end(keyring: Keyring, timeline: pb.Timeline, store: ObjectStor
 
 
 def is_own_history(context: ArchiveContext, end: pb.Position) -> bool:
-    """Returns whether the log position `end` is part of the history that this member has
-    applied.
+    """Returns whether this member has applied the same Raft log as the archive, up to the archived
+    position `end`. It is false if the member is behind `end` or has diverged, as after a rollback.
     """
     if end.index > context.keyspace.consistent_index.position:
         return False
@@ -60,12 +72,19 @@ def is_own_history(context: ArchiveContext, end: pb.Position) -> bool:
 
 
 def current_timeline(context: ArchiveContext) -> pb.Timeline:
-    """Returns the timeline that the cluster's replicated state names."""
+    """Returns the archive timeline that the cluster currently writes to, as recorded in the
+    Raft-replicated state.
+    """
     return pb.Timeline.FromString(context.rows.values[TIMELINE_ROW])
 
 
 def identity_mismatch(context: ArchiveContext, timeline: pb.Timeline, settings: pb.Settings) -> str:
-    """Returns why the cluster cannot continue a timeline, regardless of its content; or ""."""
+    """Returns why the cluster must start a new archive timeline instead of appending to `timeline`;
+    empty if no such reason applies.
+
+    The reasons are that there is no timeline yet, a new cluster was forced, or the URL or key has
+    changed. The stored objects are not examined.
+    """
     if not timeline.name:
         return "the cluster was restored" if timeline.parent.name else "it is the cluster's first"
     if timeline.incarnation != context.replica.raw.position().incarnation:
@@ -78,7 +97,8 @@ def identity_mismatch(context: ArchiveContext, timeline: pb.Timeline, settings: 
 async def take_over(
     context: ArchiveContext, client: StoreClient, settings: pb.Settings, keyring: Keyring
 ) -> tuple[pb.Timeline, TimelineEnd]:
-    """Returns the timeline that the leader is to write, and its end. Starts a new one if necessary.
+    """Prepares a new leader to write the archive. Returns the timeline to append to and its last
+    stored segment, starting a new timeline if the current one cannot be continued safely.
 
     Raises StoreError, ArchiveError and `rusd.node.linearizable_read.UNCONFIRMED_READ_ERRORS`.
     """
@@ -106,9 +126,11 @@ async def take_over(
 
 
 def _reject_plaintext(settings: pb.Settings, store: ObjectStore) -> None:
-    """Raises ArchiveError if a timeline without a key would be added to an encrypted archive.
+    """Raises ArchiveError if the archive holds encrypted backups but `settings` has no encryption
+    key.
 
-    It lists the store in any case, so that no timeline is started in one that cannot be read.
+    It lists the object store even with a key, so that no timeline is started in a store that cannot
+    be read.
     """
     if any(each.is_encrypted for each in list_archive(store).values()) and not settings.key_id:
         raise ArchiveError(
@@ -124,7 +146,11 @@ async def _start_timeline(
     shared: TimelineEnd | None,
     reason: str,
 ) -> pb.Timeline:
-    """Commits a new timeline. `shared` is the end of `old`, if that is in this member's history."""
+    """Starts a new archive timeline as the child of `old`, commits it through Raft and returns it.
+    `reason` is logged.
+
+    `shared` is the stored end of `old` if this member's Raft log matches it, and otherwise None.
+    """
     environment, incarnation = context.environment, context.replica.raw.position().incarnation
     parent = pb.Parent(name=old.name) if old.name else old.parent
     if shared is not None and shared.tail is not None:

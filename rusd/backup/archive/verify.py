@@ -42,7 +42,7 @@ from rusd.storage.engine import open_read_only
 from rusd.storage.objectstore.connect import open_store
 
 RESTORE_RETRY_TIMEOUT_S: Final = 120.0
-"""For how long a restore retries a request to the store."""
+"""How long a restore retries a failing object store request before it gives up."""
 _NICE_INCREMENT: Final = 15
 
 
@@ -57,7 +57,9 @@ class VerifyResult:
     timeline: str
     base: RecoveryPoint
     hashed_point: RecoveryPoint
-    """The newest point for which the cluster has recorded hashes of its whole state."""
+    """The newest point for which the archive holds a hash of the cluster's keys, leases and auth
+    data. The test restore was compared with that hash.
+    """
     newest: RecoveryPoint
     summary: Summary
     is_authenticated: bool
@@ -77,9 +79,11 @@ class VerifyResult:
 def verify(
     catalog: Catalog, name: str, scratch: Path, progress: ProgressBarFactory
 ) -> VerifyResult:
-    """Verifies the newest base backup of a timeline and all later changes, using `scratch`.
+    """Test-restores the newest base backup and all later changes in the directory `scratch`, and
+    compares the result with the hashes and counts that the cluster recorded.
 
-    `name` is as in `Catalog.choose`. Raises RestoreMismatchError and the other `READ_ERRORS`.
+    `name` selects the archive timeline, and may be empty if there is only one candidate. Raises
+    RestoreMismatchError and the other `READ_ERRORS`.
     """
     timeline = catalog.choose(name)
     recovery = prepare_recovery(catalog, timeline, NEWEST_TARGET, scratch, progress)
@@ -135,7 +139,9 @@ def _restore(
 
 
 def main(url: str, key_file: str, timeline: str, scratch: str) -> int:
-    """Verifies a timeline in the directory `scratch`, and prints the result."""
+    """Runs a test restore of `timeline` in the directory `scratch`, prints the result, and returns
+    the process's exit status.
+    """
     os.nice(_NICE_INCREMENT)
     try:
         with (

@@ -1,7 +1,8 @@
-"""Turns a member's committed changes into the segments of one timeline.
+"""Batches a member's committed changes into archive segments, and queues them for upload.
 
-Events come from the keyspace's recorder while the writer keeps up, and from the events table when
-it starts or has fallen behind. Everything else comes from the journal. No request waits for it.
+Key-value events are captured in memory while the writer keeps up, and read from the `events` table
+when it starts or has fallen behind. Lease and auth changes come from the journal
+(`rusd.mvcc.journal`). No client request waits for the writer.
 """
 
 import asyncio
@@ -30,24 +31,29 @@ from rusd.statemachine.revision_authors import current_row
 T = TypeVar("T")
 
 _SEGMENT_BYTES: Final = 32 << 20
-"""A segment ends after this many uncompressed bytes and one more block."""
+"""The uncompressed size after which a large batch of changes is continued in another segment. A
+segment can exceed it by one compressed block.
+"""
 _MAX_BLOCK_BYTES: Final = 32 << 20
 _STEP_BYTES: Final = 1 << 20
 _STEP_ROWS: Final = 3000
-"""The number of rows read per event loop iteration, which takes a few milliseconds.
+"""The number of database rows that the segment writer reads before it yields to the event loop.
+That takes a few milliseconds.
 
-With 500, each put takes a tenth more of the loop's time, because the batches between two steps are
-smaller.
+With 500, each put takes a tenth more of the loop's time, because the write batches between two
+steps are smaller.
 """
 _MAX_RECORDED_BYTES: Final = 512 << 20
-"""Uncompressed size of the recorded events that may wait for a cut."""
+"""The maximum uncompressed size of the events that are buffered in memory for the next segment.
+Beyond it, the buffer is dropped and the events are read from the database instead.
+"""
 _ENTRY_POLL_S: Final = 0.01
 _DIGEST_PAUSE_S: Final = 0.002
 
 
 @dataclass(frozen=True, slots=True)
 class _CompressedBlock:
-    """A compressed part of a payload."""
+    """A zstd-compressed part of a segment's payload, with its uncompressed size."""
 
     frames: bytes
     raw_size: int
@@ -61,15 +67,23 @@ class SegmentCut:
     """The result of `SegmentWriter.cut`, which ends a segment at the current applied index."""
 
     upload: Upload
-    """The last segment of the cut."""
+    """The queued upload of the newest segment, which completes the changes up to the
+    applied index.
+    """
     latest_time_ms: int
-    """An upper bound for the Unix time of the cut, by either wall clock."""
+    """An upper bound on the Unix time at which the segment was ended, valid by both the member's
+    and the object store's clock.
+    """
     digest: "asyncio.Task[pb.Digest] | None"
-    """The task that hashes the state at the cut, if that was requested."""
+    """The background task that hashes the member's state as of the segment's end; None unless
+    `with_digest` was requested.
+    """
 
 
 def position_of(context: ArchiveContext, index: int) -> pb.Position | None:
-    """Returns the position of an applied entry; None if the journal does not have it."""
+    """Returns the `Position` (index, leader epoch, running checksum and revision) of the applied
+    Raft log entry `index`; None if the journal of recently applied entries does not have it.
+    """
     mark = mark_at(context.keyspace.backend.state, index)
     if mark is None:
         return None
@@ -78,7 +92,11 @@ def position_of(context: ArchiveContext, index: int) -> pb.Position | None:
 
 
 class SegmentWriter:
-    """Appends to a timeline whose last segment is part of this member's history."""
+    """Batches this member's applied changes into segments, appends them to an archive timeline, and
+    queues them for upload.
+
+    The caller must have checked that the timeline's last segment matches this member's Raft log.
+    """
 
     def __init__(
         self,
@@ -89,7 +107,9 @@ class SegmentWriter:
         spool: UploadSpool,
         clocks: WallClocks,
     ) -> None:
-        """`tail` is None for an empty timeline."""
+        """Prepares to append segments to `timeline` after `tail`, its last stored segment. `tail`
+        is None for an empty timeline.
+        """
         self._context, self._timeline, self._key = context, timeline, key
         self._keyspace, self._spool, self._clocks = context.keyspace, spool, clocks
         self._compressor = Compressor()
@@ -103,17 +123,26 @@ class SegmentWriter:
         self._is_closed = False
         self._last_upload: Upload | None = None
         self._covered_index = self._tail.end.index
-        """The entries up to this one have no change that is missing from the segments."""
+        """The Raft log index up to which changes have been put into segments. It can be ahead of
+        the last segment's end, because entries that change nothing produce no segment.
+        """
         self.hashes: dict[int, bytes] = {}
-        """The hashes of this writer's segments, by sequence number. The caller removes old ones."""
+        """The header hash of each segment that this writer created, by sequence number.
+        `ArchiveSession` compares them with the object store to detect another writer, and removes
+        old ones.
+        """
         self.last_complete_sequence = self._tail.sequence
-        """The sequence number of the last segment that is not partial."""
+        """The sequence number of the last segment that ends at a restorable point. A large batch of
+        changes spans several segments, of which only the final one does.
+        """
         self.gap_sequence = 0
-        """The sequence number of the last segment that follows a gap; 0 if this writer
-        left none.
+        """The sequence number of the latest segment before which this writer had to skip changes,
+        because they were already compacted; 0 if it has skipped none.
         """
         self.digest: pb.Digest | None = None
-        """A digest of the state, to be added to the next segment."""
+        """A hash of the member's keys, leases and auth data, waiting to be stored in the next
+        segment's header; None if there is none.
+        """
 
     @property
     def sequence(self) -> int:
@@ -122,14 +151,18 @@ class SegmentWriter:
 
     @property
     def time_ms(self) -> int:
-        """The Unix time of the last segment, which is a lower bound for later time labels."""
+        """The Unix time in milliseconds in the last segment's header. Later changes always get
+        later timestamps, even if the clock goes back.
+        """
         return self._tail.time
 
     async def start(self) -> None:
-        """Uploads an empty segment, which fences off the previous writer. Raises ArchiveError.
+        """Uploads an empty segment, which fences off the previous leader's writer. Raises
+        ArchiveError.
 
-        It makes the previous writer's next upload fail, voids partial segments that it has left,
-        and reveals the store's clock before the first time label is made.
+        The segment makes that writer's next conditional put fail, and invalidates any incomplete
+        batch that it left. The upload also measures the object store's clock before any change is
+        timestamped.
         """
         header = pb.Header()
         if self._tail.sequence:
@@ -146,21 +179,24 @@ class SegmentWriter:
         await self._spool.wait_uploaded(self.sequence)
 
     def close(self) -> None:
-        """Stops recording, and makes later cuts fail."""
+        """Stops capturing key-value events. Any later call of `cut` raises ArchiveError."""
         self._is_closed = True
         self._stop_recording()
 
     def _stop_recording(self) -> None:
-        """Drops the recorded events. The next cut reads them from the events table."""
+        """Stops capturing key-value events in memory, and drops the buffered ones. The next segment
+        reads them from the `events` table instead.
+        """
         if self._recorder is not None:
             self._keyspace.stop_capture(self._recorder)
         self._recorder, self._recorded, self._recorded_bytes = None, [], 0
 
     async def cut(self, is_forced: bool = False, with_digest: bool = False) -> SegmentCut:
-        """Queues segments with all changes that are applied now.
+        """Puts all changes applied since the previous call into one or more new segments, and
+        queues them for upload.
 
-        Without changes it queues nothing, unless `is_forced`. Raises ArchiveError,
-        CorruptBackendError and OSError.
+        If nothing has changed, it queues nothing unless `is_forced`. `with_digest` also starts
+        hashing the member's state. Raises ArchiveError, CorruptBackendError and OSError.
         """
         async with self._cut_lock:
             if self._is_closed:
@@ -243,7 +279,10 @@ class SegmentWriter:
         )
 
     def _partial_header(self, final: pb.Header) -> pb.Header:
-        """Returns the header of a segment that does not advance the timeline's position."""
+        """Returns the header for a non-final segment of a batch that is too large for one segment.
+        Its end equals its start, so only the batch's last segment, `final`, advances the restorable
+        point.
+        """
         tail = self._tail
         return pb.Header(
             start=final.start,
@@ -290,7 +329,9 @@ class SegmentWriter:
         self._last_upload = await self._spool.add(segment, stored, up_to_date_at)
 
     def _start_digest(self) -> "asyncio.Task[pb.Digest]":
-        """Hashes the current state in the background."""
+        """Starts a background task that hashes the member's keys, leases and auth data as of now,
+        and returns the task.
+        """
         steps = compute_digest(self._keyspace)
         result: list[pb.Digest] = []
 
@@ -312,7 +353,11 @@ class SegmentWriter:
     # Events.
 
     def _take_events(self, end: pb.Position) -> AsyncIterator[_CompressedBlock] | None:
-        """Returns the events since the last cut, and records from now on. None for a gap."""
+        """Returns the key-value events between the last segment and the position `end`, as
+        compressed blocks, and starts capturing later events in memory.
+
+        Returns None if some of the changes have been compacted, so that the archive has a gap.
+        """
         keyspace, recorder, start = self._keyspace, self._recorder, self._tail.end
         if recorder is not None:
             recorder.flush()
@@ -331,7 +376,9 @@ class SegmentWriter:
         return self._stored_blocks(scan(keyspace.backend.events, *bounds))
 
     def _record(self, events: EncodedEvents | TombstoneBlockRefs) -> None:
-        """Takes events from the recorder, and compresses them at once to keep memory low."""
+        """Buffers key-value events that the keyspace has just written, for the next segment. They
+        are compressed at once, on a thread, to keep memory use low.
+        """
         recorder = self._recorder
         if recorder is None:
             return
@@ -393,7 +440,7 @@ class SegmentWriter:
 
 
 class _PayloadBuilder:
-    """The blocks of the segment that is being made."""
+    """Collects the compressed blocks that form the payload of the next segment."""
 
     def __init__(self) -> None:
         self.blocks: list[_CompressedBlock] = []
@@ -410,19 +457,24 @@ class _PayloadBuilder:
 
 @dataclass(frozen=True, slots=True)
 class _JournalEncoder:
-    """Encodes the journal, with a time label at the end of each commit interval."""
+    """Encodes the journal (the revision and the lease and auth changes of each applied log entry)
+    for a segment's payload, and adds commit timestamps from `intervals`.
+    """
 
     intervals: list[CommitInterval]
     offsets: ClockOffsets
     floor_ms: int
-    """The previous segment's time. Later labels never change what it restores to."""
+    """The Unix time of the previous segment. All new timestamps are later, so that a restore to an
+    already archived time always gives the same result.
+    """
 
     def encode(
         self, journal: Iterator[JournalMark | StateChange], revision: int
     ) -> Iterator[bytes]:
-        """Yields a part of the payload for each step of a few milliseconds; it may be empty.
+        """Encodes the rows of `journal` as `Changes` messages. Yields the bytes produced so far,
+        possibly none, after every few milliseconds of work, so that the event loop can run.
 
-        `revision` is the one before the journal's first entry.
+        `revision` is the store's revision before the first entry in `journal`.
         """
         intervals = {interval.index: interval for interval in self.intervals}
         changes, is_labeled = pb.Changes(), True
