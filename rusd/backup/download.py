@@ -17,7 +17,9 @@ _STDOUT_PATHS: Final = Path("-"), Path("/dev/stdout")
 
 
 def is_stream(path: Path) -> bool:
-    """Returns whether `path` is stdout, a pipe or a device, which is written as data arrives."""
+    """Returns whether `path` is stdout, a pipe or a device. A snapshot is written to those
+    directly, not through a temporary file.
+    """
     return path in _STDOUT_PATHS or (path.exists() and not path.is_file())
 
 

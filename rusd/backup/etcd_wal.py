@@ -28,7 +28,7 @@ from rusd.pb.rpc_pb2 import Member
 
 _METADATA, _ENTRY, _HARD_STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5
 _CONF_CHANGE, _ADD_MEMBER = 1, 0
-"""etcd's `EntryConfChange` and `ConfChangeAddNode`."""
+"""The values of `EntryConfChange` and `ConfChangeAddNode` in etcd's raftpb enums."""
 _FIRST_WAL_FILE: Final = f"{0:016x}-{0:016x}.wal"
 _ALIGNMENT_BYTES: Final = 8
 
@@ -45,7 +45,9 @@ class InitialWalState(NamedTuple):
 
 
 def read_initial_wal(wal_dir: Path) -> InitialWalState:
-    """Reads the etcd WAL in the directory `wal_dir`. Raises NonEmptyWalError and OSError."""
+    """Returns the member identity and the last log index from the etcd WAL in `wal_dir`, which must
+    be unchanged since `etcdutl snapshot restore`. Raises NonEmptyWalError and OSError.
+    """
     # At startup, etcd immediately preallocates its next WAL file as a `.tmp` file.
     if [path.name for path in wal_dir.glob("*") if path.suffix in (".wal", ".tmp")] != [
         _FIRST_WAL_FILE

@@ -21,7 +21,8 @@ _BUFFER_BYTES: Final = 1 << 20
 
 
 def main(arguments: list[str]) -> int:
-    """Exports the checkpoint named in `arguments`, and returns the exit status.
+    """Converts the RocksDB checkpoint whose path is in `arguments` to an etcd snapshot on stdout,
+    and returns the exit status.
 
     On failure, the last line on stderr is the reason.
     """

@@ -31,9 +31,10 @@ class ProcessPool:
             process.join()
 
     def start(self, work: Callable[[], None]) -> None:
-        """Runs `work` in a new process, first waiting until fewer than `max_processes` are running.
+        """Runs `work` in a new process, first waiting for the oldest process if `max_processes` are
+        running.
 
-        Raises the exception of an earlier function that it waited for.
+        If the process that it waited for failed, raises that process's exception.
         """
         if len(self._running) == self._max_processes:
             self._wait_for_oldest()

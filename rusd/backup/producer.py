@@ -23,20 +23,23 @@ from rusd.storage.engine import Engine
 T = TypeVar("T")
 
 _MAX_IN_PROCESS_BYTES: Final = 128 << 10
-"""A checkpoint up to this size is converted on the thread that created it.
+"""The largest RocksDB checkpoint that is converted to a snapshot file in the member's own process
+instead of a worker process.
 
-That holds the GIL for 10 ms, at most 30 ms, whereas starting a process takes 200 ms.
+The conversion holds the GIL for 10 ms, at most 30 ms, whereas starting a process takes 200 ms.
 """
 
 _PIPE_BYTES: Final = 1 << 20
-"""How far the worker process can write ahead. With the default of 64 KiB, a backup takes 8%
-longer.
+"""The buffer size of the pipe through which the export worker process sends the snapshot. With the
+default of 64 KiB, a backup takes 8% longer.
 """
 
 _MAX_OPEN_BACKUPS: Final = 4
-"""The number of backups that are produced and sent concurrently."""
+"""The maximum number of snapshots that a member produces and streams concurrently."""
 _MAX_WAITING_BACKUPS: Final = 500
-"""The number of further requests that may wait. A waiting request costs only its stream."""
+"""The maximum number of snapshot requests that may queue while `_MAX_OPEN_BACKUPS` are in progress.
+A queued request holds only its gRPC stream.
+"""
 
 
 class BackupError(Exception):
@@ -156,12 +159,16 @@ class BackupProducer:
     """Produces a member's backups and limits their concurrency. Use it on the event loop."""
 
     def __init__(self, engine: Engine, threads: Executor | None = None) -> None:
-        """Blocking work runs on `threads`, or by default on a dedicated thread pool."""
+        """Creates a producer of snapshots of the database `engine`. Blocking work runs on
+        `threads`, or by default on a dedicated thread pool.
+        """
         self._engine = engine
         self._slots = asyncio.Semaphore(_MAX_OPEN_BACKUPS)
         self._preparation_lock = asyncio.Semaphore(1)
         self.waiting = 0
-        """The number of requests that wait for a free slot."""
+        """The number of snapshot requests that are queued because `_MAX_OPEN_BACKUPS` are already
+        in progress.
+        """
         self._threads = threads or ThreadPoolExecutor(
             _MAX_OPEN_BACKUPS, thread_name_prefix="backup"
         )
@@ -172,7 +179,8 @@ class BackupProducer:
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[OpenBackup]:
-        """Waits for a free slot, and yields a new backup that is closed on exit.
+        """Yields a new snapshot of the member, which is closed on exit. Waits first while
+        `_MAX_OPEN_BACKUPS` are in progress.
 
         Raises BackupError and TooManyBackupsError.
         """

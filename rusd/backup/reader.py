@@ -100,7 +100,9 @@ class BackupReader:
         advance(_DIGEST_BYTES)
 
     def _locate_corruption(self) -> str:
-        """Describes the first corrupt page or record, if there is one."""
+        """Scans the file after a checksum mismatch, and returns a message that names the first
+        corrupt page or record, or says that none was found.
+        """
         try:
             self.verify(lambda _: None)
         except (BboltError, SchemaError) as error:
@@ -108,7 +110,9 @@ class BackupReader:
         return "the location of the corruption is unknown"
 
     def status(self, advance: ProgressCallback) -> SnapshotStatus:
-        """Reads the whole file and returns its status. Raises BboltError and SchemaError."""
+        """Reads the whole file, and returns the hash, revision, key count and size that `etcdutl
+        snapshot status` reports. Raises BboltError and SchemaError.
+        """
         crc, last = 0, b""
         live: set[bytes] = set()
         for name in self.database.buckets:
@@ -186,7 +190,9 @@ class BackupReader:
         return dict(self.database.items(schema.AUTH))
 
     def extra_state_rows(self) -> list[BucketItem]:
-        """Returns additional rows for rusd's state table. A plain snapshot file has none."""
+        """Returns rusd-specific metadata rows that a restore adds to the new database. A plain
+        snapshot file has none; point-in-time recovery overrides this.
+        """
         return []
 
     def _batches(

@@ -22,7 +22,7 @@ class RecordBatch(NamedTuple):
     """The main revision and sub-revision of each record: 12 bytes, as in `rusd.mvcc.encoding`."""
     are_tombstones: list[bool]
     values: list[bytes]
-    """Serialized KeyValues."""
+    """The serialized `mvccpb.KeyValue` of each record."""
 
     def keys(self) -> list[bytes]:
         """Returns the key of each record.
@@ -41,11 +41,12 @@ class RecordBatch(NamedTuple):
             return [kv.key for kv in self.parse()]
 
     def numeric_fields(self) -> list[KeyValueFields]:
-        """Returns each record's create revision, version and lease ID, without using protobuf.
+        """Returns each record's create revision, version and lease ID, decoded by hand as a fast
+        path for `parse`.
 
-        Compiled, this takes half the time of `parse`. Returns an empty list unless every value has
-        the fields that etcd writes, in etcd's order, and a mod revision that matches its bucket
-        key.
+        Returns an empty list unless every value has the fields that etcd writes, in etcd's order,
+        and a mod revision that matches its bucket key. When compiled with mypyc, this takes half
+        the time of `parse`.
         """
         fields: list[KeyValueFields] = []
         for row, is_tombstone, value in zip(*self, strict=True):
@@ -114,9 +115,11 @@ _LEADING_TAGS: Final = (KEY_TAG, 0x10, 0x18, 0x20)
 _VALUE_TAG: Final = 0x2A
 _LEASE_TAG: Final = 0x30
 _TOMBSTONE_FIELDS: Final = (0, 0, 0)
-"""The fields of a tombstone, which stores only its key."""
+"""The create revision, version and lease ID that are reported for a tombstone. All are 0, because a
+tombstone stores only its key.
+"""
 LONG_KEY_BYTES: Final = 128
-"""From this key size on, the length prefix takes more than one byte."""
+"""The smallest key size whose protobuf length prefix (a varint) takes more than one byte."""
 
 
 def format_revision(row: bytes) -> str:

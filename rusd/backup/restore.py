@@ -48,9 +48,11 @@ class RevisionBump(NamedTuple):
 
     revisions: int = 0
     mark_compacted: bool = False
-    """Whether all revisions before the new one are marked as compacted."""
+    """Whether the restored store is marked as compacted at its new revision, like etcdutl's
+    --mark-compacted.
+    """
     min_revision: int = 0
-    """A lower bound for the new revision."""
+    """The lowest revision that the restored store may have. A lower revision is raised to it."""
 
 
 @private_files()
@@ -104,15 +106,17 @@ def restore(
 
 
 def require_empty_directory(path: Path, flag: str) -> None:
-    """Raises RestoreError unless `path` is missing or an empty directory. `flag` names it in the
-    error.
+    """Raises RestoreError unless `path` is missing or an empty directory. `flag` is the
+    command-line flag that the error message names.
     """
     if path.exists() and (not path.is_dir() or any(os.scandir(path))):
         raise RestoreError(f'{flag} "{path}" not empty or could not be read')
 
 
 def _create_initial_wal(path: Path) -> None:
-    """Creates the WAL of a member whose state starts from an initial snapshot."""
+    """Creates the WAL of a restored member in `path`. It has no entries, only the hard state and
+    the snapshot record of a newly bootstrapped cluster.
+    """
     wal = Wal(path)
     try:
         wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))

@@ -76,14 +76,20 @@ _REPLACEMENT_LEASE_TTL_S: Final = 3600
 
 @dataclass(slots=True)
 class SalvageReport:
-    """The result of a salvage."""
+    """What `salvage` recovered from a corrupt data directory (revision and key count), the
+    corruption that it found, and the data that was lost.
+    """
 
     revision: int = 0
     keys: int = 0
     corruption: list[str] = field(default_factory=list)
-    """The corruption that was found, whether or not it cost any data."""
+    """A message for each corrupt file, block or WAL record that was found, whether or not it caused
+    data loss.
+    """
     losses: list[str] = field(default_factory=list)
-    """What the snapshot lacks, or may lack. Empty if it is complete."""
+    """A message for each piece of data that is, or may be, missing from the salvaged snapshot.
+    Empty if the snapshot is complete.
+    """
 
 
 def salvage(
@@ -136,7 +142,9 @@ def salvage(
 
 @contextmanager
 def _locked(data: Path) -> Iterator[None]:
-    """Locks a data directory against members, without creating its lock file."""
+    """Holds a shared lock on the data directory `data`, so that no member can start on it
+    meanwhile. Raises OSError if a member is using it. A missing lock file is not created.
+    """
     with ExitStack() as stack:
         if (data / "lock").exists():
             lock = stack.enter_context((data / "lock").open("rb"))
@@ -183,9 +191,13 @@ class _SalvagedDatabase:
     ) -> None:
         self._tables, self._report = tables, report
         self.lost_values: dict[bytes, bytes] = {}
-        """The META of each key that has an empty placeholder for its lost value."""
+        """Maps each key whose value was unreadable to its encoded revision, version and lease
+        (`META`). The key has an empty placeholder value until `finish`.
+        """
         self._unverified_latest: dict[bytes, bytes] = {}
-        """The META of each unverified row of `latest`. These rows are not copied."""
+        """Maps each key whose row in the `latest` table may be outdated, because newer data was
+        unreadable, to that row's revision, version and lease (`META`). These rows are not copied.
+        """
         self._state, self._latest, self._events, self._history = readers = [
             SalvageReader(database, [file for file in files if file.table == table])
             for table in (STATE_COLUMN_FAMILY, LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
@@ -213,7 +225,9 @@ class _SalvagedDatabase:
                 yield key, value
 
     def repair(self) -> None:
-        """Makes the tables consistent with each other, so that entries can be applied to them."""
+        """Repairs the copied metadata, current key values, auth data and leases so that they are
+        consistent with each other, and WAL entries can be replayed on them.
+        """
         self._repair_state()
         if self._latest.gaps:
             self._write(self._tables.latest_family, self._rebuilt_latest())
@@ -224,7 +238,9 @@ class _SalvagedDatabase:
         self._repair_leases()
 
     def replay_blocker(self) -> str:
-        """Returns why no WAL entry can be applied correctly, or "" if entries can be applied."""
+        """Returns the reason why WAL entries cannot be replayed safely on the salvaged data, or ""
+        if they can.
+        """
         if self._state.is_unverified(CONSISTENT_INDEX_ROW):
             return "the applied index is lost"
         if self._state.gaps:
@@ -234,7 +250,9 @@ class _SalvagedDatabase:
         return ""
 
     def finish(self) -> None:
-        """Removes the placeholders that no entry has overwritten, and an incomplete history."""
+        """Completes the salvage after the WAL replay: deletes the keys whose values are still lost,
+        compacts away the MVCC history if part of it is missing, and fills in the report.
+        """
         tables, losses = self._tables, self._report.losses
         for key, meta in self.lost_values.items():
             if (get(tables.latest, key) or b"").startswith(meta):
@@ -281,7 +299,10 @@ class _SalvagedDatabase:
             self._report.losses.append(f"the current revision: it was at least {revision}")
 
     def _rebuilt_latest(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yields the unverified rows of `latest` that the events prove, and reports the others."""
+        """Rebuilds the unreadable or possibly outdated rows of the `latest` table (each key's
+        current value) from the MVCC events, and yields them. Keys whose current value cannot be
+        proved are reported as lost.
+        """
         tables, losses = self._tables, self._report.losses
         metadata, large_deletes = (
             read_store_metadata(tables.state),
@@ -329,7 +350,9 @@ class _SalvagedDatabase:
         compacted: int,
         large_deletes: list[tombstone_blocks.BlockHandle],
     ) -> bool:
-        """Returns whether a lost event may follow the newest readable event of a key."""
+        """Returns whether `key` may have been overwritten or deleted after `position`, the revision
+        of its newest readable event, by an event that is now unreadable.
+        """
         may_be_compacted = self._has_lost_metadata or _main_revision(position) <= compacted
         if may_be_compacted and self._events.is_unverified(position):
             return True  # compaction may have removed it, together with the key's later deletion
@@ -350,7 +373,9 @@ class _SalvagedDatabase:
         )
 
     def _placeholders(self) -> Iterator[tuple[bytes, bytes]]:
-        """Yields a row with an empty value for each key whose only copy was in a lost event."""
+        """Yields a placeholder row with an empty value for each live key whose value was stored
+        only in an unreadable event, and records the key in `lost_values`.
+        """
         for key, row in scan(self._tables.latest, b"", None):
             if len(row) == META_SIZE and get(self._tables.events, row[: REVISION.size]) is None:
                 self.lost_values[key] = row
@@ -382,7 +407,9 @@ class _SalvagedDatabase:
             )
 
     def _repair_leases(self) -> None:
-        """Replaces the lost leases of live keys, which would otherwise never expire."""
+        """Recreates, with a default TTL, each lost lease that live keys are attached to. Those keys
+        would otherwise never expire.
+        """
         tables, losses, lessor = self._tables, self._report.losses, Lessor(lambda: 0.0)
         if self._state.has_gap(ROW_PREFIX, ROW_PREFIX + b"\xff" * 8):
             losses.append("leases without keys may be missing, and revoked leases may be back")
@@ -398,7 +425,9 @@ class _SalvagedDatabase:
     def _write(
         self, family: ColumnFamily | None, changes: Iterable[tuple[bytes, bytes | None]]
     ) -> None:
-        """Writes to a table, or with None to the state table. A value of None deletes a row."""
+        """Writes the key-value pairs `changes` to the column family `family`, or to the state table
+        if `family` is None. A value of None deletes its key.
+        """
         remaining = iter(changes)
         while chunk := list(islice(remaining, _BATCH_ROWS)):
             batch = new_batch()
@@ -424,5 +453,7 @@ def _write_snapshot(database: Path, target: Path, progress: ProgressBarFactory) 
 
 
 def _main_revision(row: bytes) -> int:
-    """Returns the main revision at the start of a key of `events` or of a META value."""
+    """Returns the main revision in the first 8 bytes of `row`, which is a key of the `events` table
+    or a value of the `latest` table.
+    """
     return int.from_bytes(row[: U64.size], "big")

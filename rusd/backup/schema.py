@@ -37,7 +37,8 @@ AUTH_REVISION: Final = b"authRevision"
 CLUSTER_VERSION: Final = b"clusterVersion"
 
 SCHEMA_VERSION: Final = "3.6.0"
-"""The storage version of exported snapshots: that of etcd 3.6, which 3.7 did not change.
+"""The `storageVersion` that rusd writes into exported snapshots. It is that of etcd 3.6, which 3.7
+did not change.
 
 etcd rejects data of a later version than its own. 3.6 and 3.7 accept this one, and earlier versions
 do not check.
@@ -47,13 +48,15 @@ REVISION: Final = Struct(">QcQ")
 """The encoding of a revision: main revision, an underscore, sub-revision."""
 SEPARATOR: Final = b"_"
 TOMBSTONE: Final = b"t"
-"""The suffix of the revision of a delete."""
+"""The byte that etcd appends to a revision in the `key` bucket to mark the record as a deletion."""
 
 
 MAX_SUB_REVISION: Final = 2**32 - 1
 """The highest sub-revision that rusd supports."""
 _SUB_REVISION_HIGH_BYTES: Final = range(9, 13)
-"""The offsets in an encoded revision that are zero unless it exceeds `MAX_SUB_REVISION`."""
+"""The offsets of the sub-revision's four high bytes in etcd's 17-byte revision. They are zero
+unless the sub-revision exceeds `MAX_SUB_REVISION`.
+"""
 
 
 class BucketRevision(NamedTuple):

@@ -1,7 +1,7 @@
 """Converts the records of a snapshot file into SST files that RocksDB can ingest.
 
-Only the search for each record's previous event must run in order. Worker processes do the rest,
-each for one *run* of consecutive records.
+The main process links each record to the previous revision of its key, which must be done in order.
+Worker processes do the rest, each for one *run* of about 64 MiB of consecutive records.
 """
 
 from functools import partial
@@ -40,11 +40,13 @@ _META_SUFFIX: Final = Struct(">QQq")
 
 SstRow = tuple[bytes, bytes | None]
 RowsByKey = dict[bytes, bytes | None]
-"""The rows of a column family by key. None deletes the row of an earlier run."""
+"""The rows for one SST file, by key. A value of None is a tombstone, which deletes the key from the
+SST files that were ingested earlier.
+"""
 
 
 class RecordChunk(NamedTuple):
-    """A batch of records, with each record's key and the revision of the event that it replaced."""
+    """A batch of snapshot records, with each record's key and the previous revision of that key."""
 
     records: RecordBatch
     keys: list[bytes]
@@ -60,8 +62,8 @@ class SstBuilder:
         """The revision of the newest event of each live key."""
 
     def load(self, backup: BackupReader, advance: ProgressCallback) -> int:
-        """Converts all records, and returns the last revision. Raises BboltError and
-        SchemaError.
+        """Converts all key-value records of the snapshot `backup` to SST files, and returns the
+        last record's revision. Raises BboltError and SchemaError.
         """
         last_revision = 0
         paths = map(self._run_path, count())
@@ -101,7 +103,9 @@ class SstBuilder:
 
 
 def _write_run(run: list[RecordChunk], leases: Lessor, path: Path) -> None:
-    """Writes one SST file per column family for a run: `path`, with the family's name as suffix."""
+    """Converts `run`, a list of consecutive record batches, to one SST file per column family. Each
+    file is named `path`, with the column family's name as its suffix.
+    """
     latest: RowsByKey = {}
     history: RowsByKey = {}
     events: SstWriter | None = None
@@ -122,7 +126,9 @@ def _write_run(run: list[RecordChunk], leases: Lessor, path: Path) -> None:
 def _convert_chunk(
     chunk: RecordChunk, leases: Lessor, latest: RowsByKey, history: RowsByKey
 ) -> list[SstRow]:
-    """Returns a chunk's rows for `events`, and adds its other rows to `latest` and `history`."""
+    """Converts a batch of snapshot records to rusd's RocksDB rows. Returns the rows for the
+    `events` column family, and adds those for the other two to `latest` and `history`.
+    """
     records, keys, replacements = chunk
     fields = records.numeric_fields()
     kvs = [] if fields else records.parse()

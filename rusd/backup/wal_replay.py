@@ -1,4 +1,6 @@
-"""Applies the readable WAL entries to salvaged tables, as far as their results are certain."""
+"""Replays the readable WAL entries of a corrupt data directory on its salvaged database, stopping
+at the first entry whose result could be wrong.
+"""
 
 from collections.abc import Iterator, Mapping
 from itertools import chain, count, takewhile
@@ -27,7 +29,8 @@ def replay_wal(
     blocker: str,
     include_uncommitted: bool,
 ) -> list[str]:
-    """Applies the entries that follow the tables' applied index. Returns what is lost.
+    """Applies the WAL entries after the applied index of the salvaged database `tables`. Returns
+    messages that describe the writes that could not be recovered.
 
     Args:
         directory: The WAL. It is not modified.
@@ -78,7 +81,9 @@ def quote_key(key: bytes) -> str:
 def _apply_entries(
     log: ReadableWal, commit: int, tables: Backend, lost: Mapping[bytes, bytes]
 ) -> str:
-    """Applies entries in order, and returns why the next one was not applied."""
+    """Applies the WAL entries in `log` to `tables` in order, until one is unreadable, not known to
+    be committed, or depends on a lost value. Returns the reason for stopping.
+    """
     lessor, membership = Lessor(lambda: 0.0), Membership.load(tables.state)
     assert membership is not None
     lessor.load(scan_prefix(tables.state, ROW_PREFIX))

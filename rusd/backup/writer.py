@@ -70,8 +70,8 @@ def _key_bucket(tables: Backend, last_revision: int) -> Iterator[tuple[bytes, by
 
 
 def event_to_record(value: bytes) -> tuple[bool, bytes]:
-    """Converts a row of the events table to whether it is a delete, and etcd's serialized
-    KeyValue.
+    """Converts a value of rusd's `events` table to etcd's format. Returns whether the event is a
+    delete, and its serialized KeyValue.
     """
     # The event follows the 12-byte revision of the event that it replaced.
     if value[12] == DELETE_EVENT_TAG:

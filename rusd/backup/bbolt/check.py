@@ -14,7 +14,9 @@ class PageUsageChecker:
     """Tracks the use of each page. Call `visit` for every page of every bucket, then `finish`."""
 
     def __init__(self, database: BboltDatabase) -> None:
-        """Raises BboltError if a meta page, the root bucket or the freelist is corrupt."""
+        """Marks the meta pages, the freelist, the free pages and the root bucket of `database` as
+        accounted for. Raises BboltError if any of them is corrupt.
+        """
         if database.meta_page_error is not None:
             raise database.meta_page_error
         self._page_states = bytearray(database.meta.page_count)

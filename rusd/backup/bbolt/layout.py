@@ -47,12 +47,16 @@ MAGIC: Final = 0xED0CDAED
 VERSION: Final = 2
 FLAG_BUCKET: Final = 0x01
 NO_FREELIST: Final = 2**64 - 1
-"""The freelist's page ID in a file that does not store a freelist."""
+"""The value of a meta page's freelist field when the file stores no freelist (bbolt's
+`PgidNoFreelist`).
+"""
 FREELIST_COUNT_OVERFLOW: Final = 0xFFFF
-"""A freelist page's count if the actual count is in the first eight bytes of its body."""
+"""The value of a freelist page's 16-bit count field which means that the real count is in the first
+eight bytes of the page's body.
+"""
 PAGE_SIZES: Final = tuple(1 << power for power in range(10, 17))
-"""The supported page sizes, 1 KiB to 64 KiB. bbolt uses that of the machine that creates
-the file.
+"""The supported bbolt page sizes, 1 KiB to 64 KiB. bbolt uses the OS page size of the machine that
+creates the file.
 """
 MAX_KEY_BYTES: Final = 32768
 

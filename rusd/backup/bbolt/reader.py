@@ -33,11 +33,13 @@ from rusd.backup.bbolt.layout import (
 
 BucketItem = tuple[bytes, bytes]
 PageVisitor = Callable[[int, int], None]
-"""A callback for each page that a traversal reads: its ID, and its length including
-overflow pages.
+"""A callback for each page that a traversal reads. It receives the page ID, and the number of pages
+including overflow pages.
 """
 _MAX_TREE_DEPTH: Final = 64
-"""The maximum depth of a tree. With two children per branch, no valid file is deeper."""
+"""The maximum depth of a bucket's B+ tree. A deeper tree must be corrupt, because it would need
+more pages than a file can have.
+"""
 
 
 class MetaPage(NamedTuple):
@@ -62,8 +64,8 @@ class BboltPage(NamedTuple):
 
 
 class ChildPage(NamedTuple):
-    """A page of a tree, and the range of keys that it may hold: `first` inclusive, `end`
-    exclusive.
+    """A reference to a B+ tree page, with the key range [`first`, `end`) that its parent branch
+    allows it to hold.
     """
 
     page: int
@@ -96,7 +98,9 @@ class BboltDatabase:
     def __init__(self, path: Path) -> None:
         self.path = path
         self.meta_page_error: BboltError | None = None
-        """The error of the unused meta page, if one of the two is corrupt."""
+        """If one of the two meta pages is corrupt and the other one was used, the error for the
+        corrupt one; otherwise None.
+        """
         with path.open("rb") as file:
             self.file_size = os.fstat(file.fileno()).st_size
             if self.file_size < PAGE_HEADER.size + META_FIELDS.size + CHECKSUM.size:

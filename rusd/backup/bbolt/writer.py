@@ -29,17 +29,22 @@ from rusd.backup.bbolt.layout import (
 _FREELIST_PAGE: Final = 2
 
 _LEAF_FREE_SPACE_DIVISOR: Final = 16
-"""A leaf is full when the next item needs another page and at most 1/16 of the leaf is free.
+"""Limits the wasted space in a leaf to 1/16 of its data. If the next item does not fit and more
+than that is free, the leaf grows by overflow pages instead of ending.
 
 With single-page leaves, large values would leave up to half of each page unused.
 """
 _MAX_LEAF_BYTES: Final = 64 << 10
-"""A larger leaf is always full, because bbolt rewrites a leaf as a whole."""
+"""The size above which a leaf no longer grows by overflow pages to reduce wasted space. Leaves are
+kept small because bbolt rewrites a whole leaf on each change.
+"""
 
 BucketItems = Iterable[tuple[bytes, bytes]]
 """The keys and values of a bucket, in key order."""
 Buckets = Iterable[tuple[bytes, BucketItems]]
-"""The names of buckets, in any order, each with its items."""
+"""The contents of a bbolt database: pairs of a bucket name and that bucket's items. The buckets may
+be in any order.
+"""
 
 
 class FileLayout(NamedTuple):
@@ -89,7 +94,9 @@ def write(file: BinaryIO, buckets: Buckets, layout: FileLayout) -> None:
 
 
 class _PageWriter:
-    """Writes the pages that follow the meta pages. Without a file, it only counts them."""
+    """Writes the freelist and B+ tree pages of a bbolt file. If `file` is None, it only counts the
+    pages, for `measure`.
+    """
 
     def __init__(self, file: BinaryIO | None, page_size: int) -> None:
         self._file, self._page_size = file, page_size
