@@ -1,4 +1,6 @@
-"""Summarizes what members report about the archive, for `rusd doctor` and `rusd archive status`."""
+"""Summarizes the members' status reports on continuous backup (the archive), for `rusd doctor` and
+`rusd archive status`.
+"""
 
 from math import inf
 
@@ -6,7 +8,8 @@ from rusd.pb.overview_pb2 import Archive, MembersResponse
 
 
 def cluster_archive(view: MembersResponse) -> Archive | None:
-    """Returns the cluster's most recent archive report; None if no member has an archive.
+    """Returns the most recent status of continuous backup (the archive) among the members' reports
+    in `view`; None if no member has an archive.
 
     That is the leader's report, which followers copy. Without a leader, it is the report with the
     newest restorable point.
@@ -24,7 +27,9 @@ def cluster_archive(view: MembersResponse) -> Archive | None:
 
 
 def recovery_point_age(archive: Archive) -> float:
-    """Returns the age of the newest restorable point in seconds; inf if none is known."""
+    """Returns the age in seconds of the newest point in time that can be restored from the backup
+    archive; inf if none is known.
+    """
     return (
         archive.recovery_point_age_ms / 1000 if archive.HasField("recovery_point_age_ms") else inf
     )

@@ -46,7 +46,9 @@ class PeriodicPolicy:
     """
 
     def __init__(self, period: float, now: float) -> None:
-        """`period` and `now`, the event loop's time, are in seconds."""
+        """`period` is how long old revisions are retained, in seconds. `now` is the event loop's
+        current time.
+        """
         self.interval = min(period, _HOUR_S) / 10
         self._period_s, self._min_gap_s = period, min(period, _HOUR_S)
         self._revision_samples: deque[tuple[float, int]] = deque()
@@ -117,7 +119,7 @@ class AutoCompactor:
         )
 
     def start(self) -> None:
-        """Starts polling the policy."""
+        """Starts checking periodically whether an automatic compaction is due."""
         self._periodic.start()
 
     def stop(self) -> None:

@@ -1,6 +1,8 @@
-"""Combines what `rusd doctor` has collected into a diagnosis, without I/O.
+"""The `rusd doctor` checks that compare members: quorum, alarms, hashes, clocks and backups. They
+work on responses that were already collected, and do no I/O.
 
-A check passes only if all of its evidence is present. Otherwise it is reported as not checked.
+A check passes only if all the data that it needs is present. Otherwise it is reported as not
+checked.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -46,24 +48,30 @@ class Diagnosis:
     findings: Sequence[Finding]
     """The problems found, the most urgent first."""
     incomplete: Mapping[DoctorCheck, str]
-    """The checks that lacked evidence, each with the reason."""
+    """The checks that could not be completed, for example because a member did not respond, each
+    with the reason.
+    """
 
     def outcome(self, check: DoctorCheck) -> CheckOutcome:
-        """Returns whether a check passed, found a problem, or lacked evidence."""
+        """Returns whether a `rusd doctor` check passed, found a problem, or could not be
+        completed.
+        """
         if any(each.check is check for each in self.findings):
             return CheckOutcome.PROBLEM
         return CheckOutcome.NOT_CHECKED if check in self.incomplete else CheckOutcome.OK
 
 
 def best_view(views: Sequence[MembersResponse]) -> MembersResponse:
-    """Returns the response that reaches the most members, preferring one that reaches a leader."""
+    """Returns the most complete of several endpoints' cluster status responses. It prefers one that
+    includes the leader's status, and then the one with the most responding members.
+    """
     return max(views, key=lambda view: (_has_leader(view), len(_responding_members(view))))
 
 
 def diagnose(
     responses: Mapping[str, MembersResponse | str], hashes: Mapping[int, HashKVResponse | str]
 ) -> Diagnosis:
-    """Runs all checks.
+    """Runs all `rusd doctor` checks on the collected responses, and returns the problems found.
 
     Args:
         responses: by endpoint, its view of the cluster or the error with which it failed.
@@ -123,7 +131,9 @@ def _has_leader(view: MembersResponse) -> bool:
 
 
 def _own_state(view: MembersResponse) -> MemberState:
-    """Returns the state of the member that sent `view`; empty if that member was removed."""
+    """Returns the status of the member that sent the cluster status response `view`; an empty
+    message if that member was removed from the cluster.
+    """
     own = (each for each in view.members if view.header.member_id == each.member.ID)
     return next(own, MemberState())
 
@@ -135,7 +145,10 @@ def _cluster_identity(view: MembersResponse) -> tuple[int, frozenset[int]]:
 def _all_member_states(
     best: MembersResponse, views: Sequence[MembersResponse]
 ) -> list[MemberState]:
-    """Returns the states in `best`, and those of the endpoints that it does not cover."""
+    """Returns the status of every member that responded: those in `best`, the most complete cluster
+    status response, plus that of each endpoint in `views` that `best` lacks or that reports another
+    cluster.
+    """
     states = _responding_members(best)
     covered = {each.member.ID for each in states}
     return states + [
@@ -149,7 +162,9 @@ def _all_member_states(
 def _missing_evidence(
     view: MembersResponse, states: Sequence[MemberState]
 ) -> dict[DoctorCheck, str]:
-    """Returns the checks that cannot pass because a member has not run them, with the reason."""
+    """Returns the `rusd doctor` checks that cannot be completed, each with the reason: a member
+    does not respond or runs an older version, or there is no leader.
+    """
     reports = {each.member.ID: each.report for each in reversed(states)}
     missing: dict[DoctorCheck, str] = {}
     for check in set(DoctorCheck) - CLUSTER_CHECKS:
@@ -197,7 +212,12 @@ def _check_identity(views: Mapping[str, MembersResponse]) -> Iterator[Finding]:
 
 
 def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Iterator[Finding]:
-    """Reports the alarms of all views, since a member shows some only to its own clients."""
+    """Yields a finding for each NOSPACE or CORRUPT alarm in any endpoint's response, since a member
+    shows some alarms only to its own clients.
+
+    `is_one_history` is true if divergent Raft logs are ruled out. Only then is it safe to advise
+    replacing a member's data.
+    """
     for view in views:
         names = {each.member.ID: display_name(each.member) for each in view.members}
         for alarm in view.alarms:
@@ -225,7 +245,8 @@ def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Ite
 def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Finding]:
     """Reports unavailable members, the quorum and the number of voters.
 
-    `conflicting` names the members that respond but do not vote because of a history conflict.
+    `conflicting` names the members that respond but do not vote because their Raft log has
+    diverged.
     """
     has_leader = _has_leader(view)
     voters = [each for each in view.members if not each.member.isLearner]
@@ -272,7 +293,9 @@ def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Fin
 def _why_hashes_are_incomplete(
     view: MembersResponse, hashes: Mapping[int, HashKVResponse | str]
 ) -> str:
-    """Returns why not all voters could be compared; empty if they were."""
+    """Returns why the key-value hashes (HashKV) of some voters could not be compared; empty if all
+    were.
+    """
     errors = [
         f"{display_name(each.member)}: {error}"
         for each in view.members

@@ -14,12 +14,11 @@ from rusd.runtime.log import Logger
 
 
 class Compactor:
-    """Runs the physical compaction (the sweep) after each logical one, with a pause between
-    batches.
+    """Runs physical compaction: after each Compact request, deletes the compacted revisions from
+    the backend in batches, with a pause between them.
 
-    A sweep that reads corrupt data reports it to `Keyspace.on_corruption`, and sweeping is
-    suspended until `restart`. The member keeps running, because its exit could cost the cluster its
-    quorum.
+    If it reads corrupt data, it reports that to `Keyspace.on_corruption` and is suspended until
+    `restart`. The member keeps running, because its exit could cost the cluster its quorum.
     """
 
     def __init__(
@@ -31,8 +30,8 @@ class Compactor:
         batch_limit: int = EVENTS_PER_STEP,
         environment: Environment = REAL_ENVIRONMENT,
     ) -> None:
-        """`pause_s` is the pause per `batch_limit` events; a smaller batch pauses proportionally
-        less.
+        """`pause_s` is `--compaction-sleep-interval`: the pause in seconds per `batch_limit` key
+        revisions compacted. A smaller batch pauses proportionally less.
 
         `on_failure` is called when the backend cannot be written. The member must then stop.
         """
@@ -40,12 +39,16 @@ class Compactor:
         self._batch_limit = max(1, min(batch_limit, EVENTS_PER_STEP))
         self._keyspace, self._log = keyspace, log
         self._pause_per_event_s = pause_s / max(1, batch_limit)
-        """Pause per swept event, in seconds."""
+        """Seconds to pause after a compaction batch, for each key revision that the batch
+        processed.
+        """
         self._loop = asyncio.get_running_loop()
         self._sweep: Iterator[int] | None = None
         self._waiters: list[tuple[Callable[[], None], Callable[[CorruptBackendError], None]]] = []
         self._corruption_error: str | None = None
-        """The text of the error that suspended sweeping."""
+        """The message of the corruption error that has suspended physical compaction; None if it is
+        not suspended.
+        """
         self.on_finished: list[Callable[[], None]] = []
         """Called when a physical compaction has finished and no other is pending."""
         self._is_stopped = False
@@ -58,7 +61,9 @@ class Compactor:
         """Milliseconds for which each batch blocked the event loop."""
 
     def start(self) -> None:
-        """Starts a sweep, unless one is in progress or nothing is left to sweep."""
+        """Starts deleting compacted revisions from the backend in the background, unless that is
+        already in progress or none are left.
+        """
         if self._corruption_error is not None or self._is_stopped:
             return
         if (
@@ -70,12 +75,14 @@ class Compactor:
             self._loop.call_soon(self._sweep_batch, self._sweep)
 
     def stop(self) -> None:
-        """Abandons the sweep in progress and starts no other. The member's next run resumes it."""
+        """Abandons the physical compaction in progress and starts no other. It is resumed when the
+        member next starts.
+        """
         self._is_stopped, self._sweep = True, None
 
     def restart(self) -> None:
-        """Abandons the current sweep and starts over, after a snapshot has replaced the
-        keyspace.
+        """Abandons the physical compaction in progress and starts over. Call it after a snapshot
+        has replaced the keyspace.
         """
         self._sweep = self._corruption_error = None
         self.start()
@@ -85,8 +92,8 @@ class Compactor:
     def call_when_finished(
         self, on_done: Callable[[], None], on_corrupt: Callable[[CorruptBackendError], None]
     ) -> None:
-        """Calls `on_done` when nothing is left to sweep, or `on_corrupt` when corruption has
-        suspended sweeping. Either may be called synchronously.
+        """Calls `on_done` once all compacted revisions are deleted from the backend, or
+        `on_corrupt` if corrupt data has suspended that. Either may be called synchronously.
         """
         if self._keyspace.physically_compacted_revision == self._keyspace.compacted_revision:
             on_done()

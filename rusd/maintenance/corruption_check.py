@@ -38,7 +38,9 @@ _PEER_HASH_TIMEOUT_S: Final = 600.0
 """Timeout for another member's hash. Hashing ten million keys takes half a minute."""
 
 _INITIAL_CHECK_ATTEMPTS: Final = 3
-"""Attempts of the initial corruption check. A concurrent compaction makes an attempt fail."""
+"""How many times the initial corruption check tries to get comparable hashes from the peers. A
+concurrent compaction makes an attempt fail.
+"""
 
 
 class HashMismatchWithPeersError(Exception):
@@ -70,7 +72,7 @@ class CorruptionChecker:
         self._keyspace, self._membership = keyspace, membership
         self._reads, self._peers, self._compactor, self._log = reads, peers, compactor, log
         self._checked_compaction = 0
-        """The compaction revision that was checked last."""
+        """The latest compaction revision at which the members' hashes were compared; 0 if none."""
         checks = (
             (full_interval_s, self.check_current_revision),
             (compaction_interval_s, self.check_last_compaction),
@@ -112,7 +114,9 @@ class CorruptionChecker:
         self._log.warn("skipped the initial corruption check: no peer returned a comparable hash")
 
     async def check_current_revision(self) -> None:
-        """Compares the hashes at the current revision, if this member is the leader."""
+        """Compares the members' key-value hashes at the current revision, and raises the CORRUPT
+        alarm on a mismatch. Does nothing unless this member is the leader.
+        """
         await self._check_revision(0)
 
     async def check_last_compaction(self) -> None:
@@ -156,8 +160,9 @@ class CorruptionChecker:
         return True
 
     async def _peer_hashes(self, own: HashResult) -> dict[int, int]:
-        """Returns the comparable peers' hashes by member ID: of those that respond and have the
-        same compaction revision.
+        """Requests each peer's key-value hash at the revision of the local hash `own`, and returns
+        the hashes by member ID. Peers that do not respond or have another compaction revision are
+        left out.
         """
         others = [member for member in self._membership.members if not self._is_local(member)]
         responses = await asyncio.gather(
@@ -198,7 +203,10 @@ class CorruptionChecker:
             raise PeerCallError(str(error) or type(error).__name__) from None
 
     async def _local_hash(self, revision: int) -> HashResult:
-        """Waits for physical compaction, then hashes in time slices. Raises KeyspaceError."""
+        """Returns this member's key-value hash up to `revision` (0: the current one). It first
+        waits for physical compaction to finish, and yields to the event loop while hashing. Raises
+        KeyspaceError.
+        """
         swept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._compactor.call_when_finished(
             lambda: None if swept.done() else swept.set_result(None),

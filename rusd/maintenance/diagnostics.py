@@ -46,7 +46,9 @@ CLUSTER_CHECKS: Final = frozenset(
         *(DoctorCheck.QUORUM, DoctorCheck.VOTERS, DoctorCheck.UPGRADE),
     )
 )
-"""The checks that need no `Report`. Any other check passes only if every member has run it."""
+"""The checks that `rusd doctor` evaluates itself, from the status of the whole cluster. Any other
+check passes only if every member reports that it has run it.
+"""
 
 
 class Severity(StrEnum):
@@ -60,19 +62,23 @@ class Severity(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Finding:
-    """A problem that a check has found. `message` and `remedy` have no final period."""
+    """A problem that a `rusd doctor` check has found, with its severity and what to do about it.
+    `message` and `remedy` have no final period.
+    """
 
     check: DoctorCheck
     severity: Severity
     message: str
     remedy: str
     member: str = ""
-    """The affected member's `display_name`; empty for the whole cluster. A `FindingSource` leaves
-    it empty for its own member.
+    """The name (or hexadecimal ID) of the affected member; empty if the problem concerns the whole
+    cluster. A member's own checks also leave it empty, and `to_proto` fills it in.
     """
 
     def to_proto(self, reporter: str) -> pb.Finding:
-        """Encodes the finding for the `Report` of the member named `reporter`."""
+        """Converts the finding to protobuf, for a member's status report. `reporter` is that
+        member's name, which is used if the finding names no affected member.
+        """
         return pb.Finding(
             check=self.check.value,
             severity=self.severity.value,
@@ -83,8 +89,8 @@ class Finding:
 
     @classmethod
     def from_proto(cls, encoded: pb.Finding) -> Self:
-        """Decodes a finding. One from a newer version's check is kept, under
-        `DoctorCheck.UPGRADE`.
+        """Converts a finding from protobuf. If its check is unknown because a newer version sent
+        it, the finding is assigned to `DoctorCheck.UPGRADE`.
         """
         check = next((each for each in DoctorCheck if each == encoded.check), DoctorCheck.UPGRADE)
         severity = Severity.WARNING if encoded.severity == Severity.WARNING else Severity.CRITICAL
@@ -92,8 +98,8 @@ class Finding:
 
 
 FindingSource = Callable[[], Iterable[Finding]]
-"""A function that yields a member's current findings. It runs on the event loop for each status
-request.
+"""A function that checks a member and yields the problems found, for `rusd doctor`. It runs on the
+event loop for each status request.
 """
 
 

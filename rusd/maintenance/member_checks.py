@@ -34,7 +34,9 @@ _MAX_UNCOMPACTED_AGE_S: Final = 24 * 3600
 
 
 def check_history(raw: RawNode, membership: Membership) -> Iterator[Finding]:
-    """Reports this member's divergence or, on the leader, that of its followers."""
+    """Yields a `rusd doctor` finding for each member known to have stopped because its Raft log
+    diverges from the cluster's: this member or, on the leader, its followers.
+    """
     for member_id, divergence in raw.diverged.items():
         member = membership.members.get(member_id)
         yield Finding(
@@ -58,7 +60,9 @@ def check_checksums(corruption_reporter: CorruptionReporter) -> Iterator[Finding
 
 
 def check_quarantine(config: Config) -> Iterator[Finding]:
-    """Reports each quarantine directory in the data directory and in --wal-dir."""
+    """Yields a `rusd doctor` warning for each quarantine directory, which holds a member's earlier
+    data that was replaced, in the data directory and in `--wal-dir`.
+    """
     parents = {Path(each).absolute() for each in (config.data_dir, config.wal_dir) if each}
     for path in sorted(path for parent in parents for path in parent.glob("aside-*")):
         yield Finding(
@@ -116,7 +120,8 @@ def check_quota(quota: QuotaMonitor) -> Iterator[Finding]:
 def check_compaction(
     config: Config, keyspace: Keyspace, times: RevisionTimeIndex, now: Callable[[], float]
 ) -> Iterator[Finding]:
-    """Reports that neither auto-compaction nor a client (such as kube-apiserver) compacts.
+    """Yields a `rusd doctor` warning if auto-compaction is off and no client (such as
+    kube-apiserver) has compacted the revisions older than a day, or ever.
 
     `now` returns Unix time in seconds.
     """
@@ -220,7 +225,9 @@ def check_peer_auth(config: Config, auth: AuthStore) -> Iterator[Finding]:
 
 
 def check_certificates(expiring: Callable[[], Iterable[tuple[str, bool]]]) -> Iterator[Finding]:
-    """Reports expiring certificates. `expiring` is `rusd.tls.expiry.CertExpiryMonitor.expiring`."""
+    """Yields a `rusd doctor` finding for each TLS certificate that has expired or expires soon.
+    `expiring` returns a pair for each: a message, and whether it has already expired.
+    """
     for message, has_expired in expiring():
         severity = Severity.CRITICAL if has_expired else Severity.WARNING
         remedy = "Renew the certificate; the file is reloaded without a restart"

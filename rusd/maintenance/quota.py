@@ -18,12 +18,16 @@ DEFAULT_QUOTA_BYTES: Final = 2 << 30
 NEAR_QUOTA_FRACTION: Final = 0.8
 """Fraction of the quota above which the member starts to reclaim space."""
 _CLEAR_ALARM_FRACTION: Final = 0.9
-"""Fraction of the quota below which the alarm is cleared."""
+"""Fraction of the space quota to which the database must shrink before the NOSPACE alarm is cleared
+automatically.
+"""
 _MAX_CHECK_INTERVAL_BYTES: Final = 1 << 20
 """Maximum bytes of applied log entries between two checks of the database size."""
 _MIN_CHECK_INTERVAL_BYTES: Final = 4 << 10
 _REMAINING_SPACE_DIVISOR: Final = 4
-"""Near the quota, the size is checked after log entries of the remaining space divided by this."""
+"""Makes size checks more frequent near the quota: the next check is due after `(quota - size) /
+_REMAINING_SPACE_DIVISOR` bytes of log entries have been applied.
+"""
 
 
 class QuotaMonitor:
@@ -48,12 +52,14 @@ class QuotaMonitor:
         self._alarms, self._counters = alarms, keyspace.counters
         self.quota_bytes = sys.maxsize if quota_bytes < 0 else quota_bytes or DEFAULT_QUOTA_BYTES
         self.has_raised_alarm = False
-        """Whether the quota, and not a client, raised this member's NOSPACE alarm."""
+        """Whether this member has raised a NOSPACE alarm because its database exceeded the quota.
+        An alarm that a client raised through the Alarm RPC does not count.
+        """
         self.on_near_quota: list[Callable[[], None]] = []
         """Called whenever a check finds the database near or over the quota."""
         self._next_check_bytes = 0
-        """The value of `Replica.applied_bytes` at which to check next; 0 means after the
-        next put.
+        """The total bytes of applied log entries (`Replica.applied_bytes`) at which the database
+        size is next checked; 0 means after the next put.
         """
         self._last_put_count = self._counters.puts
 

@@ -29,7 +29,9 @@ from rusd.storage.engine import SMALL_DATABASE_BYTES
 _POLL_INTERVAL_S: Final = 0.5
 """Interval between checks of the NOSPACE alarms."""
 _MEMBER_DOWN_TIMEOUT_S: Final = 5.0
-"""How long a member must be unreachable before the leader clears its alarm."""
+"""Seconds for which a member must be unreachable before the leader clears that member's NOSPACE
+alarm.
+"""
 
 
 class QuotaRecovery:
@@ -47,7 +49,9 @@ class QuotaRecovery:
         remediation_log: RemediationLog,
         log: Logger,
     ) -> None:
-        """`auto_compactor` decides which history may be removed; None if auto-compaction is off."""
+        """`auto_compactor` is used to compact early near the quota, within the configured
+        retention. It is None if auto-compaction is off, and no revisions are removed then.
+        """
         self._quota, self._proposer, self._replica = quota, proposer, replica
         self._alarms, self._raft_transport = alarms, raft_transport
         self._defragmenter = defragmenter
@@ -58,19 +62,22 @@ class QuotaRecovery:
         )
         self._has_warned = self._is_defrag_queued = False
         self._needs_defrag = True
-        """Whether the files may still hold compacted data. Initially true, because the previous
-        process may have exited before it defragmented.
+        """Whether the database files may still hold compacted data that a defragmentation would
+        free. Initially true, because the previous process may have exited before it defragmented.
         """
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll, run_at_start=True)
         self._clear_proposal: asyncio.Future[object] | None = None
-        """The last proposal to clear an alarm. It is done once it is applied."""
+        """The future of the latest proposal to clear a NOSPACE alarm; None if there was none. No
+        further alarm is cleared until it is done.
+        """
         quota.on_near_quota.append(self._compact)
 
     def start(self) -> None:
-        """Starts polling the alarms.
+        """Starts polling for NOSPACE alarms, to reclaim space and clear them.
 
-        Call it once the member has applied everything that was committed before it started. An
-        alarm that it has at that point is attributed to its quota.
+        Call it once the member has applied everything that was committed before it started. If the
+        member has a NOSPACE alarm at that point, the alarm is assumed to come from the quota and
+        not from a client.
         """
         self._quota.has_raised_alarm |= self._has_own_alarm()
         self._periodic.start()

@@ -21,10 +21,13 @@ _SAMPLE_INTERVAL_S: Final = 1.0
 _SAMPLE_BYTES: Final = 16
 """Size of a sample in the file: revision and Unix time, as two 64-bit integers."""
 _MAX_SAMPLES: Final = 1 << 16
-"""Above this count, old samples are thinned out. The rest still covers ten years of history."""
+"""The number of (revision, time) samples above which old ones are thinned out. The remaining
+samples can still cover ten years.
+"""
 _AGE_TO_GAP_RATIO: Final = 4096
-"""After thinning, neighbouring samples are at most their age divided by this apart: 21 seconds at
-an age of one day.
+"""Sets the precision that is kept when old (revision, time) samples are thinned out: the gap
+between two neighbours may grow to their age divided by this ratio. That is 21 seconds at an age of
+one day.
 """
 
 
@@ -38,12 +41,16 @@ class RevisionTimeIndex:
         executor: Executor,
         now: Callable[[], float] = time.time,
     ) -> None:
-        """Loads the samples from `path` if it exists. New samples are written on `executor`."""
+        """Loads the stored (revision, time) samples from the file `path`, if it exists. New samples
+        are written to it on `executor`. `now` returns Unix time in seconds.
+        """
         self._path, self._keyspace, self._now = path, keyspace, now
         self._revisions, self._times = _load_samples(path)
         self._executor = executor
         self._written_count = len(self._revisions)
-        """The number of samples in the file."""
+        """How many of the (revision, time) samples in memory have been written to the file, or are
+        being written. 0 makes the next write replace the file.
+        """
         self._pending_write: Future[None] | None = None
         self._periodic = PeriodicTask(_SAMPLE_INTERVAL_S, self.record_sample, run_at_start=True)
         if not self._revisions:
@@ -77,7 +84,9 @@ class RevisionTimeIndex:
             self._write_samples()
 
     def _thin_old_samples(self) -> None:
-        """Drops the samples that the precision does not need. Takes 10 ms, every few hours."""
+        """Drops old (revision, time) samples to bound memory, keeping fewer the older they are (see
+        `_AGE_TO_GAP_RATIO`). It takes 10 ms, and runs every few hours.
+        """
         now = following = self._times[-1]
         kept = [len(self._times) - 1]
         for index in range(len(self._times) - 2, 0, -1):

@@ -15,16 +15,27 @@ from rusd.storage.engine import Engine
 from rusd.storage.verification import verify_database
 
 _MIN_INTERVAL_S: Final = 60.0
-"""Delay before the first pass, and the minimum interval between periodic passes."""
+"""Seconds before the first scrub of the database, and the minimum between two periodic scrubs,
+unless `--scrub-interval` is shorter.
+"""
 _INTERVAL_TO_DURATION_RATIO: Final = 20
-"""The interval between periodic passes, as a multiple of the last pass's duration."""
+"""The interval between two periodic scrubs of the database, as a multiple of how long the last
+scrub took.
+"""
 _SLICE_S: Final = 0.001
 """CPU time that the scrub thread uses between two pauses."""
 _PAUSE_TO_WORK_RATIO: Final = 30
-"""A periodic pass uses at most 3 % of a core, an urgent one at most half."""
+"""How long a periodic scrub sleeps, as a multiple of the CPU time that it has used. This limits it
+to about 3 % of a core.
+"""
 _URGENT_PAUSE_TO_WORK_RATIO: Final = 1
+"""How long an urgent scrub sleeps, as a multiple of the CPU time that it has used. This limits it
+to half a core.
+"""
 _MAX_SLEEP_S: Final = 0.05
-"""A pass notices within this time that it was cancelled or became urgent."""
+"""The longest single sleep of the scrub thread, in seconds, so that it soon notices when the scrub
+is cancelled or becomes urgent.
+"""
 
 
 class _CancelledPassError(Exception):
@@ -39,13 +50,17 @@ class _ScrubPass:
 
     database: Path
     applied_index: int
-    """The checkpoint is made afterwards, so it has at least this entry."""
+    """The Raft index that was applied when the scrub started. The RocksDB checkpoint to verify is
+    made afterwards, so it contains at least this entry.
+    """
     corruption_count: int
     started_at: float
 
 
 class Scrubber:
-    """Verifies checkpoints of the database, one pass at a time, and reports corruption."""
+    """Verifies the whole database in the background to detect corruption (a scrub). Each pass reads
+    a RocksDB checkpoint on a throttled thread, and only one runs at a time.
+    """
 
     def __init__(
         self,
@@ -56,7 +71,10 @@ class Scrubber:
         log: Logger,
         environment: Environment,
     ) -> None:
-        """`max_interval_s` limits the time between two passes; 0 disables periodic passes."""
+        """`applied_index` returns the last applied Raft index. `max_interval_s` is
+        `--scrub-interval`, the longest time between two scrubs of the database; 0 disables periodic
+        scrubs.
+        """
         self._engine, self._applied_index, self._corruption_reporter = (
             engine,
             applied_index,
@@ -72,15 +90,17 @@ class Scrubber:
         self._last_clean_pass: tuple[_ScrubPass, float] | None = None
         """The last pass that found no corruption, and the monotonic time at which it finished."""
         self.completed_at = 0.0
-        """When the last clean pass finished, in Unix seconds; 0 if there was none."""
+        """When the last scrub that found no corruption finished, in Unix seconds; 0 if there was
+        none.
+        """
 
     def start(self) -> None:
-        """Schedules the first periodic pass."""
+        """Schedules the first periodic scrub of the database."""
         if self._running_pass is None:
             self._schedule_next_pass(0)
 
     def stop(self) -> None:
-        """Cancels the running pass, and starts no other."""
+        """Cancels the scrub in progress, and starts no other."""
         self._is_stopped = True
         self._cancel_timer()
 
@@ -92,7 +112,8 @@ class Scrubber:
         self._thread.shutdown(wait=False)
 
     def request_urgent_pass(self) -> None:
-        """Starts an urgent pass, or makes the running pass urgent.
+        """Starts a scrub of the database now, with less throttling than a periodic one, or speeds
+        up the scrub in progress.
 
         Does nothing if corruption has already been found.
         """
@@ -161,7 +182,10 @@ class Scrubber:
     # On the scrub thread:
 
     def _verify(self, database: Path) -> Exception | None:
-        """Runs one pass. Returns its error without a traceback, which would keep files open."""
+        """Creates a temporary checkpoint of the database and verifies it, on the scrub thread.
+        Returns None on success, and otherwise the error, without its traceback, which would keep
+        files open.
+        """
         with temporary_checkpoint_dir(database.parent) as checkpoint:
             try:
                 self._engine.checkpoint(checkpoint)
@@ -175,7 +199,10 @@ class Scrubber:
         return None
 
     def _throttle(self, database: Path) -> None:
-        """Pauses in proportion to the CPU time used, not to the bytes read: file sizes differ
+        """Sleeps to limit the scrub thread's CPU usage. Raises _CancelledPassError if the scrub of
+        `database` was cancelled.
+
+        The pause depends on the CPU time used, not on the bytes read, because file sizes differ
         between two simulations with the same seed.
         """
         environment = self._environment

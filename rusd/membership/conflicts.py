@@ -1,4 +1,6 @@
-"""Pure functions that decide which side of a history conflict stops, and what resolves it.
+"""Pure functions that decide what happens when members have divergent Raft logs (a history
+conflict, as after a second bootstrap or a restore): which side stops serving, and how an operator
+can resolve it.
 
 No rule here discards data. A member stops when its side cannot be the serving quorum, and only an
 operator's `rusd conflict resolve` makes the other side give up its data.
@@ -21,19 +23,25 @@ from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member
 
 _MEMBERSHIP_LAG_S: Final = 5.0
-"""How long a follower that lags behind its leader may have an outdated member list."""
+"""Seconds for which a member must be without a leader before a mismatch between its member list and
+its peers' counts as a problem. Until then it may just be lagging.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
-    """A running member's own state, and the results of probing the other processes."""
+    """The input for detecting divergent Raft logs: a running member's own state, and the state that
+    each peer reported when it was probed.
+    """
 
     own: pb.ProcessState
     peer_urls: PeerUrls
-    """The URLs that this member advertises; without that flag, those that its data has for it."""
+    """This member's peer URLs: `--initial-advertise-peer-urls` if it is set, and otherwise those in
+    its stored member list.
+    """
     client_urls: PeerUrls
     connected: frozenset[int]
-    """IDs of the members that have passed the handshake."""
+    """IDs of the other members to which this member has an established peer connection."""
     replies: Sequence[ProbeResult]
     """The probe results of all other members, and of processes that have contacted this one."""
     leaderless_s: float = 0.0
@@ -41,31 +49,41 @@ class ClusterView:
 
     @property
     def is_misplaced(self) -> bool:
-        """Whether the data is that of a member with other peer URLs than the advertised ones."""
+        """Whether the data directory belongs to a member with other peer URLs than this process
+        advertises, as when a disk is attached to the wrong machine.
+        """
         return not _is_registered_at(self.own, self.peer_urls)
 
 
 class ConflictVerdict(Enum):
-    """The consequence of comparing histories, for the local member."""
+    """The conclusion that a member draws from comparing its Raft log and member list with its
+    peers': whether it may keep serving and, if not, why.
+    """
 
     NO_CONFLICT = auto()
     PEER_CONFLICTS = auto()
-    """Another process has a conflicting history. This member may serve."""
+    """A peer's committed Raft log diverges from this member's, but this member may keep serving."""
     QUORUM_LOST = auto()
     """Too many voters have no usable data. No leader can be elected without an operator."""
     UNLISTED = auto()
-    """The cluster serves without this member, and will never contact it."""
+    """The cluster has a leader, but this member is not in its member list, so the cluster will
+    never contact it.
+    """
     MISPLACED = auto()
-    """The data is another member's, so the cluster does not reach this process."""
+    """The data directory belongs to a member with other peer URLs, so the cluster does not reach
+    this process.
+    """
     PEER_BLOCKED = auto()
     """There is no leader, and another member is waiting to start or needs an operator."""
     STOP = auto()
-    """This member's history cannot be the one that a quorum serves."""
+    """This member must stop serving: its Raft log diverges from its peers', and its side has no
+    quorum or must yield to the other side.
+    """
 
 
 def assess_conflict(view: ClusterView) -> ConflictVerdict:
-    """Returns the verdict on whether the local member may serve. One stray disk never stops an
-    intact quorum.
+    """Decides whether the local member may keep serving, given which peers have a divergent Raft
+    log or no data. A single peer with the wrong disk never stops an intact quorum.
     """
     conflicting = find_conflicting_peers(view)
     undecided = [reply for reply in conflicting if not is_superseded(view.own, reply)]
@@ -91,10 +109,11 @@ def assess_conflict(view: ClusterView) -> ConflictVerdict:
 
 
 def may_resume(view: ClusterView) -> bool:
-    """Returns whether a member that stopped because of a conflict may serve again automatically.
+    """Returns whether a member that stopped because its Raft log diverged from its peers' may serve
+    again without an operator.
 
-    That needs evidence: a quorum with a compatible history. Silence from the other side is no
-    evidence, so a member that is its own quorum waits for the operator.
+    A quorum of running voters must have a log that is compatible with its own. Silence from the
+    other side proves nothing, so a member that is the only voter waits for the operator.
     """
     return (
         bool(view.own.position.epoch)
@@ -105,7 +124,9 @@ def may_resume(view: ClusterView) -> bool:
 
 
 def find_conflicting_peers(view: ClusterView) -> list[ProbeResult]:
-    """Returns the processes whose history conflicts with the local one."""
+    """Returns the probe results of the peers whose committed Raft log diverges from the local one.
+    Members of unrelated clusters are left out.
+    """
     members = {sorted_peer_urls(each.peerURLs) for each in view.own.members}
     return [
         reply
@@ -128,8 +149,8 @@ def _has_conflicting_history(reply: ProbeResult) -> bool:
 
 
 def _serves_without_local_member(view: ClusterView, reply: ProbeResult) -> bool:
-    """Returns whether a serving peer has this member's whole history, but does not list it as a
-    member.
+    """Returns whether a peer has a leader and all of the local member's committed entries, but does
+    not have the local member in its member list.
     """
     is_listed = _lists_id(reply.state, view.own.member_id)
     return reply.state.has_leader and reply.comparison is HistoryComparison.COVERS and not is_listed
@@ -140,13 +161,17 @@ def _lists_id(state: pb.ProcessState, member_id: int) -> bool:
 
 
 def _is_registered_at(state: pb.ProcessState, urls: PeerUrls) -> bool:
-    """Returns whether a member's own member list is consistent with it being at `urls`."""
+    """Returns whether the process that reported `state` is registered with one of `urls` in its own
+    member list. Also True if that list does not contain the process.
+    """
     rows = (each for each in state.members if state.member_id == each.ID)
     return all(not set(urls).isdisjoint(sorted_peer_urls(row.peerURLs)) for row in rows)
 
 
 def is_superseded(own: pb.ProcessState, reply: ProbeResult) -> bool:
-    """Returns whether an operator has chosen the local history over the peer's."""
+    """Returns whether an operator has run `rusd conflict resolve` to keep the local member's data
+    (`own`) and replace that of the peer in `reply`.
+    """
     return any(
         (entry.member_id, sorted_peer_urls(entry.peer_urls)) == (reply.state.member_id, reply.urls)
         for entry in own.superseded
@@ -164,7 +189,9 @@ def _has_quorum_without(view: ClusterView, excluded: Iterable[ProbeResult]) -> b
 
 
 def _compatible_peers(view: ClusterView) -> list[ProbeResult]:
-    """Returns the running members whose history is compatible with the local one."""
+    """Returns the running peers whose committed Raft log is a prefix or an extension of the local
+    one, except those that serve without listing the local member.
+    """
     return [
         reply
         for reply in view.replies
@@ -187,9 +214,10 @@ def _has_live_quorum(view: ClusterView) -> bool:
 
 
 def _peers_without_data(view: ClusterView) -> list[ProbeResult]:
-    """Returns the processes at members' URLs that do not have those members' data.
+    """Returns the peers that respond at a member's URLs but do not have that member's data.
 
-    They wait to be replaced, or run under another member ID from an old or a foreign disk.
+    Such a peer is waiting to be replaced, or runs under another member ID from an old or a foreign
+    disk.
     """
     members = {sorted_peer_urls(each.peerURLs): each for each in view.own.members}
 
@@ -224,8 +252,9 @@ def _lists_local_member(view: ClusterView, reply: ProbeResult) -> bool:
 
 
 def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
-    """Returns whether the local member must stop because a conflicting cluster is serving and has
-    the better claim to its clients.
+    """Returns whether the local member must stop serving in favour of `rival`, a peer with a
+    divergent Raft log. That is mainly so when the rival's cluster has a leader and more voters, or
+    when the local side has no live quorum.
     """
     own, other = view.own, rival.state
     ours, theirs = len(_voters(own)), len(_voters(other))
@@ -252,18 +281,25 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
 
 @dataclass(frozen=True, slots=True)
 class ResolutionPlan:
-    """What `rusd conflict resolve` would do to make the local history the cluster's."""
+    """What `rusd conflict resolve` would do to keep the local member's data and replace that of the
+    members whose Raft logs diverge from it.
+    """
 
     obstacle: str = ""
     """Why the conflict cannot be resolved on this member; empty if it can."""
     force_new_cluster: bool = False
     superseded: tuple[pb.Superseded, ...] = ()
     steps: tuple[str, ...] = ()
-    """The steps as sentences, for the operator to confirm."""
+    """A description of what `rusd conflict resolve` will do to each affected member, one sentence
+    each, for the operator to confirm.
+    """
 
 
 def plan_resolution(view: ClusterView) -> ResolutionPlan:
-    """Returns how the local history can be made the cluster's."""
+    """Plans `rusd conflict resolve` on the local member: which peers must give up their data and
+    rejoin, and whether the local member must force a new cluster. If that is not possible, the
+    plan's `obstacle` says why.
+    """
     own, conflicting, dataless = view.own, find_conflicting_peers(view), _peers_without_data(view)
     # Unusable data that this history does not cover can only be given up by an operator.
     conflicting += [
@@ -312,7 +348,8 @@ def plan_resolution(view: ClusterView) -> ResolutionPlan:
 
 
 def _is_ahead(one: pb.ProcessState, other: pb.ProcessState) -> bool:
-    """Returns whether `one` may have acknowledged entries that `other`, of the same history, lacks.
+    """Returns whether member `one` may have acknowledged entries that member `other` lacks. The two
+    Raft logs must not have diverged.
 
     The commit index on disk lags, so the ends of the logs are compared, as in an election.
     """
@@ -340,11 +377,15 @@ def _describe_step(reply: ProbeResult) -> str:
 
 @dataclass(frozen=True, slots=True)
 class MemberHistory:
-    """One row of `rusd conflict show`."""
+    """One row in the output of `rusd conflict show`: a member, how its Raft log relates to the
+    local one, and a summary of its data.
+    """
 
     member: str
     history: str
-    """The first hexadecimal digits of the incarnation ID and of the last epoch ID."""
+    """A short fingerprint of the member's Raft log, as `incarnation/epoch` in hexadecimal. The
+    incarnation ID changes with each bootstrap or restore, and the epoch ID with each leader.
+    """
     relation: str
     revision: str = ""
     keys: str = ""

@@ -1,8 +1,9 @@
-"""The files through which `rusd conflict` talks to the member that owns a data directory.
+"""The request and response files through which the `rusd conflict` command talks to the member that
+is running on a data directory.
 
-The client port cannot be used for this. A stopped member cannot authenticate users, because a login
-is a log entry, and the two histories may have different users. So the permission to choose a
-history is the permission to write to its data directory.
+The client port cannot be used for this. A member that has stopped serving cannot authenticate
+users, because a login is a log entry, and the two sides of a conflict may have different users. So
+whoever may write to a member's data directory may resolve a conflict in its favour.
 """
 
 import json
@@ -16,27 +17,29 @@ from rusd.membership.conflicts import MemberHistory
 _REQUEST_FILE: Final = "CONFLICT.request"
 _RESPONSE_FILE: Final = "CONFLICT.response"
 _MAX_REQUEST_AGE_S: Final = 30.0
-"""Older requests are ignored: a killed command left them, and they must not resolve a later
-conflict.
+"""Maximum age of a request file of `rusd conflict`, in seconds. An older one was left by a killed
+command, and is ignored so that it cannot resolve a later conflict.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class ConflictRequest:
-    """A request from `rusd conflict` for the member's view of a conflict, and optionally for its
-    resolution.
+    """A request from the `rusd conflict` command to a member: report the peers whose Raft logs
+    diverge and, if `confirmed_steps` is set, resolve the conflict.
     """
 
     time: float
     """When the request was made, in Unix seconds. The response repeats it as an ID."""
     confirmed_steps: tuple[str, ...] | None = None
-    """The plan that the operator has confirmed. It is carried out only if it is still the same."""
+    """The steps of the resolution plan that the operator has confirmed; None to only report the
+    conflict. The member carries them out only if its current plan has the same steps.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class ConflictResponse:
-    """The member's response to `rusd conflict`: the histories that it sees, and its resolution
-    plan.
+    """A member's response to the `rusd conflict` command: how each peer's Raft log relates to its
+    own, and its plan to resolve the conflict.
     """
 
     time: float
@@ -44,22 +47,30 @@ class ConflictResponse:
     obstacle: str
     steps: tuple[str, ...]
     is_verifying: bool
-    """Whether the member is still verifying its checksums. Until then it resolves nothing."""
+    """Whether the member is still verifying the checksums of its database. It does not resolve the
+    conflict until that has finished.
+    """
     is_applied: bool
 
 
 def send_request(data_dir: Path, request: ConflictRequest) -> None:
-    """Writes a request file into the data directory for the member to pick up. Raises OSError."""
+    """Writes a request of `rusd conflict` to a file in the data directory, for the running member
+    to pick up. Raises OSError.
+    """
     _write_json(data_dir / _REQUEST_FILE, request)
 
 
 def withdraw_request(data_dir: Path) -> None:
-    """Removes a request that the member has not taken. Raises OSError."""
+    """Deletes the request file of `rusd conflict`, if the member has not picked it up yet. Raises
+    OSError.
+    """
     (data_dir / _REQUEST_FILE).unlink(missing_ok=True)
 
 
 def take_request(data_dir: Path, now: float) -> ConflictRequest | None:
-    """Removes and returns the pending request, if it is valid. `now` is in Unix seconds."""
+    """Reads and deletes the request file that `rusd conflict` has left in the data directory.
+    Returns None if it is missing, malformed or too old. `now` is in Unix seconds.
+    """
     with suppress(OSError, ValueError, KeyError, TypeError):
         stored = _read_and_delete(data_dir / _REQUEST_FILE)
         steps = stored["confirmed_steps"]
@@ -69,12 +80,16 @@ def take_request(data_dir: Path, now: float) -> ConflictRequest | None:
 
 
 def send_response(data_dir: Path, response: ConflictResponse) -> None:
-    """Writes a response file into the data directory for the command to pick up. Raises OSError."""
+    """Writes the member's response to a file in the data directory, for `rusd conflict` to pick up.
+    Raises OSError.
+    """
     _write_json(data_dir / _RESPONSE_FILE, response)
 
 
 def take_response(data_dir: Path, request: ConflictRequest) -> ConflictResponse | None:
-    """Removes and returns the response to `request`; None while there is none."""
+    """Reads and deletes the member's response file in the data directory. Returns None if there is
+    none yet, or if it responds to another request than `request`.
+    """
     with suppress(FileNotFoundError):
         stored = _read_and_delete(data_dir / _RESPONSE_FILE)
         if stored["time"] == request.time:

@@ -39,10 +39,15 @@ from rusd.pb.rpc_pb2 import Member, MemberListResponse
 from rusd.statemachine.ids import origin_of
 
 _MEMBER_ADD_LAG_S: Final = 3.0
-"""How long a member may take to apply the `member add` of the local member."""
+"""Seconds for which a process with `--initial-cluster-state=existing` waits to appear in its peers'
+member lists. They may not have applied its `member add` yet.
+"""
 _EXISTING_CLUSTER_TIMEOUT_S: Final = 10.0
 """How long `--initial-cluster-state=existing` waits for a peer that times out, as in etcd."""
 _MAX_CONTACT_WINDOW_S: Final = 5.0
+"""Upper limit, in seconds, on how long a process waits to be contacted by an existing cluster
+before it bootstraps a single-member cluster.
+"""
 
 _SEE_RECOVERY: Final = "see docs/disaster-recovery.md"
 _SEE_CORRUPTION: Final = "the data was left in place; replace this member: see docs/corruption.md"
@@ -62,8 +67,8 @@ class Bootstrap:
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Startup action: quarantine any data, take a slot in a running cluster, and wait for a
-    snapshot.
+    """Startup action: join a running cluster as the member that was added for this process's peer
+    URLs, and wait for a snapshot. Any existing data is first moved to a quarantine directory.
     """
 
     identity: MemberIdentity
@@ -71,15 +76,17 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Rejoin:
-    """Startup action: send a rejoin request to `target`, and decide again with its response."""
+    """Startup action: ask the running member `target` to replace this process's old member ID with
+    a new one, because its data is lost or unusable. Then decide again with the response.
+    """
 
     target: ProbeResult
 
 
 @dataclass(frozen=True, slots=True)
 class AddMember:
-    """Startup action: add this member as a learner through the client API of the cluster that `via`
-    describes.
+    """Startup action: call MemberAdd to add this process as a learner to the cluster of the probed
+    peer `via`.
     """
 
     via: ProbeResult
@@ -87,7 +94,9 @@ class AddMember:
 
 @dataclass(frozen=True, slots=True)
 class MarkStale:
-    """Startup action: treat the data as an outdated copy, and decide again."""
+    """Startup action: classify the data directory as an outdated copy (`DataDirState.STALE`), and
+    repeat the startup decision.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,7 +105,9 @@ class Wait:
 
     reason: str
     needs_attention: bool = False
-    """Whether data is at risk. If so, clients and health checks are given the reason."""
+    """Whether the wait may need an operator, because data is at risk. If so, the client port opens
+    and reports `reason` to clients and health checks.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,7 +159,10 @@ def initial_peers(config: Config) -> list[PeerUrls]:
 
 
 def must_check_join(local: LocalState, config: Config) -> bool:
-    """Returns whether `--join` names a cluster that the existing data is not known to belong to."""
+    """Returns whether startup must check that the existing data belongs to the cluster of `--join`.
+    That is needed if `--join` names other processes, and none of its URLs belongs to a peer in the
+    stored member list.
+    """
     summary = local.summary
     given = {url.text for url in config.join}
     own = {*summary.own_urls, *(url.text for url in config.advertise_client_urls)}
@@ -221,7 +235,9 @@ def _decide_restored(
 
 
 def _has_unused_slot(local: LocalState, reply: ProbeResult) -> bool:
-    """Returns whether the peer lists the local member as one that has never been started."""
+    """Returns whether the peer in `reply` lists the local member as unstarted, that is, without
+    client URLs.
+    """
     own = local.summary.member_id
     return any(own == each.ID and not each.clientURLs for each in reply.state.members)
 
@@ -229,7 +245,12 @@ def _has_unused_slot(local: LocalState, reply: ProbeResult) -> bool:
 def _decide_replacement(
     local: LocalState, config: Config, replies: Sequence[ProbeResult]
 ) -> StartupAction:
-    """Decides for stale, corrupt or superseded data. Invariant: no good copy is discarded."""
+    """Returns the startup action for a member whose data is stale, corrupt, or was rejected by an
+    operator: rejoin with a new member ID, wait, or exit.
+
+    Invariant: no good copy is discarded. Unless an operator has decided, a running peer must have a
+    verified copy of every entry that is committed locally.
+    """
     problem = local.error or "this member's data is an old copy"
     targets = [reply for reply in replies if reply.is_running]
     if local.disk is DataDirState.SUPERSEDED:
@@ -328,8 +349,8 @@ def _decide_empty(
 
 
 def _is_own_cluster(config: Config, reply: ProbeResult) -> bool:
-    """Returns whether a running peer may belong to the cluster of this process, which has
-    no data.
+    """Returns whether the running peer in `reply` may belong to the cluster that this process,
+    which has no data, is meant to be a member of.
     """
     initial, is_listed = initial_peers(config), reply.slot is not None or reply.had_slot
     is_new = config.initial_cluster_state == "new"
@@ -349,10 +370,12 @@ def _wait_for_initial_members(
     elapsed_s: float,
     awaited_event: str,
 ) -> Wait | None:
-    """Returns a `Wait` if a new cluster cannot be bootstrapped yet, and otherwise None.
+    """Returns a `Wait` if a new cluster cannot be bootstrapped yet because peers are missing, and
+    otherwise None.
 
-    `ready` are the peers with the same initial data as this process. A member that does not respond
-    may have the only copy of an existing cluster's data.
+    `initial` has the peer URLs of the other initial members. `ready` are the peers with the same
+    initial data as this process. A member that does not respond may have the only copy of an
+    existing cluster's data.
     """
     silent = [each for each in replies if each.phase is None and each.urls not in initial]
     if silent:
@@ -390,7 +413,9 @@ def _decide_with_running_peers(
     running: Sequence[ProbeResult],
     elapsed_s: float,
 ) -> StartupAction:
-    """Decides for a process without data, at least one of whose peers is a running member."""
+    """Returns the startup action for a process that has no data, when at least one of its peers is
+    already a running member of the cluster.
+    """
     slots = [reply.slot for reply in running if reply.slot is not None]
     best = next((reply for reply in running if reply.slot is not None), running[0])
     is_new = config.initial_cluster_state == "new"
@@ -435,9 +460,11 @@ def _decide_with_running_peers(
 def _decide_late_initial_member(
     config: Config, replies: Sequence[ProbeResult], running: Sequence[ProbeResult]
 ) -> StartupAction | None:
-    """Decides for an initial member that starts after the others have bootstrapped the cluster.
+    """Returns the startup action for a member of `--initial-cluster` that starts after the others
+    have bootstrapped the cluster.
 
-    Returns None if only a quorum can tell whether this member was started before.
+    Returns None if only a quorum can tell whether this member was started before and has lost its
+    data.
     """
     identity = bootstrap_identity(config)
     if not all(
@@ -459,14 +486,16 @@ def _decide_late_initial_member(
 
 
 def _is_unstarted_slot(slot: Member) -> bool:
-    """Returns whether a slot was never started, and was created by a bootstrap or by an
-    operator.
+    """Returns whether an entry of the member list was created by a bootstrap or by an operator's
+    `member add`, and its member has never started.
     """
     return not slot.clientURLs and not is_auto_added(slot)
 
 
 def is_auto_added(slot: Member) -> bool:
-    """Returns whether the cluster created a slot automatically, for a rejoin or for `--join`."""
+    """Returns whether a member was added automatically, to replace one that lost its data or for
+    `--join`, and not by a bootstrap or an operator.
+    """
     return origin_of(slot.ID, slot.peerURLs) is not None
 
 
@@ -485,7 +514,9 @@ def _request_slot(
     replies: Sequence[ProbeResult],
     targets: Sequence[ProbeResult],
 ) -> StartupAction | None:
-    """Returns the next step of a rejoin; None if every target has declined."""
+    """Returns the next step in obtaining a new member ID: `Join` if a peer has granted one, or else
+    `Rejoin` to ask one of `targets` that was not asked yet. Returns None if all have declined.
+    """
     for reply in replies:
         if reply.rejoin is not None and reply.rejoin.code == pb.GRANTED:
             identity = slot_identity(reply.rejoin.members, own_peer_urls(local, config))
@@ -513,19 +544,23 @@ def _may_grant_later(reply: ProbeResult) -> bool:
 
 
 def _cannot_grant(reply: ProbeResult) -> bool:
-    """Returns whether a peer will never grant a rejoin: it runs 0.1.0, or has
-    `--auto-rejoin=false`.
+    """Returns whether a peer will never grant a request to rejoin with a new member ID, because it
+    runs rusd 0.1.0 or has `--auto-rejoin=false`.
     """
     return reply.outcome is ProbeOutcome.LISTED or _has_rejoin_code([reply], pb.DISABLED)
 
 
 def find_slot(members: Iterable[Member], urls: PeerUrls) -> Member | None:
-    """Returns the member at `urls`. Resolves host names if the texts differ."""
+    """Returns the member whose peer URLs are `urls`; None if there is none. URLs that differ as
+    text are compared after resolving their host names.
+    """
     return next((each for each in members if same_urls(urls, each.peerURLs)), None)
 
 
 def slot_identity(listing: MemberListResponse, urls: PeerUrls) -> MemberIdentity | None:
-    """Returns the identity of the member that a running cluster lists at `urls`, if any."""
+    """Returns the identity (cluster ID, member and peers) with which a process joins as the member
+    that `listing` has at the peer URLs `urls`; None if there is no such member.
+    """
     slot = find_slot(listing.members, urls)
     return (
         None

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 _DNS_TIMEOUT_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.25
-"""Interval between reads of the registered members."""
+"""Seconds between two reads of the members that have registered at the discovery service."""
 _RETRY_DELAY_S: Final = 1.0
 """Delay after a failed request to the discovery service."""
 

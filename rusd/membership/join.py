@@ -1,7 +1,8 @@
-"""The client API calls of `--join`.
+"""The client API calls (MemberList, MemberAdd) with which a process that is started with `--join`
+adds itself to a running cluster.
 
-A member is added through the client API, because that checks permissions. Any host can reach a
-peer port without TLS.
+A member is added through the client API, because that checks permissions. Any host can reach a peer
+port without TLS.
 """
 
 import asyncio
@@ -42,11 +43,15 @@ T = TypeVar("T")
 _CALL_TIMEOUT_S: Final = 10.0
 _AUTH_ERROR_CODES: Final = ("UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT")
 _RUSD_ONLY_METHOD: Final = "/rusd.Insight/RevisionAt"
-"""A cheap read that every rusd release implements and etcd does not."""
+"""The gRPC method that is called to tell a rusd server from etcd: a cheap read that every rusd
+release implements and etcd does not.
+"""
 
 
 class _JoinRejectedError(Exception):
-    """The server has rejected this process, and a retry will not help."""
+    """The server named by `--join` is not rusd, or has rejected this process's credentials. A retry
+    will not help.
+    """
 
 
 class JoinClient:
@@ -56,7 +61,9 @@ class JoinClient:
         self._config, self._environment = config, environment
 
     async def list_members(self, text: str) -> ProbeResult:
-        """Returns the member list at a client URL. Failures are reported in the reply."""
+        """Calls MemberList at the client URL `client_url`, and returns the members as a
+        `ProbeResult`. A failed call is reported in the result's `outcome` and `error`.
+        """
         url = parse_url(text)
         try:
             try:
@@ -72,7 +79,12 @@ class JoinClient:
     async def add_member(
         self, via: ProbeResult, replies: Sequence[ProbeResult], own: PeerUrls
     ) -> Join | Wait | Refuse:
-        """Adds a learner with the peer URLs `own` to the cluster that `via` describes."""
+        """Calls MemberAdd to add this process as a learner, with `peer_urls`, to the cluster of the
+        probed peer `via`.
+
+        Returns the next startup action: `Join` on success, `Wait` if a retry may succeed, and
+        otherwise `Refuse`.
+        """
         given = {url.text for url in self._config.join}
         urls = [each.urls[0] for each in replies if each.outcome is ProbeOutcome.LISTED]
         urls = [url for url in urls if url in given]
@@ -119,7 +131,11 @@ class JoinClient:
             ) from None
 
     def _call_blocking(self, url: Url, method: str, request: Message) -> bytes:
-        """Raises _JoinRejectedError, without sending the request, if the server is not rusd."""
+        """Connects to `url`, authenticates, calls a method of the Cluster service, and returns the
+        serialized response.
+
+        Raises _JoinRejectedError, without sending the request, if the server is not rusd.
+        """
         path, message = f"/etcdserverpb.Cluster/{method}", request.SerializeToString()
         connection: SingleConnection = self._environment.connect_client(self._client_options(url))
         with closing(connection):
@@ -220,7 +236,9 @@ def _describe_error(error: Exception) -> str:
 
 
 def _unreachable_member_advice(via: ProbeResult, replies: Sequence[ProbeResult]) -> Iterator[str]:
-    """Yields advice on each member that does not respond: such members can block an addition."""
+    """Yields a line of advice for each member that the peer `via` lists and that did not respond to
+    its probe. Unreachable members can make MemberAdd fail.
+    """
     silent = {reply.urls for reply in replies if reply.phase is None}
     for member in via.state.members:
         if sorted_peer_urls(member.peerURLs) in silent:

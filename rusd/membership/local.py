@@ -1,4 +1,6 @@
-"""Inspects the local data directory for the startup decision, and maintains the identity file."""
+"""Inspects the local data directory at startup: whether it is empty, intact, stale or corrupt. Also
+maintains the identity file, which says whose data this is when the database is unreadable.
+"""
 
 import asyncio
 import json
@@ -34,22 +36,30 @@ class DataDirState(Enum):
 
     EMPTY = auto()
     QUARANTINED = auto()
-    """No data, but data was quarantined here. Such a member never bootstraps a cluster."""
+    """The directory has no current data, but earlier data was moved to a quarantine directory in
+    it. Such a member never bootstraps a new cluster.
+    """
     RESTORED = auto()
     """Restored from a snapshot, and never started."""
     ACTIVE = auto()
-    """A member's data, with no known problem."""
+    """The directory holds a member's data, with no known problem."""
     STALE = auto()
-    """An old copy: it lacks entries that the member acknowledged, or the member was replaced."""
+    """The data is an outdated copy: it lacks entries that the member acknowledged, or the cluster
+    has replaced the member.
+    """
     CORRUPT = auto()
-    """The tables or the log are corrupt or missing."""
+    """The database or the WAL is corrupt or missing."""
     SUPERSEDED = auto()
-    """An operator has chosen another history over this one."""
+    """The data must be replaced: its Raft log diverged from a peer's, and an operator chose to keep
+    the peer's with `rusd conflict resolve`.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class DataSummary:
-    """Identifies a member's data: its cluster, its committed history and its peers."""
+    """A summary of a member's data directory: its cluster and member IDs, its last committed Raft
+    log position, and its peers' URLs.
+    """
 
     cluster_id: int = 0
     member_id: int = 0
@@ -64,11 +74,17 @@ class DataSummary:
 
     @property
     def is_identified(self) -> bool:
-        """Whether another history can be proved to extend this one: it has epochs, or is empty."""
+        """Whether a peer can prove that its Raft log contains all of this data. That needs an epoch
+        ID (a random ID that each leader logs; rusd 0.1.0 does not), or a known cluster and an empty
+        log.
+        """
         return bool(self.position.epoch or (self.cluster_id and not self.position.index))
 
     def compare(self, other: Position) -> Relation:
-        """Compares like `History.compare`, but knows only the last epoch."""
+        """Returns whether this data's committed Raft log contains a peer's log position `other` or
+        conflicts with it. The summary holds only the last position, so the result is UNKNOWN more
+        often than that of `History.compare`.
+        """
         own = self.position
         if own.incarnation and other.incarnation and own.incarnation != other.incarnation:
             return Relation.CONFLICTS
@@ -86,7 +102,9 @@ class LocalState:
     error: str = ""
     """The error that shows the corruption, if the data is corrupt."""
     blocking_quarantine: Path | None = None
-    """An earlier quarantine directory that forbids another quarantine of corrupt data."""
+    """The directory to which this member's data was moved on an earlier occasion, if it prevents
+    replacing corrupt data automatically again. The operator must check the disk and move it away.
+    """
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,15 +112,21 @@ class RestartRequest:
     """A request to close a member and open it again within the same process, with the reason."""
 
     disk: DataDirState | None = None
-    """The state that the member found its data in; None to inspect the directory again."""
+    """The state (stale, corrupt or superseded) in which the member found its data before the
+    restart; None to inspect the data directory again.
+    """
     summary: DataSummary | None = None
     """The summary of the member's data; None if the member could not be opened."""
     error: str = ""
     resume: bool = False
-    """Clears a fail-stop: the conflict is over, or an operator has chosen this history."""
+    """Whether to serve again after having stopped because of a divergent Raft log. It is set when
+    the conflict is over, or an operator has chosen to keep this member's data.
+    """
     force_new_cluster: bool = False
     superseded: tuple[pb.Superseded, ...] = ()
-    """The members whose data an operator has rejected in favour of this history."""
+    """The members whose data must be replaced, because an operator chose to keep this member's data
+    with `rusd conflict resolve`.
+    """
 
 
 class RestartError(Exception):
@@ -110,7 +134,10 @@ class RestartError(Exception):
 
 
 def restart_request_for(error: Exception, summary: DataSummary | None) -> RestartRequest | None:
-    """Returns how a member continues after `error` has stopped it; None if the process exits."""
+    """Returns the in-process restart that handles `error`, which has stopped the member:
+    corruption, or a newly mounted volume. Returns None for any other error, and the process then
+    exits.
+    """
     if isinstance(error, RestartError):
         return RestartRequest()
     return (
@@ -119,7 +146,9 @@ def restart_request_for(error: Exception, summary: DataSummary | None) -> Restar
 
 
 def summarize_data(membership: Membership, position: Position, revision: int) -> DataSummary:
-    """Returns the summary of a member's data."""
+    """Builds a `DataSummary` from the member list, the committed Raft log position and the
+    key-value revision.
+    """
     own = membership.members.get(membership.local_id)
     others = [each for each in membership.members.values() if each is not own]
     return DataSummary(
@@ -199,7 +228,9 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
 
 
 def _read_database_summary(data_dir: Path) -> DataSummary | None:
-    """Returns the summary of the applied state; None if there is none. Raises OSError."""
+    """Reads the member's IDs, peers and applied log position from the database in `data_dir`.
+    Returns None if there is no initialized database. Raises OSError.
+    """
     directory = current_database(data_dir / "member")
     if not has_database(directory):
         return None
@@ -226,7 +257,9 @@ def _has_voted_or_logged(log: Path) -> bool:
 
 
 def _summary_of_corrupt(config: Config) -> DataSummary:
-    """Returns the latest committed position that any readable part of the data proves."""
+    """Summarizes a corrupt data directory from what is still readable of the identity file, the
+    database and the WAL. The summary has the highest committed log position that any of them shows.
+    """
     data_dir = Path(config.data_dir)
     summaries = [each for path in _identity_files(config) if (each := _read_identity(path))]
     with suppress(OSError):
@@ -255,21 +288,26 @@ def _identity_files(config: Config) -> list[Path]:
 
 
 class IdentityFile:
-    """Keeps a summary of the data outside the database, for when that is unreadable.
+    """A JSON file with the member's IDs, peers and committed log position, which identifies the
+    data when the database is unreadable.
 
-    With `--wal-dir` there is a copy on each disk. A summary that is out of date is safe: it can
-    only make a replacement wait for the operator.
+    With `--wal-dir` there is a copy on each disk. An outdated file is safe: it can only make the
+    replacement of corrupt data wait for the operator.
     """
 
     def __init__(
         self, config: Config, summary: Callable[[], DataSummary], thread: Executor, log: Logger
     ) -> None:
-        """`thread` has one worker, so that the writes keep their order."""
+        """`summary` returns the current `DataSummary` to store. `thread` is the executor that
+        writes the file; it must have one worker, so that the writes keep their order.
+        """
         self._paths, self._summary = _identity_files(config), summary
         self._thread, self._log = thread, log
 
     def update(self) -> None:
-        """Writes the current summary in the background."""
+        """Rewrites the identity file in the background, with the member's current IDs, peers and
+        log position.
+        """
         self._thread.submit(self._write, self._summary())
 
     async def close(self) -> None:

@@ -1,8 +1,9 @@
-"""Compares a running member's history with those of other processes, and acts on conflicts.
+"""Detects peers whose committed Raft log diverges from a running member's (a history conflict), and
+stops or restarts the member if necessary.
 
-The handshake and the Raft core keep conflicting histories apart, so a conflict shows as a member
-that does not connect. The monitor then probes all members, and does what `conflicts.py` decides.
-While there is a leader and every member is connected, it sends nothing.
+The peer handshake and the Raft core keep such members apart, so a conflict shows as a member that
+does not connect. The monitor then probes all members, and does what `conflicts.py` decides. While
+there is a leader and every member is connected, it sends nothing.
 """
 
 import asyncio
@@ -47,12 +48,16 @@ from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.membership import Membership
 
 MAX_VERIFICATION_AGE_S: Final = 300.0
-"""How recently a copy must have been verified to replace another member's data."""
+"""A member's data may replace another member's only if a scrub has verified its checksums within
+this many seconds.
+"""
 _MAX_POLL_INTERVAL_S: Final = 0.5
 _CONTACT_TTL_S: Final = 10.0
-"""How long a process that has probed this member is probed in turn."""
+"""Seconds for which this member keeps probing a non-member after receiving a probe from it."""
 _RESOLUTION_TTL_S: Final = 600.0
-"""How long an operator's choice is announced. Later it could hit data that was put back by hand."""
+"""Seconds for which a member tells its peers that `rusd conflict resolve` has chosen its data over
+theirs. The choice expires so that it cannot apply to data that an operator later puts back by hand.
+"""
 
 _DEFAULT_REMEDY: Final = (
     "compare the histories with `rusd conflict show`, and run `rusd conflict resolve` on a member "
@@ -86,7 +91,9 @@ _PROBLEM_MESSAGES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class DataHealth:
-    """The components from which a probe reports the integrity and age of a member's data."""
+    """Bundles the components that know whether a member's data is corrupt, when its checksums were
+    last verified, and when it was last written.
+    """
 
     corruption_reporter: CorruptionReporter
     scrubber: Scrubber
@@ -94,7 +101,9 @@ class DataHealth:
 
 
 class HistoryMonitor:
-    """Serves PROBE, detects history conflicts, and requests the restarts that resolve them."""
+    """Detects peers whose committed Raft log diverges from this member's (a history conflict), and
+    stops the member or requests a restart to resolve that. Also responds to peers' PROBE RPCs.
+    """
 
     def __init__(
         self,
@@ -109,7 +118,11 @@ class HistoryMonitor:
         environment: Environment,
         log: Logger,
     ) -> None:
-        """`superseded` is an operator's choice from before the last restart within this process."""
+        """Registers the PROBE peer RPC. `restart` requests an in-process restart of the member.
+
+        `superseded` lists the peers whose data an operator rejected with `rusd conflict resolve`
+        before the last such restart.
+        """
         self._config, self._replica, self._peers = config, replica, peers
         self._membership, self._keyspace = membership, keyspace
         self._health, self._request_restart = health, restart
@@ -117,10 +130,15 @@ class HistoryMonitor:
         self._loop = asyncio.get_running_loop()
         self._superseded, self._superseded_at = superseded, self._loop.time()
         self._last_contact_at: dict[PeerUrls, float] = {}
-        """Loop time of the last probe from each process with data."""
+        """When each non-member process last probed this member, in event loop time, by its peer
+        URLs.
+        """
         self._had_leader_at = self._loop.time()
         self._compared_incarnation = replica.raw.position().incarnation
-        """A handshake from before the current incarnation may have been with another history."""
+        """The Raft log's incarnation ID (which changes with each bootstrap or restore) when all
+        connected peers were last compared with it. If it has changed since, they are probed again,
+        because their handshakes may predate a divergence.
+        """
         self._periodic = PeriodicTask(
             min(_MAX_POLL_INTERVAL_S, config.election_timeout / 2), self._poll
         )
@@ -132,7 +150,9 @@ class HistoryMonitor:
         peers.register_rpc_handler(PeerMethod.PROBE, self._serve_probe, public=True)
 
     def start(self) -> None:
-        """Starts polling for signs of a history conflict."""
+        """Starts polling for signs that a peer's Raft log diverges from this member's, such as a
+        missing leader or a disconnected member.
+        """
         self._periodic.start()
 
     def stop(self) -> None:
@@ -140,27 +160,33 @@ class HistoryMonitor:
         self._periodic.stop()
 
     def summary(self) -> DataSummary:
-        """Returns the summary of this member's data."""
+        """Returns this member's current IDs, committed log position, revision and peer URLs."""
         summary = summarize_data(
             self._membership, self._replica.raw.position(), self._keyspace.revision
         )
         return replace(summary, own_urls=summary.own_urls or self._advertised_urls)
 
     def is_invited(self, urls: PeerUrls) -> bool:
-        """Returns whether an operator's conflict resolution lets a process at `urls` join."""
+        """Returns whether a recent `rusd conflict resolve` on this member allows the process at the
+        peer URLs `urls` to join, even if it is not in the member list.
+        """
         return any(
             sorted_peer_urls(entry.peer_urls) == urls for entry in self._current_superseded()
         )
 
     @property
     def blocking_problem(self) -> str:
-        """Why this member cannot serve, and what to do; empty if no conflict prevents it."""
+        """A message for the operator that says why this member cannot serve (such as a divergent
+        Raft log or quorum loss) and what to do; empty if no such problem is known.
+        """
         if self._view is None or self.verdict not in _BLOCKING_VERDICTS:
             return ""
         return f"{self._describe(self._view)}; {self._remedy}"
 
     def findings(self) -> Iterator[Finding]:
-        """Yields the current conflict, for `rusd doctor`."""
+        """Yields a `rusd doctor` finding if the last probes of the peers showed a problem, such as
+        a divergent Raft log or quorum loss.
+        """
         if self._view is not None and self.verdict is not ConflictVerdict.NO_CONFLICT:
             yield Finding(
                 DoctorCheck.HISTORY, Severity.CRITICAL, self._describe(self._view), self._remedy
@@ -211,7 +237,9 @@ class HistoryMonitor:
         return sorted_peer_urls(url.text for url in self._config.initial_advertise_peer_urls)
 
     async def probe_peers(self) -> ClusterView:
-        """Probes all other members, and the processes that have contacted this one."""
+        """Requests the state of all other members, and of non-members that have recently probed
+        this one. Returns the results together with this member's own state.
+        """
         raw, summary = self._replica.raw, self.summary()
         # A foreign disk lists other URLs for this member than those at which it listens.
         is_default = (
@@ -285,7 +313,9 @@ class HistoryMonitor:
         return any(reply.phase == pb.RETIRED for reply in view.replies)
 
     def _disconnect_conflicting_peers(self, view: ClusterView) -> None:
-        """Closes connections whose handshake passed before the histories were known to conflict."""
+        """Disconnects the peers whose Raft log was found to diverge from this member's after they
+        had connected.
+        """
         for reply in view.replies:
             if (
                 reply.comparison is HistoryComparison.CONFLICTS
@@ -318,7 +348,9 @@ class HistoryMonitor:
             self._log.error(_PROBLEM_MESSAGES[verdict], histories=rows, advice=self._remedy)
 
     def _serve_conflict_command(self, view: ClusterView) -> None:
-        """Responds to `rusd conflict`, if it has left a request in the data directory."""
+        """Responds to the `rusd conflict` command, if it has left a request file in the data
+        directory. If the operator has confirmed the resolution plan, carries it out.
+        """
         data = Path(self._config.data_dir)
         request = control.take_request(data, self._environment.time())
         if request is None:
@@ -349,11 +381,12 @@ class HistoryMonitor:
             )
 
     async def handle_removal(self) -> bool:
-        """Handles a report that this member was removed from the cluster. Returns False if it
-        should exit.
+        """Handles a report that this member was removed from the cluster. Returns False if the
+        process should exit.
 
-        Only members with the same history can remove it. If they have given its URLs to a
-        replacement, its data is an old or corrupt copy, and the member rejoins.
+        A removal by peers with a divergent Raft log does not count. If this member's data is
+        corrupt, or the cluster has given its peer URLs to a replacement, it restarts to rejoin with
+        a new member ID.
         """
         view, corruption_reporter = await self.probe_peers(), self._health.corruption_reporter
         if conflicts.find_conflicting_peers(view) and not self._membership.is_removed:

@@ -1,4 +1,6 @@
-"""Requests the state of the process at a peer URL, and compares its history with the local one."""
+"""Probes a peer: requests the state of the process at a peer URL, and compares its committed Raft
+log with the local one.
+"""
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
@@ -16,13 +18,18 @@ from rusd.raft.history import Position, Relation
 PeerUrls = tuple[str, ...]
 """The peer URLs of one member, sorted."""
 BootstrapRpc = Callable[[Sequence[str], int, bytes, float], Awaitable[bytes]]
-"""Sends one RPC to a process's peer URLs without being a member:
-`rusd.peers.bootstrap_client.call_as_non_member`, bound to this member's certificate.
+"""A function that sends one peer RPC without being a cluster member. It takes the peer URLs,
+method, request body and timeout in seconds, and returns the response body.
+
+In production it is `rusd.peers.bootstrap_client.call_as_non_member`, bound to this member's
+certificate.
 """
 
 PROBE_TIMEOUT_S: Final = 2.0
 MAX_PROBE_TARGETS: Final = 32
-"""Maximum number of processes to probe. Unauthenticated clients can name any number of URLs."""
+"""Maximum number of peers that a process tracks for probing. The limit is needed because
+unauthenticated callers can name any number of URLs.
+"""
 
 
 class ProbeOutcome(Enum):
@@ -30,22 +37,28 @@ class ProbeOutcome(Enum):
 
     RESPONDED = auto()
     LISTED = auto()
-    """Only the member list is known: the process runs 0.1.0, or the URL is a client URL."""
+    """The peer returned only its member list, and not its log position: it runs rusd 0.1.0, or the
+    probed URL is a client URL.
+    """
     UNREACHABLE = auto()
     TIMED_OUT = auto()
     REJECTED = auto()
-    """A retry will not help: the cluster needs a newer release or credentials, or it is etcd."""
+    """The peer rejected this process, and a retry will not help: its cluster needs a newer release
+    or credentials, or it is etcd.
+    """
 
 
 class HistoryComparison(Enum):
-    """How a peer's committed history relates to the local one."""
+    """How a peer's committed Raft log relates to the local one."""
 
     UNKNOWN = auto()
-    """One side has no data, or the longer history is unreadable."""
+    """The two Raft logs cannot be compared: one side has no data, or the longer log is
+    unreadable.
+    """
     COVERS = auto()
     """The peer has every entry that is committed locally."""
     BEHIND = auto()
-    """The peer's history is a proper prefix of the local one."""
+    """The peer's committed Raft log is a proper prefix of the local one."""
     CONFLICTS = auto()
 
 
@@ -60,15 +73,23 @@ class ProbeResult:
     error: str = ""
     """Why the probe returned no state, for the log."""
     slot: Member | None = None
-    """At startup: the member that the peer lists at the local peer URLs."""
+    """The entry in the peer's member list that has this process's peer URLs; None if there is none.
+    Set only during startup.
+    """
     had_slot: bool = False
-    """At startup: whether an earlier reply from these URLs had a slot."""
+    """Whether this peer's member list has contained this process's peer URLs in any probe so far.
+    Set only during startup.
+    """
     rejoin: pb.RejoinResponse | None = None
-    """At startup: the peer's response to a rejoin request, if one was sent."""
+    """The peer's response to this process's request to rejoin with a new member ID; None if none
+    was sent. Set only during startup.
+    """
 
     @property
     def phase(self) -> int | None:
-        """The process's `pb.Phase`; None if it did not respond."""
+        """The probed process's `pb.Phase`: running, or waiting to start with empty, restored or
+        unusable data. None if it did not respond.
+        """
         return (
             self.state.phase
             if self.outcome in (ProbeOutcome.RESPONDED, ProbeOutcome.LISTED)
@@ -110,10 +131,12 @@ async def probe(
     cluster_id: int,
     compare: Callable[[Position], Relation],
 ) -> ProbeResult:
-    """Probes the process at `urls`. Failures are reported in the reply, and never raised.
+    """Requests the state of the process at the peer URLs `urls`, and compares its Raft log with the
+    local one. Failures are reported in the result, and never raised.
 
-    `cluster_id` is that of the local data, 0 without data. `compare` compares the local history
-    with the peer's position, which matters when the peer's history is the shorter one.
+    `call_peer` sends the RPC. `cluster_id` is that of the local data, 0 without data. `compare`
+    compares the local log with the peer's position, which matters when the peer's log is the
+    shorter one.
     """
     try:
         try:
@@ -151,10 +174,11 @@ def _compare_histories(
 def find_superseded(
     replies: Iterable[ProbeResult], member_id: int, compare: Callable[[Position], Relation]
 ) -> tuple[ProbeResult, PeerUrls] | None:
-    """Finds a peer whose history an operator has chosen over the local one.
+    """Finds a peer on which an operator ran `rusd conflict resolve` to replace the local member's
+    data. Returns that peer and the peer URLs at which the local member may rejoin, or None.
 
-    Returns that peer and the URLs at which the local member may rejoin. The decision names a member
-    and a position, so it does not apply to other data that appears at the same URLs later.
+    The operator's decision names a member ID and a log position, so it does not apply to other data
+    that appears at the same URLs later.
     """
     for reply in replies:
         for entry in reply.state.superseded:

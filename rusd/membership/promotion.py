@@ -20,11 +20,13 @@ _POLL_INTERVAL_S: Final = 0.5
 
 
 def next_promotions(membership: Membership, is_ready: Callable[[Member], bool]) -> list[Member]:
-    """Returns the learners to promote now, in order. `is_ready`: connected and caught up.
+    """Returns the automatically added learners to promote now, in order. `is_ready` tells whether a
+    learner is connected and has caught up.
 
-    A replacement gets its predecessor's vote back. A joining member is promoted only if that keeps
-    the number of voters odd, counting the replacements that are still catching up: an even number
-    tolerates no more failures than one voter less, and has more members that can fail.
+    A learner that replaces a voter is promoted once it is ready. One added by `--join` is promoted
+    only if that keeps the number of voters odd, counting the replacements that are still catching
+    up: an even number tolerates no more failures than one voter less, and has more members that can
+    fail.
     """
     origins = [(learner, membership.origin(learner)) for learner in membership.learners]
     replacing = [learner for learner, origin in origins if origin is LearnerOrigin.REPLACES]

@@ -43,10 +43,14 @@ JOIN_METADATA_KEY: Final = b"rusd-joins"
 automatically.
 """
 _MAX_JOINING_LEARNERS: Final = 2
-"""Maximum number of joining learners at a time. They are promoted in pairs, one after the other."""
+"""Maximum number of learners added by `--join` that may wait for promotion at a time. They are
+promoted in pairs, to keep the number of voters odd.
+"""
 
 _DEAD_LEARNER_TIMEOUT_S: Final = 15.0
-"""A joining learner that is unreachable for this long gives up its slot to one that waits."""
+"""Seconds for which a learner added by `--join` must be unreachable before it is removed to make
+room for another joining process.
+"""
 
 _MEMBER_ID: Final = struct.Struct(">Q")
 
@@ -67,8 +71,8 @@ _PROMOTE_ERRORS_BY_NAME: Final[dict[str, type[Exception]]] = {
         errors.TimedOutError,
     )
 }
-"""The errors of the PROMOTE peer RPC. Their class names are sent to peers, so they must not
-change.
+"""The exceptions that a promotion forwarded to the leader can fail with, by class name. The names
+are sent to peers, so they must not change.
 """
 
 
@@ -103,7 +107,9 @@ class MembershipChanger:
         # Raft accepts one configuration change at a time, and would drop a second one.
         self._change_lock = asyncio.Lock()
         self._unreachable_since: dict[int, float] = {}
-        """By joining learner: loop time of the first rejected join at which it was unreachable."""
+        """When each learner added by `--join` was first seen to be unreachable, in event loop time,
+        by member ID. It is updated only when another join finds too many learners.
+        """
         self.promotion_count = 0
         """The number of learners that this member has promoted as the leader."""
         peers.register_rpc_handler(PeerMethod.MEMBERS, self._serve_members, public=True)
@@ -138,8 +144,8 @@ class MembershipChanger:
             raise errors.NotEnoughStartedError from None
 
     async def add_joining_learner(self, peer_urls: Sequence[str]) -> tuple[Member, list[Member]]:
-        """Adds a learner that will be promoted automatically. Returns it and the new
-        member list.
+        """Adds a learner for a process that joins by itself (`--join`), to be promoted
+        automatically. Returns the new member and the new member list.
         """
         urls, membership = _normalize_urls(peer_urls), self._membership
         if self._strict:
@@ -156,9 +162,10 @@ class MembershipChanger:
         return member, await self._propose_change(MemberAction.ADD_LEARNER, member, learner_limit)
 
     async def _evict_dead_learner(self, joining: Sequence[Member]) -> None:
-        """Removes a joining learner that stays unreachable, or raises TooManyLearnersError.
+        """Makes room for a new learner by removing one of the learners in `joining` that has been
+        unreachable for `_DEAD_LEARNER_TIMEOUT_S`. Raises TooManyLearnersError if there is none.
 
-        It has no vote and no data of its own, so nothing is lost.
+        A learner has no vote and no data of its own, so nothing is lost.
         """
         now, before = self._loop.time(), self._unreachable_since
         self._unreachable_since = {
@@ -336,8 +343,8 @@ class MembershipChanger:
 
 
 def _has_started_quorum(voters: Sequence[Member], *, joining: bool = False) -> bool:
-    """Returns whether a quorum of the future voters has been started. A started member has
-    a name.
+    """Returns whether a quorum of `voters`, the voters after a proposed membership change, has been
+    started. As in etcd, a member counts as started once it has published its name.
     """
     started = sum(bool(voter.name) for voter in voters)
     if joining and started == 1 and len(voters) == 2:

@@ -25,7 +25,9 @@ from rusd.raft.confchange import ConfChangeError
 from rusd.statemachine.membership import Membership, MembershipError
 
 _CONFIRM_TIMEOUT_S: Final = 3.0
-"""Timeout of the quorum confirmation, and of the request for the token."""
+"""Timeout in seconds for each of the two checks of a rejoin request: the linearizable read that
+confirms a quorum, and the call back to the requester that verifies its address.
+"""
 
 RETRYABLE_CHANGE_ERRORS: Final = (
     ReconfigurationError,
@@ -55,8 +57,11 @@ class RejoinServer:
         is_enabled: bool,
         is_invited: Callable[[PeerUrls], bool],
     ) -> None:
-        """`is_enabled` is `--auto-rejoin`. `is_invited` tells whether an operator has resolved a
-        conflict with the process at some URLs; that one is admitted even if it is no member.
+        """Registers the REJOIN peer RPC. `call_peer` calls the requester back, and `is_enabled` is
+        `--auto-rejoin`.
+
+        `is_invited` returns whether `rusd conflict resolve` has allowed the process at the given
+        peer URLs to join. Such a process is admitted even if it is not a member.
         """
         self._membership_changer, self._membership = membership_changer, membership
         self._replica, self._reads, self._peers, self._bootstrap_rpc = replica, reads, peers, ask
@@ -129,13 +134,18 @@ class RejoinServer:
         return True
 
     def _member_at(self, urls: PeerUrls) -> Member | None:
-        """Returns the member at `urls`, or the one that was removed from there to be replaced."""
+        """Returns the member with the peer URLs `urls`. That may be a removed member whose
+        replacement has not been added yet. Returns None if there is neither.
+        """
         membership = self._membership
         rows = (*membership.members.values(), *membership.vacant.values())
         return next((row for row in rows if sorted_peer_urls(row.peerURLs) == urls), None)
 
     async def _check_token(self, token: bytes, urls: PeerUrls) -> str | None:
-        """Returns an error unless the requester is the process that listens at `urls`."""
+        """Verifies that the sender of a rejoin request listens at the peer URLs `urls`, by fetching
+        its random token from there and comparing it with `token`. Returns an error message, or None
+        on success.
+        """
         try:
             found = await self._bootstrap_rpc(urls, PeerMethod.TOKEN, b"", _CONFIRM_TIMEOUT_S)
         except (PeerCallError, PeerUnreachableError, HandshakeRejectedError, TimeoutError) as error:

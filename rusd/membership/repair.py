@@ -38,8 +38,9 @@ _REPLACE_TIMEOUT_S: Final = 20.0
 
 
 class CorruptionRepair:
-    """Replaces a corrupt member. It requests the replacement on that member, and serves the REPLACE
-    peer RPC on the leader.
+    """Replaces a member whose data is corrupt with a new learner. The corrupt member asks the
+    leader with the REPLACE peer RPC, and the leader makes the change once it is safe for the
+    quorum. This class implements both sides.
     """
 
     def __init__(
@@ -69,7 +70,10 @@ class CorruptionRepair:
         self._logged_obstacle = ""
         self._lock = asyncio.Lock()
         self._safe_since: dict[int, tuple[float, float]] = {}
-        """By requester: loop times of the first and last of its consecutive safe requests."""
+        """For each corrupt member that asks to be replaced, by ID: the event loop times of the
+        first and the latest of its consecutive requests at which the other voters were a healthy
+        quorum.
+        """
         peers.register_rpc_handler(PeerMethod.REPLACE, self._serve_replace)
 
     def start(self) -> None:
@@ -90,7 +94,10 @@ class CorruptionRepair:
                 self._log.warn("this member's corrupt data is not replaced yet", reason=obstacle)
 
     async def _attempt_repair(self) -> str:
-        """Takes the next step of the repair. Returns what prevents it, if anything."""
+        """Takes the next step to have this corrupt member replaced: transfers leadership if it is
+        the leader, and otherwise asks the leader for the replacement. Returns why that is not
+        possible now; empty on success.
+        """
         replica, config = self._replica, self._config
         if replica.is_leader:
             return await self._transfer_leadership()

@@ -54,7 +54,9 @@ _TOKEN_BYTES: Final = 16
 _REJOIN_TIMEOUT_S: Final = 10.0
 _FAST_POLL_INTERVAL_S: Final = 0.1
 _FAST_POLL_PERIOD_S: Final = 10.0
-"""For this long, peers are probed every `_FAST_POLL_INTERVAL_S`: members often start together."""
+"""Seconds after startup during which peers are probed every `_FAST_POLL_INTERVAL_S` instead of
+every `_SLOW_POLL_INTERVAL_S`, because members often start together.
+"""
 _SLOW_POLL_INTERVAL_S: Final = 1.0
 _LOG_REPEAT_S: Final = 30.0
 _EMPTY_POSITION: Final = History([EMPTY_EPOCH]).position(EMPTY_EPOCH.index)
@@ -68,14 +70,14 @@ async def _ignore(_: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class StartupHooks:
-    """Callbacks through which the startup procedure uses the process's listeners. The simulator
-    needs neither.
+    """Callbacks through which the startup procedure opens the process's listeners while it waits
+    for peers. By default they do nothing, which suits the simulator.
     """
 
     listen: Callable[[PeerTransport], Awaitable[None]] = _ignore
-    """Listens at the peer URLs. Raises OSError."""
+    """Opens the listeners of `--listen-peer-urls` for the given transport. Raises OSError."""
     on_wait: Callable[[Wait], Awaitable[None]] = _ignore
-    """Called after each decision to wait."""
+    """Called with the reason each time that startup decides to keep waiting for its peers."""
 
 
 class StartupProcedure:
@@ -91,19 +93,26 @@ class StartupProcedure:
         hooks: StartupHooks,
         log: Logger,
     ) -> None:
-        """`config` has the result of any discovery. `environment` dials with this member's TLS."""
+        """`local` describes the data directory. `config` must already contain the initial cluster
+        found by DNS or a discovery service, if one is used. `environment` must dial peers with this
+        member's TLS settings.
+        """
         self._local, self._config, self._environment = local, config, environment
         self._hooks, self._log = hooks, log
         self._loop = asyncio.get_running_loop()
         self._rejoin_token = b""
         self._join_client = JoinClient(config, environment)
         self._probe_targets: dict[PeerUrls, None] = {}
-        """The peers to probe. None is ever dropped: one that fails may have had the only copy."""
+        """The peer URLs to probe, as an ordered set. An unreachable peer stays in it, because it
+        may hold the only copy of the cluster's data.
+        """
         self._listed_by: set[PeerUrls] = set()
         self._last_logged_wait: tuple[object, float] = None, 0.0
 
     async def run(self) -> MemberIdentity | None:
-        """Returns the identity of a new member, or None if the existing data is to be opened.
+        """Probes the peers until it is clear how this process starts. Returns the identity with
+        which to bootstrap or join as a new member, or None to open the existing data. Unusable data
+        is moved to quarantine first.
 
         Raises BootstrapError, ConfigError, OSError and RestartError.
         """
@@ -187,14 +196,16 @@ class StartupProcedure:
                 self._probe_targets[urls] = None
 
     def _on_contact(self, urls: Iterable[str]) -> None:
-        """Adds a probe target when a member with data dials this process: it expects a
-        member here.
+        """Adds the peer URLs of a member that has contacted this starting process to the peers to
+        probe. That member's cluster may expect this process to be one of its members.
         """
         if self._local.disk not in (DataDirState.ACTIVE, DataDirState.SUPERSEDED):
             self._add_targets([sorted_peer_urls(urls)])
 
     async def _probe_all(self) -> list[ProbeResult]:
-        """Probes the targets, then the other members of the clusters that they belong to."""
+        """Probes the known peers and the URLs of `--join`, then any further members that those
+        peers list. Returns all results.
+        """
         replies = list(await asyncio.gather(*map(self._probe, self._probe_targets)))
         if self._local.disk in (DataDirState.EMPTY, DataDirState.QUARANTINED, DataDirState.ACTIVE):
             replies += await asyncio.gather(*(self._probe_join(u.text) for u in self._config.join))
@@ -211,10 +222,11 @@ class StartupProcedure:
         return replies
 
     def _should_probe_members_of(self, reply: ProbeResult) -> bool:
-        """Returns whether to probe the members that a peer lists.
+        """Returns whether to also probe the members that the peer in `reply` lists. They are
+        skipped if the peer's Raft log diverges from the local one.
 
-        A superseded member contacts only the chosen history: its former peers would grant it a slot
-        in the rejected one.
+        A member whose data an operator has rejected contacts only the peer that the operator chose:
+        its former peers would let it rejoin the rejected side.
         """
         return self._local.disk is not DataDirState.SUPERSEDED and (
             reply.comparison is not HistoryComparison.CONFLICTS
@@ -247,8 +259,9 @@ class StartupProcedure:
         return replace(reply, slot=slot, had_slot=reply.urls in self._listed_by)
 
     def _adopt_operator_choice(self, replies: Sequence[ProbeResult]) -> bool:
-        """Marks the local data as superseded if an operator has chosen a peer's history while this
-        process was waiting. Returns whether it did.
+        """Checks whether a peer reports that an operator has rejected the local data with `rusd
+        conflict resolve`. If so, sets the data's state to SUPERSEDED, probes only that peer from
+        now on, and returns True.
         """
         summary = self._local.summary
         found = find_superseded(replies, summary.member_id, summary.compare)
@@ -268,7 +281,9 @@ class StartupProcedure:
     async def _rejoin(
         self, replies: Sequence[ProbeResult], target: ProbeResult
     ) -> list[ProbeResult]:
-        """Sends a rejoin request to a member. Returns the replies with its response."""
+        """Asks the running member `target` for a new member ID. Returns `replies` with the response
+        recorded in the probe result of `target`.
+        """
         request = pb.RejoinRequest(
             token=self._rejoin_token,
             peer_urls=self._own_urls,

@@ -31,7 +31,9 @@ from rusd.storage.format_version import raise_format
 _POLL_INTERVAL_S: Final = 1.0
 """Interval between checks of the members' feature levels."""
 _PREPARE_TIMEOUT_S: Final = 10.0
-"""Timeout for each member to mark its data directory."""
+"""Timeout in seconds for the PREPARE peer RPC, with which each member records the new storage
+format version in its data directory before an upgrade is finalized.
+"""
 
 
 class FinalizationError(Exception):
@@ -39,7 +41,10 @@ class FinalizationError(Exception):
 
 
 class UpgradeFinalizer:
-    """Raises the cluster's feature level after an upgrade, and serves the PREPARE peer RPC."""
+    """Finalizes a rolling upgrade: raises the cluster's feature level (the analogue of etcd's
+    cluster version) once all members support a higher one. Also serves the PREPARE peer RPC, which
+    raises a member's storage format version first.
+    """
 
     def __init__(
         self,
@@ -65,8 +70,9 @@ class UpgradeFinalizer:
         self._run_blocking, self._log = run_blocking, log
         self._loop = asyncio.get_running_loop()
         self._ready_since: float | None = None
-        """Loop time since which this member has been the leader and all members have supported a
-        higher level.
+        """The event loop time at which the countdown to automatic finalization started; None if it
+        is not running. It runs while this member is the leader and all members support a higher
+        feature level.
         """
         self._task: asyncio.Task[None] | None = None
         self._periodic = PeriodicTask(
@@ -76,8 +82,9 @@ class UpgradeFinalizer:
         replica.on_ready_leader.append(self._update_countdown)
 
     def start(self) -> None:
-        """Starts polling the members' levels, until the cluster is at this member's
-        highest level.
+        """Starts polling which feature levels the members support, in order to finalize an upgrade
+        automatically. Polling ends when the cluster is at the highest level that this version
+        supports.
         """
         if self._level.number < self.supported_level:
             self._periodic.start()
@@ -123,7 +130,9 @@ class UpgradeFinalizer:
         return [member for member in self._membership.members if member != self._replica.id]
 
     def _common_level(self) -> int:
-        """Returns the highest level that all members support; 0 while a member is unreachable."""
+        """Returns the highest feature level that all members support; 0 while a member is
+        unreachable.
+        """
         peer_levels = [
             self._peers.supported_level(member) or 0 for member in self._other_member_ids()
         ]
@@ -172,7 +181,8 @@ class UpgradeFinalizer:
         return self._level.number
 
     async def _prepare_data_dir(self, _member: int, body: bytes) -> bytes:
-        """Durably marks the data directory with the format of the level in `body`. Raises
+        """Serves the PREPARE peer RPC: durably raises the data directory's format version to the
+        feature level in `body` (one byte), so that older versions refuse to open it. Raises
         PeerCallError.
         """
         (level,) = body

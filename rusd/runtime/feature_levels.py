@@ -1,5 +1,5 @@
-"""Feature levels: what members of different versions may write to the log, to disk and to each
-other.
+"""Feature levels, rusd's analogue of etcd's cluster version. The level limits what members may
+write to the Raft log, to disk and to each other while they run different versions.
 
 A cluster has one feature level, a number in its replicated state. Each version supports all levels
 up to its own, `MAX_FEATURE_LEVEL`. Nothing that belongs to a higher level than the cluster's is
@@ -15,14 +15,16 @@ from collections.abc import Mapping
 from typing import Final
 
 MAX_FEATURE_LEVEL: Final = 2
-"""The highest feature level that this version supports."""
+"""The highest feature level (the analogue of etcd's cluster version) that this version of rusd
+supports.
+"""
 
 RELEASE_BY_LEVEL: Final = {1: "0.1.0", 2: "0.2.0"}
 """The first release that supports each feature level."""
 
 _ANY_LEVEL: Final = 1
-"""Marks a feature that is safe at any level, because older versions ignore it or never
-receive it.
+"""The lowest feature level. It is given to features that are safe in any mixed-version cluster,
+because older versions ignore them or never receive them.
 """
 
 FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
@@ -55,12 +57,14 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "field rusdpeer.Hello.level": _ANY_LEVEL,
     "field rusdpeer.Welcome.level": _ANY_LEVEL,
 }
-"""The minimum feature level of each addition, keyed by its category and name."""
+"""The cluster feature level that is required to use each log entry kind, database row, peer RPC or
+message field added since rusd 0.1.0. A key is a category and a name, as in "entry ARCHIVE".
+"""
 
 
 def features_above_level(level: int, category: str) -> frozenset[str]:
-    """Returns the names of the features in one category, such as "entry", that need a level above
-    `level`.
+    """Returns the names of the features that a cluster at feature level `level` may not use yet,
+    within one category of `FEATURE_MIN_LEVELS`, such as "entry" for log entry kinds.
     """
     return frozenset(
         name.removeprefix(f"{category} ")

@@ -34,7 +34,8 @@ _inherited_umask: int | None = None
 
 @contextmanager
 def private_files() -> Iterator[None]:
-    """Makes new files, including RocksDB's, accessible to their owner only.
+    """A context manager that sets the umask to 077, so that new files, including RocksDB's, are
+    accessible to their owner only.
 
     The umask applies to the whole process, so use this only in a command's entry point.
     """
@@ -48,7 +49,9 @@ def private_files() -> Iterator[None]:
 
 
 def restore_socket_mode(path: str) -> None:
-    """Gives a new Unix socket the mode that it would have had without `private_files`."""
+    """Sets the permissions of the Unix socket at `path` according to the process's original umask,
+    undoing the owner-only umask of `private_files`.
+    """
     if _inherited_umask is not None:
         os.chmod(path, 0o777 & ~_inherited_umask)
 

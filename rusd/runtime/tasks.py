@@ -43,7 +43,8 @@ class PeriodicTask:
         *,
         run_at_start: bool = False,
     ) -> None:
-        """Calls of an `async def` callback never overlap: the next interval begins when it returns.
+        """`callback` is called every `interval_s` seconds. If it is an `async def`, calls never
+        overlap: the next interval begins when it returns.
 
         With `run_at_start`, the first call happens at `start` instead of one interval later.
         """
@@ -52,7 +53,9 @@ class PeriodicTask:
         self._pending: asyncio.TimerHandle | asyncio.Task[None] | None = None
 
     def start(self) -> None:
-        """Starts the calls. If they are already running, the interval starts again."""
+        """Starts calling the callback periodically. If the task is already running, it is
+        restarted.
+        """
         self.stop()
         if inspect.iscoroutinefunction(self._callback):
             self._pending = asyncio.get_running_loop().create_task(self._repeat(self._callback))

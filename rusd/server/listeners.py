@@ -178,9 +178,9 @@ class Listeners:
             log.info("serving metrics", address=str(address))
 
     async def listen_for_clients(self, sockets: Mapping[ListenAddress, socket]) -> None:
-        """Activates auth tokens and opens the client listeners. Raises OSError.
+        """Creates the auth token provider and opens the client listeners. Raises OSError.
 
-        `sockets` has the listening sockets that were bound during startup, by address.
+        `sockets` has the listening sockets that were already bound during startup, by address.
         """
         authority, replica = self._member.auth_applier, self._member.replica
         authority.activate_tokens(
@@ -235,11 +235,11 @@ async def listen_for_peers(
 
 
 class StartupListeners:
-    """The metrics and client listeners of a process that cannot serve yet.
+    """The metrics and client listeners of a process that is still starting and cannot serve yet.
 
-    Once it waits for its peers, its client ports accept connections, as etcd's do. They stay in the
-    kernel's queue until the member serves them. If the wait needs an operator, clients and health
-    checks get the reason instead.
+    While the process waits for its peers, its client ports are bound, as etcd's are, and
+    connections queue in the kernel. If the wait needs an operator, clients and health checks get an
+    error with the reason instead.
     """
 
     def __init__(self, config: Config, tls: TlsEndpoints, log: Logger) -> None:
@@ -251,7 +251,9 @@ class StartupListeners:
         self._is_serving_reason = False
 
     async def serve_metrics(self) -> None:
-        """Serves `--listen-metrics-urls`. Raises OSError."""
+        """Opens the listeners of `--listen-metrics-urls`, so that health checks can see that the
+        member is still starting. Raises OSError.
+        """
         server = self._create_server()
         for address in resolve_listen_addresses(self._config.listen_metrics_urls):
             await _serve_at(address, server, self._tls, ListenerProtocols.HTTP, FdQuota())
@@ -268,12 +270,16 @@ class StartupListeners:
                 await _serve_at(address, server, self._tls, protocols, FdQuota(), self.sockets)
 
     async def stop_serving(self) -> None:
-        """Stops responding. The client sockets keep queueing connections."""
+        """Stops the temporary servers that respond during startup. The client sockets stay bound,
+        and keep queueing connections for the member.
+        """
         while self._servers:
             await self._servers.pop().close()
 
     def close(self) -> None:
-        """Closes the client sockets. Listeners that were given them have duplicates."""
+        """Closes the client sockets that were bound during startup. The member's listeners are not
+        affected, because they use duplicates of the file descriptors.
+        """
         while self.sockets:
             self.sockets.popitem()[1].close()
 
@@ -292,13 +298,17 @@ class StartupListeners:
 
 
 def _data_directories(config: Config) -> dict[str, str]:
-    """Returns the data directory and any separate WAL directory, by metric label."""
+    """Returns the paths of the data directory and of any separate WAL directory, keyed by their
+    Prometheus label values, "data" and "wal".
+    """
     directories = {"data": config.data_dir, "wal": config.wal_dir}
     return {name: directory for name, directory in directories.items() if directory}
 
 
 def _console_routes(thread: Executor, log: Logger) -> dict[str, HttpHandler]:
-    """Returns the console's routes. Its files are loaded on the first request."""
+    """Returns the HTTP routes of the web console. Its files are loaded on `thread` at the first
+    request.
+    """
 
     def load() -> Callable[[], HttpHandler]:
         from rusd.console.pages import ConsoleHandler
@@ -320,8 +330,8 @@ def _client_http_handler(
     thread: Executor,
     log: Logger,
 ) -> HostAndCorsFilter:
-    """Returns the client port's handler for plain HTTP: host and CORS checks, then the JSON gateway
-    or `http_paths`.
+    """Returns the handler for non-gRPC requests on the client port. It checks the Host header and
+    CORS, then passes the request to the JSON gateway or to `pages` (/health, /metrics and so on).
     """
 
     def load() -> Callable[[], HttpHandler]:

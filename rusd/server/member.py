@@ -119,7 +119,9 @@ class ShutdownCallbacks(NamedTuple):
     removed: Callable[[], None]
     """Called when the cluster has removed the member."""
     restart: Callable[[RestartRequest], None] = lambda _: None
-    """Called when the member must be closed and opened again with this request."""
+    """Called when the member must be closed and reopened within the same process, for example to
+    replace its data. The `RestartRequest` says why.
+    """
 
 
 class Member:
@@ -243,13 +245,20 @@ class Member:
         keyring: "Keyring | None",
         opened: ExitStack,
     ) -> None:
-        """Use `open` instead. `opened` releases the directory lock, the database and the WAL."""
+        """Creates and connects the member's components from its recovered state. Call `Member.open`
+        instead of this constructor.
+
+        The member takes over `opened`, the `ExitStack` that releases the directory lock, the
+        database and the WAL.
+        """
         self._config, self._log, self._shutdown_callbacks = config, log, shutdown_callbacks
         self._environment = environment
         self._loop = asyncio.get_running_loop()
         self._removal_task: asyncio.Task[None] | None = None
         self._rejected_by: set[int] = set()
-        """The IDs of the peers that have rejected this member as removed."""
+        """The IDs of the peers that have refused this member's connections because it was removed
+        from the cluster.
+        """
         self.engine, self.wal = engine, wal
         # The state machine. Installing a snapshot replaces the contents of these objects, never
         # the objects themselves, so components may keep references to them.
@@ -335,7 +344,9 @@ class Member:
         """The background jobs, in start order. `stop_background_jobs` stops them in reverse."""
         self.archiver = self._create_archiver(data_dir, keyring)
         self.diagnostics = self._create_diagnostics()
-        """The sources of this member's findings, for `rusd doctor` and the console."""
+        """The functions that check this member for problems, whose findings `rusd doctor` and the
+        web console show.
+        """
         self.watchers = WatchHub(keyspace, environment.now)
         self.snapshot_receiver.on_swap += [
             lambda _: self.compactor.restart(),
@@ -351,7 +362,9 @@ class Member:
     def _create_replica_parts(
         self, status_of: Callable[[Exception], Status], limits: ProposalLimits, replica: Replica
     ) -> tuple[Proposer, EntryApplier, RaftTransport]:
-        """Creates the parts that the replica calls and that need the replica themselves."""
+        """Creates and returns the proposer, the entry applier and the Raft transport. `Replica`
+        calls this from its constructor, because it and these three refer to each other.
+        """
         self.peers, self.snapshot_sender = self._create_peer_transport(replica)
         self.raft_transport = RaftTransport(replica, self.peers, self.snapshot_sender)
         pending = PendingProposals()
@@ -442,7 +455,9 @@ class Member:
         return jobs if auto_compactor is None else [*jobs, auto_compactor]
 
     def _create_quota(self, auto_compactor: AutoCompactor | None) -> None:
-        """Creates the quota monitor and, unless it is disabled, the recovery from its alarm."""
+        """Creates the space quota monitor and, unless `--reclaim-space` is false, the job that
+        frees space and clears the NOSPACE alarm.
+        """
         config, proposer, replica = self._config, self.proposer, self.replica
         self.quota_monitor = QuotaMonitor(
             proposer,
@@ -469,8 +484,8 @@ class Member:
             self.compactor.on_finished.append(self._quota_recovery.defragment_if_needed)
 
     def _create_membership_jobs(self, restart: RestartRequest) -> list[BackgroundJob]:
-        """Creates the components that finalize upgrades, detect history conflicts, and replace and
-        promote members. Returns those that `start` runs as background jobs.
+        """Creates the components that finalize upgrades, detect divergent Raft logs, and replace
+        and promote members. Returns those that `start` runs as background jobs.
         """
         config, environment, log = self._config, self._environment, self._log
         replica, peers, membership_changer = self.replica, self.peers, self.membership_changer
@@ -624,7 +639,9 @@ class Member:
         self._add_job(self.corruption_checker)
 
     def _add_job(self, job: BackgroundJob) -> None:
-        """Starts a job that needs an up-to-date member, and adds it to the jobs to stop."""
+        """Starts a background job after the member has become ready, and registers it so that
+        `stop_background_jobs` stops it.
+        """
         self._jobs.append(job)
         job.start()
 
@@ -642,10 +659,11 @@ class Member:
         self._fail_requests_without_leader()
 
     async def _wait_for_client_failover(self) -> None:
-        """Keeps serving for a limited time while clients may know no other live member.
+        """Delays a shutdown, by up to `_MAX_SHUTDOWN_DELAY_S`, until clients have had time to
+        reconnect to recently restarted members.
 
-        In a rolling restart, they may still be in backoff before they reconnect to the first
-        member.
+        In a rolling restart, clients may still be in backoff from the previous member's restart,
+        and would have no live member to use.
         """
         deadline = self._loop.time() + _MAX_SHUTDOWN_DELAY_S
         if self.raft_transport.client_reconnect_wait_s:
@@ -659,7 +677,9 @@ class Member:
             self.reads.fail_all()
 
     def stop_background_jobs(self) -> None:
-        """Stops the background jobs, except lease expiry, the archiver and the compactor."""
+        """Stops the background jobs at shutdown. Lease expiry, the archiver (continuous backup) and
+        the compactor keep running, because in-flight requests depend on them.
+        """
         for job in reversed(self._jobs):
             job.stop()
         self._disk_full_handler.stop()
@@ -681,7 +701,8 @@ class Member:
     async def close(self, failed: bool) -> None:
         """Closes the WAL and the database, and releases the data directory.
 
-        A `failed` member does not flush the database, which may hold entries that it could not log.
+        If `failed` is true, the database is not flushed first, because it may hold entries that
+        could not be written to the WAL.
         """
         self.compactor.stop()  # not earlier: draining requests may wait for a physical compaction
         await self.scrubber.close()
@@ -761,7 +782,9 @@ class Member:
         self._exit_later_if_removed()
 
     def _on_feature_level_change(self) -> None:
-        """Enables what the cluster's feature level permits, and requires that level of peers."""
+        """Applies the cluster's feature level (the analogue of etcd's cluster version): requires
+        peers to support it, and enables the Raft features that it permits.
+        """
         level = self.feature_level.number
         self.peers.set_cluster_level(level)
         if self.feature_level.has("row logged"):
@@ -776,7 +799,8 @@ class Member:
             self._loop.call_later(3 * self._config.election_timeout, self._start_removal_task)
 
     def _on_rejected_as_removed(self, member: int) -> None:
-        """Handles a peer that permanently rejects this member as removed.
+        """Handles a peer that refuses this member's connection because this member was removed from
+        the cluster. Schedules an exit once there is enough evidence.
 
         One peer is not enough evidence. It may have been forced into a cluster of its own, while
         the rest of this member's cluster continues, now or later.
@@ -799,7 +823,9 @@ class Member:
             self._removal_task = self._loop.create_task(self._handle_removal())
 
     async def _handle_removal(self) -> None:
-        """Exits, unless this member was replaced or the removal belongs to another history."""
+        """Shuts the member down because it was removed from the cluster. Does not if the member can
+        rejoin with a new ID, or if the removal comes from peers with a divergent Raft log.
+        """
         if await self.history_monitor.handle_removal():
             self._removal_task = None
             return
@@ -838,12 +864,14 @@ def _compaction_policy(config: Config, now: float) -> CompactionPolicy | None:
 
 
 _MAX_SHUTDOWN_DELAY_S: Final = 5.0
-"""The longest delay of a shutdown for clients' sake. Docker kills a container ten seconds after
-asking it to stop.
+"""Maximum seconds for which a graceful shutdown waits for clients to reconnect to other members. It
+is short because Docker kills a container ten seconds after asking it to stop.
 """
 _SHUTDOWN_POLL_INTERVAL_S: Final = 0.1
 _ARCHIVE_THREADS: Final = 8
-"""Uploads, checks, retention and a base backup may all wait for the store, beside compression."""
+"""Number of threads for continuous backup. Uploads, checks, retention and a base backup may all be
+blocked on the object store at once, and compression must still run.
+"""
 
 GRPC_OVERHEAD_BYTES: Final = 512 * 1024
 """Bytes by which a gRPC message may exceed `--max-request-bytes`."""

@@ -20,17 +20,24 @@ _ALWAYS_PRELOADED: Final = (
     "rusd.console.kubernetes",
     "rusd.console.pages",
 )
-"""Any client can make a member need these. The last two read their data files when imported."""
+"""The modules that every member imports at startup, because any client request can make it need
+them. The two console modules also read their data files when imported.
+"""
 
 
 def preload() -> None:
-    """Imports the modules that every member may need."""
+    """Imports at startup the lazily loaded modules that every member may need, so that an in-place
+    upgrade cannot make a running member load another version's code.
+    """
     for module in _ALWAYS_PRELOADED:
         import_module(module)
 
 
 def preload_for_flags(config: Config) -> None:
-    """Imports the modules that only some flags need, and that startup itself may not load."""
+    """Imports at startup the lazily loaded modules that the configured features (`--join`,
+    discovery, JWT, continuous backup) may need later, when an in-place upgrade may have replaced
+    their files.
+    """
     if config.join or config.uses_discovery:  # used again if the member loses its data
         silence_grpc()
         import_module("rusd.client.api")

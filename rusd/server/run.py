@@ -38,8 +38,8 @@ from rusd.tls.listeners import setup_tls
 from rusd.wire.fd_budget import raise_limit
 
 _SLOW_STARTUP_S: Final = 1.0
-"""If opening the member takes longer than this, the metrics listeners open early to report that it
-is starting.
+"""If opening the member takes longer than this many seconds, the metrics listeners open early so
+that health checks can report that it is starting.
 """
 
 
@@ -91,8 +91,9 @@ def run(config: Config, on_ready: Callable[[], None] = lambda: None) -> int:
 def _run_once(
     config: Config, log: Logger, on_ready: Callable[[], None], restart: RestartRequest
 ) -> int | RestartRequest:
-    """Runs `_serve` in a new event loop. Also returns a restart request if opening the member fails
-    in a way that a restart can handle.
+    """Runs the member in a new event loop until it stops. Returns the exit code, or a
+    `RestartRequest` if the member must be opened again, for example because its data turned out to
+    be corrupt.
     """
     try:
         return uvloop.run(_serve(config, log, on_ready, restart))
@@ -194,11 +195,11 @@ async def _serve_clients(
     on_ready: Callable[[], None],
     log: Logger,
 ) -> None:
-    """Opens the client listeners when the member is ready. Returns when it is ready, diverged or
-    stopped.
+    """Opens the client listeners when the member is ready. Returns when the member is ready, is
+    shutting down, or has found that its Raft log diverges from its peers'.
 
-    They open earlier if the member needs an operator, so that health checks and `rusd doctor` get
-    the reason.
+    The listeners open earlier if the member needs an operator, so that health checks and `rusd
+    doctor` get the reason.
     """
     ready = asyncio.create_task(member.wait_until_ready())
     blocked = asyncio.create_task(member.history_monitor.blocked.wait())
@@ -284,4 +285,6 @@ def _tune_malloc() -> None:
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
 _MALLOC_THRESHOLD_BYTES = 32 << 20
-"""The largest mmap threshold that glibc accepts."""
+"""The value for glibc's M_MMAP_THRESHOLD and M_TRIM_THRESHOLD, so that freed memory is reused. It
+is the largest mmap threshold that glibc accepts.
+"""

@@ -48,7 +48,9 @@ class Services:
     def __init__(
         self, member: Member, config: Config, log: Logger, tracer: CallTracer | None = None
     ) -> None:
-        """`tracer` traces unary calls; None without distributed tracing."""
+        """Creates the gRPC services from the components of `member`. `tracer` traces unary calls;
+        it is None without distributed tracing.
+        """
         proposer, reads, replica = member.proposer, member.reads, member.replica
         keyspace, membership, headers = member.keyspace, member.membership, member.headers
         self._replica = replica
@@ -176,7 +178,9 @@ class Services:
         """All gRPC methods: etcd's, those of the gRPC health service, and rusd's own."""
 
     def guarded_methods(self) -> Sequence[UnaryMethod | StreamMethod]:
-        """Returns the methods to serve, with admission checks on the streaming ones."""
+        """Returns all gRPC methods for the client port, with the streaming ones wrapped in
+        `AdmissionInterceptor`, which can reject a stream before its service sees it.
+        """
         return self._admission.intercept_streams(self.methods)
 
     def _on_divergence(self, divergence: Divergence) -> None:

@@ -18,7 +18,9 @@ from collections.abc import Sequence
 from rusd.runtime.log.sinks import RotationConfig, open_sink
 
 MAX_FIELD_BYTES = 512
-"""A field of type bytes, such as a key or a request, is truncated to this length."""
+"""Maximum number of bytes that are logged of a `bytes` field, such as a key or a request. The rest
+is truncated.
+"""
 
 LOG_LEVELS = {"debug": 0, "info": 1, "warn": 2, "error": 3, "panic": 4, "fatal": 5}
 _DEBUG, _INFO, _WARN, _ERROR, _FATAL, _SILENT = 0, 1, 2, 3, 5, 6

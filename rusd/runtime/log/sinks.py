@@ -70,8 +70,9 @@ def _open_file(path: str, mode: int = 0o644) -> int:
 
 
 def _standard_stream(fd: int) -> "_StreamSink":
-    """Reopens stdout or stderr, because setting O_NONBLOCK would affect every process that shares
-    the descriptor.
+    """Returns a log sink for stdout or stderr (`fd` 1 or 2). A pipe or terminal is reopened as
+    non-blocking, because setting O_NONBLOCK on `fd` itself would affect every process that shares
+    it.
     """
     try:
         mode = os.fstat(fd).st_mode
@@ -152,8 +153,9 @@ class _StreamSink:
 
 
 class _RotatingFileSink:
-    """A log file that is renamed to `name-<time>.ext` before it grows over `maxsize`. At most
-    `maxbackups` of these are kept, for `maxage` days, compressed if `compress` is set.
+    """A log sink that rotates its file: it renames the file to `name-<time>.ext` before it grows
+    beyond `maxsize`. At most `maxbackups` rotated files are kept, for `maxage` days, compressed if
+    `compress` is set.
     """
 
     def __init__(self, path: str, rotation: RotationConfig) -> None:

@@ -9,7 +9,9 @@ from rusd.server.metrics.family import MetricFamily, counter, gauge
 
 
 def archive_families(archiver: Archiver) -> list[MetricFamily]:
-    """Returns the archive's metrics. All are 0 in a cluster without an archive."""
+    """Returns the Prometheus metrics of continuous backup to the archive. All are 0 in a cluster
+    that has no archive configured.
+    """
 
     def reported(read: Callable[[Archive], float]) -> Callable[[], float]:
         return lambda: 0.0 if (report := archiver.report()) is None else read(report)

@@ -151,9 +151,10 @@ def corruption_families(
 
 
 def free_space_family(directories: Mapping[str, str]) -> MetricFamily:
-    """Returns the free space metric for `directories`, which maps label values to paths.
+    """Returns the gauge of free disk space for `directories`, which maps Prometheus label values to
+    paths.
 
-    Read it on a thread, because a stalled disk blocks the call.
+    Read the gauge on a thread, because a stalled disk blocks the call.
     """
 
     def read() -> MetricReading:

@@ -34,7 +34,9 @@ class GrpcMetrics:
     """
 
     def __init__(self, server: Server, paths: Sequence[str], timer: LatencyRecorder | None) -> None:
-        """`paths` lists all gRPC methods. `timer` is None without `--metrics=extensive`."""
+        """`paths` lists the paths of all gRPC methods. `latency_recorder` has their latency
+        histograms; it is None without `--metrics=extensive`.
+        """
         self._server, self._timer = server, timer
         self._labels_by_path = {path.encode(): _method_labels(path) for path in paths}
         self._unary_paths = {
@@ -43,8 +45,8 @@ class GrpcMetrics:
         self._counts = server.counts()
 
     def families(self) -> list[MetricFamily]:
-        """Returns the metrics. Read them in this order: the first takes the snapshot that the
-        others report.
+        """Returns the gRPC server's Prometheus metrics. A scrape must read them in the returned
+        order, because reading the first one copies the call counters that the others report.
         """
         families = [
             counter(

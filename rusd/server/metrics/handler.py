@@ -20,7 +20,9 @@ _Readings = list[tuple[MetricFamily, MetricReading]]
 
 
 class MetricsHandler:
-    """The HTTP handler of /metrics. Requests that arrive during a scrape share the next one."""
+    """The HTTP handler of /metrics. It gathers the metrics for one scrape at a time; all requests
+    that arrive meanwhile get the result of the next scrape.
+    """
 
     def __init__(
         self,
@@ -39,11 +41,13 @@ class MetricsHandler:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="metrics")
 
     def register(self, families: Sequence[MetricFamily]) -> None:
-        """Adds metrics to be read on the event loop, such as those of this handler's own server."""
+        """Adds metrics to those that each scrape reads on the event loop."""
         self.families += families
 
     def handle(self, _: HttpRequest, exchange: HttpExchange) -> None:
-        """Queues a request, and responds when the next scrape is formatted."""
+        """Handles an HTTP request for /metrics. The response is sent later, when the metrics have
+        been read and formatted.
+        """
         self._waiting_exchanges.append(exchange)
         if not self._is_scraping:
             self._start_scrape()
@@ -86,7 +90,9 @@ class MetricsHandler:
 
 
 def _copy_reading(reading: MetricReading) -> MetricReading:
-    """Returns a copy that another thread may read while the event loop keeps counting."""
+    """Returns a copy of a metric's values, which the formatting thread can read while the event
+    loop keeps updating the original.
+    """
     if isinstance(reading, Histogram):
         return reading.copy()
     if isinstance(reading, float | int):

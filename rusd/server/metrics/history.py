@@ -22,7 +22,7 @@ from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 _SAMPLE_INTERVAL_S: Final = 10.0
 _MAX_SAMPLES: Final = 360
 _PEER_TIMEOUT_S: Final = 2.0
-"""Timeout for fetching another member's history."""
+"""Timeout in seconds for fetching another member's recent metric samples."""
 
 _METRICS_BY_SERIES: Final = {
     "reads": "etcd_mvcc_range_total",
@@ -42,7 +42,9 @@ _METRICS_BY_SERIES: Final = {
     "server_errors": "server_errors",
     "client_errors": "client_errors",
 }
-"""The metrics to keep, by their series name in the JSON response."""
+"""The names of the metrics that are sampled for the web console's charts, keyed by their series
+name in the JSON response.
+"""
 
 _SERVER_ERROR_CODES: Final = frozenset(
     (
@@ -102,7 +104,9 @@ class MetricsHistory:
         self._periodic = PeriodicTask(_SAMPLE_INTERVAL_S, self._sample, run_at_start=True)
 
     def start(self, families: Iterable[MetricFamily]) -> None:
-        """Starts sampling. `families` must include every metric that is kept."""
+        """Starts sampling metrics periodically. `families` must include every metric named in
+        `_METRICS_BY_SERIES`; others are ignored.
+        """
         by_name = {family.name: family for family in families}
         self._families = [by_name[name] for name in _METRICS_BY_SERIES.values()]
         self._series_names = [
@@ -117,7 +121,9 @@ class MetricsHistory:
         self._periodic.stop()
 
     def handle(self, _: HttpRequest, exchange: HttpExchange) -> None:
-        """Responds to an HTTP request with this member's history."""
+        """Responds to an HTTP request with this member's metric samples of the last hour,
+        as JSON.
+        """
         exchange.respond(HttpResponse(200, self.to_json(), "application/json"))
 
     def to_json(self) -> bytes:
@@ -152,18 +158,23 @@ class MetricsHistory:
 
 
 class MetricsHistoryProxy:
-    """Serves the metrics history of the member that `?member=` names, because a browser often
-    reaches only one member.
+    """Serves any member's recent metric samples over HTTP, selected by the query parameter
+    `member`. It fetches them over the peer connection, because a browser can often reach only one
+    member.
     """
 
     def __init__(self, history: MetricsHistory, peers: PeerTransport, local_id: int) -> None:
-        """Registers the RECENT peer RPC."""
+        """Registers the handler of the RECENT peer RPC, with which other members fetch this
+        member's metric samples.
+        """
         self._history, self._peers, self._local_id = history, peers, local_id
         self._tasks = BackgroundTasks()
         peers.register_rpc_handler(PeerMethod.RECENT, self._serve_peer)
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
-        """Responds with the local history, or fetches that of the requested member first."""
+        """Responds to an HTTP request with the recent metric samples of the member whose ID is in
+        the query parameter `member`; by default, those of this member.
+        """
         (requested_id,) = parse_qs(request.query).get("member", [str(self._local_id)])[:1]
         if requested_id == str(self._local_id):
             self._history.handle(request, exchange)

@@ -22,7 +22,9 @@ from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import Membership
 
 _FEATURE_GATE_STAGE: Final = "ALPHA"
-"""The stage that etcd reports for the feature gates that rusd implements."""
+"""The value of the `stage` label of `etcd_server_feature_enabled`. In etcd, all the feature gates
+that rusd implements are alpha.
+"""
 
 
 def member_families(
@@ -248,7 +250,9 @@ def _read_families(reads: ReadIndexBatcher) -> list[MetricFamily]:
 
 
 def membership_families(monitor: HistoryMonitor, replica: Replica) -> list[MetricFamily]:
-    """Returns the metrics of history conflicts."""
+    """Returns the metrics that show whether members have divergent Raft logs, and whether this
+    member has stopped serving to protect data.
+    """
     return [
         gauge(
             "rusd_history_conflict",
