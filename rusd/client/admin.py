@@ -50,14 +50,18 @@ class AsyncAuth:
         return AuthStatus(response.enabled, response.authRevision)
 
     async def authenticate(self, user: str, password: str, *, timeout: float | None = None) -> str:
-        """Returns a token for a user, without changing this client's. Raises AuthError."""
+        """Authenticates as `user` and returns the auth token. This client keeps using its own
+        credentials. Raises AuthError.
+        """
         request = rpc.AuthenticateRequest(name=user, password=password)
         return (await self._call(methods.AUTHENTICATE, request, timeout)).token
 
     async def add_user(
         self, user: str, password: str | None, *, timeout: float | None = None
     ) -> None:
-        """Creates a user. One without a password can only authenticate with a certificate."""
+        """Creates a user. If `password` is None, the user can authenticate only with a client
+        certificate.
+        """
         options = auth_pb2.UserAddOptions(no_password=password is None)
         request = rpc.AuthUserAddRequest(name=user, password=password, options=options)
         await self._call(methods.USER_ADD, request, timeout)
@@ -125,8 +129,10 @@ class AsyncAuth:
         end: Data | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Gives a role "READ", "WRITE" or "READWRITE" access to `key`, to all keys with that
-        `prefix`, or to the keys from it to before `end`.
+        """Grants a role "READ", "WRITE" or "READWRITE" access to `key`.
+
+        With `prefix=True` the permission covers all keys that start with `key`, and with `end` it
+        covers the range [`key`, `end`).
         """
         start, range_end = _ROOT_CODEC.key_range(key, prefix, end)
         permission = auth_pb2.Permission(permType=access, key=start, range_end=range_end)
@@ -142,7 +148,9 @@ class AsyncAuth:
         end: Data | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Revokes the permission that a role was granted for exactly this range."""
+        """Revokes a role's permission on a key or range. `key`, `prefix` and `end` must select
+        exactly the range that was granted.
+        """
         start, range_end = _ROOT_CODEC.key_range(key, prefix, end)
         request = rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=range_end)
         await self._call(methods.ROLE_REVOKE, request, timeout)
@@ -157,7 +165,9 @@ class AsyncCluster:
     async def members(
         self, *, serializable: bool = False, timeout: float | None = None
     ) -> list[Member]:
-        """Returns the members. A `serializable` list needs no quorum, but may be stale."""
+        """Returns the cluster's members. With `serializable`, the request needs no quorum, but the
+        list may be stale.
+        """
         method = methods.MEMBER_LIST._replace(requires_leader=not serializable)
         request = rpc.MemberListRequest(linearizable=not serializable)
         return [_member(each) for each in (await self._call(method, request, timeout)).members]
@@ -165,7 +175,9 @@ class AsyncCluster:
     async def add_member(
         self, peer_urls: Sequence[str], *, learner: bool = False, timeout: float | None = None
     ) -> Member:
-        """Adds a voter, or a `learner`, and returns it. It has to be started afterwards."""
+        """Adds a voting member, or a learner if `learner` is true, and returns the new member. The
+        caller must then start its process.
+        """
         request = rpc.MemberAddRequest(peerURLs=peer_urls, isLearner=learner)
         return _member((await self._call(methods.MEMBER_ADD, request, timeout)).member)
 
@@ -251,7 +263,7 @@ class AsyncMaintenance:
         ]
 
     async def activate_alarm(self, alarm: Alarm, *, timeout: float | None = None) -> None:
-        """Raises an alarm, which makes the cluster reject writes."""
+        """Activates a NOSPACE or CORRUPT alarm, which makes the cluster reject writes."""
         request = rpc.AlarmRequest(action="ACTIVATE", memberID=alarm.member_id, alarm=alarm.type)
         await self._transport.call(methods.ALARM, request, timeout)
 
@@ -280,7 +292,9 @@ class AsyncMaintenance:
     async def snapshot(
         self, endpoint: str | None = None, *, timeout: float = 3600.0
     ) -> AsyncGenerator[bytes, None]:
-        """Yields the chunks of a snapshot file in etcd's format. `timeout` is for all of them.
+        """Downloads a snapshot in etcd's file format, and yields it in chunks. `timeout` limits the
+        whole download.
+
         After the last chunk, raises ClientError if the file's SHA-256 trailer does not match.
         """
         import hashlib
@@ -323,8 +337,10 @@ class AsyncMaintenance:
         *,
         timeout: float | None = None,
     ) -> str:
-        """Controls etcd's downgrade to a `version` such as "3.6", and returns the cluster version.
-        rusd rejects this call: it is rolled back with `rusd upgrade`.
+        """Validates, enables or cancels an etcd cluster's downgrade to a `version` such as "3.6".
+        Returns the cluster version.
+
+        A rusd cluster rejects this call. Use `rusd upgrade` to roll back rusd.
         """
         request = rpc.DowngradeRequest(action=action, version=version)
         return (await self._transport.call(methods.DOWNGRADE, request, timeout)).version

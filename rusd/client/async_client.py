@@ -1,4 +1,4 @@
-"""`AsyncClient`, which also implements `Client`."""
+"""`AsyncClient`, the asyncio client. The blocking `Client` is a thin wrapper around it."""
 
 from collections.abc import Sequence
 from typing import Self, Unpack
@@ -19,10 +19,11 @@ from rusd.client.watch_stream import WatchMultiplexer
 
 
 class AsyncClient(Store):
-    """A client of an etcd or rusd cluster for asyncio. It belongs to one event loop.
+    """An asyncio client for an etcd or rusd cluster. Use it from one event loop only.
 
-    It has the API of `Client`, with `await`. Watches, sessions, caches and registrations start with
-    `async with` or `await`. Sessions are renewed by tasks, so a blocked event loop loses them.
+    It has the same API as `Client`, with `await`. Watches, sessions, caches and service
+    registrations start with `async with` or `await`. Background tasks renew session leases, so
+    blocking the event loop can make them expire.
     """
 
     _runtime_type: type[Runtime] = AsyncioRuntime
@@ -51,11 +52,11 @@ class AsyncClient(Store):
         return view
 
     def session(self, ttl: int = 10, *, timeout: float | None = None) -> AsyncSession:
-        """Returns a lease of `ttl` seconds that is renewed in the background."""
+        """Returns a session: a lease of `ttl` seconds that is kept alive in the background."""
         return AsyncSession(self, ttl, timeout)
 
     def lock(self, name: Data, ttl: int = 10, *, timeout: float | None = None) -> AsyncLock:
-        """Returns a lock, which a `with` statement or `acquire` acquires.
+        """Returns a distributed lock. Acquire it with a `with` statement or `acquire`.
 
         Args:
             name: The lock owns all keys under `name + "/"`: keep data and other locks out of it.
@@ -65,17 +66,19 @@ class AsyncClient(Store):
         return AsyncLock(self, name, ttl, timeout)
 
     def election(self, name: Data, ttl: int = 10) -> AsyncElection:
-        """Returns an election, which owns all keys under `name + "/"`. A leader that has died is
-        replaced after `ttl` seconds.
+        """Returns a leader election that uses all keys under `name + "/"`. A leader that has died
+        is replaced after `ttl` seconds.
         """
         return AsyncElection(self, name, ttl)
 
     def cache(self, prefix: Data, *, timeout: float | None = None) -> AsyncCache:
-        """Returns a local copy of the keys under `prefix`, which follows their changes."""
+        """Returns an in-memory copy of the keys under `prefix`, which a watch keeps up to date."""
         return AsyncCache(self, prefix, timeout)
 
     def service(self, name: str) -> AsyncService:
-        """Returns a service, for registration and discovery under the keys `name + "/"`."""
+        """Returns an object for registering and discovering the instances of the service `name`.
+        Registrations are stored under `name + "/"`.
+        """
         return AsyncService(self, name)
 
     async def close(self) -> None:

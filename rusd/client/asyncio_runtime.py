@@ -1,4 +1,4 @@
-"""The `Runtime` of `AsyncClient`: `grpc.aio`, and tasks of the running event loop."""
+"""The asyncio implementation of the client's I/O primitives, based on `grpc.aio` and tasks."""
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
@@ -23,8 +23,11 @@ T = TypeVar("T")
 
 
 async def _await_grpc(operation: Awaitable[T], is_closed: Callable[[], bool]) -> T:
-    """Awaits a gRPC operation. Raises StatusError, also if the client has closed it: grpc.aio
-    reports that as CancelledError, which would look like a cancellation of the caller's task.
+    """Awaits a gRPC operation, and converts its failure to StatusError.
+
+    grpc.aio raises CancelledError when this client closes the channel or stream. If `is_closed()`
+    is true, that also becomes StatusError, so that it is not mistaken for a cancellation of the
+    caller's task.
     """
     task = asyncio.current_task()
     assert task is not None
@@ -120,7 +123,9 @@ class _AsyncioCondition:
 
 
 class AsyncioRuntime:
-    """Suspends the calling task, and runs background work in tasks of the same event loop."""
+    """The I/O primitives of `AsyncClient`: waits suspend the calling task, and background work runs
+    in tasks on the same event loop.
+    """
 
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()

@@ -25,29 +25,38 @@ T = TypeVar("T")
 _PAGE_SIZE: Final = 1000
 _PROGRESS_TIMEOUT_S: Final = 0.1
 _RETRY_TIMEOUT_S: Final = 3.0
-"""A follower that waits for the cluster checks this often whether it was stopped."""
+"""Timeout for one attempt to start a watch or re-read keys. During an outage, it bounds how long
+`RangeFollower.advance` takes to notice `stop` while it starts a watch.
+"""
 
 
 class RangeFollower:
-    """Tracks the state of a key or a prefix at `revision`, by listing and then watching.
+    """Keeps an in-memory copy of one key or one prefix up to date, by listing the keys and then
+    watching them.
 
-    A single caller drives it by calling `advance`.
+    It has no background task: a single caller applies changes by calling `advance`.
     """
 
     def __init__(self, store: Store, key: Data, *, prefix: bool) -> None:
         self._store, self._key, self._prefix = store, key, prefix
         self.lock = threading.Lock()
-        """Guards the next three attributes against readers in other threads."""
+        """Guards `items`, `revision` and `last_change_revision` against readers in other
+        threads.
+        """
         self.items: dict[bytes, KeyValue] = {}
         self.revision = 0
         self.changed_at = 0
-        """The revision of the last event, or of the last listing that differed from `items`."""
+        """The revision at which the tracked keys last changed: that of the last watch event, or of
+        the last full read that found a difference.
+        """
         self._needs_listing = True
         self._is_stopped = False
         self._watch: AsyncWatch | None = None
 
     async def load(self, timeout: float | None) -> None:
-        """Lists the keys at one revision, each page within `timeout`. Raises ClientError."""
+        """Replaces the local copy with a paginated read of all tracked keys at one revision.
+        `timeout` applies to each page. Raises ClientError.
+        """
         get = Get(self._key, prefix=self._prefix, limit=_PAGE_SIZE)
         while True:
             try:
@@ -59,7 +68,7 @@ class RangeFollower:
             return
 
     def reset(self, listed: RangeResult) -> None:
-        """Sets the state to keys that the caller has already read."""
+        """Replaces the local copy and its revision with `listed`, the result of a range read."""
         items = {item.key: item for item in listed}
         with self.lock:
             if items != self.items or not self.changed_at:
@@ -68,8 +77,11 @@ class RangeFollower:
         self._needs_listing = False
 
     async def advance(self, deadline: float | None = None) -> bool:
-        """Waits for a later revision and applies it. Survives failovers and compaction. Returns
-        False at the monotonic time `deadline`, or once stopped. Raises ClientError.
+        """Waits for the next watch response, applies it to the local copy, and returns True. After
+        a compaction, it reads all keys again instead.
+
+        Returns False at the monotonic time `deadline`, or after `stop`. Survives failovers. Raises
+        ClientError.
         """
         transport = self._store._transport
         while not self._is_stopped:
@@ -112,9 +124,10 @@ class RangeFollower:
             self.revision = max(self.revision, watch.revision)
 
     async def skip_ahead(self, timeout: float) -> None:
-        """Moves `revision` to the store's, if a read shows that the keys are still the same.
+        """Advances the local copy's revision to the cluster's current one, if a read shows that
+        none of the tracked keys has changed.
 
-        Any caller may do this beside `advance`. Raises ClientError.
+        It is safe to call concurrently with `advance`. Raises ClientError.
         """
         with self.lock:
             revision, count = self.revision, len(self.items)
@@ -140,8 +153,10 @@ class RangeFollower:
 async def observe(
     store: Store, prefix: Data, summarize: Callable[[Iterable[KeyValue]], T]
 ) -> AsyncGenerator[T, None]:
-    """Yields a summary of the keys under `prefix` now and whenever it changes, until the client is
-    closed. The watch is cancelled by its finalizer, which is safe during garbage collection.
+    """Yields `summarize(items)` for the keys under `prefix`: once at the start, and again whenever
+    the result changes. Stops when the client is closed.
+
+    The underlying watch is cancelled by its finalizer, which is safe during garbage collection.
     """
     follower = RangeFollower(store, prefix, prefix=True)
     await follower.load(None)
@@ -161,15 +176,19 @@ class CacheReader(ABC):
 
     @abstractmethod
     def _current(self) -> RangeFollower:
-        """Returns the follower. Raises ClientError if it has stopped."""
+        """Returns the `RangeFollower` that holds the cached keys. Raises ClientError if the cache
+        is closed or can no longer be updated.
+        """
 
     @property
     def revision(self) -> int:
-        """The store revision that the cache's content corresponds to."""
+        """The cluster revision that the cached keys reflect."""
         return self._current().revision
 
     def snapshot(self) -> RangeResult:
-        """Returns all keys in key order, with their revision."""
+        """Returns a consistent copy of all cached keys in key order, with the revision that it
+        reflects.
+        """
         follower = self._current()
         with follower.lock:
             items, revision = list(follower.items.values()), follower.revision
@@ -177,7 +196,9 @@ class CacheReader(ABC):
         return RangeResult(tuple(items), len(items), False, revision)
 
     def get(self, key: Data) -> KeyValue | None:
-        """Returns a key by its full name, or None if it does not exist."""
+        """Returns the cached `KeyValue` for `key`, or None if there is none. `key` includes the
+        cache's prefix.
+        """
         follower = self._current()
         with follower.lock:
             return follower.items.get(to_bytes(key))
@@ -200,12 +221,11 @@ class CacheReader(ABC):
 
 
 class AsyncCache(CacheReader, AsyncResource):
-    """A copy of the keys under a prefix, which is kept current in the background.
+    """An in-memory copy of the keys under a prefix, which a background watch keeps up to date.
 
-    Its content is always that of one revision of the store, but it lags behind the store, without
-    limit while no member is available. If it cannot follow any more, because of a revoked
-    permission for example, reads raise that error. After it is closed, they raise
-    ClientClosedError.
+    It always reflects one revision of the cluster, but may be stale, without limit while no member
+    is available. If the watch fails permanently, for example because a permission was revoked,
+    reads raise that error. After the cache is closed, reads raise ClientClosedError.
     """
 
     def __init__(self, store: Store, prefix: Data, timeout: float | None = None) -> None:
@@ -264,8 +284,8 @@ class AsyncCache(CacheReader, AsyncResource):
         return True
 
     async def wait_for_change(self, revision: int, timeout: float | None = None) -> bool:
-        """Waits until a key has changed after `revision`, such as that of a `snapshot`. Returns
-        False after `timeout` seconds.
+        """Waits until any cached key has changed at a revision later than `revision`, which
+        typically comes from `snapshot`. Returns False after `timeout` seconds.
         """
         return await self._wait(lambda: self._follower.changed_at > revision, timeout)
 

@@ -1,4 +1,6 @@
-"""Converts operations to etcd's requests and responses to results, within a key namespace."""
+"""Converts between the client's types and etcd's protobuf messages, adding and removing the
+namespace (a key prefix).
+"""
 
 from typing import Any, Final
 
@@ -17,7 +19,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
 NO_END: Final = b"\0"
-"""The range end that selects all keys from the range's start on."""
+"""The special `range_end` that selects all keys greater than or equal to the start key."""
 _OPERATORS: Final = {"==": "EQUAL", "!=": "NOT_EQUAL", "<": "LESS", ">": "GREATER"}
 _TARGETS: Final = {
     "value": "VALUE",
@@ -39,7 +41,9 @@ def to_bytes(data: Data) -> bytes:
 
 
 class Codec:
-    """Adds `namespace` to the keys of requests, and removes it from those of responses."""
+    """Converts between the client's types and etcd's protobuf messages. It adds the key prefix
+    `namespace` to requests, and strips it from responses.
+    """
 
     def __init__(self, namespace: bytes) -> None:
         self.namespace = namespace
@@ -52,7 +56,9 @@ class Codec:
         return self.namespace + encoded
 
     def key_range(self, key: Data, prefix: bool, end: Data | None) -> tuple[bytes, bytes]:
-        """Returns a request's `key` and `range_end`. The range never leaves the namespace."""
+        """Returns the `key` and `range_end` request fields for a single key, a prefix, or the range
+        [`key`, `end`). The range is confined to the client's namespace.
+        """
         if not prefix and end is None:
             return self.key(key), b""
         if prefix and end is not None:
@@ -149,32 +155,38 @@ class Codec:
         raise TypeError(f"expected Get, Put, Delete or Txn, not {type(operation).__name__}")
 
     def item(self, kv: kv_pb2.KeyValue) -> KeyValue:
-        """Converts a protobuf KeyValue to the client's, without the namespace."""
+        """Converts a protobuf KeyValue to the client's `KeyValue`, stripping the namespace prefix
+        from the key.
+        """
         key = kv.key[self._namespace_length :]
         return KeyValue(key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
     def event(self, event: kv_pb2.Event) -> Event:
-        """Converts a protobuf watch event to the client's, without the namespace."""
+        """Converts a protobuf watch event to an `Event`, stripping the namespace prefix from its
+        keys.
+        """
         previous = self.item(event.prev_kv) if event.HasField("prev_kv") else None
         return Event(_EVENT_TYPES[event.type], self.item(event.kv), previous)
 
     def range_result(self, response: rpc.RangeResponse, revision: int) -> RangeResult:
-        """Converts a `RangeResponse` that was read at `revision`."""
+        """Converts a `RangeResponse` that was read at `revision` to a `RangeResult`."""
         items = tuple(map(self.item, response.kvs))
         return RangeResult(items, response.count, response.more, revision)
 
     def put_result(self, response: rpc.PutResponse, revision: int) -> PutResult:
-        """Converts the `PutResponse` of a put at `revision`."""
+        """Converts a `PutResponse` to a `PutResult`. `revision` is the revision of the put."""
         previous = self.item(response.prev_kv) if response.HasField("prev_kv") else None
         return PutResult(revision, previous)
 
     def delete_result(self, response: rpc.DeleteRangeResponse, revision: int) -> DeleteResult:
-        """Converts the `DeleteRangeResponse` of a delete at `revision`."""
+        """Converts a `DeleteRangeResponse` to a `DeleteResult`. `revision` is the revision after
+        the delete.
+        """
         return DeleteResult(revision, response.deleted, tuple(map(self.item, response.prev_kvs)))
 
     def txn_result(self, txn: Txn, response: rpc.TxnResponse, revision: int) -> TxnResult:
-        """Converts the `TxnResponse` to `txn`, with one result per operation of the executed
-        branch.
+        """Converts the `TxnResponse` for the request `txn` to a `TxnResult`, which has one result
+        per operation of the branch that ran.
         """
         results: list[RangeResult | PutResult | DeleteResult | TxnResult] = []
         branch = txn.success if response.succeeded else txn.failure

@@ -61,7 +61,9 @@ def _read_pem(path: FilePath) -> bytes:
 
 
 def _system_ca_bundle() -> bytes | None:
-    """Returns the system's CA bundle, or None for the one that grpcio ships."""
+    """Returns the contents of the system's CA bundle. Returns None if there is none, in which case
+    grpcio uses its built-in roots.
+    """
     import ssl
 
     path = ssl.get_default_verify_paths().cafile
@@ -69,8 +71,11 @@ def _system_ca_bundle() -> bytes | None:
 
 
 def _presented_certificate(target: str, options: Options) -> tuple[bytes, str]:
-    """Returns the certificate that the member presents, and a host name in it. gRPC cannot skip
-    verification, so the channel trusts exactly this certificate.
+    """Connects to `target` without verification, and returns its PEM certificate and a host name
+    that the certificate covers.
+
+    This implements `insecure_skip_tls_verify`: gRPC cannot skip verification, so the channel is set
+    up to trust exactly this certificate.
     """
     import socket
     import ssl

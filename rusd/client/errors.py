@@ -1,4 +1,6 @@
-"""The exceptions of the client. The class of a write's error says whether it may be applied."""
+"""The client's exceptions. For a failed write, the exception class tells whether the write may have
+been applied.
+"""
 
 from typing import Final
 
@@ -17,7 +19,9 @@ class ClientError(Exception):
 
 
 class UnavailableError(ClientError):
-    """No member served the request before its deadline. A write was not applied."""
+    """No member served the request before its deadline. If the request was a write, it was not
+    applied.
+    """
 
 
 class OutcomeUnknownError(ClientError):
@@ -34,7 +38,7 @@ class NoSpaceError(OutcomeUnknownError):
 
 
 class RejectedError(ClientError):
-    """The server rejected the request. A write was not applied."""
+    """The server rejected the request. If the request was a write, it was not applied."""
 
 
 class AuthError(RejectedError):
@@ -60,7 +64,9 @@ class SessionLostError(ClientError):
 
 
 class LockLostError(SessionLostError):
-    """A lock or a leadership may have passed to another client while it was in use."""
+    """A lock or an election's leadership was lost while in use, so another client may now
+    hold it.
+    """
 
 
 class ClientClosedError(ClientError):
@@ -68,7 +74,9 @@ class ClientClosedError(ClientError):
 
 
 class StatusError(ClientError):
-    """One attempt at one member failed. `Transport` turns this into one of the other errors."""
+    """The gRPC error status of a single attempt at one member. It is internal: `Transport` retries,
+    or converts it to a public `ClientError` subclass.
+    """
 
     def __init__(self, code: str, details: str) -> None:
         super().__init__(details, code, details)
@@ -91,7 +99,9 @@ STALE_TOKEN_ERRORS: Final = (
     "etcdserver: user name is empty",
     "etcdserver: the login has ended, log in again",
 )
-"""Errors that a new token can resolve. The server checks the token before it applies a write."""
+"""Server error messages after which the client should authenticate again. Retrying is safe, because
+the server checks the auth token before it applies a write.
+"""
 
 _NO_SPACE: Final = "etcdserver: mvcc: database space exceeded"
 AUTH_FAILED: Final = "etcdserver: authentication failed, invalid user ID or password"
@@ -113,7 +123,9 @@ _REJECTING_TEXTS: Final = (
     "etcdserver: corrupt cluster",
 )
 _REQUEST_TOO_LARGE: Final = "grpc: received message larger than max"
-"""The server's error for an oversized request. The client's own, for a response, lacks "grpc:"."""
+"""The prefix of the server's error message for an oversized request. The similar message that the
+gRPC client produces for an oversized response lacks "grpc:".
+"""
 _TRANSIENT_TEXTS: Final = (
     "Stream removed",
     "RST_STREAM",
@@ -122,19 +134,24 @@ _TRANSIENT_TEXTS: Final = (
     "raft proposal dropped",
     "raft: stopped",
 )
-"""Failures of a connection or a member that arrive with the code UNKNOWN or INTERNAL."""
+"""Fragments of error messages that indicate a transient connection or member failure, although
+their gRPC code is UNKNOWN or INTERNAL.
+"""
 
 
 def is_transient(status: ClientError) -> bool:
-    """Returns whether another member, or a later attempt, may serve the request."""
+    """Returns whether a failure is temporary, so that another member or a later attempt may
+    succeed.
+    """
     if status.code in ("UNKNOWN", "INTERNAL"):
         return any(text in status.details for text in _TRANSIENT_TEXTS)
     return status.code in ("UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED")
 
 
 def final_error(status: ClientError, *, is_write: bool) -> ClientError:
-    """Returns the error for a call that is not retried. A write's outcome is unknown unless the
-    status is a known rejection.
+    """Converts a gRPC error status to the exception that the caller sees once retries have stopped.
+
+    A failed write becomes OutcomeUnknownError unless the status is a known rejection.
     """
     code, details = status.code, status.details
     kind: type[ClientError]

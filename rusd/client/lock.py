@@ -30,8 +30,12 @@ from rusd.client.store import Store
 
 _REPEATABLE_TXN: Final = methods.TXN._replace(repeatable=True)
 _REREAD_INTERVAL_S: Final = 30.0
-"""A waiter reads the queue again this often. Some etcd releases drop a delete event at the
-compaction revision (etcd issue 18089), which would block the whole queue."""
+"""How often a client that waits for a lock re-reads the lock's keys instead of relying on its
+watch.
+
+Some etcd releases drop a delete event at the compaction revision (etcd issue 18089), which would
+block all waiters.
+"""
 
 
 async def _wait_deleted(
@@ -55,7 +59,9 @@ async def _wait_deleted(
 
 
 async def guard_key(store: Store, session: AsyncSession, item: KeyValue) -> None:
-    """Marks a session as lost when its key is deleted, or cannot be watched any more."""
+    """Watches `item`, a key attached to the session's lease, and marks `session` as lost when the
+    key is deleted or the watch fails permanently.
+    """
     reason = "its key was deleted"
     try:
         await _wait_deleted(store, session, item, item.mod_revision, None)
@@ -87,9 +93,11 @@ class AsyncLock:
         self._store, self._prefix, self._value = store, to_bytes(name) + b"/", to_bytes(value)
         self._ttl, self._timeout = ttl, timeout
         self._in_use = threading.Lock()
-        """Held from the start of `acquire` until its failure or `release`."""
+        """Detects concurrent use of this lock object. It is held from the start of `acquire` until
+        that call fails or `release` is called.
+        """
         self._acquisition: _Acquisition | None = None
-        """The last successful acquisition."""
+        """The session and key of the last successful `acquire`; None before the first."""
         self._is_acquired = False
 
     def _require_acquisition(self) -> _Acquisition:
@@ -99,7 +107,7 @@ class AsyncLock:
 
     @property
     def key(self) -> bytes:
-        """The key that represents this acquisition of the lock."""
+        """The key that this client wrote to acquire the lock: `<name>/<lease ID in hex>`."""
         return self._require_acquisition().item.key
 
     @property
@@ -111,7 +119,9 @@ class AsyncLock:
 
     @property
     def is_owner(self) -> Compare:
-        """A condition for `txn` that holds only while this acquisition has the lock."""
+        """A `Compare` for `txn` that is true only while this client still holds the lock from its
+        latest `acquire`. Use it to fence writes.
+        """
         key = self._store._codec.key(self.key)
         return Compare(key, "create_revision", "==", self.token, absolute=True)
 
@@ -127,7 +137,9 @@ class AsyncLock:
 
     @property
     def is_valid(self) -> bool:
-        """Whether the lock is held, and its lease cannot have expired yet. This makes no call."""
+        """Whether the lock is held and its lease cannot have expired yet. This is a local check,
+        without a request to the cluster.
+        """
         return self.remaining > 0
 
     def check(self) -> None:
@@ -156,8 +168,8 @@ class AsyncLock:
                 the lock's own `timeout`.
 
         Raises:
-            SessionLostError: The position in the queue was lost, as after an outage of `ttl`.
-            UnavailableError: The queue could not be joined within the client's timeout.
+            SessionLostError: The lease was lost while waiting, e.g. in an outage of `ttl` seconds.
+            UnavailableError: The lock's key could not be written within the client's timeout.
         """
         if not self._in_use.acquire(blocking=False):
             raise RuntimeError("this lock object is in use: create one for each thread or task")
@@ -176,8 +188,10 @@ class AsyncLock:
         return item is not None
 
     async def _contend(self, session: AsyncSession, deadline: float | None) -> KeyValue | None:
-        """Joins the queue, and returns this contender's key once it is first; None at
-        `deadline`.
+        """Writes this client's key under the lock's prefix, and waits until it is the oldest key
+        there, which means that it holds the lock.
+
+        Returns the key, or None if the monotonic time `deadline` passes first.
         """
         store = self._store
         key = self._prefix + b"%x" % session.lease
@@ -220,7 +234,9 @@ class AsyncLock:
         return item
 
     async def _read_two(self, txn: Txn, timeout: float | None) -> tuple[RangeResult, RangeResult]:
-        """Runs a repeatable transaction, and returns the results of its last two reads."""
+        """Runs an idempotent transaction with retries, and returns the results of its last two
+        operations, which must be range reads.
+        """
         codec = self._store._codec
         response = await self._store.call(_REPEATABLE_TXN, codec.txn_request(txn), timeout=timeout)
         *_, first, second = codec.txn_result(txn, response, response.header.revision).results
@@ -252,10 +268,14 @@ class AsyncLock:
 
 
 class AsyncLeadership(AsyncLock):
-    """A candidacy in an election: a lock whose holder publishes a value. Releasing it resigns."""
+    """A candidate in a leader election. It works like a lock: acquiring it waits to be elected and
+    publishes a value, and releasing it resigns.
+    """
 
     async def proclaim(self, value: Data, *, timeout: float | None = None) -> None:
-        """Changes the leader's value. Raises LockLostError if this is not the leader any more."""
+        """Updates the value that this leader publishes, without a new election. Raises
+        LockLostError if it is no longer the leader.
+        """
         self.check()
         put = Put(self.key, value, lease=self.lease)
         if not await self._store.txn([self.is_owner], [put], timeout=timeout):
@@ -270,10 +290,10 @@ class AsyncElection:
         self._store, self._name, self._ttl = store, to_bytes(name), ttl
 
     def campaign(self, value: Data, *, timeout: float | None = None) -> AsyncLeadership:
-        """Returns a candidacy with `value`, such as this process's address.
+        """Returns an election candidate that publishes `value`, such as this process's address.
 
-        Like a lock, it waits to be elected in a `with` statement or in `acquire`, for at most
-        `timeout` seconds.
+        Enter it with a `with` statement, or call `acquire`, to wait until it is elected, for at
+        most `timeout` seconds.
         """
         return AsyncLeadership(self._store, self._name, self._ttl, timeout, value)
 
@@ -284,8 +304,10 @@ class AsyncElection:
         return next(iter(found), None)
 
     def observe(self) -> AsyncGenerator[KeyValue | None, None]:
-        """Yields the leader now and after each change, or None while there is none. It can skip a
-        leader that is already gone. It stops when the client is closed.
+        """Yields the current leader's key and value, and again after each change; None while there
+        is no leader.
+
+        Short-lived leaders may be skipped. Iteration stops when the client is closed.
         """
         return observe(self._store, self._name + b"/", _oldest)
 

@@ -18,17 +18,18 @@ class Method(NamedTuple, Generic[Request, Response]):
     request: type[Request]
     response: type[Response]
     repeatable: bool = False
-    """Repeating the call does no harm, so it may be retried at another member."""
+    """Whether the call is idempotent, so that it may be retried at another member."""
     requires_leader: bool = False
-    """Whether a member without a leader should reject the call immediately.
+    """Whether to send etcd's require-leader metadata, so that a member without a leader rejects the
+    call immediately.
 
-    Set this only for a method that is repeatable, or that never returns "no leader" after it has
+    Set this only for a method that is `repeatable`, or that never returns "no leader" after it has
     proposed a change.
     """
 
 
 class MethodFactory:
-    """Defines the methods of one gRPC service."""
+    """Creates the `Method` descriptors of one gRPC service."""
 
     def __init__(self, name: str, *, requires_leader: bool = False) -> None:
         self._name, self._requires_leader = name, requires_leader
@@ -61,8 +62,11 @@ REVOKE: Final = _lease("LeaseRevoke", rpc.LeaseRevokeRequest, rpc.LeaseRevokeRes
 KEEP_ALIVE: Final = _lease(
     "LeaseKeepAlive", rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse, True
 )
-"""A stream with one request and one response is a unary call on the wire, and is made as one. So
-each renewal has a deadline, and a response cannot be mistaken for that of a later request."""
+"""The LeaseKeepAlive method, which this client calls as a unary RPC.
+
+A stream with one request and one response is identical to a unary call on the wire. This gives each
+renewal its own deadline, and a response cannot be mistaken for that of a later request.
+"""
 TIME_TO_LIVE: Final = _lease(
     "LeaseTimeToLive", rpc.LeaseTimeToLiveRequest, rpc.LeaseTimeToLiveResponse, True
 )
@@ -120,7 +124,9 @@ ROLE_REVOKE: Final = _auth(
 
 
 def for_request(method: Method[Request, Response], request: Request) -> Method[Request, Response]:
-    """Returns `method` with the retry rules that apply to this particular request."""
+    """Returns `method` with its retry and require-leader settings adjusted for `request`. For
+    example, a read-only transaction may be retried, and a serializable read needs no leader.
+    """
     if isinstance(request, rpc.RangeRequest) and request.serializable:
         return method._replace(requires_leader=False)
     if isinstance(request, rpc.TxnRequest):

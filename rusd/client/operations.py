@@ -43,8 +43,10 @@ class RangeOptions(TypedDict, total=False):
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Reads `key`, all keys with that `prefix`, or the keys from it to before `end`. The other
-    arguments are described in `RangeOptions`. The result is a `RangeResult`.
+    """A read operation in a transaction. It reads `key`, all keys that start with it if `prefix` is
+    true, or the range [`key`, `end`).
+
+    The other arguments are described in `RangeOptions`. The result is a `RangeResult`.
     """
 
     key: Data
@@ -66,7 +68,9 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Writes a key, with the arguments of `Client.put`. The result is a `PutResult`."""
+    """A write operation in a transaction. It takes the arguments of `Client.put`, and its result is
+    a `PutResult`.
+    """
 
     key: Data
     value: Data
@@ -79,7 +83,9 @@ class Put:
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Deletes keys, with the arguments of `Client.delete`. The result is a `DeleteResult`."""
+    """A delete operation in a transaction. It takes the arguments of `Client.delete`, and its
+    result is a `DeleteResult`.
+    """
 
     key: Data
     _: KW_ONLY

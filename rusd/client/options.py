@@ -46,7 +46,9 @@ class ClientOptions(TypedDict, total=False):
 
 
 class Options(NamedTuple):
-    """The endpoints and all `ClientOptions`, with their defaults."""
+    """The resolved settings of a client: its endpoints, and every `ClientOptions` field with
+    defaults filled in.
+    """
 
     endpoints: tuple[str, ...] = ("127.0.0.1:2379",)
     user: str = ""
@@ -80,7 +82,9 @@ class Options(NamedTuple):
         return target, has_files or self.insecure_skip_tls_verify or not self.insecure_transport
 
     def check_files(self) -> None:
-        """Raises OSError if a TLS file is unreadable, and ValueError if half a key pair is set."""
+        """Raises OSError if a TLS file is unreadable, and ValueError if only one of `cert` and
+        `key` is set.
+        """
         if bool(self.cert) != bool(self.key):
             raise ValueError(
                 f"KeyFile and CertFile must both be present[key: {self.key}, cert: {self.cert}]"
@@ -145,10 +149,11 @@ def _from_environment() -> dict[str, Any]:
 
 
 def resolve_options(endpoints: str | Sequence[str] | None, given: ClientOptions) -> Options:
-    """Returns the options of a new client. Raises ValueError, TypeError and OSError.
+    """Builds and validates a client's settings from its constructor arguments and ETCDCTL_*
+    variables. Raises ValueError, TypeError and OSError.
 
-    The environment is read only without `endpoints`, so that its credentials are never sent to
-    another cluster than the one that it describes.
+    The variables are read only if `endpoints` is None, so that their credentials are never sent to
+    a different cluster.
     """
     if endpoints is None:
         values = _from_environment()

@@ -1,4 +1,4 @@
-"""The life cycle that watches, sessions, caches and registrations share."""
+"""The base class that starts and closes watches, sessions, caches and service registrations."""
 
 from abc import ABC, abstractmethod
 from collections.abc import Generator

@@ -47,7 +47,9 @@ class RangeResult:
 
 @dataclass(frozen=True, slots=True)
 class PutResult:
-    """The `revision` of a put, and the `previous` key if it was requested and existed."""
+    """The result of a put: its `revision`, and the `previous` key-value if that was requested and
+    the key existed.
+    """
 
     revision: int
     previous: KeyValue | None
@@ -55,7 +57,9 @@ class PutResult:
 
 @dataclass(frozen=True, slots=True)
 class DeleteResult:
-    """The `revision` after a delete, the number of `deleted` keys, and those keys if requested."""
+    """The result of a delete: the `revision` after it, the number of `deleted` keys, and their
+    `previous` key-values if requested.
+    """
 
     revision: int
     deleted: int
@@ -81,7 +85,9 @@ class TxnResult:
 
 
 class EventType(StrEnum):
-    """PUT or DELETE. The expiry of a lease deletes its keys."""
+    """The type of a watch event: PUT or DELETE. Keys that are removed by lease expiry produce
+    DELETE events.
+    """
 
     PUT = "PUT"
     DELETE = "DELETE"
@@ -112,7 +118,7 @@ class Event(NamedTuple):
 
     @property
     def revision(self) -> int:
-        """The revision of the change. All events of one transaction have the same."""
+        """The revision of the change. All events of one transaction share a revision."""
         return self.item.mod_revision
 
 
@@ -175,7 +181,9 @@ class Alarm:
 
 @dataclass(frozen=True, slots=True)
 class KeyspaceHash:
-    """A member's `hash` of the history from `compact_revision` to `revision`."""
+    """The result of HashKV: a member's `hash` of all key versions from `compact_revision` to
+    `revision`.
+    """
 
     hash: int
     revision: int
@@ -184,7 +192,9 @@ class KeyspaceHash:
 
 @dataclass(frozen=True, slots=True)
 class AuthStatus:
-    """Whether auth is `enabled`, and a `revision` that increases with each change to it."""
+    """Whether authentication is `enabled`, and the auth store's `revision`, which increases with
+    each change to the auth configuration.
+    """
 
     enabled: bool
     revision: int
@@ -192,7 +202,7 @@ class AuthStatus:
 
 @dataclass(frozen=True, slots=True)
 class Permission:
-    """A role's access to `key`, or to the keys from `key` to before `range_end`."""
+    """A role's read or write permission on `key`, or on the range [`key`, `range_end`)."""
 
     type: PermissionType
     key: bytes

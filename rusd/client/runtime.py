@@ -1,4 +1,4 @@
-"""What differs between threads and asyncio: gRPC channels, waiting, and background work.
+"""The I/O primitives that let one client implementation run on either threads or asyncio.
 
 The client's logic is written once, as coroutines that await only a `Runtime`. In `ThreadRuntime`
 each of those operations blocks instead of suspending, so `run` finishes a coroutine in one step,
@@ -25,10 +25,10 @@ _JOIN_TIMEOUT_S: Final = 2.0
 
 
 class StreamingCall(Protocol):
-    """A streaming call, with serialized messages."""
+    """A bidirectional gRPC stream that sends and receives serialized protobuf messages."""
 
     def send(self, message: bytes | None) -> None:
-        """Queues a message. None closes the sending side."""
+        """Queues a serialized message for sending. None half-closes the stream."""
 
     async def receive(self) -> bytes | None:
         """Returns the next message, or None after the last. Raises StatusError."""
@@ -54,7 +54,9 @@ class Condition(Protocol):
     """Wakes up callers that wait for a change of state."""
 
     def notify(self) -> None:
-        """Makes all waiters evaluate their predicates again. Call it after the change."""
+        """Wakes all waiters so that they re-evaluate their predicates. Call it after changing the
+        state that they wait for.
+        """
 
     async def wait_for(self, predicate: Callable[[], object], timeout: float | None) -> bool:
         """Waits until `predicate` is true or `timeout` seconds have passed; returns its value."""
@@ -64,7 +66,9 @@ class Runtime(Protocol):
     """The concurrency primitives of one client, based on either threads or asyncio."""
 
     def channel(self, target: str, credentials: Any, options: ChannelOptions) -> GrpcChannel:
-        """Returns a channel that connects with its first call; with TLS if it has credentials."""
+        """Creates a gRPC channel to `target`, which connects on its first call. It uses TLS unless
+        `credentials` is None.
+        """
 
     def condition(self) -> Condition:
         """Returns a new condition variable."""
@@ -76,11 +80,18 @@ class Runtime(Protocol):
         """Calls a blocking function without blocking an event loop, and returns its result."""
 
     async def join(self) -> None:
-        """Waits for the background work of a closed client."""
+        """Waits for the threads or tasks started by `spawn` to exit. Called when the client
+        closes.
+        """
 
 
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
-    """Runs a coroutine that uses a `ThreadRuntime` to its end, and returns its result."""
+    """Runs a coroutine of the blocking client to completion without an event loop, and returns its
+    result.
+
+    This works because `ThreadRuntime` operations block instead of suspending. Raises RuntimeError
+    if the coroutine suspends.
+    """
     try:
         coroutine.send(None)
     except StopIteration as finished:
@@ -91,8 +102,8 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def iterate(source: AsyncGenerator[T, None]) -> Generator[T, None, None]:
-    """Iterates over an asynchronous generator that uses a `ThreadRuntime`, blocking as
-    `run` does.
+    """Turns an async generator of the blocking client into an ordinary generator. No event loop is
+    needed, because `ThreadRuntime` operations block instead of suspending.
     """
     try:
         while True:
@@ -187,7 +198,9 @@ class _ThreadCondition:
 
 
 class ThreadRuntime:
-    """Blocks the calling thread, and runs background work in daemon threads."""
+    """The I/O primitives of the blocking `Client`: waits block the calling thread, and background
+    work runs in daemon threads.
+    """
 
     def __init__(self) -> None:
         self._threads: set[threading.Thread] = set()

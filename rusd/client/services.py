@@ -27,7 +27,9 @@ class Instance:
 
 
 class AsyncRegistration(AsyncResource):
-    """Keeps an instance registered, and registers it again whenever its session is lost."""
+    """Keeps a service instance registered for discovery, under a lease. If the lease or the key is
+    lost, it registers the instance again.
+    """
 
     def __init__(self, store: Store, service: str, instance: Instance, ttl: int) -> None:
         self._store, self._ttl = store, ttl
@@ -76,7 +78,9 @@ class AsyncRegistration(AsyncResource):
                 log.warning("cannot register %r, trying again: %s", self._key, error)
 
     async def close(self) -> None:
-        """Removes the instance. If the cluster is unavailable, it disappears after its TTL."""
+        """Deregisters the service instance. If the cluster is unavailable, the registration
+        disappears when its lease expires.
+        """
         self._is_closed = True
         if self._session is not None:
             await self._session.close()
@@ -89,8 +93,11 @@ class AsyncService:
         self._store, self._name = store, name
 
     def register(self, address: str, metadata: Any = None, *, ttl: int = 10) -> AsyncRegistration:
-        """Registers an instance until the registration is closed, or for `ttl` seconds after this
-        process has died. `metadata` is anything that `json.dumps` accepts.
+        """Registers a service instance at `address`, and keeps it registered until the returned
+        object is closed.
+
+        If this process dies, the registration expires after `ttl` seconds. `metadata` is anything
+        that `json.dumps` accepts.
         """
         return AsyncRegistration(self._store, self._name, Instance(address, metadata), ttl)
 
@@ -99,12 +106,16 @@ class AsyncService:
         return _instances(await self._store.get_prefix(f"{self._name}/", timeout=timeout))
 
     def observe(self) -> AsyncGenerator[tuple[Instance, ...], None]:
-        """Yields the instances now and after each change. It stops when the client is closed."""
+        """Yields the service's registered instances, and again after each change. Iteration stops
+        when the client is closed.
+        """
         return observe(self._store, f"{self._name}/", _instances)
 
 
 def _instances(items: Iterable[KeyValue]) -> tuple[Instance, ...]:
-    """Parses registrations. Like etcd's Go client, it skips values that are not registrations."""
+    """Parses key-values into service instances, in key order. Like etcd's Go client, it skips
+    values that are not valid registrations.
+    """
     instances = []
     for item in sorted(items, key=lambda item: item.key):
         try:

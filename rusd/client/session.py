@@ -1,7 +1,9 @@
-"""A session: a lease that is renewed in the background, and whose holder can check it locally.
+"""Sessions: leases that are kept alive in the background, and whose validity can be checked without
+a request.
 
-The model is `Session` in etcd's clientv3/concurrency. That one measures the TTL from the arrival
-of a response, so the lease can expire first (etcd issue 19091). This one measures from the request.
+The model is `Session` in etcd's clientv3/concurrency. etcd's client measures the TTL from the
+arrival of a response, so the lease can expire before the client notices (etcd issue 19091). This
+module measures it from when the request was sent.
 """
 
 import threading
@@ -21,26 +23,38 @@ from rusd.client.store import Store
 from rusd.client.transport import log
 
 SAFETY_MARGIN_TTL_FRACTION: Final = 0.1
-"""The fraction of the TTL by which a session counts as lost before its lease can expire.
+"""How early a session is treated as lost, before its lease can expire on the server, as a fraction
+of the TTL.
 
-It covers different clock rates, and gives the holder time to stop.
+The margin covers clock drift, and gives the application time to stop.
 """
 _RENEW_AFTER_TTL_FRACTION: Final = 1 / 3
+"""The time between lease renewals, as a fraction of the TTL."""
 _ATTEMPT_TIMEOUT_TTL_FRACTION: Final = 1 / 5
-"""Fractions of the TTL: when to renew, and each attempt's timeout. Three members can be tried."""
+"""The timeout of one lease renewal attempt, as a fraction of the TTL. It leaves time to try three
+members before the session is lost.
+"""
 _MAX_SLEEP_S: Final = 1.0
-"""Timers do not run while the machine is suspended, so long waits check `now` this often."""
+"""The longest single sleep while waiting on a session. Timers do not run while the machine is
+suspended, so longer waits re-read the clock this often.
+"""
 
 now: Callable[[], float] = (
     partial(time.clock_gettime, time.CLOCK_BOOTTIME)
     if hasattr(time, "CLOCK_BOOTTIME")
     else time.monotonic
 )
-"""Seconds on a clock that, on Linux, also counts the time for which the machine was suspended."""
+"""Returns monotonic time in seconds. On Linux it includes time spent in system suspend
+(CLOCK_BOOTTIME).
+"""
 
 
 class AsyncSession(AsyncResource):
-    """A lease that is renewed until the session is closed or lost. A lost session stays lost."""
+    """A lease that is kept alive in the background until the session is closed.
+
+    The session is lost if the lease is revoked or is not renewed in time. A lost session never
+    becomes valid again.
+    """
 
     def __init__(self, store: Store, ttl: int, timeout: float | None = None) -> None:
         if not isinstance(ttl, int) or ttl < 1:
@@ -50,7 +64,9 @@ class AsyncSession(AsyncResource):
         self._lease = 0
         self._lock = threading.Lock()
         self._renewed_at = float("-inf")
-        """When the last acknowledged grant or renewal was sent; the server got it later."""
+        """When the last successful lease grant or renewal request was sent. The server restarted
+        the TTL later than this, so expiry computed from it is conservative.
+        """
         self._loss_reason = ""
         """Why the session is lost; empty while it is not."""
         self._is_revoked = False
@@ -82,8 +98,11 @@ class AsyncSession(AsyncResource):
 
     @property
     def is_valid(self) -> bool:
-        """Whether the lease cannot have expired yet. Each use reads the clock, so this is correct
-        even if the process was paused. It does not foresee a revocation by another client.
+        """Whether the session is open and its lease cannot have expired yet, judged by the local
+        clock.
+
+        This is correct even after the process was paused. It does not detect a revocation by
+        another client until the next renewal.
         """
         return self.remaining > 0
 

@@ -1,4 +1,4 @@
-"""The key-value, watch and lease calls, on which the recipes are built."""
+"""The client's key-value, watch and lease calls. Locks, elections and caches are built on them."""
 
 from collections.abc import AsyncGenerator, Callable, Sequence
 from time import monotonic
@@ -30,7 +30,7 @@ _REPEATABLE_REVOKE = methods.REVOKE._replace(repeatable=True)
 
 
 class Store:
-    """The keys and leases of a cluster, within a namespace.
+    """The client's key-value, watch and lease calls, with an optional key prefix (namespace).
 
     Each call has a `timeout` in seconds, by default the client's, which includes retries. A call
     raises UnavailableError if it was not served in time, and RejectedError if the server rejects
@@ -44,8 +44,10 @@ class Store:
     async def call(
         self, method: Method[Request, Response], request: Request, *, timeout: float | None = None
     ) -> Response:
-        """Makes a unary call of `rusd.client.methods` with protobuf messages, with the same retry
-        rules as the other calls. The namespace is not applied.
+        """Sends a raw protobuf `request` to a unary `method` from `rusd.client.methods`, and
+        returns the protobuf response.
+
+        The client's usual failover and retries apply, but its namespace is not added to keys.
         """
         return await self._transport.call(method, request, timeout)
 
@@ -82,7 +84,9 @@ class Store:
         timeout: float | None = None,
         **options: Unpack[RangeOptions],
     ) -> RangeResult:
-        """Returns the keys from `start` to before `end`, or to the last key if `end` is None."""
+        """Returns the keys in the range [`start`, `end`). If `end` is None, returns all keys from
+        `start` on.
+        """
         return await self._read(Get(start, end=NO_END if end is None else end, **options), timeout)
 
     async def _read(self, get: Get, timeout: float | None) -> RangeResult:
@@ -101,10 +105,12 @@ class Store:
         page_size: int = 1000,
         timeout: float | None = None,
     ) -> AsyncGenerator[KeyValue, None]:
-        """Yields the keys with the prefix `key`, or those from `key` to before `end`, in key order.
+        """Yields all keys with the prefix `key`, or those in the range [`key`, `end`), in key
+        order.
 
-        It reads `page_size` keys at a time, each page within `timeout`, and all at one revision:
-        `revision`, or the newest. Raises CompactedError if that is compacted before the last page.
+        It reads `page_size` keys per request, and `timeout` applies to each request. All pages are
+        read at `revision`, by default the current one. Raises CompactedError if that revision is
+        compacted before the last page.
         """
         if page_size < 1:
             raise ValueError("page_size must be positive")
@@ -144,7 +150,7 @@ class Store:
         """Writes a key.
 
         Args:
-            lease: The ID of a lease, with which the key is deleted. Raises LeaseNotFoundError.
+            lease: The ID of the lease to attach. Raises LeaseNotFoundError if it does not exist.
             previous: Return the key as it was before.
             keep_lease: Keep the lease of the existing key. Otherwise a put replaces it.
             keep_value: Keep the value of the existing key; `value` must be empty.
@@ -162,8 +168,10 @@ class Store:
         previous: bool = False,
         timeout: float | None = None,
     ) -> DeleteResult:
-        """Deletes `key`, all keys with that `prefix`, or the keys from it to before `end`. With
-        `previous`, the result has the deleted keys.
+        """Deletes `key`, all keys that start with it if `prefix` is true, or the range [`key`,
+        `end`).
+
+        With `previous`, the result includes the deleted key-values.
         """
         request = self._codec.delete_request(Delete(key, prefix=prefix, end=end, previous=previous))
         response = await self._transport.call(methods.DELETE_RANGE, request, timeout)
@@ -224,8 +232,11 @@ class Store:
     async def compact(
         self, revision: int, *, physical: bool = False, timeout: float | None = None
     ) -> None:
-        """Discards the history of all keys, in all namespaces, before `revision`. With `physical`,
-        waits until it is removed from disk. Raises CompactedError if that was done already.
+        """Compacts the whole cluster's key history before `revision`, regardless of the client's
+        namespace.
+
+        With `physical`, waits until the old versions are removed from disk. Raises CompactedError
+        if `revision` is already compacted.
         """
         request = rpc.CompactionRequest(revision=revision, physical=physical)
         await self._transport.call(methods.COMPACT, request, timeout)
@@ -241,7 +252,7 @@ class Store:
         only: EventType | None = None,
         timeout: float | None = None,
     ) -> AsyncWatch:
-        """Watches `key`, all keys with that `prefix`, or the keys from it to before `end`.
+        """Watches `key`, all keys that start with it if `prefix` is true, or [`key`, `end`).
 
         Args:
             start_revision: The first revision to report; by default the next one after the watch
@@ -265,8 +276,10 @@ class Store:
         return AsyncWatch(self._watches, self._codec, request, timeout)
 
     async def grant_lease(self, ttl: int, *, lease: int = 0, timeout: float | None = None) -> Lease:
-        """Creates a lease that expires after `ttl` seconds, or after the server's minimum TTL.
-        `lease` chooses its ID. It is not renewed: for that, use `session`.
+        """Creates a lease of `ttl` seconds. The server raises a shorter TTL to its minimum.
+
+        `lease` is the ID to use; 0 lets the server choose. The lease is not kept alive
+        automatically: use `session` for that.
         """
         request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease)
         response = await self._transport.call(
@@ -283,8 +296,10 @@ class Store:
         return ttl
 
     async def revoke_lease(self, lease: int, *, timeout: float | None = None) -> None:
-        """Deletes a lease and its keys, if it exists. Unlike after other writes, the lease may be
-        gone after an UnavailableError, because this call is always retried.
+        """Revokes a lease, which deletes its keys. Does nothing if the lease does not exist.
+
+        This call is always retried, so unlike other writes it may have taken effect even if it
+        raises UnavailableError.
         """
         try:
             await self._transport.call(
@@ -296,8 +311,8 @@ class Store:
     async def lease_info(
         self, lease: int, *, keys: bool = False, timeout: float | None = None
     ) -> LeaseInfo | None:
-        """Returns a lease, or None if it does not exist; with `keys`, also its keys that are in
-        the namespace.
+        """Returns a lease's remaining and granted TTL, or None if the lease does not exist. With
+        `keys`, the result also lists the attached keys in the client's namespace.
         """
         request = rpc.LeaseTimeToLiveRequest(ID=lease, keys=keys)
         response = await self._transport.call(methods.TIME_TO_LIVE, request, timeout)

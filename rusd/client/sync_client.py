@@ -1,4 +1,6 @@
-"""`Client` and its objects: typed, blocking facades over the asyncio classes, without logic."""
+"""The blocking `Client`, and its watches, locks and other objects. Each is a thin wrapper around
+the corresponding async class.
+"""
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
 from functools import wraps
@@ -33,7 +35,9 @@ class _Facade(Generic[Core]):
 def _returning(
     method: Callable[Concatenate[Any, P], Core], convert: Callable[[Core], T]
 ) -> Callable[Concatenate[Any, P], T]:
-    """Returns a facade's method that calls `method` of its core, and converts the result."""
+    """Builds a method for a blocking wrapper class. It calls `method` on the wrapped async object,
+    and passes the result through `convert`.
+    """
 
     @wraps(method)
     def call(self: _Facade[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -55,7 +59,9 @@ def _iterating(
 
 
 class _Resource(_Facade[ResourceCore]):
-    """A facade that starts its asynchronous core on creation, and closes it on context exit."""
+    """The base class for blocking wrappers of watches, sessions, caches and registrations. It
+    starts the wrapped async object when created, and closes it at the end of a `with` block.
+    """
 
     def __init__(self, core: ResourceCore) -> None:
         super().__init__(run(core.__aenter__()))
@@ -75,7 +81,9 @@ class Watch(_Resource[AsyncWatch]):
 
     @property
     def revision(self) -> int:
-        """The revision up to which all events were returned."""
+        """The revision up to which this watch has delivered all events. To resume, start a new
+        watch at the next revision.
+        """
         return self._core.revision
 
     @property
@@ -116,7 +124,9 @@ class Session(_Resource[AsyncSession]):
 
     @property
     def is_valid(self) -> bool:
-        """Whether the lease cannot have expired yet. Each use reads the clock."""
+        """Whether the session is open and its lease cannot have expired yet, judged by the local
+        clock.
+        """
         return self._core.is_valid
 
     def check(self) -> None:
@@ -131,7 +141,7 @@ class _Lock(_Facade[LockCore]):
 
     @property
     def key(self) -> bytes:
-        """The holder's key."""
+        """The key that this client wrote to acquire the lock: `<name>/<lease ID in hex>`."""
         return self._core.key
 
     @property
@@ -141,7 +151,9 @@ class _Lock(_Facade[LockCore]):
 
     @property
     def is_owner(self) -> Compare:
-        """A condition for `txn` that holds only while this acquisition has the lock."""
+        """A `Compare` for `txn` that is true only while this client still holds the lock from its
+        latest `acquire`. Use it to fence writes.
+        """
         return self._core.is_owner
 
     @property
@@ -156,7 +168,9 @@ class _Lock(_Facade[LockCore]):
 
     @property
     def is_valid(self) -> bool:
-        """Whether the lock is held, and its lease cannot have expired yet. This makes no call."""
+        """Whether the lock is held and its lease cannot have expired yet. This is a local check,
+        without a request to the cluster.
+        """
         return self._core.is_valid
 
     def check(self) -> None:
@@ -326,8 +340,10 @@ class Client:
     def call(
         self, method: Method[Request, Response], request: Request, *, timeout: float | None = None
     ) -> Response:
-        """Makes a unary call of `rusd.client.methods` with protobuf messages, with the same retry
-        rules as the other calls. The namespace is not applied.
+        """Sends a raw protobuf `request` to a unary `method` from `rusd.client.methods`, and
+        returns the protobuf response.
+
+        The client's usual failover and retries apply, but its namespace is not added to keys.
         """
         return run(self._core.call(method, request, timeout=timeout))
 

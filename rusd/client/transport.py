@@ -32,25 +32,32 @@ from rusd.pb.rpc_pb2 import AuthenticateRequest
 log: Final = logging.getLogger("rusd.client")
 
 PROBE_METHOD: Final = "/grpc.health.v1.Health/Check"
-"""The method that probes a member. It needs no permission, and even UNIMPLEMENTED proves
-liveness.
+"""The gRPC method that the client calls to check that a member is alive. It needs no permission,
+and even an UNIMPLEMENTED response proves liveness.
 """
 _REQUIRE_LEADER: Final[Metadata] = (("hasleader", "true"),)
 _NOT_CONNECTED_MESSAGE: Final = "failed to connect to all addresses"
-"""How gRPC fails a call for which it had no connection, and which it therefore never sent."""
+"""The start of gRPC's error message when it could not connect. It proves that the request was never
+sent, so even a write can be retried.
+"""
 _MAX_SILENCE_BEFORE_WRITE_S: Final = 1.0
-"""A member that has been silent for longer is probed before it gets a write. So a member that
-failed while the client was idle causes a failover, not an unknown outcome."""
+"""If a member has not responded for this long, the client probes it before sending it a write.
+
+A member that failed while the client was idle then causes a failover, instead of a write with an
+unknown outcome.
+"""
 _MAX_LOGINS_PER_CALL: Final = 3
 _MIN_BACKOFF_S: Final = 0.025
 _MAX_BACKOFF_S: Final = 0.5
 _MAX_TIMEOUT_S: Final = 365 * 24 * 3600.0
-"""gRPC's deadlines overflow for much larger values."""
+"""The upper limit for a call's timeout, one year. Much larger values overflow gRPC's deadlines."""
 _NEVER: Final = float("-inf")
 
 
 class MemberConnection:
-    """A channel to one member. It is closed once it is retired and has no calls."""
+    """A gRPC channel to one member, with its liveness timestamps. After the client fails over to
+    another member, the channel stays open until its last call finishes.
+    """
 
     def __init__(self, endpoint: str, channel: GrpcChannel) -> None:
         self.endpoint, self.channel = endpoint, channel
@@ -59,11 +66,15 @@ class MemberConnection:
         self.responded_at = _NEVER
         """When the member last responded."""
         self.healthy_at = monotonic()
-        """When the member last showed that it has a leader. The next probe is timed from this."""
+        """The monotonic time of the last response that proved that the member has a leader. The
+        next health probe is scheduled from it.
+        """
 
 
 class OpenStream:
-    """A streaming call at one member. The caller closes it."""
+    """An open gRPC stream to one member, with the connection and auth token that it uses. The
+    caller must close it.
+    """
 
     def __init__(
         self,
@@ -83,7 +94,9 @@ class OpenStream:
 
 
 class Transport:
-    """The connections of one client. Creating it does no I/O."""
+    """Sends one client's gRPC calls to the cluster, with failover, retries and authentication. It
+    connects on the first call.
+    """
 
     def __init__(
         self,
@@ -97,17 +110,25 @@ class Transport:
         self.options, self.runtime, self._on_failure = options, runtime, on_failure
         self.closed = False
         self.failures: dict[str, str] = {}
-        """By endpoint, why its last attempt failed. A successful call clears it."""
+        """Maps each endpoint to the reason for its last failure, for error messages. Any successful
+        unary call clears the map.
+        """
         self._lock = threading.RLock()
-        """Reentrant, because the garbage collector can close an abandoned stream at any point."""
+        """Guards the transport's connection state. It is reentrant, because the garbage collector
+        can close an abandoned stream while the lock is held.
+        """
         self._endpoint_index = 0
         """The position, in `options.endpoints`, of the member that gets new calls."""
         self._current: MemberConnection | None = None
-        """The connection to that member. All others are retired."""
+        """The connection that new calls use; None until the next member is dialed. Other
+        connections only finish their open calls.
+        """
         self._connections: set[MemberConnection] = set()
         self._is_monitoring = False
         self._token: str | None = None if options.user else options.token
-        """None if the next call has to authenticate first; empty if no token is needed."""
+        """The auth token sent with each call. None means that the next call must authenticate
+        first, and "" that no token is needed.
+        """
         self._is_logging_in = False
         self._conditions: WeakSet[Condition] = WeakSet()
         self._changed = self.condition()
@@ -147,7 +168,9 @@ class Transport:
             raise ClientClosedError("the client is closed")
 
     def deadline(self, timeout: float | None) -> float:
-        """Returns the monotonic time at which a call with this timeout, or the default, fails."""
+        """Returns the monotonic time `timeout` seconds from now. None selects the client's default
+        timeout.
+        """
         return monotonic() + min(
             self.options.timeout if timeout is None else timeout, _MAX_TIMEOUT_S
         )
@@ -160,8 +183,10 @@ class Transport:
         *,
         retry: bool = True,
     ) -> Response:
-        """Makes a unary call within `timeout` seconds. Without `retry`, the failure of one member
-        is final. Raises ClientError.
+        """Makes a unary call within `timeout` seconds, failing over to other members when a retry
+        is safe.
+
+        If `retry` is false, the first member failure is raised instead. Raises ClientError.
         """
         deadline = self.deadline(timeout)
         method = for_request(method, request)
@@ -209,8 +234,8 @@ class Transport:
     async def open(
         self, method: Method[Request, Response], deadline: float, timeout: float | None = None
     ) -> OpenStream:
-        """Opens a stream at a member that responds before `deadline`. `timeout` limits the life of
-        the stream. Raises ClientError.
+        """Opens a gRPC stream to a live member, trying members until the monotonic time `deadline`.
+        `timeout` limits the stream's lifetime in seconds. Raises ClientError.
         """
         while True:
             token = await self.token(deadline)
@@ -260,7 +285,9 @@ class Transport:
             await self.back_off(failures, min(deadline, end))
 
     def deadline_error(self) -> UnavailableError:
-        """Returns the error of a call whose deadline has passed, with each member's failure."""
+        """Builds the UnavailableError for a call that timed out. Its message lists the last failure
+        of each endpoint.
+        """
         reasons = "; ".join(
             f"{name}: {text}" for name, text in sorted(self.failures.copy().items())
         )
@@ -333,7 +360,9 @@ class Transport:
         self._on_failure(endpoint)
 
     async def back_off(self, failures: int, deadline: float | None = None) -> None:
-        """Pauses after a failure, unless there are members left that were not tried yet."""
+        """Sleeps before a retry, with exponential backoff and jitter, but not past `deadline`.
+        Returns immediately until `failures` reaches the number of endpoints.
+        """
         if rounds := failures // len(self.options.endpoints):
             pause = min(_MIN_BACKOFF_S * 2 ** min(rounds, 10), _MAX_BACKOFF_S)
             pause *= 0.5 + os.urandom(1)[0] / 512  # jitter, so that clients do not return together
@@ -377,7 +406,9 @@ class Transport:
             await self.back_off(failures, deadline)
 
     def _acquire(self) -> tuple[MemberConnection | None, int]:
-        """Counts a call on the current connection, if there is one. Also returns its position."""
+        """Returns the current member connection, or None, and the index of its endpoint. Increments
+        the connection's count of open calls, so the caller must release it.
+        """
         with self._lock:
             connection, index = self._current, self._endpoint_index
             if connection is None:
@@ -403,7 +434,9 @@ class Transport:
         connection.channel.close()
 
     async def _dial(self, endpoint: str) -> MemberConnection:
-        """Returns a new, retired connection. Raises StatusError and ClientClosedError."""
+        """Creates a connection to `endpoint`, without making it the one that new calls use. Raises
+        StatusError and ClientClosedError.
+        """
         prepare = partial(channel_arguments, endpoint, self.options)
         try:
             if self.options.insecure_skip_tls_verify:
@@ -421,8 +454,10 @@ class Transport:
         raise ClientClosedError("the client is closed")
 
     async def _dial_current(self, index: int) -> None:
-        """Makes a connection to the endpoint at `index` the current one, unless another call has
-        changed the current one in the meantime. Raises StatusError.
+        """Connects to the endpoint at `index` and routes new calls to it, unless a concurrent call
+        has already connected or failed over.
+
+        On failure, moves on to the next endpoint and raises StatusError.
         """
         endpoint = self.options.endpoints[index]
         try:
@@ -480,10 +515,11 @@ class Transport:
         return True
 
     async def _replace_if_unhealthy(self, suspect: MemberConnection) -> None:
-        """Closes `suspect` if it fails a probe both before and after a new connection passes one.
+        """Closes the connection `suspect` and fails over, if it fails two health probes and a new
+        connection passes one in between.
 
-        Closing makes the outcome of its open writes unknown. That would gain nothing if the whole
-        cluster were electing a leader, or if this process had merely been paused.
+        Closing makes the outcome of its in-flight writes unknown. That would gain nothing if the
+        whole cluster were electing a leader, or if this process had merely been paused.
         """
         options, endpoints = self.options, self.options.endpoints
         if await self._is_healthy(suspect, options.keepalive_timeout):

@@ -1,4 +1,6 @@
-"""A watch: the changes of a key or a range, once each and in order."""
+"""The client's watch object, which delivers each change to a key or range exactly once and in
+order.
+"""
 
 from collections import deque
 from time import monotonic
@@ -45,8 +47,10 @@ class AsyncWatch(AsyncResource):
 
     @property
     def revision(self) -> int:
-        """The revision up to which all events were returned. A new watch with `start_revision` one
-        higher continues this one, but repeats a transaction that was returned only in part.
+        """The revision up to which this watch has delivered all events.
+
+        To resume, start a new watch at the next revision. If only some events of a transaction were
+        delivered, the new watch repeats them.
         """
         return self._events[0].revision - 1 if self._events else self._revision
 
@@ -56,8 +60,11 @@ class AsyncWatch(AsyncResource):
         return self._is_closed or self._stream.transport.closed
 
     async def poll(self, timeout: float | None = None) -> list[Event]:
-        """Returns the next events, and never splits a transaction. Returns an empty list after
-        `timeout` seconds, or if the watch is closed. Raises the errors of iteration.
+        """Waits for events, and returns the next batch. The events of one transaction are never
+        split across batches.
+
+        Returns an empty list after `timeout` seconds, or if the watch is closed. Raises the same
+        errors as iteration, such as CompactedError and AuthError.
         """
         deadline = None if timeout is None else monotonic() + timeout
         while not self._events:
@@ -68,7 +75,9 @@ class AsyncWatch(AsyncResource):
         return events
 
     async def _receive(self, timeout: float | None) -> bool:
-        """Takes one response, which may have no events. Returns whether there was one."""
+        """Waits for one watch response, and queues its events, if it has any. Returns False after
+        `timeout` seconds, or if the watch is closed.
+        """
         if not self._is_started:
             await self._start()  # if this fails or is cancelled, the next call tries again
             self._is_started = True

@@ -27,13 +27,19 @@ from rusd.client.transport import OpenStream, Transport
 from rusd.pb import rpc_pb2 as rpc
 
 MAX_BUFFER_BYTES: Final = 4 << 20
-"""A subscription that has buffered more is paused. It can exceed this by one response."""
+"""The limit on one watch's unread responses. Above it, the client cancels the server-side watcher,
+and recreates it once the consumer catches up. The buffer can exceed the limit by one response.
+"""
 _RESPONSE_OVERHEAD_BYTES: Final = 1024
 """What a parsed response costs in memory beyond its size on the wire."""
 PROGRESS_INTERVAL_S: Final = 5.0
-"""Progress requests keep the resume revision of a quiet watch ahead of compaction."""
+"""How often the client requests a watch progress notification. This advances the resume revision of
+idle watches, so that it is not compacted before a reconnect.
+"""
 _MIN_VERSION_WITH_SAFE_PROGRESS: Final = (3, 5, 13)
-"""Earlier etcd releases can report a revision before they have sent its events."""
+"""The oldest etcd version whose watch progress notifications can be trusted. Earlier versions can
+report a revision before they have sent its events.
+"""
 _BROADCAST_WATCH_ID: Final = -1
 _MAX_LOGINS: Final = 3
 _PROGRESS_REQUEST: Final = rpc.WatchRequest(
@@ -42,16 +48,22 @@ _PROGRESS_REQUEST: Final = rpc.WatchRequest(
 
 
 class Subscription:
-    """One watch: its position, and the responses that its consumer has not taken yet."""
+    """The client-side state of one watch: the revision to resume from, and the responses that its
+    consumer has not read yet.
+    """
 
     def __init__(
         self, request: rpc.WatchCreateRequest, changed: Condition, reports_progress: bool
     ) -> None:
         self.request, self.changed = request, changed
         self.reports_progress = reports_progress
-        """Whether responses without events are buffered when they advance the position."""
+        """Whether progress notifications that advance the watch's resume revision are passed on to
+        the consumer.
+        """
         self.awaits_progress = False
-        """Whether the next response to a progress request is buffered in any case."""
+        """Whether the consumer has explicitly requested a progress notification. If so, the next
+        one is delivered even if the revision has not advanced.
+        """
         self.buffer: deque[tuple[rpc.WatchResponse, int]] = deque()
         self.buffered_bytes = 0
         self.watcher: _Watcher | None = None
@@ -60,21 +72,29 @@ class Subscription:
         self.first_revision = request.start_revision
         self.is_paused = False
         self.is_closed = False
-        """Set without a lock by the finalizer of an abandoned watch."""
+        """Whether the watch was cancelled or garbage collected. The watch's finalizer sets this
+        flag without taking a lock.
+        """
         self.logins = 0
         self.error: ClientError | None = None
-        """Raised once the buffer is empty."""
+        """The error that terminated the watch, if any. The consumer gets it after reading all
+        buffered responses.
+        """
         self.cancellation: rpc.WatchResponse | None = None
         """The response that caused `error`, if the server cancelled the watch."""
 
 
 @dataclass(eq=False, slots=True)
 class _Watcher:
-    """A server-side watcher. It is obsolete once it is not its subscription's `watcher`."""
+    """One server-side watcher on the current stream. A client watch (`Subscription`) gets a new one
+    after each reconnect or pause, which makes the previous one obsolete.
+    """
 
     subscription: Subscription
     follows_progress_request: bool
-    """Whether a progress request was pending when this watcher was requested."""
+    """Whether a progress request was still unanswered when this watcher's create request was sent.
+    The response to that request says nothing about this watcher.
+    """
     id: int | None = None
     created_at: int = 0
     """The member's revision when it created the watcher."""
@@ -90,7 +110,9 @@ class WatchMultiplexer:
         self._is_running = False
         self._stream: OpenStream | None = None
         self._requested: deque[_Watcher] = deque()
-        """Watchers that await confirmation. Servers confirm in the order of the requests."""
+        """The watchers whose create requests the server has not confirmed yet, oldest first.
+        Servers confirm them in request order.
+        """
         self._watchers: dict[int, _Watcher] = {}
         self._pending_progress_requests = 0
         self._changed = transport.condition()
@@ -139,8 +161,11 @@ class WatchMultiplexer:
     async def take(
         self, subscription: Subscription, timeout: float | None
     ) -> rpc.WatchResponse | None:
-        """Returns the next response, or None after `timeout` seconds or if the subscription or the
-        client is closed. Raises the subscription's error after its last response.
+        """Removes and returns the next buffered watch response of `subscription`, waiting up to
+        `timeout` seconds.
+
+        Returns None on timeout, or if the watch or the client is closed. If the watch has failed,
+        raises its error once the buffer is empty.
         """
         transport = self.transport
         if not subscription.buffer:
@@ -168,8 +193,11 @@ class WatchMultiplexer:
             return response
 
     def request_progress(self, subscription: Subscription | None = None) -> None:
-        """Requests the current revision for all watches. If a `subscription` is given, the request
-        is sent to any release of etcd, and the response is buffered for that subscription.
+        """Requests a progress notification for all watches on the stream.
+
+        Without `subscription`, the request is skipped on etcd versions whose notifications are
+        unreliable. With it, the request is always sent, and the response is delivered to that
+        subscription.
         """
         if subscription is None:
             self._needs_progress = True
@@ -194,7 +222,9 @@ class WatchMultiplexer:
         self._stream.send(rpc.WatchRequest(create_request=subscription.request).SerializeToString())
 
     def _cancel(self, watcher: _Watcher | None) -> None:
-        """Cancels a watcher. One that is not confirmed yet is cancelled when it is."""
+        """Sends a cancel request for a server-side watcher. If the server has not confirmed the
+        watcher yet, `_on_created` cancels it later.
+        """
         if watcher is None or watcher.id is None or self._stream is None:
             return
         if self._watchers.get(watcher.id) is watcher:
@@ -277,8 +307,8 @@ class WatchMultiplexer:
         return changed
 
     def _advance(self, subscription: Subscription, progress: rpc.WatchResponse) -> bool:
-        """Moves a subscription's position forward, never back. Returns whether to notify its
-        consumer.
+        """Advances a watch's resume revision to just after that of the progress notification
+        `progress`, never backwards. Returns whether to deliver the notification to the consumer.
         """
         if progress.header.revision < subscription.request.start_revision:
             return False
@@ -325,7 +355,7 @@ class WatchMultiplexer:
         self._remove(subscription)
 
     async def _run(self) -> None:
-        """Keeps a stream open while there are subscriptions."""
+        """Keeps a Watch stream open while any watch exists, and reopens it after a failure."""
         transport = self.transport
         failures = logins = 0
         while self._should_run():
@@ -378,8 +408,11 @@ class WatchMultiplexer:
             subscription.changed.notify()
 
     async def _serve(self, stream: OpenStream) -> tuple[StatusError | None, bool]:
-        """Serves all subscriptions until the stream fails, or is closed for lack of them. Returns
-        the failure, and whether any response was handled.
+        """Creates all watches on `stream`, and dispatches its responses until it fails or no watch
+        remains.
+
+        Returns the stream's error (None if it was closed for being idle), and whether any response
+        was handled.
         """
         has_served = False
         try:
@@ -409,7 +442,9 @@ class WatchMultiplexer:
             stream.close()
 
     async def _maintain(self, stream: OpenStream) -> None:
-        """Requests progress periodically, and closes the stream when it has no subscriptions."""
+        """Sends periodic progress requests on the Watch stream, and cancels the stream once no
+        watch remains.
+        """
         has_safe_progress: bool | None = None
         while True:
             await self._changed.wait_for(
@@ -431,7 +466,9 @@ class WatchMultiplexer:
         stream.cancel()
 
     async def _has_safe_progress(self, stream: OpenStream) -> bool | None:
-        """Returns whether the stream's member handles progress requests correctly, if known."""
+        """Returns whether the member behind `stream` reports etcd 3.5.13 or later, whose progress
+        notifications can be trusted. Returns None if the status request fails transiently.
+        """
         metadata = (("token", stream.token),) if stream.token else ()
         channel, timeout = stream.connection.channel, self.transport.options.timeout
         try:
