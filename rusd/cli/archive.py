@@ -1,4 +1,6 @@
-"""`rusd archive`: the status of an archive, and point-in-time recovery from it."""
+"""The `rusd archive` commands, which inspect and restore the archive: the cluster's continuous
+backup in an object store.
+"""
 
 import json
 import os
@@ -32,10 +34,15 @@ if TYPE_CHECKING:
     from rusd.pb.archive_pb2 import Header
 
 _UNARCHIVED_REVISIONS: Final = 1_000_000
-"""Revisions that clients may have seen after the last one that the archive has."""
+"""The margin added to the archive's highest revision on restore. It covers writes that clients saw
+but that were not archived, so that no revision number is reused.
+"""
 _REVISION_STEP: Final = 10_000_000
-"""A restored cluster continues at a multiple of this, so that all members get the same revision
-even if another cluster writes to the archive meanwhile."""
+"""By default, a restored cluster's starting revision is rounded up to a multiple of this value.
+
+Members that are restored at different times then get the same revision, even if another cluster
+still writes to the archive.
+"""
 _STATUS_RETRY_S: Final = 10.0
 _RESTORE_RETRY_S: Final = 120.0
 _KEY_FILE_VARIABLE: Final = "ETCD_ARCHIVE_KEY_FILE"
@@ -88,7 +95,11 @@ archive.add_command(status)
 
 
 def _store_status(url: str, key_file: str, name: str) -> tuple[list[str], dict[str, object]]:
-    """Returns the text and the JSON form of an archive's status."""
+    """Reads the backup archive at `url` directly from the object store, and returns its status as
+    text lines and as a JSON document.
+
+    `name` selects one timeline (one cluster lifetime's backups); "" reports all of them.
+    """
     with _open_catalog(url, key_file, _STATUS_RETRY_S, needs_key=False) as catalog:
         from rusd.backup.archive.inspection import inspect_timeline
 
@@ -257,7 +268,12 @@ def _recovery_target(at: str | None, at_index: int | None) -> "RecoveryTarget":
 def _revision_bump(
     catalog: "Catalog", revision: int, amount: int | None, is_default: bool
 ) -> "RevisionBump":
-    """Returns how to raise the restored `revision`, given --bump-revision."""
+    """Returns the revision at which a restored cluster starts, and whether earlier revisions are
+    marked as compacted.
+
+    `amount` (--bump-revision) is added to the restored `revision`. If it is None and `is_default`
+    is true, the cluster starts well above the highest archived revision.
+    """
     from rusd.backup.restore import RevisionBump
 
     if amount is not None or not is_default:
@@ -317,8 +333,8 @@ def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> No
 def _open_catalog(
     url: str, key_file: str, retry_s: float, needs_key: bool = True
 ) -> Iterator["Catalog"]:
-    """Opens an archive and yields its catalog. Any read error, also inside the block, fails the
-    command.
+    """Opens the backup archive at `url`, and yields the catalog of its contents. Read errors,
+    including those inside the `with` block, are raised as `CommandError`.
     """
     try:
         from rusd.backup.archive.catalog import Catalog
@@ -339,14 +355,18 @@ def _open_catalog(
 
 @contextmanager
 def _scratch_directory(parent: Path) -> Iterator[Path]:
-    """Yields a temporary directory in `parent`, which is on the same disk as the result."""
+    """Yields a temporary directory inside `parent`, so that it is on the same disk as the restore's
+    output.
+    """
     parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".archive-", dir=parent) as path:
         yield Path(path)
 
 
 def _export_snapshot(data: Path, output: Path) -> None:
-    """Writes a data directory as a backup file with a checksum."""
+    """Writes the data directory `data` to `output` as an etcd snapshot file, with a SHA-256
+    trailer.
+    """
     from rusd.backup.writer import export
     from rusd.runtime.syscalls import private_files
     from rusd.storage.datadir import current_database

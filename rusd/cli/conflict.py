@@ -1,4 +1,6 @@
-"""`rusd conflict`: shows conflicting histories, and chooses the one that survives."""
+"""The `rusd conflict` commands, for members whose data has diverged: they show each member's
+version of the data, and let the operator choose which to keep.
+"""
 
 import time
 from dataclasses import astuple
@@ -71,7 +73,9 @@ def resolve(data_dir: Path, yes: bool) -> None:
 
 
 def _print_histories(response: control.ConflictResponse) -> None:
-    """Prints the table of the members' histories."""
+    """Prints a table that compares the members' diverged data: revision, key count, last write and
+    status.
+    """
     click.echo(
         TextTable(_COLUMN_TITLES, [astuple(row) for row in response.histories]).render_boxed(),
         nl=False,
@@ -81,7 +85,12 @@ def _print_histories(response: control.ConflictResponse) -> None:
 def _send_request(
     data_dir: Path, confirmed_steps: tuple[str, ...] | None
 ) -> control.ConflictResponse:
-    """Sends a request to the member and waits for its response. Raises ClickException."""
+    """Sends a conflict request to the running member through files in its `data_dir`, and waits for
+    the response. Raises ClickException.
+
+    With `confirmed_steps` None, it only fetches the resolution plan. Otherwise it asks the member
+    to carry out those steps.
+    """
     request = control.ConflictRequest(time.time(), confirmed_steps)
     deadline = time.monotonic() + _RESPONSE_TIMEOUT_S
     try:

@@ -65,7 +65,9 @@ def demo() -> None:
 
 
 def _open_console(members: Cluster) -> Member:
-    """Opens a follower's console, which survives when the leader is killed. Returns that member."""
+    """Prints and opens the web console URL of a follower, so that the page keeps working when the
+    leader is killed. Returns that follower.
+    """
     leader = members.leader()
     running = [member for member in members.members if member.is_running]
     console_member = next((member for member in running if member is not leader), leader)

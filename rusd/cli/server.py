@@ -52,8 +52,8 @@ class ServerCommand(LazyGroup):
         return [*general, *map(_completion_option, FLAGS.values())]
 
     def _suggest_command(self, word: str) -> str:
-        """Returns a suffix for an error: the command most similar to `word`, or a pointer to
-        --help.
+        """Returns a hint to append to the error for the unknown command `word`: "did you mean" with
+        the most similar command, or a pointer to --help.
         """
         from difflib import get_close_matches
 
@@ -122,7 +122,7 @@ def _completion_option(flag: ServerFlag) -> click.Option:
 )
 @click.pass_context
 def serve(ctx: click.Context) -> None:
-    """Runs a member, unless a subcommand was given. The help text is `INTRODUCTION`."""
+    """The root `rusd` command, which runs a member unless a subcommand was given."""
     if ctx.invoked_subcommand is None:
         start_member(ctx.args)
 

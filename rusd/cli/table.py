@@ -10,7 +10,9 @@ class TextTable:
         self.titles = titles
         self.rows = list(rows)
         self.field_lines: list[str] = []
-        """The same data as lines of the `field_lines` output format."""
+        """The table's data as `"Name" : value` lines, for `--write-out=fields`. The caller fills it
+        in.
+        """
 
     def render_simple(self) -> str:
         """Returns the rows as comma-separated lines, without titles: the `simple` output format."""

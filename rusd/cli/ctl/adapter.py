@@ -1,6 +1,7 @@
-"""Adapts the transport of `rusd.client` for the commands, which print etcd's raw messages.
+"""The client that `rusd ctl` commands use: a wrapper around the `rusd.client` transport that
+exchanges raw protobuf messages.
 
-Global flags become transport options, and errors get etcdctl's messages.
+It converts the global flags to transport options, and errors to etcdctl's messages.
 """
 
 from collections.abc import Iterator
@@ -28,9 +29,10 @@ class CtlClient:
     """
 
     def __init__(self, settings: GlobalFlags, *, retry: bool = True) -> None:
-        """Connects on the first request. Raises OSError or ValueError for unusable TLS files.
+        """Creates a client, which connects on its first request. Raises OSError or ValueError for
+        unusable TLS files.
 
-        Without `retry`, a unary request to an unavailable member fails immediately, with the
+        If `retry` is false, a unary request to an unavailable member fails immediately, with the
         reason.
         """
         self.settings, self._retry = settings, retry
@@ -55,9 +57,10 @@ class CtlClient:
         return client
 
     def authenticate(self, user: str, password: str) -> None:
-        """Obtains an auth token, unless authentication is disabled.
+        """Authenticates as `user`, so that later requests carry an auth token. Succeeds without a
+        token if the cluster has authentication disabled.
 
-        Raises `CtlRequestError`, after which requests are unauthenticated.
+        On failure, raises `CtlRequestError` and keeps the previous credentials.
         """
         anonymous = self.transport
         self.transport = self._new_transport(
@@ -122,7 +125,9 @@ class CtlClient:
         return probe_endpoint(*self.transport.options.address(endpoint), self.settings)
 
     def _diagnose_all_endpoints(self) -> str:
-        """Returns the problem of each endpoint that has no leader or is unreachable."""
+        """Returns a one-line description of the endpoints that have no leader or are unreachable,
+        each with its reason; "" if there are none.
+        """
         lines = []
         for endpoint in sorted(self.settings.endpoints):
             if self.transport.failures.get(endpoint) == NO_LEADER:

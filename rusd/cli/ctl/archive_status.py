@@ -1,4 +1,4 @@
-"""Formats the archive status that the members of a cluster report."""
+"""Formats the status of the archive (the cluster's continuous backup), as the members report it."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -20,14 +20,16 @@ from rusd.pb.overview_pb2 import Archive, MembersRequest, MembersResponse
 
 @dataclass(frozen=True, slots=True)
 class ClusterArchiveStatus:
-    """The status of a cluster's archive."""
+    """The status of a cluster's archive (its continuous backup), with the member reports from which
+    it is derived.
+    """
 
     archive: Archive
     members_response: MembersResponse
 
     @property
     def findings(self) -> list[Finding]:
-        """The problems with the archive that individual members report."""
+        """The backup-related `rusd doctor` findings that individual members report."""
         reported = (
             each for member in self.members_response.members for each in member.report.findings
         )
@@ -35,12 +37,16 @@ class ClusterArchiveStatus:
 
     @property
     def is_healthy(self) -> bool:
-        """Whether the archive is current, and every member that responds could write it."""
+        """Whether continuous backup is working, and no responding member reports that it would be
+        unable to write to the archive.
+        """
         unable = any(each.report.archive.member_failure for each in self.members_response.members)
         return not self.archive.failure and not unable
 
     def summary(self) -> str:
-        """Returns the archive's URL, state and recovery point age on one line."""
+        """Returns one line with the backup archive's URL, its state (OK, AT RISK or FAILING), and
+        the age of its newest restorable point.
+        """
         archive = self.archive
         state = "OK" if self.is_healthy else "AT RISK"
         state = f"FAILING: {archive.failure}" if archive.failure else state
@@ -62,7 +68,9 @@ class ClusterArchiveStatus:
             yield f"  {each.member}: {each.message}. {each.remedy}."
 
     def to_json(self) -> dict[str, object]:
-        """Returns the JSON form. Times are Unix times, and unknown values are null."""
+        """Returns the status as a dict for `rusd archive status -w json`. Times are Unix times, and
+        unknown values are None.
+        """
         archive, is_checked = self.archive, self.archive.HasField("check_age_ms")
         return {
             "url": archive.url,
@@ -98,8 +106,8 @@ def finite_or_none(seconds: float) -> float | None:
 
 
 def fetch_archive_status(session: CommandSession) -> ClusterArchiveStatus | None:
-    """Requests the members' reports. Returns None if they have no archive. Raises
-    `CtlRequestError`.
+    """Fetches the status of the cluster's continuous backup from its members. Returns None if no
+    archive is configured. Raises `CtlRequestError`.
     """
     view = session.client.call(MEMBERS, MembersRequest())
     archive = cluster_archive(view)

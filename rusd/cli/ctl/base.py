@@ -60,7 +60,9 @@ class _EtcdctlSyntax(click.Command):
 
 
 class CtlCommand(_EtcdctlSyntax):
-    """A command whose callback gets a session, the positional arguments, and its own flags."""
+    """A `rusd ctl` command. Its callback is called with a `CommandSession`, the positional
+    arguments, and the values of the command's non-global flags.
+    """
 
     def __init__(
         self,
@@ -109,7 +111,9 @@ class CtlCommand(_EtcdctlSyntax):
 
 
 class CtlGroup(_EtcdctlSyntax, LazyGroup):
-    """A group that accepts unique prefixes of its commands. Without a command, it prints help."""
+    """A group of `rusd ctl` subcommands, which may be abbreviated to any unique prefix. Without a
+    subcommand, it prints its help.
+    """
 
     def __init__(self, name: str, flags: Sequence[CtlFlag] = (), **kwargs: Any) -> None:
         super().__init__(name, flags, callback=_help_if_bare, invoke_without_command=True, **kwargs)
@@ -151,9 +155,11 @@ def _flags_on_command_line(ctx: click.Context | None) -> dict[str, Any]:
 def command(
     name: str, usage: str, *flags: CtlFlag, keep_separator: bool = False
 ) -> Callable[[Callable[..., None]], CtlCommand]:
-    """Returns a decorator that makes a command of a function. Its docstring is the help text.
+    """Returns a decorator that turns a function into a `rusd ctl` command, with the function's
+    docstring as its help text.
 
-    `usage` describes the positional arguments. With `keep_separator`, they include the `--`.
+    `usage` describes the positional arguments. With `keep_separator`, a `--` on the command line is
+    passed on among them.
     """
     return lambda callback: CtlCommand(name, usage, callback, flags, keep_separator)
 
@@ -161,7 +167,9 @@ def command(
 def group(
     name: str, text: str, *commands: click.Command, flags: Sequence[CtlFlag] = ()
 ) -> CtlGroup:
-    """Returns a group with the help `text`. Its `flags` may precede the name of a command."""
+    """Creates a group of `rusd ctl` subcommands, with `text` as its help. The group's `flags` may
+    be given before the subcommand's name.
+    """
     return CtlGroup(name, flags, help=text, commands=commands)
 
 

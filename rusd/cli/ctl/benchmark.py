@@ -41,7 +41,9 @@ _RESIDENT_MEMORY_PATTERN: Final = re.compile(rb"^process_resident_memory_bytes (
 
 
 class _LoadProfile(NamedTuple):
-    """The size of a test: its number of concurrent clients and of writes."""
+    """A benchmark workload size (`--load`): the number of concurrent clients, and the number of
+    writes.
+    """
 
     clients: int
     writes: int

@@ -16,7 +16,9 @@ _SETUP_BY_SHELL: Final = {
     "powershell": "put `rusd ctl completion powershell | Out-String | iex` into $PROFILE",
     "zsh": "put `source <(rusd ctl completion zsh)` into ~/.zshrc, after `compinit`",
 }
-"""How to load each shell's script. click supports PowerShell since 8.5."""
+"""The help text that explains how to enable completion, by shell. PowerShell needs click 8.5 or
+later.
+"""
 
 
 def _completion_command(

@@ -33,8 +33,8 @@ class Interrupted(BaseException):
 
 @contextmanager
 def _open_client(session: CommandSession) -> Iterator[Client]:
-    """Yields a `rusd.client.Client` with the session's flags, and gives its errors etcdctl's
-    messages.
+    """Yields a `rusd.client.Client` configured from the global flags. Client errors inside the
+    `with` block are converted to etcdctl's messages.
     """
     adapter = session.client
     options = adapter.transport.options._asdict()
@@ -53,9 +53,11 @@ def _open_client(session: CommandSession) -> Iterator[Client]:
 def _hold(
     db: Client, claim: Lock | Leadership
 ) -> Iterator[tuple[rpc.RangeResponse, Callable[[], None]]]:
-    """Acquires `claim` and releases it at the end. SIGINT and SIGTERM raise Interrupted.
+    """Holds `claim`, a lock or an election leadership, for the duration of a `with` block. SIGINT
+    and SIGTERM raise Interrupted.
 
-    Yields a read of the holder's key, and a function that waits for a signal or the lock's loss.
+    Yields the RangeResponse for the claim's key, and a function that blocks until a signal arrives
+    or the claim is lost, and then raises.
     """
     # Also recorded, because the exception is lost if it is raised in a finalizer.
     interrupted = threading.Event()

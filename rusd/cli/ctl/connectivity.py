@@ -14,7 +14,7 @@ _PLAINTEXT_SERVER_REASONS: Final = (
 )
 """OpenSSL's error reasons when the server responds without TLS."""
 _CLIENT_PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
-"""A client's connection preface, with an empty SETTINGS frame (RFC 9113, section 3.4)."""
+"""The HTTP/2 client connection preface, with an empty SETTINGS frame (RFC 9113, section 3.4)."""
 _SETTINGS_FRAME_TYPE: Final = b"\4"
 _MAX_PROBE_TIMEOUT_S: Final = 1.0
 
@@ -96,7 +96,9 @@ def probe_endpoint(target: str, secure: bool, settings: GlobalFlags) -> str:
 
 
 def _split_host_port(target: str, port: int) -> tuple[str, int]:
-    """Splits `host:port`, `[::1]:port`, `:port` or `host`. `port` is the default."""
+    """Splits `host:port`, `[::1]:port`, `:port` or `host` into a host and a port. They default to
+    localhost and the `port` argument.
+    """
     host, _, number = target.rpartition(":")
     if not number.isdecimal():
         host, number = target, str(port)

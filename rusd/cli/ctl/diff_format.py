@@ -12,7 +12,7 @@ from rusd.console.kubernetes import decode_object, dump_yaml
 from rusd.pb import kv_pb2 as kv
 
 _MAX_QUOTED_BYTES: Final = 200
-"""How much of a binary value is shown."""
+"""The number of bytes of a binary value that are printed before it is truncated."""
 
 
 def format_key(key: bytes) -> str:

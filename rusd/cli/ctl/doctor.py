@@ -80,7 +80,9 @@ def _call_each(clients: Mapping[K, CtlClient], call: Callable[[CtlClient], T]) -
 
 
 def _fetch_members(client: CtlClient, user: str, password: str) -> MembersResponse:
-    """Returns one endpoint's view of the cluster. Raises `CtlRequestError`."""
+    """Authenticates if credentials are given, and returns the member list with each member's status
+    report, as one endpoint sees them. Raises `CtlRequestError`.
+    """
     if user and password:
         try:
             client.authenticate(user, password)
@@ -95,9 +97,11 @@ def _fetch_members(client: CtlClient, user: str, password: str) -> MembersRespon
 def _fetch_hashes(
     views: Mapping[str, MembersResponse], clients: Mapping[str, CtlClient]
 ) -> dict[int, HashKVResponse | str]:
-    """Returns each voter's hash at the same revision, or why it is missing, by member ID.
+    """Fetches every voting member's HashKV at one common revision, for the consistency check.
+    Returns a map from member ID to the response, or to an error text.
 
-    A voter that is not among the endpoints is called at its advertised client URL.
+    A voter that is not among the endpoints is called at its advertised client URL. A cluster with a
+    single voter yields an empty map.
     """
     best = best_view(list(views.values()))
     voters = [each for each in best.members if not each.member.isLearner]
@@ -151,7 +155,9 @@ def _fetch_hash(client: CtlClient, revision: int) -> HashKVResponse:
 
 
 def _notes(view: MembersResponse) -> Iterator[str]:
-    """Yields informational notes, which do not count as problems."""
+    """Yields the informational notes of the doctor report, which do not count as problems: the age
+    of the newest backup, and the members that run uncompiled.
+    """
     if (archive := cluster_archive(view)) is not None and not archive.failure:
         yield f"archive {archive.url}: {describe_recovery_point(recovery_point_age(archive))}"
     if names := [each.member.name for each in view.members if each.report.interpreted]:
@@ -175,7 +181,9 @@ def _format_json(diagnosis: Diagnosis, notes: list[str]) -> str:
 
 
 def _format_report(diagnosis: Diagnosis, notes: list[str]) -> Iterator[str]:
-    """Yields the checks, the findings, the notes and a summary."""
+    """Yields the lines of the plain-text doctor report: each check's outcome, the problems found,
+    the notes and a summary.
+    """
     width = max(map(len, DoctorCheck))
     for check in DoctorCheck:
         outcome = diagnosis.outcome(check)

@@ -13,8 +13,8 @@ from rusd.pb import rpc_pb2 as rpc
 
 
 def format_response(response: Message) -> str:
-    """Formats a response. Raises `CommandError` if etcdctl does not support this format for its
-    type.
+    """Formats a response in etcdctl's `fields` output format. Raises `CommandError` for a response
+    type that etcdctl cannot print in that format.
     """
     if type(response) in _BODY_FORMATTERS:
         body = _BODY_FORMATTERS[type(response)](response)

@@ -17,7 +17,9 @@ class CtlFlagType(NamedTuple):
 
     name: str
     parse: Callable[[str], Any]
-    """Raises ValueError with Go's message."""
+    """Converts a flag's text to its value. For invalid text, it raises ValueError with the message
+    that etcdctl would print.
+    """
 
 
 INT: Final = CtlFlagType("int", parse_int)
@@ -47,9 +49,10 @@ class CtlFlag(click.Option):
         completions: Sequence[str] = (),
         is_switch: bool = False,
     ) -> None:
-        """`names` include their dashes, and `completions` are offered by the shell.
+        """Defines a flag. `names` are its spellings with dashes, such as `("-w", "--write-out")`,
+        and `completions` are the values that shell completion offers.
 
-        A switch is true when it is given without a value.
+        With `is_switch`, the flag is boolean and may be given without a value.
         """
         super().__init__(
             names,

@@ -90,7 +90,7 @@ class GlobalFlags(NamedTuple):
 
     @classmethod
     def from_command_line(cls, command_line: Mapping[str, Any]) -> "GlobalFlags":
-        """Takes each value from the command line, the environment or its default.
+        """Builds the global flag values from the command line, ETCDCTL_* variables and defaults.
 
         Raises `CommandError` if a variable is invalid, or is set together with its flag.
         """
@@ -144,5 +144,7 @@ class GlobalFlags(NamedTuple):
 
 
 def env_variable_name(name: str) -> str:
-    """Returns the environment variable of a global flag, given its Python name."""
+    """Returns the name of a global flag's environment variable: `dial_timeout` gives
+    ETCDCTL_DIAL_TIMEOUT.
+    """
     return _VARIABLE_PREFIX + name.upper()

@@ -1,5 +1,5 @@
-"""Reads keys at a past point: from the cluster, or from its archive once that point is
-compacted.
+"""Reads keys as of a past revision or time. If that revision is compacted, the keys come from the
+archive (the cluster's continuous backup).
 """
 
 from collections.abc import Iterator
@@ -17,7 +17,9 @@ _SERVICE: Final = "/rusd.Insight"
 REVISION_AT: Final = Method(f"{_SERVICE}/RevisionAt", pb.Moment, pb.RevisionAtResponse, True)
 KEYS_AT: Final = Method(f"{_SERVICE}/KeysAt", pb.KeysAtRequest, pb.KeysAtResponse, True)
 ARCHIVE_QUERY_TIMEOUT_S: Final = 1800.0
-"""Timeout for a request that reads the archive."""
+"""Timeout for a request that a member serves from the backup archive, used instead of
+--command-timeout.
+"""
 _HISTORY_UNAVAILABLE_ERRORS: Final = "has been compacted", "knows the times of revisions since"
 _NO_ARCHIVE_ERROR: Final = "has no archive"
 _NO_ARCHIVE_ADVICE: Final = (
@@ -27,8 +29,8 @@ _NO_ARCHIVE_ADVICE: Final = (
 
 
 def is_history_unavailable(error: CtlRequestError) -> bool:
-    """Returns whether the error means that the point predates the cluster's history, so that only
-    the archive can have it.
+    """Returns whether `error` means that the requested revision or time is older than the cluster's
+    retained key history, so that only the backup archive can serve it.
     """
     return any(text in error.text for text in _HISTORY_UNAVAILABLE_ERRORS)
 
@@ -36,9 +38,10 @@ def is_history_unavailable(error: CtlRequestError) -> bool:
 def call_archive(
     client: CtlClient, method: Method[Request, Response], request: Request, reason: str = ""
 ) -> Response:
-    """Sends a request that a member serves from the archive.
+    """Sends a request that a member serves from the backup archive, with a long timeout.
 
-    If there is no archive, raises `CommandError` with `reason`, which says why it was needed.
+    If the cluster has no archive, raises `CommandError` with advice. Its message starts with
+    `reason`, the error that made the archive necessary.
     """
     try:
         return client.call(method, request, ARCHIVE_QUERY_TIMEOUT_S)
@@ -49,8 +52,10 @@ def call_archive(
 
 
 def keys_at(client: CtlClient, key: bytes, end: bytes, at: pb.Moment) -> rpc.RangeResponse:
-    """Returns the keys of a range at a past point. Raises `CommandError` if it is compacted and
-    there is no archive.
+    """Returns the keys in [`key`, `end`) as of the revision or time `at`.
+
+    If that revision is compacted, reads them from the backup archive, and raises `CommandError` if
+    there is none.
     """
     try:
         revision = client.call(REVISION_AT, at).revision
@@ -75,7 +80,12 @@ def keys_at(client: CtlClient, key: bytes, end: bytes, at: pb.Moment) -> rpc.Ran
 def diff_from_archive(
     client: CtlClient, prefix: bytes, before: pb.Moment, after: pb.Moment
 ) -> Iterator[pb.DiffResponse]:
-    """Yields the differences between two points, at least one of which is only in the archive."""
+    """Yields one DiffResponse with the keys under `prefix` that differ between the revisions or
+    times `before` and `after`.
+
+    It reads both states in full and compares them locally, using the backup archive for a compacted
+    revision.
+    """
     key, end = prefix or b"\0", prefix_end(prefix)
     first, second = (keys_at(client, key, end, moment) for moment in (before, after))
     response = pb.DiffResponse(

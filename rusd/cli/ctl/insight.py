@@ -1,4 +1,6 @@
-"""The `du`, `top`, `history` and `diff` commands, which use rusd's Insight service."""
+"""The `du`, `top`, `history` and `diff` commands. They use `rusd.Insight`, rusd's own gRPC service
+for storage usage, traffic and key history.
+"""
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
@@ -37,8 +39,8 @@ def call_insight(
     request: Request,
     timeout_s: float | None = None,
 ) -> Response:
-    """Calls a method of the Insight service. Raises `CommandError` if the server does not implement
-    it.
+    """Calls a method of `rusd.Insight`, rusd's own gRPC service for storage usage, traffic and key
+    history. Raises `CommandError` if the server lacks it, as etcd does.
     """
     try:
         return client.call(method, request, timeout_s)
@@ -164,7 +166,9 @@ def top(
 
 
 def _merge_top_responses(responses: Sequence[pb.TopResponse]) -> pb.TopResponse:
-    """Merges the responses of several members by adding up their loads."""
+    """Merges the `top` responses of several members by summing the traffic counters of each prefix,
+    client and user.
+    """
     if len(responses) == 1:
         return responses[0]
     merged = pb.TopResponse(milliseconds=max(each.milliseconds for each in responses))
@@ -267,8 +271,8 @@ def history(session: CommandSession, args: tuple[str, ...], limit: int, since: s
 def _fetch_revisions(
     client: CtlClient, key: bytes, since: pb.Moment | None
 ) -> Iterator[pb.Revision]:
-    """Yields a key's revisions, newest first: from the cluster, then from the archive if `since` is
-    set.
+    """Yields a key's revisions, newest first. If `since` is set, compacted revisions back to that
+    revision or time follow, read from the backup archive.
     """
     request = pb.HistoryRequest(key=key)
     while True:
@@ -318,8 +322,8 @@ def _format_revision(revision: pb.Revision, before: pb.Revision | None) -> str:
 def fetch_diff(
     client: CtlClient, prefix: bytes, before: pb.Moment, after: pb.Moment
 ) -> Iterator[pb.DiffResponse]:
-    """Yields the pages of differences between two points in history, using the archive if one is
-    compacted.
+    """Yields, page by page, the keys under `prefix` that differ between the revisions or times
+    `before` and `after`. Falls back to the backup archive if either is compacted.
     """
     request = pb.DiffRequest(prefix=prefix, before=before, after=after)
     while True:

@@ -16,7 +16,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
 _OPEN_RANGE_END: Final = b"\0"
-"""As a `range_end`, selects all keys greater than or equal to the first."""
+"""The special `range_end` that selects all keys greater than or equal to the start key."""
 
 _SORT_ORDERS: Final = {
     "": rpc.RangeRequest.NONE,

@@ -106,8 +106,10 @@ class _Mirror:
         self._write_count = 0
 
     def run(self, start: int) -> None:
-        """Copies all keys unless `start` is above revision 1, then mirrors changes. Raises
-        `CommandError`.
+        """Mirrors changes from revision `start` on, until it fails or is interrupted. If `start` is
+        1 or less, it first copies all keys, and mirrors the changes after that copy.
+
+        Raises `CommandError`.
         """
         stop = threading.Event()
 

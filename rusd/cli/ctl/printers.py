@@ -18,12 +18,12 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.fields import is_repeated
 
 SimpleFormatter = Callable[[], str | bytes]
-"""Returns a command's output in the `simple` format."""
+"""A function that returns a command's output for `--write-out=simple`."""
 
 
 class Printer:
-    """Prints the `simple` format, for which each command supplies the text. Base class of the other
-    formats.
+    """The base class of the `--write-out` printers. It implements the default `simple` format,
+    whose text each command supplies.
     """
 
     name = "simple"
@@ -176,8 +176,8 @@ class YamlPrinter(Printer):
         self._print_yaml(list(rows))
 
     def _print_manifest(self, key_value: kv.KeyValue) -> None:
-        """Prints a Kubernetes object without the fields that are specific to its original
-        cluster.
+        """Prints a stored Kubernetes object as a manifest for `kubectl apply`, without the fields
+        that are specific to its original cluster. Other values are printed as plain YAML documents.
         """
         from rusd.console.kubernetes import decode_object, dump_yaml
         from rusd.console.kubernetes.manifests import to_manifest
@@ -189,8 +189,8 @@ class YamlPrinter(Printer):
             click.echo(f"---\n{dump_yaml(cleaned)}", nl=False)
 
     def _print_document(self, key_value: kv.KeyValue, event: str) -> None:
-        """Prints a value as a document. The key goes into a comment, so that programs see only the
-        value.
+        """Prints a key's value as one YAML document. The key, prefixed by the label `event`, goes
+        into a YAML comment, so that parsers see only the value.
         """
         key = self.format_bytes(key_value.key).decode(errors="replace")
         if not key.isprintable() or "\ufffd" in key:
@@ -204,8 +204,8 @@ class YamlPrinter(Printer):
         click.echo(dump_yaml(self._decode_values(data)), nl=False)
 
     def _decode_values(self, data: Any) -> Any:
-        """Recursively decodes bytes into objects or text where possible. The rest become YAML
-        binary.
+        """Prepares `data` for YAML output by recursively decoding its byte strings into JSON or
+        Kubernetes objects, or into text. Undecodable bytes are kept, and print as YAML binary.
         """
         if isinstance(data, dict):
             return {name: self._decode_values(each) for name, each in data.items()}

@@ -1,4 +1,6 @@
-"""The `restore` command, which reverts the keys under a prefix to a past point."""
+"""The `rusd ctl restore` command, which reverts the keys under a prefix to their values at a past
+revision or time.
+"""
 
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
@@ -130,7 +132,10 @@ def _differs(difference: pb.Change) -> bool:
 
 
 def _restore_op(difference: pb.Change) -> KeyRestoreOp:
-    """Returns the guarded write that changes a key from `before`, its current state, to `after`."""
+    """Returns the put or delete that takes a key from its current state, `difference.before`, to
+    the state to restore, `difference.after`. A mod revision comparison guards it against concurrent
+    changes.
+    """
     key = changed_key(difference)
     guard = rpc.Compare(
         key=key,

@@ -70,7 +70,9 @@ class CommandSession:
     def call_and_print(
         self, method: Method[Request, Response], request: Request, message: str
     ) -> None:
-        """Sends a request and prints the response. The `simple` format prints `message` instead."""
+        """Sends a request, and prints the response in the --write-out format. For the default
+        `simple` format, it prints `message`.
+        """
         response = self.call(method, request)
         self.printer.print_response(response, lambda: message)
 

@@ -29,8 +29,10 @@ _DECOMPRESSOR_BY_MAGIC: Final = {
     b"\x28\xb5\x2f\xfd": "unzstd",
     b"\xfd7zXZ\x00": "unxz",
 }
-"""Maps the magic number of each compressed format to its decompressor. A snapshot starts with eight
-zero bytes.
+"""Maps the magic numbers of compression formats to the program that an error message suggests for a
+compressed snapshot.
+
+An uncompressed snapshot starts with eight zero bytes, so it matches none of them.
 """
 NEW_MEMBER_FLAGS: Final = (
     flag("data-dir", TEXT, "", "Data directory to create; NAME.etcd by default."),
@@ -47,7 +49,9 @@ NEW_MEMBER_FLAGS: Final = (
 )
 """The flags that describe a member of the restored cluster, for `new_member_identity`."""
 _DATA_LOST_EXIT_CODE: Final = 7
-"""Exit status of a salvage that lost data. etcdctl does not use it."""
+"""The exit status of `snapshot salvage` when it wrote a snapshot but could not recover all data.
+etcdctl does not use this status.
+"""
 _SKIP_HASH_CHECK_FLAG: Final = switch(
     "skip-hash-check",
     "Skip the checksum, which a database file copied from a data directory lacks.",
@@ -197,7 +201,9 @@ def salvage(
 
 
 def new_member_identity(data_dir: str, name: str, **cluster: str) -> "tuple[Path, MemberIdentity]":
-    """Returns the data directory and the identity of the member that the restore flags describe.
+    """Validates the restore flags (--name, --initial-cluster and so on), and returns the new
+    member's data directory and identity, including its member and cluster IDs.
+
     Raises `CommandError`.
     """
     from rusd.config import ConfigError, load
@@ -215,7 +221,8 @@ def new_member_identity(data_dir: str, name: str, **cluster: str) -> "tuple[Path
 
 @contextmanager
 def _open_snapshot(args: tuple[str, ...], subcommand: str) -> "Iterator[BackupReader]":
-    """Opens the snapshot that is the command's only argument. Any error in it raises
+    """Opens the snapshot file named by the command's only argument, and yields its reader. I/O,
+    checksum and format errors, including those inside the `with` block, are raised as
     `CommandError`.
     """
     from rusd.backup.bbolt import BboltError

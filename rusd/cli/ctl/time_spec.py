@@ -1,4 +1,6 @@
-"""Parses points in history from the command line: a revision, a time, or an age."""
+"""Parses the values of flags such as `--at` and `--since`: a revision (`1234`), a time (`14:32`),
+or an age (`10m`).
+"""
 
 from datetime import datetime, timedelta
 from typing import Final
@@ -12,8 +14,8 @@ _YESTERDAY: Final = "yesterday"
 
 
 def parse_time_spec(text: str, now: datetime | None = None) -> pb.Moment:
-    """Parses a revision, a time or an age. Raises `CommandError` if it is invalid or later than
-    `now`.
+    """Parses a revision (`1234`), a time (`14:32`) or an age (`10m`) into a `Moment`. Raises
+    `CommandError` if `text` is invalid, or is a time later than `now`.
     """
     if text.isdecimal():
         return pb.Moment(revision=int(text))

@@ -45,8 +45,8 @@ _REQUEST_TYPES: Final[dict[str, tuple[str, CtlCommand, Callable[..., Any]]]] = {
     "put": ("request_put", kv.put, kv.build_put_request),
     "del": ("request_delete_range", kv.delete, kv.build_delete_request),
 }
-"""For each request keyword: its RequestOp field, the command that parses it, and its request
-builder.
+"""Maps `get`, `put` and `del` in a transaction's input to their RequestOp field, the command that
+parses their arguments, and the function that builds the request.
 """
 
 

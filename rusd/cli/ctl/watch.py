@@ -34,14 +34,14 @@ class CtlWatch:
     """
 
     def __init__(self, client: CtlClient, create: rpc.WatchCreateRequest) -> None:
-        """Nothing is sent before the iteration starts."""
+        """Prepares a watch for the request `create`, which is sent when iteration starts."""
         self._client, self._create_request = client, create
         self._stream = WatchMultiplexer(client.transport)
         self._subscription: Subscription | None = None
 
     def __iter__(self) -> Iterator[rpc.WatchResponse]:
-        """Yields the responses. One that cancels the watch is the last. Raises
-        `CtlRequestError`.
+        """Starts the watch, and yields each WatchResponse. If the server cancels the watch, that
+        response is yielded last. Raises `CtlRequestError`.
         """
         with self._client.translate_errors():
             subscription = self._subscription = run(self._stream.subscribe(self._create_request))
@@ -56,7 +56,9 @@ class CtlWatch:
                 self._stream.unsubscribe(subscription)
 
     def request_progress(self) -> None:
-        """Requests a progress notification, which arrives among the responses."""
+        """Requests a progress notification, which the iterator yields like any other watch
+        response.
+        """
         if self._subscription is not None:
             self._stream.request_progress(self._subscription)
 
