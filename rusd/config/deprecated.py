@@ -29,7 +29,7 @@ _REMOVED_FLAGS: Final = {
     "proxy-refresh-interval": _NO_V2_REASON,
     "proxy-write-timeout": _NO_V2_REASON,
 }
-"""Maps each removed flag to the reason that is logged for it."""
+"""Maps each flag that etcd has removed to the explanation that is logged if it is still passed."""
 
 
 def is_deprecated(name: str) -> bool:

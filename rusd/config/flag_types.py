@@ -22,7 +22,7 @@ class FlagType(NamedTuple):
     from_yaml: Callable[[str], str] = str
     """Converts a YAML scalar to the flag's command-line syntax."""
     format_for_log: Callable[[Any], object] = lambda value: value
-    """Converts a parsed value to its form in the log."""
+    """Converts a parsed flag value to the form in which the startup log shows it."""
 
     @property
     def is_switch(self) -> bool:

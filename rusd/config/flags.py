@@ -56,7 +56,9 @@ class ServerFlag(NamedTuple):
     """The flag's section in `--help`."""
     value_type: FlagType
     default: str
-    """The default as text; `load` replaces `${name}` and the like with other flags' values."""
+    """The flag's default in command-line syntax. It may contain placeholders such as `${name}`,
+    which stand for the value of another flag.
+    """
     help: str
     support: FlagSupport
 
@@ -67,8 +69,8 @@ class ServerFlag(NamedTuple):
 
 
 def _accept_any(value_type: FlagType) -> FlagType:
-    """Returns a type that accepts any text, for an ignored flag. Valid values are logged as etcd
-    logs them.
+    """Returns a variant of `value_type` that never rejects a value, for flags that rusd accepts but
+    ignores. Valid values are still logged in etcd's format.
     """
 
     def show(text: str) -> object:
@@ -81,8 +83,8 @@ def _accept_any(value_type: FlagType) -> FlagType:
 
 
 _declarations: Final[list[tuple[str, FlagType, str, str, FlagSupport]]] = []
-"""The group, type, default, help and support of each flag, in the order of the fields of
-`Config`.
+"""The arguments of each `_declare_flag` call (help section, type, default, help text, support), in
+the order of the fields of `Config`. `FLAGS` is built from this list.
 """
 
 
@@ -536,7 +538,9 @@ class Config(NamedTuple):
     auto_compaction_revisions: int = 0
     """Revisions of history to keep; 0 when automatic compaction is off or periodic."""
     ignored: tuple[str, ...] = ()
-    """The names of ignored flags that are set to a value other than their default."""
+    """The names of flags that rusd accepts but ignores, and that the user has set to a non-default
+    value.
+    """
     notices: tuple[str, ...] = ()
     """Warnings to log at startup, such as unknown environment variables."""
 
@@ -571,8 +575,8 @@ class Config(NamedTuple):
         )
 
     def values_to_log(self) -> dict[str, object]:
-        """Returns the flag values to log at startup, without credentials. The console log format
-        gets only the values that differ from their defaults.
+        """Returns the flag values to log at startup, without credentials. With JSON logging it
+        returns every flag, and otherwise only those with non-default values.
         """
         flags = FLAGS.values() if self.log_format == "json" else self.non_default_flags()
         return {

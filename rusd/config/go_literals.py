@@ -19,7 +19,9 @@ _SECONDS_PER_UNIT: Final = {
 _UNIT_PATTERN: Final = "|".join(sorted(_SECONDS_PER_UNIT, key=len, reverse=True))
 _DURATION_PART_PATTERN: Final = rf"([0-9]+\.?[0-9]*|\.[0-9]+)({_UNIT_PATTERN})"
 _DURATION_PATTERN: Final = rf"[-+]?(?:(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:{_UNIT_PATTERN}))+"
-"""A complete duration. Patterns are compiled on first use, because `rusd ctl` seldom needs them."""
+"""The regular expression for a Go duration such as `-1h30m`. It is compiled on first use, because
+`rusd ctl` seldom needs it.
+"""
 
 MAX_DURATION_S: Final = (2**63 - 1) / 1e9
 """The longest duration, in seconds, that etcd can hold (nanoseconds in 64 bits, 292 years)."""

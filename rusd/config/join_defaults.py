@@ -1,6 +1,7 @@
-"""Defaults for a member started with `--join`.
+"""Default flag values for a member started with `--join`.
 
-Its name is the host name, and its URLs use the local address through which it reaches the cluster.
+The member's name defaults to the host name, and its URLs to the local address through which it
+reaches the cluster.
 """
 
 import socket
@@ -14,8 +15,8 @@ _URL_FLAGS: Final = (
     ("listen-peer-urls", "initial-advertise-peer-urls", 2380, ("peer-cert-file", "peer-auto-tls")),
     ("listen-client-urls", "advertise-client-urls", 2379, ("cert-file", "auto-tls")),
 )
-"""For peers and for clients: the listen flag, the advertise flag, the default port, and the flags
-that imply TLS.
+"""The URL flags that get defaults under `--join`, as one row for peers and one for clients: (listen
+flag, advertise flag, default port, flags that imply TLS).
 """
 _WILDCARD_ADDRESSES: Final = ("0.0.0.0", "::")
 
@@ -44,7 +45,9 @@ def _make_url(scheme: str, address: str, port: int) -> Url:
 
 
 def _local_address(urls: Iterable[Url]) -> str:
-    """Returns the local IP address that routes to the first routable URL. Raises ConfigError."""
+    """Returns the source IP address that this machine would use to connect to the first of `urls`
+    that it has a route to. Raises ConfigError.
+    """
     reason = ""
     for url in urls:
         try:

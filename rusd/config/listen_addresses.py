@@ -10,17 +10,21 @@ from rusd.config.url import Url
 from rusd.wire.address import join_host_port
 
 _WILDCARD_ADDRESSES: Final = ("0.0.0.0", "::")
-"""Either wildcard address in a URL means both, as in Go."""
+"""The IPv4 and IPv6 wildcard addresses. As in Go, a listen URL with either of them listens
+on both.
+"""
 
 
 class ListenAddress(NamedTuple):
     """A socket address to listen on, with the schemes that it serves."""
 
     host: str
-    """An IP address, or the path of a Unix socket, whose port is 0."""
+    """The IP address to bind, or the path of a Unix socket, in which case `port` is 0."""
     port: int
     schemes: frozenset[str]
-    """http, https, or both. With both, a connection's first byte decides."""
+    """The schemes served on this socket: http, https, or both. With both, the first byte of each
+    connection tells whether it uses TLS.
+    """
 
     @property
     def is_plain(self) -> bool:
@@ -58,7 +62,7 @@ def _resolve_host(host: str) -> list[str]:
 
 
 def _bindable(addresses: Iterable[str]) -> list[str]:
-    """Returns the addresses that this machine can bind. It may lack IPv4 or IPv6."""
+    """Returns those of `addresses` that this machine can bind, since it may lack IPv4 or IPv6."""
     bindable = []
     for address in addresses:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET

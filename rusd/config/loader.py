@@ -34,7 +34,8 @@ _DEPRECATION_WARNINGS: Final = {
 
 
 def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
-    """Builds and validates a `Config`. If a configuration file is named, it is the only source.
+    """Builds and validates a `Config` from the command line `args` and the ETCD_* variables in
+    `environ`. If they name a configuration file, only that file is used.
 
     Raises ConfigError, also for a flag that is set both on the command line and in the environment.
     """
@@ -233,14 +234,16 @@ _FILE_SECTIONS: Final = {
     },
     "socket-options": {"reuse-port": "socket-reuse-port", "reuse-address": "socket-reuse-address"},
 }
-"""For each section of the configuration file, the flag that each of its keys sets."""
+"""Maps each nested section of etcd's YAML configuration file, such as `peer-transport-security`, to
+a map from its keys to flag names.
+"""
 
 
 def _flatten_entries(
     path: str, content: object, section: str = ""
 ) -> Iterator[tuple[str, str, str]]:
-    """Yields (key, flag name, value) for each entry of the file. Unknown keys in a section have the
-    flag name "".
+    """Flattens a parsed YAML configuration file into (YAML key, flag name, value text) tuples. An
+    unknown key inside a nested section gets the flag name "".
     """
     if content in _YAML_NULLS:
         return

@@ -114,8 +114,8 @@ def _check_tracing(config: Config) -> None:
 
 
 def parse_retention(mode: str, text: str) -> tuple[float, int]:
-    """Parses the auto-compaction flags into (seconds, revisions) of history to keep. At least one
-    is 0. Raises ConfigError.
+    """Parses --auto-compaction-mode and --auto-compaction-retention into the key history to keep,
+    as (seconds, revisions). The element that does not apply to the mode is 0. Raises ConfigError.
     """
     text = text or "0"
     number = int(text) if re.fullmatch(r"\+?[0-9]{1,18}", text) else None
