@@ -50,7 +50,8 @@ def server(*flags: str, fsync: bool = False) -> Iterator[Member]:
 def cluster(size: int = 3, *flags: str, fsync: bool = False) -> Iterator[Cluster]:
     """Starts a cluster of `size` members, yields it once all are ready, and removes it afterwards.
 
-    `flags` and `fsync` are as for `server`. Raises NotReadyError.
+    `flags` are etcd's flags for every member. `fsync=True` syncs every write, as in production.
+    Raises NotReadyError.
     """
     directory = fork_server().make_directory("cluster")
     members = Cluster(directory, size, flags, fsync=fsync)

@@ -14,7 +14,9 @@ if TYPE_CHECKING:
     from rusd.client import Client, ClientOptions
 
 _TIMING_FLAGS: Final = ("--heartbeat-interval=50", "--election-timeout=500")
-"""Half of the default timeouts, for faster failover."""
+"""Flags that halve the default heartbeat interval and election timeout, so that test clusters fail
+over faster.
+"""
 _POLL_INTERVAL_S: Final = 0.02
 
 
@@ -75,7 +77,9 @@ class Cluster:
         raise TimeoutError(f"no leader within {seconds} s")
 
     def client(self, **options: "Unpack[ClientOptions]") -> "Client":
-        """Returns a new `rusd.client.Client` of all members, for a `with` statement."""
+        """Returns a new `rusd.client.Client` with all members as its endpoints. Use it in a `with`
+        statement, which closes it.
+        """
         from rusd.client import Client  # pytest loads this module in every session
 
         return Client(self.client_urls, **options)

@@ -33,7 +33,9 @@ _PARENT_POLL_INTERVAL_S: Final = 0.3
 
 
 def main(client_pid: int) -> None:
-    """Serves requests from the parent process, whose ID is `client_pid`, then kills all members."""
+    """Runs the fork server: imports rusd, and forks members on request from the parent process
+    `client_pid`. On exit, it kills all members and removes their directories.
+    """
     if os.getppid() != client_pid:
         return
     # These imports are slow, and forked members inherit them.
@@ -58,7 +60,9 @@ def main(client_pid: int) -> None:
 
 
 def _serve(client_pid: int, directories: list[str], members: set[int]) -> None:
-    """Handles requests until the client exits or closes stdin."""
+    """Handles the fork server's requests from stdin, until the test process `client_pid` exits or
+    closes the pipe. It records created `directories` and unreaped `members` for cleanup.
+    """
     events = select.poll()
     events.register(0, select.POLLIN)
     received = b""

@@ -40,7 +40,9 @@ class Gateway:
         return document
 
     def delete_all(self) -> bool:
-        """Deletes all keys and leases. Returns False if users, roles or alarms remain."""
+        """Deletes all keys and leases. Returns whether the member is now empty: users, roles and
+        alarms are not deleted, so the result is False if it has any.
+        """
         self.call("kv/deleterange", key="AA==", range_end="AA==")  # all keys from b"\0" on
         for lease in self.call("lease/leases").get("leases", ()):
             self.call("lease/revoke", ID=lease["ID"])

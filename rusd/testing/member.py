@@ -45,12 +45,16 @@ class Member(MemberProcess):
 
     @property
     def endpoints(self) -> list[str]:
-        """A list with `endpoint`, for code that also takes a `Cluster`."""
+        """The member's `host:port` as a one-element list, so that code can accept either a `Member`
+        or a `Cluster`.
+        """
         return [self.endpoint]
 
     @property
     def client_urls(self) -> list[str]:
-        """A list with `client_url`, for code that also takes a `Cluster`."""
+        """The member's client URL as a one-element list, so that code can accept either a `Member`
+        or a `Cluster`.
+        """
         return [self.client_url]
 
     def launch(self) -> None:
@@ -66,10 +70,9 @@ class Member(MemberProcess):
         return self.start()
 
     def reset(self) -> None:
-        """Leaves the member running and empty.
+        """Deletes all of the member's keys and leases, and ensures that it is running.
 
-        Keys and leases are deleted. If it is stopped, or has users, roles or alarms, it is
-        restarted with a new data directory.
+        If it is stopped, or has users, roles or alarms, it is restarted with a new data directory.
         """
         if self.is_running:
             with suppress(OSError, CallFailedError), self.gateway(5) as gateway:
@@ -86,7 +89,9 @@ class Member(MemberProcess):
             port.release()
 
     def client(self, **options: "Unpack[ClientOptions]") -> "Client":
-        """Returns a new `rusd.client.Client` of this member, for a `with` statement."""
+        """Returns a new `rusd.client.Client` with this member as its endpoint. Use it in a `with`
+        statement, which closes it.
+        """
         from rusd.client import Client  # pytest loads this module in every session
 
         return Client(self.client_urls, **options)

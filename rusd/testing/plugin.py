@@ -19,9 +19,13 @@ if TYPE_CHECKING:
 
 _MEMBER_FIXTURES: Final = frozenset(("rusd_server", "rusd_shared_server", "rusd_cluster"))
 _MAX_REPORTED_LOG_CHARS: Final = 4000
-"""How much of each log the report of a failed test shows."""
+"""The number of characters from the end of each member's log that a failed test's report
+includes.
+"""
 _LOG_OFFSETS_KEY = pytest.StashKey[dict[str, int]]()
-"""The length of each member's log at the start of the test, by its section title in the report."""
+"""The pytest stash key for the length of each member's log at the start of a test, so that a
+failure report shows only later output. The lengths are keyed by report section title.
+"""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -34,7 +38,9 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Starts the fork server in the background, if any collected test uses a member."""
+    """Starts the fork server (a process that preloads rusd so that members start quickly) in the
+    background, if any collected test uses a rusd fixture.
+    """
     if session.config.option.collectonly:
         return
     names = _MEMBER_FIXTURES | {"rusd_client"}
@@ -76,8 +82,8 @@ def rusd_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
 
 @pytest.fixture
 def rusd_client(request: pytest.FixtureRequest) -> Iterator["Client"]:
-    """A `rusd.client.Client` of the test's `rusd_cluster` or `rusd_shared_server` if it uses one of
-    those, and otherwise of its `rusd_server`.
+    """A `rusd.client.Client` for one test. It connects to the `rusd_cluster` or
+    `rusd_shared_server` fixture if the test uses one of them, and otherwise to `rusd_server`.
     """
     used = [name for name in ("rusd_cluster", "rusd_shared_server") if name in request.fixturenames]
     name = used[0] if used else "rusd_server"
@@ -88,7 +94,9 @@ def rusd_client(request: pytest.FixtureRequest) -> Iterator["Client"]:
 
 
 def _members_of_test(item: pytest.Item) -> Iterator[tuple[str, Member]]:
-    """Yields the members that a test uses, each with its section title in the report."""
+    """Yields (title, member) for each member in the test's rusd fixtures. The title heads that
+    member's log in a failure report.
+    """
     used: dict[str, Any] = getattr(item, "funcargs", {})
     for name in sorted(_MEMBER_FIXTURES & used.keys()):
         fixture = used[name]

@@ -33,7 +33,9 @@ class NotReadyError(RuntimeError):
 
 
 class ForkedProcess:
-    """A member process that the fork server has forked."""
+    """A rusd member process for tests. It starts quickly because it is forked from the fork server,
+    a helper process that has already imported rusd.
+    """
 
     def __init__(self, arguments: Sequence[str], directory: Path) -> None:
         """Starts `rusd` with `arguments`. Its log is written into `directory`."""
@@ -55,8 +57,8 @@ class ForkedProcess:
             self._pidfd = os.pidfd_open(self.pid)  # safe: the PID is not reaped before `wait`
 
     def wait_ready(self, seconds: float) -> None:
-        """Waits until the member is ready. Raises NotReadyError if it exits, or after killing it on
-        timeout.
+        """Waits up to `seconds` for the member to report that it is ready. Raises NotReadyError if
+        it exits first. On timeout, kills it and raises NotReadyError.
         """
         deadline = time.monotonic() + seconds
         events = select.poll()
@@ -86,8 +88,8 @@ class ForkedProcess:
         return self._reap() is not None
 
     def _exits_within(self, seconds: float) -> bool:
-        """Waits for the pidfd to signal the exit. Each call has its own poll object, because
-        threads cannot share one.
+        """Returns whether the process exits within `seconds`, by polling its pidfd. Each call has
+        its own poll object, because threads cannot share one.
         """
         events = select.poll()
         if self._pidfd is not None:
@@ -95,8 +97,11 @@ class ForkedProcess:
         return bool(events.poll(seconds * 1000))
 
     def wait(self, seconds: float) -> int:
-        """Waits for the process to exit, and returns its status. It may return only once. Raises
+        """Waits up to `seconds` for the process to exit, and returns its exit status. Raises
         TimeoutError.
+
+        Do not call it again after it has returned, because it closes the process's file
+        descriptors.
         """
         deadline = time.monotonic() + seconds
         while not self.has_ended:
@@ -154,8 +159,8 @@ class ExternalProcess(subprocess.Popen[bytes]):
             )
 
     def wait_ready(self, seconds: float) -> None:
-        """Waits for etcd's readiness line in the log. Raises NotReadyError if the process exits, or
-        after killing it on timeout.
+        """Waits up to `seconds` for "ready to serve client requests" in the log. Raises
+        NotReadyError if the process exits first. On timeout, kills it and raises NotReadyError.
         """
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
@@ -184,7 +189,9 @@ def _not_ready_error(reason: str, log: Path) -> NotReadyError:
 
 
 class ForkServer:
-    """Starts the process of `rusd.testing.forkserver`, and sends requests to it. Thread-safe."""
+    """A thread-safe handle to the fork server: a child process that imports rusd once, and forks
+    test members on request so that they start quickly.
+    """
 
     def __init__(self) -> None:
         """Starts the fork server, which loads rusd while the caller continues."""
