@@ -60,7 +60,10 @@ class Backend:
         )
 
     def write(self, batch: WriteBatch) -> None:
-        """Writes a batch without RocksDB's WAL: the Raft log has every unflushed change."""
+        """Writes a batch to RocksDB atomically, bypassing RocksDB's own WAL.
+
+        Changes that a crash loses are applied again from the Raft log.
+        """
         self.state.write(batch, self.no_wal_options)
 
 
@@ -114,7 +117,9 @@ def get_from_snapshot(snapshot: Snapshot, key: bytes) -> bytes | None:
 
 
 def translate_error(error: Exception) -> Exception:
-    """Converts a rocksdict corruption error to `CorruptBackendError`; returns others unchanged."""
+    """Returns a `CorruptBackendError` if `error` is RocksDB's report of corruption, else `error`
+    itself.
+    """
     if isinstance(error, CorruptBackendError) or not str(error).startswith("Corruption"):
         return error
     return CorruptBackendError(str(error))
@@ -141,7 +146,8 @@ def scan(
 def _checked_scan(
     items: Iterator[tuple[bytes, bytes]], start: bytes, new_cursor: Any, options: ReadOptions
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the rows, then raises if the scan stopped at an unreadable block.
+    """Yields the rows of a RocksDB scan, then raises `CorruptBackendError` if the scan ended early
+    at an unreadable block.
 
     rocksdict's iterators do not report such errors. They also point into the upper bound stored in
     `options`, so this generator keeps `options` alive.
@@ -166,7 +172,11 @@ def _check_status(cursor: RdictIter) -> None:
 
 
 def scan_prefix(table: Rdict, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Iterates over the rows with a key prefix, which must end in a slash. See `scan`."""
+    """Iterates in key order over the rows whose key starts with `prefix`, which must end in a
+    slash.
+
+    Raises `CorruptBackendError`.
+    """
     return scan(table, prefix, prefix[:-1] + b"0")
 
 
@@ -225,9 +235,10 @@ def scan_values(
 def _check_count(
     counter: "count[int]", expected_count: int, table: Rdict, start: bytes, options: ReadOptions
 ) -> Iterator[bytes]:
-    """Raises `CorruptBackendError` if a scan returned too few values; yields nothing.
+    """Raises `CorruptBackendError` if a finished scan returned fewer than `expected_count` values.
 
-    It also keeps `options` alive, for the reason given in `_checked_scan`.
+    This generator yields nothing, and is chained after the scan. It also keeps `options` alive,
+    because rocksdict's iterator points into them.
     """
     actual_count = next(counter) - 1
     if actual_count < expected_count:

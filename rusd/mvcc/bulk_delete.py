@@ -24,10 +24,13 @@ Steps = Generator[None, None, T]
 
 # The next two are not Final, so that the simulation can lower them even in a compiled module.
 INCREMENTAL_THRESHOLD_KEYS = 2000
-"""Deletes of more keys than this are incremental; smaller ones take less than 10 ms."""
+"""A delete of more keys than this is split into steps, between which the event loop runs.
+
+A smaller delete takes less than 10 ms.
+"""
 
 _KEYS_PER_STEP = 4000
-"""Keys handled per step, which then takes about 2 ms."""
+"""How many keys a bulk delete processes before it yields to the event loop: about 2 ms of work."""
 
 _MAX_BLOCK_KEY_BYTES: Final = 1 << 20
 """Approximate limit on the total size of the keys in one tombstone block."""
@@ -36,11 +39,11 @@ _NO_LEASE: Final = bytes(8)
 
 
 class IncrementalApplyRequiredError(Exception):
-    """Signals that a request must be applied incrementally, because it is slow or reads the
-    backend.
+    """Tells the applier to run a request in steps, between which the event loop runs.
 
-    The request has changed nothing yet. The caller runs `steps` once all earlier changes are
-    written to the backend.
+    It is raised for a request that is slow or reads the backend, before the request has changed
+    anything. The applier writes all earlier changes to the backend, and then runs the generator
+    `steps`.
     """
 
     def __init__(self, steps: Steps[tuple[int, bytes]]) -> None:
@@ -49,24 +52,43 @@ class IncrementalApplyRequiredError(Exception):
 
 
 class BulkDelete:
-    """The live keys that one bulk delete removes, in key order, with their tombstone blocks."""
+    """A large delete that is prepared but not yet applied: the sorted keys to remove, and the
+    tombstones already written for them.
+    """
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
         self.spans: list[tuple[bytes, bytes]] = []
-        """First and last key of each contiguous run: one that has no other live key in between."""
+        """The first and last key of each contiguous range of keys to delete.
+
+        No surviving key lies inside such a range, so one RocksDB range deletion removes it.
+        """
         self._last_span_end = -1
-        """Position just past the last span, in the list of live keys before the delete."""
+        """The index, in the sorted list of all keys, just past the last contiguous range added to
+        `contiguous_ranges`.
+
+        Keys that start at this index extend that range.
+        """
         self.scattered_keys: list[bytes] = []
-        """The keys that are in no span."""
+        """The keys that must be deleted one by one, because they are interleaved with keys that
+        stay.
+        """
         self.keys_put_in_txn: list[bytes] = []
-        """Keys put earlier in the same transaction. They are deleted individually."""
+        """Keys to delete that the same transaction has put earlier. They are deleted one by one,
+        after the others.
+        """
         self.tombstone_blocks: list[tombstone_blocks.BlockHandle] = []
         self.keys_by_lease: dict[bytes, list[bytes]] = {}
-        """The keys that have a lease, by lease ID (8 bytes, big-endian)."""
+        """The keys to delete that are attached to a lease, grouped by lease ID (8 bytes,
+        big-endian).
+        """
 
     def add(self, keys: list[bytes], first: int, last: int) -> None:
-        """Adds sorted keys that lie at positions [first, last) in the list of live keys."""
+        """Adds sorted `keys` to the delete.
+
+        `first` is the index of the first of them in the sorted list of all keys, and `last` the
+        index just past the last. If no other key lies in between, they are deleted as one range.
+        """
         self.keys += keys
         if last - first > len(keys):
             self.scattered_keys += keys
@@ -76,7 +98,11 @@ class BulkDelete:
         self._last_span_end = last
 
     def record_leases(self, keys: list[bytes], metas: bytes) -> None:
-        """Records the lease of each key. `metas` is the keys' concatenated `META` records."""
+        """Groups `keys` by lease ID in `keys_by_lease`, so that the delete can detach them from
+        their leases.
+
+        `metas` is the concatenation of the keys' fixed-size metadata records.
+        """
         lease = metas[META_SIZE - 8 : META_SIZE]
         # Usually all keys have the same lease, or none. Comparing byte columns detects that
         # cheaply.
@@ -92,20 +118,21 @@ class BulkDelete:
                 self.keys_by_lease.setdefault(metas[end - 8 : end], []).append(key)
 
     def add_keys_put_in_txn(self, keys_put_in_txn: list[bytes]) -> None:
-        """Records keys that the same transaction has put and will delete after the others.
+        """Records keys that the same transaction has put, which are deleted after all the others.
 
-        Such keys may lie inside a span, and spans are removed whole. So if there are any, all spans
-        are dissolved.
+        A range deletion could remove such a key too early. So if there are any, every key is
+        deleted individually instead.
         """
         if keys_put_in_txn:
             self.keys_put_in_txn, self.spans, self.scattered_keys = keys_put_in_txn, [], self.keys
 
 
 def stage_tombstones(content: KeyspaceState, keys: Iterable[bytes], sub: int) -> Steps[BulkDelete]:
-    """Writes the tombstone blocks for deleting `keys`, which must be live and sorted.
+    """Prepares a bulk delete: incrementally writes the tombstones of `keys` at the next revision,
+    which readers cannot see yet.
 
-    `sub` is the number of earlier changes in the same transaction. The keys stay live until
-    `Keyspace.bulk_delete` is called with the result.
+    `keys` must exist and be sorted. They stay readable until `Keyspace.bulk_delete` is called with
+    the result. `sub` is the number of earlier changes in the same transaction.
     """
     index, live, backend = content.index, content.keys, content.backend
     deletion = BulkDelete()
@@ -135,7 +162,9 @@ def stage_tombstones(content: KeyspaceState, keys: Iterable[bytes], sub: int) ->
 
 
 def discard_staged_tombstones(content: KeyspaceState) -> None:
-    """Removes the tombstone blocks that an abandoned bulk delete has staged."""
+    """Removes the tombstones that a failed bulk delete has written ahead of the current
+    revision.
+    """
     backend = content.backend
     written = tombstone_blocks.read_handles(backend.state)
     batch = new_batch()
@@ -146,7 +175,9 @@ def discard_staged_tombstones(content: KeyspaceState) -> None:
 
 
 def sort_live_keys(content: KeyspaceState, keys: set[bytes]) -> Steps[Iterable[bytes]]:
-    """Sorts a set of live keys incrementally."""
+    """Returns a large set of existing keys in sorted order, yielding to the event loop while it
+    sorts.
+    """
     if len(keys) * _MIN_SPARSENESS_TO_SORT > len(content):
         # Filtering the sorted list of all live keys takes a tenth of the time of sorting.
         return filter(keys.__contains__, content.keys)
@@ -159,4 +190,8 @@ def sort_live_keys(content: KeyspaceState, keys: set[bytes]) -> Steps[Iterable[b
 
 
 _MIN_SPARSENESS_TO_SORT: Final = 20
-"""A set is sorted, not filtered out of all live keys, if those are this many times more."""
+"""Chooses how `sort_live_keys` orders a set of keys.
+
+It sorts the set if the keyspace has at least this many times as many keys. Otherwise it is faster
+to filter the sorted list of all keys.
+"""

@@ -1,4 +1,6 @@
-"""Change data capture: copies a keyspace's events as they are written, for the archive."""
+"""Change data capture: copies a keyspace's put and delete events as they are written, for
+continuous backup.
+"""
 
 from collections.abc import Callable, Iterable, Iterator
 from io import BytesIO
@@ -11,13 +13,16 @@ from rusd.mvcc.encoding import varint
 from rusd.mvcc.tombstone_blocks import BlockHandle
 
 PUT_EVENT_TAG: Final = 0x12
-"""The byte at offset 12 of a put's value in the events table.
+"""The protobuf tag with which a put event starts, at offset 12 of its row value in the events
+table.
 
-No value has this size, so in `EncodedEvents` it shows that a row's key and size are omitted.
+No row value has a length equal to this tag. So a reader of `EncodedEvents` that finds it in place
+of a length knows that the row's key and length were omitted.
 """
 _FLUSH_THRESHOLD_BYTES: Final = 4 << 20
-"""Size at which a buffer is flushed. Passing it to a thread costs the event loop 0.3 ms at any
-size.
+"""Captured events are passed to the consumer once the buffer exceeds this size.
+
+It is large because each handoff to a thread costs the event loop 0.3 ms, whatever the size.
 """
 _BUFFER_SLACK_BYTES: Final = 512 << 10
 """Spare buffer capacity, which usually holds the write that crosses the flush threshold."""
@@ -26,9 +31,10 @@ _MAX_FREE_BUFFERS: Final = 3
 
 
 class EncodedEvents(NamedTuple):
-    """Consecutive rows of the events table, each encoded as key, value size (a varint) and value.
+    """A chunk of consecutive put and delete events, serialized for the backup archive.
 
-    Key and size may be omitted for a put that starts the revision after the previous event's.
+    Each is a row of the events table: row key, value size (a varint) and value. Key and size may be
+    omitted for a put that starts the revision after the previous event's.
     """
 
     data: bytes | memoryview
@@ -37,7 +43,9 @@ class EncodedEvents(NamedTuple):
 
 
 def encode_events(events: Iterable[tuple[bytes, bytes]]) -> EncodedEvents:
-    """Encodes rows that were read from the events table."""
+    """Serializes (row key, value) pairs from the events table into one chunk for the backup
+    archive.
+    """
     parts: list[bytes] = []
     for row, value in events:
         parts += row, varint(len(value)), value
@@ -45,14 +53,25 @@ def encode_events(events: Iterable[tuple[bytes, bytes]]) -> EncodedEvents:
 
 
 class TombstoneBlockRefs(NamedTuple):
-    """References to the tombstone blocks of a bulk delete. They may continue a revision."""
+    """The events of a bulk delete, captured as row keys in a RocksDB snapshot instead of being
+    copied.
+
+    Each row is a tombstone block, which records many deleted keys. The events may belong to the
+    same revision as those of the previous chunk.
+    """
 
     rows: list[bytes]
     events: Snapshot
-    """A snapshot of the events table that contains these rows."""
+    """The RocksDB snapshot of the events table from which the referenced tombstone blocks
+    are read.
+    """
 
     def read_chunks(self) -> Iterator[EncodedEvents]:
-        """Reads the blocks lazily, one chunk per block. Raises `CorruptBackendError`."""
+        """Reads each referenced row of tombstones from the snapshot, and yields it as a chunk of
+        events.
+
+        Raises `CorruptBackendError`.
+        """
         for row in self.rows:
             yield encode_events([(row, require_from_snapshot(self.events, row))])
 
@@ -67,16 +86,22 @@ class ChangeCapture:
         """`consume` is called with each chunk of events, after they are written to the backend."""
         self._consume = consume
         self._free_buffers: list[BytesIO] = []
-        """Buffers for reuse. The kernel takes longer to supply new memory than we take to
-        fill it.
+        """Idle event buffers, kept for reuse because allocating a new one takes longer than filling
+        it.
         """
         self._block_refs: list[tuple[int, TombstoneBlockRefs]] = []
-        """Tombstone blocks among the buffered events, each with its offset in the buffer."""
+        """The bulk deletes captured since the last flush, each with the buffer offset at which its
+        events belong.
+        """
         self._committed_bytes = 0
-        """Size of the buffer's committed part, which `rollback` keeps."""
+        """How many bytes of the buffer hold events that are written to the backend. `rollback`
+        truncates the buffer to this size.
+        """
         self._next_revision = 0
-        """The revision after that of the last buffered event; 0 if the next event needs its row
-        key.
+        """The revision that follows the last buffered event. A put at this revision is encoded
+        without its row key.
+
+        0 forces the next event to be encoded in full.
         """
         self._buffer: BytesIO
         self._write: Callable[[bytes], int]
@@ -93,8 +118,10 @@ class ChangeCapture:
         self._write, self._next_revision = self._buffer.write, 0
 
     def add(self, revision: int, row: bytes, value: bytes) -> None:
-        """Captures one row of the events table. Each buffer write adds about 1 % to a
-        put's time.
+        """Appends one put or delete event to the buffer, given as its `row` key and `value` in the
+        events table.
+
+        Each write to the buffer adds about 1 % to the time of a put.
         """
         if revision != self._next_revision or value[12] != PUT_EVENT_TAG:
             self._write(row)
@@ -103,8 +130,10 @@ class ChangeCapture:
         self._next_revision = revision + 1
 
     def add_tombstone_blocks(self, blocks: list[BlockHandle], events: Snapshot) -> None:
-        """Captures tombstone blocks by reference. They are read later from the snapshot
-        `events`.
+        """Captures the events of a bulk delete without copying them.
+
+        Only the row keys of `blocks` are kept. The consumer reads the rows later from the RocksDB
+        snapshot `events`.
         """
         refs = TombstoneBlockRefs([handle.row for handle in blocks], events)
         self._block_refs.append((self._buffer.tell(), refs))
@@ -140,7 +169,9 @@ class ChangeCapture:
         self._consume(EncodedEvents(rest, buffer))
 
     def recycle(self, chunk: EncodedEvents) -> None:
-        """Takes back the buffer of a chunk that is no longer read. Safe to call from any thread."""
+        """Returns a chunk's buffer to the pool, once the consumer has finished reading it.
+        Thread-safe.
+        """
         if chunk.buffer is not None and isinstance(chunk.data, memoryview):
             chunk.data.release()
             if len(self._free_buffers) < _MAX_FREE_BUFFERS:

@@ -16,9 +16,15 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.tombstone_blocks import scan_events
 
 EVENTS_PER_STEP: Final = 500
-"""Events per step, which then takes about a millisecond."""
+"""How many events physical compaction processes before it yields to the event loop: about 1 ms of
+work.
+"""
 _MAX_STEP_BYTES: Final = 1 << 20
-"""A step also ends after this many bytes of events: values may be large and not cached."""
+"""Physical compaction yields to the event loop after reading this many bytes of events, however few
+they are.
+
+Values may be large and not cached.
+"""
 
 
 def compact_physically(keyspace: Keyspace, max_events: int = EVENTS_PER_STEP) -> Iterator[int]:

@@ -36,17 +36,23 @@ Smaller ones are stored twice, to save a second lookup (4 us). Copies of larger 
 Kubernetes objects, made up half of a member's disk writes and delayed WAL fsyncs.
 """
 REVISION: Final = struct.Struct(">QI")
-"""Main and sub-revision: a key of the events table."""
+"""The row key format of the events table: main revision (8 bytes) and sub-revision (4 bytes)."""
 
 NO_LEASE: Final = bytes(8)
-"""The last 8 bytes of the `META` record of a key without a lease."""
+"""Lease ID 0 as 8 bytes. The metadata record of a key without a lease ends with it."""
 
 NO_REVISION: Final = bytes(12)
-"""Stands for the replaced event's row key in an event whose key did not exist before."""
+"""An all-zero (main, sub) revision that means "no previous version".
+
+Every stored event starts with the revision of the event that it replaced, or with this value if it
+created the key.
+"""
 
 U64: Final = struct.Struct(">Q")
 DELETE_EVENT_TAG: Final = 0x08
-"""First byte of a delete's event (its type field); a put's event starts with field 2."""
+"""The first byte of a serialized DELETE event: the protobuf tag of its `type` field. A PUT event
+omits that field.
+"""
 
 _ONE_BYTE_VARINTS: Final = [bytes((i,)) for i in range(128)]
 _TWO_BYTE_VARINTS: Final = [bytes((i & 0x7F | 0x80, i >> 7)) for i in range(1 << 14)]
@@ -118,7 +124,10 @@ def encode_field(tag: bytes, body: bytes) -> bytes:
 
 
 def encode_kv(key: bytes, create: int, mod: int, version: int, value: bytes, lease: int) -> bytes:
-    """Encodes a KeyValue as field 2, in protobuf's field order and without empty fields."""
+    """Serializes a KeyValue with the tag and length that make it an element of `RangeResponse.kvs`.
+
+    As in protobuf, the fields are in order and empty ones are omitted.
+    """
     return encode_field(
         b"\x12",
         b"".join(
@@ -150,7 +159,9 @@ def escape_key(key: bytes) -> bytes:
 
 
 def history_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]:
-    """Returns the bounds in the history table that cover the key range [start, end)."""
+    """Converts the client key range [start, end) to row key bounds in the history table, which
+    indexes old versions by key.
+    """
 
     def bound(key: bytes) -> bytes:
         return key.replace(b"\x00", b"\x00\xff")
@@ -180,5 +191,7 @@ def event_key(event: bytes) -> bytes:
 
 
 def range_end(end: bytes) -> bytes | None:
-    r"""Returns the exclusive end for a request's `range_end`, or None for `\0` (unbounded)."""
+    r"""Converts a request's `range_end` to an exclusive upper bound. etcd's `\0`, which means no
+    bound, becomes None.
+    """
     return None if end == b"\x00" else end

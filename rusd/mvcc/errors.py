@@ -30,7 +30,9 @@ class UnknownTimeError(KeyspaceError):
 
 
 class TooManyGroupsError(KeyspaceError):
-    """Grouping the keys by prefix at the requested depth gives too many groups."""
+    """A key usage report, which groups keys by prefix, would have too many prefixes at the
+    requested depth.
+    """
 
 
 class ResponseTooLargeError(Exception):

@@ -40,9 +40,10 @@ def parse_plain_put(message: bytes) -> PlainPut | None:
 
 
 class CompareAndPut:
-    """Kubernetes' update transaction: put if a key's mod revision matches, else optionally get.
+    """A fast path for Kubernetes' update transaction: put if a key's mod revision matches, else
+    optionally get.
 
-    Equivalent to the request's `TxnPlan`, and about twice as fast.
+    It gives the same result as the general path (`TxnPlan`), and is about twice as fast.
     """
 
     __slots__ = (
@@ -107,13 +108,17 @@ class CompareAndPut:
 _PUT_RESPONSE_PREFIXES: Final = [
     b"\x10\x01\x1a" + bytes((size + 5, 0x12, size + 3, 0x0A, size + 1, 0x18)) for size in range(11)
 ]
-"""The TxnResponse of one successful put up to its revision, by the size of that varint."""
+"""Pre-encoded TxnResponse bodies for one successful put, complete except for the final revision
+varint.
+
+The list is indexed by the length of that varint.
+"""
 
 
 class MultiPut:
-    """A transaction of unconditional puts to distinct keys.
+    """A fast path for a transaction that has no compares, and only puts to distinct keys.
 
-    Equivalent to the request's `TxnPlan`, and twice as fast.
+    It gives the same result as the general path (`TxnPlan`), and is twice as fast.
     """
 
     __slots__ = ("requests",)
@@ -152,11 +157,10 @@ ParsedTxn = TxnPlan | CompareAndPut | MultiPut
 
 
 def parse_fast_path_txn(message: bytes, max_puts: int = 1 << 62) -> CompareAndPut | MultiPut | None:
-    """Parses a serialized TxnRequest that has a fast path, ten times as fast as protobuf and
-    `TxnPlan`.
+    """Parses a serialized TxnRequest by hand, if it is a compare-and-put or consists only of puts.
 
-    Returns None if the message lacks the expected fields in the expected order, or has more than
-    `max_puts` puts.
+    Returns None for any other field layout, or for more than `max_puts` puts. This is ten times as
+    fast as protobuf and `TxnPlan`.
     """
     try:
         return (

@@ -20,9 +20,14 @@ from rusd.mvcc.ranges import check_revision
 from rusd.mvcc.tombstone_blocks import scan_events
 
 _BYTES_PER_STEP: Final = 1 << 18
-"""Bytes hashed per step: half a millisecond. A concurrent put waits for several steps."""
+"""How many bytes are hashed before yielding to the event loop: about 0.5 ms of work.
+
+It is small because a concurrent put waits for several such steps.
+"""
 _ROW_COST_BYTES: Final = 500
-"""The cost of advancing to the next row, expressed as bytes hashed in the same time."""
+"""A fixed number of bytes charged per row against `_BYTES_PER_STEP`, to account for the time it
+takes to read the row.
+"""
 
 
 class HashResult(NamedTuple):
@@ -63,16 +68,22 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Generator[None, None, HashRe
 
 
 HashInput = tuple[bytes, bytes | memoryview]
-"""The row key of an event and its encoded KeyValue, which is empty if it is not to be hashed.
+"""One item to add to the keyspace hash: the packed revision of a key's version, and its encoded
+KeyValue.
 
-A memoryview avoids copying the value, which took as long as checksumming it.
+An empty KeyValue means that the item is skipped. A memoryview avoids copying the value, which took
+as long as checksumming it.
 """
 
 
 def _unchanged_kvs(
     latest: Iterator[tuple[bytes, bytes]], end: bytes, events: Snapshot
 ) -> Iterator[HashInput]:
-    """Yields each live key's KeyValue, or an empty one if it was modified at or after `end`."""
+    """Yields the KeyValues to hash for the keys that have not changed since the hashed revision.
+
+    `end` is the first packed revision after the hashed one. A key that has changed yields an empty
+    KeyValue, so that the caller can still count the work.
+    """
     for _, value in latest:
         row = value[: REVISION.size]
         if row >= end:
@@ -86,8 +97,11 @@ def _unchanged_kvs(
 def _replaced_kvs(
     later_events: Iterator[tuple[bytes, bytes]], end: bytes, events: Snapshot
 ) -> Iterator[HashInput]:
-    """Yields the KeyValue that each later event replaced if it predates `end`, else an
-    empty one.
+    """Yields the KeyValues to hash for the keys that were overwritten or deleted after the hashed
+    revision.
+
+    `end` is the first packed revision after the hashed one. An event that did not replace a version
+    from before `end` yields an empty KeyValue, so that the caller can still count the work.
     """
     for _, value in later_events:
         row = value[: REVISION.size]

@@ -35,15 +35,18 @@ from rusd.mvcc.txn import (
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest
 
 _KEYS_PER_STEP: Final = 500
-"""Keys whose values are read per step."""
+"""How many values a large transaction reads before it yields to the event loop."""
 
 _MAX_UNPREPARED_KEYS: Final = 100
-"""An operation on at most this many keys is executed without preparation."""
+"""In a large transaction, a range or delete of at most this many keys is executed directly.
+
+A larger one does its slow work beforehand, in steps between which the event loop runs.
+"""
 
 _MAX_REREAD_KEYS: Final = 200_000
-"""Limit on the keys that a transaction reads in ranges that it has modified.
+"""The most keys that a transaction may read from ranges that it has itself modified.
 
-Such reads cannot be prepared, and this many keys block the event loop for 0.1 s.
+Such reads cannot be split into steps, and this many keys block the event loop for 0.1 s.
 """
 
 _MAX_TXN_KEYS: Final = 5_000_000
@@ -54,8 +57,10 @@ This many take seconds, during which other writes wait.
 
 
 def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult:
-    """Applies a DeleteRangeRequest. Raises `IncrementalApplyRequiredError` if it covers
-    many keys.
+    """Applies a DeleteRangeRequest, and returns the revision and the response body.
+
+    For a delete of many keys, it instead raises `IncrementalApplyRequiredError`, which carries a
+    generator that applies the delete in steps.
     """
     key_count = count_keys_in(keyspace.content, request)
     if (
@@ -79,7 +84,8 @@ def _delete_incrementally(keyspace: Keyspace, request: DeleteRangeRequest) -> St
 def apply(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
     """Applies a transaction, and returns its revision and response body.
 
-    Raises `IncrementalApplyRequiredError` if it covers many keys or reads at a given revision, and
+    If it covers many keys or reads at an explicit revision, this instead raises
+    `IncrementalApplyRequiredError`, which carries a generator that applies it in steps. Raises
     `TooManyKeysError` beyond `_MAX_TXN_KEYS`.
     """
     content = keyspace.content
@@ -144,7 +150,12 @@ def _evaluate_compare(content: KeyspaceState, compare: Compare) -> Steps[bool]:
 
 
 def _prepare(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
-    """Replaces each slow operation of a branch with a `PreparedOp`."""
+    """Does the slow work of a transaction's large ranges and deletes ahead of time, yielding to the
+    event loop.
+
+    Each such operation in `branch` is replaced with a `PreparedOp` that completes it. Nothing
+    becomes visible to readers yet.
+    """
     content = keyspace.content
     # The keys that the operations so far put, and those that they delete.
     put_keys: set[bytes] = set()
@@ -188,7 +199,11 @@ def _prepare(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
 
 
 def _walk_operations(branch: TxnBranch) -> Iterator[tuple[list[TxnOp], int]]:
-    """Yields the list and index of each operation, including nested ones, in execution order."""
+    """Yields (containing list, index) for each operation of a branch in execution order, descending
+    into nested transactions.
+
+    The caller can use the pair to replace the operation.
+    """
     for index, (kind, request) in enumerate(branch.operations):
         if kind == TXN:
             yield from _walk_operations(request)
@@ -219,7 +234,10 @@ def _contains_key(request: RangeRequest | DeleteRangeRequest, key: bytes) -> boo
 def _prefetch_range(
     content: KeyspaceState, request: RangeRequest, put_keys: set[bytes]
 ) -> Steps[dict[bytes, bytes]]:
-    """Reads a range's encoded KeyValues by key, except those that the transaction has put."""
+    """Reads a range ahead of its transaction's execution, and returns the encoded KeyValues by key.
+
+    It omits `put_keys`, which the transaction overwrites before it reads the range.
+    """
     encoded_kvs: dict[bytes, bytes] = {}
     keys = txn.keys_in(content, request)
     size = 0
@@ -250,10 +268,11 @@ def _stage_delete(
     keys_put_in_txn: list[bytes],
     earlier_changes: int,
 ) -> Steps[tuple[BulkDelete, bytes]]:
-    """Stages a bulk delete of `keys` that follows `earlier_changes` changes in its transaction.
+    """Prepares a large delete by writing the tombstones of `keys`, which readers cannot see yet.
 
-    Returns the bulk delete and the response body, which still lacks the previous values of
-    `keys_put_in_txn`.
+    Returns the prepared delete and the response body, which still lacks the previous values of
+    `keys_put_in_txn`. `earlier_changes` is the number of changes that precede the delete in its
+    transaction.
     """
     content = keyspace.content
     keyspace.counters.deletes += len(keys)

@@ -1,4 +1,7 @@
-"""An interval tree that finds the k of n key ranges that contain a key, in about O(log n + k)."""
+"""An interval tree that finds all key ranges that contain a given key.
+
+With n ranges and k matches, a lookup takes about O(log n + k).
+"""
 
 from bisect import bisect_left, bisect_right
 from typing import Final, Generic, TypeVar
@@ -8,7 +11,9 @@ T = TypeVar("T")
 _MAX_NODE_ENTRIES: Final = 32
 """Maximum number of entries in a tree node."""
 _MAX_DISJOINT_RANGES: Final = 1 << 14
-"""Limit on the sorted list of disjoint ranges, in which an insert takes linear time."""
+"""The most ranges kept in the sorted list of non-overlapping ranges. Further ones go into the tree,
+because a list insert takes linear time.
+"""
 
 
 class IntervalTree(Generic[T]):
@@ -20,19 +25,21 @@ class IntervalTree(Generic[T]):
 
     def __init__(self) -> None:
         self._single_key_items: dict[bytes, T] = {}
-        """Items of single-key ranges, by key."""
+        """The item of each range that covers exactly one key, by that key."""
         self._unbounded_starts: list[bytes] = []
         self._unbounded_items: list[T] = []
-        """Items of unbounded ranges, sorted by start key."""
+        """The items of the ranges that have no upper bound, sorted by start key."""
         self._disjoint_starts: list[bytes] = []
         self._disjoint_ranges: dict[bytes, tuple[bytes, T]] = {}
-        """End and item of mutually disjoint ranges, by start key.
+        """Maps start key to (end key, item), for ranges that do not overlap each other.
 
         In most clusters, watchers have no other ranges. A lookup takes 0.3 us here and 4 us in the
         tree.
         """
         self._root: _Node[T] = _Node([], [], [], [])
-        """The B-tree with all other ranges."""
+        """The root of the B-tree for the ranges that fit none of the faster structures, mainly
+        overlapping ones.
+        """
 
     def add(self, start: bytes, end: bytes | None, item: T) -> None:
         """Adds a range, which must be new and not empty."""
@@ -111,10 +118,11 @@ def is_single_key(start: bytes, end: bytes | None) -> bool:
 
 
 class _Node(Generic[T]):
-    """A node of a B-tree of sorted ranges, augmented with the greatest end in each entry.
+    """A B-tree node whose entries are sorted by key range. Each entry also stores the greatest
+    range end below it, so that a search can skip subtrees.
 
-    A search visits at most one child per level without a match. Underfull nodes are not merged;
-    they are removed when empty.
+    A search visits at most one child per tree level without a match. Underfull nodes are not
+    merged; they are removed when empty.
     """
 
     __slots__ = ("children", "ends", "items", "ranges")
@@ -127,13 +135,17 @@ class _Node(Generic[T]):
         items: list[T] | None = None,
     ) -> None:
         self.ranges = ranges
-        """The first range of each entry."""
+        """The sort keys: in a leaf, the (start, end) range of each item; in an inner node, the
+        smallest range under each child.
+        """
         self.ends = ends
-        """The greatest range end in each entry."""
+        """In a leaf, the end key of each range; in an inner node, the greatest end key under each
+        child.
+        """
         self.children = children
-        """The entries of an inner node."""
+        """The child nodes. Empty in a leaf."""
         self.items = items or []
-        """The entries of a leaf."""
+        """In a leaf, the item stored for each range. Empty in an inner node."""
 
     def add(self, new: tuple[bytes, bytes], item: T) -> "_Node[T] | None":
         """Adds a range. Returns the right half of the node if it had to be split."""

@@ -1,4 +1,4 @@
-"""The journal: which log entry created which revision and changed which lease, user or role.
+"""The backup journal, which records the revision and the lease and auth changes of each log entry.
 
 The events table has the history of keys, but no log indexes, and the state table has no history.
 The journal adds both, so that any member can archive the changes since a given log entry. It is
@@ -11,8 +11,8 @@ key in the state table                                value
 `journal/`, index (8), 0xff                           revision (8), checksum (4)
 ===================================================== =============================================
 
-Invariant: every applied entry since the oldest marked one has a mark (the second form). So a mark
-at an index proves that the journal is complete from there on.
+Invariant: every applied entry since the oldest marked one has a mark, the end-of-entry record in
+the second row above. So a mark at an index proves that the journal is complete from there on.
 """
 
 from collections.abc import Iterator
@@ -28,54 +28,83 @@ from rusd.mvcc.metadata import COMPACTED_ROW
 
 JOURNAL_PREFIX: Final = b"journal/"
 _RETAINED_ENTRIES: Final = 250_000
-"""How far a new leader can be ahead of the archive without leaving a gap. Takes a few MB."""
+"""How many of the latest log entries the journal keeps records for, which takes a few MB.
+
+A new leader can continue the backup archive without a gap only if the archive lags by at most this
+many entries.
+"""
 _TRUNCATION_STEP_ENTRIES: Final = 4096
 _JOURNALED_PREFIXES: Final = (b"lease/", b"auth/", b"writer/", COMPACTED_ROW)
-"""Prefixes of the rows that a restore needs."""
+"""Name prefixes of the state table rows whose changes are journaled for backups: leases, auth,
+revision authors and the compacted revision.
+"""
 _MARK_SUFFIX: Final = b"\xff"
 _MARK: Final = Struct(">QI")
 _CHANGE_KEY: Final = Struct(">QQ")
 
 
 class JournalMark(NamedTuple):
-    """The journal record that ends a log entry, with the revision reached by then."""
+    """The journal's end-of-entry record: the index of an applied log entry, the keyspace revision
+    after it, and a running checksum.
+    """
 
     entry: int
-    """The entry's log index."""
+    """The Raft log index of the applied entry."""
     revision: int
     checksum: int
-    """CRC-32C of the data of all entries since the journal was started."""
+    """The running CRC-32C over the payloads of all log entries, from the start of the journal
+    through this entry.
+    """
 
 
 class StateChange(NamedTuple):
-    """A write to a row of the state table."""
+    """A journaled write or deletion of a row outside the keyspace, such as a lease, user
+    or role.
+    """
 
     entry: int
-    """The log index of the entry that made it."""
+    """The Raft log index of the entry that changed the row."""
     next_revision: int
-    """The first revision that was completed with or after it. Orders it among the events."""
+    """The keyspace revision at the time of the change, plus one.
+
+    It orders the change among the key events: the change follows those of all lower revisions.
+    """
     name: bytes
     value: bytes | None
-    """None for a deletion."""
+    """The row's new value, or None if the row was deleted."""
 
 
 class Journal:
-    """Adds journal rows to the batches that apply log entries."""
+    """Records, for continuous backup, the revision that each log entry reached and the leases,
+    users and roles that it changed.
+
+    The records go into the same RocksDB write batch as the entry's changes.
+    """
 
     def __init__(self, last: JournalMark | None) -> None:
-        """`last` is the mark of the last applied entry; None starts a new journal."""
+        """Continues the journal after `last`, the record of the last applied log entry. None starts
+        a new journal.
+        """
         self._checksum = 0 if last is None else last.checksum
 
     def add_change(
         self, batch: WriteBatch, index: int, next_revision: int, name: bytes, row: bytes | None
     ) -> None:
-        """Records a write to the state table, if a restore needs that row."""
+        """Records in `batch` that log entry `index` set the state table row `name` to `row`, or
+        deleted it if `row` is None.
+
+        Rows that a restore from backup does not need are ignored.
+        """
         if name.startswith(_JOURNALED_PREFIXES):
             key = JOURNAL_PREFIX + _CHANGE_KEY.pack(index, next_revision) + name
             batch.put(key, b"" if row is None else b"\x01" + row)
 
     def mark_entry(self, batch: WriteBatch, index: int, revision: int, data: bytes) -> None:
-        """Records the end of the entry with `data`, and drops the oldest rows."""
+        """Records that log entry `index` is fully applied, and adds its payload `data` to the
+        running checksum.
+
+        Periodically deletes old journal rows.
+        """
         self._checksum = google_crc32c.extend(self._checksum, data)
         batch.put(_first_key(index) + _MARK_SUFFIX, _MARK.pack(revision, self._checksum))
         if index % _TRUNCATION_STEP_ENTRIES == 0 and index > _RETAINED_ENTRIES:
@@ -89,7 +118,11 @@ def delete_journal(batch: WriteBatch) -> None:
 
 
 def mark_at(state: Rdict, index: int) -> JournalMark | None:
-    """Returns an entry's mark; None if the journal lacks it. Raises CorruptBackendError."""
+    """Returns the revision and checksum that the journal recorded at the end of log entry `index`,
+    or None if it has no such record.
+
+    Raises `CorruptBackendError`.
+    """
     row = get(state, _first_key(index) + _MARK_SUFFIX)
     if row is None:
         return None
@@ -98,9 +131,10 @@ def mark_at(state: Rdict, index: int) -> JournalMark | None:
 
 
 def read_journal(state: Rdict, after: int, last: int) -> Iterator[JournalMark | StateChange]:
-    """Returns the rows of the entries in (`after`, `last`] in log order, as they are now.
+    """Iterates in log order over the journal records of the log entries with `after` < index <=
+    `last`.
 
-    Iterating raises CorruptBackendError.
+    Later writes are not seen. The iterator raises `CorruptBackendError` if a row is unreadable.
     """
     return map(_decode, scan_without_snapshot(state, _first_key(after + 1), _first_key(last + 1)))
 

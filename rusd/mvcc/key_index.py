@@ -9,12 +9,17 @@ from itertools import chain
 from typing import Final
 
 _SHARD_COUNT: Final = 31
-"""A prime: with a power of two, all keys of a shard would share the bits that choose their slot."""
+"""The number of dictionaries that the key index is split into.
+
+It is a prime. With a power of two, all keys of a shard would share the low hash bits, and collide
+in its dictionary.
+"""
 
 
 class KeyIndex:
-    """Maps live keys to their `encoding.META` records. Iteration order differs between
-    processes.
+    """Maps each existing key to its packed metadata: revisions, version and lease ID.
+
+    Iteration order differs between processes.
     """
 
     def __init__(self) -> None:
@@ -25,7 +30,7 @@ class KeyIndex:
         return self._shards[hash(key) % _SHARD_COUNT]
 
     def get(self, key: bytes) -> bytes | None:
-        """Returns the `META` record of a key, or None if the key is not live."""
+        """Returns a key's packed metadata (`encoding.META`), or None if the key does not exist."""
         return self.shard(key).get(key)
 
     def __contains__(self, key: bytes) -> bool:
@@ -35,10 +40,12 @@ class KeyIndex:
         return chain.from_iterable(self._shards)
 
     def metas(self, keys: list[bytes]) -> list[bytes]:
-        """Returns the `META` records of live keys. Raises KeyError for any other key."""
+        """Returns the packed metadata (`encoding.META`) of each of `keys`. Raises KeyError if one
+        does not exist.
+        """
         return [self.shard(key)[key] for key in keys]
 
     def remove_all(self, keys: list[bytes]) -> None:
-        """Removes live keys. Raises KeyError for any other key."""
+        """Removes `keys` from the index. Raises KeyError if one does not exist."""
         for key in keys:
             del self.shard(key)[key]

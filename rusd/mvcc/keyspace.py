@@ -97,7 +97,7 @@ class KeyspaceCounters:
     ranges: int = 0
     txns: int = 0
     compacted_events: int = 0
-    """Events visited by physical compaction."""
+    """The number of stored events that physical compaction has processed."""
 
 
 class Keyspace:
@@ -111,7 +111,10 @@ class Keyspace:
         now: Callable[[], float] = monotonic,
     ) -> None:
         self.content = KeyspaceState(backend, cache_bytes, leases.attach)
-        """Replaced when a snapshot is installed, which happens only between two log entries."""
+        """The backend, key index and caches.
+
+        Installing a snapshot replaces this object, which happens only between two log entries.
+        """
         self.now = now
         """Monotonic clock in seconds, by which long reads decide when to yield."""
         self.leases = leases
@@ -121,12 +124,18 @@ class Keyspace:
         """Transactions not yet passed to the watchers. Collected only while `has_watchers`."""
         self.has_watchers = False
         self.change_capture: ChangeCapture | None = None
-        """Copies all events while this member writes the archive."""
+        """Receives a copy of every put and delete event while this member writes the backup
+        archive; otherwise None.
+        """
         self.journal: Journal | None = None
-        """Set while the cluster has an archive."""
+        """Records each log entry's revision and lease and auth changes, for continuous backup. None
+        unless the cluster has a backup archive.
+        """
 
     def subscribe_to_corruption(self, listener: Callable[[CorruptBackendError], None]) -> None:
-        """Calls `listener` with each error that is passed to `on_corruption` from now on."""
+        """Registers `listener` to be called with the error whenever a read reports that the backend
+        is corrupt.
+        """
         self._corruption_listeners.append(listener)
 
     def on_corruption(self, error: CorruptBackendError) -> None:
@@ -144,7 +153,10 @@ class Keyspace:
             self.change_capture = None
 
     def swap_state(self, other: "Keyspace") -> None:
-        """Swaps state with another keyspace. Reads in progress finish on the old state."""
+        """Exchanges backend, key index and caches with `other`, in order to install a snapshot.
+
+        Reads in progress finish on the old state.
+        """
         assert self.content.pending.batch.is_empty(), "an entry is being applied"
         self.content, other.content = other.content, self.content
 
@@ -183,7 +195,10 @@ class Keyspace:
         return self.content.live_keys(start, end)
 
     def inner_header(self) -> bytes:
-        """Returns the header field of a response inside a transaction. It has only the revision."""
+        """Returns the serialized `header` field for the response to one operation of a transaction.
+
+        The header contains only the revision.
+        """
         pending = self.content.pending
         packed = pending.revision_varint if pending.sub_revision else varint(self.content.revision)
         return b"\x0a" + varint(len(packed) + 1) + b"\x18" + packed
@@ -268,7 +283,9 @@ class Keyspace:
             self.change_capture.add(pending.revision, revision, stored)
 
     def bulk_delete(self, deletion: BulkDelete) -> None:
-        """Deletes many live keys in the current transaction, after `stage_tombstones` has run."""
+        """Deletes many keys in the current transaction. `deletion` comes from `stage_tombstones`,
+        which has already written their tombstones.
+        """
         content, keys = self.content, deletion.keys
         pending, live, latest = content.pending, content.keys, content.backend.latest_family
         pending.changed_keys += keys
@@ -336,16 +353,21 @@ class Keyspace:
         content.physically_compacted_revision = revision
 
     def set_durable_log_position(self, position: DurableLogPosition | None) -> None:
-        """Records how much of the WAL is durable, before an entry beyond that is applied.
+        """Records the last log entry that is fsynced to this member's WAL, before the member
+        applies a later entry.
 
-        None means that every applied entry is durable.
+        None means that every applied entry is fsynced.
         """
         self.content.durable_log_position = position
         if position is None:
             self.set_state(DURABLE_LOG_POSITION_ROW, None)
 
     def set_state(self, name: bytes, row: bytes | None) -> None:
-        """Adds a write of a state table row to the pending batch. None deletes the row."""
+        """Sets the row `name` in the state table, which holds leases, users and other data outside
+        the keyspace.
+
+        A `row` of None deletes it. The change reaches RocksDB with the next `write`.
+        """
         batch = self.content.pending.batch
         if self.journal is not None:
             self.journal.add_change(
@@ -390,4 +412,8 @@ class Keyspace:
 
 
 _REMOVE_TO_REBUILD_COST_RATIO: Final = 20
-"""Removing one key from the sorted list costs as much as adding this many to a new list."""
+"""The cost of removing one key from the sorted key list, relative to the cost per key of rebuilding
+the list.
+
+A bulk delete uses it to choose the cheaper way.
+"""

@@ -16,7 +16,10 @@ CONSISTENT_INDEX_ROW, REVISION_ROW, COMPACTED_ROW, PHYSICALLY_COMPACTED_ROW = (
     b"swept",
 )
 DURABLE_LOG_POSITION_ROW: Final = b"logged"
-"""Holds a `DurableLogPosition`. Exists only while the backend is ahead of the member's WAL."""
+"""The name of the row that stores the last log entry fsynced to this member's WAL.
+
+The row exists only while the member has applied entries that it has not fsynced yet.
+"""
 
 NEVER_COMPACTED: Final = -1
 """The compacted revision of a keyspace that was not compacted yet, as etcd reports it."""
@@ -35,7 +38,10 @@ class ConsistentIndex(NamedTuple):
 
 
 class DurableLogPosition(NamedTuple):
-    """The last durable WAL entry at the time when the member applied an entry beyond it."""
+    """The index and term of the last entry fsynced to a member's WAL.
+
+    It is stored in the backend while the member applies committed entries ahead of its own fsync.
+    """
 
     last_index: int
     term: int
@@ -76,7 +82,10 @@ def read_store_metadata(state: Rdict) -> StoreMetadata:
 
 
 def read_durable_log_position(state: Rdict) -> DurableLogPosition | None:
-    """Reads the durable WAL position from a state table; None if every applied entry is durable."""
+    """Reads the last fsynced log position, which the backend stores while it is ahead of the WAL.
+
+    Returns None if every applied entry was fsynced.
+    """
     row: bytes | None = state.get(DURABLE_LOG_POSITION_ROW)
     return (
         None if row is None else DurableLogPosition._make(DURABLE_LOG_POSITION_STRUCT.unpack(row))

@@ -28,10 +28,14 @@ ReadSteps = Generator[None, None, bytes]
 T = TypeVar("T")
 
 _KEYS_PER_STEP: Final = 1000
-"""Maximum number of keys per step: about half a millisecond."""
+"""The most keys that a range read processes before it yields to the event loop: about 0.5 ms of
+work.
+"""
 
 _CHUNK_BYTES: Final = 512 << 10
-"""A chunk of a streamed range ends with the KeyValue that takes it over this size."""
+"""The target size of one RangeStream message. A message ends with the first KeyValue that exceeds
+it.
+"""
 
 
 def read_range(
@@ -103,8 +107,8 @@ def _yield_empty_chunks(steps: Generator[None, None, T]) -> Generator[bytes, Non
 def _open_view(
     keyspace: Keyspace, request: RangeRequest, prefetched: dict[bytes, bytes] | None
 ) -> Generator[None, None, "ReadView | None"]:
-    """Opens the view that a request reads. Returns None if the range's end is not after
-    its start.
+    """Returns a consistent view of the request's key range at the requested revision, or None if
+    the range is empty because `range_end` <= `key`.
     """
     check_revision(keyspace, request.revision)
     keyspace.counters.ranges += 1
@@ -155,7 +159,9 @@ def _build_response(
 def _select(
     request: RangeRequest, view: ReadView, clock: Callable[[], float]
 ) -> Generator[None, None, tuple[list[bytes], bool]]:
-    """Returns the encoded KeyValues that a request selects, and whether its limit cut any off."""
+    """Applies a Range request's filters, sort order and limit. Returns the encoded KeyValues and
+    the response's `more` flag.
+    """
     order, target = request.sort_order, request.sort_target
     sorts = order == RangeRequest.DESCEND or target != RangeRequest.KEY
     filters = (
@@ -199,7 +205,9 @@ def _encode_totals(more: bool, view: ReadView) -> bytes:
 def _collect(
     encoded_kvs: Iterator[bytes], limit: int, clock: Callable[[], float]
 ) -> Generator[None, None, list[bytes]]:
-    """Collects up to `limit` KeyValues, and yields about once per millisecond."""
+    """Reads up to `limit` KeyValues from an iterator into a list, yielding to the event loop about
+    once per millisecond.
+    """
     collected: list[bytes] = []
     step, size, measured_count = min(_INITIAL_BATCH_KEYS, _KEYS_PER_STEP), 0, 0
     started_at = step_started_at = clock()
@@ -230,12 +238,16 @@ _INITIAL_BATCH_KEYS, _NORMAL_BATCH_KEYS, _SLOW_BATCH_KEYS = 16, 500, 4
 _STEP_DURATION_S: Final = 0.001
 
 _SIZE_CHECK_AFTER_S: Final = 0.1
-"""Only a read that has run this long can have reached `MAX_RESPONSE_BYTES`, and is checked."""
+"""How long a range read runs before it starts to check its size against `MAX_RESPONSE_BYTES`.
+
+A shorter read cannot reach that limit, so it skips the cost of the check.
+"""
 
 MAX_RESPONSE_BYTES: Final = (1 << 31) - 1
 """The largest response that gRPC can carry.
 
-Building a larger one would only waste memory, and in a write transaction on every member.
+Building a larger one would only waste memory. For a write transaction, it would do so on every
+member.
 """
 
 
@@ -278,8 +290,8 @@ def _sorted_and_filtered(
 
 
 _SORT_BUFFER_BYTES: Final = 16 << 20
-"""Once the selected KeyValues exceed this size, those beyond the limit are dropped during
-the scan.
+"""How many bytes of KeyValues a sorted or filtered range read buffers before it discards those
+beyond the request's limit.
 """
 
 

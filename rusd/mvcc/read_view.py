@@ -34,10 +34,16 @@ from rusd.mvcc.state import KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
 
 _ROWS_PER_STEP: Final = 1000
-"""Events or keys per step: about half a millisecond."""
+"""How many rows a read at an old revision scans before it yields to the event loop: about 0.5 ms of
+work.
+"""
 
 _ALWAYS_SCANNED_REVISIONS: Final = 2000
-"""With at most this many later revisions, their events are scanned however small the range is."""
+"""A read at most this many revisions in the past always finds the later changes by scanning all
+later events.
+
+An older read of a small range scans the version history of its own keys instead.
+"""
 
 
 class ReadView(ABC):
@@ -116,12 +122,16 @@ class CurrentView(ReadView):
 
 
 _EXTRACT_KV: Final = itemgetter(slice(META_SIZE, None))
-"""Extracts the encoded KeyValue from a value of the latest table."""
+"""Strips the metadata prefix from a row value of the `latest` table, which leaves the encoded
+KeyValue.
+"""
 
 
 def _resolve_large_kvs(latest: Iterator[bytes], events: Snapshot) -> Iterator[bytes]:
-    """Yields the KeyValues of rows of the latest table, fetching large ones from the
-    events table.
+    """Yields the encoded KeyValue for each row value in `latest`.
+
+    A row of the `latest` table holds only the metadata of a large KeyValue, so that one is fetched
+    from the `events` snapshot.
     """
     for value in latest:
         yield (
@@ -131,7 +141,9 @@ def _resolve_large_kvs(latest: Iterator[bytes], events: Snapshot) -> Iterator[by
 
 
 def _keys_only_kv(key: bytes, value: bytes) -> bytes:
-    """Encodes a KeyValue without its value, from bytes that start with the key's `META` record."""
+    """Encodes the KeyValue of `key` for a `keys_only` range. Only the packed metadata at the start
+    of `value` is used.
+    """
     mod, _, create, version, lease = META.unpack_from(value)
     return encode_kv(key, create, mod, version, b"", lease)
 
@@ -142,8 +154,10 @@ def _fill_keys_only_cache(
     keys: Iterator[bytes],
     metas: Iterator[bytes],
 ) -> Iterator[bytes]:
-    """Yields the cached KeyValues, and builds and caches the missing ones from `keys` and
-    `metas`.
+    """Yields the KeyValues of a `keys_only` range, and adds the missing ones to the cache.
+
+    `cached` has None for each cache miss. `keys` and `metas` supply the key and packed metadata of
+    each miss, in order.
     """
     for encoded_kv in cached:
         if encoded_kv is None:
@@ -158,8 +172,9 @@ def _fill_keys_only_cache(
 
 
 _MAX_KEYS_ONLY_CACHE_ENTRIES: Final = 1 << 16
-"""Size of the `keys_only` cache. Kubernetes lists the same keys repeatedly, to count its
-objects.
+"""The most KeyValues cached for `keys_only` ranges.
+
+The cache exists because Kubernetes lists the same keys repeatedly, to count its objects.
 """
 
 _MAX_IN_MEMORY_RANGE_KEYS: Final = 20_000
@@ -220,7 +235,11 @@ class HistoricalView(ReadView):
             yield from self._previous_kv(row)
 
     def _previous_kv(self, row: bytes) -> Iterator[bytes]:
-        """Yields the KeyValue in the event at `row`, or nothing for `NO_REVISION`."""
+        """Yields the old KeyValue that is stored at `row` in the events table.
+
+        Yields nothing if `row` is `NO_REVISION`, which means that the key did not exist at the
+        view's revision.
+        """
         if row != NO_REVISION:
             yield require_from_snapshot(self.events, row)[REVISION.size :]
 
@@ -246,10 +265,10 @@ def open_historical_view(
 def _scan_range_history(
     content: KeyspaceState, start: bytes, end: bytes | None, revision: int, events: Snapshot
 ) -> Generator[None, None, tuple[ChangedKeys, int]]:
-    """Finds the keys in [start, end) that changed after `revision`, by scanning the range's
-    history.
+    """Finds the keys in [start, end) that changed after `revision`, by scanning the old versions of
+    the keys in that range.
 
-    Returns them, and how many of them are live now.
+    Returns those keys, and how many of them exist at the current revision.
     """
     latest = scan(content.backend.latest, start, end, fill_cache=True)
     later_blocks = content.tombstone_blocks[

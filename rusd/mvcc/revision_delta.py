@@ -17,11 +17,11 @@ from rusd.mvcc.sorted_keys import merge_sorted_runs
 from rusd.mvcc.tombstone_blocks import scan_events
 
 _EVENTS_PER_STEP: Final = 1000
-"""Events per step: about half a millisecond."""
+"""How many events are scanned before yielding to the event loop: about 0.5 ms of work."""
 
 _MAX_CACHED_DELTAS: Final = 8
 _MAX_CACHED_DELTA_KEYS: Final = 50_000
-"""A delta with more changed keys than this is not cached."""
+"""A `RevisionDelta` with more changed keys than this is not cached for the next page of a list."""
 
 
 class ChangedKeys(NamedTuple):
@@ -29,19 +29,25 @@ class ChangedKeys(NamedTuple):
 
     keys: list[bytes]
     rows: list[bytes]
-    """For each key, the row key of its event as of that revision; `NO_REVISION` if it was
-    not live.
+    """For each changed key, the events table row that holds its old value; `NO_REVISION` if the key
+    did not exist at the revision being read.
     """
 
 
 class RevisionDelta:
-    """All changes to the keyspace between a base revision and `last_revision`."""
+    """The keys that changed between a base revision and `last_revision`, with the location of their
+    old values.
+
+    A read at the base revision uses it to undo those changes.
+    """
 
     def __init__(self, revision: int) -> None:
         self.last_revision = revision
         """The last revision whose changes are included."""
         self._replaced_rows: dict[bytes, bytes] = {}
-        """For each key, the row key of the event that its first change replaced."""
+        """For each changed key, the events table row that holds its value at the base revision;
+        `NO_REVISION` if it did not exist then.
+        """
         self._deleted: set[bytes] = set()
         """The changed keys that are not live at `last_revision`."""
         self._keys: list[bytes] = []
@@ -51,8 +57,10 @@ class RevisionDelta:
         return len(self._keys)
 
     def advance_to(self, events: Rdict, revision: int) -> Generator[None, None, None]:
-        """Incrementally adds the changes up to `revision`. The delta is unusable until the last
-        step.
+        """Extends the delta with the events up to `revision`, yielding to the event loop in
+        between.
+
+        The delta must not be used until this generator has finished.
         """
         rows, deleted = self._replaced_rows, self._deleted
         # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
@@ -90,7 +98,11 @@ class RevisionDeltaCache:
         self._deltas: OrderedDict[int, RevisionDelta] = OrderedDict()
 
     def take(self, revision: int) -> RevisionDelta:
-        """Removes and returns the delta for a revision, or a new one. Return it with `put`."""
+        """Removes and returns the cached delta whose base is `revision`, or returns an empty delta
+        if none is cached.
+
+        The caller puts it back with `put` after use.
+        """
         cached = self._deltas.pop(revision, None)
         return RevisionDelta(revision) if cached is None else cached
 

@@ -30,10 +30,11 @@ class KeyMeta(NamedTuple):
 
 
 KeyChange = tuple[bytes, bytes, bytes]
-"""One change of a transaction, for watchers: key, event, and the row key of the replaced event.
+"""One put or delete, for watchers: (key, serialized event, packed revision of the key's previous
+version).
 
-The last is `NO_REVISION` for a new key. This is a plain tuple because constructing a named tuple
-takes a microsecond in compiled code.
+The revision is `NO_REVISION` for a new key. This is a plain tuple because constructing a named
+tuple takes a microsecond in compiled code.
 """
 
 
@@ -56,7 +57,7 @@ class PendingWrites:
         self.batch = new_batch()
         self.put: Callable[[bytes, bytes, ColumnFamily], None] = self.batch.put
         self.changed_keys: list[bytes] = []
-        """Keys that were put or deleted; a key changed twice is here twice."""
+        """The keys put or deleted since the last write to the backend, once per change."""
         self.begin_txn(revision)
 
     def clear(self) -> None:
@@ -74,8 +75,9 @@ class PendingWrites:
         self.changes: list[KeyChange] = []
         """The changes of the current transaction. Collected only if there are watchers."""
         self.has_bulk_delete = False
-        """True after a bulk delete: watchers then read the transaction's changes from the
-        backend.
+        """Whether the current transaction includes a bulk delete.
+
+        If so, `changes` is incomplete, and watchers read the transaction's events from the backend.
         """
 
 
@@ -93,8 +95,9 @@ class KeyspaceState:
         self.backend = backend
         self.index = KeyIndex()
         self.has_large_values = False
-        """True if the latest table may have rows whose KeyValue is stored only in the
-        events table.
+        """Whether any key may have a value too large for the `latest` table.
+
+        If so, a range read must be ready to fetch values from the `events` table.
         """
         keys: list[bytes] = []
         for key, value in scan(backend.latest, b"", None):
@@ -120,7 +123,9 @@ class KeyspaceState:
         """
         self._generation_bytes = cache_bytes // 2
         self.durable_log_position = read_durable_log_position(backend.state)
-        """The last durable WAL entry if later entries have been applied, else None."""
+        """The last log entry fsynced to this member's WAL, while later entries are already applied;
+        otherwise None.
+        """
         self._load_metadata()
 
     def _load_metadata(self) -> None:
@@ -135,21 +140,27 @@ class KeyspaceState:
         # Ignore blocks that an unfinished bulk delete has staged at the next revision.
         found = tombstone_blocks.read_handles(state)
         self.tombstone_blocks = found[: tombstone_blocks.count_up_to(found, self.revision)]
-        """The tombstone blocks after the compacted revision, in revision order."""
+        """The locations of the tombstone blocks (the rows written by bulk deletes) that are not
+        compacted yet, in revision order.
+        """
 
     def __len__(self) -> int:
         return len(self.keys)
 
     def free_index(self) -> None:
-        """Frees the index key by key. Meant for a worker thread, once this state is no
-        longer used.
+        """Frees the in-memory key index, once this state is no longer used.
+
+        It is meant for a worker thread, and removes one key at a time so that it never holds the
+        GIL for long.
         """
         while self.keys:
             key = self.keys.pop()
             self.index.shard(key).pop(key, None)
 
     def insert(self, key: bytes) -> None:
-        """Adds a new key to the sorted list. Equivalent to `keys.add`, but compiled."""
+        """Adds a new key to the sorted key list. It does the same as `keys.add`, but is faster when
+        this module is compiled.
+        """
         keys = self.keys
         lists, largest = keys._lists, keys._maxes
         if not largest:
@@ -209,8 +220,10 @@ class KeyspaceState:
         return max(0, last - self.keys.bisect_left(start))
 
     def cached_range(self, start: bytes, count: int) -> list[bytes] | None:
-        """Returns the KeyValues of the first `count` live keys from `start`; None if too few are
-        cached.
+        """Returns the encoded KeyValues of the first `count` keys at or after `start`, using the
+        value cache.
+
+        Returns None if so many are missing from the cache that scanning the backend is faster.
         """
         first = self.keys.bisect_left(start)
         found: list[bytes] = []
@@ -232,10 +245,9 @@ class KeyspaceState:
         return found
 
     def cache_range(self, start: bytes, encoded_kvs: list[bytes]) -> None:
-        """Caches the KeyValues of the first live keys from `start`, unless they are too large in
-        total.
+        """Adds the result of a range read to the value cache, unless it is too large.
 
-        They must be up to date.
+        `encoded_kvs` must be the current KeyValues of the first keys at or after `start`.
         """
         if sum(map(len, encoded_kvs)) * _MIN_RANGES_PER_CACHE_GENERATION <= self._generation_bytes:
             first = self.keys.bisect_left(start)
@@ -261,8 +273,10 @@ class KeyspaceState:
                 cached.pop(key, None)
 
     def rotate_cache(self) -> None:
-        """Drops the value cache's old generation if the young one is full and no change is
-        pending.
+        """Evicts from the two-generation value cache: when the young generation is full, it
+        replaces the old one.
+
+        Does nothing while writes are pending, because their values can be read only from the cache.
         """
         size = self.young_cache_bytes + len(self.young_cache) * _CACHE_ENTRY_OVERHEAD_BYTES
         if size > self._generation_bytes and not self.pending.changed_keys:
@@ -303,10 +317,18 @@ dictionary slot.
 """
 
 _CACHE_LOOKUP_BATCH_KEYS: Final = 500
-"""Keys that are looked up in the cache together."""
+"""How many keys a range read looks up in the value cache before it checks the number of misses."""
 
 _MAX_CACHE_MISSES_PER_BATCH: Final = 16
-"""Up to this many point reads from the backend are faster than scanning a batch of 500 keys."""
+"""The most cache misses that a range read tolerates per batch of keys before it scans the backend
+instead.
+
+Up to this many point reads are faster than scanning a batch of 500 keys.
+"""
 
 _MIN_RANGES_PER_CACHE_GENERATION: Final = 8
-"""A read is cached only if it fits this many times into one cache generation."""
+"""The result of a range read is cached only if it takes at most 1/N of a value cache generation,
+where N is this number.
+
+This keeps one large read from evicting everything else.
+"""

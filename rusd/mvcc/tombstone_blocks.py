@@ -26,7 +26,10 @@ from rusd.mvcc.encoding import META_SIZE, NO_REVISION, REVISION, delete_event
 MAX_BLOCK_KEYS: Final = 1000
 """Maximum number of keys in a tombstone block."""
 _BLOCK_MARKER: Final = NO_REVISION + b"\0"
-"""The start of a tombstone block's value. No event starts with a zero byte."""
+"""The prefix that distinguishes a tombstone block from an ordinary row of the events table.
+
+Its last byte is zero, and no serialized event starts with a zero byte.
+"""
 _U32: Final = Struct(">I")
 _HANDLE_PREFIX: Final = b"packs/"
 
@@ -46,8 +49,8 @@ class BlockHandle(NamedTuple):
 
 
 class TombstoneBlock(NamedTuple):
-    """The sorted keys of a tombstone block, and their concatenated `META` records before the
-    delete.
+    """A decoded row that records many deletes: the sorted deleted keys, and the concatenated
+    metadata that they had before.
     """
 
     keys: list[bytes]
@@ -57,9 +60,10 @@ class TombstoneBlock(NamedTuple):
 def add_block(
     batch: WriteBatch, backend: Backend, main: int, sub: int, keys: list[bytes], metas: bytes
 ) -> BlockHandle:
-    """Adds a tombstone block and its handle to a write batch.
+    """Adds a tombstone block, one row that records the deletion of all `keys`, to a write batch.
 
-    `main` and `sub` are the revision and sub-revision of the block's last delete.
+    Also adds and returns the block's handle: its location and key range. `main` and `sub` are the
+    revision and sub-revision of the block's last delete.
     """
     lengths = pack(f">{len(keys)}I", *map(len, keys))
     handle = BlockHandle(REVISION.pack(main, sub), keys[0], keys[-1])
@@ -73,12 +77,17 @@ def add_block(
 
 
 def delete_handle(batch: WriteBatch, handle: BlockHandle) -> None:
-    """Deletes a block's handle. Call it only when no revision before the block can be read."""
+    """Deletes the state table row that records a tombstone block's location and key range.
+
+    Reads at revisions before the block need that row, so call this only once there can be none.
+    """
     batch.delete(_HANDLE_PREFIX + handle.row)
 
 
 def read_handles(state: Rdict) -> list[BlockHandle]:
-    """Reads the handles of all tombstone blocks from the state table, in revision order."""
+    """Reads the location and key range of every tombstone block from the state table, in revision
+    order.
+    """
     handles = []
     for name, value in scan_prefix(state, _HANDLE_PREFIX):
         end = 4 + _U32.unpack_from(value)[0]
@@ -111,8 +120,10 @@ def scan_events(table: Rdict, start: bytes, end: bytes | None) -> Iterator[tuple
 def expand_blocks(
     stored_rows: Iterable[tuple[bytes, bytes]], start: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yields rows of the events table, expanding each tombstone block into its events from `start`
-    on.
+    """Yields rows of the events table, replacing each tombstone block with one delete event per
+    key.
+
+    A block's events whose row key is below `start` are skipped.
     """
     for each in stored_rows:
         if each[1][12]:

@@ -42,13 +42,16 @@ RANGE: Final = 1
 PUT: Final = 2
 DELETE_RANGE: Final = 3
 TXN: Final = 4
-"""Kinds of operations; the field numbers of RequestOp."""
+"""The operation kind of a nested transaction. Like `RANGE`, `PUT` and `DELETE_RANGE`, it is the
+field number in `RequestOp`.
+"""
 
 TxnOp = tuple[int, Any]
-"""An operation's kind and request.
+"""One operation of a transaction, as (kind, request). The kind is `RANGE`, `PUT`, `DELETE_RANGE`,
+`TXN`, or 0 for an empty RequestOp.
 
 For a nested transaction, the request is its `TxnPlan` and later the chosen `TxnBranch`. For an
-operation that `incremental_txn` has prepared, it is a `PreparedOp`. Kind 0 is an empty RequestOp.
+operation that `incremental_txn` has prepared, it is a `PreparedOp`.
 """
 
 
@@ -64,7 +67,9 @@ class TxnPlan:
         self.has_nested_txn = False
         """Whether a branch has a nested transaction."""
         self.reads_at_revision = False
-        """Whether an operation reads at a given revision, which needs an up-to-date backend."""
+        """Whether any range in the transaction specifies a revision. Such a read needs all pending
+        changes to be written to the backend first.
+        """
         self.has_puts = False
         """Whether a branch puts a key."""
         self.read_only = True
@@ -126,8 +131,8 @@ RequiredPermission = tuple[bool, bytes, bytes, int]
 
 
 def permissions_for_op(kind: int, request: Any) -> list[RequiredPermission]:
-    """Returns the permissions that a range, put or delete requires. `prev_kv` also
-    requires read.
+    """Returns the permissions that a range, put or delete requires. A write with `prev_kv` also
+    requires read permission.
     """
     key, end = request.key, b"" if kind == PUT else request.range_end
     if kind == RANGE:
@@ -202,7 +207,9 @@ def read_only_txn(keyspace: Keyspace, plan: TxnPlan) -> ReadSteps:
 
 
 def add_response_size(size: int, body: bytes) -> int:
-    """Adds the size of `body` to a response's running size. Raises `ResponseTooLargeError`."""
+    """Returns the running response `size` plus the length of `body`. Raises `ResponseTooLargeError`
+    if that exceeds gRPC's limit.
+    """
     size += len(body)
     if size > MAX_RESPONSE_BYTES:
         raise ResponseTooLargeError
@@ -210,9 +217,10 @@ def add_response_size(size: int, body: bytes) -> int:
 
 
 def _start_read(steps: ReadSteps) -> bytes | ReadSteps:
-    """Runs the first step of a read, which fixes the state that it sees.
+    """Advances an incremental range read by one step, which pins the state of the keyspace that it
+    sees.
 
-    Returns the response body if the read has finished, and otherwise the read.
+    Returns the response body if the read has already finished, and otherwise the generator `steps`.
     """
     try:
         next(steps)
@@ -226,7 +234,10 @@ def _start_read(steps: ReadSteps) -> bytes | ReadSteps:
 
 
 class TxnBranch(NamedTuple):
-    """The branch that a transaction's compares chose. Nested transactions have their own in it."""
+    """The success or failure operations of a transaction, whichever its compares selected.
+
+    Each nested transaction among them is replaced with its own selected branch.
+    """
 
     succeeded: bool
     operations: list[TxnOp]
@@ -338,7 +349,9 @@ def check_lease(keyspace: Keyspace, request: PutRequest) -> None:
 
 
 class PreparedOp(NamedTuple):
-    """An operation whose slow part has already been done."""
+    """A large range or delete in a transaction, whose slow work was done ahead of time. Calling
+    `finish` completes it.
+    """
 
     finish: Callable[[], bytes]
     """Completes the operation, and returns its response body."""
@@ -407,9 +420,11 @@ _NOTHING_PREFETCHED: Final[dict[bytes, bytes]] = {}
 
 
 def _point_read(keyspace: Keyspace, request: RangeRequest) -> bytes | None:
-    """Serves a range that has only a key, which its size reveals; returns None for any other range.
+    """Returns the response body for a Range request that sets nothing but `key`, or None for any
+    other request.
 
-    Kubernetes sends such a range in the failure branch of its transactions.
+    The request's serialized size shows that no other field is set. Kubernetes sends such a range in
+    the failure branch of its transactions.
     """
     key = request.key
     if len(key) >= 128 or request.ByteSize() != len(key) + 2:

@@ -5,9 +5,10 @@ that has seen every batch is *synced*, and gets each new batch right after it is
 that starts at an earlier revision, or whose stream is congested, is *unsynced*. It catches up batch
 by batch whenever its stream is writable.
 
-Broadcasting a batch to many watchers takes several time slices, with other work in between.
-Transactions applied meanwhile are queued and form the next batch. So when writes arrive faster than
-they can be delivered individually, each watcher gets fewer and larger messages.
+A *broadcast* is the delivery of one batch to all synced watchers. With many watchers it takes
+several time slices, with other work in between. Transactions applied meanwhile are queued and form
+the next batch. So when writes arrive faster than they can be delivered individually, each watcher
+gets fewer and larger messages.
 
 A watcher uses memory only for its own state. Its undelivered events stay in the backend.
 """
@@ -40,21 +41,27 @@ from rusd.mvcc.watch_events import (
 _TIME_SLICE_S: Final = 0.002
 """How long delivery runs before it yields to the event loop."""
 _WATCHERS_PER_STEP: Final = 256
-"""Watchers served between two clock checks."""
+"""How many watchers get their events between two checks of whether to yield to the event loop."""
 _REMOVED_REVISION: Final = 1 << 64
 """The `next_revision` of a removed watcher, which makes a delivery in progress skip it."""
 _MAX_GROUP_LOOKUPS: Final = 2000
-"""Limit on the keys and groups examined to find the groups that a batch affects."""
-_MAX_QUEUED_BYTES: Final = 16 << 20
-"""Limit on the changes queued behind a broadcast.
+"""The most lookups spent on finding the watched key ranges that a batch of events affects.
 
-Beyond it, the broadcast finishes without yielding, which applies backpressure to writes.
+Beyond it, every watched range is checked instead, which can be done incrementally.
+"""
+_MAX_QUEUED_BYTES: Final = 16 << 20
+"""The most bytes of events that may queue up while an earlier batch is still being sent to
+watchers.
+
+Beyond it, that batch is finished without yielding to the event loop, which applies backpressure to
+writes.
 """
 
 
 _MAX_MULTICAST_BYTES: Final = 1024
-"""A chunk up to this size goes to up to `_WATCHERS_PER_STEP` watchers of a sink per congestion
-check.
+"""The largest chunk of events that is sent to many watchers of one stream in a single call.
+
+Backpressure is checked only once for up to `_WATCHERS_PER_STEP` copies, so the chunk must be small.
 """
 _GET_NEXT_REVISION: Final = attrgetter("next_revision")
 
@@ -64,8 +71,9 @@ class WatchSink(Protocol):
 
     @property
     def congested(self) -> bool:
-        """Whether the sink accepts no more events. It calls `WatchHub.on_writable` when it does
-        again.
+        """Whether the watch stream is under backpressure and accepts no more events.
+
+        The stream calls `WatchHub.on_writable` when it accepts events again.
         """
 
     def deliver(self, watcher: "Watcher", chunk: EventChunk, /) -> None:
@@ -85,8 +93,10 @@ class WatchSink(Protocol):
         """Reports that a watcher was removed because its events are corrupt in the backend."""
 
     def on_caught_up(self) -> None:
-        """Reports that the sink has no unsynced watcher left, or that an awaited broadcast has
-        ended.
+        """Called when the stream's last unsynced watcher has caught up or been removed.
+
+        It is also called when a delivery that the stream awaits with
+        `WatchHub.notify_after_broadcast` has finished.
         """
 
 
@@ -125,29 +135,45 @@ class WatchHub:
         self._loop = asyncio.get_running_loop()
         self._count = 0
         self.events_delivered = 0
-        """Total events delivered. An event that two watchers got counts twice."""
+        """The total number of events sent to watchers. An event sent to two watchers
+        counts twice.
+        """
         self._groups: dict[tuple[bytes, bytes | None], _WatcherGroup] = {}
         self._index: IntervalTree[_WatcherGroup] = IntervalTree()
         self._history = EventHistory(keyspace)
 
         self._broadcast: Iterator[None] | None = None
-        """The broadcast in progress, if any: the delivery of one batch to the synced watchers."""
+        """The generator that is delivering one batch of events to the synced watchers, or None if
+        no delivery is in progress.
+        """
         self._revision_before_broadcast = 0
-        """The last revision before the batch that is being broadcast."""
+        """The revision just before the batch of events that is being delivered to the synced
+        watchers.
+        """
         self._queued_txns: list[TxnChanges] = []
-        """Transactions applied since the current broadcast started."""
+        """Applied transactions whose events wait until the previous batch has been delivered to the
+        synced watchers.
+        """
         self._queued_bytes = 0
         self._broadcast_waiters: dict[WatchSink, None] = {}
-        """Sinks whose `on_caught_up` is called when the current broadcast ends."""
+        """The watch streams to notify, through `on_caught_up`, once the batch being delivered has
+        reached all synced watchers.
+        """
 
         self._unsynced: dict[WatchSink, OrderedDict[Watcher, None]] = {}
         self._writable_sinks: OrderedDict[WatchSink, None] = OrderedDict()
-        """Sinks that have unsynced watchers and were writable when last checked."""
+        """The watch streams that have unsynced watchers and were not under backpressure when last
+        checked, in round-robin order.
+        """
         self._catch_up_in_progress: Iterator[None] | None = None
-        """The catch-up of unsynced watchers, if the last time slice did not finish it."""
+        """The suspended generator that sends missed events to unsynced watchers, if it ran out of
+        time in its last event loop iteration.
+        """
 
         self._removed_watchers: deque[Watcher] = deque()
-        """Removed watchers that are still in their groups."""
+        """Watchers of closed streams that have yet to be taken out of the index of synced
+        watchers.
+        """
         self._scheduled: set[Callable[[], None]] = set()
         """Callbacks that are already scheduled on the event loop."""
 
@@ -160,13 +186,13 @@ class WatchHub:
         return sum(map(len, self._unsynced.values()))
 
     def has_unsynced(self, sink: WatchSink) -> bool:
-        """Returns whether any watcher of a sink is unsynced."""
+        """Returns whether the watch stream `sink` has any unsynced watcher."""
         return sink in self._unsynced
 
     @property
     def is_broadcasting(self) -> bool:
-        """Whether a batch is being broadcast, so that only some synced watchers have
-        received it.
+        """Whether a batch of events is being delivered, so that some synced watchers may not have
+        received it yet.
         """
         return self._broadcast is not None
 
@@ -181,8 +207,9 @@ class WatchHub:
 
     @property
     def _dispatched_revision(self) -> int:
-        """The last revision whose broadcast has started. A watcher that has seen it can be
-        synced.
+        """The last revision whose delivery to the synced watchers has started.
+
+        An unsynced watcher that has caught up to this revision becomes synced.
         """
         undispatched = self._queued_txns or self._keyspace.undelivered_txns
         return undispatched[0][0] - 1 if undispatched else self._keyspace.revision
@@ -193,7 +220,9 @@ class WatchHub:
             yield from chain.from_iterable(group.watchers.values())
 
     def notify_after_broadcast(self, sink: WatchSink) -> None:
-        """Arranges for `sink.on_caught_up` to be called when the current broadcast ends."""
+        """Arranges a call of `sink.on_caught_up` once the batch of events being delivered has
+        reached all synced watchers.
+        """
         self._broadcast_waiters[sink] = None
 
     def add(self, watcher: Watcher) -> None:
@@ -221,7 +250,7 @@ class WatchHub:
         self._decrease_count(1)
 
     def remove_all(self, sink: WatchSink, watchers: Collection[Watcher]) -> None:
-        """Removes all watchers of a sink that has closed."""
+        """Removes `watchers`, which are all the watchers of the closed watch stream `sink`."""
         self._unsynced.pop(sink, None)
         self._writable_sinks.pop(sink, None)
         self._broadcast_waiters.pop(sink, None)
@@ -234,7 +263,10 @@ class WatchHub:
             self._purge_removed()
 
     def _purge_removed(self) -> None:
-        """Takes removed watchers out of their groups, one time slice at a time."""
+        """Takes the watchers of closed streams out of the index of synced watchers.
+
+        If that takes more than one time slice, it continues in the next event loop iteration.
+        """
         if not self._run_time_slice(self._leave_groups()):
             self._schedule(self._purge_removed)
 
@@ -271,7 +303,9 @@ class WatchHub:
             self._history.clear()
 
     def on_writable(self, sink: WatchSink) -> None:
-        """Resumes catching up a sink's unsynced watchers, once the sink is no longer congested."""
+        """Resumes sending missed events to the unsynced watchers of the watch stream `sink`, whose
+        backpressure has ended.
+        """
         if sink in self._unsynced:
             self._writable_sinks[sink] = None
             self._schedule(self._sync_watchers)
@@ -296,8 +330,10 @@ class WatchHub:
     # Synced watchers.
 
     def notify(self) -> None:
-        """Broadcasts the transactions since the last call. Must be called after every applied
-        entry.
+        """Sends the events of the transactions applied since the last call to the synced watchers.
+
+        They are queued if an earlier batch is still being delivered. Must be called after every
+        applied log entry.
         """
         transactions = self._keyspace.undelivered_txns
         if not transactions:
@@ -319,7 +355,9 @@ class WatchHub:
             self._broadcast_queued()
 
     def _broadcast_queued(self) -> None:
-        """Starts broadcasting the queued transactions, unless a broadcast is in progress."""
+        """Starts delivering the queued transactions to the synced watchers, unless an earlier batch
+        is still being delivered.
+        """
         if self._broadcast is None and self._queued_txns:
             transactions, self._queued_txns, self._queued_bytes = self._queued_txns, [], 0
             self._start_broadcast(transactions)
@@ -346,7 +384,11 @@ class WatchHub:
         return batch
 
     def _continue_broadcast(self, may_yield: bool = True) -> None:
-        """Continues the broadcast for one time slice, or to its end if `may_yield` is false."""
+        """Continues delivering the current batch of events to the synced watchers.
+
+        It runs for one time slice and reschedules itself, or runs to the end if `may_yield` is
+        false.
+        """
         if self._broadcast is None:
             return
         try:
@@ -377,7 +419,9 @@ class WatchHub:
                 sink.on_caught_up()
 
     def _deliver_large(self, transactions: list[TxnChanges]) -> Iterator[None]:
-        """Broadcasts a batch whose changes must partly be loaded from the backend first."""
+        """Loads the events of transactions that were too large to keep in memory, then delivers all
+        `transactions` to the synced watchers.
+        """
         batch = self._record_batch((yield from load_transactions(transactions)))
         yield from self._deliver(batch, self._affected_groups(batch))
 
@@ -433,10 +477,11 @@ class WatchHub:
     def _multicast(
         self, batch: EventBatch, chunk: EventChunk, watchers: list[Watcher]
     ) -> list[Watcher]:
-        """Delivers a small chunk with one call per sink, and returns the watchers that it skipped.
+        """Sends a small chunk of events to `watchers` with one call per watch stream. Returns the
+        watchers that must be served individually.
 
-        It skips a sink that has a single watcher, is congested, or has a watcher that has seen part
-        of the batch.
+        Those are the watchers of any stream that has only one of them, is under backpressure, or
+        has one that is already past the batch's first revision.
         """
         skipped: list[Watcher] = []
         by_sink: defaultdict[WatchSink, list[Watcher]] = defaultdict(list)
@@ -459,7 +504,9 @@ class WatchHub:
         return skipped
 
     def _synced_watchers(self) -> list[Watcher]:
-        """Returns all synced watchers, including removed ones that are still in their groups."""
+        """Returns all synced watchers, including those of closed streams that have not been purged
+        yet.
+        """
         return [
             watcher
             for group in self._groups.values()
@@ -468,7 +515,11 @@ class WatchHub:
         ]
 
     def _mark_unsynced(self, revision: int, watchers: list[Watcher]) -> None:
-        """Makes watchers unsynced from `revision` on, unless they have seen every batch."""
+        """Moves synced `watchers` to the unsynced set, from where they catch up starting no earlier
+        than `revision`.
+
+        A watcher that is already past every revision sent so far stays synced.
+        """
         for watcher in watchers:
             if watcher.next_revision <= self._dispatched_revision:
                 watcher.next_revision = max(watcher.next_revision, revision)
@@ -476,7 +527,11 @@ class WatchHub:
                 self._add_unsynced(watcher)
 
     def _affected_groups(self, batch: EventBatch) -> Collection[_WatcherGroup]:
-        """Returns a superset of the groups whose range contains a key that the batch changed."""
+        """Returns the groups of synced watchers whose key range contains a key that `batch`
+        changed.
+
+        If finding them would take too many lookups, returns all groups.
+        """
         find = self._index.find
         if batch.change_count == 1:
             return find(batch.transactions[0][1][0][0])
@@ -525,7 +580,9 @@ class WatchHub:
             self._schedule(self._sync_watchers)
 
     def _sync_watchers(self) -> None:
-        """Catches up unsynced watchers for one time slice, round-robin over sinks and watchers."""
+        """Sends missed events to unsynced watchers for one time slice, round-robin over watch
+        streams and their watchers.
+        """
         work, self._catch_up_in_progress = (
             self._catch_up_in_progress or self._catch_up_steps(),
             None,

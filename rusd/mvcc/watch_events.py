@@ -17,21 +17,40 @@ from rusd.mvcc.state import KeyChange
 from rusd.mvcc.tombstone_blocks import scan_events
 
 _MAX_CHUNK_BYTES: Final = 512 << 10
-"""A chunk ends with the transaction that takes it over this size."""
+"""The target size of the events in one WatchResponse. A response ends with the first transaction
+that exceeds it.
+"""
 _MAX_RECENT_BYTES: Final = 16 << 20
 _HISTORY_BATCH_REVISIONS: Final = 512
-"""Maximum number of revisions in a history batch."""
+"""The number of revisions at which a batch of past events, kept for unsynced watchers to catch up
+from, is full.
+"""
 _HISTORY_BATCH_BYTES: Final = 1 << 20
-"""A history batch ends with the transaction that takes it over this size."""
+"""The size at which a batch of past events, kept for unsynced watchers to catch up from, is full.
+
+A transaction is never split, so a batch may exceed it.
+"""
 _MAX_LOADED_BATCHES: Final = 16
 CHANGE_OVERHEAD_BYTES: Final = 200
-"""Approximate memory that a change needs besides its event. Also charged per list of chunks."""
+"""The estimated Python object overhead per buffered event, which is added to the event's size for
+memory limits.
+
+Each cached list of encoded chunks is charged the same amount.
+"""
 _CHANGES_PER_STEP: Final = 256
-"""Changes handled per step: 0.5 ms if each needs its previous KeyValue."""
+"""How many events are processed before yielding to the event loop: 0.5 ms of work if each needs its
+`prev_kv`.
+"""
 _MAX_LINEAR_SCAN_CHANGES: Final = 16
-"""A batch with up to this many changes is scanned linearly; a larger one is indexed by key."""
+"""A batch of up to this many events is scanned linearly for each watched range. A larger batch is
+indexed by key first.
+"""
 _MAX_FIRST_LINEAR_SCAN_CHANGES: Final = 2000
-"""Replaces `_MAX_LINEAR_SCAN_CHANGES` for the first filter that is applied to a batch."""
+"""The largest batch of events that is scanned linearly, without building a key index, for the first
+watch filter applied to it.
+
+It exceeds `_MAX_LINEAR_SCAN_CHANGES` because the first filter may be the only one.
+"""
 
 
 class WatchFilter(NamedTuple):
@@ -39,7 +58,7 @@ class WatchFilter(NamedTuple):
 
     start: bytes
     end: bytes | None
-    """Exclusive; None for all keys from `start` on."""
+    """The exclusive end of the watched key range, or None to watch all keys from `start` on."""
     puts: bool = True
     deletes: bool = True
     prev_kv: bool = False
@@ -50,14 +69,18 @@ class EventChunk(NamedTuple):
     """The encoded events for one WatchResponse. A chunk never splits a transaction."""
 
     revision: int
-    """All matching events up to this revision are in this chunk or an earlier one."""
+    """The revision up to which a watcher has received all its events, once it has received this
+    chunk.
+    """
     events: bytes
-    """Encoded as the repeated `events` field of a WatchResponse."""
+    """The events, serialized as the repeated `events` field of a WatchResponse."""
     event_count: int
 
 
 InMemoryTxn = tuple[int, list[KeyChange]]
-"""A transaction whose changes are in memory."""
+"""A transaction's revision and the list of its puts and deletes, held in memory for delivery to
+watchers.
+"""
 
 
 def all_in_memory(transactions: list[TxnChanges]) -> TypeGuard[list[InMemoryTxn]]:
@@ -111,10 +134,10 @@ class EventBatch:
                 size += len(event)
         self.change_count = number
         self.size_bytes = self._cache_budget_bytes = size + number * CHANGE_OVERHEAD_BYTES
-        """Approximate memory used by the transactions.
+        """The approximate memory that the batch's events use.
 
-        Cached chunks may use as much again (`_cache_budget_bytes`) and no more, because clients may
-        watch any number of ranges.
+        Encoded responses cached for watchers may use as much again (`_cache_budget_bytes`) and no
+        more, because clients may watch any number of ranges.
         """
         self._keyspace = keyspace
         self._chunk_cache: dict[tuple[WatchFilter, int], list[EventChunk]] = {}
@@ -124,7 +147,11 @@ class EventBatch:
         self._single_event_with_prev_kv: list[EventChunk] | None = None
 
     def chunks(self, event_filter: WatchFilter, since: int = 0) -> list[EventChunk]:
-        """Returns the matching events from revision `since` on. Equal filters share the result."""
+        """Returns the batch's events that match `event_filter`, from revision `since` on, encoded
+        in chunks of one WatchResponse each.
+
+        Watchers with equal filters share the result.
+        """
         if self.change_count == 1:
             return self._single_event_chunks(event_filter, since)
         return run_to_completion(self.chunks_incrementally(event_filter, since))
@@ -132,7 +159,11 @@ class EventBatch:
     def chunks_incrementally(
         self, event_filter: WatchFilter, since: int = 0
     ) -> Generator[None, None, list[EventChunk]]:
-        """Incremental version of `chunks`, for batches that may have a million changes."""
+        """Returns the encoded events that match `event_filter` from revision `since` on, like
+        `chunks`, but yields to the event loop in between.
+
+        A batch may have a million events.
+        """
         if since > self.last_revision:
             return []
         cache_key = event_filter, max(since, self.first_revision)
@@ -146,8 +177,10 @@ class EventBatch:
         return chunks
 
     def _single_event_chunks(self, event_filter: WatchFilter, since: int) -> list[EventChunk]:
-        """Returns the chunks of a batch that has a single change. All matching filters
-        share them.
+        """Returns the encoded event of a batch that has only one, or an empty list if
+        `event_filter` or `since` excludes it.
+
+        The encoding is cached and shared by all matching filters.
         """
         start, end, puts, deletes, prev_kv = event_filter
         revision, ((key, event, replaced),) = self.transactions[0]
@@ -252,7 +285,9 @@ class EventHistory:
         self._newest_txns: list[InMemoryTxn] = []
         self._newest_bytes = 0
         self._newest_batch: EventBatch | None = None
-        """The newest transactions as a batch, built on demand."""
+        """`_newest_txns`, the transactions that do not fill a batch yet, wrapped as an
+        `EventBatch`. None until a watcher needs it.
+        """
         self._recent_batches: deque[EventBatch] = deque()
         self._recent_bytes = 0
         self._loaded_batches: OrderedDict[int, EventBatch] = OrderedDict()
@@ -265,7 +300,9 @@ class EventHistory:
         self._loaded_batches.clear()
 
     def clear(self) -> None:
-        """Drops all batches. Call it when the next batch will not directly follow the last one."""
+        """Drops all cached events. Call it when the next events to be added will not directly
+        follow the cached ones.
+        """
         self._newest_txns, self._newest_bytes, self._newest_batch = [], 0, None
         self._recent_batches.clear()
         self._recent_bytes = 0
@@ -297,8 +334,10 @@ class EventHistory:
             self._append_recent(self._make_batch(self._newest_txns))
 
     def _append_recent(self, batch: EventBatch) -> None:
-        """Appends a batch to the recent ones, evicting as needed, and resets the newest
-        transactions.
+        """Adds a full batch to the cache of recent events, evicting the oldest batches to stay
+        within `_MAX_RECENT_BYTES`.
+
+        Also empties `_newest_txns`, in which the next batch accumulates.
         """
         self._newest_txns, self._newest_bytes, self._newest_batch = [], 0, None
         while self._recent_batches and self._recent_bytes + batch.size_bytes > _MAX_RECENT_BYTES:
@@ -307,7 +346,10 @@ class EventHistory:
         self._recent_bytes += batch.size_bytes
 
     def batch_at(self, revision: int, last: int) -> Generator[None, None, EventBatch]:
-        """Incrementally finds the batch that contains `revision`. Reads no revision beyond
+        """Returns the batch of events that contains `revision`, from the cache or else from the
+        backend.
+
+        A read from the backend yields to the event loop, and goes no further than the revision
         `last`.
         """
         if self._newest_txns and self._newest_txns[0][0] <= revision:
