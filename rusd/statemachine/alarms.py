@@ -70,7 +70,7 @@ class AlarmStore:
         ).SerializeToString()
 
     def row(self) -> bytes:
-        """Returns the value of the state table row that stores the alarms."""
+        """Serializes the active alarms for storage in the backend's state table."""
         return self._build_response(self._active).SerializeToString()
 
     def apply(self, request: AlarmRequest) -> bytes:
@@ -90,8 +90,8 @@ class AlarmStore:
         return self._build_response([alarm]).SerializeToString()
 
     def status_errors(self, local: Collection[ActiveAlarm] = ()) -> list[str]:
-        """Returns the replicated and `local` alarms as etcd formats them in
-        `StatusResponse.errors`.
+        """Returns the active alarms as etcd formats them in `StatusResponse.errors`. `local` adds
+        alarms that only this member knows of.
         """
         return [
             (f"memberID:{member} " if member else "") + f"alarm:{AlarmType.Name(kind)} "
@@ -99,7 +99,9 @@ class AlarmStore:
         ]
 
     def active(self, local: Collection[ActiveAlarm] = ()) -> list[ActiveAlarm]:
-        """Returns the replicated alarms, followed by those in `local` that are not among them."""
+        """Returns the cluster's active alarms, followed by any further ones in `local`, which only
+        this member knows of.
+        """
         return [*self._active, *(each for each in local if each not in self._active)]
 
     def _update_rejection_error(self) -> None:

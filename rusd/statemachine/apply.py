@@ -71,7 +71,9 @@ from rusd.statemachine.membership import MemberChange, Membership, MembershipErr
 from rusd.statemachine.revision_authors import RevisionAuthors
 
 REQUEST_ERRORS: Final = (KeyspaceError, LeaseError, AlarmError, AuthError)
-"""The expected errors of applying a request. Only that request fails."""
+"""The errors that a request may normally raise when it is applied. They are returned to the client,
+and the rest of the log entry is still applied.
+"""
 
 
 class InternalError(Exception):
@@ -99,27 +101,40 @@ class ApplyContext:
     def __init__(
         self, term: int, position: int, requests: list[EntryRequest], data: bytes, done: int = 0
     ) -> None:
-        """`position` is the entry's log index. The first `done` requests are already in the
-        backend, because the member stopped in the middle of the entry.
+        """Prepares to apply the `requests` of the log entry at `log_index`, whose raw payload is
+        `data`.
+
+        The first `applied_count` requests are skipped: the member applied them before it stopped in
+        the middle of this entry.
         """
         self.term, self.position, self.requests, self.done = term, position, requests, done
         self.data = data
-        """The entry's data, for the journal's checksum."""
+        """The log entry's raw payload, which is added to the backup journal's running checksum."""
         self.results: list[tuple[Any, int, int, bytes]] = []
-        """For each successful request: the caller, the tag, the header's revision and the response
-        body.
+        """One tuple per successful request: the caller to reply to, the tag that identifies the
+        request to that caller, the revision for the response header, and the response body.
         """
         self.failures: list[tuple[Any, int, Exception]] = []
-        """For each failed request: the caller, the tag and the error."""
+        """One tuple per failed request: the caller to reply to, the tag that identifies the request
+        to that caller, and the error.
+        """
 
 
 def parse_put(message: bytes) -> PutRequest | PlainPut:
-    """Parses a PutRequest, by the same code on every member. Raises DecodeError."""
+    """Parses a serialized PutRequest. Raises DecodeError.
+
+    The proposing member and all others must use this function, so that they apply the request
+    identically.
+    """
     return parse_plain_put(message) or PutRequest.FromString(message)
 
 
 def parse_txn(message: bytes) -> ParsedTxn:
-    """Parses a TxnRequest, by the same code on every member. Raises DecodeError."""
+    """Parses a serialized TxnRequest. Raises DecodeError.
+
+    The proposing member and all others must use this function, so that they apply the request
+    identically.
+    """
     return parse_fast_path_txn(message) or TxnPlan(TxnRequest.FromString(message))
 
 
@@ -175,8 +190,8 @@ class Applier:
         self.commit_durations = Histogram(DISK_LATENCY_BUCKETS_S)
         """Seconds taken to write each entry's changes to the backend."""
         self.current_identity: AuthIdentity | None = None
-        """The identity of the requests being applied, as recorded in the entry. None is
-        anonymous.
+        """The authenticated user on whose behalf requests are being applied, as recorded in the log
+        entry. None for an anonymous client.
         """
         self.internal_errors = 0
         """The number of requests that failed with an InternalError."""
@@ -246,7 +261,11 @@ class Applier:
         return ApplyContext(term, position, requests, data, self.keyspace.consistent_index.requests)
 
     def apply(self, context: ApplyContext) -> Steps[None]:
-        """Applies an entry. This generator yields only during a large request, which is rare."""
+        """Applies all requests of a log entry, and collects their results and errors in `context`.
+
+        This is a generator, which yields to the event loop only during a request that covers many
+        keys or reads at a given revision.
+        """
         requests = context.requests
         if context.done:
             self._restore_identity(requests[: context.done])
@@ -273,8 +292,10 @@ class Applier:
         self.finish_entry(context.term, context.position, context.data)
 
     def _apply_requests(self, context: ApplyContext) -> Steps[WriteResult] | None:
-        """Applies requests until the entry ends or one is large. Returns that one's steps,
-        or None.
+        """Applies the entry's remaining requests, stopping at the first one that must run
+        incrementally.
+
+        Returns the generator that applies that request, or None if the entry is finished.
         """
         handlers, results, failures = self.handlers, context.results, context.failures
         number = context.done - 1
@@ -296,10 +317,12 @@ class Applier:
         return None
 
     def _undo_request(self, context: ApplyContext, number: int, error: Exception) -> Exception:
-        """Undoes a failed request and returns the error for its caller. Re-raises a local error.
+        """Rolls back the entry's request at `request_index`, which raised an unexpected `error`,
+        and returns the error to send to the client.
 
-        Undoing discards all unwritten changes, so the earlier requests of the entry are applied
-        again.
+        The rollback discards all unwritten changes, so the entry's earlier requests are applied
+        again. An error that may be specific to this member, such as a disk failure, is raised again
+        instead.
         """
         if _is_local_error(error):
             raise error
@@ -329,8 +352,10 @@ class Applier:
         self.on_internal_error(error, kind, message)
 
     def _restore_identity(self, requests: Iterable[EntryRequest]) -> None:
-        """Sets `current_identity` from the IDENTITY records among requests that are being
-        skipped.
+        """Sets `current_identity` to the user named by the last IDENTITY record in `requests`,
+        without applying them.
+
+        The requests that follow are then authorized as the right user.
         """
         for request in requests:
             if request.kind == RequestKind.IDENTITY:
@@ -341,8 +366,8 @@ class Applier:
         self.keyspace.write()
 
     def set_partial_progress(self, position: int, requests: int) -> None:
-        """Records that all entries before `position` are applied, and `requests` requests of that
-        entry.
+        """Sets the consistent index to the middle of a log entry: only the first `applied_count`
+        requests of the entry at `log_index` are applied.
         """
         self.keyspace.content.consistent_index = ConsistentIndex(
             self.keyspace.consistent_index.term, position - 1, requests
@@ -470,11 +495,11 @@ class Applier:
         return result
 
     def _build_auth_handlers(self) -> dict[int, RequestHandler]:
-        """Returns the handlers used while auth is enabled, which check permissions and record
-        authors.
+        """Returns the request handlers for use while auth is enabled. They check permissions, and
+        record which user wrote each revision.
 
-        A member's own compactions and alarms are allowed. Logins, and requests that only members
-        propose, need no permission.
+        Compactions and alarms that a member itself proposes are always allowed. Logins, and
+        requests that only members propose, need no permission.
         """
         authorizer = self.authorizer
 
@@ -579,7 +604,11 @@ class Applier:
 
 
 def _is_local_error(error: Exception) -> bool:
-    """Returns whether an error may be specific to this member. RocksDB raises plain Exceptions."""
+    """Returns whether an error may be specific to this member, such as a disk failure or lack of
+    memory, rather than a bug that every member hits.
+
+    A plain `Exception` counts, because RocksDB raises those.
+    """
     return (
         isinstance(error, (MemoryError, OSError, CorruptBackendError)) or type(error) is Exception
     )

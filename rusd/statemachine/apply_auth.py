@@ -74,8 +74,10 @@ class AuthApplier:
         return self._store_rows(self.store.disable())
 
     def _authenticate(self, login: TokenRecord) -> WriteResult:
-        """Registers a login. The response lacks the token's secret part, which the serving member
-        adds.
+        """Applies a login by registering its simple token.
+
+        The token in the response has only the log index. Its secret part is never in the log, and
+        the member that serves the client adds it.
         """
         if not self.store.enabled:
             raise AuthNotEnabledError

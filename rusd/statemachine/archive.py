@@ -1,4 +1,5 @@
-"""The replicated state of the backup archive: its settings and its current timeline.
+"""The replicated state of the backup archive: its settings, and the timeline (unbroken sequence of
+backups) that is being written.
 
 The values are opaque here; `protos/archive.proto` defines them.
 """
@@ -11,42 +12,54 @@ from rusd.mvcc.journal import Journal, delete_journal, mark_at
 from rusd.mvcc.keyspace import Keyspace
 
 SETTINGS_ROW: Final = b"archive/settings"
-"""Exists while the cluster has an archive."""
+"""The name of the state table row with the backup archive's settings. The row exists only while
+archiving is configured.
+"""
 TIMELINE_ROW: Final = b"archive/timeline"
 _ROW_NAMES: Final = (SETTINGS_ROW, TIMELINE_ROW)
 
 
 class ArchiveUpdate(NamedTuple):
-    """A compare-and-swap on an archive state row. An empty value stands for an absent row."""
+    """A log request that sets the backup archive's replicated row `name` to `value`, if it still
+    equals `expected`.
+
+    An empty value stands for an absent row.
+    """
 
     name: bytes
     expected: bytes
     value: bytes
 
     def encode(self) -> bytes:
-        """Returns the message of an ARCHIVE request."""
+        """Serializes the update as the payload of an ARCHIVE request in the Raft log."""
         head = bytes((_ROW_NAMES.index(self.name),)) + len(self.expected).to_bytes(4, "big")
         return head + self.expected + self.value
 
     @classmethod
     def decode(cls, message: bytes) -> "ArchiveUpdate":
-        """Parses the message of an ARCHIVE request."""
+        """Parses the payload of an ARCHIVE request in the Raft log."""
         end = 5 + int.from_bytes(message[1:5], "big")
         return cls(_ROW_NAMES[message[0]], message[5:end], message[end:])
 
 
 class ArchiveRows:
-    """Holds the archive's state rows, and keeps the keyspace's journal enabled while settings
-    exist.
+    """The backup archive's replicated settings and state, cached from the state table.
+
+    While archiving is configured, this class also keeps the keyspace's journal on, which records
+    what each log entry changed.
     """
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
         self.values: dict[bytes, bytes] = {}
-        """The value of each row by name; empty for an absent row."""
+        """The current value of each of the backup archive's replicated rows, by row name. Empty for
+        an absent row.
+        """
         self.on_change: list[Callable[[], None]] = []
-        """Called while an entry is being applied, so a callback must not raise or change
-        the state.
+        """Callbacks that run when the backup archive's replicated rows are changed or reloaded.
+
+        They run while a log entry is being applied, so they must not raise or change the replicated
+        state.
         """
         self.reload()
 
@@ -61,7 +74,9 @@ class ArchiveRows:
         self._notify()
 
     def apply(self, update: ArchiveUpdate) -> None:
-        """Sets a row, unless it has changed since the update was proposed."""
+        """Applies a compare-and-swap to one of the backup archive's rows. Does nothing if the row
+        has changed since the update was proposed.
+        """
         if self.values[update.name] != update.expected:
             return
         keyspace = self._keyspace

@@ -1,4 +1,6 @@
-"""Checks a request's permissions while auth is enabled: on keys, on a lease's keys, or as root."""
+"""Checks that a request's user has the key permissions or the root role that it requires, while
+auth is enabled.
+"""
 
 from collections.abc import Generator, Iterable
 from typing import Final, Protocol
@@ -11,7 +13,9 @@ from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from rusd.statemachine.lessor import Lease, Lessor
 
 _KEYS_PER_STEP: Final = 2000
-"""The number of keys checked in one step, which takes about 2 ms."""
+"""How many keys have their permissions checked before yielding to the event loop: about 2 ms of
+work.
+"""
 
 _MAX_CACHED_LEASE_CHECKS: Final = 10_000
 """The maximum number of (lease, user) pairs whose successful write check is cached."""
@@ -39,7 +43,9 @@ class Authorizer:
     def __init__(self, store: AuthStore, lessor: Lessor) -> None:
         self.store, self._lessor = store, lessor
         self._lease_checks: dict[tuple[int, int, str], _LeaseWriteCheck] = {}
-        """Cached checks, keyed by lease ID, the log index of its grant, and user name."""
+        """Cached results that a user may write all keys of a lease, keyed by (lease ID, log index
+        of the grant, user name).
+        """
 
     def check_user(self, identity: AuthIdentity | None) -> None:
         """Requires an authenticated user.
@@ -60,8 +66,10 @@ class Authorizer:
         self.store.check(identity, READ, request.key, request.range_end)
 
     def check_put(self, identity: AuthIdentity | None, request: PutRequest | PlainPut) -> None:
-        """Requires write permission on the key and on its lease's keys, and read permission for
-        `prev_kv`.
+        """Raises `AuthError` unless the user may write the key.
+
+        A put with a lease also needs write permission on all keys of that lease, and one with
+        `prev_kv` needs read permission.
         """
         if isinstance(request, PlainPut):
             self.store.check(identity, WRITE, request.key, b"")
@@ -117,11 +125,11 @@ class Authorizer:
     def check_lease_read(
         self, identity: AuthIdentity | None, keys: Iterable[Iterable[bytes]]
     ) -> Generator[None, None, None]:
-        """Requires read permission on the keys of the leases to be listed, given as one iterable
-        per lease.
+        """Raises `AuthError` unless the user may read every key of the leases to be listed. `keys`
+        has one iterable per lease.
 
-        It is a generator that yields after every `_KEYS_PER_STEP` keys, and checks nothing unless
-        iterated.
+        This generator yields to the event loop after every `_KEYS_PER_STEP` keys, and checks
+        nothing unless it is iterated.
         """
         self.check_user(identity)
         if self.store.is_root(identity):
@@ -137,7 +145,11 @@ class Authorizer:
                     yield
 
     def _check_attach(self, identity: AuthIdentity | None, lease: int, key: bytes) -> None:
-        """Checks that the user may attach `key`, which it may write, to the lease."""
+        """Raises `AuthError` unless the user may write all keys already attached to `lease`, which
+        attaching `key` requires.
+
+        The caller must have checked write permission on `key` itself.
+        """
         if lease in self._lessor:
             live_lease = self._lessor.get(lease)
             cached = self._check_lease_keys(identity, live_lease)
@@ -172,12 +184,18 @@ class _LeaseWriteCheck:
     def __init__(self, revision: int, attached: int) -> None:
         self.auth_revision, self.attach_count = revision, attached
         self.pending_keys: set[bytes] = set()
-        """Keys that the user may write and has since requested to attach. Some of those requests
-        may have failed, and other users may have attached other keys in the meantime.
+        """Keys that the user has asked to attach to the lease since this result was cached, and is
+        known to have write permission on.
+
+        Some of those requests may have failed, and other users may have attached other keys in the
+        meantime.
         """
 
     def is_valid(self, lease: Lease, revision: int) -> bool:
-        """Returns whether the result is still valid: no key was attached since, or only
+        """Returns whether the cached result, that the user may write all keys of `lease`, still
+        holds.
+
+        It does if the auth `revision` is unchanged, and the keys attached since are none or exactly
         `pending_keys`.
         """
         if self.auth_revision != revision:

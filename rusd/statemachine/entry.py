@@ -14,7 +14,10 @@ _REVISION_STRUCT: Final = struct.Struct("<Q")
 _ANONYMOUS_TAG, _MEMBER_TAG, _USER_TAG = b"\x00", b"\x01", b"\x02"
 
 MEMBER_IDENTITY: Final = AuthIdentity("", -1)
-"""The identity of a member's own requests, such as automatic compactions. No user has its name."""
+"""The auth identity of requests that a member itself proposes, such as automatic compactions.
+
+Its user name is empty, so it cannot match a real user.
+"""
 
 
 class RequestKind(IntEnum):
@@ -49,15 +52,19 @@ class RequestKind(IntEnum):
     ROLE_GRANT_PERMISSION = 21
     ROLE_REVOKE_PERMISSION = 22
     IDENTITY = 23
-    """Not a request: the identity of the requests that follow, up to the next IDENTITY. An entry
-    starts with one if auth was enabled on the proposing member.
+    """A record that names the authenticated user of the requests that follow it in the entry, up to
+    the next such record.
+
+    An entry starts with one if auth was enabled on the proposing member.
     """
     DOWNGRADE = 24
     """An etcd-style downgrade (etcdserverpb.DowngradeInfo). Only rusd 0.1.0 proposes it."""
     LEVEL = 25
     """Raises the cluster's feature level to the number in its one-byte message."""
     ARCHIVE = 26
-    """Changes the archive's settings or timeline (`rusd.statemachine.archive.ArchiveUpdate`)."""
+    """Changes the backup archive's replicated settings or state
+    (`rusd.statemachine.archive.ArchiveUpdate`).
+    """
 
 
 class EntryRequest:
@@ -77,11 +84,16 @@ class EntryRequest:
         self.message = message
         """The serialized request as the client sent it. Only this and `kind` go into the log."""
         self.parsed = parsed
-        """`message` as `rusd.statemachine.apply.PARSERS` parses it."""
+        """The request object that `rusd.statemachine.apply.PARSERS` produces from the serialized
+        `message`.
+        """
         self.caller = caller
-        """Receives the outcome through `reply(tag, message)` or `fail(tag, status)`; None in a
-        request that was decoded from the log. While auth is enabled, the permissions of the
-        caller's `identity` are checked. A caller without that attribute is anonymous."""
+        """The object that waits for the result, which it receives through `reply(tag, message)` or
+        `fail(tag, status)`.
+
+        None in a request that was decoded from the log. While auth is enabled, the permissions of
+        the caller's `identity` are checked. A caller without that attribute is anonymous.
+        """
         self.tag = tag
         """Identifies the request to its caller, for example by its HTTP/2 stream ID."""
 
@@ -90,7 +102,11 @@ _ENCODED_KINDS: Final = [bytes((kind,)) for kind in range(256)]
 
 
 def encode(requests: list[EntryRequest], origin: int, sequence: int) -> bytes:
-    """Returns the entry data for a batch that the member `origin` proposes as number `sequence`."""
+    """Serializes a batch of requests as the data of one log entry.
+
+    The header holds `origin`, the proposing member's ID, and `sequence`, that member's number for
+    the proposal.
+    """
     parts: list[bytes] = [
         _BATCH_HEADER.pack(RequestKind.BATCH, _BATCH_PAYLOAD_BYTES, origin, sequence)
     ]
@@ -126,7 +142,9 @@ def decode(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def encode_identity(identity: AuthIdentity | None) -> bytes:
-    """Returns the message of an IDENTITY request. None is the anonymous caller."""
+    """Serializes an auth identity as the payload of an IDENTITY record in a log entry. None is an
+    anonymous client.
+    """
     if identity is None:
         return _ANONYMOUS_TAG
     if identity is MEMBER_IDENTITY:
@@ -135,8 +153,11 @@ def encode_identity(identity: AuthIdentity | None) -> bytes:
 
 
 def decode_identity(message: bytes) -> AuthIdentity | None:
-    """Parses an IDENTITY message. It returns `MEMBER_IDENTITY` itself, so callers may compare with
-    `is`.
+    """Parses the payload of a log entry's IDENTITY record into a user's identity, or None for an
+    anonymous client.
+
+    For a member's own requests it returns the `MEMBER_IDENTITY` object, which callers may test for
+    with `is`.
     """
     if message == _ANONYMOUS_TAG:
         return None

@@ -1,4 +1,8 @@
-"""The state rows that store the log's epochs (`rusd.raft.history`). They are never deleted."""
+"""Stores the Raft log's epochs in the state table, from which they are never deleted.
+
+An epoch is a stretch of the log with a unique ID. Members compare epochs to detect that their logs
+have diverged (`rusd.raft.history`).
+"""
 
 import hashlib
 from collections.abc import Iterable
@@ -11,16 +15,26 @@ from rusd.mvcc.encoding import U64
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch, decode_epoch
 
 EPOCH_PREFIX: Final = b"epoch/"
-"""The prefix of an epoch's row name. The epoch's first log index follows it."""
+"""The name prefix of the state table rows that store epochs, the uniquely identified stretches of
+the Raft log.
+
+The epoch's first log index follows it.
+"""
 
 
 def epoch_row(epoch: Epoch) -> tuple[bytes, bytes]:
-    """Returns the name and value of an epoch's state row."""
+    """Returns the name and value of the state table row that stores `epoch`, a uniquely identified
+    stretch of the Raft log.
+    """
     return EPOCH_PREFIX + U64.pack(epoch.index), epoch.encode()
 
 
 def load_epochs(state: Rdict) -> tuple[Epoch, ...]:
-    """Returns the applied epochs in ascending order of index. Raises CorruptBackendError."""
+    """Reads the applied epochs (uniquely identified stretches of the Raft log) from the state
+    table, in log order.
+
+    Raises `CorruptBackendError`.
+    """
     return tuple(
         decode_epoch(U64.unpack_from(name, len(EPOCH_PREFIX))[0], value)
         for name, value in scan_prefix(state, EPOCH_PREFIX)
@@ -28,10 +42,12 @@ def load_epochs(state: Rdict) -> tuple[Epoch, ...]:
 
 
 def initial_epoch(rows: Iterable[tuple[bytes, bytes]]) -> Epoch:
-    """Returns the epoch of log index 1, whose ID is a digest of the initial data.
+    """Returns the first epoch of a new cluster's Raft log: log index 1, with an ID that is a digest
+    of the initial data.
 
-    Members restored from different snapshots thus conflict before any leader is elected. `rows` are
-    name and value of each initial row, in a fixed order; an empty cluster has none.
+    Members restored from different snapshots thus get different IDs, and detect that before any
+    leader is elected. `rows` are the name and value of each initial row, in a fixed order; an empty
+    cluster has none.
     """
     digest = hashlib.sha256()
     for name, value in rows:
@@ -40,4 +56,6 @@ def initial_epoch(rows: Iterable[tuple[bytes, bytes]]) -> Epoch:
 
 
 EMPTY_EPOCH: Final = initial_epoch(())
-"""The initial epoch of every cluster that is bootstrapped without data."""
+"""The first epoch (start index and ID of a stretch of the Raft log) of every cluster that is
+bootstrapped without data.
+"""

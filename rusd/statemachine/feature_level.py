@@ -1,4 +1,8 @@
-"""The cluster's feature level (see `rusd.runtime.feature_levels`) in the replicated state."""
+"""The cluster's replicated feature level: a number, like etcd's cluster version, that gates
+features which older members lack.
+
+See `rusd.runtime.feature_levels`.
+"""
 
 from collections.abc import Callable
 from typing import Final
@@ -8,11 +12,14 @@ from rusd.statemachine.entry import RequestKind
 
 
 class FeatureLevel:
-    """The cluster's current feature level, and the request kinds that it does not allow yet."""
+    """The cluster's current feature level, which like etcd's cluster version decides which request
+    kinds may be proposed.
+    """
 
     ROW: Final = b"level"
-    """The state row of the level. A cluster created by rusd 0.1.0 lacks it until its level is
-    raised.
+    """The name of the state table row that stores the cluster's feature level.
+
+    A cluster created by rusd 0.1.0 lacks the row until its feature level is first raised.
     """
 
     def __init__(self, row: bytes | None) -> None:
@@ -20,16 +27,22 @@ class FeatureLevel:
         self.reload(row)
 
     def reload(self, row: bytes | None) -> None:
-        """Sets the level from the value of its state row, for example after a snapshot."""
+        """Loads the feature level from the value of its state table row, for example after a
+        snapshot. A missing row means level 1.
+        """
         self.set(int.from_bytes(row or b"\x01", "big"))
 
     def set(self, number: int) -> None:
-        """Sets the level in memory and calls `on_change`. The caller stores the row."""
+        """Sets the feature level in memory, and runs the `on_change` callbacks. The caller must
+        persist it.
+        """
         self.number = number
         self.disabled_kinds = frozenset(
             RequestKind[name] for name in feature_levels.features_above_level(number, "entry")
         )
-        """The request kinds that need a higher level, and so must not be proposed yet."""
+        """The request kinds that must not be proposed yet, because they need a higher feature level
+        than the cluster has.
+        """
         for callback in self.on_change:
             callback()
 
@@ -41,5 +54,7 @@ class FeatureLevel:
 
 
 def level_row(number: int) -> tuple[bytes, bytes]:
-    """Returns the name and value of the state row for the level `number`."""
+    """Returns the name and value of the state table row that stores `number` as the cluster's
+    feature level.
+    """
     return FeatureLevel.ROW, bytes((number,))

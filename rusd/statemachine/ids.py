@@ -6,10 +6,11 @@ from enum import StrEnum
 
 
 class LearnerOrigin(StrEnum):
-    """How a learner that is promoted automatically was added.
+    """Why a learner was added automatically: to replace a voter that lost its data, or through
+    `--join`.
 
-    The origin is encoded in the learner's ID (see `generated_id`), so it reaches all members, even
-    through those of older versions.
+    Such a learner is also promoted automatically. The origin is encoded in its ID (see
+    `generated_id`), so it reaches all members, even through those of older versions.
     """
 
     REPLACES = "replaces"
@@ -30,16 +31,21 @@ def member_id(peer_urls: Iterable[str], cluster_token: str, added_at: int | None
 
 
 def generated_id(peer_urls: Iterable[str], origin: LearnerOrigin, random_bits: int) -> int:
-    """Returns the ID of a learner of that origin: 32 random bits, and 32 bits that prove it.
+    """Returns the member ID for an automatically added learner: `random_bits` (32 bits), then a
+    32-bit hash from which `origin_of` recovers `origin`.
 
-    The ID must not follow from the URLs. Two histories would give it to different members, and an
-    empty learner of one could then vote as a member of the other.
+    The ID must not follow from the URLs alone. Two clusters whose logs have diverged would give it
+    to different members, and an empty learner of one could then vote as a member of the other.
     """
     return random_bits << 32 | member_id(peer_urls, origin, random_bits) >> 32
 
 
 def origin_of(id_: int, peer_urls: Iterable[str]) -> LearnerOrigin | None:
-    """Returns the origin of a learner; None if an operator has added it."""
+    """Decodes from a learner's member ID whether it was added to replace a voter or through
+    `--join`.
+
+    Returns None if an operator added it.
+    """
     urls = tuple(peer_urls)
     for origin in LearnerOrigin:
         if id_ == generated_id(urls, origin, id_ >> 32):

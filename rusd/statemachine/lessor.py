@@ -23,9 +23,14 @@ _EXPIRY_STRUCT: Final = Struct(">qQ")
 MAX_TTL_S: Final = 9_000_000_000
 """The maximum TTL of a lease in seconds, as in etcd."""
 MAX_OUTAGE_GRACE_S: Final = 2.0
-"""The maximum time after an outage in which leases that expired during it may still be renewed."""
+"""The longest grace period after an outage, a time in which renewals could not be served.
+
+Leases that expired during the outage may still be renewed in the grace period.
+"""
 MAX_DEFERRAL_S: Final = 10.0
-"""The maximum total time by which outages defer the expiry of a lease."""
+"""The longest that a lease can outlive its TTL through grace periods, which are given when an
+outage has prevented renewals.
+"""
 
 
 class LeaseError(Exception):
@@ -48,12 +53,12 @@ class LeaseExpireRequest(NamedTuple):
     """The log index of the entry that granted the lease."""
 
     def encode(self) -> bytes:
-        """Returns the message of a LEASE_EXPIRE request."""
+        """Serializes the request for a LEASE_EXPIRE record in the Raft log."""
         return _EXPIRY_STRUCT.pack(*self)
 
     @classmethod
     def decode(cls, message: bytes) -> "LeaseExpireRequest":
-        """Parses the message of a LEASE_EXPIRE request."""
+        """Parses the payload of a LEASE_EXPIRE record in the Raft log."""
         return cls._make(_EXPIRY_STRUCT.unpack(message))
 
 
@@ -67,34 +72,45 @@ class Lease:
     grant_index: int
     """The log index of the entry that granted the lease."""
     remaining_ttl: int
-    """The remaining TTL in seconds at the last checkpoint; `ttl` without one, or after a
-    renewal.
+    """The remaining TTL in seconds that the lease's last checkpoint recorded in the Raft log.
+
+    It is the full `ttl` if there was no checkpoint, or if a renewal has reset it.
     """
     expires_at: float
-    """When the lease expires, on the lessor's clock."""
+    """When the lease expires, in seconds on this member's monotonic clock."""
     next_check_at: float = 0.0
-    """When the lessor next checks the lease: the time of its valid item in
-    `Lessor._expiry_heap`.
+    """When the lessor next checks whether the lease has expired, in monotonic seconds.
+
+    Items for this lease in `Lessor._expiry_heap` with any other time are stale.
     """
     pending_checkpoints: int = 0
-    """The number of checkpoints below the full TTL that this member has proposed and not yet
-    applied.
+    """The number of checkpoints that would shorten the lease's remaining TTL, which this member has
+    proposed but not yet applied.
     """
     keys: set[bytes] = field(default_factory=set)
     attach_count: int = 0
-    """The number of times that a key was added to `keys`."""
+    """How many times a key has been attached to the lease. Cached permission checks use it to
+    detect new keys.
+    """
     inherited_ttl: int = 0
-    """The value of `remaining_ttl` when this member became the leader; 0 if the lease was granted
-    or renewed since.
+    """The lease's checkpointed remaining TTL, in seconds, at the time this member became the
+    leader.
+
+    0 if the lease was granted or renewed since.
     """
     is_expired: bool = False
-    """Whether `Lessor.collect_expired` has returned the lease in this term. Its revocation may be
-    in the log, so an outage that is noticed later must not make it renewable again.
+    """Whether `Lessor.collect_expired` has reported this lease as expired in this term.
+
+    If so, it gets no outage grace period, because its revocation may already be proposed.
     """
 
     @property
     def is_full_ttl_logged(self) -> bool:
-        """Whether the log guarantees the full TTL, in which case a renewal needs no log entry."""
+        """Whether a new leader would give the lease its full TTL, because no checkpoint that
+        shortens it is in effect or pending.
+
+        If so, a renewal needs no log entry.
+        """
         return self.remaining_ttl == self.ttl and not self.pending_checkpoints
 
 
@@ -106,14 +122,19 @@ class Lessor:
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._outages: list[tuple[float, float]] = []
-        """(start, end of the grace period) of each recent outage; see `defer_expiry`."""
+        """The recent periods in which renewals could not be served, each as (start, end of the
+        grace period that follows it).
+
+        Leases that expired during one stay renewable until that end. See `defer_expiry`.
+        """
         self._leases: dict[int, Lease] = {}
         self._undo_log: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         """For each change since `commit`, a function that reverts it and its arguments."""
         self._expiry_heap: list[tuple[float, int]] = []
-        """A heap of (check time, lease ID). A renewal does not update it: the check finds the new
-        expiry time and requeues the lease. An item is valid only if its time equals
-        `Lease.next_check_at`.
+        """A min-heap of (time of the next expiry check, lease ID).
+
+        A renewal does not update it: the check finds the new expiry time and requeues the lease. An
+        item is stale unless its time equals `Lease.next_check_at`.
         """
         self.granted_ttls = Histogram(_TTL_BUCKETS_S)
         """The TTLs of the granted leases, in seconds."""
@@ -249,8 +270,10 @@ class Lessor:
             self._add(lease, *_ROW_STRUCT.unpack(row))
 
     def replace_with(self, other: "Lessor") -> None:
-        """Replaces all leases with those of `other`. A lease that both have does not expire any
-        earlier.
+        """Replaces all leases with those of `other`, which was loaded from a snapshot.
+
+        A lease that exists in both keeps the later of its current expiry time and that of its
+        checkpointed TTL.
         """
         known, self._leases = self._leases, other._leases
         now = self._now()
@@ -280,8 +303,8 @@ class Lessor:
         return found
 
     def defer_expiry(self, outage_s: float) -> None:
-        """Gives a grace period to leases that expired in the last `outage_s` seconds, in which
-        renewals could not be served.
+        """Reports that renewals could not be served for the last `outage_s` seconds. Leases that
+        expired in that time get a grace period in which they can still be renewed.
 
         The grace period is as long as the outage, up to `MAX_OUTAGE_GRACE_S`. Deferrals do not add
         up: `Lease.expires_at` is unchanged, so an outage that starts after it does not help the
@@ -292,7 +315,9 @@ class Lessor:
         self._outages.append((now - outage_s, now + min(outage_s, MAX_OUTAGE_GRACE_S)))
 
     def _deadline(self, lease: Lease) -> float:
-        """Returns the time at which a lease expires, including its grace period, if any."""
+        """Returns when a lease expires, including any grace period that it gets because an outage
+        prevented renewals.
+        """
         deadline = lease.expires_at
         if not lease.is_expired:
             for start, end in self._outages:
@@ -332,20 +357,22 @@ class Lessor:
         return bool(self._expiry_heap) and self._expiry_heap[0][0] <= self._now()
 
     def checkpoint_ttl(self, lease: Lease) -> int:
-        """Returns a lease's remaining seconds if they are below its last checkpoint;
-        otherwise 0.
+        """Returns the remaining TTL in seconds to record in a new checkpoint of `lease`.
+
+        Returns 0, which in a checkpoint means the full TTL, if that would not be less than the last
+        checkpoint's.
         """
         seconds_left = max(1, ceil(self.seconds_left(lease)))
         return seconds_left if seconds_left < lease.remaining_ttl else 0
 
     def needs_checkpoint(self, lease: Lease) -> bool:
-        """Returns whether enough of a lease's checkpointed TTL has elapsed to justify a new
-        checkpoint.
+        """Returns whether the leader should checkpoint a lease's remaining TTL in the Raft log now.
 
-        That takes at least five seconds, and either half of that TTL or five minutes. So a lease
-        that is renewed in time causes no log entries. An inherited lease is also checkpointed after
-        1, 2, 4, ... seconds without a renewal. Otherwise frequent failovers or restarts would
-        restart its TTL forever.
+        At least five seconds of the last checkpointed TTL must have elapsed, and either half of it
+        or five minutes. So a lease that is renewed in time causes no log entries.
+
+        A lease not renewed since this member became the leader is also checkpointed after 1, 2, 4,
+        ... seconds. Otherwise frequent failovers or restarts would restart its TTL forever.
         """
         seconds_left = self.seconds_left(lease)
         elapsed = lease.remaining_ttl - seconds_left
@@ -357,7 +384,7 @@ class Lessor:
         return is_due and seconds_left > 0 and not lease.pending_checkpoints
 
     def restart_all(self, seconds: float) -> None:
-        """Restarts every lease with its checkpointed TTL plus `seconds`, like etcd's `Promote`.
+        """Restarts every lease with its checkpointed TTL plus `extension_s`, like etcd's `Promote`.
 
         After a restart or an election, this member cannot know which leases were renewed.
         """

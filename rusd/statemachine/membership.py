@@ -87,8 +87,9 @@ class MemberChange(NamedTuple):
     action: MemberAction
     member: Member
     max_learners: int = 1
-    """The proposing member's --max-learners. It is in the entry so that all members
-    decide alike.
+    """The learner limit to enforce, from the proposing member's `--max-learners`.
+
+    It travels in the log entry so that all members accept or reject the change alike.
     """
 
     def to_conf_change(self, origin: int, sequence: int) -> ConfChange:
@@ -101,8 +102,10 @@ class MemberChange(NamedTuple):
 
     @classmethod
     def from_conf_change(cls, change: ConfChange) -> "tuple[int, int, MemberChange] | None":
-        """Returns the origin, sequence number and change in a ConfChange; None if Raft itself made
-        it.
+        """Decodes a Raft ConfChange into (proposing member's ID, proposal sequence number,
+        membership change).
+
+        Returns None for a ConfChange without a context, which Raft itself generated.
         """
         context = change.context
         if not context:
@@ -138,8 +141,9 @@ class Membership:
     """The IDs of removed members. They can never be members again."""
     conf_state: ConfState = field(default_factory=ConfState)
     vacant: dict[int, Member] = field(default_factory=dict)
-    """Members that were removed after losing their data, until a new member takes over their peer
-    URLs.
+    """Members that were removed after losing their data and await a replacement, by ID.
+
+    Each is dropped from here when a new member takes over its peer URLs.
     """
 
     @classmethod
@@ -221,7 +225,9 @@ class Membership:
         return [member for member in self.members.values() if member.isLearner]
 
     def origin(self, learner: Member) -> LearnerOrigin | None:
-        """Returns how an automatically promoted learner was added; None if an operator added it."""
+        """Returns whether `learner` was added to replace a voter or through `--join`; None if an
+        operator added it.
+        """
         return origin_of(learner.ID, learner.peerURLs)
 
     def check(self, change: MemberChange) -> None:
@@ -278,7 +284,11 @@ class Membership:
         return [*self._store_member(member), *self._fill_vacancies(member)]
 
     def _fill_vacancies(self, member: Member) -> RowChanges:
-        """Clears the vacancies whose peer URLs `member` now uses, and returns the rows to store."""
+        """Records that `member` replaces any removed member that awaited a replacement at one of
+        its peer URLs.
+
+        Returns the state table rows to write.
+        """
         urls = set(member.peerURLs)
         filled = [id_ for id_, lost in self.vacant.items() if not urls.isdisjoint(lost.peerURLs)]
         for id_ in filled:

@@ -1,6 +1,7 @@
 """Records which user wrote each revision, while auth is enabled.
 
-Each state row names the author of all revisions from its own up to that of the next row.
+A state table row is written only when the user changes. It is keyed by the first revision that it
+applies to, and covers all revisions up to the next row.
 """
 
 from typing import Final
@@ -13,8 +14,9 @@ from rusd.mvcc.keyspace import Keyspace
 
 AUTHOR_ROW_PREFIX: Final = b"writer/"
 RETAINED_AUTHOR_REVISIONS: Final = 1_000_000
-"""The number of revisions before the compaction revision whose authors are kept, because live keys
-may be that old. Their rows take at most 30 MB.
+"""For how many revisions below the compacted revision the name of the user who wrote each is kept.
+
+Keys that still exist may have been written that long ago. The records take at most 30 MB.
 """
 
 
@@ -24,14 +26,16 @@ def author_of(state: Rdict, revision: int) -> str:
 
 
 def current_row(state: Rdict) -> tuple[bytes, bytes] | None:
-    """Returns the name and value of the row for the current author, or None if there is none."""
+    """Returns the name and value of the newest state table row that records which user wrote a
+    revision, or None if there is none.
+    """
     name, user = _row_at(state, 2**64 - 1)
     return (name, user.encode()) if name else None
 
 
 def _row_at(state: Rdict, revision: int) -> tuple[bytes, str]:
-    """Returns the name and the user of the row that covers `revision`; both are empty
-    without one.
+    """Finds the state table row that records who wrote `revision`. Returns its name and the user,
+    or two empty values if there is none.
     """
     for name, user in scan_reverse(
         state, AUTHOR_ROW_PREFIX, AUTHOR_ROW_PREFIX + U64.pack(revision)
@@ -48,7 +52,9 @@ class RevisionAuthors:
         self.reload()
 
     def reload(self) -> None:
-        """Reads the current author from the state table, discarding any unwritten change."""
+        """Rereads from the backend which user the latest revisions are attributed to, for example
+        after a rollback or a snapshot.
+        """
         self._user = _row_at(self._keyspace.backend.state, 2**64 - 1)[1]
 
     def record(self, user: str) -> None:
@@ -59,7 +65,11 @@ class RevisionAuthors:
             self._keyspace.set_state(name, user.encode())
 
     def prune(self) -> None:
-        """Deletes the rows that are older than the retention limit. Call it after a compaction."""
+        """Deletes the records of who wrote revisions more than `RETAINED_AUTHOR_REVISIONS` below
+        the compacted revision.
+
+        Call it after a compaction.
+        """
         oldest = max(0, self._keyspace.compacted_revision - RETAINED_AUTHOR_REVISIONS)
         name, _ = _row_at(self._keyspace.backend.state, oldest)
         if name:
