@@ -26,20 +26,32 @@ CORE_COUNT: Final = syscalls.cpu_count()
 THREAD_COUNT: Final = min(4, CORE_COUNT)
 
 _BURST_CPU_S: Final = 0.5
-"""CPU time that a thread may use in a burst: seven or eight hashes."""
+"""The capacity of a bcrypt thread's token bucket, in CPU seconds: enough for seven or eight hashes
+without throttling.
+"""
 _REFILL_RATE: Final = 0.125
-"""The rate at which a thread's budget refills, as a fraction of one core."""
+"""The CPU seconds per second with which a bcrypt thread's token bucket refills."""
 _BURST_ONLY_REFILL_RATE: Final = 0.03
-"""The refill rate for the thread that would take the event loop's core."""
+"""The lower token bucket refill rate, in CPU seconds per second, for the bcrypt thread that would
+occupy the last free core.
+
+It leaves that core to the member's event loop, except for short bursts.
+"""
 _CONTENTION_RATIO: Final = 1.2
-"""A hash competed for the CPU if its wall time exceeds its CPU time by this factor."""
+"""A bcrypt hash is considered to have competed with other work for the CPU if its wall time exceeds
+its CPU time by this factor.
+"""
 
 
 class HashCpuBudget:
     """A token bucket of CPU time for one thread, so that a login flood cannot starve other work."""
 
     def __init__(self, now: float, only_bursts: bool) -> None:
-        """With `only_bursts`, CPU time is charged even if no other work competed for it."""
+        """Starts with a full budget. Normally a hash is charged only if it competed with other work
+        for the CPU.
+
+        With `only_bursts`, every hash is charged and the budget refills more slowly.
+        """
         self._only_bursts = only_bursts
         self._refill_rate = _BURST_ONLY_REFILL_RATE if only_bursts else _REFILL_RATE
         self._remaining_s, self._updated_at = _BURST_CPU_S, now

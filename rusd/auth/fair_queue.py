@@ -16,7 +16,9 @@ class LoginSource(NamedTuple):
     client: str
     """The client's address. Clients behind one gateway share it."""
     user: str
-    """Empty for all unknown users, so that guessing names gains no extra share."""
+    """The user name of the login. It is empty for every unknown user, so that guessing names gains
+    no extra share of the queue.
+    """
 
 
 class FairQueue(Generic[T]):
@@ -24,7 +26,9 @@ class FairQueue(Generic[T]):
 
     def __init__(self) -> None:
         self._jobs: dict[str, dict[str, deque[T]]] = {}
-        """Jobs by client and user. The first client, and the first user of a client, are next."""
+        """The queued jobs by client address, then by user. Dictionary order is the round-robin
+        order: the first entry is served next.
+        """
 
     def __bool__(self) -> bool:
         return bool(self._jobs)
@@ -51,10 +55,11 @@ class FairQueue(Generic[T]):
         self._jobs.clear()
 
     def eviction_candidate(self, source: LoginSource) -> LoginSource | None:
-        """Returns the source whose newest job to evict from a full queue in favor of `source`.
+        """Chooses which client and user must give up a job, so that a full queue can accept one
+        from `source`.
 
-        That is the source with the most jobs. Returns None unless it has at least two more than
-        `source`.
+        It picks the client with the most jobs, and that client's user with the most. Returns None
+        unless the one picked has at least two more jobs than `source`.
         """
         if not self._jobs:
             return None
@@ -68,7 +73,7 @@ class FairQueue(Generic[T]):
         return LoginSource(client, user) if has_more else None
 
     def pop_newest(self, source: LoginSource) -> T:
-        """Removes and returns a source's newest job."""
+        """Removes and returns the most recently queued job of the client and user in `source`."""
         users = self._jobs[source.client]
         job = users[source.user].pop()
         if not users[source.user]:

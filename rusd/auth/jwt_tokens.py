@@ -31,7 +31,9 @@ JWT_OPTIONS: Final = ("sign-method", "pub-key", "priv-key", "ttl")
 _MAX_CACHED_TOKENS: Final = 10_000
 _AUTH_REVISION_LIMIT: Final = 2**63
 _MAX_TOKEN_CHARS: Final = 8192
-"""Far longer than any token that etcd issues."""
+"""A longer JWT is rejected without being parsed. The limit is far above any token that etcd
+issues.
+"""
 
 _DECODE_OPTIONS: Final[Options] = {
     # etcd's library does not check these claims.

@@ -30,11 +30,16 @@ _MAX_PASSWORD_BYTES: Final = 72
 """bcrypt ignores the bytes beyond this length."""
 
 _MAX_JOBS_PER_THREAD: Final = 32
-"""Queued and running jobs per thread: what it can hash at the default cost before clients
-time out.
+"""The limit on queued and running bcrypt jobs, per worker thread.
+
+One thread can finish this many at the default cost before clients time out.
 """
 _ADMIN_SOURCE: Final = LoginSource("administrator", "")
-"""Has no logins in the queue, so it can evict a job of any client that has two or more."""
+"""The placeholder client on whose behalf a job that sets a password evicts a login from a full
+queue.
+
+It never has queued logins of its own, so it can evict one from any client that has two or more.
+"""
 
 
 class HasherBusyError(Exception):
@@ -83,8 +88,10 @@ class PasswordHasher:
         return cast(str, await self._submit(None, password.encode(), self._cost)).encode()
 
     async def is_unchanged(self, password: str, hashed: bytes) -> bool:
-        """Returns whether a password that is being set matches the current hash. Raises
-        `HasherBusyError`.
+        """Returns whether a user's new `password` is the same as the current one, whose bcrypt hash
+        is `hashed`.
+
+        Raises `HasherBusyError`.
         """
         return bool(hashed) and cast(
             bool, await self._submit(None, password.encode(), hashed.decode())
@@ -135,8 +142,10 @@ class PasswordHasher:
             self._futures.pop(job_id, None)
 
     def _evict_login(self, source: LoginSource | None) -> None:
-        """Rejects a queued login in favor of a new job. Raises `HasherBusyError` if none
-        qualifies.
+        """Makes room in the full queue by failing the newest login of the client that has the most
+        queued.
+
+        Raises `HasherBusyError` if no client has clearly more queued than `source`.
         """
         evicted = self._login_jobs.eviction_candidate(source or _ADMIN_SOURCE)
         if evicted is None:
@@ -146,8 +155,8 @@ class PasswordHasher:
             future.set_exception(HasherBusyError())
 
     async def _start(self) -> None:
-        """Starts the worker process. This waits for the first job: a member without users needs
-        none.
+        """Starts the bcrypt worker process. It is called when the first job arrives, so a member
+        without users never starts one.
         """
         command = worker_command("rusd.auth.bcrypt_worker")
         try:

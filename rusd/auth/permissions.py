@@ -12,7 +12,9 @@ UNBOUNDED_END: Final = b"\0"
 
 
 def is_valid_range(key: bytes, range_end: bytes) -> bool:
-    """Returns whether a permission's range is valid: a non-empty key, and any end after it."""
+    r"""Returns whether a permission's key range is valid: `key` is not empty, and `range_end` is
+    empty, `\0` or greater than `key`.
+    """
     return bool(key) and (range_end in (b"", UNBOUNDED_END) or key < range_end)
 
 
@@ -25,7 +27,9 @@ class IntervalSet:
         """`ranges` are (key, range_end) pairs, in any order."""
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
-        """None for an unbounded interval, which can only be the last one."""
+        """The exclusive end key of each merged interval. None means no upper bound, which only the
+        last interval can have.
+        """
         for start, end in sorted(map(_bounds, ranges), key=lambda bounds: bounds[0]):
             last = self._ends[-1] if self._ends else b""
             if self._ends and (last is None or start <= last):
@@ -36,8 +40,9 @@ class IntervalSet:
                 self._ends.append(end)
 
     def covers(self, key: bytes, range_end: bytes) -> bool:
-        """Returns whether the set contains a whole range. `key` must be in it even if the range is
-        empty.
+        """Returns whether the set contains every key of the etcd range (`key`, `range_end`).
+
+        Even for a range with no keys, `key` itself must be in the set.
         """
         if not range_end:  # one key, as in nearly every request
             position = bisect_right(self._starts, key) - 1

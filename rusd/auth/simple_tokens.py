@@ -18,13 +18,15 @@ from rusd.auth.errors import AuthFailedError, InvalidAuthTokenError
 from rusd.auth.store import AuthIdentity, AuthStore
 
 DEFAULT_TOKEN_TTL_S: Final = 300
-"""etcd's default for `--auth-token-ttl`."""
+"""The default lifetime of an auth token in seconds, the same as for etcd's `--auth-token-ttl`."""
 
 _SECRET_ALPHABET: Final = string.ascii_letters
 _SECRET_LENGTH: Final = 16
 _INDEX_PATTERN: Final = re.compile(r"[1-9][0-9]{0,19}")
 _MAX_TOKENS: Final = 100_000
-"""Beyond this number, the least recently used tokens are evicted before they expire."""
+"""The most simple tokens that a member keeps. Beyond it, the least recently used are evicted before
+they expire.
+"""
 
 _RECORD_HEADER: Final = Struct(">32s32s")
 
@@ -63,7 +65,10 @@ class TokenProvider(Protocol):
     """Issues, resolves and revokes auth tokens of one type."""
 
     signs_tokens: bool
-    """True if `sign` issues the tokens; False if a log entry registers each through `add`."""
+    """True if tokens are issued by `sign` without a log entry, as JWTs are.
+
+    False if each login goes through the Raft log and is registered by `add`, as for simple tokens.
+    """
 
     def resolve(self, token: str) -> AuthIdentity:
         """Returns the identity that a token stands for.
@@ -122,7 +127,9 @@ class SimpleTokens:
         """A token expires after `ttl` seconds without use, measured by the monotonic `clock`."""
         self._store, self._applied_index, self._clock, self._ttl = store, applied_index, clock, ttl
         self._tokens: OrderedDict[tuple[bytes, int], tuple[str, float]] = OrderedDict()
-        """User and expiry of each token, by digest and index. Ordered by expiry."""
+        """Maps (digest of the secret, log index of the login) to (user, expiry time) for each
+        token, in order of expiry.
+        """
 
     def resolve(self, token: str) -> AuthIdentity:
         secret, dot, text = token.partition(".")

@@ -23,11 +23,14 @@ permissions.
 """
 
 AUTH_ENABLED_ROW: Final = b"auth/enabled"
-"""This row exists while auth is enabled."""
+"""The name of the state table row that exists only while auth is enabled."""
 AUTH_REVISION_ROW: Final = b"auth/revision"
 USER_PREFIX: Final = b"auth/user/"
+"""The name prefix of the state table rows that each hold a serialized `authpb.User`, whose
+`password` is the bcrypt hash.
+"""
 ROLE_PREFIX: Final = b"auth/role/"
-"""Rows with a serialized authpb.User or Role. A user's `password` is the hash."""
+"""The name prefix of the state table rows that each hold a serialized `authpb.Role`."""
 
 _ROOT_PERMISSION: Final = Permission(permType=Permission.READWRITE, range_end=b"\0")
 _ENABLED_VALUE: Final = b"\x01"
@@ -35,7 +38,9 @@ _REVISION: Final = struct.Struct(">Q")
 _FIRST_REVISION: Final = 1
 
 RowWrites = list[tuple[bytes, bytes | None]]
-"""Names and values of rows in the state table; None deletes the row."""
+"""Changes to write to the backend's state table, as (row name, value) pairs. A value of None
+deletes the row.
+"""
 
 
 class AccessType(IntEnum):
@@ -56,7 +61,9 @@ _ALL_KEYS: Final = IntervalSet([(b"", UNBOUNDED_END)])
 
 
 class AuthIdentity(NamedTuple):
-    """The user of a request, and the store's revision when the user was authenticated."""
+    """The authenticated user of a request, and the auth revision at which the user was
+    authenticated.
+    """
 
     user: str
     revision: int
@@ -72,8 +79,9 @@ class AuthStore:
     def __init__(self) -> None:
         self.enabled = False
         self.revision = _FIRST_REVISION
-        """The auth revision, which counts changes. An older identity gets
-        `AuthOldRevisionError`.
+        """The auth revision, which increases with every change to users, roles or permissions.
+
+        A request authenticated at an older revision fails with `AuthOldRevisionError`.
         """
         self.has_unnotified_changes = False
         """Whether anything has changed since the last `notify_listeners`."""
@@ -82,14 +90,16 @@ class AuthStore:
         self.on_invalidate: list[Callable[[str], None]] = []
         """Listeners called with the name of each user that was deleted or whose password changed.
 
-        They run before `on_change`, because logging in again may help such a client, but not one
-        that lacks a permission.
+        They run before the `on_change` listeners, so that such a user's client is told to log in
+        again rather than that it lacks a permission.
         """
         self._invalidated_users: list[str] = []
         self._users: dict[str, User] = {}
         self._roles: dict[str, Role] = {}
         self._permission_cache: dict[str, tuple[IntervalSet, ...]] = {}
-        """Merged permissions by user, then by access. Every change clears this cache."""
+        """For each user name, the key ranges that the user may read and may write, indexed by
+        `AccessType`. Every auth change clears it.
+        """
 
     @classmethod
     def load(cls, state: Rdict) -> "AuthStore":
@@ -308,8 +318,10 @@ class AuthStore:
         return role
 
     def _merge_permissions(self, user: User) -> tuple[IntervalSet, ...]:
-        """Merges a user's permissions by access type. Missing roles and unknown types grant
-        nothing.
+        """Returns the key ranges that a user's roles allow it to read and to write, indexed by
+        `AccessType`.
+
+        Roles that do not exist and unknown permission types grant nothing.
         """
         if ROOT in user.roles:
             return tuple(_ALL_KEYS for _ in AccessType)
