@@ -106,5 +106,7 @@ def _send_request(
         raise click.ClickException(f"cannot use {data_dir}: {error}") from None
     raise click.ClickException(
         f"no member reports a conflict in {data_dir}. Either there is none, or the member is not "
-        "running, or it is still waiting to start: then run this on a member that has usable data"
+        "running, or it is still waiting to start: then run this on a member that has usable "
+        "data. If the other members' machines are gone, see --force-new-cluster in "
+        "docs/disaster-recovery.md"
     )

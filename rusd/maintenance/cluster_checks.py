@@ -82,7 +82,8 @@ def diagnose(
             DoctorCheck.ENDPOINTS,
             Severity.CRITICAL,
             f"the request to {endpoint} failed: {error}",
-            "Check the endpoint, your credentials and that member's log",
+            "Check the endpoint, your credentials and that member's log. A password login times "
+            "out without a quorum: then read the member's /health",
         )
         for endpoint, error in responses.items()
         if isinstance(error, str)
@@ -269,7 +270,7 @@ def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Fin
             available += 1
     quorum = len(voters) // 2 + 1
     count = f"{available} of {len(voters)} voters are available"
-    remedy = "Restore the unavailable members"
+    remedy = "Restart the unavailable members"
     if available < quorum:
         message = f"quorum is lost, so writes fail: {count} and {quorum} are required"
         yield Finding(DoctorCheck.QUORUM, Severity.CRITICAL, message, remedy)
@@ -354,5 +355,5 @@ def _check_backup(view: MembersResponse, now: float) -> Iterator[Finding]:
         message = f"the last backup is {(now - latest) / 3600:.0f} hours old"
     else:
         message = "no backup of this cluster is known"
-    remedy = "Set --archive-url for continuous backups, or run `rusd snapshot save FILE` daily"
+    remedy = "Set --archive-url for continuous backups, or run `rusd snapshot save FILE` hourly"
     yield Finding(DoctorCheck.BACKUP, Severity.WARNING, message, remedy)

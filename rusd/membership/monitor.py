@@ -77,7 +77,7 @@ _BLOCKING_VERDICTS: Final = frozenset(ConflictVerdict) - {
 }
 _PROBLEM_MESSAGES: Final = {
     ConflictVerdict.PEER_CONFLICTS: "another member has a conflicting history and is excluded",
-    ConflictVerdict.QUORUM_LOST: "too many voters have lost their data for a quorum",
+    ConflictVerdict.QUORUM_LOST: "quorum is lost: too many voters have lost their data",
     ConflictVerdict.UNLISTED: "the cluster serves without this member, and does not list it",
     ConflictVerdict.MISPLACED: "the data directory belongs to a member with other peer URLs than "
     "--initial-advertise-peer-urls",

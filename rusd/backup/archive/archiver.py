@@ -384,7 +384,9 @@ class Archiver:
 
         keyring = self._keyring or Keyring()
         if settings.key_id and keyring.find(settings.key_id) is None:
-            raise ArchiveError("the archive is encrypted, and its --archive-key-file lacks the key")
+            raise ArchiveError(
+                "the archive is encrypted, and this member lacks the key: set --archive-key-file"
+            )
         if not settings.key_id and self._flags.key_id:
             raise ArchiveError("it has a key, and the cluster has not started to encrypt yet")
         if self._client is None or self._client.url != settings.url:

@@ -329,7 +329,7 @@ class Catalog:
             )
         end, parent = f"ends at {describe_end(header)}", header.parent
         if not parent.name:
-            return f"{end}; started by a cluster without an earlier timeline"
+            return f"{end}; it has no parent timeline"
         if parent.superseded_at:
             return f"{end}; continues {parent.name}"
         at = f" at revision {parent.shared_revision}" if parent.shared_revision else ""

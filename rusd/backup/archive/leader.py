@@ -238,7 +238,8 @@ class ArchiveSession:
                 f"the archive has other timelines ({', '.join(self._other_candidates[:3])}), so a "
                 f"restore of this cluster needs --timeline {self._timeline.name}",
                 "If this cluster has lost data, restore it from one of them. Otherwise give other "
-                "clusters their own --archive-url, and run `rusd archive delete` for old timelines",
+                "clusters their own --archive-url. Run `rusd archive delete` for an old timeline "
+                "only when you no longer need to restore from it",
             )
         if error := self._errors.get("retention"):
             yield warning(
