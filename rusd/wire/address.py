@@ -40,10 +40,10 @@ def remote_address(transport: asyncio.BaseTransport) -> str:
 
 
 def client_network(remote: str) -> str:
-    """Returns the network that identifies a client, given its `remote_address`.
+    """Returns the IPv4 address, or the IPv6 /64 prefix, of the `host:port` string `remote`.
 
-    This is the IPv4 address, or the /64 prefix of an IPv6 address, because one client can use any
-    address in its prefix. Input that is not an IP address is returned unchanged.
+    The result identifies a client. IPv6 uses the prefix because one client can use any address in
+    it. Input that is not an IP address is returned unchanged.
     """
     host = remote.rpartition(":")[0].strip("[]")
     try:

@@ -23,18 +23,20 @@ class CallStatsSource(Protocol):
         """Total bytes sent in DATA frames on this connection."""
 
     def count_open_calls(self, counts: "CallCounts") -> None:
-        """Adds the open calls, and the messages of open streaming calls, to `counts`."""
+        """Adds this connection's unfinished gRPC calls, and the messages that its open streams have
+        sent and received, to the metric counters `counts`.
+        """
 
 
 class CallCounts(NamedTuple):
-    """A snapshot of the call and message counters, keyed by method path."""
+    """A snapshot of the gRPC call and message counters for the metrics, keyed by method path."""
 
     started: Counter[bytes]
     finished: Counter[tuple[bytes, int]]
     """Finished calls, keyed by method path and gRPC status code."""
     open: Counter[bytes]
     received: Counter[bytes]
-    """Request messages received on streaming calls."""
+    """Number of request messages received on streaming calls, by method path."""
     sent: Counter[bytes]
 
 
@@ -43,15 +45,17 @@ class CallStats:
 
     def __init__(self) -> None:
         self.started: Counter[bytes] = Counter()
-        """Unary and streaming calls dispatched to a service, by method path."""
+        """Number of unary and streaming gRPC calls dispatched to a service, by method path."""
         self.batches: Counter[bytes] = Counter()
         """Number of batches of unary calls dispatched, by method path."""
         self.failed: Counter[tuple[bytes, int]] = Counter()
-        """Started calls that finished with an error, by method path and status code."""
+        """Number of gRPC calls that finished with an error, by method path and status code."""
         self.open_in_process: Counter[bytes] = Counter()
-        """In-process calls that are still open, by method path."""
+        """Number of unfinished calls made from inside this process, such as by the JSON gateway, by
+        method path.
+        """
         self.received: Counter[bytes] = Counter()
-        """Request messages of finished streaming calls, by method path."""
+        """Number of request messages that finished streaming calls received, by method path."""
         self.sent: Counter[bytes] = Counter()
         self.bytes_received = 0
         """Bytes received in DATA frames on connections that have closed."""
@@ -70,7 +74,9 @@ class CallStats:
             self.sent[path] += sent
 
     def record_closed_connection(self, connection: CallStatsSource) -> None:
-        """Adds a closed connection's byte counts to the totals. Its calls are already recorded."""
+        """Adds the bytes that a closed connection sent and received to the totals. Its calls are
+        counted separately, by `record_finished`.
+        """
         self.bytes_received += connection.bytes_received
         self.bytes_sent += connection.bytes_sent
 

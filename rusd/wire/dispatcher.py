@@ -24,10 +24,14 @@ from rusd.wire.service import UnaryCall, UnaryClient, UnaryMethod
 _CANCELLED: Final = Status(Code.CANCELLED)
 
 CallTracer = Callable[[bytes, list[UnaryCall]], list[UnaryCall]]
-"""Takes a method path and a batch of calls, and returns the calls with the traced ones wrapped."""
+"""A hook that adds tracing to a batch of unary gRPC calls. It takes the method path and the calls,
+and returns the calls, with the traced ones wrapped so that their responses are recorded.
+"""
 CallObserver = Callable[[bytes, list[UnaryCall], list[UnaryCall]], list[UnaryCall]]
-"""Takes a method path, a batch of calls as they arrived, and the same calls as wrapped so far.
-Returns the last of these, and may wrap them further.
+"""A hook that sees each batch of unary gRPC calls before the service does.
+
+It takes the method path, the original calls, and the calls as wrapped by earlier hooks. It returns
+the wrapped calls, and may wrap them again to see their responses.
 """
 
 
@@ -42,7 +46,9 @@ class Flushable(Protocol):
 
 
 class _MethodQueue:
-    """The queue of complete calls of one unary method that are waiting to be dispatched."""
+    """The fully received calls of one unary gRPC method that are waiting to be passed to its
+    service.
+    """
 
     __slots__ = ("calls", "max_batch_size", "method")
 
@@ -50,8 +56,8 @@ class _MethodQueue:
         self.method = method
         self.calls: list[UnaryCall] = []
         self.max_batch_size = 4 * _MIN_BATCH_LIMIT
-        """How many calls the service can start in one time slice, estimated from earlier
-        batches.
+        """Maximum calls passed to the service in one batch. It is adjusted from the duration of
+        earlier batches, so that a batch takes about `BatchDispatcher.TIME_SLICE_S`.
         """
 
 
@@ -63,7 +69,9 @@ class BatchDispatcher:
     """Dispatches unary calls in batches and flushes connections, once per event loop iteration."""
 
     TIME_SLICE_S: Final = 0.004
-    """Time per event loop iteration for dispatching unary calls."""
+    """Maximum seconds per event loop iteration spent on passing unary calls to their services.
+    Remaining calls wait for the next iteration.
+    """
 
     def __init__(
         self,
@@ -76,25 +84,29 @@ class BatchDispatcher:
         self._loop = asyncio.get_running_loop()
         self._queues: list[_MethodQueue] = []
         self.batches: dict[bytes, list[UnaryCall]] = {}
-        """The queue of complete calls for each method path. Routers keep references to these lists,
-        so they are only changed in place.
+        """The fully received unary calls that are waiting to be dispatched, by gRPC method path.
+        Each `Router` keeps references to these lists, so they must only be changed in place.
         """
         self.frame_scheduler = RoundRobinScheduler(self.wake)
-        """Schedules the connections that have unparsed frames."""
+        """Shares event loop time, round-robin, among connections that have unparsed HTTP/2
+        frames.
+        """
         self.message_scheduler = RoundRobinScheduler(self.wake)
-        """Schedules the connections and requests that have undelivered stream messages."""
+        """Shares event loop time, round-robin, among connections and requests whose stream messages
+        have yet to be passed to their services.
+        """
         self.stats = CallStats()
         self._encoded_paths: dict[str, bytes] = {}
         self.latency = latency
         """Records call latencies, or None if they are not measured."""
         self.tracer = tracer
-        """Wraps calls so that their responses are reported to the tracer, or None if tracing is
-        off.
-        """
+        """The hook that adds tracing to each batch of unary calls, or None if tracing is off."""
         self.gate: Callable[[str, list[UnaryCall]], list[UnaryCall]] | None = None
-        """The admission check, or None to admit all calls. It takes a method path and its calls,
-        and returns those that may proceed. It fails the others, or keeps them and passes them to
-        `requeue` later.
+        """The admission check that unary calls pass before they reach their service, or None to
+        admit all calls.
+
+        It takes a method path and its calls, and returns the calls that may proceed. It fails the
+        others, or keeps them and passes them to `requeue` later.
         """
         self.observers: list[CallObserver] = []
         self._methods: dict[str, UnaryMethod] = {}
@@ -106,7 +118,9 @@ class BatchDispatcher:
         self.register(methods)
 
     def register(self, methods: Sequence[UnaryMethod]) -> None:
-        """Adds unary methods. Call it before the routers that use `batches` are created."""
+        """Registers unary gRPC methods and creates a call queue for each. Call this before any
+        `Router` is created, because routers refer to the queues.
+        """
         for method in methods:
             batch, path = _MethodQueue(method), method.path.encode()
             self._queues.append(batch)
@@ -114,11 +128,15 @@ class BatchDispatcher:
             self._encoded_paths[method.path], self._methods[method.path] = path, method
 
     def set_gate(self, gate: Callable[[str, list[UnaryCall]], list[UnaryCall]] | None) -> None:
-        """Installs the admission check for unary calls. None removes it, and with it its cost."""
+        """Sets the admission check that unary calls must pass before they reach their service. With
+        None, all calls are admitted at no cost.
+        """
         self.gate = gate
 
     def add_observer(self, observer: CallObserver) -> None:
-        """Shows each batch of new unary calls to `observer`, until `remove_observer`."""
+        """Registers a hook that is called with each batch of new unary calls before the service
+        handles it.
+        """
         self.observers.append(observer)
 
     def remove_observer(self, observer: CallObserver) -> None:
@@ -126,26 +144,34 @@ class BatchDispatcher:
         self.observers.remove(observer)
 
     def wake(self) -> None:
-        """Schedules the dispatch callback, unless it is already scheduled."""
+        """Schedules the event loop callback that dispatches queued calls and flushes responses,
+        unless it is already scheduled.
+        """
         if not self._scheduled:
             self._scheduled = True
             self._loop.call_soon(self._run)
 
     def requeue(self, path: str, call: UnaryCall) -> None:
-        """Requeues a call that the admission check had held back, and that it will check again.
+        """Queues a unary call for dispatch again, after the admission check (`set_gate`) delayed
+        it.
 
-        The call is not counted again, and its trace and latency still start at its arrival.
+        The admission check runs on the call again. The call is not counted twice in the metrics,
+        and its trace and latency still start at its arrival.
         """
         self._requeued.setdefault(path, []).append(call)
         self.wake()
 
     def withdraw(self, connection: UnaryClient, stream_id: int) -> None:
-        """Cancels a call whose stream has closed, if it has not been dispatched yet."""
+        """Cancels a queued unary call because its HTTP/2 stream has closed. Has no effect if the
+        service already has the call.
+        """
         self._withdrawn.add((connection, stream_id))
         self.wake()
 
     def mark_dirty(self, connection: Flushable) -> None:
-        """Registers a connection for the next flush. Call this at most once between flushes."""
+        """Records that `connection` has buffered output, so that the next `flush` writes it to the
+        socket. Call this at most once per connection between flushes.
+        """
         self._dirty_connections.append(connection)
         if not self._running:
             self.wake()
@@ -178,7 +204,9 @@ class BatchDispatcher:
             self.flush()
 
     def _dispatch_queued(self) -> bool:
-        """Dispatches queued calls for one time slice. Returns False if some remain queued."""
+        """Passes queued unary calls to their services for up to `TIME_SLICE_S`. Returns False if
+        some calls remain queued.
+        """
         deadline, has_backlog = 0.0, False
         for index, batch in enumerate(self._queues):
             if not batch.calls:
@@ -208,7 +236,9 @@ class BatchDispatcher:
         return not has_backlog
 
     def _drop_withdrawn(self) -> None:
-        """Removes the withdrawn calls from the queues, and fails them with CANCELLED."""
+        """Removes the calls whose streams have closed (see `withdraw`) from the queues, and fails
+        them with CANCELLED.
+        """
         for batch in self._queues:
             if batch.calls:
                 remaining = self._without_withdrawn(batch.calls)
@@ -243,7 +273,9 @@ class BatchDispatcher:
                 connection.fail(stream_id, Status(Code.INTERNAL, "internal error"))
 
     def _without_withdrawn(self, calls: list[UnaryCall]) -> list[UnaryCall]:
-        """Returns the calls that were not withdrawn, and fails the others with CANCELLED."""
+        """Filters out of `calls` those whose streams have closed (see `withdraw`), and fails them
+        with CANCELLED. Returns the remaining calls.
+        """
         remaining = []
         for call in calls:
             connection, stream_id = call[0], call[1]
@@ -254,8 +286,8 @@ class BatchDispatcher:
         return remaining
 
     def flush(self) -> None:
-        """Flushes all dirty connections. It may be called early, to send completed responses
-        sooner.
+        """Writes every connection's buffered output to its socket. This runs after each dispatch,
+        and may be called earlier to send completed responses sooner.
         """
         # A flush can mark more connections: a handler's `writable` may send on another connection.
         while self._dirty_connections:

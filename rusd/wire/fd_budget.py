@@ -12,7 +12,9 @@ from rusd.wire.listener import FdQuota
 _MIN_FD_LIMIT: Final = 150
 """A member refuses to start unless its file descriptor limit is above this, as etcd does."""
 _MACOS_MAX_FD_LIMIT: Final = 10_240
-"""OPEN_MAX: macOS accepts no higher limit, even if it reports an infinite one."""
+"""The highest file descriptor limit that macOS accepts (OPEN_MAX), even when it reports an infinite
+hard limit.
+"""
 _DATABASE_FD_RANGE: Final = (20, 512)
 """Minimum and maximum number of files that one RocksDB database keeps open."""
 _RESERVED_INTERNAL_FDS: Final = 32
@@ -41,10 +43,11 @@ def current_fd_limit() -> int:
 
 
 def max_database_files() -> int:
-    """Returns how many SST files a database may keep open.
+    """Returns how many SST files a RocksDB database may keep open, given the process's file
+    descriptor limit.
 
-    Twice as many descriptors are reserved, because a snapshot from the leader is a second database
-    until it replaces the first.
+    `FdBudget` reserves twice this number, because a snapshot received from the leader is a second
+    database until it replaces the first.
     """
     minimum, maximum = _DATABASE_FD_RANGE
     return max(minimum, min(current_fd_limit() // 16, maximum))
@@ -73,7 +76,9 @@ class FdBudget:
         self.clients = self._create_quota("client", free - int(scale * _RESERVED_METRICS_FDS))
 
     def paused_seconds(self) -> dict[tuple[str, ...], float]:
-        """Returns the seconds for which accepting was paused, by listener type."""
+        """Returns how long each type of listener (client, metrics, peer) has stopped accepting
+        connections for lack of file descriptors, in seconds.
+        """
         quotas = {"client": self.clients, "metrics": self.monitoring, "peer": self.peers}
         return {(kind,): quota.paused_seconds for kind, quota in quotas.items()}
 

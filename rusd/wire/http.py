@@ -16,8 +16,8 @@ class HttpRequest(NamedTuple):
     query: str = ""
     """The raw query string, without the question mark."""
     headers: Mapping[str, str] = MappingProxyType({})
-    """Headers by lowercase name. Repeated headers are joined with ", ", and HTTP/2's `:authority`
-    appears as "host".
+    """Request headers by lowercase name. HTTP/1.1 joins repeated headers with ", ". HTTP/2 keeps
+    the first one, and its `:authority` appears as "host".
     """
     body: bytes = b""
 
@@ -33,13 +33,17 @@ class HttpResponse(NamedTuple):
 
 
 class HttpStreamListener(Protocol):
-    """Event loop callbacks for a handler that streams its HTTP response."""
+    """Callbacks that tell a handler that is streaming an HTTP response when the client disconnects
+    or can accept more data. They run on the event loop.
+    """
 
     def closed(self) -> None:
         """Called when the client disconnects. Not called after `HttpExchange.end`."""
 
     def writable(self) -> None:
-        """Called when the exchange is no longer congested. Spurious calls are possible."""
+        """Called when the send buffer has drained, so that the handler may write more of the
+        response. Spurious calls are possible.
+        """
 
 
 class HttpExchange(Protocol):
@@ -63,7 +67,9 @@ class HttpExchange(Protocol):
 
     @property
     def congested(self) -> bool:
-        """Whether the send buffer is full. If so, stop writing until `writable` is called."""
+        """Whether the send buffer is full. If so, stop writing until `HttpStreamListener.writable`
+        is called.
+        """
 
     def respond(self, response: HttpResponse) -> None:
         """Sends a complete response."""

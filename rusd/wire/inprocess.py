@@ -21,11 +21,15 @@ ResponseCallback: TypeAlias = Callable[["bytes | Status"], None]
 """Callback that receives a unary call's response message or error status, exactly once."""
 
 _MIN_TIMEOUT_S: Final = 0.0001
-"""No call completes faster than this, so a call with a shorter timeout is not dispatched."""
+"""An in-process unary call with a timeout shorter than this is left to expire without reaching its
+service, because no call completes that fast.
+"""
 
 
 class InProcessPeer:
-    """The identity of an in-process caller. Services use it in place of a connection."""
+    """The certificate name and address of the client for which an in-process gRPC call is made,
+    such as a JSON gateway client. Services use it in place of a network connection.
+    """
 
     __slots__ = ("common_name", "remote")
 
@@ -41,8 +45,8 @@ class ResponseObserver(Protocol):
 
     @property
     def congested(self) -> bool:
-        """Whether the caller cannot accept more messages. It calls
-        `InProcessStream.notify_writable` when it can again.
+        """Whether the caller cannot accept more response messages for now. The caller must call
+        `InProcessStream.notify_writable` once it can.
         """
 
     def message(self, data: bytes, /) -> None:
@@ -73,7 +77,9 @@ class InProcessChannel:
         return self._dispatcher
 
     def register(self, streams: Iterable[StreamMethod]) -> None:
-        """Adds streaming methods. Unary methods are registered with the dispatcher."""
+        """Registers streaming gRPC methods, so that they can be called in-process. Unary methods
+        are registered with `BatchDispatcher.register` instead.
+        """
         self._stream_methods.update({method.path.encode(): method for method in streams})
 
     def has_method(self, path: bytes) -> bool:
@@ -105,7 +111,10 @@ class InProcessChannel:
         return call
 
     async def run_when_scheduled(self, work: Callable[[], None]) -> None:
-        """Runs `work`, which sends stream messages, as soon as the scheduler has time for it."""
+        """Runs `work` now if this event loop iteration has time left for stream messages, and
+        otherwise waits for its turn in the round-robin scheduler. This keeps a caller that sends
+        many messages from starving other clients.
+        """
         if self.scheduler.has_time():
             work()
             return
@@ -127,7 +136,9 @@ class InProcessChannel:
 
 
 class _ScheduledWork:
-    """A function queued in the round-robin scheduler. It is skipped if its task is cancelled."""
+    """A function that waits for its turn in the round-robin scheduler. It is skipped if the task
+    that awaits `done` has been cancelled.
+    """
 
     def __init__(self, work: Callable[[], None]) -> None:
         self._work = work
@@ -145,7 +156,9 @@ class _ScheduledWork:
 
 
 class _InProcessCall(InProcessPeer):
-    """An in-process unary call. The service responds to it as it would to a connection."""
+    """A unary gRPC call made from inside the process. It implements `UnaryClient`, so the service
+    responds to it exactly as to a network connection.
+    """
 
     __slots__ = ("_deadline_timer", "_on_response", "_path", "_stats")
 
@@ -205,7 +218,9 @@ def _discard_response(_: bytes | Status) -> None:
 
 
 class InProcessStream:
-    """An in-process streaming call: both the service's `ServerStream` and the caller's handle."""
+    """A streaming gRPC call made from inside the process. The service uses this object as its
+    `ServerStream`, and the caller uses it to send requests and to cancel.
+    """
 
     def __init__(
         self,
@@ -254,7 +269,9 @@ class InProcessStream:
     # --- the caller's end --------------------------------------------------------------------
 
     def open(self, method: StreamMethod) -> None:
-        """Starts the call and its deadline timer."""
+        """Starts the call: starts its deadline timer, and has `method` create the service's stream
+        handler.
+        """
         if self.head.timeout is not None:
             loop = asyncio.get_running_loop()
             self._deadline_timer = loop.call_later(self.head.timeout, self._expire)
@@ -279,7 +296,7 @@ class InProcessStream:
             self._handler.writable()
 
     def cancel(self) -> None:
-        """Cancels the call, and calls the handler's `closed`."""
+        """Cancels the call, and notifies the service through `StreamHandler.closed`."""
         self._abort(Code.CANCELLED)
 
     def _abort(self, code: int) -> None:

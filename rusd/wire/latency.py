@@ -34,7 +34,9 @@ class LatencyRecorder:
         )
 
     def time_calls(self, path: bytes, calls: list[UnaryCall]) -> list[UnaryCall]:
-        """Returns `calls` with each client wrapped so that its response records the latency."""
+        """Starts timing a batch of unary calls. Returns the calls wrapped so that responding to one
+        records its latency in the histogram for `path`.
+        """
         histogram, now = self.histograms[path], monotonic()
 
         def record_latency(_: object) -> None:

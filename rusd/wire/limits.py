@@ -21,7 +21,9 @@ class ServerLimits:
     """Maximum open streams per connection (`--max-concurrent-streams`, with etcd's default)."""
 
     hard_max_streams: int = 16384
-    """Hard cap on open streams per connection, whatever the flag says. Each costs 1 KiB."""
+    """Upper bound on open HTTP/2 streams per connection, which applies even if
+    `--max-concurrent-streams` is higher. Each stream uses about 1 KiB of memory.
+    """
 
     max_header_list_bytes: int = 16 * KIB
     """Maximum size of a request's header list (RFC 9113 section 6.5.2). Larger requests get HTTP
@@ -32,14 +34,14 @@ class ServerLimits:
     """Maximum CONTINUATION frames per header block."""
 
     max_incomplete_message_bytes: int = 256 * MIB
-    """Maximum bytes of incomplete request messages buffered per connection. This allows 4,000 calls
-    that have each filled their stream window.
+    """Maximum bytes of partially received request messages that one connection may buffer. The
+    default is enough for 4,000 calls that have each filled their 64 KiB HTTP/2 stream window.
     """
 
     max_total_buffered_bytes: int = 0
-    """Maximum memory that all connections together use for incomplete requests and unsent
-    responses. Above it, the largest consumer is closed first. 0 means a quarter of the memory
-    available to the process.
+    """Maximum memory that all client connections together may use for incomplete requests and
+    unsent responses. Above it, the connections that use the most are closed. 0 means a quarter of
+    the memory available to the process.
     """
 
     large_message_budget: int = 16 * MIB
@@ -48,18 +50,24 @@ class ServerLimits:
     """
 
     receive_window: int = 4 * MIB
-    """Connection-level receive window (RFC 9113 section 6.9); stream windows stay at 65,535."""
+    """Size in bytes of each HTTP/2 connection's flow-control receive window (RFC 9113 section 6.9).
+    Per-stream windows keep the default of 65,535 bytes.
+    """
 
     stream_high_water: int = 1 * MIB
-    """A stream with more unsent bytes than this is congested."""
+    """High-water mark for a stream's unsent response bytes. Above it the stream reports
+    `congested`, and its service should stop sending.
+    """
 
     stream_low_water: int = 256 * KIB
-    """A congested stream becomes writable again when its unsent bytes fall to this level."""
+    """Low-water mark for a stream's unsent response bytes. When a congested stream drains to this
+    size, its service is told to resume sending.
+    """
 
     max_stream_backlog_bytes: int = 64 * KIB
-    """A stream's requests are not processed while it has more unsent response bytes than this, as
-    in grpc-go. While the connection is over `max_queued_response_bytes`, any unsent byte pauses
-    them.
+    """Maximum unsent response bytes on a stream before the server stops processing that stream's
+    request messages, as grpc-go does. The limit drops to 0 while the whole connection exceeds
+    `max_queued_response_bytes`.
     """
 
     max_write_buffer_bytes: int = 2 * MIB
@@ -73,21 +81,23 @@ class ServerLimits:
     """
 
     max_queued_response_bytes: int = 64 * MIB
-    """New unary calls wait while a connection has more unsent response bytes than this. The largest
-    response is not counted, so a single large range never blocks other calls.
+    """Maximum unsent response bytes on a connection before its new unary calls are delayed. The
+    largest response is not counted, so one large Range response never blocks other calls.
     """
 
     max_concurrent_large_responses: int = 8
-    """Maximum large responses that services build concurrently per connection. Further calls are
-    deferred.
+    """Maximum large responses, such as big Range results, that may be built at the same time for
+    one connection. Further calls that need one wait.
     """
 
     frames_per_slice: int = 250
-    """Maximum frames parsed before yielding to other connections (about 1 ms of work)."""
+    """Maximum HTTP/2 frames parsed from one connection before other connections get a turn (about 1
+    ms of work).
+    """
 
     handshake_timeout: float = 10.0
-    """Time allowed from accept to the client's SETTINGS frame or HTTP/1.1 request, and for
-    completing one header block.
+    """Seconds that a new client has to send its HTTP/2 SETTINGS frame or its HTTP/1.1 request. It
+    also limits how long one HTTP/2 header block may take to arrive.
     """
 
     idle_http1_timeout: float = 900.0
@@ -96,8 +106,9 @@ class ServerLimits:
     """
 
     keepalive_min_time: float = 5.0
-    """Minimum interval between client pings (`--grpc-keepalive-min-time`). An earlier ping counts
-    as a strike. 0 disables the check.
+    """Minimum seconds between a client's keepalive pings (`--grpc-keepalive-min-time`). Pings that
+    come sooner count towards `max_ping_strikes`, after which the connection is closed. 0 disables
+    the check.
     """
 
     keepalive_interval: float = 7200.0
@@ -111,7 +122,9 @@ class ServerLimits:
     """
 
     check_interval: float = 1.0
-    """Interval between timeout checks. The timeouts above can fire late by this much."""
+    """Seconds between checks of the connections' handshake, idle and keepalive timeouts. Those
+    timeouts can fire late by this much.
+    """
 
     max_ping_strikes: int = 2
     """Number of too-frequent pings tolerated before the connection is closed, as in grpc-go."""
@@ -132,5 +145,7 @@ class ServerLimits:
 
     @property
     def max_open_streams(self) -> int:
-        """The effective limit on open streams per connection."""
+        """The effective limit on open HTTP/2 streams per connection: the lower of
+        `max_concurrent_streams` and `hard_max_streams`.
+        """
         return min(self.max_concurrent_streams, self.hard_max_streams)

@@ -17,30 +17,38 @@ from rusd.wire.address import is_unix_socket_path, join_host_port
 
 ProtocolFactory = Callable[[], asyncio.Protocol]
 TlsWrapper = Callable[[ProtocolFactory], ProtocolFactory]
-"""Wraps a protocol factory in TLS. Its protocols are connected after the handshake."""
+"""A function that adds TLS to an asyncio protocol factory. The inner protocol's `connection_made`
+is called after the TLS handshake.
+"""
 
 _LISTEN_BACKLOG: Final = 1024
 """Maximum connections that the kernel queues until they are accepted."""
 _FD_POLL_INTERVAL_S: Final = 0.1
-"""How often a paused listener checks whether file descriptors are available again."""
+"""How often a listener that stopped accepting for lack of file descriptors checks whether some are
+free again.
+"""
 _TLS_HANDSHAKE_RECORD_TYPE: Final = 0x16
 """The first byte of a TLS connection: the record type (RFC 8446, section 5.1)."""
 _TCP_KEEPALIVE_OPTIONS: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 30, "TCP_KEEPCNT": 9}
-"""etcd's TCP keepalive settings (seconds, seconds, probe count). They free the descriptor of a
-client whose machine has vanished after five minutes.
+"""TCP keepalive socket options, with etcd's values: idle seconds, seconds between probes, and probe
+count. With them, the connection of a client whose machine has vanished is closed after five
+minutes.
 """
 
 _KEEP_SOCKET_FILE_OPTIONS: Final[dict[str, Any]] = (
     {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
 )
-"""Since Python 3.13, asyncio unlinks a Unix socket when its server closes, which would break
-pausing.
+"""Arguments for `create_unix_server` that keep asyncio (Python 3.13 and later) from deleting the
+Unix socket file when the server closes. A listener closes its asyncio server to pause accepting,
+and needs the file to resume.
 """
 
 
 @dataclass(slots=True, eq=False)
 class FdQuota:
-    """The range of file descriptors available to the connections of a group of listeners."""
+    """A limit on the file descriptors that a group of listeners, such as all client listeners, may
+    use for accepted connections.
+    """
 
     fd_ceiling: int = sys.maxsize
     """Connections are accepted only while new descriptors are numbered below this. The kernel
@@ -48,9 +56,13 @@ class FdQuota:
     other uses.
     """
     on_exhausted: Callable[[], None] = lambda: None
-    """Called when a listener pauses because the quota is exhausted."""
+    """Called when a listener stops accepting connections because it has no file
+    descriptors left.
+    """
     paused_seconds: float = 0.0
-    """Total time for which listeners were paused because the quota was exhausted."""
+    """Total seconds for which listeners stopped accepting connections because they had no file
+    descriptors left.
+    """
 
 
 class Listener:
@@ -80,7 +92,9 @@ class Listener:
         self._server: asyncio.Server | None = None
         self._resume_task: asyncio.Task[None] | None = None
         self._pause_timer: asyncio.Handle | None = None
-        """Set while accepting is paused or about to be paused."""
+        """While accepting is paused for lack of file descriptors, the pending callback that pauses
+        the listener or checks whether it can resume. None otherwise.
+        """
         self._paused_since = 0.0
 
     @property

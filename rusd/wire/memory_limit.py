@@ -1,6 +1,7 @@
-"""Limits the total memory buffered by client connections, closing the largest consumers first.
+"""Limits the total memory buffered by client connections, by closing those that use the most.
 
-Usage is measured exactly only after enough bytes were added that the limit may have been reached.
+Measuring all connections is slow, so it is done periodically, and whenever they have buffered
+another sixteenth of the limit.
 """
 
 import asyncio
@@ -9,7 +10,9 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 _CHECKS_PER_LIMIT: Final = 16
-"""Usage is measured each time connections have added 1/16 of the limit."""
+"""Sets how often memory usage is measured: each time that connections have buffered another `limit
+/ _CHECKS_PER_LIMIT` bytes.
+"""
 
 
 class MemoryConsumer(Protocol):
@@ -41,7 +44,10 @@ class MemoryLimiter:
         self._bytes_since_check = 0
 
     def record_buffered(self, size: int) -> None:
-        """Records that a connection has buffered `size` more bytes, possibly only briefly."""
+        """Records that a connection has buffered `size` more bytes. Once enough bytes have
+        accumulated, schedules `enforce` to measure the actual usage, since the bytes may have been
+        freed already.
+        """
         before, self._bytes_since_check = self._bytes_since_check, self._bytes_since_check + size
         if (
             before * _CHECKS_PER_LIMIT

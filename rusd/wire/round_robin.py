@@ -18,17 +18,25 @@ class RoundRobinScheduler:
     """Runs pending work in round-robin order, for a bounded time per event loop iteration."""
 
     TIME_SLICE_S: Final = 0.002
-    """Time per event loop iteration for newly arrived work. Queued work gets the same again."""
+    """Seconds per event loop iteration during which newly arrived work may run immediately. Queued
+    work gets a separate time slice of equal length.
+    """
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        """`wake` must arrange for `run` to be called in this event loop iteration or the next."""
+        """Creates an empty scheduler. It calls `wake` to request that `run` be called in this event
+        loop iteration or the next.
+        """
         self._wake = wake
         self._slice_deadline = 0.0
-        """Monotonic time at which the slice for new work expires, or 0 if it has not started."""
+        """The monotonic time until which new work may run immediately instead of being queued, or 0
+        if no work has arrived since the last `run`.
+        """
         self._queue: dict[Schedulable, None] = {}
 
     def has_time(self) -> bool:
-        """Returns whether new work may run immediately. If not, the caller must `enqueue` it."""
+        """Returns whether this event loop iteration's time slice has time left, so that new work
+        may run immediately. If not, the caller must `enqueue` the work.
+        """
         if self._slice_deadline:
             return monotonic() < self._slice_deadline
         self._slice_deadline = monotonic() + self.TIME_SLICE_S

@@ -53,8 +53,11 @@ class Server:
         log: logging.Logger,
         in_process: InProcessChannel | None = None,
     ) -> None:
-        """Pass `in_process` if the services were constructed with an in-process channel or its
-        dispatcher. `methods` are registered with both.
+        """Creates a server for the gRPC `methods`, which passes non-gRPC requests to the handler
+        `http`.
+
+        Pass `in_process` if the services were constructed with an existing in-process channel or
+        its dispatcher. The server then registers `methods` with both, instead of creating its own.
         """
         self.limits = limits
         self.log = log
@@ -72,7 +75,9 @@ class Server:
             ListenerProtocols.GRPC: self.grpc_router,
             ListenerProtocols.HTTP: Router({}, (), limits, plain),
         }
-        """Routers for HTTP/2 over TLS, keyed by the protocols that the listener accepts."""
+        """The request routers for HTTP/2 connections over TLS, keyed by what the listener serves:
+        gRPC, plain HTTP or both.
+        """
         self._loop = asyncio.get_running_loop()
         self._listeners: list[Listener] = []
         self._sniffers: set[_ProtocolSniffer] = set()
@@ -139,7 +144,9 @@ class Server:
         return self.dispatcher.stats.bytes_sent + on_open_connections
 
     def counts(self) -> CallCounts:
-        """Returns the call counters, including calls that are queued for dispatch."""
+        """Returns the per-method gRPC call counters for the metrics, including calls that are still
+        queued for dispatch.
+        """
         return self.dispatcher.stats.counts(self.connections, self.dispatcher.batches)
 
     def send_goaway(self) -> None:
@@ -205,7 +212,8 @@ class Server:
             self._all_closed.set()
 
     def schedule_expiry(self, deadline: float) -> None:
-        """Schedules a check for expired calls at `deadline` (monotonic seconds).
+        """Schedules a check, at `deadline` (monotonic seconds), that fails the gRPC calls whose
+        deadline has passed.
 
         One timer serves all calls, and it is not rescheduled when a call completes.
         """
@@ -254,7 +262,9 @@ class _ProtocolSniffer(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._data = b""
         self._is_queued = False
-        """Whether the protocol is detected, but the switch to it is waiting in the scheduler."""
+        """Whether HTTP/2 or HTTP/1.1 has been detected, but handing the connection to that protocol
+        is queued because the event loop is busy.
+        """
         self._accepted_at = monotonic()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -279,7 +289,10 @@ class _ProtocolSniffer(asyncio.Protocol):
             frames.enqueue(self)
 
     def run_step(self) -> bool:
-        """Switches the transport to the detected protocol. Implements `Schedulable`."""
+        """Hands the transport to a new `Http2Connection` or `Http1Connection`, depending on its
+        first bytes. Aborts it if the listener does not serve that protocol. Implements
+        `Schedulable`.
+        """
         server, transport = self._server, self._transport
         if transport is None or transport.is_closing():
             return False

@@ -14,7 +14,9 @@ from rusd.wire.grpc import Status
 
 
 class Responder(Protocol):
-    """Receives the responses to unary calls. `tag` identifies the call."""
+    """The interface through which a service responds to unary gRPC calls. Each call is identified
+    by an integer `tag`, which for HTTP/2 is its stream ID.
+    """
 
     def reply(self, tag: int, message: bytes, /) -> None:
         """Completes the call `tag` successfully, with a serialized response message."""
@@ -35,20 +37,23 @@ class UnaryClient(Responder, ClientIdentity, Protocol):
     """The source of unary calls: a network connection or an in-process caller."""
 
     def may_build_large_response(self, tag: int, /) -> bool:
-        """Returns whether the service may build a large response now. If not, it must call
-        `defer`.
+        """Returns whether the service may build a large response for the call `tag` now. False
+        means that the client has too many responses unread or being built, and the service must
+        call `defer` and wait.
         """
 
     def is_awaiting(self, tag: int, /) -> bool:
         """Returns whether the client is still waiting for the response to the call `tag`."""
 
     def defer(self, tag: int, retry: Callable[[], None], /) -> None:
-        """Calls `resume` once the client has read enough of its earlier responses."""
+        """Postpones the call `tag` after `may_build_large_response` returned False. `retry` is
+        called once the client has read enough of its earlier responses.
+        """
 
 
 class ObservedClient:
-    """Wraps a client and passes each response message or error status to a callback first, for
-    latency metrics and tracing.
+    """A `UnaryClient` wrapper that passes each response or error status to a callback before
+    forwarding it to the real client. Used for latency metrics and tracing.
     """
 
     __slots__ = ("_client", "_observe")
@@ -91,8 +96,9 @@ class RequestHeaders(NamedTuple):
 
     path: bytes
     metadata: Mapping[bytes, bytes]
-    """All regular headers except grpc-timeout, by lowercase name. The first of repeated headers
-    wins.
+    """The gRPC metadata: all headers except grpc-timeout and the pseudo-headers, by lowercase name.
+    If a header is repeated, the first value is kept. Plain HTTP requests include the pseudo-headers
+    too.
     """
     timeout: float | None = None
     """The client's grpc-timeout in seconds. The server enforces it, so services need not."""
@@ -102,8 +108,9 @@ class RequestHeaders(NamedTuple):
 
 
 UnaryCall: TypeAlias = tuple[UnaryClient, int, RequestHeaders, bytes]
-"""A complete unary request: (client, tag, headers, serialized message). The service responds at any
-later time with `client.reply(tag, message)` or `client.fail(tag, status)`.
+"""A fully received unary gRPC call: (client, integer tag that identifies the call, headers,
+serialized request). The service responds at any later time with `client.reply(tag, message)` or
+`client.fail(tag, status)`.
 """
 
 
@@ -133,12 +140,14 @@ class ServerStream(Protocol):
 
     @property
     def final_status(self) -> object | None:
-        """None until the service finishes the call, and an opaque value afterwards."""
+        """None until the service has called `finish`. Afterwards its value depends on the
+        implementation, so only compare it with None.
+        """
 
     @property
     def congested(self) -> bool:
-        """Whether the send backlog is full. If so, stop sending until the handler's `writable` is
-        called.
+        """Whether too much response data is waiting to be sent. If so, the service should stop
+        sending until `StreamHandler.writable` is called.
         """
 
     def send(self, *parts: bytes) -> None:
@@ -147,7 +156,7 @@ class ServerStream(Protocol):
         """
 
     def send_with_common_suffix(self, prefixes: Sequence[bytes], suffix: bytes) -> None:
-        """Sends one message per prefix, each followed by the same `suffix`.
+        """Sends the message `prefix + suffix` for each of `prefixes`.
 
         For many short messages this is five times faster than calling `send` for each.
         """
@@ -172,7 +181,9 @@ class StreamHandler(Protocol):
         """
 
     def writable(self) -> None:
-        """Called when the backlog falls below the low-water mark. Spurious calls are possible."""
+        """Called when a congested stream's unsent data has drained, so that the service may send
+        again. Spurious calls are possible.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +193,6 @@ class StreamMethod:
     path: str
     open: Callable[[ServerStream], StreamHandler]
     is_plain_http: bool = False
-    """Whether this serves plain HTTP instead of gRPC. The request body is then the only message,
-    and the handler writes the HTTP response.
+    """Whether this method serves plain HTTP requests instead of gRPC. Its handler then receives the
+    whole request body as one message, and writes the HTTP response itself.
     """

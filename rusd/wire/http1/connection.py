@@ -44,12 +44,17 @@ class Http1Exchange:
         self.keep_alive = parsed.keep_alive
         self.is_streaming = False
         self.request_bytes = len(parsed.request.body)
-        """Size of the request body, which a streaming call may retain until it finishes."""
+        """Size of the request body in bytes. It counts towards the memory limit until the response
+        is complete, because the handler may keep the body that long.
+        """
         self._connection: Http1Connection | None = connection
         self._is_head_request = parsed.request.method == "HEAD"
         self._chunked = parsed.minor_version == "1"
         self._pending_head = b""
-        """The response head, held back to share a packet with the first chunk, as in Go."""
+        """The encoded status line and headers of a streamed response, if not sent yet. They are
+        delayed briefly so that they can share a packet with the first body chunk, as in Go's
+        net/http.
+        """
 
     @property
     def is_finished(self) -> bool:
@@ -89,7 +94,9 @@ class Http1Exchange:
         asyncio.get_running_loop().call_soon(self._send_head)
 
     def _send_head(self) -> None:
-        """Sends the response head on its own, unless a chunk has already carried it."""
+        """Sends a streamed response's status line and headers, unless they were already sent with
+        the first body chunk.
+        """
         head, self._pending_head = self._pending_head, b""
         if head and self._connection is not None:
             self._connection.write(head)
@@ -129,7 +136,9 @@ class Http1Exchange:
         connection.on_response_complete(self)
 
     def on_connection_lost(self) -> None:
-        """Detaches from the closed connection and notifies the listener."""
+        """Marks the response as finished because the connection has closed, and tells the handler
+        through `HttpStreamListener.closed`.
+        """
         self._connection = None
         listener, self.listener = self.listener, None
         if listener is not None:
@@ -140,9 +149,13 @@ class Http1Connection(asyncio.Protocol):
     """The server side of one HTTP/1.1 connection. Pipelined requests are handled in order."""
 
     MAX_PARSE_BYTES: Final = 16384
-    """Maximum bytes parsed per step. This bounds the queue of parsed requests."""
+    """Maximum bytes passed to the HTTP parser at a time. This bounds how many pipelined requests
+    are parsed and queued at once.
+    """
     MIN_BYTES_PER_SECOND: Final = 1024
-    """Average upload rate that a request must sustain once it exceeds `handshake_timeout`."""
+    """Minimum average upload rate of a request. A request may take `handshake_timeout` plus one
+    second for every this many bytes received, after which the connection is closed.
+    """
 
     def __init__(
         self,
@@ -152,7 +165,9 @@ class Http1Connection(asyncio.Protocol):
         limits: ServerLimits,
         log: logging.Logger,
     ) -> None:
-        """`scheduler` shares event loop time among connections that send many requests."""
+        """Creates a connection that passes each request to `handler`. `scheduler` shares event loop
+        time among connections that send many requests.
+        """
         self._handler = handler
         self._scheduler = scheduler
         self._owner = owner
@@ -162,8 +177,9 @@ class Http1Connection(asyncio.Protocol):
         self._unparsed = b""
         self._parser = RequestParser(limits)
         self._error_response: HttpResponse | None = None
-        """The error response to a malformed request. The exception itself is not kept, because it
-        would form a reference cycle with this connection.
+        """The 4xx or 5xx response to send for a request that could not be parsed, or None. The
+        parser's exception is not stored, because it would form a reference cycle with this
+        connection.
         """
         self._exchange: Http1Exchange | None = None
         self._timeout_started_at = monotonic()
@@ -173,7 +189,9 @@ class Http1Connection(asyncio.Protocol):
         self._saw_eof = False
         """Whether the client has half-closed the connection."""
         self.draining = False
-        """Whether the connection closes after the current response."""
+        """Whether a graceful shutdown has started, so that the connection closes after the current
+        response.
+        """
         self.write_paused = False
         """Whether the write buffer is full because the client is not reading."""
         self.secure = False
@@ -212,8 +230,11 @@ class Http1Connection(asyncio.Protocol):
         self._process_requests()
 
     def eof_received(self) -> bool:
-        """Handles the client's half-close: pending responses are sent, then the connection
-        closes.
+        """Handles the client's half-close. Returns whether to keep the connection open for writing.
+
+        If the current request's handler listens for disconnects, as a JSON gateway call does, the
+        connection closes and the call is cancelled. Otherwise the pending responses are sent before
+        it closes.
         """
         self._saw_eof = True
         self._process_requests()
@@ -221,9 +242,10 @@ class Http1Connection(asyncio.Protocol):
 
     @property
     def _is_abandoned(self) -> bool:
-        """Whether the client half-closed during a streamed response, which counts as a disconnect.
+        """Whether the client has half-closed the connection while the current request's handler
+        listens for disconnects, as a JSON gateway call does. This counts as a disconnect.
 
-        Responses without a listener finish on their own and are still sent, as in etcd.
+        Other responses finish on their own and are still sent, as in etcd.
         """
         exchange = self._exchange
         return self._saw_eof and exchange is not None and exchange.listener is not None
@@ -246,8 +268,8 @@ class Http1Connection(asyncio.Protocol):
     # --- requests ----------------------------------------------------------------------------
 
     def _process_requests(self) -> None:
-        """Handles requests until one does not complete synchronously or the time slice is
-        used up.
+        """Handles buffered requests in order. Stops when a handler returns before completing its
+        response, or when this event loop iteration's time slice is used up.
         """
         if self._serving or self._scheduled:
             return
@@ -262,7 +284,9 @@ class Http1Connection(asyncio.Protocol):
         self._on_idle()
 
     def _on_idle(self) -> None:
-        """Closes a half-closed connection that has no work left, and updates whether to read."""
+        """Runs when request processing stops. Closes the connection if the client has half-closed
+        it and no work is left, and pauses or resumes reading as needed.
+        """
         if self._saw_eof and not (
             self._closing or self._scheduled or self.write_paused or self._exchange
         ):
@@ -324,7 +348,9 @@ class Http1Connection(asyncio.Protocol):
         self._close_lingering()
 
     def on_response_complete(self, exchange: Http1Exchange) -> None:
-        """Moves on to the next request, or closes, after the current response is complete."""
+        """Called when a response is complete. Starts on the next request if the connection is
+        keep-alive, and closes it otherwise.
+        """
         self._exchange = None
         self._timeout_started_at = monotonic()
         self._responses_sent += 1
@@ -347,9 +373,11 @@ class Http1Connection(asyncio.Protocol):
             self._transport.write(data)
 
     def _update_reading(self) -> None:
-        """Pauses or resumes reading from the socket.
+        """Pauses reading from the socket while the connection has a backlog of input or output, and
+        resumes it otherwise. Aborts the connection if too much input is pipelined behind a streamed
+        response.
 
-        Reading is paused only when necessary, because an open exchange must notice a disconnect.
+        Reading continues during a slow request, so that a client disconnect is noticed.
         """
         transport = self._transport
         if transport is None or transport.is_closing() or self._closing or self._saw_eof:

@@ -11,7 +11,9 @@ from rusd.wire.limits import ServerLimits
 
 
 class HttpParseError(Exception):
-    """A request is malformed or too large. Send `response`, then close the connection."""
+    """An HTTP/1.1 request is malformed or too large. The server must send the error's `response`
+    attribute to the client, and then close the connection.
+    """
 
     def __init__(self, status: int, reason: str) -> None:
         super().__init__(reason)
@@ -19,7 +21,9 @@ class HttpParseError(Exception):
 
 
 class ParsedRequest(NamedTuple):
-    """A complete request, with the connection properties that determine its response's framing."""
+    """A complete HTTP/1.x request, with its HTTP version and whether the client wants to keep the
+    connection alive.
+    """
 
     request: HttpRequest
     minor_version: str
@@ -77,9 +81,11 @@ class RequestParser:
             raise HttpParseError(400, f"malformed request: {error}") from None
 
     def _head_without_upgrade(self) -> bytes:
-        """Re-encodes the last request's head without its Upgrade header, to be parsed again.
+        """Removes the last parsed request from the queue, and returns its request line and headers
+        re-encoded without the Upgrade header, to be parsed again.
 
-        A server may ignore that header, but llhttp stops parsing at it.
+        The server ignores protocol upgrades, as it may, but the llhttp parser stops at such a
+        request.
         """
         self._parser = httptools.HttpRequestParser(self)
         request, target = self.requests.pop().request, self._last_target

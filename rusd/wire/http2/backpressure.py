@@ -15,15 +15,15 @@ if TYPE_CHECKING:
 
 
 class BackpressureQueue:
-    """Queues one connection's unary calls until the client has read earlier responses.
+    """Delays one connection's unary calls until the client has read earlier responses.
 
-    A held call has not been dispatched yet. A deferred call was dispatched, but its service must
-    wait before building a large response.
+    Calls wait at two points. A "held" call has not been passed to its service yet. A "deferred"
+    call has, but the service is waiting for permission to build a large response.
     """
 
     MAX_RELEASED_PER_STEP: Final = 16
-    """Maximum held calls released per step, because their responses may fill the send
-    queue again.
+    """Maximum delayed calls that are dispatched per event loop iteration once the client reads its
+    responses again. It is small because their responses may fill the send queue again.
     """
 
     def __init__(
@@ -39,9 +39,13 @@ class BackpressureQueue:
             limits.max_concurrent_large_responses,
         )
         self.held_calls: dict[Stream, int] = {}
-        """Calls that have not been dispatched yet, each with its request size in bytes."""
+        """Unary calls whose dispatch is delayed because the client has too many unread responses,
+        each with its request size in bytes.
+        """
         self.deferred_calls: dict[int, Callable[[], None]] = {}
-        """The callback that resumes each deferred call, by stream ID."""
+        """Calls whose service is waiting for permission to build a large response: the callback
+        that resumes each one, by stream ID.
+        """
         self._building: set[int] = set()
         """Stream IDs of the calls for which a large response is being built. Completed calls are
         removed lazily, by `_has_build_capacity`.
@@ -49,7 +53,9 @@ class BackpressureQueue:
 
     @property
     def is_saturated(self) -> bool:
-        """Whether the connection's unsent responses exceed `max_queued_response_bytes`."""
+        """Whether the connection's unsent responses, not counting the largest one, exceed
+        `max_queued_response_bytes`.
+        """
         outbound, max_bytes = self._outbound, self._max_queued_bytes
         return (
             outbound.queued_bytes > max_bytes
@@ -58,14 +64,16 @@ class BackpressureQueue:
 
     @property
     def can_proceed(self) -> bool:
-        """Whether a held or deferred call can proceed now."""
+        """Whether any call that was delayed by backpressure can now be dispatched, or can now build
+        its large response.
+        """
         return bool(self.held_calls and not self.is_saturated) or bool(
             self.deferred_calls and self._has_build_capacity()
         )
 
     def may_build_large_response(self, stream_id: int) -> bool:
-        """Returns whether the service may build a large response for this call, and if so reserves
-        a slot.
+        """Returns whether the service may build a large response for this call now. If so, the call
+        counts towards the connection's `max_concurrent_large_responses` until it completes.
         """
         if stream_id not in self._building:
             if self.deferred_calls or not self._has_build_capacity():
@@ -80,21 +88,24 @@ class BackpressureQueue:
         return len(building) < self._max_large_responses and not self.is_saturated
 
     def hold(self, stream: Stream, size: int) -> None:
-        """Delays dispatching a call. Its `size` bytes stay charged to the connection's flow-control
-        window, so the client cannot send much more.
+        """Delays dispatching a unary call until the client has read earlier responses. The `size`
+        bytes of its request are not credited back to the HTTP/2 flow-control window meanwhile, so
+        the client cannot send much more.
         """
         self.held_calls[stream] = size
         self._inbound.uncredited_bytes -= size
 
     def release(self, stream: Stream) -> None:
-        """Removes a held call, which is being dispatched or was closed, and returns its window
-        credit.
+        """Removes a call that `hold` delayed, because it is being dispatched or its stream has
+        closed. Credits its request bytes back to the HTTP/2 flow-control window.
         """
         self._inbound.uncredited_bytes += self.held_calls.pop(stream)
         self._inbound.return_credit()
 
     def release_batch(self) -> list[Stream]:
-        """Releases and returns the next held calls, unless the send queue is still full."""
+        """Removes and returns up to `MAX_RELEASED_PER_STEP` delayed calls, for the caller to
+        dispatch. Returns none while the client still has too many unread responses.
+        """
         admitted = (
             [] if self.is_saturated else list(islice(self.held_calls, self.MAX_RELEASED_PER_STEP))
         )
@@ -103,13 +114,15 @@ class BackpressureQueue:
         return admitted
 
     def resume_deferred(self) -> None:
-        """Resumes the oldest deferred call, if there is capacity for another large response."""
+        """Resumes the call that has waited longest to build a large response, if the connection's
+        limits now allow another one.
+        """
         if self.deferred_calls and self._has_build_capacity():
             stream_id = next(iter(self.deferred_calls))
             self._building.add(stream_id)
             self.deferred_calls.pop(stream_id)()
 
     def clear(self) -> None:
-        """Drops all held and deferred calls when the connection closes."""
+        """Drops all delayed calls, because the connection is closing."""
         self.held_calls.clear()
         self.deferred_calls.clear()

@@ -60,7 +60,9 @@ if TYPE_CHECKING:
 _STREAM_OVERHEAD_BYTES: Final = 1024
 """Estimated memory of a `Stream` object, excluding its messages."""
 _TABLE_ENTRY_BYTES: Final = 100
-"""Estimated memory of one entry in the stream tables."""
+"""Estimated memory used to track a stream that has no `Stream` object: a simple unary call, or the
+ID of a recently reset stream.
+"""
 _DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 _INTERNAL_ERROR: Final = Status(Code.INTERNAL, "internal error")
 _UNEXPECTED_EOF: Final = Status(Code.INTERNAL, "unexpected EOF")
@@ -80,8 +82,10 @@ _TRAILERS_FRAME_PREFIX: Final = encode_frame_header(
 
 
 def _unary_framing(size: int) -> tuple[bytes, bytes]:
-    """Returns the bytes before and after the DATA frame's stream ID, for a unary response message
-    of `size` bytes.
+    """Encodes the fixed parts of a unary response whose message has `size` bytes.
+
+    Returns two byte strings, between which the stream ID goes: the response headers with the start
+    of the DATA frame header, and the gRPC length prefix.
     """
     head = encode_frame_header(size + MESSAGE_PREFIX_BYTES, DATA, 0, 0)[:5]
     return RESPONSE_HEADERS + head, b"\0" + size.to_bytes(4, "big")
@@ -114,12 +118,14 @@ class _CallExpirer:
 
 
 class CallTable:
-    """The open calls of one HTTP/2 connection. Services see it as the `UnaryClient` of its unary
-    calls.
+    """The open gRPC calls of one HTTP/2 connection. It passes their requests to the services and
+    encodes the responses. Services respond to unary calls through its `UnaryClient` methods.
     """
 
     MAX_CLOSED_PER_STEP: Final = 50
-    """Maximum streams closed or expired per step. Each may have a task to cancel."""
+    """Maximum streams that are closed, or failed at their deadline, before other connections get a
+    turn. Closing one can be slow, because it may cancel a task.
+    """
 
     def __init__(
         self,
@@ -130,10 +136,11 @@ class CallTable:
         schedule_expiry: Callable[[float], None],
         on_buffered: Callable[[int], None],
     ) -> None:
-        """`mark_dirty` is called when the connection first has bytes to flush.
+        """Creates an empty call table for one connection.
 
-        `schedule_expiry` is called with each new earliest deadline, at which `expire` must be
-        called. `on_buffered` is called with the size of newly buffered data.
+        `mark_dirty` is called when the connection first has bytes to flush. `schedule_expiry` is
+        called with each new earliest call deadline, at which `expire` must be called. `on_buffered`
+        is called with the size of newly buffered data.
         """
         self.limits = limits
         self.transport: asyncio.Transport | None = None
@@ -145,18 +152,21 @@ class CallTable:
         self.streams = streams = StreamTable(limits)
         self.backpressure = BackpressureQueue(streams, inbound, outbound, limits)
         self.too_many_abandoned = False
-        """Whether too many calls are abandoned. Frame parsing pauses until services complete some
-        of them.
+        """Whether more than `max_open_streams` calls are still running in services although their
+        streams have closed, as in a Rapid Reset attack. If so, no frames are parsed until some of
+        those calls complete.
         """
         self.next_deadline = NO_DEADLINE
         """A lower bound on the deadlines of all open calls, in monotonic seconds."""
         self._schedule_expiry = schedule_expiry
         self._calls = streams.calls
         self.congested_streams: dict[Stream, None] = {}
-        """Streams whose handlers must be notified when they become writable again."""
+        """Streams whose services stopped sending because too much data was unsent. Each one's
+        `StreamHandler.writable` is called when the data has drained.
+        """
         self._scheduled_streams: dict[Stream, None] = {}
-        """Streams with received messages that are waiting for the scheduler, in
-        round-robin order.
+        """Streams whose received messages are waiting for event loop time to be passed to their
+        services, in round-robin order.
         """
         self._resume_scheduled = False
         self._dispatcher = dispatcher
@@ -232,7 +242,8 @@ class CallTable:
         return None
 
     def may_build_large_response(self, stream_id: int) -> bool:
-        """Returns whether the service may build a large response now. If not, it must call `defer`.
+        """Returns whether the service may build a large response for this call now. If not, the
+        service must call `defer` and wait.
 
         This bounds the memory used by one client's responses.
         """
@@ -249,14 +260,16 @@ class CallTable:
         return self.transport is not None and (call is None or call.state != ABANDONED)
 
     def defer(self, stream_id: int, retry: Callable[[], None]) -> None:
-        """Calls `resume` once enough other responses have been built and read by the client."""
+        """Postpones a call after `may_build_large_response` returned False. `retry` is called once
+        the client has read enough of its other responses.
+        """
         if self.transport is not None:
             self.backpressure.deferred_calls[stream_id] = retry
 
     @property
     def common_name(self) -> str | None:
-        """The common name in the client's certificate, or None unless certificates authenticate
-        users.
+        """The common name in the client's TLS certificate. None if there is none, or if client
+        certificate authentication is off.
         """
         transport = self.transport
         return transport.get_extra_info("common_name") if transport is not None else None
@@ -319,10 +332,11 @@ class CallTable:
             self.end_request(stream)
 
     def respond_with_headers(self, stream_id: int, block: bytes, *, end_stream: bool) -> None:
-        """Sends a response that consists of a single header block, on a stream that is not tracked.
+        """Responds to a request with only the encoded headers `block`, typically an error. The
+        stream must not be in the call table.
 
-        `end_stream` says whether the client has finished its request. If not, the stream is also
-        reset.
+        `end_stream` says whether the client has finished sending its request. If not, RST_STREAM is
+        also sent.
         """
         self.outbound.write_headers(stream_id, block, END_STREAM)
         if not end_stream:
@@ -355,7 +369,9 @@ class CallTable:
         return self._ensure_stream(stream_id, call)
 
     def _ensure_stream(self, stream_id: int, call: OpenCall) -> Stream:
-        """Returns the call's `Stream`, creating one if it is still a lightweight `OpenCall`."""
+        """Returns the full `Stream` object of a call. Simple unary calls are tracked by a smaller
+        `OpenCall`, which is replaced by a new `Stream` here.
+        """
         if isinstance(call, Stream):
             return call
         state = RECEIVING if call.state == HEADERS_RECEIVED else call.state
@@ -382,8 +398,10 @@ class CallTable:
             self.inbound.account_buffered(stream)
 
     def end_request(self, stream: Stream) -> None:
-        """Handles the end of a request. Raises Http2StreamError if the body is shorter than its
-        content-length.
+        """Handles the client's END_STREAM: queues a unary call for dispatch, or tells a streaming
+        call's handler that the client has finished sending.
+
+        Raises Http2StreamError if the body is shorter than its content-length.
         """
         stream.remote_closed = True
         declared = stream.head.content_length
@@ -409,7 +427,11 @@ class CallTable:
     # the time slice lasts and the client keeps reading the responses.
 
     def _deliver_messages(self, stream: Stream) -> None:
-        """Delivers a stream's complete messages to its handler. Raises RequestRejectedError."""
+        """Passes a stream's complete request messages to its handler. Delivery is postponed if the
+        client is not reading responses or the event loop time slice is used up.
+
+        Raises RequestRejectedError if a message is invalid or too large.
+        """
         while (
             not stream.delivery_postponed
             and stream.reader.has_message
@@ -444,12 +466,16 @@ class CallTable:
             self.invoke_handler(stream, stream.handler.half_closed)
 
     def schedule_delivery(self, stream: Stream) -> None:
-        """Schedules a stream's buffered messages for later delivery."""
+        """Queues a stream in the round-robin scheduler, which later passes its buffered request
+        messages to its handler.
+        """
         self._scheduled_streams[stream] = None
         self._dispatcher.message_scheduler.enqueue(self)
 
     def run_step(self) -> bool:
-        """Delivers one message of the next scheduled stream. Implements `Schedulable`."""
+        """Passes one buffered request message to the handler of the next stream in round-robin
+        order. Returns whether any stream is still waiting. Implements `Schedulable`.
+        """
         streams = self._scheduled_streams
         if not streams:
             return False
@@ -571,7 +597,8 @@ class CallTable:
         return True
 
     def _abandon(self, stream_id: int, route: RouteResult) -> None:
-        """Keeps counting a dispatched call whose stream has closed, until its service responds.
+        """Records that a unary call's stream has closed before its service responded. The call
+        counts towards a per-connection limit until the service responds.
 
         Otherwise a client that resets streams could have unlimited calls in flight (Rapid Reset,
         CVE-2023-44487).
@@ -638,7 +665,9 @@ class CallTable:
             messages.enqueue(_StreamCloser(self))
 
     def close_batch(self) -> bool:
-        """Closes one batch of a closed connection's streams. Returns whether any remain."""
+        """Closes up to `MAX_CLOSED_PER_STEP` of the streams that are left after the connection has
+        closed. Returns whether any remain.
+        """
         for stream in list(islice(self._calls.values(), self.MAX_CLOSED_PER_STEP)):
             assert isinstance(stream, Stream), "`cancel_all` leaves only Stream objects"
             stream.state = RESPONDING
@@ -653,7 +682,9 @@ class CallTable:
             self._schedule_expiry(deadline)
 
     def expire(self, now: float) -> None:
-        """Fails the calls whose deadline has passed, and schedules the next expiry."""
+        """Fails the calls whose deadline has passed with DEADLINE_EXCEEDED, and schedules a check
+        at the next deadline.
+        """
         self.next_deadline = NO_DEADLINE
         # A client may have given thousands of calls the same deadline.
         messages, expirer = self._dispatcher.message_scheduler, _CallExpirer(self, now)
@@ -679,8 +710,8 @@ class CallTable:
         return due
 
     def expire_batch(self, due: list[int]) -> bool:
-        """Fails one batch of calls, popped from `due`, with DEADLINE_EXCEEDED. Returns whether any
-        remain.
+        """Removes up to `MAX_CLOSED_PER_STEP` stream IDs from `expired_ids`, and fails their calls
+        with DEADLINE_EXCEEDED. Returns whether any IDs remain.
         """
         for _ in range(min(len(due), self.MAX_CLOSED_PER_STEP)):
             stream_id = due.pop()
@@ -703,8 +734,8 @@ class CallTable:
 
     @property
     def unsent_bytes(self) -> int:
-        """Bytes written but not yet accepted by the kernel, excluding the small unary responses of
-        the current event loop iteration.
+        """Bytes of encoded frames that the kernel has not accepted yet. Small unary responses from
+        the current event loop iteration are not counted.
         """
         transport = self.transport
         waiting = transport.get_write_buffer_size() if transport is not None else 0
@@ -721,11 +752,15 @@ class CallTable:
         return requests + self.outbound.queued_bytes + self.unsent_bytes + streams
 
     def mark_congested(self, stream: Stream) -> None:
-        """Arranges for the handler's `writable` to be called when `stream` may send again."""
+        """Records that `stream` has too much unsent data, so that its handler's `writable` is
+        called when the data has drained.
+        """
         self.congested_streams[stream] = None
 
     def notify_writable(self) -> None:
-        """Calls `writable` on the congested streams whose backlog has drained."""
+        """Calls `StreamHandler.writable` for each congested stream whose unsent data has drained to
+        the low-water mark.
+        """
         low = self.limits.stream_low_water
         unsent = self.unsent_bytes
         if unsent > low:
@@ -737,8 +772,9 @@ class CallTable:
                     self.invoke_handler(stream, stream.handler.writable)
 
     def schedule_resume(self) -> None:
-        """Schedules `_resume` for the next event loop iteration, so that other connections run
-        first.
+        """Schedules sending more queued response data and resuming calls delayed by backpressure,
+        if either is possible. The work runs in the next event loop iteration, so that other
+        connections go first.
         """
         if not self._resume_scheduled and (
             self.outbound.can_send_blocked or self.backpressure.can_proceed
@@ -747,7 +783,9 @@ class CallTable:
             self._dispatcher.call_soon(self._resume)
 
     def _resume(self) -> None:
-        """Sends more queued response data, and resumes held and deferred calls."""
+        """Sends more queued response data, and resumes calls that were delayed because the client
+        was not reading its responses.
+        """
         self._resume_scheduled = False
         self.outbound.send_blocked()
         for stream in self.backpressure.release_batch():

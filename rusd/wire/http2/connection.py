@@ -65,7 +65,9 @@ class Http2ConnectionOwner(Protocol):
         """Unregisters a closed connection."""
 
     def schedule_expiry(self, deadline: float) -> None:
-        """Schedules a check for expired calls at `deadline` (monotonic seconds)."""
+        """Schedules a check, at `deadline` (monotonic seconds), that fails the gRPC calls whose
+        deadline has passed.
+        """
 
     @property
     def on_buffered(self) -> Callable[[int], None]:
@@ -74,7 +76,7 @@ class Http2ConnectionOwner(Protocol):
 
 # Connection states. These are plain integers, which compiled code compares without a lookup.
 _AWAITING_SETTINGS: Final = 0
-"""The client's first frame, which must be SETTINGS, has not arrived yet."""
+"""Connection state: the client's first frame, which must be SETTINGS, has not arrived yet."""
 _OPEN: Final = 1
 _CLOSED: Final = 2
 
@@ -103,7 +105,9 @@ class Http2Connection:
     """
 
     STREAM_OPEN_COST: Final = 8
-    """Scheduling cost of opening a streaming call, in units of one ordinary frame."""
+    """How many frames opening a streaming call counts as, against the limit on frames that one
+    connection may parse before others get a turn (`frames_per_slice`).
+    """
 
     def __init__(
         self,
@@ -131,7 +135,9 @@ class Http2Connection:
         self._state = _AWAITING_SETTINGS
         self._started_at = self._last_received_at = monotonic()
         self._parse_deferred = False
-        """Whether the buffer has frames whose parsing was deferred to a later time slice."""
+        """Whether received frames are waiting in the buffer to be parsed in a later event loop
+        iteration.
+        """
         self._read_paused = False
         """Whether reading from the transport is paused."""
         self._half_closed = False
@@ -146,7 +152,9 @@ class Http2Connection:
     # --- receiving ---------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
-        """Buffers received bytes, and parses them now if the time slice allows."""
+        """Buffers received bytes and parses their frames. If this event loop iteration has no
+        parsing time left, pauses reading and queues the connection instead.
+        """
         self._last_received_at = monotonic()
         if self._state == _CLOSED:
             return
@@ -170,7 +178,9 @@ class Http2Connection:
             self._close_with_goaway(ErrorCode.INTERNAL_ERROR, "internal error")
 
     def _parse_frames(self) -> None:
-        """Parses up to `frames_per_slice` buffered frames, and schedules the rest."""
+        """Parses and handles up to `frames_per_slice` buffered frames. If more remain, queues the
+        connection to continue after other connections have had a turn.
+        """
         buffer = self._buffer
         size = len(buffer)
         position = received = 0
@@ -282,7 +292,9 @@ class Http2Connection:
                 self._dispatcher.frame_scheduler.enqueue(self)
 
     def run_step(self) -> bool:
-        """Parses one slice of the buffered frames. Implements `Schedulable`."""
+        """Continues parsing buffered frames when the round-robin scheduler gives this connection
+        its turn. Implements `Schedulable`.
+        """
         self._parse_deferred = False
         if self._state != _CLOSED:
             self._parse()
@@ -291,8 +303,10 @@ class Http2Connection:
         return False  # `_parse_frames` requeues the connection if needed
 
     def _handle_frame(self, frame_type: int, flags: int, stream_id: int, payload: bytes) -> int:
-        """Validates and handles a frame of any type. Returns its extra scheduling cost, in ordinary
-        frames.
+        """Validates and handles an HTTP/2 frame of any type.
+
+        Returns an estimate of the extra CPU time that it took, as a number of ordinary frames. The
+        caller counts this against `frames_per_slice`.
         """
         block = self._header_block
         if block is not None and (frame_type != CONTINUATION or stream_id != block.stream_id):
@@ -510,8 +524,8 @@ class Http2Connection:
         return False
 
     def flush(self) -> None:
-        """Writes the buffered frames to the transport, then resumes any work that was waiting for
-        that.
+        """Writes the buffered frames to the transport. Then resumes the streams, calls and frame
+        parsing that were waiting for buffer space, or completes a pending close.
         """
         outbound, calls = self._outbound, self.calls
         # Streams are closed in batches, so their services may still send after the half-close.
@@ -648,7 +662,9 @@ class Http2Connection:
         self.calls.cancel_all()
 
     def _disconnect(self) -> None:
-        """Half-closes the transport after its buffered bytes, and aborts it after `LINGER_S`."""
+        """Sends the transport's buffered bytes and then half-closes it. The transport is aborted
+        after `LINGER_S` if the client has not closed it by then.
+        """
         transport = self.calls.transport
         if transport is not None and not self._half_closed and half_close_transport(transport):
             self._half_closed = True

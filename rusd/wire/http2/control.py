@@ -54,7 +54,7 @@ class FrameRateLimiter:
         self._updated_at = now
 
     def refill(self) -> None:
-        """Resets the bucket to its full burst."""
+        """Refills the token bucket, so that a full burst of frames is allowed again."""
         self._tokens = self._burst
 
     def take(self, now: float) -> bool:
@@ -66,11 +66,13 @@ class FrameRateLimiter:
 
 
 class ControlFrameHandler:
-    """Handles and rate-limits the control frames of one connection. Times are monotonic seconds."""
+    """Handles and rate-limits one HTTP/2 connection's control frames, such as SETTINGS, PING and
+    GOAWAY. Times are monotonic seconds.
+    """
 
     MIN_IDLE_PING_INTERVAL_S: Final = 7200.0
-    """Minimum interval between client pings while no call is open. etcd permits no
-    keepalives then.
+    """Minimum interval between a client's pings while it has no open call. Two hours effectively
+    forbids keepalive pings on idle connections, as etcd does.
     """
 
     def __init__(
@@ -91,8 +93,9 @@ class ControlFrameHandler:
     def handle(
         self, frame_type: int, flags: int, stream_id: int, payload: bytes, now: float
     ) -> None:
-        """Handles a frame that carries no request. Raises Http2ConnectionError or
-        Http2StreamError.
+        """Handles an HTTP/2 control frame, such as SETTINGS, PING, GOAWAY or PRIORITY. Raises
+        Http2ConnectionError or Http2StreamError if the frame is invalid or the client sends too
+        many.
         """
         if stream_id and frame_type in _CONNECTION_FRAME_NAMES:
             text = f"{_CONNECTION_FRAME_NAMES[frame_type]} on a stream"
@@ -111,8 +114,8 @@ class ControlFrameHandler:
                 _check_priority(stream_id, payload)
 
     def charge_frame(self, now: float) -> None:
-        """Charges one control frame to the rate limit. Raises Http2ConnectionError if it is
-        exceeded.
+        """Counts one control frame against the client's rate limit, which resets whenever a
+        response is sent. Raises Http2ConnectionError if the limit is exceeded.
         """
         progress = self._outbound.response_progress
         if progress != self._progress_at_last_frame:

@@ -27,10 +27,14 @@ PRIORITY_FLAG: Final = 0x20
 
 FRAME_HEADER_BYTES: Final = 9
 MAX_FRAME_BYTES: Final = 16384
-"""The largest payload that we accept: SETTINGS_MAX_FRAME_SIZE stays at its initial value."""
+"""The largest HTTP/2 frame payload that the server accepts. This is the protocol's default
+SETTINGS_MAX_FRAME_SIZE, which the server never raises.
+"""
 
 DEFAULT_WINDOW_BYTES: Final = 65535
-"""The initial flow-control window of a stream and of a connection (section 6.9.2)."""
+"""The initial HTTP/2 flow-control window of a stream and of a connection (RFC 9113 section
+6.9.2).
+"""
 
 MAX_WINDOW_BYTES: Final = 2**31 - 1
 MAX_STREAM_ID: Final = 2**31 - 1
@@ -43,7 +47,7 @@ _pack_setting: Final = Struct(">HI").pack
 
 
 class Setting(IntEnum):
-    """SETTINGS identifiers (section 6.5.2)."""
+    """Identifiers of the parameters in an HTTP/2 SETTINGS frame (RFC 9113 section 6.5.2)."""
 
     HEADER_TABLE_SIZE = 0x1
     ENABLE_PUSH = 0x2

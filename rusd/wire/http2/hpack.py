@@ -1,7 +1,7 @@
-"""Decodes HPACK header blocks (RFC 7541), and caches the results.
+"""Decodes HPACK header blocks (RFC 7541), and caches which gRPC method each block is routed to.
 
-Each connection caches the route of a header block for as long as the dynamic table does not change,
-so a client's repeated calls are decoded once.
+A connection's cache stays valid for as long as its dynamic table does not change, so a client's
+repeated calls are decoded once.
 
 grpc-go inserts a new grpc-timeout into the dynamic table with each call, so its blocks never
 repeat. Such a block has indexed fields and one or two short literals, and is decoded here in a few
@@ -41,10 +41,12 @@ _ENCODED_TIMEOUT_NAMES: Final = tuple(
     bytes((flag | len(name),)) + name
     for flag, name in ((0, TIMEOUT_HEADER), (0x80, _huffman_encoder.encode(TIMEOUT_HEADER)))
 )
-"""The name `grpc-timeout` as a string literal, plain and Huffman-coded."""
+"""The two HPACK encodings of the header name `grpc-timeout`: plain and Huffman-coded."""
 
 _INDEXED_FIELD_BYTES = bytes(range(0x81, 0xFF))
-"""The bytes that each encode a complete indexed header field (RFC 7541 section 6.1)."""
+"""All byte values that are, on their own, a complete HPACK indexed header field: a one-byte
+reference to a table entry (RFC 7541 section 6.1).
+"""
 _all_indexed = re.compile(rb"[\x81-\xfe]*").fullmatch
 
 
@@ -72,16 +74,21 @@ class _CachingHeaderTable(HeaderTable):
         self.version = 0
         self.route_cache: dict[bytes, RouteResult] = {}
         self.prefix_cache: dict[bytes, list[HeaderField]] = {}
-        """Cache of the header fields that precede a grpc-timeout, keyed by their entry IDs."""
+        """The decoded header fields that start a header block, before its first literal field
+        (normally grpc-timeout). The key is the stable IDs of the HPACK table entries that they
+        refer to.
+        """
         self.untimed_route_cache: dict[bytes, RouteResult] = {}
-        """Cache of the routes of header blocks, ignoring their grpc-timeout, keyed by entry IDs."""
+        """Cached routing results for header blocks that differ only in their grpc-timeout. The key
+        is the stable IDs of the HPACK table entries that the other fields refer to.
+        """
         self._recent_ids = b""
         self._id_counter = 0
         self.entry_ids = _STATIC_ENTRY_IDS + _UNUSED_ENTRY_IDS
 
     def add(self, name: bytes, value: bytes) -> None:
-        """Inserts an entry (RFC 7541 section 4.4). This is three times faster than the inherited
-        method.
+        """Inserts a header field into the HPACK dynamic table, evicting old entries as needed (RFC
+        7541 section 4.4). This override is three times faster than the `hpack` library's method.
         """
         entries = self.dynamic_entries
         size = self._current_size + len(name) + len(value) + FIELD_OVERHEAD_BYTES
@@ -98,14 +105,16 @@ class _CachingHeaderTable(HeaderTable):
         self.reindex()
 
     def clear_id_caches(self) -> None:
-        """Clears the caches that are keyed by entry IDs."""
+        """Clears `prefix_cache` and `route_cache_without_timeout`. Their keys are one-byte IDs of
+        HPACK table entries, so they must be cleared before an ID is reused.
+        """
         self.version += 1
         self.prefix_cache.clear()
         self.untimed_route_cache.clear()
 
     def reindex(self) -> None:
-        """Rebuilds `entry_ids` and clears `route_cache`, because the table's indexes have
-        shifted.
+        """Updates the caches after the HPACK dynamic table has changed, which shifts its indexes.
+        Rebuilds the map from index to stable entry ID (`entry_ids`), and clears `route_cache`.
         """
         self._recent_ids = self._recent_ids[: min(len(self.dynamic_entries), _MAX_ONE_BYTE_ENTRIES)]
         self.entry_ids = _STATIC_ENTRY_IDS + (self._recent_ids + _UNUSED_ENTRY_IDS)[:66]
@@ -114,7 +123,9 @@ class _CachingHeaderTable(HeaderTable):
 
 
 class HeaderDecoder:
-    """Decodes and routes the header blocks of one connection, caching repeated blocks."""
+    """Decodes one connection's HPACK header blocks, and resolves each request to its gRPC method.
+    Results are cached, because clients repeat the same headers.
+    """
 
     MAX_CACHED_BLOCKS: Final = 256
 
@@ -127,12 +138,14 @@ class HeaderDecoder:
         self._decoder = Decoder(max_header_list_size=4 * limits.max_header_list_bytes)
         self._decoder.header_table = self._table
         self.route_cache = self._table.route_cache
-        """Cached routes by encoded header block. The dict is cleared in place when the table
-        changes.
+        """The routing result (gRPC method or rejection) of each recently seen HPACK header block.
+        The dict is cleared in place whenever HPACK's dynamic table changes.
         """
 
     def decode(self, block: bytes) -> RouteResult:
-        """Decodes a request's header block and returns its route. Raises Http2ConnectionError."""
+        """Decodes a request's HPACK header block, and returns the method that it calls or the error
+        response that rejects it. Raises Http2ConnectionError if the block is invalid.
+        """
         table = self._table
         prefix_length = len(block) - len(block.lstrip(_INDEXED_FIELD_BYTES))
         prefix = block[:prefix_length].translate(table.entry_ids)
@@ -163,9 +176,10 @@ class HeaderDecoder:
         return route
 
     def _parse_timeout_literal(self, block: bytes, start: int) -> tuple[bytes, int, int] | None:
-        """Parses a literal grpc-timeout field at `start`, or returns None for any other field.
+        """Parses a literal grpc-timeout field at offset `start` of an HPACK header block.
 
         Returns the value, the end offset, and whether the field must be added to the dynamic table.
+        Returns None if it is another field, or if anything but one-byte indexed fields follows it.
         """
         try:
             byte = block[start]
@@ -220,10 +234,11 @@ class HeaderDecoder:
         return with_timeout(route, value)
 
     def decode_fields(self, block: bytes) -> list[HeaderField]:
-        """Decodes any header block into its fields. Raises Http2ConnectionError if it is invalid.
+        """Decodes an HPACK header block into (name, value) pairs. Raises Http2ConnectionError if it
+        is invalid.
 
-        From the first field that needs a long integer, the `hpack` library decodes the rest of the
-        block.
+        Common short fields are decoded here for speed. At the first field with a large index or
+        length, the `hpack` library takes over for the rest of the block.
         """
         table, dynamic = self._table, self._table.dynamic_entries
         fields: list[HeaderField] = []
@@ -292,7 +307,7 @@ class HeaderDecoder:
 
 
 def _read_short_string(block: bytes, position: int) -> tuple[bytes, int]:
-    """Returns the string literal at `position` and its end offset.
+    """Decodes the HPACK string literal at `position`, and returns it with its end offset.
 
     Raises IndexError if it is truncated or its length does not fit in one byte.
     """

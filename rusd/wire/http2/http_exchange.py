@@ -13,7 +13,9 @@ from rusd.wire.service import RequestHeaders, ServerStream, StreamHandler, Strea
 
 
 def plain_http_method(handler: HttpHandler) -> StreamMethod:
-    """Returns a pseudo streaming method that passes plain HTTP requests to `handler`."""
+    """Wraps an HTTP `handler` as a `StreamMethod`, so that the HTTP/2 server can route non-gRPC
+    requests to it like calls to a streaming gRPC method.
+    """
 
     def opened(stream: ServerStream) -> StreamHandler:
         return _Http2Exchange(cast(Stream, stream), handler)  # only HTTP/2 streams use this method

@@ -30,13 +30,18 @@ class InboundFlow:
     def __init__(
         self, outbound: OutboundFlow, limits: ServerLimits, on_buffered: Callable[[int], None]
     ) -> None:
-        """`on_buffered` is called with the size of newly buffered message data."""
+        """Creates the inbound flow-control state of one connection. WINDOW_UPDATE frames are
+        written to `outbound`, and `on_buffered` is called with the size of newly buffered request
+        data.
+        """
         self._on_buffered = on_buffered
         self._outbound = outbound
         self.window = ReceiveWindow(limits.receive_window)
         """The connection-level receive window."""
         self.uncredited_bytes = 0
-        """Processed bytes that `return_credit` has yet to add back to the window."""
+        """Received DATA bytes that have been processed, but not yet added back to the connection's
+        flow-control window by `return_credit`.
+        """
         self.buffered_bytes = 0
         """Total buffered bytes of incomplete messages, on all streams."""
         self._max_buffered_bytes = limits.max_incomplete_message_bytes
@@ -45,16 +50,16 @@ class InboundFlow:
         )
 
     def charge_window(self, size: int) -> None:
-        """Charges `size` bytes of DATA to the connection window. Raises Http2ConnectionError on
-        overflow.
+        """Subtracts `size` received DATA bytes from the connection's flow-control window. Raises
+        Http2ConnectionError if the client sent more than the window allowed.
         """
         if not self.window.charge(size):
             raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "connection window overrun")
         self.uncredited_bytes += size
 
     def return_credit(self) -> None:
-        """Adds the processed bytes back to the connection window, sending WINDOW_UPDATE when it is
-        due.
+        """Adds processed DATA bytes back to the connection's flow-control window. A WINDOW_UPDATE
+        is sent once they amount to half of the window.
         """
         increment = self.window.consume(self.uncredited_bytes)
         self.uncredited_bytes = 0
@@ -62,8 +67,9 @@ class InboundFlow:
             self._outbound.write(encode_window_update(0, increment), size=4)
 
     def account_buffered(self, stream: Stream) -> None:
-        """Updates the count of a stream's buffered bytes. Raises RequestRejectedError if the
-        connection is over its limit.
+        """Updates the connection's total of buffered request bytes after `stream`'s buffer has
+        grown or shrunk. Raises RequestRejectedError if the total exceeds
+        `max_incomplete_message_bytes`.
         """
         buffered = stream.reader.buffered_bytes
         if buffered > stream.accounted_bytes:
@@ -75,7 +81,10 @@ class InboundFlow:
             raise RequestRejectedError(Code.RESOURCE_EXHAUSTED, text)
 
     def update_stream_window(self, stream: Stream) -> None:
-        """Extends a stream's receive window, as far as the budget for large messages allows."""
+        """Sends a WINDOW_UPDATE for `stream` if the client needs one to continue its request. A
+        message over 64 KiB must first reserve its size in the connection's memory budget for large
+        messages.
+        """
         window, reader = stream.receive_window, stream.reader
         missing = reader.missing_bytes
         if not missing:
@@ -94,7 +103,9 @@ class InboundFlow:
                 self._extend_stream_window(stream, missing)
 
     def release(self, stream: Stream) -> None:
-        """Frees the memory accounted to a stream whose request is complete or closed."""
+        """Stops counting a stream's buffered request bytes towards the connection's memory limits,
+        because its request is complete or the stream has closed.
+        """
         self.buffered_bytes -= stream.accounted_bytes
         stream.accounted_bytes = 0
         self._release_budget(stream)

@@ -85,7 +85,9 @@ class MessageReader:
 
     @property
     def missing_bytes(self) -> int:
-        """Bytes still needed to complete the first message, or 0 while its length is unknown."""
+        """Bytes still needed to complete the first buffered gRPC message. 0 if it is complete, or
+        if its length prefix has not arrived yet.
+        """
         if len(self._buffer) < MESSAGE_PREFIX_BYTES:
             return 0
         length: int = unpack_prefix(self._buffer)[1]
@@ -93,7 +95,9 @@ class MessageReader:
 
     @property
     def has_message(self) -> bool:
-        """Whether `pop_message` would return a message or raise."""
+        """Whether the buffer starts with a complete gRPC message, or with the length prefix of an
+        oversized one, for which `pop_message` raises.
+        """
         buffer = self._buffer
         if len(buffer) < MESSAGE_PREFIX_BYTES:
             return False
@@ -135,7 +139,9 @@ class MessageReader:
 
 
 class BodyReader:
-    """Collects a plain HTTP request body of up to `limit` bytes. Mirrors `MessageReader`."""
+    """Collects a plain HTTP request body of up to `limit` bytes from DATA frames. It has the same
+    interface as `MessageReader`, and treats the whole body as one message.
+    """
 
     __slots__ = ("_buffer", "_max_bytes", "decompressed_bytes", "has_message", "missing_bytes")
 

@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
 _WRITELINES_MIN_BYTES: Final = 128 << 10
 _WRITELINES_MIN_MEAN_CHUNK_BYTES: Final = 1 << 10
-"""A write of more than `_WRITELINES_MIN_BYTES`, in chunks that average more than this, uses
-`writelines`, because joining the chunks would be slower.
+"""The average chunk size above which a large flush (over `_WRITELINES_MIN_BYTES`) uses
+`transport.writelines`. Smaller chunks are faster to join and send with one `write`.
 """
 
 
@@ -58,11 +58,11 @@ class OutboundFlow:
         max_flush_bytes: int,
         on_buffered: Callable[[int], None],
     ) -> None:
-        """`mark_dirty` is called when there first are bytes to flush, and `on_drained` when a
-        finished stream has sent all its data.
+        """Creates the outbound flow-control state and write buffer of one connection.
 
-        `max_flush_bytes` limits the queued data passed to the transport per flush. `on_buffered` is
-        called with the size of data that stays queued.
+        `mark_dirty` is called when there first are bytes to flush, and `on_drained` when a finished
+        stream has sent all its data. `max_flush_bytes` limits the queued data passed to the
+        transport per flush. `on_buffered` is called with the size of data that stays queued.
         """
         self._on_buffered = on_buffered
         self.mark_dirty = mark_dirty
@@ -75,19 +75,25 @@ class OutboundFlow:
         """The send window of a new stream, in bytes (the peer's SETTINGS_INITIAL_WINDOW_SIZE)."""
         self.max_frame_bytes = MAX_FRAME_BYTES
         self.max_fast_path_bytes = min(self.max_frame_bytes, self.initial_window)
-        """Size of the largest length-prefixed message that fits in one frame and in a new stream's
-        window.
+        """The largest gRPC message, including its length prefix, that can be sent as a unary
+        response without queueing: it fits in one frame and in a new stream's flow-control window.
         """
         self.write_paused = False
         """Whether the transport's buffer is over its high-water mark, so that DATA stays queued."""
         self.queued_bytes = 0
-        """Total bytes in the streams' send queues, waiting for a window or for the transport."""
+        """Total response bytes in all streams' send queues, which are waiting for HTTP/2
+        flow-control window or for space in the transport's buffer.
+        """
         self._largest_stream: Stream | None = None
         """The stream with the largest send queue. This is only updated when data is enqueued."""
         self.unflushed_bytes = 0
-        """Payload bytes in `chunks`, excluding unary responses that took the fast path."""
+        """Payload bytes of the frames that are buffered for the next `flush`. Small unary
+        responses, which `CallTable.reply` appends directly, are not counted.
+        """
         self.blocked_streams: OrderedDict[Stream, None] = OrderedDict()
-        """Streams that have queued data and an open window, and are waiting for the connection."""
+        """Streams that have queued data and room in their own flow-control window, but are waiting
+        for the connection's window or for space in the transport's buffer.
+        """
         self._max_flush_bytes = max_flush_bytes
         self._header_blocks_sent = 0
         self._total_window_granted = DEFAULT_WINDOW_BYTES
@@ -104,19 +110,26 @@ class OutboundFlow:
 
     @property
     def response_progress(self) -> int:
-        """A counter that increases whenever response headers or data are sent."""
+        """A counter that increases whenever response headers or data are sent. The rate limits on
+        control frames and pings compare it to tell whether anything was sent since the client's
+        last such frame.
+        """
         return self._total_window_granted - self.window + self._header_blocks_sent
 
     @property
     def queued_bytes_excluding_largest(self) -> int:
-        """Queued bytes, excluding the stream with the largest queue."""
+        """Total response bytes in the streams' send queues, not counting the stream with the
+        largest queue.
+        """
         return self.queued_bytes - (
             self._largest_stream.send_queue.size if self._largest_stream is not None else 0
         )
 
     @property
     def can_send_blocked(self) -> bool:
-        """Whether `send_blocked` could send data after the next flush."""
+        """Whether some stream's queued data can be sent after the next flush, because the
+        connection's flow-control window is open and the transport is not paused.
+        """
         return bool(self.blocked_streams) and self.window > 0 and not self.write_paused
 
     def close(self) -> None:
@@ -147,8 +160,8 @@ class OutboundFlow:
             transport.write(b"".join(chunks))
 
     def write_headers(self, stream_id: int, block: bytes, flags: int) -> None:
-        """Buffers a HEADERS frame. Every block fits in one frame, because status messages are
-        truncated.
+        """Buffers a HEADERS frame with the encoded headers `block`. The block must fit in one
+        frame, which holds for gRPC responses because long status messages are truncated.
         """
         assert len(block) <= MAX_FRAME_BYTES
         self._header_blocks_sent += 1
@@ -196,7 +209,9 @@ class OutboundFlow:
             self.on_drained(stream)
 
     def send_blocked(self) -> None:
-        """Sends the blocked streams' data in round-robin order, one frame at a time."""
+        """Sends the queued data of streams that were waiting for the connection's flow-control
+        window or for the transport, one frame per stream in round-robin order.
+        """
         while self.blocked_streams and self.window > 0 and self.can_write:
             stream = next(iter(self.blocked_streams))
             self.blocked_streams.move_to_end(stream)

@@ -1,6 +1,7 @@
-"""Encodes the header blocks of responses.
+"""Encodes the HTTP/2 headers and trailers of responses.
 
-They use neither HPACK's dynamic table nor Huffman coding, so the common ones are constants.
+The encoding uses neither HPACK's dynamic table nor Huffman coding, so common header blocks can be
+precomputed constants.
 """
 
 from typing import Final

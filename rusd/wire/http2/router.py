@@ -45,7 +45,9 @@ class RouteResult(NamedTuple):
 
     head: RequestHeaders
     batch: list[UnaryCall] | None = None
-    """For a unary method, the list that collects its complete calls for dispatch."""
+    """If the request calls a unary method, that method's dispatch queue, to which the call is
+    appended once it is fully received. Otherwise None.
+    """
     method: StreamMethod | None = None
     rejection: bytes | None = None
     """For a rejected request, the encoded headers of the error response. Empty if the request is
@@ -71,7 +73,10 @@ class Router:
         limits: ServerLimits,
         plain_http: StreamMethod | None = None,
     ) -> None:
-        """`plain_http` handles non-gRPC requests. Without it they are rejected."""
+        """Creates a router for the unary methods in `batches` (their dispatch queues, by path) and
+        the streaming methods in `streams`. `plain_http` handles non-gRPC requests, which are
+        rejected if it is None.
+        """
         self._plain_http_method = plain_http
         self._max_header_list_bytes = limits.max_header_list_bytes
         self._batches = batches
@@ -80,7 +85,10 @@ class Router:
         self._cache: dict[tuple[HeaderField, ...], RouteResult] = {}
 
     def route(self, fields: list[HeaderField]) -> RouteResult:
-        """Returns the route for `fields`. The caller must have removed grpc-timeout from them."""
+        """Returns the method that a request with the headers `fields` calls, or the error response
+        that rejects it. The caller must remove grpc-timeout first, because it differs per call and
+        would defeat the cache.
+        """
         key = tuple(fields)
         route = self._cache.get(key)
         if route is None:
@@ -201,7 +209,9 @@ def validate_trailers(fields: list[HeaderField]) -> None:
 
 
 def with_timeout(route: RouteResult, timeout: bytes) -> RouteResult:
-    """Returns `route` with the given grpc-timeout, or a rejection if the value is malformed."""
+    """Returns a copy of the routing result `route` whose request headers carry the grpc-timeout
+    value `timeout`. Returns a rejection if the value is malformed.
+    """
     head, batch, method, rejection = route
     if rejection is not None:
         return route

@@ -32,23 +32,31 @@ NO_DEADLINE: Final = float("inf")
 
 # Call states. These are plain integers, which compiled code compares without a lookup.
 HEADERS_RECEIVED: Final = 0
-"""A unary call has received its headers but no data. A `Stream` is never in this state."""
+"""Call state: a unary call's headers have arrived, but none of its body. Only a lightweight
+`OpenCall` is in this state, never a `Stream`.
+"""
 RECEIVING: Final = 1
-"""The request is being received. A streaming call stays in this state."""
+"""Call state: the request body is being received. A streaming call stays in this state until it
+closes.
+"""
 HELD: Final = 2
-"""A unary request is complete, but is held back until the client has read earlier responses."""
+"""Call state: a unary request is fully received, but is not dispatched until the client has read
+earlier responses.
+"""
 DISPATCHED: Final = 3
-"""A unary call was dispatched to its service, which has not responded yet."""
+"""Call state: a unary call was dispatched to its service, which has not responded yet."""
 RESPONDING: Final = 4
-"""The response to a unary call is being sent."""
+"""Call state: the response to a unary call is being sent."""
 ABANDONED: Final = 5
-"""A dispatched unary call's stream closed before the service responded. A `Stream` is never in this
-state.
+"""Call state: a unary call's HTTP/2 stream has closed, for example by a client reset, but its
+service has not responded yet. Only a lightweight `OpenCall` is in this state, never a `Stream`.
 """
 
 
 class OpenCall:
-    """The minimal state of a call whose stream is open or whose service has not responded yet."""
+    """A lightweight record of an unfinished gRPC call: its method, state and deadline. It is all
+    that a small unary call needs. Other calls use the subclass `Stream`.
+    """
 
     __slots__ = ("deadline", "route", "state")
 
@@ -109,8 +117,8 @@ class Stream(OpenCall):
         """
         self.send_queue = SendQueue()
         self.final_status: bytes | None = None
-        """The encoded trailers once the call has finished, or None before. Empty for a plain HTTP
-        response.
+        """The HPACK-encoded gRPC trailers to send once the call has finished, or None until then. A
+        finished plain HTTP response has no trailers, and uses b"".
         """
         self.headers_sent = False
         self.closed = False
@@ -125,7 +133,9 @@ class Stream(OpenCall):
             else MessageReader(route.head.encoding, limits.max_message_bytes)
         )
         self.accounted_bytes = 0
-        """Buffered request bytes of this stream that `InboundFlow` has accounted for."""
+        """How many of this stream's buffered request bytes are included in the connection's total,
+        `InboundFlow.buffered_bytes`.
+        """
         self.body_bytes = 0
         self.request: bytes | None = None
         """The request message of a unary call, until it is dispatched."""
@@ -138,9 +148,14 @@ class Stream(OpenCall):
         self.code: int = Code.CANCELLED
         """The call's gRPC status code. It is CANCELLED until the call finishes."""
         self.messages_received = self.messages_sent = 0
-        """Numbers of messages received and sent on a streaming call."""
+        """Number of request messages received on a streaming call. `messages_sent` counts the
+        responses.
+        """
         self.delivery_postponed = False
-        """Whether delivery of messages or of the half-close to the handler has been postponed."""
+        """Whether received messages are waiting to be passed to the stream's handler, because the
+        client is not reading responses or the event loop is busy. The client's half-close waits
+        behind them.
+        """
         self.batch: list[UnaryCall] | None = route.batch
         self.handler: StreamHandler | None = None
 
@@ -172,7 +187,7 @@ class Stream(OpenCall):
             outbound.enqueue(self, (_pack_message_prefix(0, length), *parts), size)
 
     def send_with_common_suffix(self, prefixes: Sequence[bytes], suffix: bytes) -> None:
-        """Sends one message per prefix, each followed by the same `suffix`."""
+        """Sends the gRPC message `prefix + suffix` for each of `prefixes`."""
         if self.closed or self.final_status is not None:
             return
         self.messages_sent += len(prefixes)
@@ -238,8 +253,8 @@ class Stream(OpenCall):
 
     @property
     def congested(self) -> bool:
-        """Whether the backlog is over the high-water mark. If so, the handler's `writable` is
-        called when it drains.
+        """Whether more than `stream_high_water` bytes are waiting to be sent ahead of this stream's
+        next message. If so, the handler's `writable` is called once they have drained.
         """
         if self.backlog_bytes <= self.connection.limits.stream_high_water:
             return False
@@ -271,23 +286,33 @@ class StreamTable:
         self.max_accepted_id = MAX_STREAM_ID
         """The highest stream ID that the server will process. GOAWAY lowers it."""
         self.draining = False
-        """Whether the server is shutting down the connection, and accepts only unary calls."""
+        """Whether a graceful shutdown of the connection has started. New streaming gRPC calls are
+        then refused, but unary calls and plain HTTP requests are still served.
+        """
         self.calls: dict[int, OpenCall] = {}
         self.stream_object_count = 0
-        """Number of entries in `calls` that are full `Stream` objects."""
+        """Number of calls that are tracked by a full `Stream` object: streaming calls and large
+        unary calls. Small unary calls use a lightweight `OpenCall` instead.
+        """
         self.abandoned_count = 0
-        """Number of entries in `calls` that are in the `ABANDONED` state."""
+        """Number of unary calls whose HTTP/2 stream has closed, but whose service has not responded
+        yet.
+        """
         self._reset_ids: OrderedDict[int, None] = OrderedDict()
         """IDs of recently reset streams, for which frames may still be in flight."""
 
     def add(self, stream: Stream) -> Stream:
-        """Registers and returns `stream`, replacing the call's `OpenCall` if it had one."""
+        """Registers and returns `stream`. It replaces the lightweight `OpenCall` record with the
+        same stream ID, if there is one.
+        """
         self.calls[stream.id] = stream
         self.stream_object_count += 1
         return stream
 
     def stream_objects(self) -> list[Stream]:
-        """Returns the calls that have a full `Stream` object."""
+        """Returns the calls that are tracked by a full `Stream` object. Small unary calls, which
+        have only a lightweight `OpenCall` record, are omitted.
+        """
         return [call for call in self.calls.values() if isinstance(call, Stream)]
 
     @property
@@ -297,8 +322,8 @@ class StreamTable:
 
     @property
     def lightweight_entry_count(self) -> int:
-        """Number of tracked streams that have no `Stream` object. A client can create these
-        cheaply, so they count towards the memory limit.
+        """Number of small unary calls and recently reset stream IDs that the table tracks without a
+        `Stream` object. A client can create these cheaply, so they count towards the memory limit.
         """
         return len(self.calls) - self.stream_object_count + len(self._reset_ids)
 
@@ -329,7 +354,9 @@ class StreamTable:
         return call is not None and call.state in (DISPATCHED, ABANDONED)
 
     def count_open_calls(self, counts: CallCounts) -> None:
-        """Adds the open calls, and the message counts of open streams, to `counts`."""
+        """Adds this connection's unfinished gRPC calls, and the messages that its open streams have
+        sent and received, to the metric counters `counts`.
+        """
         for call in self.calls.values():
             path = call.route.head.path
             if not isinstance(call, Stream):

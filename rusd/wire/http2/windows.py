@@ -32,7 +32,9 @@ class ReceiveWindow:
         return self._granted - self.available
 
     def charge(self, size: int) -> bool:
-        """Charges `size` received bytes to the window. Returns False if they overflow it."""
+        """Subtracts `size` received bytes from the flow-control window. Returns False if the peer
+        sent more than the window allowed.
+        """
         self.available -= size
         return self.available >= 0
 
@@ -55,7 +57,9 @@ class ReceiveWindow:
 
 
 class SendQueue:
-    """A stream's outgoing data that is waiting for window space. It is split without copying."""
+    """A stream's outgoing data that is waiting for HTTP/2 flow-control window. `pop` splits it into
+    frames without copying.
+    """
 
     __slots__ = ("_chunks", "may_start_mid_message", "size")
 
@@ -94,10 +98,10 @@ class SendQueue:
 
 
 class LargeMessageBudget(Generic[T]):
-    """A first-come, first-served memory budget for receiving large messages.
+    """A first-come, first-served memory budget for receiving large gRPC messages on one connection.
 
-    A message's full size is reserved before its window is extended, so every admitted message can
-    complete.
+    A message's full size is reserved before its stream's flow-control window is extended, so every
+    message that gets a reservation can be received completely.
     """
 
     __slots__ = ("_free_bytes", "_granted", "_waiting")
@@ -108,8 +112,8 @@ class LargeMessageBudget(Generic[T]):
         self._waiting: dict[T, int] = {}
 
     def reserve(self, owner: T, size: int) -> bool:
-        """Reserves `size` bytes for `owner` and returns True, or queues `owner` and
-        returns False.
+        """Reserves `size` bytes for `owner` and returns True. If too little is free or others are
+        already waiting, adds `owner` to the waiting queue and returns False.
         """
         if owner in self._granted:
             return True
@@ -120,8 +124,8 @@ class LargeMessageBudget(Generic[T]):
         return True
 
     def release(self, owner: T) -> list[T]:
-        """Releases the reservation of `owner`. Returns the queued owners that this admits, in
-        order.
+        """Frees the bytes reserved for `owner`, and grants them to waiting owners in order. Returns
+        the owners that now have a reservation.
         """
         self._waiting.pop(owner, None)
         self._free_bytes += self._granted.pop(owner, 0)
