@@ -35,9 +35,10 @@ async def call_as_non_member(
     secure: SecureDialer | None = None,
     source: str = "",
 ) -> bytes:
-    """Calls a public peer RPC method as a non-member, trying each of `urls` until one succeeds.
+    """Calls a peer RPC method from a process that is not a cluster member, trying each of the peer
+    `urls` until one succeeds. Returns the response body.
 
-    Returns the response body. If all URLs fail, raises the last PeerCallError or
+    The method must be registered as public. If all URLs fail, raises the last PeerCallError or
     PeerUnreachableError. Raises TimeoutError after `timeout` seconds, and HandshakeRejectedError if
     the cluster requires a newer version.
     """
@@ -85,7 +86,9 @@ async def call_as_non_member(
 
 
 class _OneShotCall:
-    """The frame handler of a connection that carries a single RPC."""
+    """Waits for the response on a peer connection that was opened for a single RPC. Implements
+    `FrameHandler`.
+    """
 
     def __init__(self) -> None:
         self.response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()

@@ -13,24 +13,32 @@ from typing import Final, Protocol
 from rusd.wire.round_robin import RoundRobinScheduler, Schedulable
 
 _MIN_PAUSE_S: Final = 0.002
-"""Minimum pause between two throttled time slices, so that the tasks that a slice started
-can run.
+"""Minimum pause between two turns of frame processing for untrusted connections (`LoopTimeBudget`).
+It lets the tasks that one turn started run before the next.
 """
 _MIN_BYTES_PER_SECOND: Final = 1 << 20
-"""Minimum transfer rate of a large message while other connections wait for its memory."""
+"""Minimum rate at which a large peer message must arrive while other connections are waiting for
+the memory that it occupies. A slower connection is closed.
+"""
 _MAX_CALLS_PER_ITERATION: Final = 16
-"""Maximum RPCs started per event loop iteration. The slowest take 0.2 ms each."""
+"""Maximum incoming peer RPCs started per event loop iteration, so that they cannot stall the loop.
+The slowest handlers take 0.2 ms each.
+"""
 _ACCOUNTING_PERIOD_S: Final = 0.01
-"""Interval after which the frame time budget resets, even if no new event loop iteration was
-observed.
+"""How often `FrameScheduler` resets its count of the time spent on peer frames. A timed reset is
+needed because the scheduler is not told when each event loop iteration starts.
 """
 
 
 class ThrottledConnection(Protocol):
-    """A peer connection that a budget can pause and resume."""
+    """A peer connection that can be paused when it exceeds a shared CPU time or memory limit, and
+    resumed later.
+    """
 
     def process_frames(self) -> None:
-        """Handles buffered frames for one time slice."""
+        """Handles the connection's buffered frames for a bounded time. A budget calls this to
+        resume a paused connection.
+        """
 
 
 class FrameScheduler:
@@ -43,19 +51,23 @@ class FrameScheduler:
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.frames = RoundRobinScheduler(self._wake)
-        """Schedules the connections that have unprocessed frames."""
+        """The round-robin queue of peer connections whose received frames are waiting for event
+        loop time.
+        """
         self._period_started_at = self._batch_started_at = self._spent_s = 0.0
-        """When the current accounting period started, when the latest batch of frames started, and
-        the seconds spent on frames in this period.
+        """The monotonic time at which `_spent_s`, the seconds spent on handling peer frames, was
+        last reset. `_batch_started_at` is when handling of the latest batch of frames began.
         """
         self._run_scheduled = False
         self._calls_started = 0
         self._callers: dict[Schedulable, None] = {}
-        """RPC dispatchers with calls that are waiting to start, in round-robin order."""
+        """The `RpcDispatcher`s whose incoming RPCs are waiting for their turn to start, in
+        round-robin order.
+        """
 
     def has_time(self) -> bool:
-        """Returns whether new frames may be handled immediately. If not, queue the connection in
-        `frames`.
+        """Returns whether this event loop iteration has time left to handle newly received peer
+        frames. If not, the caller must queue its connection in `frames`.
 
         No callback marks the start of an event loop iteration, because that would add 10 % to the
         cost of an unbatched message. On a busy member, some frames therefore wait one iteration
@@ -67,12 +79,14 @@ class FrameScheduler:
         return self._spent_s < RoundRobinScheduler.TIME_SLICE_S
 
     def charge_time(self) -> None:
-        """Charges the time since the last `has_time` call to the budget."""
+        """Adds the time since the last `has_time` call to the time spent on peer frames. Call this
+        after handling the frames that `has_time` allowed.
+        """
         self._spent_s += monotonic() - self._batch_started_at
 
     def try_start_call(self) -> bool:
-        """Reserves the start of one RPC in this iteration. If it returns False, use
-        `enqueue_caller`.
+        """Returns whether another incoming peer RPC may start in this event loop iteration, and if
+        so counts it. If not, wait for a turn with `enqueue_dispatcher`.
         """
         if self._calls_started >= _MAX_CALLS_PER_ITERATION:
             return False
@@ -81,13 +95,15 @@ class FrameScheduler:
         return True
 
     def enqueue_caller(self, caller: Schedulable) -> None:
-        """Queues `caller`, so that its `run_step` is called when it may start an RPC."""
+        """Queues an `RpcDispatcher` that has incoming RPCs waiting. Its `run_step` is called when
+        it may start one.
+        """
         self._callers[caller] = None
         self._wake()
 
     def close(self) -> None:
-        """Releases the scheduler after the last connection has closed. This breaks a reference
-        cycle, which matters because the garbage collector runs rarely.
+        """Breaks the scheduler's reference cycle, so that it is freed without the garbage
+        collector, which runs rarely. Call this after the last connection has closed.
         """
         self.frames = RoundRobinScheduler(lambda: None)
 
@@ -109,10 +125,12 @@ class FrameScheduler:
 
 
 class LoopTimeBudget:
-    """Limits the fraction of event loop time used by connections that are not from known members.
+    """Limits the fraction of event loop time used by untrusted peer connections, meaning those that
+    are not from known members.
 
-    The connections run in round-robin order. Each time slice is followed by a pause for members and
-    clients; with a fraction of 0.1, the pause is ten times as long as the slice.
+    The connections take turns in round-robin order. Each turn is followed by a pause, which leaves
+    the loop to members and clients. With a fraction of 0.1, the pause is ten times as long as the
+    turn.
     """
 
     def __init__(self, fraction: float) -> None:
@@ -129,7 +147,9 @@ class LoopTimeBudget:
             self._timer = self._loop.call_at(self._next_slice_at, self._run_next)
 
     def remove(self, connection: ThrottledConnection) -> None:
-        """Removes the connection from the queue."""
+        """Removes a connection from the queue of those waiting for event loop time, if it is
+        queued.
+        """
         self._queue.pop(connection, None)
 
     def _run_next(self) -> None:
@@ -173,7 +193,9 @@ class ReceiveMemoryBudget:
     """
 
     def __init__(self, max_bytes: int, max_message_bytes: int) -> None:
-        """`max_bytes` limits all messages together, and `max_message_bytes` limits a single one."""
+        """Creates a budget of `max_bytes` for all partially received messages together.
+        `max_message_bytes` is the most that a single message may use.
+        """
         self.max_message_bytes = max_message_bytes
         self._max_bytes = max_bytes
         self._loop = asyncio.get_running_loop()
@@ -184,10 +206,10 @@ class ReceiveMemoryBudget:
         self._oldest_since = 0.0
 
     def record_received(self, connection: ThrottledConnection, received_bytes: int) -> bool:
-        """Records how many bytes of a connection's message have been received.
+        """Records how many bytes of a large message `connection` has received so far.
 
-        Returns False if the connection must pause. Its `process_frames` is then called when it may
-        read again.
+        Returns False if the memory budget is exhausted and the connection must stop reading. Its
+        `process_frames` is then called when it may read again.
         """
         if not self._received_bytes:
             self._oldest_since = self._loop.time()
@@ -212,8 +234,11 @@ class ReceiveMemoryBudget:
                 self._loop.call_soon(paused.process_frames)
 
     def is_too_slow(self, connection: ThrottledConnection, size: int, timeout: float) -> bool:
-        """Returns whether this connection's message of `size` bytes is overdue and is blocking
-        others.
+        """Returns whether `connection` is receiving its `size`-byte message too slowly while other
+        connections wait for the memory.
+
+        Only the oldest message can be too slow. It is allowed `timeout` seconds, plus its transfer
+        time at `_MIN_BYTES_PER_SECOND`.
         """
         if not self._paused_connections or next(iter(self._received_bytes)) is not connection:
             return False

@@ -40,7 +40,9 @@ from rusd.runtime.log import Logger
 from rusd.wire.address import remote_address
 
 _TCP_THIN_LINEAR_TIMEOUTS: Final = 16
-"""The number of this Linux socket option, for which Python has no constant."""
+"""Linux's TCP_THIN_LINEAR_TIMEOUTS socket option, for which Python has no constant. It disables
+exponential retransmission backoff on connections with few packets in flight.
+"""
 _NOTSENT_LOWAT_BYTES: Final = 128 << 10
 _WRITE_HIGH_WATER_BYTES: Final = 256 << 10
 _WRITE_LOW_WATER_BYTES: Final = 64 << 10
@@ -48,8 +50,8 @@ _MAX_COALESCED_BYTES: Final = 64 << 10
 _LINGER_S: Final = 1.0
 """Time that a closing connection gets to send its remaining bytes."""
 _TIME_SLICE_S: Final = 0.002
-"""Time spent parsing one connection's frames per event loop iteration. Their messages are handled
-as one batch.
+"""Maximum seconds spent parsing one peer connection's frames per event loop iteration. The Raft
+messages parsed in that time are delivered as one batch.
 """
 
 
@@ -67,10 +69,10 @@ class FrameHandler(Protocol):
 
 
 class _NullFrameHandler:
-    """A no-op handler that replaces the real one after a connection has closed.
+    """A no-op frame handler that replaces the real one after a connection has closed.
 
-    Connection and handler refer to each other, so otherwise only the garbage collector, which
-    rarely runs, would free them.
+    This breaks the reference cycle between connection and handler, so that both are freed without
+    the garbage collector, which runs rarely.
     """
 
     def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
@@ -117,30 +119,44 @@ class TransportContext:
     tls_dialer: SecureDialer | None = None
     """The dialer for https peer URLs."""
     on_connected: Callable[[int], None] = lambda _: None
-    """Called with a member's ID once both links to it are connected."""
+    """Called with a member's ID once both outbound connections to it, CONTROL and BULK, are
+    established.
+    """
     on_peer_exited: Callable[[int], None] = lambda _: None
-    """Called with the ID of a previously connected member when all its peer URLs refuse
-    connections.
+    """Called with a member's ID when its process appears to have exited: its connection was lost,
+    and all its peer URLs now refuse connections.
     """
     source_address: str = ""
     """The local IP address to dial from, or "" to let the OS choose."""
     supported_level: int = MAX_FEATURE_LEVEL
-    """The highest feature level that this member supports."""
+    """The highest feature level (rusd's counterpart of etcd's cluster version) that this member
+    supports.
+    """
     history: CommittedHistory | None = None
-    """This member's committed log, or None in a process that is not a member."""
+    """This member's committed Raft log, which the handshake checks for divergence from the other
+    member's. None in a process that is not a member.
+    """
     on_hello_rejected: Callable[[tuple[str, ...]], None] = lambda _: None
-    """Called with the peer URLs of a member whose hello was rejected."""
+    """Called with the peer URLs that a dialing member advertised, when this member rejects its
+    handshake.
+    """
     cluster_level: int = 1
-    """The cluster's feature level. Members that do not support it are rejected."""
+    """The cluster's current feature level (rusd's counterpart of etcd's cluster version).
+    Handshakes with members that do not support it are rejected.
+    """
     peer_levels: dict[int, int] = field(default_factory=dict)
-    """The highest feature level that each other member supports, from its handshake response."""
+    """The highest feature level (comparable to etcd's cluster version) that each other member
+    supports, by member ID, as reported in its handshake response.
+    """
     connections: set[PeerConnection] = field(default_factory=set)
     peer_stats: defaultdict[int, PeerStats] = field(default_factory=lambda: defaultdict(PeerStats))
     """Traffic counters by member ID."""
     scheduler: FrameScheduler = field(default_factory=FrameScheduler)
 
     def build_hello(self, purpose: int, to: int) -> Hello:
-        """Builds the hello that this member sends when it dials the member `to`."""
+        """Builds the handshake request that this member sends when it dials the member with ID
+        `to`. `purpose` is the `ConnectionType`.
+        """
         return Hello(
             purpose,
             self.cluster_id,
@@ -153,12 +169,16 @@ class TransportContext:
         )
 
     def position(self) -> Position:
-        """Returns the position of this member's last committed entry."""
+        """Returns the position of this member's last committed Raft log entry, which the handshake
+        sends so that diverged logs are detected.
+        """
         return Position() if self.history is None else self.history.position()
 
 
 class PeerConnection(asyncio.Protocol):
-    """A framed connection to another member, either inbound or outbound."""
+    """A TCP connection to another member, inbound or outbound, that sends and receives peer
+    protocol frames.
+    """
 
     def __init__(self, context: TransportContext, handler: FrameHandler) -> None:
         self._context = context
@@ -177,8 +197,8 @@ class PeerConnection(asyncio.Protocol):
         self.stats = PeerStats()
         """The counters to which this connection's bytes are added."""
         self.is_reverse = False
-        """Whether this is a reverse connection, which one member opened for another that cannot
-        dial it.
+        """Whether this is a reverse connection: the member that serves it also opened it, because
+        the other member could not dial it.
         """
         self.ping_sent_at: float | None = None
         """When the outstanding ping was sent (monotonic seconds), or None."""
@@ -191,7 +211,9 @@ class PeerConnection(asyncio.Protocol):
         paused.
         """
         self._is_throttled = False
-        """Whether the connection is waiting for its time or memory budget."""
+        """Whether reading is paused until the connection gets its turn of event loop time, or
+        memory for a large message.
+        """
         self._scheduler = context.scheduler
         self._time_budget: LoopTimeBudget | None = None
         self._memory_budget: ReceiveMemoryBudget | None = None
@@ -213,7 +235,9 @@ class PeerConnection(asyncio.Protocol):
         # Liveness. Times are event loop times.
         self.sends_pings = False
         self.deadline: float | None = None
-        """When the connection is closed, unless `set_handler` is called first."""
+        """The event loop time at which the connection is aborted, or None. It limits how long a
+        handshake, or a non-member's connection, may last. `set_handler` clears it.
+        """
         self._last_received_at = self._last_write_progress_at = self._loop.time()
         self._bytes_written = 0
         self._unsent_at_last_check = 0
@@ -235,10 +259,11 @@ class PeerConnection(asyncio.Protocol):
     def set_handler(
         self, handler: FrameHandler, bulk: bool = False, pings: bool = False, member: int = 0
     ) -> None:
-        """Passes the connection to `handler` after the handshake, and clears its deadline.
+        """Makes `handler` the receiver of the connection's frames, and clears the handshake
+        deadline.
 
-        Traffic is counted for `member`, unless that is 0. `bulk` allows sending large frames; to
-        receive them, call `set_receive_limits`. `pings` enables keepalive pings.
+        Traffic is counted in the metrics of `member`, unless that is 0. `bulk` allows sending large
+        frames; to receive them, call `set_receive_limits`. `pings` enables keepalive pings.
         """
         limits = self._context.limits
         self._handler = handler
@@ -260,7 +285,8 @@ class PeerConnection(asyncio.Protocol):
     ) -> None:
         """Marks the connection as inbound, and accepts frames of up to `limit` bytes on it.
 
-        `time_budget` and `memory_budget` are shared with other connections. None means unlimited.
+        `time_budget` limits its event loop time, and `memory_budget` its memory for partially
+        received messages. Both are shared with other connections, and None means no such limit.
         """
         self._release_budgets()
         self._is_inbound = True
@@ -393,7 +419,9 @@ class PeerConnection(asyncio.Protocol):
         _set_socket_options(self._transport)
 
     def data_received(self, data: bytes) -> None:
-        """Buffers received bytes, and handles their frames now if the time budget allows."""
+        """Buffers received bytes and handles their frames. If the connection must first wait for
+        event loop time, pauses reading and queues it instead.
+        """
         self._last_received_at = self._loop.time()
         self.stats.received_bytes += len(data)
         self._reader.feed(data)
@@ -437,7 +465,11 @@ class PeerConnection(asyncio.Protocol):
             self._update_reading()
 
     def _update_reading(self) -> None:
-        """Resumes reading, or pauses it and queues the connection for its time or memory budget."""
+        """Pauses or resumes reading from the socket.
+
+        Reading pauses while received frames wait for event loop time, while a large message waits
+        for memory, and while an inbound connection's responses cannot be written.
+        """
         if not self._is_delivering:
             return
         if self._write_paused and self._is_inbound:
@@ -476,7 +508,9 @@ class PeerConnection(asyncio.Protocol):
                 self._transport.pause_reading()
 
     def _release_budgets(self) -> None:
-        """Releases the connection's share of the time and memory budgets."""
+        """Removes the connection from the queue for event loop time, and frees the shared memory
+        budget held by its partially received message.
+        """
         if self._time_budget is not None:
             self._time_budget.remove(self)
         if self._memory_budget is not None:
@@ -536,8 +570,9 @@ class PeerConnection(asyncio.Protocol):
                 self._linger_timer = self._loop.call_later(_LINGER_S, self._force_close)
 
     def _force_close(self) -> None:
-        """Treats the connection as lost, because asyncio has not reported the close in time or the
-        peer is not reading the remaining bytes.
+        """Aborts the transport and calls `connection_lost` directly, when closing has not completed
+        within `_LINGER_S`. That happens if the peer does not read the remaining bytes, or if
+        asyncio never reports the close.
         """
         if self._transport is not None:
             self._transport.abort()
@@ -546,8 +581,8 @@ class PeerConnection(asyncio.Protocol):
     # --- health ------------------------------------------------------------------------------
 
     def reset_timeouts(self, now: float) -> None:
-        """Restarts the read and write timeouts, when earlier silence says nothing about
-        the peer.
+        """Restarts the read and write timeouts from `now`. Used when the preceding silence was not
+        the peer's fault, for example because this process was suspended.
         """
         self._last_received_at = self._last_write_progress_at = now
 

@@ -1,4 +1,4 @@
-"""Opens outbound peer connections: TCP, optionally TLS, then the hello handshake."""
+"""Opens outbound peer connections: TCP, optionally TLS, and then the peer protocol handshake."""
 
 import asyncio
 from collections.abc import Callable
@@ -24,7 +24,8 @@ from rusd.wire.address import connect, join_host_port
 async def dial(
     context: TransportContext, url: str, hello: Hello, address: str = ""
 ) -> PeerConnection:
-    """Connects to a peer URL and performs the handshake. The returned connection is paused.
+    """Connects to a peer URL and performs the handshake. Returns the connection, which delivers no
+    frames until its `resume` is called.
 
     `address`, if given, is dialed instead of resolving the URL's host. Raises
     HandshakeRejectedError if either side rejects the other, and OSError (including TimeoutError) if
@@ -65,8 +66,11 @@ async def dial(
 async def handshake_on_reverse_connection(
     context: TransportContext, connection: PeerConnection, hello: Hello
 ) -> None:
-    """Performs the handshake on a reverse connection that the other member opened. Raises the same
-    errors as `dial`.
+    """Performs the dialing side's handshake on a connection that the other member opened because
+    this member cannot dial it.
+
+    Raises HandshakeRejectedError if either side rejects the other, and OSError (including
+    TimeoutError) if the connection fails.
     """
     handshake = _OutboundHandshake()
     connection.set_handler(handshake)
@@ -94,10 +98,12 @@ async def _perform_handshake(
 
 
 def _verify_response(context: TransportContext, hello: Hello, welcome: HelloResponse) -> None:
-    """Verifies that the remote member is the one that was dialed, without relying on its own
-    checks.
+    """Checks a handshake response: the remote member must have the expected cluster ID and member
+    ID, a compatible version, and a Raft log that has not diverged from this member's. Raises
+    HandshakeRejectedError otherwise.
 
-    Also records its feature level. Raises HandshakeRejectedError.
+    The remote member's own checks are not relied on. Also records the feature level that it
+    supports.
     """
     check_compatible(welcome, hello.purpose, hello.cluster, context.cluster_level)
     if hello.purpose != ConnectionType.ASK and welcome.member != hello.to:
@@ -108,7 +114,9 @@ def _verify_response(context: TransportContext, hello: Hello, welcome: HelloResp
 
 
 class _OutboundHandshake:
-    """The frame handler of an outbound connection until the response to its hello arrives."""
+    """Waits for the handshake response on a newly dialed peer connection. Implements
+    `FrameHandler`.
+    """
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()

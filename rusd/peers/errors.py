@@ -11,7 +11,7 @@ class HandshakeRejectedError(Exception):
     """
 
     def __init__(self, reason: int, text: str) -> None:
-        """`reason` is a `protocol.RejectReason`."""
+        """Creates the error from a `RejectReason` code and a human-readable message."""
         super().__init__(text)
         self.reason = reason
 

@@ -39,23 +39,32 @@ PeerStreamHandler = Callable[[int, asyncio.StreamReader, asyncio.StreamWriter], 
 
 _LINK_TYPES: Final = frozenset((ConnectionType.CONTROL, ConnectionType.BULK))
 _MAX_LOGGED_SENDERS: Final = 256
-"""Number of senders whose last rejection is cached, so that it is not logged again."""
+"""Maximum number of members and hosts whose last logged handshake rejection is remembered, to avoid
+logging the same rejection repeatedly.
+"""
 _NON_MEMBER_LIFETIME_S: Final = 30.0
-"""Maximum lifetime of a non-member's connection."""
+"""Seconds after which a peer connection from a process that is not a cluster member, such as a
+joining one, is closed.
+"""
 _MAX_UNKNOWN_MEMBER_URLS: Final = 8
-"""Maximum number of an unknown member's peer URLs that this member dials."""
+"""Maximum number of advertised peer URLs that are dialed for a peer that is not in this member's
+member list.
+"""
 _UNKNOWN_MEMBER_INTERVAL_S: Final = 0.1
-"""Minimum interval between accepting unknown members after a burst, since each one is
-dialed back.
+"""Rate limit for peers that are not in this member's member list: after an initial burst, one is
+accepted per this many seconds. The limit exists because this member dials each of them back.
 """
 _FAILED_STREAM_DELAY_S: Final = 1.0
-"""Time for which a failed stream still counts towards its member's stream limit."""
+"""Seconds for which a failed byte stream, such as a snapshot transfer, still counts towards its
+sender's `max_streams`. This keeps rapid retries from flooding the log.
+"""
 
 
 class PeerAcceptor:
     """Accepts and tracks inbound peer connections.
 
-    Each member has at most one CONTROL and one BULK connection. A new one replaces the old one.
+    Each other member has at most one CONTROL connection (heartbeats, votes, RPCs) and one BULK
+    connection (log entries). A new connection replaces the old one of its type.
     """
 
     def __init__(
@@ -65,7 +74,9 @@ class PeerAcceptor:
         on_connected: Callable[[int, Sequence[str], str], None],
         on_disconnected: Callable[[int], None],
     ) -> None:
-        """`on_connected` is called with a member's ID, advertised peer URLs and source address when
+        """Creates an acceptor that passes received Raft messages to `on_messages`.
+
+        `on_connected` is called with a member's ID, advertised peer URLs and source address when
         its CONTROL connection is accepted. `on_disconnected` is called with the ID when that
         connection is lost.
         """
@@ -96,8 +107,8 @@ class PeerAcceptor:
         )
         self._open_streams: dict[int, set[asyncio.Task[None]]] = {}
         self._reverse_waiters: dict[asyncio.Future[PeerConnection], int] = {}
-        """Futures that wait for a reverse connection, each with the ID of the member that must open
-        it.
+        """Pending requests for members that cannot be dialed to open a connection to this one
+        instead. Maps the future for each connection to the member's ID.
         """
         self._last_logged: dict[object, object] = {}
         self._stopping = False
@@ -109,8 +120,8 @@ class PeerAcceptor:
         return connection
 
     def serve_reverse_connection(self, connection: PeerConnection) -> None:
-        """Treats a connection that this member opened as inbound, so that the remote member can use
-        it.
+        """Serves a connection that this member dialed as if it had accepted it, and waits for the
+        remote member's handshake. This lets a member that cannot dial this one still send to it.
         """
         connection.is_reverse = True
         connection.set_handler(self)
@@ -124,7 +135,8 @@ class PeerAcceptor:
             _oldest_of_busiest_host(self._pending_handshakes).abort("too many pending handshakes")
 
     async def request_reverse_connection(self, member: int) -> PeerConnection:
-        """Requests a reverse connection from a member that cannot be dialed, and waits for it.
+        """Asks a member that cannot be dialed to open a connection to this member instead (a
+        reverse connection), and returns that connection.
 
         Raises OSError if the member is not connected to this one, runs a version without reverse
         connections, or does not connect in time.
@@ -150,8 +162,8 @@ class PeerAcceptor:
         return link.connected_at if link is not None else None
 
     def is_dialed_by(self, member: int) -> bool:
-        """Returns whether the member has dialed this one directly, instead of using a reverse
-        connection.
+        """Returns whether `member` has a CONTROL connection to this member that it dialed itself.
+        False if it has none, or uses one that this member had to open for it.
         """
         link = self._links.get((member, ConnectionType.CONTROL))
         return link is not None and not link.connection.is_reverse
@@ -175,7 +187,9 @@ class PeerAcceptor:
                 task.cancel()
 
     def disconnect(self, member: int, reason: str) -> None:
-        """Closes the member's inbound links and streams, so that it repeats the handshake."""
+        """Closes all inbound connections from `member`, including snapshot streams, so that it must
+        reconnect and repeat the handshake.
+        """
         for (sender, _), link in list(self._links.items()):
             if sender == member:
                 link.connection.abort(reason)
@@ -194,7 +208,9 @@ class PeerAcceptor:
     # --- handshake ---------------------------------------------------------------------------
 
     def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
-        """Accepts or rejects a new connection based on its first frame, the hello."""
+        """Reads the handshake request, which is a new connection's first frame, and accepts or
+        rejects the connection.
+        """
         for kind, payload in frames:
             hello = decode_hello(kind, payload)
             try:
@@ -256,8 +272,8 @@ class PeerAcceptor:
                 raise HandshakeRejectedError(RejectReason.BUSY, "too many connections")
 
     def _oldest_reverse_waiter(self, member: int) -> asyncio.Future[PeerConnection] | None:
-        """Returns the oldest future that is waiting for a reverse connection from `member`, or
-        None.
+        """Returns the future of the oldest pending request that `member` open a connection to this
+        one (`request_reverse_connection`), or None.
         """
         waiters = self._reverse_waiters.items()
         return next(
@@ -266,9 +282,10 @@ class PeerAcceptor:
         )
 
     def _count_streams(self, member: int) -> int:
-        """Returns the number of open streams that count towards this member's limit.
+        """Returns the number of open inbound byte streams, such as snapshot transfers, that count
+        towards `member`'s limit.
 
-        All unknown members share a single limit.
+        All peers that are not in the local member list share a single limit.
         """
         if member in self.members:
             return len(self._open_streams.get(member, ()))
@@ -277,10 +294,10 @@ class PeerAcceptor:
         )
 
     def _may_accept_unknown_member(self, hello: Hello) -> bool:
-        """Returns whether to accept a sender that is not in the local membership.
+        """Returns whether to accept a handshake from a peer that is not in the local member list.
 
-        It may be a real member: while this member was down, new members may have replaced all those
-        that it knows.
+        Such a peer may be a real member: while this member was down, new members may have replaced
+        all those that it knows.
         """
         unknown_members = {member for member, _ in self._links if member not in self.members}
         unknown_members.add(hello.sender)
@@ -361,7 +378,10 @@ class PeerAcceptor:
             )
 
     def _apply_limits(self, link: "_InboundLink") -> None:
-        """Applies the frame size limit and the time and memory budgets to an inbound link."""
+        """Sets an inbound connection's maximum frame size and its shared CPU time and memory
+        limits. They depend on the connection type, and on whether the sender is a known member and
+        has a certificate.
+        """
         limits, connection = self.context.limits, link.connection
         is_member = link.member in self.members
         is_bulk = link.purpose == ConnectionType.BULK
@@ -375,7 +395,9 @@ class PeerAcceptor:
         )
 
     def _should_log(self, key: object, state: object) -> bool:
-        """Returns whether `state` differs from the last one logged for `key`, and records it."""
+        """Suppresses repeated log lines. Returns True if `state`, such as a rejection reason,
+        differs from the last one recorded for the sender `key`, and records it.
+        """
         if self._last_logged.get(key) == state:
             return False
         self._last_logged.pop(key, None)
@@ -387,7 +409,7 @@ class PeerAcceptor:
     # --- open connections --------------------------------------------------------------------
 
     def on_link_lost(self, link: "_InboundLink", reason: str) -> None:
-        """Unregisters an inbound link whose connection has closed."""
+        """Unregisters a member's inbound CONTROL or BULK connection after it has closed."""
         key = (link.member, link.purpose)
         if self._links.get(key) is link:
             del self._links[key]
@@ -441,7 +463,9 @@ class PeerAcceptor:
 
 
 class _InboundLink:
-    """The frame handler of an inbound CONTROL or BULK connection from another member."""
+    """Handles the Raft messages, RPCs and pings that another member sends on an inbound CONTROL or
+    BULK connection. Implements `FrameHandler`.
+    """
 
     def __init__(
         self,
@@ -451,7 +475,10 @@ class _InboundLink:
         purpose: int,
         supports_reverse: bool,
     ) -> None:
-        """`supports_reverse` says whether the member's version can open reverse connections."""
+        """Creates the handler for an accepted connection from `member`. `purpose` is its
+        `ConnectionType`. `supports_reverse` says whether the member's version can open a connection
+        on request, for when it cannot be dialed.
+        """
         self.supports_reverse = supports_reverse
         self.connection = connection
         self.member = member
@@ -495,8 +522,8 @@ class _InboundLink:
 
 
 class _NonMemberSession:
-    """The frame handler of a non-member's connection: public methods only, one RPC per
-    time slice.
+    """Serves RPCs on a connection from a process that is not a cluster member, such as a joining
+    one. Only methods registered as public may be called, one at a time. Implements `FrameHandler`.
     """
 
     def __init__(self, acceptor: PeerAcceptor, connection: PeerConnection) -> None:

@@ -30,10 +30,14 @@ from rusd.runtime.tasks import BackgroundTasks
 _MAX_LOGGED_ERRORS: Final = 20
 _INITIAL_BACKOFF_FRACTION: Final = 1 / 20
 _MAX_REVERSE_DIALS: Final = 8
-"""Maximum reverse connections that are being opened concurrently for one member."""
+"""Maximum concurrent dials that this member makes at the request of one member that cannot dial it
+(reverse connections).
+"""
 
 DialTarget = tuple[str, str]
-"""A peer URL and the IP address to dial for it, or "" to resolve the URL's host."""
+"""Where to dial a member: (peer URL, IP address). If the address is "", the URL's host is resolved
+instead.
+"""
 
 
 class _PeerStatus(Enum):
@@ -43,12 +47,16 @@ class _PeerStatus(Enum):
 
 
 class RemotePeer:
-    """A remote member: its URLs, the outbound links to it, and the in-flight RPCs to it."""
+    """Another member as seen by the peer transport: its peer URLs, the two outbound connections to
+    it, and the in-flight RPCs to it.
+    """
 
     def __init__(
         self, context: TransportContext, acceptor: PeerAcceptor, member: int, urls: Sequence[str]
     ) -> None:
-        """`acceptor` holds the member's inbound connections."""
+        """Starts connecting to `member` at its peer `urls`. `acceptor` holds the member's inbound
+        connections, which are needed if it cannot be dialed.
+        """
         self.context = context
         self.acceptor = acceptor
         self.member = member
@@ -57,7 +65,7 @@ class RemotePeer:
         self._inbound_address = ""
         """The source address of the member's inbound connection, or "" if it has none."""
         self.last_target: DialTarget = "", ""
-        """The target at which the member was last reached."""
+        """The peer URL and IP address at which the member was last dialed successfully."""
         self.control = PeerLink(self, ConnectionType.CONTROL)
         self.bulk = PeerLink(self, ConnectionType.BULK)
         self._reverse_dial_tasks = BackgroundTasks()
@@ -70,11 +78,11 @@ class RemotePeer:
 
     @property
     def dial_targets(self) -> list[DialTarget]:
-        """The targets to dial, in order.
+        """The (peer URL, IP address) pairs at which to try to reach the member, in order.
 
-        These are the membership's URLs, the URLs in the member's own hello, the source address of
-        its inbound connection, and the last target that worked. This finds a member that has moved
-        while DNS is stale, and one whose URLs were updated before it moved.
+        They come from the member list, the URLs that the member advertised in its handshake, the
+        source address of its inbound connection, and the last pair that worked. This finds a member
+        that has moved while DNS is stale, and one whose URLs were updated before it moved.
         """
         named = [(url, "") for url in dict.fromkeys((*self.urls, *self._advertised_urls))]
         host = self._inbound_address
@@ -125,8 +133,8 @@ class RemotePeer:
             link.drop_references()
 
     async def open_stream(self, purpose: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Opens a byte stream of the given connection type to the member. Raises
-        PeerUnreachableError.
+        """Opens a new connection to the member as a raw byte stream, for example for a snapshot
+        transfer. `purpose` is its `ConnectionType`. Raises PeerUnreachableError.
         """
         if self.control.is_reverse:
             try:
@@ -146,7 +154,8 @@ class RemotePeer:
     # --- reverse connections, for a member that cannot be dialed -----------------------------
 
     async def request_reverse_connection(self, purpose: int) -> PeerConnection:
-        """Returns a connection like `dial` does, but has the remote member open it.
+        """Asks the remote member, which cannot be dialed, to open a connection to this member
+        instead. Performs the handshake on it and returns it, for use as an outbound connection.
 
         Raises OSError or HandshakeRejectedError.
         """
@@ -157,7 +166,9 @@ class RemotePeer:
         return connection
 
     def start_reverse_dial(self) -> None:
-        """Opens a reverse connection in the background, at the member's request."""
+        """Dials the remote member in the background, because it cannot dial this member and has
+        asked for a connection to use as its own outbound one.
+        """
         if len(self._reverse_dial_tasks) < _MAX_REVERSE_DIALS:
             self._reverse_dial_tasks.start(self._dial_reverse())
 
@@ -225,7 +236,9 @@ class RemotePeer:
     # --- link events, which are logged when the status changes -------------------------------
 
     def on_link_connected(self) -> None:
-        """Marks the member as active once both links are connected."""
+        """Called when an outbound connection to the member is established. Once both CONTROL and
+        BULK are up, marks the member as active and calls `on_connected`.
+        """
         up = self.control.connection is not None and self.bulk.connection is not None
         if up and self._change_status(_PeerStatus.ACTIVE):
             if not self.control.is_reverse:
@@ -241,8 +254,9 @@ class RemotePeer:
             self.context.on_connected(self.member)
 
     def on_link_lost(self, link: "PeerLink", reason: str) -> None:
-        """Reports the member as unreachable after a link has lost its connection and its queued
-        messages.
+        """Called when an outbound connection to the member is lost, along with its queued messages.
+        Reports the member as unreachable, and fails the in-flight RPCs if it was the CONTROL
+        connection.
         """
         if link is self.control:
             self._fail_calls(reason)
@@ -255,15 +269,15 @@ class RemotePeer:
             )
 
     def on_dial_failed(self, error: OSError) -> None:
-        """Logs that a link failed to connect, once per distinct error."""
+        """Logs a failure to dial the member, once per distinct error."""
         if self._should_log(str(error)):
             self.context.log.warn(
                 "remote peer cannot be reached", peer_id=f"{self.member:x}", error=error
             )
 
     def on_handshake_rejected(self, error: HandshakeRejectedError) -> None:
-        """Logs a rejected handshake, and reports it if this member has been removed from the
-        cluster.
+        """Logs a rejected handshake with the remote member. If the reason is that the local member
+        was removed from the cluster, also calls `on_removed`.
         """
         if self._should_log(str(error)):
             self.context.log.warn(
@@ -286,9 +300,10 @@ class RemotePeer:
 
 
 class PeerLink:
-    """A persistent outbound CONTROL or BULK connection to a member, which reconnects with backoff.
+    """A persistent outbound connection to one member, which reconnects with backoff. Each member
+    has two: CONTROL for heartbeats, votes and RPCs, and BULK for log entries.
 
-    It is also the `FrameHandler` of that connection.
+    It is also the `FrameHandler` of its connection.
     """
 
     def __init__(self, peer: RemotePeer, purpose: ConnectionType) -> None:
@@ -300,12 +315,16 @@ class PeerLink:
         self._loop = asyncio.get_running_loop()
         self._wakeup = asyncio.Event()
         self._all_dials_refused = False
-        """Whether every dial in the current round failed with "connection refused"."""
+        """Whether every address of the member failed with "connection refused" in the current
+        reconnection attempt, which suggests that its process has exited.
+        """
         self.task = asyncio.create_task(self._reconnect_loop())
 
     @property
     def is_reverse(self) -> bool:
-        """Whether the link uses a reverse connection, because the member cannot be dialed."""
+        """Whether the current connection was opened by the remote member, because this member
+        cannot dial it.
+        """
         return self.connection is not None and self.connection.is_reverse
 
     def wake(self) -> None:
@@ -353,9 +372,9 @@ class PeerLink:
                 backoff = min(2 * backoff, limits.max_backoff)
 
     async def _connect(self, url: str, address: str) -> float | None:
-        """Connects, and waits until the connection is lost.
+        """Dials the member and waits until the connection is lost.
 
-        Returns how many seconds it lasted, or None if it could not be established.
+        Returns how many seconds the connection lasted, or None if it could not be established.
         """
         peer = self._peer
         try:
@@ -380,7 +399,9 @@ class PeerLink:
         return self._loop.time() - connected_at
 
     async def _try_reverse_connection(self) -> None:
-        """Falls back to a reverse connection until the member can be dialed."""
+        """After dialing has failed, asks the remote member to open the connection instead. That
+        connection is used until the member can be dialed again.
+        """
         peer = self._peer
         connected_at = peer.acceptor.connected_since(peer.member)
         if (
@@ -403,7 +424,9 @@ class PeerLink:
     # --- FrameHandler ------------------------------------------------------------------------
 
     def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
-        """Handles RPC responses, pongs and requests for reverse connections."""
+        """Handles the frames that the remote member sends back on an outbound connection: RPC
+        responses, pongs, and requests to open a connection for it.
+        """
         for kind, payload in frames:
             if kind == FrameKind.ANSWER and self._connection_type == ConnectionType.CONTROL:
                 self._peer.handle_response(payload)

@@ -35,16 +35,17 @@ from rusd.raft.message import (
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL, release_for_level
 
 PEER_PROTOCOL_VERSION: Final = 1
-"""The peer protocol version. Members with different versions reject each other, so it never
-changes. Protocol additions are gated by feature levels (`rusd.runtime.feature_levels`).
+"""The version of the peer wire protocol. It must never change, because members with different
+versions reject each other, which would break rolling upgrades. Protocol additions are enabled by
+cluster feature levels instead (`rusd.runtime.feature_levels`).
 """
 HELLO_MAGIC: Final = 0x72757364
 MAX_HELLO_BYTES: Final = 16 << 10
 MAX_TERM_OR_INDEX: Final = (1 << 63) - 1
 """The largest valid Raft term or log index."""
 MAX_MESSAGE_HEADER_BYTES: Final = 128 << 10
-"""Maximum size of a Raft message without its entries' data. A message with `MAX_MESSAGE_ENTRIES`
-entries fits.
+"""Maximum encoded size of a Raft message, not counting its entries' payloads. It is large enough
+for the metadata of `MAX_MESSAGE_ENTRIES` entries.
 """
 
 PEER_FRAME_HEADER_BYTES: Final = 5
@@ -54,11 +55,17 @@ _pack_message_header: Final = Struct(">IBI").pack
 _unpack_length: Final = Struct(">I").unpack_from
 _LENGTH_BYTES: Final = 4
 _MIN_ZERO_COPY_ENTRY_BYTES: Final = 16 << 10
-"""Entries that are smaller than this on average are copied into one chunk with their message."""
+"""Minimum average entry size at which a Raft message's entry payloads are sent as separate buffers,
+without copying. Smaller entries are joined into one buffer.
+"""
 _MAX_UNJOINED_CHUNKS: Final = 1024
-"""Maximum chunks of an incomplete frame that are kept separately before they are joined."""
+"""Maximum separate socket reads buffered for an incomplete frame before they are joined into one
+bytes object, to limit per-object memory overhead.
+"""
 _BYTES_PER_CLOCK_CHECK: Final = 1 << 10
-"""Bytes of frames yielded between two checks of the clock, which is a few dozen small frames."""
+"""`FrameReader.frames` checks its time limit only after this many bytes (a few dozen small frames),
+to avoid reading the clock for every frame.
+"""
 
 
 class FrameKind(IntEnum):
@@ -73,31 +80,41 @@ class FrameKind(IntEnum):
     CALL = 7
     ANSWER = 8
     LEND = 9
-    """Requests that the dialing member open a reverse connection (type LENT)."""
+    """Asks the receiver to open a new connection to the sender, because the sender cannot dial it.
+    The new connection has the type `ConnectionType.LENT`.
+    """
 
 
 class ConnectionType(IntEnum):
-    """What a peer connection is used for, as declared in its hello."""
+    """What a peer connection is used for. The dialing side declares it in its handshake request."""
 
     CONTROL = 1
-    """RPCs, and Raft messages that must not wait behind log entries, from the dialing member."""
+    """Carries the dialing member's RPCs, and its Raft messages that must not wait behind log
+    entries, such as heartbeats and votes.
+    """
     BULK = 2
-    """Raft messages that carry log entries, from the dialing member."""
+    """Carries the dialing member's potentially large Raft messages: appends, forwarded proposals
+    and snapshot messages.
+    """
     ASK = 3
-    """RPCs to public methods, from a process that is not a member."""
+    """Carries RPCs from a process that is not a cluster member, such as a joining one. Only methods
+    registered as public may be called.
+    """
     SNAPSHOT = 4
     """A bidirectional byte stream for a snapshot transfer, which has its own protocol."""
     LENT = 5
-    """A reverse connection, opened for a member that cannot dial this one. After the WELCOME that
-    member sends its own hello, and the connection behaves as if it had dialed.
+    """A reverse connection: member A opens it for member B, which cannot dial A. After accepting
+    it, B sends its own handshake request, and the connection then behaves as if B had dialed.
     """
 
 
 class PeerMethod(IntEnum):
-    """The RPC methods that members call on each other. Non-members may call the public ones."""
+    """The RPC methods that members call on each other. Some are public, which means that processes
+    that are not cluster members may call them too.
+    """
 
     MEMBERS = 1
-    """Public: returns the cluster ID and the member list to a joining member."""
+    """Returns the cluster ID and the member list to a joining member. Non-members may call it."""
     KEEP_ALIVE = 2
     TIME_TO_LIVE = 3
     PROMOTE = 4
@@ -106,19 +123,30 @@ class PeerMethod(IntEnum):
     STATUS = 7
     RECENT = 8
     PREPARE = 9
-    """Prepares the member's data directory for a higher feature level."""
+    """Asks a member to prepare its data directory for a higher feature level (rusd's counterpart of
+    etcd's cluster version), before an upgrade is finalized.
+    """
     REJOIN = 10
-    """Public: a member that lost its data requests a new member ID for the same peer URLs."""
+    """Requests a new member ID, with the same peer URLs, for a member that lost its data.
+    Non-members may call it.
+    """
     TOKEN = 11
-    """Public, and served only by a rejoining process: proves that it listens at its peer URLs."""
+    """Fetches the token of a process that asked to rejoin the cluster, to verify that it really
+    listens at the peer URLs that it claims. Only such a process serves it, and non-members may call
+    it.
+    """
     PROBE = 12
-    """Public: returns the state of the process and compares histories (`membership.proto`)."""
+    """Returns the state of a process and its data, and whether its committed Raft log has diverged
+    from the caller's (`membership.proto`). Non-members may call it.
+    """
     REPLACE = 13
     """A member with corrupt data requests that the leader replace it with a learner."""
     ARCHIVE_FLAGS = 14
-    """Returns the archive settings from the member's flags (`archive.proto`)."""
+    """Returns the continuous backup (archive) settings from the member's command-line flags
+    (`archive.proto`).
+    """
     ARCHIVE_STATUS = 15
-    """Returns the leader's archive status."""
+    """Returns the leader's status of continuous backup (archiving)."""
 
 
 class RejectReason(IntEnum):
@@ -128,7 +156,9 @@ class RejectReason(IntEnum):
     """The protocol versions differ, or the cluster requires a newer rusd version."""
     CLUSTER_MISMATCH = 2
     WRONG_MEMBER = 3
-    """The hello is addressed to a different member ID."""
+    """The member that answered at the peer URL has a different member ID than the dialing member
+    expected.
+    """
     REMOVED = 4
     """The dialing member has been removed from the cluster."""
     UNKNOWN_MEMBER = 5
@@ -138,19 +168,22 @@ class RejectReason(IntEnum):
     CERTIFICATE = 8
     """The dialed member does not accept the dialing member's certificate."""
     HISTORY_CONFLICT = 9
-    """The two members have committed different entries (`rusd.raft.history`)."""
+    """The two members' Raft logs have diverged: they committed different entries at the same index
+    (`rusd.raft.history`).
+    """
 
 
 BULK_KINDS: Final = frozenset((MessageKind.APPEND, MessageKind.SNAPSHOT, MessageKind.PROPOSE))
-"""Raft message types that are sent on the BULK connection. All others use CONTROL. Each connection
-preserves order, so heartbeats, votes and acknowledgements can overtake appends.
+"""The Raft message types that can be large, and so are sent on a separate (BULK) connection. All
+others use the CONTROL connection, so heartbeats, votes and acknowledgements never wait behind
+appends, and may overtake them.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The handshake request, which is the dialing side's first frame. Non-members send 0 for all
-    IDs.
+    """The peer handshake request, which is the dialing side's first frame. A process that is not a
+    cluster member sends 0 for all IDs.
     """
 
     purpose: int
@@ -161,14 +194,20 @@ class Hello:
     peer_urls: tuple[str, ...] = ()
     protocol: int = PEER_PROTOCOL_VERSION
     level: int = MAX_FEATURE_LEVEL
-    """The highest feature level that the sender supports."""
+    """The highest feature level (rusd's counterpart of etcd's cluster version) that the sender
+    supports.
+    """
     position: Position = field(default_factory=Position)
-    """The position of the sender's last committed entry."""
+    """The position of the sender's last committed Raft log entry. The receiver uses it to detect
+    that their logs have diverged.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class HelloResponse:
-    """The response that accepts a hello, with the dialed member's cluster ID and member ID."""
+    """The response that accepts a peer handshake. It carries the dialed member's cluster ID, member
+    ID, version and last committed log position.
+    """
 
     cluster: int
     member: int
@@ -179,13 +218,19 @@ class HelloResponse:
 
 
 class CommittedHistory(Protocol):
-    """A member's committed log, as the handshake compares it. `RawNode` implements this."""
+    """The view of a member's committed Raft log that the peer handshake uses to detect diverged
+    logs. `RawNode` implements it.
+    """
 
     def position(self) -> Position:
-        """Returns the position of the last committed entry."""
+        """Returns the position of the last committed Raft log entry: its index, and IDs that
+        identify the log up to it.
+        """
 
     def compare(self, other: Position) -> Relation:
-        """Compares the committed log with another member's position."""
+        """Returns whether this member's committed Raft log contains another member's last committed
+        position `other`, has diverged from it, or is too short to tell.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +245,9 @@ class RpcRequest:
 
 @dataclass(frozen=True, slots=True)
 class RpcResponse:
-    """The response to the RPC with the same `number`: `body` on success, or `error` on failure."""
+    """The response to a peer RPC: `body` on success, or `error` on failure. `number` is the call ID
+    of the matching `RpcRequest`.
+    """
 
     number: int
     body: bytes = b""
@@ -231,7 +278,9 @@ _ETCD_HINT: Final = "if the peer is etcd, note that etcd and rusd members cannot
 
 
 def _describe_oversized_frame(start: bytes, length: int) -> str:
-    """Explains a frame over the size limit, whose first bytes often belong to another protocol."""
+    """Returns the error message for a frame whose length exceeds the limit. If its first bytes,
+    `start`, show that the sender is speaking TLS or HTTP instead, the message says so.
+    """
     if start.startswith(_TLS_RECORD_PREFIX):
         return "received a TLS handshake on a peer URL without TLS"
     if start.startswith(_HTTP_REQUEST_PREFIXES):
@@ -254,7 +303,7 @@ class FrameReader:
         self._joined_chunks = 0  # leading chunks that were joined from small ones
         self._position = 0  # offset of the first unconsumed byte in the first chunk
         self.buffered_bytes = 0
-        """Number of buffered bytes that have not been yielded yet."""
+        """Number of received bytes that `frames` has not yet returned as part of a frame."""
         self._needed_bytes = PEER_FRAME_HEADER_BYTES
 
     def feed(self, data: bytes) -> None:
@@ -264,20 +313,24 @@ class FrameReader:
 
     @property
     def is_ready(self) -> bool:
-        """Whether `frames` can make progress, because a frame or a frame header is complete."""
+        """Whether enough bytes are buffered for `frames` to parse the next frame header, or to
+        return the frame whose header it has parsed.
+        """
         return self.buffered_bytes >= self._needed_bytes
 
     @property
     def needed_bytes(self) -> int:
-        """Total size of the incomplete frame, or the header size while its header is incomplete."""
+        """How many bytes must be buffered before parsing can continue: the total size of the next
+        frame, or only the header size if the header has not been parsed yet.
+        """
         return self._needed_bytes
 
     def frames(self, seconds: float = inf) -> FrameIterator:
-        """Yields the kind and payload of complete frames for about `seconds`, and at least one if
-        there is any.
+        """Yields (kind, payload) for each complete buffered frame. Stops after about `seconds`, but
+        never before the first frame.
 
         Remaining frames are yielded by the next call. Raises PeerProtocolError if a payload exceeds
-        the limit.
+        `limit`.
         """
         if self.buffered_bytes < self._needed_bytes:
             self._join_small_chunks()
@@ -322,8 +375,8 @@ class FrameReader:
         self._needed_bytes = PEER_FRAME_HEADER_BYTES
 
     def _join_small_chunks(self) -> None:
-        """Joins a large frame's chunks when there are many. One-byte chunks would use 40 times the
-        memory.
+        """Joins the buffered socket reads of an incomplete frame once there are many of them.
+        Otherwise a frame that arrives one byte at a time would use 40 times its size in memory.
         """
         first = self._joined_chunks
         if len(self._chunks) - first > _MAX_UNJOINED_CHUNKS:
@@ -344,17 +397,17 @@ class FrameReader:
 
 
 def encode_position(position: Position) -> pb.Position:
-    """Returns the protobuf form of a position."""
+    """Converts a committed Raft log `Position` to its protobuf message."""
     return pb.Position(index=position.index, epoch=position.epoch, incarnation=position.incarnation)
 
 
 def decode_position(message: pb.Position) -> Position:
-    """Converts a protobuf position to a `Position`."""
+    """Converts a protobuf message to a committed Raft log `Position`."""
     return Position(message.index, message.epoch, message.incarnation)
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """Encodes a HELLO frame."""
+    """Encodes a peer handshake request as a HELLO frame."""
     message = pb.Hello(
         magic=HELLO_MAGIC,
         protocol=hello.protocol,
@@ -371,7 +424,9 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(kind: int, payload: memoryview) -> Hello:
-    """Decodes a connection's first frame. Raises PeerProtocolError if it is not a valid hello."""
+    """Decodes a peer connection's first frame as a handshake request. Raises PeerProtocolError if
+    it is anything else.
+    """
     try:
         message = _parse_protobuf(pb.Hello, payload)
     except PeerProtocolError:
@@ -392,7 +447,7 @@ def decode_hello(kind: int, payload: memoryview) -> Hello:
 
 
 def encode_hello_response(welcome: HelloResponse) -> bytes:
-    """Encodes the WELCOME frame that accepts a hello."""
+    """Encodes the response that accepts a peer handshake, as a WELCOME frame."""
     message = pb.Welcome(
         protocol=welcome.protocol,
         version=welcome.version,
@@ -405,7 +460,7 @@ def encode_hello_response(welcome: HelloResponse) -> bytes:
 
 
 def encode_rejection(rejection: HandshakeRejectedError) -> bytes:
-    """Encodes the REFUSED frame that rejects a hello."""
+    """Encodes the response that rejects a peer handshake, as a REFUSED frame."""
     message = pb.Refusal(reason=rejection.reason, text=str(rejection))
     return encode_peer_frame(FrameKind.REFUSED, message.SerializeToString())
 
@@ -413,16 +468,17 @@ def encode_rejection(rejection: HandshakeRejectedError) -> bytes:
 BAD_CERTIFICATE_FRAME: Final = encode_rejection(
     HandshakeRejectedError(RejectReason.CERTIFICATE, "remote error: tls: bad certificate")
 )
-"""The frame sent instead of a TLS alert when a peer's certificate is rejected after the
-handshake.
+"""The rejection frame sent to a peer whose certificate is found unacceptable after the TLS
+handshake has completed. It takes the place of a TLS "bad certificate" alert.
 """
 
 
 def check_compatible(other: Hello | HelloResponse, purpose: int, expected: int, level: int) -> None:
-    """Raises HandshakeRejectedError if the other side is incompatible with this cluster.
+    """Raises HandshakeRejectedError if the peer that sent the handshake message `other` is
+    incompatible with this cluster.
 
-    It must use the same protocol version, support the feature level `level`, and have the cluster
-    ID `expected`. The cluster ID is not checked for non-member connections.
+    The peer must use the same protocol version, support the cluster's `feature_level`, and have
+    `expected_cluster_id`. The cluster ID is not checked on connections from non-members.
     """
     if other.protocol != PEER_PROTOCOL_VERSION:
         text = f"peer protocol {other.protocol} instead of {PEER_PROTOCOL_VERSION}"
@@ -439,10 +495,11 @@ def check_compatible(other: Hello | HelloResponse, purpose: int, expected: int, 
 
 
 def check_history(history: CommittedHistory | None, other: Position) -> None:
-    """Raises HandshakeRejectedError if the other member's position conflicts with the committed
-    log.
+    """Raises HandshakeRejectedError if another member's Raft log has diverged from the local
+    committed log `history`. `other` is that member's last committed position.
 
-    Both sides of a connection call this, so the one with the longer history detects any conflict.
+    Only the member with the longer log can detect a divergence, so both sides of a connection call
+    this.
     """
     if history is not None and history.compare(other) is Relation.CONFLICTS:
         text = "the members have conflicting histories: run `rusd conflict show`"
@@ -450,16 +507,18 @@ def check_history(history: CommittedHistory | None, other: Position) -> None:
 
 
 def decode_rejection(payload: memoryview) -> HandshakeRejectedError:
-    """Decodes the payload of a REFUSED frame into the error to raise."""
+    """Decodes a handshake rejection (the payload of a REFUSED frame), and returns it as an
+    exception for the caller to raise.
+    """
     message = _parse_protobuf(pb.Refusal, payload)
     return HandshakeRejectedError(message.reason, message.text)
 
 
 def decode_hello_response(kind: int, payload: memoryview) -> HelloResponse:
-    """Decodes the response to a hello.
+    """Decodes the response to a peer handshake request.
 
-    Raises HandshakeRejectedError for a REFUSED frame, and PeerProtocolError for anything else but a
-    valid WELCOME.
+    Raises HandshakeRejectedError if the peer rejected the handshake, and PeerProtocolError if the
+    frame is not a valid response.
     """
     if kind == FrameKind.REFUSED:
         raise decode_rejection(payload)
@@ -480,7 +539,9 @@ def decode_hello_response(kind: int, payload: memoryview) -> HelloResponse:
 
 
 def encode_message(message: Message) -> list[bytes]:
-    """Encodes a Raft message as a MESSAGE frame, in chunks so that large entries are not copied."""
+    """Encodes a Raft message as a MESSAGE frame. Returns the frame as a list of buffers, so that
+    large entry payloads are not copied.
+    """
     encoded = pb.Message(
         kind=message.kind,
         to=message.to,

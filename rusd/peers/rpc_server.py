@@ -28,7 +28,9 @@ class RpcDispatcher:
 
     context: TransportContext
     all_tasks: set[asyncio.Task[None]]
-    """The running RPC tasks of all connections."""
+    """The running RPC handler tasks of all peer connections. The set is shared, so that shutdown
+    can cancel them all.
+    """
     connection: PeerConnection
     member: int
     max_calls: int
@@ -39,8 +41,9 @@ class RpcDispatcher:
     _queued_bytes: int = 0
 
     def dispatch(self, call: RpcRequest, handler: RpcHandler | None) -> None:
-        """Starts or queues a call. If `handler` is None, an error response is sent with the next
-        flush.
+        """Runs `handler` for an incoming RPC, or queues the call if too many are running. A
+        `handler` of None means an unknown method: an error response is queued, and the caller must
+        flush the connection.
         """
         if handler is None:
             self._send(RpcResponse(call.number, error=f"unknown method {call.method}"))
@@ -56,7 +59,9 @@ class RpcDispatcher:
 
     @property
     def _has_capacity(self) -> bool:
-        """Whether another call may run without exceeding the limits."""
+        """Whether another RPC may start, given the limits on the number and total request size of
+        this connection's running RPCs.
+        """
         return not self._is_full(len(self.tasks), self._running_bytes)
 
     def _is_full(self, calls: int, size: int) -> bool:

@@ -101,15 +101,15 @@ class PeerTransport:
         )
         self._peers: dict[int, RemotePeer] = {}
         self._unknown_members: set[int] = set()
-        """Connected members that are not in the local membership yet. Messages are sent to them as
-        to any other member.
+        """IDs of connected peers that claim to be members, but are not in the local member list
+        yet. Raft messages are sent to them as to any other member.
         """
         self._closing_tasks = BackgroundTasks()
         self._listeners: list[Listener] = []
         self._pending_unreachable: dict[int, None] = {}
         self.is_undialable = False
-        """Whether members that this one can reach have been unable to dial it for over
-        `read_timeout`.
+        """Whether this member's peer URLs appear to be unreachable: for longer than `read_timeout`,
+        some member that it is connected to has not dialed it back.
         """
         self._undialable_since = inf
         self._stopped = False
@@ -175,12 +175,14 @@ class PeerTransport:
                     link.connection.abort(reason)
 
     def set_cluster_level(self, level: int) -> None:
-        """Sets the cluster's feature level. Members that do not support it are rejected."""
+        """Sets the cluster's current feature level (rusd's counterpart of etcd's cluster version).
+        Later handshakes with members that do not support it are rejected.
+        """
         self._context.cluster_level = level
 
     def supported_level(self, member: int) -> int | None:
-        """Returns the highest feature level that a member supports, or None if it is not
-        connected.
+        """Returns the highest feature level (comparable to etcd's cluster version) that `member`
+        supports, or None if it is not connected.
         """
         return (
             self._context.peer_levels.get(member) if self.active_since(member) is not None else None
@@ -232,7 +234,8 @@ class PeerTransport:
         return await peer.call(method, body, timeout)
 
     def register_stream_handler(self, purpose: int, handler: PeerStreamHandler) -> None:
-        """Registers the handler for inbound byte streams of a connection type.
+        """Registers the handler for inbound raw byte streams, such as snapshot transfers, whose
+        `ConnectionType` is `purpose`.
 
         Each stream runs `handler(member, reader, writer)`, and is closed when that returns. The
         handler is cancelled if the member leaves the cluster or the transport stops.
@@ -242,9 +245,10 @@ class PeerTransport:
     async def open_stream(
         self, member: int, purpose: int
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Opens a byte stream to a member. The caller must apply its own timeouts to the stream.
+        """Opens a new connection to `member` as a raw byte stream, for example for a snapshot
+        transfer. `purpose` is its `ConnectionType`.
 
-        Raises PeerUnreachableError.
+        The caller must apply its own timeouts to the stream. Raises PeerUnreachableError.
         """
         peer = self._peers.get(member)
         if peer is None:
@@ -360,8 +364,8 @@ class PeerTransport:
         self._check_timer = self._loop.call_later(interval, self._check_connections)
 
     def _check_dialable(self, now: float) -> None:
-        """Updates `is_undialable`, and logs a warning when reachable members cannot dial
-        this one.
+        """Detects that other members cannot dial this one although it can reach them. If that lasts
+        longer than `read_timeout`, sets `is_undialable` and logs a warning.
         """
         reached = [
             member for member, peer in self._peers.items() if peer.control.connected_at is not None
