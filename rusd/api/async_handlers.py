@@ -39,24 +39,24 @@ class HandlerTasks:
         self._channel = channel
         self._open_calls: set[_CallTask] = set()
 
-    def method(self, path: str, request: type[M], handler: AsyncHandler[M]) -> StreamMethod:
+    def method(self, path: str, request_type: type[M], handler: AsyncHandler[M]) -> StreamMethod:
         """Returns a gRPC method that runs `handler` in a new task for each call.
 
         Even a unary RPC is registered as a streaming method, because only a stream learns that its
         client has disconnected.
         """
 
-        def opened(stream: ServerStream) -> StreamHandler:
+        def open_call(stream: ServerStream) -> StreamHandler:
             client = LocalClient(self._channel, stream)
 
-            def begin(data: bytes, send: SendResponse) -> BoundHandler:
-                return partial(handler, client, request.FromString(data), send)
+            def bind_handler(data: bytes, send: SendResponse) -> BoundHandler:
+                return partial(handler, client, request_type.FromString(data), send)
 
-            task = _CallTask(stream, begin, self._open_calls.discard)
+            task = _CallTask(stream, bind_handler, self._open_calls.discard)
             self._open_calls.add(task)
             return task
 
-        return StreamMethod(path, opened)
+        return StreamMethod(path, open_call)
 
     def stop(self) -> None:
         """Ends all open calls with "server stopped"."""

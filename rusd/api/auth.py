@@ -76,9 +76,9 @@ class AuthService:
         headers: ResponseHeaderCache,
         log: Logger,
     ) -> None:
-        self._pipeline, self._keyspace, self._reads = proposer, keyspace, reads
+        self._proposer, self._keyspace, self._reads = proposer, keyspace, reads
         self._auth_applier = auth_applier
-        self._store, self._hasher = auth_applier.store, hasher
+        self._auth_store, self._hasher = auth_applier.store, hasher
         self._headers, self._log = headers, log
         self._tasks = BackgroundTasks()
 
@@ -90,18 +90,20 @@ class AuthService:
         ]
         return [
             *changes,
-            self._read_method("AuthStatus", rpc.AuthStatusRequest.FromString, self._status),
+            self._read_method("AuthStatus", rpc.AuthStatusRequest.FromString, self._auth_status),
             self._read_method("UserGet", rpc.AuthUserGetRequest.FromString, self._user_get),
             self._read_method("UserList", rpc.AuthUserListRequest.FromString, self._user_list),
             self._read_method("RoleGet", rpc.AuthRoleGetRequest.FromString, self._role_get),
             self._read_method("RoleList", rpc.AuthRoleListRequest.FromString, self._role_list),
-            self._hashing_method("UserAdd", rpc.AuthUserAddRequest.FromString, self._user_add),
-            self._hashing_method(
+            self._password_hashing_method(
+                "UserAdd", rpc.AuthUserAddRequest.FromString, self._user_add
+            ),
+            self._password_hashing_method(
                 "UserChangePassword",
                 rpc.AuthUserChangePasswordRequest.FromString,
                 self._user_change_password,
             ),
-            self._hashing_method(
+            self._password_hashing_method(
                 "Authenticate", rpc.AuthenticateRequest.FromString, self._authenticate
             ),
         ]
@@ -113,7 +115,7 @@ class AuthService:
 
         def handle(calls: list[UnaryCall]) -> None:
             for connection, stream, message, request in parse_calls(calls, AUTH_PARSERS[kind]):
-                self._pipeline.propose(kind, message, request, connection, stream)
+                self._proposer.propose(kind, message, request, connection, stream)
 
         return handle
 
@@ -144,12 +146,14 @@ class AuthService:
 
         return UnaryMethod(_SERVICE + name, handle)
 
-    def _status(self, _: AuthIdentity | None, __: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
+    def _auth_status(
+        self, _: AuthIdentity | None, __: rpc.AuthStatusRequest
+    ) -> rpc.AuthStatusResponse:
         """Handles AuthStatus: returns whether auth is enabled, and the auth revision. Any client
         may call it, as in etcd since 3.6.
         """
         return rpc.AuthStatusResponse(
-            enabled=self._store.enabled, authRevision=self._store.revision
+            enabled=self._auth_store.enabled, authRevision=self._auth_store.revision
         )
 
     def _user_get(
@@ -159,14 +163,14 @@ class AuthService:
         only themselves.
         """
         if request.name != (identity.user if identity is not None else ""):
-            self._store.check_admin(identity)
-        return rpc.AuthUserGetResponse(roles=self._store.roles_of(request.name))
+            self._auth_store.check_admin(identity)
+        return rpc.AuthUserGetResponse(roles=self._auth_store.roles_of(request.name))
 
     def _user_list(
         self, identity: AuthIdentity | None, _: rpc.AuthUserListRequest
     ) -> rpc.AuthUserListResponse:
-        self._store.check_admin(identity)
-        return rpc.AuthUserListResponse(users=self._store.users())
+        self._auth_store.check_admin(identity)
+        return rpc.AuthUserListResponse(users=self._auth_store.users())
 
     def _role_get(
         self, identity: AuthIdentity | None, request: rpc.AuthRoleGetRequest
@@ -174,20 +178,20 @@ class AuthService:
         """Handles RoleGet: returns a role's permissions. Root may query any role; other users may
         query only the roles that they have.
         """
-        user = None if identity is None else self._store.find_user(identity.user)
+        user = None if identity is None else self._auth_store.find_user(identity.user)
         if user is None or request.role not in user.roles:
-            self._store.check_admin(identity)
-        return rpc.AuthRoleGetResponse(perm=self._store.permissions(request.role))
+            self._auth_store.check_admin(identity)
+        return rpc.AuthRoleGetResponse(perm=self._auth_store.permissions(request.role))
 
     def _role_list(
         self, identity: AuthIdentity | None, _: rpc.AuthRoleListRequest
     ) -> rpc.AuthRoleListResponse:
-        self._store.check_admin(identity)
-        return rpc.AuthRoleListResponse(roles=self._store.roles())
+        self._auth_store.check_admin(identity)
+        return rpc.AuthRoleListResponse(roles=self._auth_store.roles())
 
     # Calls that wait for bcrypt.
 
-    def _hashing_method(
+    def _password_hashing_method(
         self,
         name: str,
         parse: Callable[[bytes], _Request],
@@ -232,7 +236,7 @@ class AuthService:
         request.hashedPassword = ""
         if request.password:
             await self._check_may_set_password(caller, request.password)
-            user = self._store.find_user(request.name)
+            user = self._auth_store.find_user(request.name)
             if user and await self._hasher.is_unchanged(request.password, user.password):
                 # Configuration management sets the same password repeatedly. Keeping the hash keeps
                 # the user's tokens valid.
@@ -248,7 +252,7 @@ class AuthService:
         """
         check_password_length(password)
         await self._reads.confirm()
-        self._store.check_admin(identity_of(caller))
+        self._auth_store.check_admin(identity_of(caller))
 
     def _propose(
         self,
@@ -257,7 +261,7 @@ class AuthService:
         caller: Responder,
         tag: int,
     ) -> None:
-        self._pipeline.propose(kind, request.SerializeToString(), request, caller, tag)
+        self._proposer.propose(kind, request.SerializeToString(), request, caller, tag)
 
     async def _authenticate(
         self, caller: Responder, tag: int, request: rpc.AuthenticateRequest
@@ -271,11 +275,11 @@ class AuthService:
         except AuthError as error:
             if not isinstance(error, AuthNotEnabledError):
                 # Do not log an unknown name: it may be a password, typed in place of the name.
-                logged_name = name if self._store.find_user(name) is not None else "(unknown)"
+                logged_name = name if self._auth_store.find_user(name) is not None else "(unknown)"
                 self._log.warn("invalid authentication was requested", user=logged_name)
             raise
         if tokens.signs_tokens:
-            identity = self._store.identity(name)
+            identity = self._auth_store.identity(name)
             token = await asyncio.to_thread(tokens.sign, identity)
             header = self._headers.encode(self._keyspace.revision)
             caller.reply(tag, header + rpc.AuthenticateResponse(token=token).SerializeToString())
@@ -283,12 +287,12 @@ class AuthService:
         secret = new_secret()
         login = TokenRecord(name, secret_digest(secret), sha256(hashed).digest())
         responder = _LoginResponder(caller, secret)
-        self._pipeline.propose(RequestKind.AUTHENTICATE, login.encode(), login, responder, tag)
+        self._proposer.propose(RequestKind.AUTHENTICATE, login.encode(), login, responder, tag)
 
     def _login_source(self, caller: Responder, name: str) -> LoginSource:
         remote = getattr(caller, "remote", "")
         return LoginSource(
-            client_network(remote), name if self._store.find_user(name) is not None else ""
+            client_network(remote), name if self._auth_store.find_user(name) is not None else ""
         )
 
     async def _verify_password(self, name: str, password: str, source: LoginSource) -> bytes:
@@ -304,9 +308,9 @@ class AuthService:
         """Returns a user's bcrypt password hash, or None for an unknown user. Raises `AuthError` if
         auth is disabled or the user has no password.
         """
-        if not self._store.enabled:
+        if not self._auth_store.enabled:
             raise AuthNotEnabledError
-        user = self._store.find_user(name)
+        user = self._auth_store.find_user(name)
         if user is None:
             return None
         if user.options.no_password:

@@ -75,11 +75,11 @@ class StreamIdentity:
     working after its token expires.
     """
 
-    __slots__ = ("_authenticator", "_stream", "name")
+    __slots__ = ("_authenticator", "_stream", "user_name")
 
     def __init__(self, authenticator: "Authenticator", stream: ServerStream) -> None:
         self._authenticator, self._stream = authenticator, stream
-        self.name = ""
+        self.user_name = ""
         """The name of the stream's user; empty until the stream has been authenticated."""
 
     def identity(self) -> AuthIdentity | None:
@@ -87,12 +87,12 @@ class StreamIdentity:
         anonymous. Raises `InvalidAuthTokenError`.
         """
         store = self._authenticator.store
-        if self.name:
-            return store.identity(self.name)
+        if self.user_name:
+            return store.identity(self.user_name)
         identity = self._authenticator.identify_stream(self._stream)
         # A JWT with an older auth revision may predate the user's current password.
         if identity is not None and identity.revision == store.revision:
-            self.name = identity.user
+            self.user_name = identity.user
         return identity
 
     @property

@@ -45,29 +45,29 @@ class ClusterService:
     ) -> None:
         self._reconfiguration, self._reads, self._headers = reconfiguration, reads, headers
         self._tasks = BackgroundTasks()
-        self._change_slots = asyncio.Semaphore(_MAX_CONCURRENT_CHANGES)
+        self._change_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_CHANGES)
 
     def methods(self) -> list[UnaryMethod]:
         """Returns the service's gRPC methods."""
         return [
             UnaryMethod(_SERVICE + "MemberList", self.member_list),
-            UnaryMethod(_SERVICE + "MemberAdd", self._member_add),
+            UnaryMethod(_SERVICE + "MemberAdd", self._handle_member_add),
             UnaryMethod(
                 _SERVICE + "MemberRemove",
-                self._change_handler(rpc.MemberRemoveRequest.FromString, self._remove),
+                self._change_handler(rpc.MemberRemoveRequest.FromString, self._remove_member),
             ),
             UnaryMethod(
                 _SERVICE + "MemberUpdate",
-                self._change_handler(rpc.MemberUpdateRequest.FromString, self._update),
+                self._change_handler(rpc.MemberUpdateRequest.FromString, self._update_member),
             ),
             UnaryMethod(
                 _SERVICE + "MemberPromote",
-                self._change_handler(rpc.MemberPromoteRequest.FromString, self._promote),
+                self._change_handler(rpc.MemberPromoteRequest.FromString, self._promote_member),
             ),
         ]
 
-    def _member_add(self, calls: list[UnaryCall]) -> None:
-        for joins, add in ((False, self._add), (True, self._join)):
+    def _handle_member_add(self, calls: list[UnaryCall]) -> None:
+        for joins, add in ((False, self._add_member), (True, self._add_joining_learner)):
             chosen = [call for call in calls if (JOIN_METADATA_KEY in call[2].metadata) is joins]
             self._change_handler(rpc.MemberAddRequest.FromString, add)(chosen)
 
@@ -103,7 +103,7 @@ class ClusterService:
 
         async def response(caller: Responder, tag: int, request: _Request) -> None:
             try:
-                async with self._change_slots:
+                async with self._change_semaphore:
                     response = await change(request)
             except errors.CLIENT_ERRORS as error:
                 caller.fail(tag, errors.status_of(error))
@@ -116,20 +116,20 @@ class ClusterService:
 
         return handle
 
-    async def _add(self, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
+    async def _add_member(self, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
         member, members = await self._reconfiguration.add(request.peerURLs, request.isLearner)
         return rpc.MemberAddResponse(member=member, members=members)
 
-    async def _join(self, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
+    async def _add_joining_learner(self, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
         member, members = await self._reconfiguration.add_joining_learner(request.peerURLs)
         return rpc.MemberAddResponse(member=member, members=members)
 
-    async def _remove(self, request: rpc.MemberRemoveRequest) -> rpc.MemberRemoveResponse:
+    async def _remove_member(self, request: rpc.MemberRemoveRequest) -> rpc.MemberRemoveResponse:
         return rpc.MemberRemoveResponse(members=await self._reconfiguration.remove(request.ID))
 
-    async def _update(self, request: rpc.MemberUpdateRequest) -> rpc.MemberUpdateResponse:
+    async def _update_member(self, request: rpc.MemberUpdateRequest) -> rpc.MemberUpdateResponse:
         members = await self._reconfiguration.update(request.ID, request.peerURLs)
         return rpc.MemberUpdateResponse(members=members)
 
-    async def _promote(self, request: rpc.MemberPromoteRequest) -> rpc.MemberPromoteResponse:
+    async def _promote_member(self, request: rpc.MemberPromoteRequest) -> rpc.MemberPromoteResponse:
         return rpc.MemberPromoteResponse(members=await self._reconfiguration.promote(request.ID))

@@ -22,7 +22,7 @@ class LockWaiter(NamedTuple):
     prefix: bytes
     key: bytes
     lease: int
-    revision: int
+    create_revision: int
     """The revision at which the key was created."""
     header: rpc.ResponseHeader
     """The response header of the transaction that created the waiter's key, or found that it
@@ -116,7 +116,7 @@ async def wait_until_first(client: LocalClient, waiter: LockWaiter) -> rpc.Respo
     try:
         while True:
             header, own, predecessor = await _read_key_and_predecessor(client, waiter)
-            if own is None or own.create_revision != waiter.revision:
+            if own is None or own.create_revision != waiter.create_revision:
                 return None
             if predecessor is None:
                 return header
@@ -143,7 +143,7 @@ async def _read_key_and_predecessor(
         limit=1,
         sort_order=rpc.RangeRequest.DESCEND,
         sort_target=rpc.RangeRequest.CREATE,
-        max_create_revision=waiter.revision - 1,
+        max_create_revision=waiter.create_revision - 1,
     )
     ranges = rpc.RangeRequest(key=waiter.key), predecessor_request
     response = await client.txn(

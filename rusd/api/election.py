@@ -47,7 +47,7 @@ class ElectionService:
     ) -> None:
         waiter = await enqueue_waiter(client, request.name, request.lease, request.value)
         leader = pb.LeaderKey(
-            name=request.name, key=waiter.key, rev=waiter.revision, lease=waiter.lease
+            name=request.name, key=waiter.key, rev=waiter.create_revision, lease=waiter.lease
         )
         if waiter.existing_kv is not None and waiter.existing_kv.value != request.value:
             try:

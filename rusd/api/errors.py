@@ -113,7 +113,7 @@ NOTHING_TO_DOWNGRADE: Final = Status(
     "rusd: there is nothing to downgrade: etcd cannot read this data directory. To roll back to the"
     " previous rusd version, see `rusd upgrade status`; to migrate to etcd, restore a snapshot",
 )
-NOT_FINALIZED: Final = Status(
+UPGRADE_NOT_FINALIZED: Final = Status(
     Code.FAILED_PRECONDITION,
     "rusd: this feature is unavailable until the cluster's upgrade is finalized; run"
     " `rusd upgrade status` for the remaining steps",
@@ -166,7 +166,7 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
     node.InternalReadError: INTERNAL,
     InternalError: INTERNAL,
     node.StoppedError: STOPPED,
-    node.FeatureNotEnabledError: NOT_FINALIZED,
+    node.FeatureNotEnabledError: UPGRADE_NOT_FINALIZED,
     node.DivergedError: DIVERGED,
     node.NotLeaderError: Status(Code.FAILED_PRECONDITION, "etcdserver: not leader"),
     node.BadTransfereeError: Status(Code.FAILED_PRECONDITION, "etcdserver: bad leader transferee"),

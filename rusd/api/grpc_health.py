@@ -27,13 +27,13 @@ class HealthService:
 
     def __init__(self) -> None:
         self.status = HealthCheckResponse.SERVING
-        self.watches: set[_HealthWatchStream] = set()
+        self.watch_streams: set[_HealthWatchStream] = set()
 
     def methods(self) -> list[UnaryMethod | StreamMethod]:
         """Returns the service's gRPC methods."""
         return [
             UnaryMethod(_SERVICE + "Check", self.check),
-            StreamMethod(_SERVICE + "Watch", self._open),
+            StreamMethod(_SERVICE + "Watch", self._open_watch_stream),
         ]
 
     def check(self, calls: list[UnaryCall]) -> None:
@@ -47,16 +47,16 @@ class HealthService:
     def set_not_serving(self) -> None:
         """Changes the status to NOT_SERVING, and notifies the watching clients."""
         self.status = HealthCheckResponse.NOT_SERVING
-        for watch in self.watches:
+        for watch in self.watch_streams:
             watch.send_status()
 
     def stop(self) -> None:
         """Reports NOT_SERVING, and ends all Watch streams."""
         self.set_not_serving()
-        for watch in list(self.watches):
+        for watch in list(self.watch_streams):
             watch.stop()
 
-    def _open(self, stream: ServerStream) -> StreamHandler:
+    def _open_watch_stream(self, stream: ServerStream) -> StreamHandler:
         return _HealthWatchStream(self, stream)
 
 
@@ -78,7 +78,7 @@ class _HealthWatchStream:
         status = (
             self._health.status if self._is_known_service else HealthCheckResponse.SERVICE_UNKNOWN
         )
-        self._health.watches.add(self)
+        self._health.watch_streams.add(self)
         self._stream.send(_encode_response(status))
 
     def send_status(self) -> None:
@@ -93,7 +93,7 @@ class _HealthWatchStream:
         pass
 
     def closed(self) -> None:
-        self._health.watches.discard(self)
+        self._health.watch_streams.discard(self)
 
     def writable(self) -> None:
         pass

@@ -97,7 +97,7 @@ class AdmissionInterceptor:
         """
         self._replica, self._membership = replica, membership
         self._authenticator, self._reads = authenticator, reads
-        self._catching_up: set[_PendingStream] = set()
+        self._catching_up_streams: set[_PendingStream] = set()
         """Streams that wait for this member to apply the log entries that issued their auth tokens.
         Afterwards they move to `_pending_streams`, from which they are admitted.
         """
@@ -108,7 +108,7 @@ class AdmissionInterceptor:
             election_timeout,
         )
         self._pending_streams: WeakSet[_PendingStream] = WeakSet()
-        self._grace_timer: asyncio.TimerHandle | None = None
+        self._leader_grace_timer: asyncio.TimerHandle | None = None
         """A timer that runs for one election timeout after the leader is lost. Meanwhile, new
         streams that require a leader wait instead of being rejected.
 
@@ -138,7 +138,7 @@ class AdmissionInterceptor:
         """Ends the streams that still wait for admission at shutdown, so that their clients try
         another member.
         """
-        for streams in (self._pending_streams, self._catching_up):
+        for streams in (self._pending_streams, self._catching_up_streams):
             while streams:
                 streams.pop().stream.finish(errors.STOPPED)
 
@@ -158,7 +158,7 @@ class AdmissionInterceptor:
         if self._membership.is_learner and method.path not in _LEARNER_METHODS:
             return _reject(stream, errors.NOT_SUPPORTED_FOR_LEARNER)
         requires_leader = _requires_leader(stream.head)
-        if requires_leader and self._grace_timer is not None:
+        if requires_leader and self._leader_grace_timer is not None:
             resume = partial(self._admit_stream, method, catch_up, stream)
             pending = _PendingStream(stream, resume, partial(_reject, stream, errors.NO_LEADER))
             self._pending_streams.add(pending)
@@ -167,7 +167,7 @@ class AdmissionInterceptor:
             return _reject(stream, errors.NO_LEADER)
         if (
             catch_up is _TokenCatchUp.NOT_TRIED
-            and len(self._catching_up) < _MAX_CATCHING_UP_STREAMS
+            and len(self._catching_up_streams) < _MAX_CATCHING_UP_STREAMS
             and self._authenticator.is_token_ahead(method.path, stream)
         ):
             return self._hold_until_caught_up(method, stream)
@@ -194,15 +194,15 @@ class AdmissionInterceptor:
         )
 
         def caught_up(error: Exception | None) -> None:
-            self._catching_up.discard(pending)
+            self._catching_up_streams.discard(pending)
             if error is not None:
                 self._loop.call_soon(pending.abandon)
                 return
             if not self._pending_streams:
-                self._loop.call_soon(self._release_next)
+                self._loop.call_soon(self._release_next_stream)
             self._pending_streams.add(pending)
 
-        self._catching_up.add(pending)
+        self._catching_up_streams.add(pending)
         self._reads.wait(caught_up)
         return pending
 
@@ -218,20 +218,20 @@ class AdmissionInterceptor:
             self._no_leader_timer = self._loop.call_later(
                 self._no_leader_timeout_s, self._end_require_leader_streams
             )
-            self._grace_timer = self._loop.call_later(
+            self._leader_grace_timer = self._loop.call_later(
                 self._leader_grace_period_s, self._end_grace_period
             )
 
     def _end_grace_period(self) -> None:
-        if self._grace_timer is not None:
-            self._grace_timer.cancel()
-            self._grace_timer = None
-            self._loop.call_soon(self._release_next)
+        if self._leader_grace_timer is not None:
+            self._leader_grace_timer.cancel()
+            self._leader_grace_timer = None
+            self._loop.call_soon(self._release_next_stream)
 
-    def _release_next(self) -> None:
+    def _release_next_stream(self) -> None:
         """Retries the admission of one pending stream per event loop iteration."""
-        if self._pending_streams and self._grace_timer is None:
-            self._loop.call_soon(self._release_next)
+        if self._pending_streams and self._leader_grace_timer is None:
+            self._loop.call_soon(self._release_next_stream)
             self._pending_streams.pop().release()
 
     def _admit_calls(self, path: str, calls: list[UnaryCall]) -> list[UnaryCall]:
@@ -345,12 +345,12 @@ class _PendingStream:
         """
         self._replay_to_handler(self._on_abandon)
 
-    def _replay_to_handler(self, open_: Callable[[], StreamHandler]) -> None:
+    def _replay_to_handler(self, open_handler: Callable[[], StreamHandler]) -> None:
         messages, self._messages = self._messages, []
         if self._handler is not None or not _is_open(self.stream):
             return
         try:
-            self._handler = open_()
+            self._handler = open_handler()
             for data in messages:
                 if _is_open(self.stream):
                     self._handler.message(data)

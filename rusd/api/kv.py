@@ -68,8 +68,8 @@ _RANGE_PATH: Final = _SERVICE + "Range"
 # and ends with _SERIALIZABLE_FIELD if that option is set too. So a message is a point read if it
 # starts with the tag and the length covers the rest. The test is repeated inline because it runs
 # for every read, and a function call would double its cost where this module is not compiled.
-_KEY_TAG: Final = 0x0A
-_VARINT_LIMIT: Final = 128
+_KEY_FIELD_TAG: Final = 0x0A
+_ONE_BYTE_VARINT_LIMIT: Final = 128
 """The smallest number that does not fit a one-byte varint."""
 _SERIALIZABLE_FIELD: Final = b"\x38\x01"
 
@@ -94,7 +94,7 @@ class KVService:
     ) -> None:
         self._authenticator, self._authorizer = authenticator, authenticator.authorizer
         self._auth_store = self._authorizer.store
-        self._pipeline, self._compactor, self._headers = proposer, compactor, headers
+        self._proposer, self._compactor, self._headers = proposer, compactor, headers
         self._slow_log, self._reads, self._replica = slow_log, reads, replica
         self._keyspace = keyspace
         self._max_request_bytes, self._max_txn_ops = max_request_bytes, max_txn_ops
@@ -112,7 +112,7 @@ class KVService:
 
     def put(self, calls: list[UnaryCall]) -> None:
         """Validates and proposes Put calls."""
-        propose, max_request_bytes = self._pipeline.propose, self._max_request_bytes
+        propose, max_request_bytes = self._proposer.propose, self._max_request_bytes
         for connection, stream, _, message in calls:
             try:
                 request = parse_put(message)
@@ -126,7 +126,7 @@ class KVService:
                 propose(RequestKind.PUT, message, request, connection, stream)
             else:
                 connection.fail(stream, error)
-        self._pipeline.flush()
+        self._proposer.flush()
 
     def range(self, calls: list[UnaryCall]) -> None:
         """Serves Range calls. Linearizable ones wait for ReadIndex, unless this is the
@@ -168,15 +168,19 @@ class KVService:
         header = self._headers.encode(keyspace.revision)
         for connection, stream, head, message in calls:
             size = len(message)
-            # Most reads are point reads. Recognizing them by their bytes (see `_KEY_TAG`) saves a
+            # Most reads are point reads. Recognizing them by their bytes (see `_KEY_FIELD_TAG`) saves a
             # third of their cost.
             try:
-                if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
+                if (
+                    size > 2
+                    and message[0] == _KEY_FIELD_TAG
+                    and message[1] == size - 2 < _ONE_BYTE_VARINT_LIMIT
+                ):
                     encoded_kv = get(message[2:])
                 elif (
                     size > 4
-                    and message[0] == _KEY_TAG
-                    and message[1] == size - 4 < _VARINT_LIMIT
+                    and message[0] == _KEY_FIELD_TAG
+                    and message[1] == size - 4 < _ONE_BYTE_VARINT_LIMIT
                     and message[-2:] == _SERIALIZABLE_FIELD
                 ):
                     encoded_kv = get(message[2:-2])
@@ -201,7 +205,11 @@ class KVService:
         `message`. An invalid request raises nothing here; validation rejects it later.
         """
         size = len(message)
-        if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
+        if (
+            size > 2
+            and message[0] == _KEY_FIELD_TAG
+            and message[1] == size - 2 < _ONE_BYTE_VARINT_LIMIT
+        ):
             self._auth_store.check(identity, READ, message[2:], b"")
             return
         try:
@@ -265,7 +273,7 @@ class KVService:
             if error is None and len(message) > self._max_request_bytes:
                 error = errors.REQUEST_TOO_LARGE
             if error is None:
-                self._pipeline.propose(
+                self._proposer.propose(
                     RequestKind.DELETE_RANGE, message, request, connection, stream
                 )
             else:
@@ -276,7 +284,7 @@ class KVService:
 
         A read-only transaction whose compares cover many keys is proposed too.
         """
-        propose = self._pipeline.propose
+        propose = self._proposer.propose
         max_request_bytes, max_txn_ops = self._max_request_bytes, self._max_txn_ops
         for connection, stream, _, message in calls:
             # Like `parse_txn`, but a message that would be slow to parse is rejected first.
@@ -304,7 +312,7 @@ class KVService:
                 connection.fail(stream, errors.REQUEST_TOO_LARGE)
             else:
                 propose(RequestKind.TXN, message, plan, connection, stream)
-        self._pipeline.flush()
+        self._proposer.flush()
 
     def _on_txn_read_index(
         self, connection: UnaryClient, stream: int, plan: TxnPlan, error: Exception | None
@@ -334,13 +342,17 @@ class KVService:
             caller: Responder = connection
             if request.physical:
                 caller = _PhysicalCompactionWaiter(connection, self._compactor)
-            self._pipeline.propose(RequestKind.COMPACT, message, request, caller, stream)
+            self._proposer.propose(RequestKind.COMPACT, message, request, caller, stream)
 
 
 def _is_serializable(message: bytes) -> bool:
     """Returns whether a RangeRequest needs no ReadIndex: it is serializable or invalid."""
     size = len(message)
-    if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
+    if (
+        size > 2
+        and message[0] == _KEY_FIELD_TAG
+        and message[1] == size - 2 < _ONE_BYTE_VARINT_LIMIT
+    ):
         return False  # a point read without options
     try:
         request = RangeRequest.FromString(message)
@@ -390,7 +402,7 @@ class _RangeStream:
         self._replica, self._reads = replica, reads
         self._header = b""
         self._chunks: Generator[bytes, None, bytes] | None = None
-        self._scheduled = self._closed = False
+        self._is_chunk_scheduled = self._closed = False
 
     def message(self, data: bytes) -> None:
         try:
@@ -429,18 +441,18 @@ class _RangeStream:
         self._chunks = None
 
     def writable(self) -> None:
-        self._schedule()
+        self._schedule_next_chunk()
 
-    def _schedule(self) -> None:
-        if not self._scheduled:
-            self._scheduled = True
+    def _schedule_next_chunk(self) -> None:
+        if not self._is_chunk_scheduled:
+            self._is_chunk_scheduled = True
             current_read_scheduler().schedule_next_step(self._send_next_chunk)
 
     def _send_next_chunk(self) -> None:
         """Sends the next chunk of the range's keys. If the client is not reading, it sends nothing,
         and is scheduled again once the stream is writable.
         """
-        self._scheduled = False
+        self._is_chunk_scheduled = False
         if self._chunks is None or self._stream.congested:
             return
         try:
@@ -463,7 +475,7 @@ class _RangeStream:
         else:
             if chunk:
                 self._send(chunk)
-            self._schedule()
+            self._schedule_next_chunk()
 
     def _send(self, response: bytes) -> None:
         self._stream.send(b"\x0a", varint(len(response)), response)

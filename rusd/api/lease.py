@@ -70,7 +70,7 @@ class LeaseService:
         self.auth_store = self.authorizer.store
         self.lessor, self.expirer, self.renewer = lessor, expirer, renewer
         self.replica, self._keyspace, self._reads = replica, keyspace, reads
-        self._pipeline, self._headers, self._min_ttl = proposer, headers, min_ttl
+        self._proposer, self._headers, self._min_ttl = proposer, headers, min_ttl
         self.streams: set[KeepAliveStream] = set()
         self.auth_store.on_change.append(self._recheck_permissions)
 
@@ -111,7 +111,7 @@ class LeaseService:
             if not request.ID or ttl != request.TTL:
                 request.ID, request.TTL = request.ID or self._unused_lease_id(), ttl
                 message = request.SerializeToString()
-            self._pipeline.propose(RequestKind.LEASE_GRANT, message, request, connection, stream)
+            self._proposer.propose(RequestKind.LEASE_GRANT, message, request, connection, stream)
 
     def _unused_lease_id(self) -> int:
         while (lease := _random_bits(63)) == 0 or lease in self.lessor:
@@ -123,7 +123,7 @@ class LeaseService:
         for connection, stream, message, request in parse_calls(
             calls, LeaseRevokeRequest.FromString
         ):
-            self._pipeline.propose(RequestKind.LEASE_REVOKE, message, request, connection, stream)
+            self._proposer.propose(RequestKind.LEASE_REVOKE, message, request, connection, stream)
 
     def time_to_live(self, calls: list[UnaryCall]) -> None:
         """Serves LeaseTimeToLive calls with the remaining TTL according to the leader."""
@@ -142,13 +142,13 @@ class LeaseService:
             connection.fail(stream, errors.status_of(response))
             return
 
-        def show(_: None) -> None:
+        def respond(_: None) -> None:
             connection.reply(stream, self.header() + response.SerializeToString())
 
         if self.auth_store.enabled and response.keys:
-            self._authorize_keys(connection, stream, [response.keys], show)
+            self._authorize_keys(connection, stream, [response.keys], respond)
         else:
-            show(None)
+            respond(None)
 
     def _authorize_keys(
         self,
@@ -182,15 +182,15 @@ class LeaseService:
         def reply(body: bytes) -> None:
             connection.reply(stream, self.header() + body)
 
-        def show(_: None) -> None:
+        def respond(_: None) -> None:
             run_incremental_read(
                 _encode_lease_list(ids), connection, stream, reply, self._keyspace.on_corruption
             )
 
         if self.auth_store.enabled:
-            self._authorize_keys(connection, stream, self._attached_keys(ids), show)
+            self._authorize_keys(connection, stream, self._attached_keys(ids), respond)
         else:
-            show(None)
+            respond(None)
 
     def _attached_keys(self, ids: list[int]) -> Iterator[tuple[bytes, ...]]:
         """Lazily yields the attached keys of each lease that still exists."""
@@ -239,7 +239,7 @@ class KeepAliveStream:
         self._stream, self._streams = stream, service.streams
         self._lessor, self._expirer = service.lessor, service.expirer
         self._replica, self._renewer = service.replica, service.renewer
-        self._header: Callable[[], bytes] = service.header
+        self._encode_header: Callable[[], bytes] = service.header
         self._user = StreamIdentity(service.authenticator, stream)
         self._authorizer, self._auth_store = service.authorizer, service.auth_store
         self._deferred_leases: dict[int, None] = {}
@@ -353,7 +353,7 @@ class KeepAliveStream:
             if len(self._deferred_leases) > _MAX_DEFERRED_RESPONSES:
                 self.finish(errors.REQUEST_TOO_MANY_REQUESTS)
             return
-        self._stream.send(self._header(), _encode_keep_alive_response(lease, ttl))
+        self._stream.send(self._encode_header(), _encode_keep_alive_response(lease, ttl))
 
     def _finish_if_done(self) -> None:
         if self._half_closed and not self._pending_renewals and not self._deferred_leases:

@@ -42,7 +42,7 @@ class LocalClient:
         self._channel, self._metadata = channel, stream.head.metadata
         self._origin = InProcessPeer(stream.connection.common_name)
 
-    async def _call(self, path: bytes, request: Message, response: type[M]) -> M:
+    async def _call(self, path: bytes, request: Message, response_type: type[M]) -> M:
         """Makes a unary call and returns its response."""
         future: asyncio.Future[bytes | Status] = asyncio.get_running_loop().create_future()
 
@@ -55,7 +55,7 @@ class LocalClient:
         result = await future
         if isinstance(result, Status):
             raise LocalCallError(result.message)
-        return response.FromString(result)
+        return response_type.FromString(result)
 
     async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
         """Calls KV.Range."""
@@ -123,7 +123,7 @@ class _WatchResponseQueue:
     def __init__(self, on_drained: Callable[[], None]) -> None:
         self._queue: asyncio.Queue[rpc.WatchResponse | LocalCallError] = asyncio.Queue()
         self._was_congested = False
-        self.drained = on_drained
+        self.on_drained = on_drained
 
     @property
     def congested(self) -> bool:
@@ -140,7 +140,7 @@ class _WatchResponseQueue:
         """Returns the next response. Raises `LocalCallError` if the stream has ended."""
         response = await self._queue.get()
         if self._was_congested and not self.congested:
-            self.drained()
+            self.on_drained()
         if isinstance(response, LocalCallError):
             raise response
         return response

@@ -56,12 +56,12 @@ class MaintenanceService:
         """`quota` is the backend size limit in bytes (--quota-backend-bytes), which Status reports.
         0 selects the default.
         """
-        self._pipeline, self._replica = proposer, replica
+        self._proposer, self._replica = proposer, replica
         self._keyspace, self._membership, self._alarms = keyspace, membership, alarms
         self._engine, self._compactor = engine, compactor
         self._defragmenter, self._headers = defragmentation, headers
-        self._quota = quota or DEFAULT_QUOTA_BYTES
-        self._transfer = transfer
+        self._quota_bytes = quota or DEFAULT_QUOTA_BYTES
+        self._leader_transfer = transfer
         self._transfer_tasks = BackgroundTasks()
         self.hash_durations = Histogram(_HASH_DURATION_BUCKETS_S)
         """Duration of Hash calls in seconds, including the wait for physical compaction."""
@@ -106,7 +106,7 @@ class MaintenanceService:
             dbSizeInUse=self._engine.size_in_use(),
             isLearner=self._membership.is_learner,
             storageVersion=rusd.CLUSTER_VERSION,
-            dbSizeQuota=self._quota,
+            dbSizeQuota=self._quota_bytes,
             downgradeInfo=rpc.DowngradeInfo(),
         )
 
@@ -130,7 +130,7 @@ class MaintenanceService:
             if request.action == rpc.AlarmRequest.GET:
                 connection.reply(stream, self._header() + self.encode_alarms(request.alarm))
             else:
-                self._pipeline.propose(RequestKind.ALARM, message, request, connection, stream)
+                self._proposer.propose(RequestKind.ALARM, message, request, connection, stream)
 
     def downgrade(self, calls: list[UnaryCall]) -> None:
         """Rejects etcd's Downgrade RPC, which rusd does not support. To roll back a rusd upgrade,
@@ -204,7 +204,7 @@ class MaintenanceService:
 
     async def _move_leader(self, caller: Responder, tag: int, target: int) -> None:
         try:
-            await self._transfer.transfer_to(target)
+            await self._leader_transfer.transfer_to(target)
         except LeaderTransferError as error:
             caller.fail(tag, errors.status_of(error))
         else:

@@ -134,7 +134,7 @@ def _run_step(
         )
 
 
-def report_internal_error(unexpected: Exception) -> None:
+def report_internal_error(error: Exception) -> None:
     """Logs an unexpected exception from a read, through the event loop's exception handler."""
-    context = {"message": "a read failed", "exception": unexpected}
+    context = {"message": "a read failed", "exception": error}
     asyncio.get_running_loop().call_exception_handler(context)

@@ -60,7 +60,7 @@ class SnapshotService:
         """`last_backup_file` stores `last_backup_time` across restarts."""
         self.producer, self.log = producer, log
         self.streams: set[SnapshotStream] = set()
-        self.durations = Histogram(exponential_buckets(0.01, 2, 17))
+        self.backup_durations = Histogram(exponential_buckets(0.01, 2, 17))
         """Duration of completed backups, in seconds."""
         self.last_backup_time = 0
         """Unix time at which the last backup completed; 0 if none is known."""
@@ -78,7 +78,7 @@ class SnapshotService:
 
     def methods(self) -> list[StreamMethod]:
         """Returns the Snapshot gRPC method."""
-        return [StreamMethod("/etcdserverpb.Maintenance/Snapshot", self._open)]
+        return [StreamMethod("/etcdserverpb.Maintenance/Snapshot", self._open_stream)]
 
     async def stop(self) -> None:
         """Aborts the snapshots in progress at shutdown, and waits for their tasks."""
@@ -87,7 +87,7 @@ class SnapshotService:
             await asyncio.wait(tasks)
         self.producer.stop()
 
-    def _open(self, stream: ServerStream) -> "SnapshotStream":
+    def _open_stream(self, stream: ServerStream) -> "SnapshotStream":
         return SnapshotStream(self, stream)
 
 
@@ -97,7 +97,7 @@ class SnapshotStream:
     def __init__(self, service: SnapshotService, stream: ServerStream) -> None:
         self._service, self._stream = service, stream
         self._task: asyncio.Task[None] | None = None
-        self._drained = asyncio.Event()
+        self._writable_event = asyncio.Event()
 
     def message(self, data: bytes) -> None:
         try:
@@ -117,7 +117,7 @@ class SnapshotStream:
             self._task.cancel()
 
     def writable(self) -> None:
-        self._drained.set()
+        self._writable_event.set()
 
     def stop(self) -> "asyncio.Task[None] | None":
         """Ends the stream from the server's side. Returns its task, if any, for the caller to
@@ -135,7 +135,7 @@ class SnapshotStream:
                 fields = {"total-bytes": backup.size, "storage-version": SCHEMA_VERSION}
                 log.info("sending database snapshot to client", **fields)
                 await self._send(backup)
-                self._service.durations.observe(loop.time() - started_at)
+                self._service.backup_durations.observe(loop.time() - started_at)
                 self._service.record_backup()
                 log.info(
                     "sent database snapshot to client", **fields, took=loop.time() - started_at
@@ -188,9 +188,9 @@ class SnapshotStream:
         """
         waited = 0.0
         while self._stream.congested:
-            self._drained.clear()
+            self._writable_event.clear()
             try:
-                await asyncio.wait_for(self._drained.wait(), _IDLE_POLL_INTERVAL_S)
+                await asyncio.wait_for(self._writable_event.wait(), _IDLE_POLL_INTERVAL_S)
                 waited = 0.0
             except TimeoutError:
                 waited += _IDLE_POLL_INTERVAL_S

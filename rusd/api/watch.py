@@ -59,14 +59,14 @@ class WatchService:
 
     def methods(self) -> list[StreamMethod]:
         """Returns the service's gRPC methods."""
-        return [StreamMethod("/etcdserverpb.Watch/Watch", self._open)]
+        return [StreamMethod("/etcdserverpb.Watch/Watch", self._open_stream)]
 
     def stop(self) -> None:
         """Ends all streams at shutdown, so that their clients reconnect."""
         for stream in list(self.streams):
             stream.stop(errors.STOPPED)
 
-    def _open(self, stream: ServerStream) -> "WatchStream":
+    def _open_stream(self, stream: ServerStream) -> "WatchStream":
         opened = WatchStream(self, stream)
         self.streams.add(opened)
         return opened
@@ -106,8 +106,8 @@ class WatchStream:
             service.authenticator.store,
         )
         self._watchers_by_id: dict[int, Watcher] = {}
-        self._id_fields: dict[int, bytes] = {}
-        self._next_id = 0
+        self._encoded_watch_ids: dict[int, bytes] = {}
+        self._next_watch_id = 0
         self._progress_requested_at_revision: int | None = None
         """The keyspace revision at the time of the client's pending progress request; None if no
         request is pending.
@@ -121,7 +121,7 @@ class WatchStream:
     @property
     def client(self) -> tuple[str, str]:
         """The client's address with port, and its user name. Each is empty if unknown."""
-        return getattr(self._stream.connection, "remote", ""), self._user.name
+        return getattr(self._stream.connection, "remote", ""), self._user.user_name
 
     @property
     def watchers(self) -> list[Watcher]:
@@ -142,7 +142,7 @@ class WatchStream:
             case "cancel_request":
                 self._cancel_watcher(request.cancel_request.watch_id)
             case "progress_request":
-                if not self._auth_store.enabled or self._user.name:
+                if not self._auth_store.enabled or self._user.user_name:
                     self._progress_requested_at_revision = self._keyspace.revision
                     self._respond_to_progress_request()
 
@@ -207,7 +207,9 @@ class WatchStream:
             request.progress_notify,
         )
         self._watchers_by_id[watcher.id] = watcher
-        self._id_fields[watcher.id] = b"\x10" + signed_varint(watcher.id) if watcher.id else b""
+        self._encoded_watch_ids[watcher.id] = (
+            b"\x10" + signed_varint(watcher.id) if watcher.id else b""
+        )
         if request.start_revision > self._hub.synced_revision:
             self._future_start_revisions[watcher.id] = request.start_revision
         self._respond(WatchResponse(watch_id=watcher.id, created=True))
@@ -226,10 +228,10 @@ class WatchStream:
     def _allocate_watch_id(self, requested_id: int) -> int:
         if requested_id:
             return requested_id
-        while self._next_id in self._watchers_by_id:
-            self._next_id += 1
-        self._next_id += 1
-        return self._next_id - 1
+        while self._next_watch_id in self._watchers_by_id:
+            self._next_watch_id += 1
+        self._next_watch_id += 1
+        return self._next_watch_id - 1
 
     def _cancel_watcher(self, watch_id: int, reason: str = "") -> None:
         watcher = self._watchers_by_id.pop(watch_id, None)
@@ -240,7 +242,7 @@ class WatchStream:
         self._respond(WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason))
 
     def _release_watch_id(self, watch_id: int) -> None:
-        del self._id_fields[watch_id]
+        del self._encoded_watch_ids[watch_id]
         self._future_start_revisions.pop(watch_id, None)
 
     # From the auth store.
@@ -268,7 +270,7 @@ class WatchStream:
 
     def on_tokens_revoked(self, user: str) -> None:
         """Ends the stream if it authenticated with a token of `user`, whose tokens were revoked."""
-        if self._user.name == user and self._user.has_token:
+        if self._user.user_name == user and self._user.has_token:
             self.stop(errors.LOGIN_EXPIRED)
 
     # From the keyspace.
@@ -290,7 +292,7 @@ class WatchStream:
             for watcher in watchers:
                 self.deliver(watcher, chunk)
             return
-        header, id_fields = self._header_at(chunk.revision), self._id_fields
+        header, id_fields = self._header_at(chunk.revision), self._encoded_watch_ids
         starts = [header + id_fields[watcher.id] for watcher in watchers]
         self._stream.send_with_common_suffix(starts, chunk.events)
 
@@ -299,7 +301,7 @@ class WatchStream:
         allows that.
         """
         header = self._header_at(chunk.revision)
-        id_field = self._id_fields[watcher.id]
+        id_field = self._encoded_watch_ids[watcher.id]
         if watcher.fragment and len(chunk.events) > self._service.max_response_bytes:
             *parts, last = split_into_fragments(chunk.events, self._service.max_response_bytes)
             for part in parts:

@@ -48,23 +48,32 @@ class HostAndCorsFilter:
 
     def __init__(
         self,
-        hosts: Collection[str],
-        origins: Collection[str],
+        allowed_hosts: Collection[str],
+        allowed_origins: Collection[str],
         gateway: HttpHandler | None,
         fallback: HttpHandler,
-        names: Collection[str] = (),
+        own_host_names: Collection[str] = (),
     ) -> None:
         """`allowed_hosts` is the value of --host-whitelist, and `allowed_origins` the value of
         --cors. `own_host_names` are the member's own host names, which are safe from DNS rebinding.
         """
-        self._hosts = None if not hosts or _WILDCARD in hosts else frozenset(hosts)
-        self._origins, self._own_host_names = frozenset(origins), frozenset(names)
+        self._allowed_hosts = (
+            None if not allowed_hosts or _WILDCARD in allowed_hosts else frozenset(allowed_hosts)
+        )
+        self._allowed_origins, self._own_host_names = (
+            frozenset(allowed_origins),
+            frozenset(own_host_names),
+        )
         self._gateway, self._fallback = gateway, fallback
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Forwards a request, or rejects it with 421 (unknown host) or 403 (foreign origin)."""
         host = _strip_port(request.headers.get("host", ""))
-        if self._hosts is not None and not exchange.secure and host not in self._hosts:
+        if (
+            self._allowed_hosts is not None
+            and not exchange.secure
+            and host not in self._allowed_hosts
+        ):
             text = _UNKNOWN_HOST_MESSAGE.format(host)
             exchange.respond(HttpResponse(421, text.encode("latin-1", "replace")))
             return
@@ -90,16 +99,16 @@ class HostAndCorsFilter:
         """Returns the Access-Control-Allow-Origin value for an origin, or None if --cors excludes
         it.
         """
-        if _WILDCARD in self._origins:
+        if _WILDCARD in self._allowed_origins:
             return _WILDCARD
-        return origin if origin in self._origins else None
+        return origin if origin in self._allowed_origins else None
 
     def _is_trusted_host(self, host: str) -> bool:
         """Returns whether a host name is safe from DNS rebinding.
 
         Without TLS, only the name distinguishes this member's pages from an attacker's.
         """
-        if "." not in host or host in self._own_host_names or self._hosts is not None:
+        if "." not in host or host in self._own_host_names or self._allowed_hosts is not None:
             return True
         try:
             ipaddress.ip_address(host)

@@ -25,41 +25,41 @@ _ETCD_PROGRESS_STATE_NAMES: Final = {
 }
 
 
-def debug_vars_handler(raw: RawNode) -> HttpHandler:
+def debug_vars_handler(raw_node: RawNode) -> HttpHandler:
     """Returns the /debug/vars handler, which prints one variable per line like Go's expvar."""
     readers: dict[str, Callable[[], object]] = {
         "cmdline": lambda: sys.orig_argv,
         "file_descriptor_limit": lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-        "raft.status": lambda: _raft_status(raw),
+        "raft.status": lambda: _raft_status(raw_node),
     }
 
-    def show(_: HttpRequest, exchange: HttpExchange) -> None:
+    def handle(_: HttpRequest, exchange: HttpExchange) -> None:
         lines = [f"{json.dumps(name)}: {json.dumps(read())}" for name, read in readers.items()]
         body = "{\n" + ",\n".join(lines) + "\n}\n"
         exchange.respond(HttpResponse(200, body.encode(), "application/json; charset=utf-8"))
 
-    return get_only(show)
+    return get_only(handle)
 
 
-def _raft_status(raw: RawNode) -> dict[str, object]:
+def _raft_status(raw_node: RawNode) -> dict[str, object]:
     return {
-        "id": f"{raw.id:x}",
-        "term": raw.term,
-        "vote": f"{raw.vote:x}",
-        "commit": raw.commit,
-        "lead": f"{raw.leader:x}",
-        "raftState": _ETCD_ROLE_NAMES[raw.role],
-        "applied": raw.applied,
+        "id": f"{raw_node.id:x}",
+        "term": raw_node.term,
+        "vote": f"{raw_node.vote:x}",
+        "commit": raw_node.commit,
+        "lead": f"{raw_node.leader:x}",
+        "raftState": _ETCD_ROLE_NAMES[raw_node.role],
+        "applied": raw_node.applied,
         "progress": {
             f"{member:x}": {
                 "match": each.match,
                 "next": each.next,
                 # A leader sends nothing to itself; etcd shows StateReplicate for it.
                 "state": _ETCD_PROGRESS_STATE_NAMES[
-                    ProgressState.REPLICATE if member == raw.id else each.state
+                    ProgressState.REPLICATE if member == raw_node.id else each.state
                 ],
             }
-            for member, each in raw.progress().items()
+            for member, each in raw_node.progress().items()
         },
-        "leadtransferee": f"{raw.transferee:x}",
+        "leadtransferee": f"{raw_node.transferee:x}",
     }

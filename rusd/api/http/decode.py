@@ -112,19 +112,19 @@ def _fill_message(message: Message, value: object, depth: int) -> None:
         raise BadJsonError("exceeded max depth")
     fields = _fields_by_name(message.DESCRIPTOR)
     seen = set()
-    for name, content in value:
+    for name, json_value in value:
         field = fields.get(name)
         if field is None:
             continue
         if field.number in seen:
             raise BadJsonError(f'duplicate field "{name}"')
         seen.add(field.number)
-        if content is None:
+        if json_value is None:
             continue
         oneof = field.containing_oneof
         if oneof is not None and message.WhichOneof(oneof.name) is not None:
             raise BadJsonError(f'"{name}": oneof {oneof.full_name} is already set')
-        _set_field(message, field, content, depth + 1)
+        _set_field(message, field, json_value, depth + 1)
 
 
 @cache
@@ -132,13 +132,13 @@ def _fields_by_name(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
     return {name: field for field in descriptor.fields for name in (field.json_name, field.name)}
 
 
-def _set_field(message: Message, field: FieldDescriptor, content: object, depth: int) -> None:
+def _set_field(message: Message, field: FieldDescriptor, json_value: object, depth: int) -> None:
     convert = _CONVERTERS.get(field.type)
     if is_repeated(field):
-        if type(content) is not list:
-            raise _invalid_value_error(field, content)
+        if type(json_value) is not list:
+            raise _invalid_value_error(field, json_value)
         target = getattr(message, field.name)
-        for element in content:
+        for element in json_value:
             if convert is None:
                 _fill_message(target.add(), element, depth + 1)
             elif (value := _convert_value(convert, field, element)) is not None:
@@ -146,24 +146,24 @@ def _set_field(message: Message, field: FieldDescriptor, content: object, depth:
     elif convert is None:
         target = getattr(message, field.name)
         target.SetInParent()
-        _fill_message(target, content, depth)
-    elif (value := _convert_value(convert, field, content)) is not None:
+        _fill_message(target, json_value, depth)
+    elif (value := _convert_value(convert, field, json_value)) is not None:
         setattr(message, field.name, value)
 
 
 def _convert_value(
-    convert: Callable[[FieldDescriptor, Any], object], field: FieldDescriptor, content: object
+    convert: Callable[[FieldDescriptor, Any], object], field: FieldDescriptor, json_value: object
 ) -> object:
     """Converts a JSON value to a field's type. Returns None for an unknown enum name."""
     try:
-        return convert(field, content)
+        return convert(field, json_value)
     except (ValueError, TypeError, ArithmeticError):
-        raise _invalid_value_error(field, content) from None
+        raise _invalid_value_error(field, json_value) from None
 
 
-def _invalid_value_error(field: FieldDescriptor, content: object) -> BadJsonError:
+def _invalid_value_error(field: FieldDescriptor, json_value: object) -> BadJsonError:
     # repr() of a deeply nested list could overflow the stack.
-    shown = "a list or an object" if isinstance(content, list) else f"{content!r:.80}"
+    shown = "a list or an object" if isinstance(json_value, list) else f"{json_value!r:.80}"
     return BadJsonError(f"invalid value for field {field.json_name}: {shown}")
 
 

@@ -7,13 +7,13 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message_factory import GetMessageClass
 
-_to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+_encode_compact_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
 
 
 def to_json(descriptor: Descriptor, message: bytes) -> bytes:
     """Converts a serialized message to JSON. A megabyte of small values takes about 25 ms."""
-    read = GetMessageClass(descriptor).FromString(message)
-    return dumps(MessageToDict(read, preserving_proto_field_name=True))
+    parsed = GetMessageClass(descriptor).FromString(message)
+    return dumps(MessageToDict(parsed, preserving_proto_field_name=True))
 
 
 def error_json(code: int, message: str) -> dict[str, object]:
@@ -23,6 +23,6 @@ def error_json(code: int, message: str) -> dict[str, object]:
     return {"code": code, "message": message} if message else {"code": code}
 
 
-def dumps(content: object) -> bytes:
+def dumps(value: object) -> bytes:
     """Serializes a value as compact UTF-8 JSON."""
-    return _to_json(content).encode()
+    return _encode_compact_json(value).encode()

@@ -61,31 +61,38 @@ class JsonGateway:
             respond_with_error(exchange, Status(Code.UNIMPLEMENTED, "Method Not Allowed"))
         else:
             try:
-                head = _grpc_request_head(route, request)
+                head = _grpc_request_headers(route, request)
             except ValueError:
                 text = f"invalid grpc-timeout: {request.headers.get('grpc-timeout')}"
                 respond_with_error(exchange, Status(Code.INVALID_ARGUMENT, text))
             else:
                 self._parse_body(route, head, request.body, exchange)
 
-    def run_conversion(self, size: int, work: Callable[[], T], done: Callable[[T], None]) -> None:
+    def run_conversion(
+        self, size_bytes: int, convert: Callable[[], T], on_done: Callable[[T], None]
+    ) -> None:
         """Runs the JSON conversion `convert`, and passes its result to `on_done`. It runs on a
         thread if the input, of `size_bytes` bytes, is too large for the event loop.
         """
-        if size <= _MAX_INLINE_JSON_BYTES:
-            done(work())
+        if size_bytes <= _MAX_INLINE_JSON_BYTES:
+            on_done(convert())
             return
-        future = self._loop.run_in_executor(self._executor, work)
-        future.add_done_callback(lambda ended: done(ended.result()))
+        future = self._loop.run_in_executor(self._executor, convert)
+        future.add_done_callback(lambda ended: on_done(ended.result()))
 
     def _parse_body(
         self, route: GatewayRoute, head: RequestHeaders, body: bytes, exchange: HttpExchange
     ) -> None:
-        read = RequestBodyParser(
-            route.request, body, self._max_message_bytes, client_streaming=route.client_streaming
+        parser = RequestBodyParser(
+            route.request_type,
+            body,
+            self._max_message_bytes,
+            client_streaming=route.client_streaming,
         )
         self.run_conversion(
-            read.size, read.parse_more, lambda _: self._start_call(route, head, exchange, read)
+            parser.size_bytes,
+            parser.parse_more,
+            lambda _: self._start_call(route, head, exchange, parser),
         )
 
     def _start_call(
@@ -102,9 +109,9 @@ class JsonGateway:
         elif not self._channel.has_method(route.method):
             respond_with_error(exchange, _unknown_method_status(route))
         elif route.server_streaming:
-            _StreamResponder(self, exchange, route.response).open(self._channel, head, body)
+            _StreamResponder(self, exchange, route.response_type).open(self._channel, head, body)
         else:
-            responder = _UnaryResponder(self, exchange, route.response)
+            responder = _UnaryResponder(self, exchange, route.response_type)
             # Pass the address on, so that one client's password guesses do not delay others'
             # logins.
             origin = InProcessPeer(remote=exchange.remote)
@@ -131,7 +138,7 @@ class RequestBodyParser:
             else _first_request_only(descriptor, body)
         )
         self._max_message_bytes = max_message_bytes
-        self.size = len(body)
+        self.size_bytes = len(body)
         self.messages: deque[bytes] = deque()
         """Messages that are parsed but not yet consumed."""
         self.error: Status | None = None
@@ -171,7 +178,7 @@ class _RequestFeeder:
     ) -> None:
         self._gateway, self._body, self.stream = gateway, body, stream
         self._scheduler = scheduler
-        self._busy = False
+        self._is_paused = False
         """Whether no messages may be passed to the service: either more of the request body is
         being parsed, or the whole body has been delivered.
         """
@@ -188,22 +195,22 @@ class _RequestFeeder:
     def run_step(self) -> bool:
         """Passes one message to the service, and returns whether another is ready."""
         stream, body = self.stream, self._body
-        if self._busy or stream.closed or stream.congested:
+        if self._is_paused or stream.closed or stream.congested:
             return False
         if body.messages:
             stream.message(body.messages.popleft())
         if body.messages:
             return True
-        self._busy = True
+        self._is_paused = True
         if body.is_exhausted:
             # As in etcd, invalid JSON ends the request stream but not the response stream.
             stream.half_close()
         else:
-            self._gateway.run_conversion(body.size, body.parse_more, self._on_parsed)
+            self._gateway.run_conversion(body.size_bytes, body.parse_more, self._on_parsed)
         return False
 
     def _on_parsed(self, _: None) -> None:
-        self._busy = False
+        self._is_paused = False
         self._scheduler.enqueue(self)
 
 
@@ -211,7 +218,7 @@ class _UnaryResponder:
     """Writes the result of a unary call as an HTTP response."""
 
     def __init__(self, gateway: JsonGateway, exchange: HttpExchange, response: Descriptor) -> None:
-        self._gateway, self._exchange, self._response = gateway, exchange, response
+        self._gateway, self._exchange, self._response_type = gateway, exchange, response
         self.call: CallHandle | None = None
         exchange.listener = self
 
@@ -220,7 +227,7 @@ class _UnaryResponder:
             respond_with_error(self._exchange, result)
         else:
             self._gateway.run_conversion(
-                len(result), partial(to_json, self._response, result), self._send_ok
+                len(result), partial(to_json, self._response_type, result), self._send_ok
             )
 
     def _send_ok(self, body: bytes) -> None:
@@ -240,7 +247,7 @@ class _StreamResponder:
     """
 
     def __init__(self, gateway: JsonGateway, exchange: HttpExchange, response: Descriptor) -> None:
-        self._gateway, self._exchange, self._response = gateway, exchange, response
+        self._gateway, self._exchange, self._response_type = gateway, exchange, response
         self._feeder: _RequestFeeder | None = None
         self._headers_sent = False
         self._queued_messages: deque[bytes] = deque()
@@ -291,7 +298,7 @@ class _StreamResponder:
             self._is_converting = True
             self._gateway.run_conversion(
                 len(message),
-                partial(to_json, self._response, message),
+                partial(to_json, self._response_type, message),
                 partial(self._write_line, len(message)),
             )
         if self._final_status and not self._is_converting:
@@ -333,7 +340,7 @@ def _first_request_only(descriptor: Descriptor, body: bytes) -> Iterator[bytes]:
     yield decode_first_request(descriptor, body)
 
 
-def _grpc_request_head(route: GatewayRoute, request: HttpRequest) -> RequestHeaders:
+def _grpc_request_headers(route: GatewayRoute, request: HttpRequest) -> RequestHeaders:
     """Builds the gRPC headers from Authorization, `Grpc-Metadata-*` and Grpc-Timeout.
 
     Raises ValueError for an invalid timeout.

@@ -44,12 +44,12 @@ class HealthChecks:
         replica: Replica,
         reads: ReadIndexBatcher,
         corruption_reporter: CorruptionReporter,
-        conflict: Callable[[], str],
+        describe_conflict: Callable[[], str],
     ) -> None:
         """`describe_conflict` returns text for /health that explains why this member cannot serve:
         its Raft log conflicts with its peers', or quorum is lost. It returns "" otherwise.
         """
-        self._describe_conflict = conflict
+        self._describe_conflict = describe_conflict
         self._keyspace, self._membership = keyspace, membership
         self._alarms, self._replica = alarms, replica
         self._reads, self._corruption_reporter = reads, corruption_reporter
@@ -177,7 +177,7 @@ class HealthChecks:
         done("" if self._replica.disk_full_error is None else errors.DISK_FULL.message)
 
 
-def startup_routes(status: Callable[[], tuple[str, bool]]) -> dict[str, HttpHandler]:
+def startup_routes(get_status: Callable[[], tuple[str, bool]]) -> dict[str, HttpHandler]:
     """Returns the HTTP handlers, by path, that serve health checks and metrics while the member is
     still starting.
 
@@ -186,7 +186,7 @@ def startup_routes(status: Callable[[], tuple[str, bool]]) -> dict[str, HttpHand
     """
 
     def handle(request: HttpRequest, exchange: HttpExchange) -> None:
-        reason, is_blocked = status()
+        reason, is_blocked = get_status()
         if request.path == "/metrics":
             gauges = {"etcd_server_has_leader": 0, "rusd_blocked": int(is_blocked)}
             text = "".join(f"# TYPE {name} gauge\n{name} {n}\n" for name, n in gauges.items())

@@ -48,7 +48,7 @@ def redirect_browsers_to(location: str) -> HttpHandler:
     from etcd.
     """
 
-    def lead(request: HttpRequest, exchange: HttpExchange) -> None:
+    def redirect(request: HttpRequest, exchange: HttpExchange) -> None:
         if request.method == "GET" and "text/html" in request.headers.get("accept", ""):
             exchange.respond(
                 HttpResponse(302, headers=(("Location", location), ("Vary", "Accept")))
@@ -56,7 +56,7 @@ def redirect_browsers_to(location: str) -> HttpHandler:
         else:
             exchange.respond(_NOT_FOUND)
 
-    return lead
+    return redirect
 
 
 @get_only

@@ -96,8 +96,8 @@ class GatewayRoute(NamedTuple):
 
     method: bytes
     """The full gRPC method path, in the form "/package.Service/Method"."""
-    request: Descriptor
-    response: Descriptor
+    request_type: Descriptor
+    response_type: Descriptor
     client_streaming: bool
     server_streaming: bool
 

@@ -111,7 +111,7 @@ def disk_families(
         histogram(
             "etcd_disk_backend_snapshot_duration_seconds",
             "Duration of creating a backup snapshot and sending it to the client.",
-            lambda: backup.durations,
+            lambda: backup.backup_durations,
         ),
         gauge(
             "etcd_mvcc_db_total_size_in_bytes", "Total size of the database in bytes.", engine.size

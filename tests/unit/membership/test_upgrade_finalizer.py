@@ -6,7 +6,7 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
-from rusd.api.errors import NOT_FINALIZED
+from rusd.api.errors import UPGRADE_NOT_FINALIZED
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.pb.rpc_pb2 import CompactionRequest, CompactionResponse, PutRequest
 from rusd.runtime import feature_levels
@@ -33,7 +33,7 @@ async def test_entry_of_the_next_level_is_rejected_until_finalization(tmp_path: 
             pass
         async with running(tmp_path, environment=UPGRADED) as member:
             await member.request(PutRequest(key=b"a", value=b"1"))
-            assert await member.request(CompactionRequest(revision=2)) == NOT_FINALIZED
+            assert await member.request(CompactionRequest(revision=2)) == UPGRADE_NOT_FINALIZED
             await member.upgrade_finalizer.finalize()
             assert isinstance(
                 await member.request(CompactionRequest(revision=2)), CompactionResponse

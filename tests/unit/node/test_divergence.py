@@ -98,7 +98,7 @@ async def test_member_with_writes_that_the_cluster_has_lost_serves_no_clients(
         trio.isolate(3)
         await put(trio[1], b"lost-1", b"lost-2", b"lost-3")
         watching = RecordedStream()
-        trio[1].services.watch._open(watching.stream)
+        trio[1].services.watch._open_stream(watching.stream)
         trio.isolate(1)
         await trio.restart(2, tmp_path / "empty")
         trio.heal()
