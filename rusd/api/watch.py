@@ -52,7 +52,7 @@ class WatchService:
         self.authenticator = authenticator
         self.streams: set[WatchStream] = set()
         authenticator.store.on_change.append(self._recheck_permissions)
-        authenticator.store.on_invalidate.append(self._on_tokens_revoked)
+        authenticator.store.on_user_invalidated.append(self._on_tokens_revoked)
         self._progress_interval_s = progress_interval
         self._loop = asyncio.get_running_loop()
         self._loop.call_later(progress_interval, self._notify_progress)

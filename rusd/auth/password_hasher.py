@@ -135,7 +135,7 @@ class PasswordHasher:
         if self._process is not None:
             self._dispatch_jobs()
         elif self._start_task is None:
-            self._start_task = loop.create_task(self._start())
+            self._start_task = loop.create_task(self._start_worker())
         try:
             return await future
         finally:
@@ -154,7 +154,7 @@ class PasswordHasher:
         if future is not None and not future.done():
             future.set_exception(HasherBusyError())
 
-    async def _start(self) -> None:
+    async def _start_worker(self) -> None:
         """Starts the bcrypt worker process. It is called when the first job arrives, so a member
         without users never starts one.
         """

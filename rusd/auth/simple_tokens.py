@@ -22,7 +22,7 @@ DEFAULT_TOKEN_TTL_S: Final = 300
 
 _SECRET_ALPHABET: Final = string.ascii_letters
 _SECRET_LENGTH: Final = 16
-_INDEX_PATTERN: Final = re.compile(r"[1-9][0-9]{0,19}")
+_LOG_INDEX_PATTERN: Final = re.compile(r"[1-9][0-9]{0,19}")
 _MAX_TOKENS: Final = 100_000
 """The most simple tokens that a member keeps. Beyond it, the least recently used are evicted before
 they expire.
@@ -45,14 +45,16 @@ class TokenRecord(NamedTuple):
     """A simple token as it is stored in the log: with its user, but without its secret."""
 
     user: str
-    digest: bytes
+    secret_digest: bytes
     """SHA-256 of the token's secret."""
     password_hash_digest: bytes
     """SHA-256 of the password hash that the login was checked against."""
 
     def encode(self) -> bytes:
         """Serializes the record for a log entry."""
-        return _RECORD_HEADER.pack(self.digest, self.password_hash_digest) + self.user.encode()
+        return (
+            _RECORD_HEADER.pack(self.secret_digest, self.password_hash_digest) + self.user.encode()
+        )
 
     @classmethod
     def decode(cls, message: bytes) -> "TokenRecord":
@@ -133,7 +135,7 @@ class SimpleTokens:
 
     def resolve(self, token: str) -> AuthIdentity:
         secret, dot, text = token.partition(".")
-        if not dot or not _INDEX_PATTERN.fullmatch(text):
+        if not dot or not _LOG_INDEX_PATTERN.fullmatch(text):
             raise InvalidAuthTokenError
         index = int(text)
         if index > self._applied_index():
@@ -158,7 +160,7 @@ class SimpleTokens:
             if oldest[1] > now and len(tokens) < _MAX_TOKENS:
                 break
             tokens.popitem(last=False)
-        tokens[login.digest, index] = (login.user, now + self._ttl)
+        tokens[login.secret_digest, index] = (login.user, now + self._ttl)
 
     def revoke_user(self, user: str) -> None:
         for key in [key for key, (owner, _) in self._tokens.items() if owner == user]:

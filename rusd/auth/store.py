@@ -34,7 +34,7 @@ ROLE_PREFIX: Final = b"auth/role/"
 
 _ROOT_PERMISSION: Final = Permission(permType=Permission.READWRITE, range_end=b"\0")
 _ENABLED_VALUE: Final = b"\x01"
-_REVISION: Final = struct.Struct(">Q")
+_REVISION_STRUCT: Final = struct.Struct(">Q")
 _FIRST_REVISION: Final = 1
 
 RowWrites = list[tuple[bytes, bytes | None]]
@@ -87,7 +87,7 @@ class AuthStore:
         """Whether anything has changed since the last `notify_listeners`."""
         self.on_change: list[Callable[[], None]] = []
         """Listeners that `notify_listeners` calls after any change."""
-        self.on_invalidate: list[Callable[[str], None]] = []
+        self.on_user_invalidated: list[Callable[[str], None]] = []
         """Listeners called with the name of each user that was deleted or whose password changed.
 
         They run before the `on_change` listeners, so that such a user's client is told to log in
@@ -114,7 +114,9 @@ class AuthStore:
         """
         self.enabled = state.get(AUTH_ENABLED_ROW) is not None
         revision: bytes | None = state.get(AUTH_REVISION_ROW)
-        self.revision = _FIRST_REVISION if revision is None else _REVISION.unpack(revision)[0]
+        self.revision = (
+            _FIRST_REVISION if revision is None else _REVISION_STRUCT.unpack(revision)[0]
+        )
         users = (User.FromString(row) for _, row in scan_prefix(state, USER_PREFIX))
         before, self._users = self._users, {user.name.decode(): user for user in users}
         for name, user in before.items():
@@ -210,7 +212,7 @@ class AuthStore:
         if not self.enabled:
             return []
         self.enabled = False
-        return self._commit([(AUTH_ENABLED_ROW, None)])
+        return self._bump_revision([(AUTH_ENABLED_ROW, None)])
 
     def add_user(self, name: str, password_hash: bytes, options: UserAddOptions) -> RowWrites:
         """Adds a user with a bcrypt password hash. The name must be new and not empty."""
@@ -227,7 +229,7 @@ class AuthStore:
         self._require_user(name)
         self._invalidated_users.append(name)
         del self._users[name]
-        return self._commit([(USER_PREFIX + name.encode(), None)])
+        return self._bump_revision([(USER_PREFIX + name.encode(), None)])
 
     def change_password(self, name: str, password_hash: bytes) -> RowWrites:
         """Sets a user's password hash. If it differs, the user's tokens are invalidated."""
@@ -345,16 +347,18 @@ class AuthStore:
         for user in users:
             self._users[user.name.decode()] = user
             stored.append((USER_PREFIX + user.name, user.SerializeToString(deterministic=True)))
-        return self._commit(stored)
+        return self._bump_revision(stored)
 
     def _put_role(self, role: Role) -> RowWrites:
         self._roles[role.name.decode()] = role
-        return self._commit([(ROLE_PREFIX + role.name, role.SerializeToString(deterministic=True))])
+        return self._bump_revision(
+            [(ROLE_PREFIX + role.name, role.SerializeToString(deterministic=True))]
+        )
 
-    def _commit(self, stored: RowWrites) -> RowWrites:
+    def _bump_revision(self, stored: RowWrites) -> RowWrites:
         self.revision += 1
         self._mark_changed()
-        return [*stored, (AUTH_REVISION_ROW, _REVISION.pack(self.revision))]
+        return [*stored, (AUTH_REVISION_ROW, _REVISION_STRUCT.pack(self.revision))]
 
     def _mark_changed(self) -> None:
         self._permission_cache.clear()
@@ -372,7 +376,7 @@ class AuthStore:
             False,
         )
         for name in invalidated:
-            for invalidate in self.on_invalidate:
+            for invalidate in self.on_user_invalidated:
                 invalidate(name)
         for listener in self.on_change:
             listener()

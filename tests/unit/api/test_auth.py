@@ -229,7 +229,7 @@ async def test_setting_same_password_keeps_tokens_valid(tmp_path: Path) -> None:
         await service.call_all_ok(*CREATE_ROOT, *CREATE_ALICE, ENABLE)
         token = (await service.log_in("alice", "secret")).token
         invalid: list[str] = []
-        service.store.on_invalidate.append(invalid.append)
+        service.store.on_user_invalidated.append(invalid.append)
         again = AuthUserChangePasswordRequest(name="alice", password="secret")
         await service.call_all_ok(again, user="root")
         assert service.authority.tokens.resolve(token).user == "alice"

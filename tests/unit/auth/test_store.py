@@ -105,7 +105,7 @@ def test_listeners_are_notified_of_changes_and_invalidated_users() -> None:
     store = store_with_users()
     notifications: list[str] = []
     store.on_change.append(lambda: notifications.append("change"))
-    store.on_invalidate.append(notifications.append)
+    store.on_user_invalidated.append(notifications.append)
     store.notify_listeners()  # of the changes that made the users
     notifications.clear()
     for change, expected in (
