@@ -194,7 +194,7 @@ class SnapshotStream:
                 waited = 0.0
             except TimeoutError:
                 waited += _IDLE_POLL_INTERVAL_S
-                if waited >= _idle_timeout_s(self._service.producer.waiting):
+                if waited >= _idle_timeout_s(self._service.producer.waiting_requests):
                     text = f"the client has read nothing for {waited:.0f} s"
                     raise _ClientTooSlowError(text) from None
 

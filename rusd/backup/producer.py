@@ -163,9 +163,9 @@ class BackupProducer:
         `threads`, or by default on a dedicated thread pool.
         """
         self._engine = engine
-        self._slots = asyncio.Semaphore(_MAX_OPEN_BACKUPS)
+        self._open_backup_semaphore = asyncio.Semaphore(_MAX_OPEN_BACKUPS)
         self._preparation_lock = asyncio.Semaphore(1)
-        self.waiting = 0
+        self.waiting_requests = 0
         """The number of snapshot requests that are queued because `_MAX_OPEN_BACKUPS` are already
         in progress.
         """
@@ -184,13 +184,13 @@ class BackupProducer:
 
         Raises BackupError and TooManyBackupsError.
         """
-        if self.waiting >= _MAX_WAITING_BACKUPS:
+        if self.waiting_requests >= _MAX_WAITING_BACKUPS:
             raise TooManyBackupsError
-        self.waiting += 1
+        self.waiting_requests += 1
         try:
-            await self._slots.acquire()
+            await self._open_backup_semaphore.acquire()
         finally:
-            self.waiting -= 1
+            self.waiting_requests -= 1
         backup = OpenBackup(self._engine)
         try:
             # Preparing a backup saturates the disk and one core, so prepare one at a time.
@@ -202,7 +202,7 @@ class BackupProducer:
             try:
                 await asyncio.shield(self.run(backup.close))
             finally:
-                self._slots.release()
+                self._open_backup_semaphore.release()
 
     def run(self, work: Callable[[], T]) -> "Future[T]":
         """Runs a blocking method of an open backup on the thread pool."""

@@ -198,7 +198,9 @@ class _SalvagedDatabase:
         """Maps each key whose row in the `latest` table may be outdated, because newer data was
         unreadable, to that row's revision, version and lease (`META`). These rows are not copied.
         """
-        self._state, self._latest, self._events, self._history = readers = [
+        self._state_reader, self._latest_reader, self._events_reader, self._history_reader = (
+            readers
+        ) = [
             SalvageReader(database, [file for file in files if file.table == table])
             for table in (STATE_COLUMN_FAMILY, LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
         ]
@@ -207,7 +209,10 @@ class _SalvagedDatabase:
             report.corruption += dict.fromkeys(reader.errors)
             self._write(family, self._rows_to_copy(reader, advance))
         self._has_lost_metadata = any(
-            map(self._state.is_unverified, (REVISION_ROW, COMPACTED_ROW, PHYSICALLY_COMPACTED_ROW))
+            map(
+                self._state_reader.is_unverified,
+                (REVISION_ROW, COMPACTED_ROW, PHYSICALLY_COMPACTED_ROW),
+            )
         )
         level = FeatureLevel(get(tables.state, FeatureLevel.ROW)).number
         if level > MAX_FEATURE_LEVEL:
@@ -219,7 +224,7 @@ class _SalvagedDatabase:
         self, reader: SalvageReader, advance: ProgressCallback
     ) -> Iterator[tuple[bytes, bytes]]:
         for key, value, is_verified in reader.rows(advance):
-            if value is not None and reader is self._latest and not is_verified:
+            if value is not None and reader is self._latest_reader and not is_verified:
                 self._unverified_latest[key] = value[:META_SIZE]
             elif value is not None:
                 yield key, value
@@ -229,11 +234,11 @@ class _SalvagedDatabase:
         consistent with each other, and WAL entries can be replayed on them.
         """
         self._repair_state()
-        if self._latest.gaps:
+        if self._latest_reader.gaps:
             self._write(self._tables.latest_family, self._rebuilt_latest())
-        if self._events.gaps:
-            self._write(self._tables.latest_family, self._placeholders())
-        if self._state.gaps:
+        if self._events_reader.gaps:
+            self._write(self._tables.latest_family, self._placeholder_rows())
+        if self._state_reader.gaps:
             self._repair_auth()
         self._repair_leases()
 
@@ -241,11 +246,11 @@ class _SalvagedDatabase:
         """Returns the reason why WAL entries cannot be replayed safely on the salvaged data, or ""
         if they can.
         """
-        if self._state.is_unverified(CONSISTENT_INDEX_ROW):
+        if self._state_reader.is_unverified(CONSISTENT_INDEX_ROW):
             return "the applied index is lost"
-        if self._state.gaps:
+        if self._state_reader.gaps:
             return "their results depend on lost leases or permissions"
-        if self._latest.gaps and self._events.gaps:
+        if self._latest_reader.gaps and self._events_reader.gaps:
             return "their results may depend on lost keys"
         return ""
 
@@ -260,11 +265,11 @@ class _SalvagedDatabase:
                 losses.append(f"key {quote_key(key)}: its value of revision {_main_revision(meta)}")
         revision = self._report.revision = read_store_metadata(tables.state).revision
         self._report.keys = sum(1 for _ in scan(tables.latest, b"", None))
-        if not self._events.gaps and not self._has_lost_metadata:
+        if not self._events_reader.gaps and not self._has_lost_metadata:
             return
         losses += [
             f"events between revisions {_main_revision(gap.first)} and {_main_revision(gap.last)}"
-            for gap in self._events.gaps
+            for gap in self._events_reader.gaps
         ]
         losses.append(f"the history: the snapshot is compacted at revision {revision}")
         live = {row[: REVISION.size] for _, row in scan(tables.latest, b"", None)}
@@ -286,7 +291,7 @@ class _SalvagedDatabase:
         tables = self._tables
         if get(tables.state, CLUSTER_ROW) is None:  # a restore replaces the membership anyway
             self._write(None, Membership(0, 0).rows())
-        if self._state.is_unverified(REVISION_ROW):
+        if self._state_reader.is_unverified(REVISION_ROW):
             revision = max(
                 read_store_metadata(tables.state).revision,
                 max(
@@ -313,12 +318,12 @@ class _SalvagedDatabase:
             tables.events, b"", REVISION.pack(metadata.revision + 1, 0)
         ):
             key = event_key(row[REVISION.size :])
-            if self._latest.is_unverified(key):
+            if self._latest_reader.is_unverified(key):
                 newest[key] = position, row[REVISION.size] != DELETE_EVENT_TAG
         for key in sorted(newest.keys() | self._unverified_latest.keys()):
             position, is_put = newest.get(key, (NO_REVISION, False))
             indexed = self._unverified_latest.get(key, NO_REVISION)[: REVISION.size]
-            if (indexed > position and self._events.has_gap(indexed, indexed)) or (
+            if (indexed > position and self._events_reader.has_gap(indexed, indexed)) or (
                 is_put
                 and self._may_be_replaced(key, position, metadata.compacted_revision, large_deletes)
             ):
@@ -332,15 +337,17 @@ class _SalvagedDatabase:
                 kv = decode_kv(item)
                 # A restored key may name a lease that is gone. It then has none.
                 name = Lessor.row_name(kv.lease)
-                is_gone = get(tables.state, name) is None and not self._state.is_unverified(name)
+                is_gone = get(tables.state, name) is None and not self._state_reader.is_unverified(
+                    name
+                )
                 lease = 0 if is_gone else kv.lease
                 meta = META.pack(*REVISION.unpack(position), kv.create_revision, kv.version, lease)
                 yield key, meta + item
-        if self._events.gaps:
+        if self._events_reader.gaps:
             losses += [
                 f"keys from {quote_key(gap.first)} to {quote_key(gap.last)} that were last written "
                 "in a lost revision: their names are unknown"
-                for gap in self._latest.gaps
+                for gap in self._latest_reader.gaps
             ]
 
     def _may_be_replaced(
@@ -354,25 +361,25 @@ class _SalvagedDatabase:
         of its newest readable event, by an event that is now unreadable.
         """
         may_be_compacted = self._has_lost_metadata or _main_revision(position) <= compacted
-        if may_be_compacted and self._events.is_unverified(position):
+        if may_be_compacted and self._events_reader.is_unverified(position):
             return True  # compaction may have removed it, together with the key's later deletion
-        if not any(gap.last > position for gap in self._events.gaps):
+        if not any(gap.last > position for gap in self._events_reader.gaps):
             return False
         # Each replaced event has a row in `history`, unless a large delete replaced it.
         replacement = escape_key(key) + position[: U64.size]
         return (
-            self._history.is_unverified(replacement)
+            self._history_reader.is_unverified(replacement)
             or get(self._tables.history, replacement) is not None
-            or bool(self._state.gaps)
+            or bool(self._state_reader.gaps)
             or any(
                 block.row > position
                 and block.first_key <= key <= block.last_key
-                and self._events.is_unverified(block.row)
+                and self._events_reader.is_unverified(block.row)
                 for block in large_deletes
             )
         )
 
-    def _placeholders(self) -> Iterator[tuple[bytes, bytes]]:
+    def _placeholder_rows(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields a placeholder row with an empty value for each live key whose value was stored
         only in an unreadable event, and records the key in `lost_values`.
         """
@@ -385,14 +392,14 @@ class _SalvagedDatabase:
     def _repair_auth(self) -> None:
         state, losses = self._tables.state, self._report.losses
         for prefix, kind in ((USER_PREFIX, "user"), (ROLE_PREFIX, "role")):
-            if self._state.has_gap(prefix, prefix + b"\xff"):
+            if self._state_reader.has_gap(prefix, prefix + b"\xff"):
                 losses.append(f"{kind}s may be missing")
             losses += [
                 f"{kind} {quote_key(name.removeprefix(prefix))} was kept, but may be obsolete"
                 for name, _ in scan_prefix(state, prefix)
-                if self._state.is_unverified(name)
+                if self._state_reader.is_unverified(name)
             ]
-        is_known = not self._state.is_unverified(AUTH_ENABLED_ROW)
+        is_known = not self._state_reader.is_unverified(AUTH_ENABLED_ROW)
         if get(state, USER_PREFIX + ROOT.encode()) is not None:
             if not is_known:
                 self._write(None, [(AUTH_ENABLED_ROW, b"\x01")])
@@ -411,7 +418,7 @@ class _SalvagedDatabase:
         would otherwise never expire.
         """
         tables, losses, lessor = self._tables, self._report.losses, Lessor(lambda: 0.0)
-        if self._state.has_gap(ROW_PREFIX, ROW_PREFIX + b"\xff" * 8):
+        if self._state_reader.has_gap(ROW_PREFIX, ROW_PREFIX + b"\xff" * 8):
             losses.append("leases without keys may be missing, and revoked leases may be back")
         used = {META.unpack_from(row)[4] for _, row in scan(tables.latest, b"", None)}
         for lease in sorted(used - {0}):

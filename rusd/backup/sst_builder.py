@@ -50,7 +50,7 @@ class RecordChunk(NamedTuple):
 
     records: RecordBatch
     keys: list[bytes]
-    replaced: list[bytes]
+    previous_revisions: list[bytes]
 
 
 class SstBuilder:

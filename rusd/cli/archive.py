@@ -103,7 +103,7 @@ def _store_status(url: str, key_file: str, name: str) -> tuple[list[str], dict[s
     with _open_catalog(url, key_file, _STATUS_RETRY_S, needs_key=False) as catalog:
         from rusd.backup.archive.inspection import inspect_timeline
 
-        timelines = [catalog.choose(name)] if name else list(catalog.timelines.values())
+        timelines = [catalog.choose_timeline(name)] if name else list(catalog.timelines.values())
         reports = [inspect_timeline(catalog, each, time.time()) for each in timelines]
         details = [line for each in reports for line in _timeline_lines(catalog, each)]
     current = [each for each in reports if name or each.is_candidate]
@@ -129,16 +129,16 @@ def _timeline_lines(catalog: "Catalog", report: "TimelineReport") -> Iterator[st
 
     timeline, header = report.timeline, report.timeline.header
     yield f"timeline {timeline.name}{'' if report.is_candidate else ' (superseded)'}"
-    yield f"  {catalog.explain(timeline)}"
-    if report.newest is not None:
-        yield f"  newest restorable point: {describe_end(report.newest)}"
-    if report.oldest is not None:
-        yield f"  oldest restorable point: {describe_end(report.oldest)}"
+    yield f"  {catalog.describe_timeline(timeline)}"
+    if report.newest_header is not None:
+        yield f"  newest restorable point: {describe_end(report.newest_header)}"
+    if report.oldest_header is not None:
+        yield f"  oldest restorable point: {describe_end(report.oldest_header)}"
     security = "not encrypted"
     if header is not None and header.key_id:
         has_key = catalog.keyring.find(header.key_id) is not None
         security = "encrypted" if has_key else "encrypted, not authenticated without the key"
-    yield f"  base backups: {report.bases}; {format_size(timeline.listing.size)}; {security}"
+    yield f"  base backups: {report.base_backup_count}; {format_size(timeline.listing.size)}; {security}"
     if report.failure and report.is_candidate:
         yield f"  problem: {report.failure}"
     yield from (f"  gap: {gap}" for gap in report.gaps)
@@ -158,9 +158,9 @@ def _timeline_document(report: "TimelineReport", has_key: bool) -> dict[str, obj
         "candidate": report.is_candidate,
         "failure": report.failure or None,
         "recovery_point_age_seconds": finite_or_none(report.age_s),
-        "newest": point(report.newest),
-        "oldest": point(report.oldest),
-        "base_backups": report.bases,
+        "newest": point(report.newest_header),
+        "oldest": point(report.oldest_header),
+        "base_backups": report.base_backup_count,
         "size_bytes": report.timeline.listing.size,
         "encrypted": header is not None and bool(header.key_id),
         "authenticated": has_key and header is not None,
@@ -219,7 +219,7 @@ def restore(
         with _open_catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
             from rusd.backup.archive.restore import prepare_recovery
 
-            chosen, target = catalog.choose(timeline), _recovery_target(at, at_index)
+            chosen, target = catalog.choose_timeline(timeline), _recovery_target(at, at_index)
             with _scratch_directory((output or data).parent) as scratch:
                 recovery = prepare_recovery(
                     catalog, chosen, target, scratch, progress_bar, accept_data_loss
@@ -315,7 +315,7 @@ def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> No
         from rusd.backup.archive.errors import ArchiveError
         from rusd.backup.archive.inspection import check_deletable, delete_timeline
 
-        chosen = catalog.choose(timeline)
+        chosen = catalog.choose_timeline(timeline)
         try:
             if not force:
                 check_deletable(catalog, chosen, time.time())
@@ -323,7 +323,9 @@ def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> No
             raise CommandError(f"{error}. To delete it anyway, pass --force") from None
         size = format_size(chosen.listing.size)
         if not yes:
-            click.echo(f"Timeline {timeline} ({size}) {catalog.explain(chosen)}.", err=True)
+            click.echo(
+                f"Timeline {timeline} ({size}) {catalog.describe_timeline(chosen)}.", err=True
+            )
             click.confirm("Delete it permanently?", abort=True, err=True)
         delete_timeline(catalog, chosen)
     click.echo(f"Deleted timeline {timeline} ({size})")

@@ -12,7 +12,7 @@ from rusd.backup.archive import archiver, leader, retention, spool, status
 from rusd.backup.archive.catalog import Catalog
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.errors import GapError, TargetError
-from rusd.backup.archive.query_worker import ArchivedRange
+from rusd.backup.archive.query_worker import ArchivedKeyRange
 from rusd.backup.archive.restore import RecoveryTarget
 from rusd.storage.objectstore.interface import (
     ByteReader,
@@ -190,7 +190,7 @@ def check_archive(
     for revision in revisions:
         target = RecoveryTarget(revision=revision)
         try:
-            archived = ArchivedRange(Catalog(store, Keyring()), timeline, b"", None, target)
+            archived = ArchivedKeyRange(Catalog(store, Keyring()), timeline, b"", None, target)
             with closing(archived):
                 contiguous, reached = archived.locate(target, history.revision)
         except (GapError, TargetError) as error:

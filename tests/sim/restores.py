@@ -32,7 +32,7 @@ from rusd.backup.archive.catalog import Catalog
 from rusd.backup.archive.check import ChainChecker
 from rusd.backup.archive.clock import WallClocks
 from rusd.backup.archive.codec import PLAINTEXT, Keyring
-from rusd.backup.archive.envelope import seal
+from rusd.backup.archive.envelope import sign_and_serialize
 from rusd.backup.archive.restore import TIME_RESOLUTION_MS, BackupChain, RecoveryPoint
 from rusd.backup.producer import OpenBackup
 from rusd.cli import archive as command_line
@@ -342,7 +342,7 @@ class ArchiveRun(ClusterTestbed):
         header.sequence = int(forged.split("-")[2])
         header.start.CopyFrom(header.end)
         header.end.index += 1
-        self.store.put(forged, seal(header, key)[1])
+        self.store.put(forged, sign_and_serialize(header, key)[1])
 
     def _store_outage(self) -> None:
         self.store.down_until = self.world.now + self.world.rng.uniform(1, 12)
@@ -702,10 +702,13 @@ _SCENARIOS: Final[dict[str, dict[str, Any]]] = {
 }
 _MUTATIONS: Final = {
     "continues-any-tail": FunctionMutation(
-        takeover.take_over, "and not is_own:", "and False:", "histories"
+        takeover.take_over_archive, "and not is_own:", "and False:", "histories"
     ),
     "picks-newest-timeline": FunctionMutation(
-        Catalog.choose, "else self.candidates()", "else self.candidates()[-1:]", "histories"
+        Catalog.choose_timeline,
+        "else self.candidates()",
+        "else self.candidates()[-1:]",
+        "histories",
     ),
     "ignores-gap": FunctionMutation(BackupChain.locate, "None if self.gap else ", "", "objects"),
     "status-ignores-store": FunctionMutation(

@@ -16,7 +16,12 @@ from typing import TYPE_CHECKING, Final
 from rusd.backup.archive.clock import WallClocks
 from rusd.backup.archive.context import ArchiveContext, StoreClient
 from rusd.backup.archive.errors import ArchiveError, ConflictError
-from rusd.backup.archive.settings import DISABLED_URL, agreed_settings, differing_flags, flags_of
+from rusd.backup.archive.settings import (
+    DISABLED_URL,
+    agreed_settings,
+    differing_flags,
+    settings_from_flags,
+)
 from rusd.backup.archive.status import ArchiveStatus
 from rusd.config import Config, ConfigError
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
@@ -44,10 +49,10 @@ LEADER_MODULES: Final = ("rusd.backup.archive.leader", "rusd.backup.archive.take
 first use.
 """
 _TICK_S: Final = 1.0
-_CALL_TIMEOUT_S: Final = 2.0
+_PEER_CALL_TIMEOUT_S: Final = 2.0
 _MAX_BACKOFF_S: Final = 8.0
 _AGREEMENT_INTERVAL_S: Final = 5.0
-_FIRST_AGREEMENT_TIMEOUT_S: Final = 10.0
+_INITIAL_FLAGS_TIMEOUT_S: Final = 10.0
 """How long a member waits for every voter to report its `--archive-*` flags before it enables
 archiving anyway. It waits because any voter may have an encryption key.
 """
@@ -69,7 +74,7 @@ _FLUSH_TIMEOUT_S: Final = 5.0
 """The time limit for archiving the remaining changes at shutdown. It is short because Docker kills
 a container 10 s after SIGTERM.
 """
-_CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
+_PEER_CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
 _WRITE_ERRORS: Final = (
     ArchiveError,
     CorruptBackendError,
@@ -127,7 +132,9 @@ class Archiver:
         self._replica, self._log = context.replica, context.log
         self._now, self._time = context.environment.now, context.environment.time
         self._keyring = keyring
-        self._flags = flags_of(config, self._keyring.keys[0].id if self._keyring else b"")
+        self._requested_settings = settings_from_flags(
+            config, self._keyring.keys[0].id if self._keyring else b""
+        )
         self.counters = context.counters
         self._status = ArchiveStatus()
         self._status_updated_at = self._now()
@@ -138,36 +145,36 @@ class Archiver:
         self._clocks = WallClocks(self._now, self._time)
         self._client: StoreClient | None = None
         self._session: ArchiveSession | None = None
-        self._member_failure = ""
+        self._local_failure = ""
         """Why this member is unable to write the archive, such as a missing package, key or object
         store access; empty if no such problem is known.
         """
-        self._timelines_started: deque[float] = deque(maxlen=3)
-        self._transferred_at = -inf
+        self._timeline_start_times: deque[float] = deque(maxlen=3)
+        self._leadership_transferred_at = -inf
         self._takeover_offers: dict[int, tuple[float, float]] = {}
         """By follower ID, the monotonic times of the first and the latest report that the follower
         can write the archive. The leader clears it while its own writes succeed.
         """
-        self._has_proposed = asyncio.Event()
+        self._settings_proposal_attempted = asyncio.Event()
         """Set after this member's first attempt to make its `--archive-*` flags the cluster's
         archive settings, whether or not the settings changed.
         """
         self._tasks = BackgroundTasks()
         self._is_started = False
-        self._changed = asyncio.Event()
+        self._leader_or_settings_changed = asyncio.Event()
         """Wakes up `_run_role` when the Raft leader, the cluster's archive settings or the current
         archive timeline changes.
         """
         peers.register_rpc_handler(PeerMethod.ARCHIVE_FLAGS, self._serve_flags)
         peers.register_rpc_handler(PeerMethod.ARCHIVE_STATUS, self._serve_status)
-        context.rows.on_change.append(self._on_change)
-        self._replica.on_leader_change.append(self._changed.set)
-        self._replica.on_ready_leader.append(self._on_lead)
+        context.replicated_state.on_change.append(self._on_change)
+        self._replica.on_leader_change.append(self._leader_or_settings_changed.set)
+        self._replica.on_ready_leader.append(self._on_became_leader)
 
     @property
     def settings(self) -> pb.Settings:
         """The cluster's archive settings; empty if it has no archive."""
-        return pb.Settings.FromString(self._context.rows.values[SETTINGS_ROW])
+        return pb.Settings.FromString(self._context.replicated_state.values[SETTINGS_ROW])
 
     @property
     def timeline(self) -> str:
@@ -178,7 +185,7 @@ class Archiver:
 
     @property
     def _timeline(self) -> pb.Timeline:
-        return pb.Timeline.FromString(self._context.rows.values[TIMELINE_ROW])
+        return pb.Timeline.FromString(self._context.replicated_state.values[TIMELINE_ROW])
 
     def start(self) -> None:
         """Starts the background archiving tasks. If no archive is configured, they start as soon as
@@ -188,8 +195,8 @@ class Archiver:
         self._on_change()
 
     def _on_change(self) -> None:
-        self._changed.set()
-        is_needed = self.settings.url or differing_flags(self.settings, self._flags)
+        self._leader_or_settings_changed.set()
+        is_needed = self.settings.url or differing_flags(self.settings, self._requested_settings)
         if self._is_started and is_needed and not self._tasks:
             for job in (
                 self._agree_on_settings,
@@ -199,11 +206,11 @@ class Archiver:
             ):
                 self._tasks.start(self._restart_on_error(job))
 
-    def _on_lead(self) -> None:
-        self._changed.set()
+    def _on_became_leader(self) -> None:
+        self._leader_or_settings_changed.set()
         raw, applied = self._replica.raw, self._context.keyspace.consistent_index.position
         if self._tasks and raw.commit == applied:  # a quorum has just confirmed this leader
-            self._context.times.confirm(self._now())
+            self._context.commit_times.confirm_up_to_date(self._now())
 
     async def _restart_on_error(self, job: Callable[[], Awaitable[None]]) -> None:
         while True:
@@ -214,14 +221,14 @@ class Archiver:
                 self._log.error("an archive task failed; restarting it", error=error)
                 await asyncio.sleep(_MAX_BACKOFF_S)
 
-    async def _wait(self, seconds: float) -> None:
+    async def _wait_for_change(self, seconds: float) -> None:
         """Sleeps for `seconds`, but wakes up early if the Raft leader, the archive settings or the
         current timeline changes.
         """
         with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await self._changed.wait()
-        self._changed.clear()
+                await self._leader_or_settings_changed.wait()
+        self._leader_or_settings_changed.clear()
 
     # Reports.
 
@@ -229,12 +236,12 @@ class Archiver:
         """Returns the archive's status (URL, newest restorable point, failures) as this member
         knows it; None if no archive is configured.
         """
-        settings, flags = self.settings, self._flags
+        settings, flags = self.settings, self._requested_settings
         if not settings.url:
             if flags.url in ("", DISABLED_URL):
                 return None
             failure = "the members have not agreed on its settings yet"
-            if not self._context.level.has("entry ARCHIVE"):
+            if not self._context.feature_level.has("entry ARCHIVE"):
                 failure = "archiving starts when the upgrade is finalized"
             return Archive(url=flags.url, failure=failure)
         if self._session is not None:
@@ -243,22 +250,24 @@ class Archiver:
         if not report.failure and self._now() - self._status_updated_at > _MAX_STATUS_AGE_S:
             report.failure = "this member has no contact with a leader that writes the archive"
         report.url, report.encrypted = settings.url, bool(settings.key_id)
-        report.member_failure = self._member_failure
+        report.member_failure = self._local_failure
         return report
 
     def findings(self) -> Iterator[Finding]:
         """Yields `rusd doctor` findings for archive problems on this member, such as missing object
         store access or ignored flags. `report` covers cluster-wide failures.
         """
-        if self._member_failure:
+        if self._local_failure:
             yield Finding(
                 DoctorCheck.BACKUP,
                 Severity.CRITICAL,
-                f"it cannot write the cluster's archive: {self._member_failure}",
+                f"it cannot write the cluster's archive: {self._local_failure}",
                 "Give it the same packages, credentials and --archive-key-file as the other "
                 "members. Until then, it yields leadership when it can",
             )
-        if self.settings.url and (names := differing_flags(self.settings, self._flags)):
+        if self.settings.url and (
+            names := differing_flags(self.settings, self._requested_settings)
+        ):
             yield Finding(
                 DoctorCheck.BACKUP,
                 Severity.WARNING,
@@ -275,16 +284,22 @@ class Archiver:
         differ from this member's `--archive-*` flags.
         """
         waiting_since = inf
-        if not self._context.level.has("entry ARCHIVE"):
+        if not self._context.feature_level.has("entry ARCHIVE"):
             self._log.info("archiving starts when the upgrade is finalized")
         while True:
-            has_entry = self._context.level.has("entry ARCHIVE")
-            if has_entry and self._replica.leader and differing_flags(self.settings, self._flags):
+            has_entry = self._context.feature_level.has("entry ARCHIVE")
+            if (
+                has_entry
+                and self._replica.leader
+                and differing_flags(self.settings, self._requested_settings)
+            ):
                 waiting_since = min(waiting_since, self._now())
                 with suppress(ArchiveError, *UNCONFIRMED_READ_ERRORS):
                     await self._propose_settings(self._now() - waiting_since)
-                    self._has_proposed.set()
-            is_urgent = not self.settings.url and has_entry and self._flags.url != DISABLED_URL
+                    self._settings_proposal_attempted.set()
+            is_urgent = (
+                not self.settings.url and has_entry and self._requested_settings.url != DISABLED_URL
+            )
             await asyncio.sleep(_TICK_S / 10 if is_urgent else _TICK_S)
             if self.settings.url and waiting_since < inf:
                 await asyncio.sleep(_AGREEMENT_INTERVAL_S)
@@ -292,13 +307,13 @@ class Archiver:
     async def _propose_settings(self, waited_s: float) -> None:
         await self._context.reads.confirm()
         membership = self._context.membership
-        expected, current = self._context.rows.values[SETTINGS_ROW], self.settings
+        expected, current = self._context.replicated_state.values[SETTINGS_ROW], self.settings
         members = sorted(membership.members)
         learners = {each.ID for each in membership.members.values() if each.isLearner}
         responses = await asyncio.gather(*map(self._request_flags, members))
         flags = dict(zip(members, responses, strict=True))
         is_complete = all(flags.get(voter.ID) is not None for voter in membership.voters)
-        if not current.url and not is_complete and waited_s < _FIRST_AGREEMENT_TIMEOUT_S:
+        if not current.url and not is_complete and waited_s < _INITIAL_FLAGS_TIMEOUT_S:
             return
         # A learner's key counts, but it cannot change the settings of the cluster that it joins.
         known = [
@@ -319,15 +334,17 @@ class Archiver:
 
     async def _request_flags(self, member: int) -> pb.Settings | None:
         if member == self._replica.id:
-            return self._flags
+            return self._requested_settings
         try:
-            body = await self._peers.call(member, PeerMethod.ARCHIVE_FLAGS, b"", _CALL_TIMEOUT_S)
-        except _CALL_ERRORS:
+            body = await self._peers.call(
+                member, PeerMethod.ARCHIVE_FLAGS, b"", _PEER_CALL_TIMEOUT_S
+            )
+        except _PEER_CALL_ERRORS:
             return None
         return pb.Settings.FromString(body)
 
     async def _serve_flags(self, _member: int, _body: bytes) -> bytes:
-        return self._flags.SerializeToString()
+        return self._requested_settings.SerializeToString()
 
     async def _record_commit_times(self) -> None:
         """Performs a linearizable read once a second, and records its start time. Entries that are
@@ -339,7 +356,7 @@ class Archiver:
             if self.settings.url:
                 with suppress(*UNCONFIRMED_READ_ERRORS):
                     await self._context.reads.confirm()
-                    self._context.times.confirm(started_at)
+                    self._context.commit_times.confirm_up_to_date(started_at)
             await asyncio.sleep(max(0.0, started_at + _TICK_S - self._now()))
 
     # Writing, or following the member that does.
@@ -351,20 +368,20 @@ class Archiver:
         while True:
             settings, is_leading, _ = role = self._role()
             if not settings.url:
-                self._status, self._member_failure = ArchiveStatus(), ""
-                await self._wait(_TICK_S)
+                self._status, self._local_failure = ArchiveStatus(), ""
+                await self._wait_for_change(_TICK_S)
                 continue
             task = asyncio.ensure_future((self._lead if is_leading else self._follow)(settings))
             try:
                 while self._role() == role and not task.done():
-                    await self._wait(_TICK_S)
+                    await self._wait_for_change(_TICK_S)
             finally:
                 task.cancel()
                 await asyncio.wait([task])
             if not task.cancelled():
                 task.result()
             if (self.settings.url, self.settings.key_id) != (settings.url, settings.key_id):
-                self._status, self._member_failure = ArchiveStatus(), ""
+                self._status, self._local_failure = ArchiveStatus(), ""
 
     def _role(self) -> tuple[pb.Settings, bool, int]:
         is_leading = self._replica.is_ready_leader
@@ -375,7 +392,7 @@ class Archiver:
         Raises ArchiveError if an optional package is missing or the keys do not fit `settings`.
         """
         try:
-            await self._context.run(_import_leader_modules)
+            await self._context.run_in_thread(_import_leader_modules)
         except VersionMismatchError as error:
             raise ArchiveError(str(error)) from None
         except ImportError:
@@ -387,21 +404,23 @@ class Archiver:
             raise ArchiveError(
                 "the archive is encrypted, and this member lacks the key: set --archive-key-file"
             )
-        if not settings.key_id and self._flags.key_id:
+        if not settings.key_id and self._requested_settings.key_id:
             raise ArchiveError("it has a key, and the cluster has not started to encrypt yet")
         if self._client is None or self._client.url != settings.url:
             if self._client is not None:
                 self._client.close()
             # Once the cluster has used a directory, its absence means that it is not mounted.
-            may_create = self._flags.url == settings.url != self._timeline.url
+            may_create = self._requested_settings.url == settings.url != self._timeline.url
             self._client = StoreClient(self._context, settings.url, may_create)
         return self._client, keyring
 
     async def _lead(self, settings: pb.Settings) -> None:
         self._takeover_offers.clear()
-        if differing_flags(settings, self._flags):
-            await self._has_proposed.wait()  # a copied disk must not write to the original's URL
-        if self._member_failure and not self._replica.is_only_voter:
+        if differing_flags(settings, self._requested_settings):
+            await (
+                self._settings_proposal_attempted.wait()
+            )  # a copied disk must not write to the original's URL
+        if self._local_failure and not self._replica.is_only_voter:
             await asyncio.sleep(
                 3 * _TICK_S
             )  # it may see a different store: first try a leader transfer
@@ -427,7 +446,7 @@ class Archiver:
 
         Each forged object can force a new timeline, and with it a full base backup.
         """
-        started, now = self._timelines_started, self._now()
+        started, now = self._timeline_start_times, self._now()
         if len(started) == started.maxlen and now - started[0] < 4 * _NEW_TIMELINE_INTERVAL_S:
             self._status.failure = reason
             await asyncio.sleep(started[-1] + _NEW_TIMELINE_INTERVAL_S - now)
@@ -436,16 +455,16 @@ class Archiver:
         try:
             client, keyring = await self._connect(settings)
         except ArchiveError as error:
-            self._member_failure = str(error)
+            self._local_failure = str(error)
             raise ArchiveError(f"the leader cannot write the archive: {error}") from None
         from rusd.backup.archive.leader import ArchiveSession
-        from rusd.backup.archive.takeover import take_over
+        from rusd.backup.archive.takeover import take_over_archive
 
-        self._member_failure, context, status = "", self._context, self._status
+        self._local_failure, context, status = "", self._context, self._status
         previous = self.timeline
-        timeline, end = await take_over(context, client, settings, keyring)
+        timeline, end = await take_over_archive(context, client, settings, keyring)
         if timeline.name != previous:
-            self._timelines_started.append(self._now())
+            self._timeline_start_times.append(self._now())
         if timeline.name != status.timeline:
             status = self._status = ArchiveStatus()
         self._session = ArchiveSession(
@@ -462,12 +481,12 @@ class Archiver:
         """
         next_probe = -inf
         while True:
-            if self._now() >= next_probe or self._status.failure or self._member_failure:
+            if self._now() >= next_probe or self._status.failure or self._local_failure:
                 next_probe = self._now() + _PROBE_INTERVAL_S
-                self._set_member_failure(await self._probe(settings))
+                self._set_local_failure(await self._probe_store_access(settings))
             await asyncio.sleep(2 * _TICK_S)
 
-    async def _probe(self, settings: pb.Settings) -> str:
+    async def _probe_store_access(self, settings: pb.Settings) -> str:
         try:
             client, _ = await self._connect(settings)
             from rusd.backup.archive.leader import has_base_backup
@@ -480,16 +499,16 @@ class Archiver:
             return str(error)
         return ""
 
-    def _set_member_failure(self, reason: str) -> None:
-        if reason and reason != self._member_failure:
+    def _set_local_failure(self, reason: str) -> None:
+        if reason and reason != self._local_failure:
             self._log.error("this member cannot write the cluster's archive", reason=reason)
-        self._member_failure = reason
+        self._local_failure = reason
 
     # Status, and leader transfers.
 
     async def _supervise(self) -> None:
         while True:
-            self._context.times.record_applied()
+            self._context.commit_times.record_applied()
             if self.settings.url:
                 await (
                     self._transfer_leadership_if_failing()
@@ -520,14 +539,14 @@ class Archiver:
         leader, sent = self._replica.leader, self._now()
         if leader in (0, self._replica.id):
             return False
-        has_yielded = sent - self._transferred_at < _TAKEOVER_COOLDOWN_S
-        can_archive = self._client is not None and not self._member_failure and not has_yielded
+        has_yielded = sent - self._leadership_transferred_at < _TAKEOVER_COOLDOWN_S
+        can_archive = self._client is not None and not self._local_failure and not has_yielded
         request = pb.StatusRequest(can_archive=can_archive, stopping_at_index=stopping_at_index)
         try:
             body = await self._peers.call(
-                leader, PeerMethod.ARCHIVE_STATUS, request.SerializeToString(), _CALL_TIMEOUT_S
+                leader, PeerMethod.ARCHIVE_STATUS, request.SerializeToString(), _PEER_CALL_TIMEOUT_S
             )
-        except _CALL_ERRORS:
+        except _PEER_CALL_ERRORS:
             return False
         if not self._replica.is_ready_leader:
             written = self.counters.written_bytes
@@ -541,7 +560,7 @@ class Archiver:
         if request.stopping_at_index:
             # This member will archive what it has applied, at the latest when it stops itself.
             applied = self._context.keyspace.consistent_index.position
-            if not self._is_started or self._member_failure or applied < request.stopping_at_index:
+            if not self._is_started or self._local_failure or applied < request.stopping_at_index:
                 raise PeerCallError("this member may not archive these changes")
         elif request.can_archive:
             self._takeover_offers[member] = first, now
@@ -554,20 +573,20 @@ class Archiver:
         """Transfers the leadership to a voter that can write the archive, if this member cannot."""
         now = self._status_updated_at = self._now()
         error = self._status.failure if self._session is None else self._session.store_error
-        if not error and not self._member_failure:
+        if not error and not self._local_failure:
             self._takeover_offers.clear()
             return
-        needed_s = 0.0 if self._member_failure else _LEADER_TRANSFER_AFTER_S
+        needed_s = 0.0 if self._local_failure else _LEADER_TRANSFER_AFTER_S
         voters = self._replica.raw.conf_state.voters
         for member, (first, last) in self._takeover_offers.items():
             if member in voters and last - first >= needed_s and now - last < 2 * _TICK_S:
-                self._context.events.record(
+                self._context.remediation_log.record(
                     "archive-yield",
                     "transferring leadership, because this member cannot write the archive",
                     to=f"{member:x}",
-                    reason=self._member_failure or error,
+                    reason=self._local_failure or error,
                 )
-                self._transferred_at = -inf if self._member_failure else now
+                self._leadership_transferred_at = -inf if self._local_failure else now
                 with suppress(LeaderTransferError):
                     await self._transfer.transfer_to(member)
                 return
@@ -576,7 +595,9 @@ class Archiver:
 
     async def stop(self) -> None:
         """Archives what this member has applied, within `_FLUSH_TIMEOUT_S`, and stops the tasks."""
-        is_settled = self._has_proposed.is_set() or not differing_flags(self.settings, self._flags)
+        is_settled = self._settings_proposal_attempted.is_set() or not differing_flags(
+            self.settings, self._requested_settings
+        )
         if self._tasks and self.settings.url and is_settled:
             errors: list[str] = []
             try:

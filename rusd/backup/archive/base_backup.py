@@ -4,10 +4,10 @@ from contextlib import suppress
 from functools import partial
 from hashlib import sha256
 
-from rusd.backup.archive.catalog import verify_data
-from rusd.backup.archive.codec import ArchiveKey, encode_stream
+from rusd.backup.archive.catalog import verify_base_backup_data
+from rusd.backup.archive.codec import ArchiveKey, compress_and_encrypt
 from rusd.backup.archive.context import ArchiveContext, StoreClient
-from rusd.backup.archive.envelope import seal
+from rusd.backup.archive.envelope import sign_and_serialize
 from rusd.backup.archive.errors import ArchiveError, InvalidObjectError
 from rusd.backup.archive.layout import base_data_name, manifest_name
 from rusd.backup.archive.spool import UploadSpool
@@ -37,7 +37,7 @@ async def take_base_backup(
     async with BackupProducer(context.engine, context.threads).open() as backup:
         cut = await writer.cut(is_forced=True, with_digest=True)
         assert cut.digest is not None
-        if writer.gap_sequence >= first:
+        if writer.last_gap_sequence >= first:
             cut.digest.cancel()
             raise ArchiveError("history was compacted while the base backup was being taken")
         segment = cut.upload.segment
@@ -46,7 +46,7 @@ async def take_base_backup(
         manifest.base.CopyFrom(
             pb.Base(
                 first_sequence=first,
-                segment_hash=segment.hash,
+                segment_hash=segment.header_hash,
                 latest_time=cut.latest_time_ms,
                 follows_gap=follows_gap,
             )
@@ -65,19 +65,19 @@ def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: Obj
     name, source = base_data_name(*name_parts, bool(key.id)), _ChecksumAppendingReader(backup)
     with store.writer(name) as target:
         hashed = _HashingWriter(target)
-        encode_stream(source, hashed, key)
+        compress_and_encrypt(source, hashed, key)
     manifest.content.CopyFrom(
         pb.Content(size=hashed.size, sha256=hashed.digest.digest(), raw_size=source.size)
     )
     # Later checks trust the data while it has this version.
     manifest.base.version = store.stat(name).version
     try:
-        verify_data(store, name, manifest.content)
+        verify_base_backup_data(store, name, manifest.content)
     except InvalidObjectError:
         store.delete([name])
         raise
     with suppress(ObjectExistsError):  # a retry, or a forgery that the next check finds
-        store.create(manifest_name(*name_parts), seal(manifest, key)[1])
+        store.create(manifest_name(*name_parts), sign_and_serialize(manifest, key)[1])
 
 
 class _ChecksumAppendingReader:

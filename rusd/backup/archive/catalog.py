@@ -14,7 +14,7 @@ from itertools import islice
 from typing import Final
 
 from rusd.backup.archive.codec import Keyring
-from rusd.backup.archive.envelope import Segment, copy_content, read_manifest, read_segments
+from rusd.backup.archive.envelope import SegmentRange, copy_and_verify, read_manifest, read_segments
 from rusd.backup.archive.errors import ArchiveKeyError, GapError, InvalidObjectError, TargetError
 from rusd.backup.archive.layout import ArchiveObject, TimelineListing, list_archive, list_segments
 from rusd.pb.archive_pb2 import Content, Header
@@ -26,7 +26,7 @@ OBJECT_ERRORS: Final = (InvalidObjectError, ArchiveKeyError, ObjectNotFoundError
 """The errors that mean that one archive object is corrupt, missing or encrypted with an unknown
 key. Any other StoreError means that the object store could not be accessed.
 """
-_MAX_TAIL_OBJECTS: Final = 16
+_MAX_NEWEST_OBJECTS_TRIED: Final = 16
 """How many of a timeline's newest objects are tried, at most, in the search for its last
 valid one.
 """
@@ -59,7 +59,7 @@ class FetchedSegments:
     the error, if any.
     """
 
-    segments: Sequence[Segment]
+    segments: Sequence[SegmentRange]
     error: str = ""
     """Why reading the object stopped before its end (missing, corrupt or wrong key); empty if the
     whole object is valid.
@@ -71,29 +71,31 @@ def fetch_segments(
     keyring: Keyring,
     timeline: str,
     listed: ArchiveObject,
-    keeps_content: bool = False,
+    keep_payload: bool = False,
 ) -> FetchedSegments:
     """Downloads the archive object `listed`, and verifies the segments (batches of changes) in it.
     Their payloads are kept only if requested.
 
     A missing or invalid object is reported in the result. Raises StoreError for other failures.
     """
-    segments: list[Segment] = []
+    segments: list[SegmentRange] = []
     try:
         with store.reader(listed.info.name) as source:
-            for segment in read_segments(source, timeline, listed, keyring, keeps_content):
+            for segment in read_segments(source, timeline, listed, keyring, keep_payload):
                 segments.append(segment)
     except OBJECT_ERRORS as error:
         return FetchedSegments(segments, describe_error(listed, error))
     return FetchedSegments(segments)
 
 
-def find_tail(store: ObjectStore, keyring: Keyring, listing: TimelineListing) -> Segment | None:
+def find_last_segment(
+    store: ObjectStore, keyring: Keyring, listing: TimelineListing
+) -> SegmentRange | None:
     """Downloads the newest objects in `listing`, and returns the last valid segment (batch of
     changes); None if none is found. Raises StoreError.
     """
     newest = sorted(listing.segments, key=lambda each: (-each.last, each.first))
-    for listed in newest[:_MAX_TAIL_OBJECTS]:
+    for listed in newest[:_MAX_NEWEST_OBJECTS_TRIED]:
         if segments := fetch_segments(store, keyring, listing.timeline, listed).segments:
             return segments[-1]
     return None
@@ -105,7 +107,7 @@ def follow_chain(
     base: Header,
     fetch: Callable[[ArchiveObject], FetchedSegments],
     threads: Executor | None = None,
-) -> Generator[Segment, None, None]:
+) -> Generator[SegmentRange, None, None]:
     """Yields, in order, the segments (batches of changes) to replay on top of the base backup
     `base`, up to the last one in `listing`.
 
@@ -123,7 +125,7 @@ def follow_chain(
             for segment in fetched.segments:
                 if segment.first.sequence != next_sequence:
                     continue
-                if problem := _link_problem(base, previous, segment):
+                if problem := _chain_break_reason(base, previous, segment):
                     reason = f"{listed.info.name} {problem}"
                     break
                 yield (previous := segment)
@@ -140,9 +142,9 @@ def follow_chain(
         objects, relisted_at = list_segments(store, listing.timeline, next_sequence), next_sequence
 
 
-def _link_problem(base: Header, previous: Segment | None, segment: Segment) -> str:
+def _chain_break_reason(base: Header, previous: SegmentRange | None, segment: SegmentRange) -> str:
     is_other_base = segment.header.sequence == base.sequence and (
-        segment.hash != base.base.segment_hash
+        segment.header_hash != base.base.segment_hash
     )
     if is_other_base or (previous is not None and not segment.is_linked_to(previous)):
         return "belongs to another history: two processes have written to this timeline"
@@ -177,9 +179,9 @@ class BaseBackup:
     """
 
     manifest: Header
-    listed: ArchiveObject
+    manifest_object: ArchiveObject
     """The object store entry of the base backup's manifest file."""
-    data: ArchiveObject
+    data_object: ArchiveObject
 
 
 @dataclass(slots=True)
@@ -194,7 +196,7 @@ class BaseBackupSet:
     """
 
 
-def read_base(
+def read_base_backup(
     store: ObjectStore, keyring: Keyring, listing: TimelineListing, listed: ArchiveObject
 ) -> BaseBackup:
     """Reads and authenticates the base backup manifest `listed`, and checks that its snapshot
@@ -202,28 +204,30 @@ def read_base(
     `OBJECT_ERRORS`.
     """
     manifest = read_manifest(store, listing.timeline, listed, keyring)
-    data = listing.data_of(listed, bool(manifest.key_id))
+    data = listing.find_data_object(listed, bool(manifest.key_id))
     if data is None or data.info.size != manifest.content.size:
         raise InvalidObjectError("its data object is missing or has the wrong size")
     return BaseBackup(manifest, listed, data)
 
 
-def verify_data(store: ObjectStore, name: str, content: Content) -> None:
+def verify_base_backup_data(store: ObjectStore, name: str, content: Content) -> None:
     """Downloads the base backup snapshot `name`, and checks its size and SHA-256 against `content`.
     Raises StoreError and `OBJECT_ERRORS`.
     """
     with store.reader(name) as source:
-        copy_content(source, content, None)
+        copy_and_verify(source, content, None)
 
 
-def read_bases(store: ObjectStore, keyring: Keyring, listing: TimelineListing) -> BaseBackupSet:
+def read_base_backups(
+    store: ObjectStore, keyring: Keyring, listing: TimelineListing
+) -> BaseBackupSet:
     """Reads the manifests of all base backups in `listing`, and separates the valid backups from
     the unusable ones. Raises StoreError.
     """
     bases = BaseBackupSet()
     for listed in listing.manifests:
         try:
-            bases.valid.append(read_base(store, keyring, listing, listed))
+            bases.valid.append(read_base_backup(store, keyring, listing, listed))
         except OBJECT_ERRORS as error:
             bases.errors[listed] = describe_error(listed, error)
     return bases
@@ -257,14 +261,16 @@ class Catalog:
         StoreError and ArchiveError.
         """
         self.store, self.keyring = store, keyring
-        self.timelines = {name: self._describe(each) for name, each in list_archive(store).items()}
+        self.timelines = {
+            name: self._load_timeline(each) for name, each in list_archive(store).items()
+        }
 
-    def _describe(self, listing: TimelineListing) -> StoredTimeline:
-        tail = find_tail(self.store, self.keyring, listing)
+    def _load_timeline(self, listing: TimelineListing) -> StoredTimeline:
+        tail = find_last_segment(self.store, self.keyring, listing)
         if tail is not None:
             return StoredTimeline(listing, tail.header)
-        recent = replace(listing, manifests=listing.manifests[-_MAX_TAIL_OBJECTS:])
-        bases = read_bases(self.store, self.keyring, recent).valid
+        recent = replace(listing, manifests=listing.manifests[-_MAX_NEWEST_OBJECTS_TRIED:])
+        bases = read_base_backups(self.store, self.keyring, recent).valid
         return StoredTimeline(listing, bases[-1].manifest if bases else None)
 
     def parent_of(self, timeline: StoredTimeline) -> StoredTimeline | None:
@@ -283,11 +289,15 @@ class Catalog:
         later = sum(each.last > last for each in parent.listing.objects)
         is_whole = bool(last) and (
             not later
-            or (later < _MAX_TAIL_OBJECTS and parent.header and parent.header.sequence <= last)
+            or (
+                later < _MAX_NEWEST_OBJECTS_TRIED
+                and parent.header
+                and parent.header.sequence <= last
+            )
         )
         return parent if is_whole else None
 
-    def candidates(self) -> list[StoredTimeline]:
+    def candidate_timelines(self) -> list[StoredTimeline]:
         """Returns the timelines that no later timeline has superseded. A restore without
         `--timeline` requires exactly one.
         """
@@ -295,7 +305,7 @@ class Catalog:
         superseded = {parent.name for parent in parents if parent is not None}
         return [each for name, each in self.timelines.items() if name not in superseded]
 
-    def choose(self, name: str = "") -> StoredTimeline:
+    def choose_timeline(self, name: str = "") -> StoredTimeline:
         """Returns the timeline to restore from: the one called `name`, or by default the only one
         that has not been superseded.
 
@@ -305,9 +315,11 @@ class Catalog:
             raise TargetError("there is no archive at this URL")
         if name and name not in self.timelines:
             raise TargetError(f"there is no timeline {name}. `rusd archive status URL` lists them")
-        candidates = [self.timelines[name]] if name else self.candidates()
+        candidates = [self.timelines[name]] if name else self.candidate_timelines()
         if len(candidates) != 1:
-            lines = "".join(f"\n  {each.name}: {self.explain(each)}" for each in candidates)
+            lines = "".join(
+                f"\n  {each.name}: {self.describe_timeline(each)}" for each in candidates
+            )
             raise TargetError(
                 f"the archive has {len(candidates)} candidate timelines, and rusd cannot tell "
                 f"which one you need:{lines}\nChoose one with --timeline NAME"
@@ -317,7 +329,7 @@ class Catalog:
             raise TargetError(f"timeline {timeline.name} cannot be read: {obstacle}")
         return timeline
 
-    def explain(self, timeline: StoredTimeline) -> str:
+    def describe_timeline(self, timeline: StoredTimeline) -> str:
         """Returns a description for operators of where `timeline` ends, and of which timeline it
         continues or was forked from.
         """

@@ -12,13 +12,13 @@ from rusd.backup.archive.catalog import (
     describe_error,
     fetch_segments,
     follow_chain,
-    read_base,
-    verify_data,
+    read_base_backup,
+    verify_base_backup_data,
 )
 from rusd.backup.archive.codec import Keyring
-from rusd.backup.archive.envelope import Segment
+from rusd.backup.archive.envelope import SegmentRange
 from rusd.backup.archive.errors import GapError
-from rusd.backup.archive.layout import ArchiveObject, TimelineListing, list_recent
+from rusd.backup.archive.layout import ArchiveObject, TimelineListing, list_since_newest_base
 from rusd.pb.archive_pb2 import Header
 from rusd.storage.objectstore.interface import ObjectStore
 
@@ -31,12 +31,12 @@ again, least recently verified first.
 This detects corruption at rest, which does not change an object's version. With a check every 30 s,
 it reads 3 GB a day.
 """
-_SCRUB_BYTES_PER_REQUEST: Final = 128 << 10
+_MIN_SCRUB_COST_BYTES: Final = 128 << 10
 """The minimum that re-verifying one object is charged against `_SCRUB_BYTES_PER_CHECK`, so that
 small objects do not cause too many requests.
 """
 _SCRUB_MIN_AGE_CHECKS: Final = 4
-_MAX_SCRUBBED_BYTES: Final = 64 << 20
+_MAX_SCRUBBED_BASE_BACKUP_BYTES: Final = 64 << 20
 """The size of the largest base backup that is periodically re-verified. A larger one is read again
 only if its object version changes, or by `rusd archive verify`.
 """
@@ -56,7 +56,7 @@ class ChainCheckResult:
     """The manifest of the newest base backup; None if that backup is missing or cannot be
     restored.
     """
-    newest: Segment | None = None
+    last_restorable_segment: SegmentRange | None = None
     """The last segment (batch of changes) that can be replayed on top of the base backup `base`;
     None if `base` is None.
     """
@@ -70,7 +70,7 @@ class ChainCheckResult:
 class _CachedVerification(Generic[T]):
     """The cached result of verifying one object."""
 
-    key: object
+    fingerprint: object
     """The object's metadata at the time of verification. The cached result is reused only while the
     current metadata is equal.
     """
@@ -92,10 +92,10 @@ class ChainChecker:
     def __init__(self, timeline: str, keyring: Keyring) -> None:
         self._timeline, self._keyring = timeline, keyring
         self._check_count = 0
-        self._scrub_credit = 0
-        self._segments: dict[str, _CachedVerification[FetchedSegments]] = {}
-        self._base: _CachedVerification[BaseBackup] | None = None
-        self._is_base_due = False
+        self._scrub_budget_bytes = 0
+        self._verified_segments: dict[str, _CachedVerification[FetchedSegments]] = {}
+        self._verified_base: _CachedVerification[BaseBackup] | None = None
+        self._is_base_scrub_due = False
 
     def check(self, store: ObjectStore) -> ChainCheckResult:
         """Verifies the newest base backup and the segments after it, and returns how far they can
@@ -103,10 +103,12 @@ class ChainChecker:
 
         Raises StoreError and ArchiveError if the object store cannot be read.
         """
-        listing = list_recent(store, self._timeline)
+        listing = list_since_newest_base(store, self._timeline)
         last = listing.last_sequence
         names = {each.info.name for each in listing.segments}
-        self._segments = {name: each for name, each in self._segments.items() if name in names}
+        self._verified_segments = {
+            name: each for name, each in self._verified_segments.items() if name in names
+        }
         self._check_count += 1
         self._schedule_scrub()
         if not listing.manifests:
@@ -128,31 +130,41 @@ class ChainChecker:
         """Evicts the oldest cached verification results, about `_SCRUB_BYTES_PER_CHECK` worth, so
         that the current check downloads and verifies those objects again.
         """
-        self._scrub_credit = min(self._scrub_credit, 0) + _SCRUB_BYTES_PER_CHECK
+        self._scrub_budget_bytes = min(self._scrub_budget_bytes, 0) + _SCRUB_BYTES_PER_CHECK
         due: list[tuple[int, int, Callable[[], object]]] = [
-            (each.check_number, each.size, partial(self._segments.pop, name))
-            for name, each in self._segments.items()
+            (each.check_number, each.size, partial(self._verified_segments.pop, name))
+            for name, each in self._verified_segments.items()
         ]
-        if self._base is not None and self._base.size <= _MAX_SCRUBBED_BYTES:
-            due.insert(0, (self._base.check_number, self._base.size, self._scrub_base))
+        if (
+            self._verified_base is not None
+            and self._verified_base.size <= _MAX_SCRUBBED_BASE_BACKUP_BYTES
+        ):
+            due.insert(
+                0,
+                (
+                    self._verified_base.check_number,
+                    self._verified_base.size,
+                    self._schedule_base_scrub,
+                ),
+            )
         for check, size, evict in sorted(due, key=lambda each: each[0]):
-            if self._scrub_credit <= 0 or self._check_count - check < _SCRUB_MIN_AGE_CHECKS:
+            if self._scrub_budget_bytes <= 0 or self._check_count - check < _SCRUB_MIN_AGE_CHECKS:
                 return
-            self._scrub_credit -= max(size, _SCRUB_BYTES_PER_REQUEST)
+            self._scrub_budget_bytes -= max(size, _MIN_SCRUB_COST_BYTES)
             evict()
 
-    def _scrub_base(self) -> None:
-        self._is_base_due = True
+    def _schedule_base_scrub(self) -> None:
+        self._is_base_scrub_due = True
 
     def _verify_base(self, store: ObjectStore, listing: TimelineListing) -> BaseBackup:
-        base = read_base(store, self._keyring, listing, listing.manifests[-1])
-        data, known = base.data.info, self._base
+        base = read_base_backup(store, self._keyring, listing, listing.manifests[-1])
+        data, known = base.data_object.info, self._verified_base
         key = data, base.manifest.content.sha256
-        if known is not None and known.key == key and not self._is_base_due:
+        if known is not None and known.fingerprint == key and not self._is_base_scrub_due:
             return base
-        if self._is_base_due or data.version != base.manifest.base.version:
-            verify_data(store, data.name, base.manifest.content)
-        self._base, self._is_base_due = (
+        if self._is_base_scrub_due or data.version != base.manifest.base.version:
+            verify_base_backup_data(store, data.name, base.manifest.content)
+        self._verified_base, self._is_base_scrub_due = (
             _CachedVerification(key, data.size, self._check_count, base),
             False,
         )
@@ -163,26 +175,26 @@ class ChainChecker:
         starts = {base.base.first_sequence, base.sequence + 1}
         starts = {each for each in starts if listed.first < each <= listed.last}
         name, key = listed.info.name, (listed.info, starts)
-        known = self._segments.get(name)
-        if known is not None and known.key == key:
+        known = self._verified_segments.get(name)
+        if known is not None and known.fingerprint == key:
             return known.result
         fetched = fetch_segments(store, self._keyring, self._timeline, listed)
-        fetched = _summarize(fetched, base.base.first_sequence, starts)
+        fetched = _collapse_segments(fetched, base.base.first_sequence, starts)
         if not fetched.error:
-            self._segments[name] = _CachedVerification(
+            self._verified_segments[name] = _CachedVerification(
                 key, listed.info.size, self._check_count, fetched
             )
         return fetched
 
 
-def _summarize(fetched: FetchedSegments, first: int, starts: set[int]) -> FetchedSegments:
+def _collapse_segments(fetched: FetchedSegments, first: int, starts: set[int]) -> FetchedSegments:
     """Collapses runs of consecutive segments into one range each, to save memory in the cache.
 
     Segments before sequence number `first` are dropped, and each sequence number in `starts` begins
     a new range. The result ends with the first segment after a gap, because nothing later can be
     restored.
     """
-    summaries: list[Segment] = []
+    summaries: list[SegmentRange] = []
     for segment in (each for each in fetched.segments if each.header.sequence >= first):
         continues = not summaries or segment.continues(summaries[-1])
         if summaries and continues and segment.header.sequence not in starts:

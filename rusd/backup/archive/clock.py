@@ -22,7 +22,7 @@ _MAX_SKEW_S: Final = 1.0
 """The largest difference between the member's and the object store's wall clocks at which they are
 considered to agree.
 """
-_MAX_READING_UNCERTAINTY_S: Final = 3.0
+_MAX_STORE_CLOCK_UNCERTAINTY_S: Final = 3.0
 """The largest uncertainty that an estimate of the object store's clock may have and still be used
 to validate the member's wall clock. Slow uploads give imprecise estimates.
 """
@@ -39,13 +39,13 @@ class CommitInterval:
     `latest_time`.
     """
 
-    after: int
-    index: int
-    since: float
+    after_index: int
+    last_index: int
+    earliest_time: float
     """The earliest monotonic time at which the interval's log entries can have been committed; -inf
     if it is not known.
     """
-    time: float
+    latest_time: float
 
 
 class CommitTimes:
@@ -56,7 +56,7 @@ class CommitTimes:
     def __init__(self, keyspace: Keyspace, now: Callable[[], float]) -> None:
         self._keyspace, self._now = keyspace, now
         self._intervals: deque[CommitInterval] = deque(maxlen=_MAX_COMMIT_INTERVALS)
-        self._index = 0
+        self._last_recorded_index = 0
         self.up_to_date_at = -inf
         """The latest monotonic time at which this member is known to have been up to date: it has
         applied every log entry that was committed earlier.
@@ -67,30 +67,32 @@ class CommitTimes:
         `up_to_date_at` and now.
         """
         index = self._keyspace.consistent_index.position
-        if index > self._index:
+        if index > self._last_recorded_index:
             self._intervals.append(
-                CommitInterval(self._index, index, self.up_to_date_at, self._now())
+                CommitInterval(self._last_recorded_index, index, self.up_to_date_at, self._now())
             )
-            self._index = index
+            self._last_recorded_index = index
 
-    def confirm(self, time: float) -> None:
+    def confirm_up_to_date(self, time: float) -> None:
         """Records that this member has applied all entries that were committed before `time`."""
         self.record_applied()
         self.up_to_date_at = max(self.up_to_date_at, time)
 
-    def between(self, after: int, last: int) -> list[CommitInterval]:
+    def intervals_between(self, after: int, last: int) -> list[CommitInterval]:
         """Returns the recorded commit time bounds for the log entries with indexes in (`after`,
         `last`], in log order.
         """
         self.record_applied()
         intervals: list[CommitInterval] = []
         for interval in reversed(self._intervals):
-            if interval.index <= after:
+            if interval.last_index <= after:
                 break
-            if interval.index <= last:
+            if interval.last_index <= last:
                 intervals.append(interval)
-        if intervals and (oldest := intervals[-1]).after > after:  # older intervals were dropped
-            intervals.append(CommitInterval(after, oldest.after, -inf, oldest.time))
+        if (
+            intervals and (oldest := intervals[-1]).after_index > after
+        ):  # older intervals were dropped
+            intervals.append(CommitInterval(after, oldest.after_index, -inf, oldest.latest_time))
         return intervals[::-1]
 
 
@@ -132,7 +134,7 @@ class WallClocks:
         self._previous_offset = inf
         self._stepped_at = now()
 
-    def observe_store(self, modified: float, sent: float, received: float) -> None:
+    def observe_store_timestamp(self, modified: float, sent: float, received: float) -> None:
         """Updates the estimate of the object store's clock from one upload.
 
         `modified` is the Unix time that the store gave the object. `sent` and `received` are the
@@ -140,7 +142,7 @@ class WallClocks:
         """
         low, high = modified - received, modified + 1 - sent  # it may be rounded down
         known_low, known_high = self._store_offset_bounds
-        if high - low > _MAX_READING_UNCERTAINTY_S and low <= known_high and known_low <= high:
+        if high - low > _MAX_STORE_CLOCK_UNCERTAINTY_S and low <= known_high and known_low <= high:
             low, high = max(low, known_low), min(high, known_high)  # a slow upload
         self._store_offset_bounds = low, high
 
@@ -159,7 +161,7 @@ class WallClocks:
         """
         local_offset, (low, high) = self._time() - self._now(), self._store_offset_bounds
         assert high < inf, "a writer reads the store's clock before it makes a label"
-        is_confirmed = not self.skew and high - low <= _MAX_READING_UNCERTAINTY_S
+        is_confirmed = not self.skew and high - low <= _MAX_STORE_CLOCK_UNCERTAINTY_S
         offsets = (
             ClockOffsets(local_offset, local_offset)
             if is_confirmed

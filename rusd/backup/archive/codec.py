@@ -131,17 +131,17 @@ class Compressor:
     """
 
     def __init__(self) -> None:
-        self._idle: list[zstandard.ZstdCompressor] = []
+        self._idle_compressors: list[zstandard.ZstdCompressor] = []
         """Compressors for reuse: creating one takes as long as compressing 100 KiB."""
 
     def compress(self, data: bytes | memoryview) -> bytes:
         """Returns `data` as one zstd frame."""
         try:
-            compressor = self._idle.pop()
+            compressor = self._idle_compressors.pop()
         except IndexError:
             compressor = zstandard.ZstdCompressor(_SEGMENT_ZSTD_LEVEL, write_checksum=True)
         frame = compressor.compress(data)
-        self._idle.append(compressor)
+        self._idle_compressors.append(compressor)
         return frame
 
 
@@ -160,7 +160,7 @@ def decompress(frames: bytes, size: int) -> bytes:
     return data
 
 
-def encode_stream(source: ByteReader, target: ByteWriter, key: ArchiveKey) -> None:
+def compress_and_encrypt(source: ByteReader, target: ByteWriter, key: ArchiveKey) -> None:
     """Compresses and encrypts a base backup. Raises what `source` and `target` raise."""
     compressor = zstandard.ZstdCompressor(_BASE_ZSTD_LEVEL, write_checksum=True)
     compressed = compressor.stream_reader(cast(IO[bytes], source))
@@ -172,7 +172,9 @@ def encode_stream(source: ByteReader, target: ByteWriter, key: ArchiveKey) -> No
         pyrage.encrypt_io(reader, writer, [key.identity.to_public()])
 
 
-def decode_stream(source: ByteReader, target: ByteWriter, key: ArchiveKey, size: int) -> None:
+def decrypt_and_decompress(
+    source: ByteReader, target: ByteWriter, key: ArchiveKey, size: int
+) -> None:
     """Decrypts and decompresses a base backup, which must have exactly `size` bytes.
 
     Raises InvalidObjectError, and what `source` and `target` raise.

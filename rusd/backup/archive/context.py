@@ -53,22 +53,22 @@ class ArchiveContext:
     lessor: Lessor
     membership: Membership
     auth_store: AuthStore
-    level: FeatureLevel
-    rows: ArchiveRows
+    feature_level: FeatureLevel
+    replicated_state: ArchiveRows
     """The archive's Raft-replicated state: the cluster's archive settings and the current
     timeline.
     """
     engine: Engine
-    pipeline: Proposer
+    proposer: Proposer
     replica: Replica
     reads: ReadIndexBatcher
-    times: CommitTimes
+    commit_times: CommitTimes
     environment: Environment
     threads: Executor
     """A thread pool reserved for the archive, because a slow object store can block its threads for
     a long time.
     """
-    directory: Path
+    temporary_dir: Path
     """The directory for the archive's temporary files. It is emptied each time this member starts
     writing the archive.
     """
@@ -76,10 +76,10 @@ class ArchiveContext:
     """The limit on the size of segments that wait for upload, in bytes."""
     key_file: str
     counters: ArchiveCounters
-    events: RemediationLog
+    remediation_log: RemediationLog
     log: Logger
 
-    def run(self, work: Callable[[], T]) -> "asyncio.Future[T]":
+    def run_in_thread(self, work: Callable[[], T]) -> "asyncio.Future[T]":
         """Runs the blocking function `work` on the archive's thread pool, and returns a future for
         its result.
         """
@@ -90,9 +90,9 @@ class ArchiveContext:
         through Raft, and waits for the result. Raises ArchiveError if it did not take effect.
         """
         proposal = ProposalWaiter()
-        self.pipeline.propose(RequestKind.ARCHIVE, update.encode(), update, proposal, 0)
+        self.proposer.propose(RequestKind.ARCHIVE, update.encode(), update, proposal, 0)
         await proposal.failure
-        if self.rows.values[update.name] != update.value:
+        if self.replicated_state.values[update.name] != update.value:
             raise ArchiveError("the cluster did not commit the archive's settings")
 
 
@@ -107,16 +107,16 @@ class StoreClient:
         """
         self._context, self.url, self._may_create = context, url, may_create
         self._store: ObjectStore | None = None
-        self._opening = asyncio.Lock()
+        self._open_lock = asyncio.Lock()
 
     async def run(self, work: Callable[[ObjectStore], T]) -> T:
         """Calls `work` with the store on a thread. Raises StoreError, and what `work` raises."""
         context = self._context
         try:
-            async with self._opening:
+            async with self._open_lock:
                 if self._store is None:
-                    self._store = await context.run(self._open)
-            return await context.run(partial(work, self._store))
+                    self._store = await context.run_in_thread(self._open)
+            return await context.run_in_thread(partial(work, self._store))
         except StoreError:
             context.counters.failures += 1
             raise

@@ -35,7 +35,7 @@ _MAX_TIME_MS: Final = 250_000_000_000_000
 
 
 @dataclass(frozen=True, slots=True)
-class Segment:
+class SegmentRange:
     """One or more consecutive archive segments (batches of changes), represented by the first and
     the last header.
 
@@ -45,29 +45,34 @@ class Segment:
 
     header: Header
     """The header of the last segment in the range, which is usually the only one."""
-    hash: bytes
+    header_hash: bytes
     """The SHA-256 of the last segment's header. The next segment stores it in its `previous` field,
     forming a hash chain.
     """
     first: Header
     """The header of the first segment in the range; the same as `header` for a single segment."""
-    content: bytes = b""
+    payload: bytes = b""
     """The segment's changes as stored (compressed, and possibly encrypted); empty unless the reader
     was asked to keep them.
     """
 
-    def is_linked_to(self, previous: "Segment") -> bool:
+    def is_linked_to(self, previous: "SegmentRange") -> bool:
         """Returns whether this segment directly follows `previous` in the hash chain."""
-        return self.first.previous == previous.hash and self.first.key_id == previous.header.key_id
+        return (
+            self.first.previous == previous.header_hash
+            and self.first.key_id == previous.header.key_id
+        )
 
-    def continues(self, previous: "Segment") -> bool:
+    def continues(self, previous: "SegmentRange") -> bool:
         """Returns whether this segment is linked to `previous`, with no changes missing in
         between.
         """
         return self.is_linked_to(previous) and self.first.start == previous.header.end
 
 
-def seal(header: Header, key: ArchiveKey, content: bytes = b"") -> tuple[Segment, bytes]:
+def sign_and_serialize(
+    header: Header, key: ArchiveKey, content: bytes = b""
+) -> tuple[SegmentRange, bytes]:
     """Serializes an archive object: fills in the format, key ID and checksum of `header`, signs it
     with an HMAC, and appends `content`. Returns the segment and the bytes to upload.
 
@@ -82,7 +87,7 @@ def seal(header: Header, key: ArchiveKey, content: bytes = b"") -> tuple[Segment
         _ENVELOPE_PREFIX.pack(_MAGIC, len(encoded)),
         hmac.digest(key.mac_key, encoded, "sha256"),
     )
-    segment = Segment(header, sha256(encoded).digest(), header)
+    segment = SegmentRange(header, sha256(encoded).digest(), header)
     return segment, b"".join((prefix, encoded, tag, content))
 
 
@@ -91,8 +96,8 @@ def read_segments(
     timeline: str,
     listed: ArchiveObject,
     keyring: Keyring,
-    keeps_content: bool = False,
-) -> Iterator[Segment]:
+    keep_payload: bool = False,
+) -> Iterator[SegmentRange]:
     """Reads the archive object `listed` from `source`, and yields each segment in it after
     verifying its HMAC, checksum and link to the previous segment.
 
@@ -106,8 +111,8 @@ def read_segments(
         if max(header.content.size, header.content.raw_size) > MAX_PAYLOAD_BYTES:
             raise InvalidObjectError("a segment exceeds the size limit")
         chunks = _ChunkCollector()
-        copy_content(source, header.content, chunks if keeps_content else None)
-        segment = Segment(header, digest, header, b"".join(chunks))
+        copy_and_verify(source, header.content, chunks if keep_payload else None)
+        segment = SegmentRange(header, digest, header, b"".join(chunks))
         if previous is not None and not segment.is_linked_to(previous):
             raise InvalidObjectError("its segments belong to different chains")
         yield (previous := segment)
@@ -125,7 +130,7 @@ def read_manifest(
     return header
 
 
-def copy_content(source: ByteReader, content: Content, target: ByteWriter | None) -> None:
+def copy_and_verify(source: ByteReader, content: Content, target: ByteWriter | None) -> None:
     """Reads `content.size` bytes from `source`, writes them to `target` unless that is None, and
     checks them against `content.sha256`. Raises InvalidObjectError and StoreError.
     """

@@ -10,7 +10,7 @@ from rusd.backup.archive.catalog import (
     Catalog,
     StoredTimeline,
     describe_end,
-    read_bases,
+    read_base_backups,
 )
 from rusd.backup.archive.check import ChainChecker
 from rusd.backup.archive.errors import ArchiveError
@@ -30,12 +30,12 @@ class TimelineReport:
     timeline: StoredTimeline
     is_candidate: bool
     """Whether a restore without `--timeline` considers this timeline."""
-    oldest: Header | None
-    newest: Header | None
+    oldest_header: Header | None
+    newest_header: Header | None
     """The header of the newest segment that can be restored; None if there is none."""
     age_s: float
     """The age of the newest restorable point; inf if there is none."""
-    bases: int
+    base_backup_count: int
     failure: str
     """Why the timeline is not a healthy, current backup; empty if it is."""
     gaps: list[str]
@@ -51,9 +51,11 @@ def inspect_timeline(catalog: Catalog, timeline: StoredTimeline, now: float) -> 
     `now` is a Unix time. Raises StoreError and ArchiveError.
     """
     listing = timeline.listing
-    bases = read_bases(catalog.store, catalog.keyring, listing)
+    bases = read_base_backups(catalog.store, catalog.keyring, listing)
     result = ChainChecker(timeline.name, catalog.keyring).check(catalog.store)
-    newest = None if result.newest is None else result.newest.header
+    newest = (
+        None if result.last_restorable_segment is None else result.last_restorable_segment.header
+    )
     age_s = inf
     if newest is not None and newest.complete_until:
         # A label from a clock that was ahead must not make the point look recent.
@@ -66,7 +68,7 @@ def inspect_timeline(catalog: Catalog, timeline: StoredTimeline, now: float) -> 
         failure = "the newest point is in the future, so its age is unknown. Check this clock"
     return TimelineReport(
         timeline,
-        timeline in catalog.candidates(),
+        timeline in catalog.candidate_timelines(),
         bases.valid[0].manifest if bases.valid else None,
         newest,
         max(0.0, age_s),
@@ -82,11 +84,11 @@ def _find_gaps(listing: TimelineListing, bases: list[BaseBackup]) -> list[str]:
     """
     gaps: list[str] = []
     for earlier, later in pairwise(bases):
-        reached = earlier.listed.first - 1
+        reached = earlier.manifest_object.first - 1
         for listed in listing.segments:
             if listed.first <= reached + 1:
                 reached = max(reached, listed.last)
-        if later.manifest.base.follows_gap or reached < later.listed.last:
+        if later.manifest.base.follows_gap or reached < later.manifest_object.last:
             gaps.append(
                 f"some points between {describe_end(earlier.manifest)} and "
                 f"{describe_end(later.manifest)} cannot be restored"
@@ -107,7 +109,7 @@ def check_deletable(catalog: Catalog, timeline: StoredTimeline, now: float) -> N
             "still be running"
         )
     others = (each for each in catalog.timelines.values() if each is not timeline)
-    if all(inspect_timeline(catalog, each, now).newest is None for each in others):
+    if all(inspect_timeline(catalog, each, now).newest_header is None for each in others):
         raise ArchiveError(f"no timeline other than {timeline.name} has a restorable point")
 
 

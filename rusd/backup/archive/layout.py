@@ -43,7 +43,7 @@ def new_timeline_name(time: float, random_bits: int) -> str:
     return f"{strftime('%Y%m%dT%H%M%SZ', gmtime(time))}-{random_bits:08x}"
 
 
-def segments_name(timeline: str, first: int, last: int) -> str:
+def segment_object_name(timeline: str, first: int, last: int) -> str:
     """Returns the object store key of the object that holds the segments with sequence numbers
     `first` to `last`.
     """
@@ -97,7 +97,7 @@ class TimelineListing:
     manifests: list[ArchiveObject] = field(default_factory=list)
     base_data: list[ArchiveObject] = field(default_factory=list)
     unreadable_directory: str = ""
-    newer_format: int = 0
+    unsupported_format_version: int = 0
 
     @property
     def unreadable_reason(self) -> str:
@@ -105,8 +105,8 @@ class TimelineListing:
         if self.unreadable_directory:
             return f"this user may not read the directory {self.unreadable_directory}"
         # A timeline never changes its format, so beside objects of this one, others are foreign.
-        if self.newer_format and not (self.segments or self.manifests):
-            return f"it has format {self.newer_format}, which needs a newer rusd"
+        if self.unsupported_format_version and not (self.segments or self.manifests):
+            return f"it has format {self.unsupported_format_version}, which needs a newer rusd"
         return ""
 
     @property
@@ -133,7 +133,7 @@ class TimelineListing:
         """
         return any(each.info.name.endswith(".age") for each in self.base_data)
 
-    def data_of(self, manifest: ArchiveObject, is_encrypted: bool) -> ArchiveObject | None:
+    def find_data_object(self, manifest: ArchiveObject, is_encrypted: bool) -> ArchiveObject | None:
         """Returns the listed snapshot object that belongs to the base backup `manifest`; None if it
         is missing.
         """
@@ -156,7 +156,7 @@ def list_segments(store: ObjectStore, timeline: str, first: int = 1) -> list[Arc
     return found[timeline].segments if timeline in found else []
 
 
-def list_bases(store: ObjectStore, timeline: str) -> TimelineListing:
+def list_base_backups(store: ObjectStore, timeline: str) -> TimelineListing:
     """Lists the base backups (manifests and snapshots) of `timeline`, without its segments. Raises
     StoreError and ArchiveError.
     """
@@ -165,13 +165,13 @@ def list_bases(store: ObjectStore, timeline: str) -> TimelineListing:
     )
 
 
-def list_recent(store: ObjectStore, timeline: str) -> TimelineListing:
+def list_since_newest_base(store: ObjectStore, timeline: str) -> TimelineListing:
     """Lists all base backups of `timeline`, but only the segments that would be replayed on top of
     the newest base backup.
 
     Raises StoreError and ArchiveError.
     """
-    listing = list_bases(store, timeline)
+    listing = list_base_backups(store, timeline)
     first = listing.manifests[-1].first if listing.manifests else 1
     listing.segments = list_segments(store, timeline, first)
     return listing
@@ -214,7 +214,7 @@ def _add_to_listing(listings: dict[str, TimelineListing], info: ObjectInfo) -> b
         return False
     timeline, kind, version, suffix = versioned.groups()
     if int(version) > ARCHIVE_FORMAT:
-        listing(timeline).newer_format = int(version)
+        listing(timeline).unsupported_format_version = int(version)
         return True
     parsed = _NAME_SUFFIX_PATTERN.fullmatch(suffix)
     if parsed is None or version != str(ARCHIVE_FORMAT):

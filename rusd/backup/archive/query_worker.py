@@ -24,19 +24,19 @@ from rusd.backup.archive.catalog import (
     Catalog,
     StoredTimeline,
     describe_end,
-    read_bases,
+    read_base_backups,
 )
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.errors import ArchiveError, GapError, TargetError
-from rusd.backup.archive.layout import list_recent
+from rusd.backup.archive.layout import list_since_newest_base
 from rusd.backup.archive.query_client import QUERY_KEYS_AT, REQUEST_HEADER, RESPONSE_HEADER
 from rusd.backup.archive.restore import (
     NEWEST_TARGET,
     READ_ERRORS,
     BackupChain,
     RecoveryTarget,
-    end_of,
     no_progress,
+    recovery_point_at_end,
 )
 from rusd.mvcc.encoding import REVISION, U64
 from rusd.pb import insight_pb2 as pb
@@ -77,10 +77,10 @@ class ContiguousHistory:
         downloaded base backup with its later changes. Raises `READ_ERRORS`.
         """
         self.chain, self.base = chain, chain.base.manifest
-        self.last_revision = min(last_revision, chain.end.end.revision)
+        self.last_revision = min(last_revision, chain.last_header.end.revision)
         self.events: list[KeyEvent] = []
         size = 0
-        with chain.open(end_of(chain.end)) as backup:
+        with chain.open(recovery_point_at_end(chain.last_header)) as backup:
             for records in backup.records(lambda _: None):
                 for row, is_tombstone, value, key in zip(*records, records.keys(), strict=True):
                     if start <= key and (end is None or key < end):
@@ -91,14 +91,17 @@ class ContiguousHistory:
                             size += len(value)
                 if size > _MAX_HISTORY_BYTES:
                     raise ArchiveError("the range has too many keys: use a longer prefix")
-            writers = [(U64.unpack(name[-U64.size :])[0], user) for name, user in backup.writers()]
-        self.writers = [(at, user.decode()) for at, user in writers if at <= last_revision]
+            writers = [
+                (U64.unpack(name[-U64.size :])[0], user)
+                for name, user in backup.revision_author_rows()
+            ]
+        self.revision_authors = [(at, user.decode()) for at, user in writers if at <= last_revision]
         labels = [(each.last, each.time // 1000) for each in chain.changes() if each.time]
-        self.times = [(self.base.end.revision, self.base.time // 1000), *labels]
+        self.revision_times = [(self.base.end.revision, self.base.time // 1000), *labels]
         """Pairs of a revision and a Unix time in seconds by which that revision had been
         written.
         """
-        self.times = [each for each in self.times if each[0] <= last_revision]
+        self.revision_times = [each for each in self.revision_times if each[0] <= last_revision]
         chain.discard_base()
 
     def adjacent_revisions(self, revision: int) -> tuple[int, int]:
@@ -126,7 +129,7 @@ class ContiguousHistory:
         return (KeyValue.FromString(live[key]) for key in sorted(live) if key > after or not after)
 
 
-class ArchivedRange:
+class ArchivedKeyRange:
     """The archived history of a key range, loaded into memory to serve historical queries. It may
     span several base backups and timelines.
     """
@@ -140,9 +143,9 @@ class ArchivedRange:
         """
         self.start, self.end = start, end
         self._scratch = TemporaryDirectory(prefix="rusd-archive-")
-        self._timeline = catalog.choose(name)
+        self._timeline = catalog.choose_timeline(name)
         self._histories: list[ContiguousHistory] = []
-        bases = _lineage_bases(catalog, self._timeline)
+        bases = _base_backups_with_ancestors(catalog, self._timeline)
         if not bases:
             raise TargetError("the archive has no base backup yet")
         usable = since.usable_bases([base for _, base, _ in bases])
@@ -155,8 +158,12 @@ class ArchivedRange:
             chain.download_segments(NEWEST_TARGET, no_progress)
             chain.download_base(no_progress)
             self._histories.append(ContiguousHistory(chain, start, end, last_revision))
-        self._times = sorted({each for history in self._histories for each in history.times})
-        self._writers = sorted({each for history in self._histories for each in history.writers})
+        self._revision_times = sorted(
+            {each for history in self._histories for each in history.revision_times}
+        )
+        self._revision_authors = sorted(
+            {each for history in self._histories for each in history.revision_authors}
+        )
 
     def close(self) -> None:
         """Deletes the downloaded files."""
@@ -174,9 +181,9 @@ class ArchivedRange:
         """Returns whether the loaded history can be reused for `target`: it already reaches
         `target`, or nothing has been archived since it was loaded. Raises StoreError.
         """
-        if target.is_reached(self._histories[-1].chain.end):
+        if target.is_reached(self._histories[-1].chain.last_header):
             return True
-        listing = list_recent(store, self._timeline.name)
+        listing = list_since_newest_base(store, self._timeline.name)
         return listing.last_sequence == self._timeline.listing.last_sequence
 
     def locate(
@@ -199,14 +206,14 @@ class ArchivedRange:
             revision = _MAX_REVISION if point is None else point.revision
         if revision <= history.last_revision:
             return history, revision
-        if chain.gap or chain.timeline is not self._timeline:
-            reason = chain.gap or "the cluster was restored or rolled back"
+        if chain.gap_reason or chain.timeline is not self._timeline:
+            reason = chain.gap_reason or "the cluster was restored or rolled back"
             raise GapError(
                 f"the archive has a gap after revision {history.last_revision}: {reason}"
             )
         # An idle cluster's archive ends up to a minute ago, and still has all changes of keys.
         if target.time_ms is None or history.last_revision < current_revision:
-            raise TargetError(f"the archive ends at {describe_end(chain.end)}")
+            raise TargetError(f"the archive ends at {describe_end(chain.last_header)}")
         return history, history.last_revision
 
     def events(self) -> Iterator[KeyEvent]:
@@ -220,17 +227,17 @@ class ArchivedRange:
 
     def time_of(self, revision: int) -> int:
         """Returns the Unix time at which a revision was written; 0 if that is not known."""
-        at = bisect_left(self._times, revision, key=itemgetter(0))
-        return self._times[at][1] if 0 < at < len(self._times) else 0
+        at = bisect_left(self._revision_times, revision, key=itemgetter(0))
+        return self._revision_times[at][1] if 0 < at < len(self._revision_times) else 0
 
-    def writer_of(self, revision: int) -> str:
+    def author_of(self, revision: int) -> str:
         """Returns the user who wrote a revision; empty if that is not known."""
-        at = bisect_right(self._writers, revision, key=itemgetter(0))
-        return self._writers[at - 1][1] if at else ""
+        at = bisect_right(self._revision_authors, revision, key=itemgetter(0))
+        return self._revision_authors[at - 1][1] if at else ""
 
 
-def _lineage_bases(
-    catalog: Catalog, own: StoredTimeline
+def _base_backups_with_ancestors(
+    catalog: Catalog, descendant: StoredTimeline
 ) -> list[tuple[StoredTimeline, BaseBackup, int]]:
     """Returns the base backups of the timeline `descendant` and of its ancestors, oldest first.
 
@@ -239,11 +246,11 @@ def _lineage_bases(
     """
     found: list[tuple[StoredTimeline, BaseBackup, int]] = []
     seen: set[str] = set()
-    timeline: StoredTimeline | None = own
+    timeline: StoredTimeline | None = descendant
     last_revision = _MAX_REVISION
     while timeline is not None and timeline.header is not None and timeline.name not in seen:
         seen.add(timeline.name)
-        bases = read_bases(catalog.store, catalog.keyring, timeline.listing).valid
+        bases = read_base_backups(catalog.store, catalog.keyring, timeline.listing).valid
         shared = [each for each in bases if each.manifest.end.revision <= last_revision]
         found[:0] = [(timeline, base, last_revision) for base in shared]
         last_revision = min(last_revision, timeline.header.parent.shared_revision)
@@ -259,7 +266,7 @@ class QueryServer:
         cluster currently writes to.
         """
         self._store, self._keyring, self._timeline = store, keyring, timeline
-        self._cached: ArchivedRange | None = None
+        self._cached: ArchivedKeyRange | None = None
 
     def respond(self, kind: int, request: bytes, current_revision: int) -> bytes:
         """Runs the serialized query `request`, whose `kind` is `QUERY_KEYS_AT` or `QUERY_HISTORY`,
@@ -277,14 +284,14 @@ class QueryServer:
             self._cached.close()
         self._cached = None
 
-    def _read(
+    def _load_key_range(
         self,
         start: bytes,
         end: bytes | None,
         since: RecoveryTarget,
         until: RecoveryTarget,
         is_first_page: bool,
-    ) -> ArchivedRange:
+    ) -> ArchivedKeyRange:
         """Returns the archived history of the keys in [`start`, `end`) that covers `since` to
         `until`, from the cache if possible.
 
@@ -302,13 +309,13 @@ class QueryServer:
         del cached
         self.close()  # its memory is needed
         catalog = Catalog(self._store, self._keyring)
-        self._cached = ArchivedRange(catalog, self._timeline, start, end, since)
+        self._cached = ArchivedKeyRange(catalog, self._timeline, start, end, since)
         return self._cached
 
     def _keys_at(self, request: pb.KeysAtRequest, current_revision: int) -> pb.KeysAtResponse:
         start, end = key_range(request.key, request.range_end)
         target = _recovery_target(request.at)
-        archived = self._read(start, end, target, target, not request.after_key)
+        archived = self._load_key_range(start, end, target, target, not request.after_key)
         history, revision = archived.locate(target, current_revision)
         response = pb.KeysAtResponse(revision=revision, time=archived.time_of(revision))
         response.earlier, response.later = history.adjacent_revisions(revision)
@@ -324,7 +331,7 @@ class QueryServer:
     def _history(self, request: pb.ArchivedHistoryRequest) -> pb.HistoryResponse:
         start, end = key_range(request.key)
         limit, since = min(request.limit or 100, _PAGE_REVISIONS), _recovery_target(request.since)
-        archived = self._read(start, end, since, NEWEST_TARGET, not request.before)
+        archived = self._load_key_range(start, end, since, NEWEST_TARGET, not request.before)
         response = pb.HistoryResponse()
         size = 0
         for event in archived.events():
@@ -342,7 +349,7 @@ class QueryServer:
         return response
 
 
-def _revision_message(archived: ArchivedRange, change: KeyEvent) -> pb.Revision:
+def _revision_message(archived: ArchivedKeyRange, change: KeyEvent) -> pb.Revision:
     if change.value is None:
         event = Event(type=Event.DELETE, kv=KeyValue(key=change.key, mod_revision=change.revision))
     else:
@@ -350,7 +357,7 @@ def _revision_message(archived: ArchivedRange, change: KeyEvent) -> pb.Revision:
     return pb.Revision(
         event=event,
         time=archived.time_of(change.revision),
-        user=archived.writer_of(change.revision),
+        user=archived.author_of(change.revision),
         create_time=archived.time_of(event.kv.create_revision) if change.value else 0,
     )
 

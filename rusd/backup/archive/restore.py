@@ -29,10 +29,10 @@ from rusd.backup.archive.catalog import (
     fetch_segments,
     follow_chain,
     format_time,
-    read_bases,
+    read_base_backups,
 )
-from rusd.backup.archive.codec import decode_stream, decompress
-from rusd.backup.archive.envelope import Segment, copy_content
+from rusd.backup.archive.codec import decompress, decrypt_and_decompress
+from rusd.backup.archive.envelope import SegmentRange, copy_and_verify
 from rusd.backup.archive.errors import (
     ArchiveError,
     ArchiveKeyError,
@@ -64,7 +64,7 @@ change made at least this long before T.
 """
 READ_ERRORS: Final = (ArchiveError, BboltError, OSError, SchemaError, StoreError)
 """The errors that reading an archive can raise."""
-_MAX_LIVE_BYTES: Final = 2 << 30
+_MAX_IN_MEMORY_FILTER_BYTES: Final = 2 << 30
 """The largest backup for which a restore without history drops old revisions in memory, before
 writing. Larger backups are written with all their revisions.
 """
@@ -155,7 +155,7 @@ class RecoveryPoint:
         return f"log index {self.index}, revision {self.revision}{when}"
 
 
-def end_of(header: pb.Header) -> RecoveryPoint:
+def recovery_point_at_end(header: pb.Header) -> RecoveryPoint:
     """Returns the recovery point (log index, revision and time) at which the segment or base backup
     with this `header` ends.
     """
@@ -197,9 +197,9 @@ class BackupChain:
         self.timeline, self.base = timeline, base
         self._directory = Path(mkdtemp(dir=scratch))
         self._groups: list[_SegmentGroup] = []
-        self.end = base.manifest
+        self.last_header = base.manifest
         """The header of the last segment that has been downloaded."""
-        self.gap = ""
+        self.gap_reason = ""
         """Why the download of segments stopped early (a segment is missing or invalid); empty if no
         gap was found.
         """
@@ -236,7 +236,7 @@ class BackupChain:
         """
         listing, manifest = self.timeline.listing, self.base.manifest
         fetch = partial(
-            fetch_segments, self._store, self._keyring, listing.timeline, keeps_content=True
+            fetch_segments, self._store, self._keyring, listing.timeline, keep_payload=True
         )
         first, reached, horizon = manifest.base.first_sequence, 0, 0
         total = sum(each.info.size for each in listing.segments if each.last >= first)
@@ -250,9 +250,9 @@ class BackupChain:
             try:
                 for segment in segments:
                     header, reached = segment.header, segment.header.sequence
-                    if segment.content:
+                    if segment.payload:
                         pending.append(self._save(segment, file, file.tell()))
-                        advance(len(segment.content))
+                        advance(len(segment.payload))
                     if header.is_partial:
                         continue
                     # A writer that finds partial segments voids them with an empty segment.
@@ -261,19 +261,19 @@ class BackupChain:
                     )
                     pending = []
                     if reached >= manifest.sequence:
-                        self.end = header
+                        self.last_header = header
                         if target.is_reached(header):
                             # If the clock has jumped over the target, see whether it comes back.
                             horizon = horizon or 2 * header.time - (target.time_ms or header.time)
                             if header.time >= horizon:
                                 break
             except GapError as error:
-                self.gap = str(error)
+                self.gap_reason = str(error)
         if reached < manifest.sequence:
-            raise GapError(self.gap)
+            raise GapError(self.gap_reason)
 
-    def _save(self, segment: Segment, file: ByteWriter, offset: int) -> tuple[int, int, int]:
-        frames = self._key.decrypt(segment.content)
+    def _save(self, segment: SegmentRange, file: ByteWriter, offset: int) -> tuple[int, int, int]:
+        frames = self._key.decrypt(segment.payload)
         file.write(frames)
         return offset, len(frames), segment.header.content.raw_size
 
@@ -282,7 +282,7 @@ class BackupChain:
 
         Raises GapError if it is unusable, ArchiveError, StoreError and OSError.
         """
-        data, content = self.base.data, self.base.manifest.content
+        data, content = self.base.data_object, self.base.manifest.content
         needed = content.size + 2 * content.raw_size  # with the data directory that follows
         if needed > shutil.disk_usage(self._directory).free:
             raise ArchiveError(
@@ -295,9 +295,9 @@ class BackupChain:
                 self._store.reader(data.info.name) as source,
                 stored.open("xb") as file,
             ):
-                copy_content(source, content, _ReportingWriter(file, advance))
+                copy_and_verify(source, content, _ProgressWriter(file, advance))
             with stored.open("rb") as verified, (self._directory / "base").open("xb") as file:
-                decode_stream(verified, file, self._key, content.raw_size)
+                decrypt_and_decompress(verified, file, self._key, content.raw_size)
         except OBJECT_ERRORS as error:
             raise GapError(describe_error(data, error)) from None
         finally:
@@ -314,7 +314,10 @@ class BackupChain:
         so that `base` need not be downloaded.
         """
         manifest = base.manifest
-        return manifest.timeline == self.timeline.name and manifest.sequence <= self.end.sequence
+        return (
+            manifest.timeline == self.timeline.name
+            and manifest.sequence <= self.last_header.sequence
+        )
 
     def discard_base(self) -> None:
         """Deletes the downloaded base backup to free disk space, but keeps the downloaded segments.
@@ -373,9 +376,9 @@ class BackupChain:
         if target.time_ms is not None:
             return self._locate_time(target.time_ms)
         if target == NEWEST_TARGET:
-            return None if self.gap else end_of(self.end)
+            return None if self.gap_reason else recovery_point_at_end(self.last_header)
         if target.is_reached(self.base.manifest):
-            return end_of(self.base.manifest)
+            return recovery_point_at_end(self.base.manifest)
         group = next((each for each in self._groups if target.is_reached(each.header)), None)
         if group is None:
             return None
@@ -395,7 +398,7 @@ class BackupChain:
         None if the downloaded segments end earlier. Raises UncertainTimeError.
         """
         manifest = self.base.manifest
-        point, after = end_of(manifest), None
+        point, after = recovery_point_at_end(manifest), None
         # The changes after `point`, of which `after` is the first, were committed later than this.
         current_until = manifest.complete_until
         for group in self._groups:
@@ -415,7 +418,7 @@ class BackupChain:
                 current_until = max(current_until, group.header.complete_until)
             if RecoveryTarget(time_ms=time_ms).is_reached(group.header):
                 break
-        if after is None and self.end.time < time_ms:
+        if after is None and self.last_header.time < time_ms:
             return None
         if time_ms - current_until > TIME_RESOLUTION_MS or self._has_clock_jumped_back(time_ms):
             choices = f"--at-index {point.index} restores {point}, which is before it"
@@ -440,7 +443,7 @@ class BackupChain:
         return any(before <= each.clock_time <= time_ms - TIME_RESOLUTION_MS for each in later)
 
 
-class _ReportingWriter:
+class _ProgressWriter:
     def __init__(self, target: ByteWriter, advance: ProgressCallback) -> None:
         self._target, self._advance = target, advance
 
@@ -481,7 +484,7 @@ def prepare_recovery(
     """Chains that end before the target."""
     for owner, base in _usable_bases(catalog, timeline, target, problems):
         # An older base backup only helps if it replaces an object that is missing or invalid.
-        if fallbacks and not accepts_data_loss and not _may_bridge(fallbacks[-1], base):
+        if fallbacks and not accepts_data_loss and not _is_after_gap(fallbacks[-1], base):
             continue
         chain = BackupChain(catalog, owner, base, scratch)
         try:
@@ -496,11 +499,13 @@ def prepare_recovery(
             problems.append(str(error))
             chain.discard()
             continue
-        if owner is timeline and not chain.gap:
+        if owner is timeline and not chain.gap_reason:
             raise TargetError(
-                f"the archive ends at {describe_end(chain.end)}. Omit --at to restore that point"
+                f"the archive ends at {describe_end(chain.last_header)}. Omit --at to restore that point"
             )
-        problems.append(chain.gap or f"timeline {timeline.name} has no base backup that early")
+        problems.append(
+            chain.gap_reason or f"timeline {timeline.name} has no base backup that early"
+        )
         fallbacks.append(chain)
         if accepts_data_loss:
             try:
@@ -508,16 +513,18 @@ def prepare_recovery(
             except GapError as error:
                 problems.append(str(error))
                 continue
-            lost = f"all changes after {describe_end(chain.end)} are lost"
-            return PreparedRecovery(chain, end_of(chain.end), [*problems, lost])
+            lost = f"all changes after {describe_end(chain.last_header)} are lost"
+            return PreparedRecovery(
+                chain, recovery_point_at_end(chain.last_header), [*problems, lost]
+            )
     raise _unrestorable_error(catalog, timeline, problems, fallbacks)
 
 
-def _may_bridge(broken: BackupChain, base: BaseBackup) -> bool:
+def _is_after_gap(broken: BackupChain, base: BaseBackup) -> bool:
     """Returns whether the base backup `base` was taken after the point at which the chain `broken`
     ends, so that restoring from it may avoid the missing segments.
     """
-    return base.manifest.end.index > broken.end.end.index
+    return base.manifest.end.index > broken.last_header.end.index
 
 
 def _usable_bases(
@@ -532,9 +539,9 @@ def _usable_bases(
             raise ArchiveKeyError(
                 f"timeline {current.name} is encrypted. Pass its secret key with --archive-key-file"
             )
-        bases = read_bases(catalog.store, catalog.keyring, current.listing)
+        bases = read_base_backups(catalog.store, catalog.keyring, current.listing)
         for base in target.usable_bases(bases.valid):
-            newer = [each for each in bases.errors if each.first >= base.listed.first]
+            newer = [each for each in bases.errors if each.first >= base.manifest_object.first]
             problems += [bases.errors.pop(each) for each in reversed(newer)]
             yield current, base
         problems += reversed(bases.errors.values())
@@ -548,12 +555,12 @@ def _unrestorable_error(
     if fallbacks:
         return GapError(
             f"the archive has a gap: {reasons}. The last restorable point before it is "
-            f"{describe_end(fallbacks[0].end)}, and the timeline {catalog.explain(timeline)}. "
+            f"{describe_end(fallbacks[0].last_header)}, and the timeline {catalog.describe_timeline(timeline)}. "
             "To restore that point and lose the later changes, pass --accept-data-loss"
         )
     if problems:
         return GapError(f"timeline {timeline.name} has no usable base backup: {reasons}")
-    bases = read_bases(catalog.store, catalog.keyring, timeline.listing).valid
+    bases = read_base_backups(catalog.store, catalog.keyring, timeline.listing).valid
     text = "has no base backup yet"
     if bases:
         text = f"starts at {describe_end(bases[0].manifest)}"
@@ -578,7 +585,7 @@ class PointInTimeBackup(BackupReader):
         If `keeps_history` is false, `records` may omit all but the last record of each live key.
         """
         self._chain, self._point, self._keeps_history = chain, point, keeps_history
-        self._rows: dict[bytes, bytes | None] = {
+        self._changed_state_rows: dict[bytes, bytes | None] = {
             row.name: row.value if row.HasField("value") else None
             for changes in chain.changes()
             for row in changes.state
@@ -600,7 +607,7 @@ class PointInTimeBackup(BackupReader):
         records = self._all_records(advance, visit)
         return (
             records
-            if self._keeps_history or self.size > _MAX_LIVE_BYTES
+            if self._keeps_history or self.size > _MAX_IN_MEMORY_FILTER_BYTES
             else _live_records(records)
         )
 
@@ -624,12 +631,16 @@ class PointInTimeBackup(BackupReader):
 
     def meta(self) -> dict[bytes, bytes]:
         meta = super().meta()
-        if (compacted := self._rows.get(COMPACTED_ROW)) is not None:
+        if (compacted := self._changed_state_rows.get(COMPACTED_ROW)) is not None:
             meta[schema.SCHEDULED_COMPACTION] = schema.pack_revision(*U64.unpack(compacted))
         return meta
 
     def leases(self) -> Iterator[Lease]:
-        kept = [each for each in super().leases() if Lessor.row_name(each.ID) not in self._rows]
+        kept = [
+            each
+            for each in super().leases()
+            if Lessor.row_name(each.ID) not in self._changed_state_rows
+        ]
         return iter([*kept, *leases_from_rows(self._existing_rows(ROW_PREFIX))])
 
     def alarms(self) -> Iterator[AlarmMember]:
@@ -637,10 +648,10 @@ class PointInTimeBackup(BackupReader):
         return iter(())
 
     def users(self) -> Iterator[BucketItem]:
-        return self._merged(super().users(), USER_PREFIX)
+        return self._with_changes_applied(super().users(), USER_PREFIX)
 
     def roles(self) -> Iterator[BucketItem]:
-        return self._merged(super().roles(), ROLE_PREFIX)
+        return self._with_changes_applied(super().roles(), ROLE_PREFIX)
 
     def auth(self) -> dict[bytes, bytes]:
         auth = super().auth()
@@ -648,8 +659,8 @@ class PointInTimeBackup(BackupReader):
             (schema.AUTH_ENABLED, AUTH_ENABLED_ROW),
             (schema.AUTH_REVISION, AUTH_REVISION_ROW),
         ):
-            if row in self._rows:
-                auth[name] = self._rows[row] or b""
+            if row in self._changed_state_rows:
+                auth[name] = self._changed_state_rows[row] or b""
         return {name: value for name, value in auth.items() if value}
 
     def extra_state_rows(self) -> list[BucketItem]:
@@ -657,20 +668,25 @@ class PointInTimeBackup(BackupReader):
         the archive timeline and revision that it was restored from.
         """
         parent = pb.Parent(name=self._chain.timeline.name, shared_revision=self._point.revision)
-        return [*self.writers(), (TIMELINE_ROW, pb.Timeline(parent=parent).SerializeToString())]
+        return [
+            *self.revision_author_rows(),
+            (TIMELINE_ROW, pb.Timeline(parent=parent).SerializeToString()),
+        ]
 
-    def writers(self) -> list[BucketItem]:
+    def revision_author_rows(self) -> list[BucketItem]:
         """Returns the archived rows that record which user wrote each revision (see
         `rusd.statemachine.revision_authors`).
         """
         return self._existing_rows(WRITER_PREFIX)
 
     def _existing_rows(self, prefix: bytes) -> list[BucketItem]:
-        rows = self._rows.items()
+        rows = self._changed_state_rows.items()
         return [(name, row) for name, row in rows if row is not None and name.startswith(prefix)]
 
-    def _merged(self, base: Iterator[BucketItem], prefix: bytes) -> Iterator[BucketItem]:
-        kept = [(name, row) for name, row in base if prefix + name not in self._rows]
+    def _with_changes_applied(
+        self, base: Iterator[BucketItem], prefix: bytes
+    ) -> Iterator[BucketItem]:
+        kept = [(name, row) for name, row in base if prefix + name not in self._changed_state_rows]
         changed = [(name.removeprefix(prefix), row) for name, row in self._existing_rows(prefix)]
         return iter(sorted(kept + changed))
 

@@ -15,7 +15,7 @@ from typing import Final
 from rusd.backup.archive.catalog import OBJECT_ERRORS, BaseBackup, fetch_segments
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.envelope import read_segments
-from rusd.backup.archive.layout import ArchiveObject, TimelineListing, segments_name
+from rusd.backup.archive.layout import ArchiveObject, TimelineListing, segment_object_name
 from rusd.storage.objectstore.interface import ObjectExistsError, ObjectStore
 
 _MAX_SEGMENTS_PER_MERGE: Final = 256
@@ -42,8 +42,8 @@ def expired_objects(
     data.
     """
     for base in reversed(bases):
-        if max(base.manifest.base.latest_time / 1000, base.listed.info.modified) <= cutoff:
-            kept = base.listed
+        if max(base.manifest.base.latest_time / 1000, base.manifest_object.info.modified) <= cutoff:
+            kept = base.manifest_object
             expired = [each.info.name for each in listing.objects if each.last < kept.first]
             if not expired or is_intact(base):
                 return expired
@@ -75,7 +75,7 @@ def merge_segments(
             leftovers[cover].append(listed)
         elif listed.last <= newest:
             singles.append(listed)
-    groups = islice(_full_groups(singles), _MAX_MERGES_PER_PASS)
+    groups = islice(_groups_to_merge(singles), _MAX_MERGES_PER_PASS)
     for merged, covered in chain(
         islice(leftovers.items(), _MAX_MERGES_PER_PASS),
         ((_merge(store, keyring, timeline, group), group) for group in groups),
@@ -86,7 +86,7 @@ def merge_segments(
     return deleted
 
 
-def _full_groups(singles: Sequence[ArchiveObject]) -> Iterator[list[ArchiveObject]]:
+def _groups_to_merge(singles: Sequence[ArchiveObject]) -> Iterator[list[ArchiveObject]]:
     """Splits the single-segment objects `singles` into groups to merge: consecutive, and within the
     count and size limits. The last group is not yielded, because it may still grow.
     """
@@ -126,7 +126,7 @@ def _merge(
             pass
     except OBJECT_ERRORS:
         return None
-    name = segments_name(timeline, first, last)
+    name = segment_object_name(timeline, first, last)
     with suppress(ObjectExistsError):
         store.create(name, content.getvalue())
     return ArchiveObject(first, last, store.stat(name))

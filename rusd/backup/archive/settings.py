@@ -14,7 +14,7 @@ DISABLED_URL: Final = "none"
 """The value of `--archive-url` that turns a cluster's archive off."""
 
 
-def flags_of(config: Config, key_id: bytes) -> Settings:
+def settings_from_flags(config: Config, key_id: bytes) -> Settings:
     """Returns the archive settings that a member's flags request."""
     if not config.archive_url:
         return Settings(key_id=key_id)

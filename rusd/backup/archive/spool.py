@@ -14,9 +14,9 @@ from tempfile import mkstemp
 
 from rusd.backup.archive.clock import WallClocks
 from rusd.backup.archive.context import ArchiveContext, StoreClient
-from rusd.backup.archive.envelope import Segment
+from rusd.backup.archive.envelope import SegmentRange
 from rusd.backup.archive.errors import ConflictError
-from rusd.backup.archive.layout import segments_name
+from rusd.backup.archive.layout import segment_object_name
 from rusd.storage.objectstore.interface import ObjectExistsError, ObjectStore, StoreError
 
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.5, 8.0
@@ -26,9 +26,9 @@ _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.5, 8.0
 class Upload:
     """A segment that is queued for upload."""
 
-    segment: Segment
+    segment: SegmentRange
     size: int
-    stored: bytes | Path
+    serialized: bytes | Path
     """The serialized segment to upload, or the path of the temporary file that holds it."""
     up_to_date_at: float
     """Once this segment is uploaded, the archive contains every change that was committed before
@@ -47,7 +47,7 @@ class UploadSpool:
         self._context, self._client, self._clocks = context, client, clocks
         self._queue: deque[Upload] = deque()
         self._changed = asyncio.Condition()
-        self.uploaded: Upload | None = None
+        self.last_uploaded: Upload | None = None
         """The most recent segment that was uploaded successfully; None before the first."""
         self.error = ""
         """Why the upload of the oldest queued segment is failing; empty after a successful
@@ -60,14 +60,16 @@ class UploadSpool:
         """Whether the queued segments exceed the size limit, so that `add` would wait."""
         return self._context.counters.spooled_bytes > self._context.spool_limit_bytes
 
-    async def add(self, segment: Segment, stored: bytes, up_to_date_at: float) -> Upload:
+    async def add(self, segment: SegmentRange, stored: bytes, up_to_date_at: float) -> Upload:
         """Queues a segment for upload, first waiting while the spool is full. Raises OSError."""
         async with self._changed:
             await self._changed.wait_for(lambda: not self.is_full)
         upload = Upload(segment, len(stored), stored, up_to_date_at)
         # The usual single segment gets no file, which would delay the WAL's fsync.
         if self._queue:
-            upload.stored = await self._context.run(partial(self._save, stored))
+            upload.serialized = await self._context.run_in_thread(
+                partial(self._write_temporary_file, stored)
+            )
         self._queue.append(upload)
         self._context.counters.spooled_bytes += upload.size
         await self._notify()
@@ -79,7 +81,9 @@ class UploadSpool:
         """
         async with self._changed:
             await self._changed.wait_for(
-                lambda: self.uploaded and self.uploaded.segment.header.sequence >= sequence
+                lambda: (
+                    self.last_uploaded and self.last_uploaded.segment.header.sequence >= sequence
+                )
             )
 
     async def run(self) -> None:
@@ -97,7 +101,12 @@ class UploadSpool:
                 backoff = min(2 * backoff, _MAX_BACKOFF_S)
                 continue
             self._queue.popleft()
-            self.error, backoff, self.uploaded, upload.stored = "", _MIN_BACKOFF_S, upload, b""
+            self.error, backoff, self.last_uploaded, upload.serialized = (
+                "",
+                _MIN_BACKOFF_S,
+                upload,
+                b"",
+            )
             counters.spooled_bytes -= upload.size
             counters.written_bytes += upload.size
             await self._notify()
@@ -106,16 +115,20 @@ class UploadSpool:
         async with self._changed:
             self._changed.notify_all()
 
-    def _save(self, stored: bytes) -> Path:
-        descriptor, path = mkstemp(dir=self._context.directory)
+    def _write_temporary_file(self, stored: bytes) -> Path:
+        descriptor, path = mkstemp(dir=self._context.temporary_dir)
         with open(descriptor, "wb") as file:
             file.write(stored)
         return Path(path)
 
     def _upload(self, upload: Upload, store: ObjectStore) -> None:
         header, now = upload.segment.header, self._context.environment.now
-        name = segments_name(header.timeline, header.sequence, header.sequence)
-        stored = upload.stored.read_bytes() if isinstance(upload.stored, Path) else upload.stored
+        name = segment_object_name(header.timeline, header.sequence, header.sequence)
+        stored = (
+            upload.serialized.read_bytes()
+            if isinstance(upload.serialized, Path)
+            else upload.serialized
+        )
         sent = now()
         upload.first_sent_at = first_sent = upload.first_sent_at or sent
         try:
@@ -128,6 +141,6 @@ class UploadSpool:
             sent = first_sent
         # With every upload, because a paused VM stops both of the member's clocks.
         received = now()
-        self._clocks.observe_store(store.stat(name).modified, sent, received)
-        if isinstance(upload.stored, Path):
-            upload.stored.unlink()
+        self._clocks.observe_store_timestamp(store.stat(name).modified, sent, received)
+        if isinstance(upload.serialized, Path):
+            upload.serialized.unlink()

@@ -33,16 +33,16 @@ class ArchiveStatus:
     """The monotonic time at which the leader last verified the archive's objects in the object
     store.
     """
-    last_base_time: float = 0.0
+    last_base_backup_time: float = 0.0
     """The Unix time of the newest base backup."""
     oldest_point_time: float = 0.0
     """Unix time of the oldest restorable point."""
-    size: int = 0
+    size_excluding_own_writes: int = 0
     """The size of the cluster's archive timeline in bytes, excluding this member's `written_bytes`
     counter. `encode` adds that counter, so the reported size grows with each upload.
     """
-    unrestorable: bool = False
-    needs_base: bool = False
+    test_restore_failed: bool = False
+    needs_base_backup: bool = False
 
     def set_recovery_point(self, header: Header, at: float, may_go_back: bool = False) -> None:
         """Records that the archive can be restored up to the end of the segment `header`, which
@@ -61,7 +61,7 @@ class ArchiveStatus:
         """
         age = max(0.0, now - self.recovery_point_at)
         failure = self.failure
-        if not failure and self.unrestorable:
+        if not failure and self.test_restore_failed:
             failure = "the last test restore failed; run `rusd archive verify`"
         elif not failure and age > MAX_RECOVERY_POINT_AGE_S:
             failure = "the newest restorable point is more than five minutes old"
@@ -73,11 +73,11 @@ class ArchiveStatus:
             index=self.index,
             revision=self.revision,
             check_age_ms=_milliseconds(now - self.checked_at),
-            last_base=int(self.last_base_time),
+            last_base=int(self.last_base_backup_time),
             since=int(self.oldest_point_time),
-            size=max(0, self.size + written_bytes),
-            unrestorable=self.unrestorable,
-            needs_base=self.needs_base,
+            size=max(0, self.size_excluding_own_writes + written_bytes),
+            unrestorable=self.test_restore_failed,
+            needs_base=self.needs_base_backup,
         )
 
     def copy_from(self, leader: Archive, sent: float, written_bytes: int) -> None:
@@ -88,9 +88,12 @@ class ArchiveStatus:
         self.timeline, self.index, self.revision = leader.timeline, leader.index, leader.revision
         is_checked = leader.HasField("check_age_ms")
         self.checked_at = sent - leader.check_age_ms / 1000 if is_checked else -inf
-        self.last_base_time, self.oldest_point_time = leader.last_base, leader.since
-        self.needs_base = leader.needs_base
-        self.size, self.unrestorable = leader.size - written_bytes, leader.unrestorable
+        self.last_base_backup_time, self.oldest_point_time = leader.last_base, leader.since
+        self.needs_base_backup = leader.needs_base
+        self.size_excluding_own_writes, self.test_restore_failed = (
+            leader.size - written_bytes,
+            leader.unrestorable,
+        )
 
 
 def _milliseconds(seconds: float) -> int | None:

@@ -9,12 +9,17 @@ parent.
 from dataclasses import dataclass
 from functools import partial
 
-from rusd.backup.archive.catalog import find_tail
+from rusd.backup.archive.catalog import find_last_segment
 from rusd.backup.archive.codec import PLAINTEXT, Keyring
 from rusd.backup.archive.context import ArchiveContext, StoreClient
-from rusd.backup.archive.envelope import Segment
+from rusd.backup.archive.envelope import SegmentRange
 from rusd.backup.archive.errors import ArchiveError
-from rusd.backup.archive.layout import list_archive, list_recent, list_segments, new_timeline_name
+from rusd.backup.archive.layout import (
+    list_archive,
+    list_segments,
+    list_since_newest_base,
+    new_timeline_name,
+)
 from rusd.backup.archive.writer import position_of
 from rusd.pb import archive_pb2 as pb
 from rusd.statemachine.archive import TIMELINE_ROW, ArchiveUpdate
@@ -31,9 +36,9 @@ class TimelineEnd:
     """The highest segment sequence number in the names of the timeline's objects, valid or not; 0
     for an empty timeline.
     """
-    tail: Segment | None = None
+    last_valid_segment: SegmentRange | None = None
     """The timeline's newest segment that passed verification; None if there is none."""
-    has_base: bool = False
+    has_base_backup: bool = False
     """Whether the object store lists a base backup manifest for the timeline. The manifest has not
     been verified.
     """
@@ -43,7 +48,9 @@ class TimelineEnd:
         """Whether the timeline's highest-numbered segment passed verification, or the timeline is
         empty.
         """
-        return self.last_sequence == (0 if self.tail is None else self.tail.header.sequence)
+        return self.last_sequence == (
+            0 if self.last_valid_segment is None else self.last_valid_segment.header.sequence
+        )
 
 
 def read_timeline_end(keyring: Keyring, timeline: pb.Timeline, store: ObjectStore) -> TimelineEnd:
@@ -53,13 +60,13 @@ def read_timeline_end(keyring: Keyring, timeline: pb.Timeline, store: ObjectStor
     key = keyring.find(timeline.key_id) if timeline.key_id else PLAINTEXT
     if not timeline.name or key is None:
         return TimelineEnd()
-    listing = list_recent(store, timeline.name)
+    listing = list_since_newest_base(store, timeline.name)
     listing.segments = listing.segments or list_segments(store, timeline.name)
-    tail = find_tail(store, Keyring([key]), listing)
+    tail = find_last_segment(store, Keyring([key]), listing)
     return TimelineEnd(listing.last_sequence, tail, bool(listing.manifests))
 
 
-def is_own_history(context: ArchiveContext, end: pb.Position) -> bool:
+def matches_applied_log(context: ArchiveContext, end: pb.Position) -> bool:
     """Returns whether this member has applied the same Raft log as the archive, up to the archived
     position `end`. It is false if the member is behind `end` or has diverged, as after a rollback.
     """
@@ -75,10 +82,12 @@ def current_timeline(context: ArchiveContext) -> pb.Timeline:
     """Returns the archive timeline that the cluster currently writes to, as recorded in the
     Raft-replicated state.
     """
-    return pb.Timeline.FromString(context.rows.values[TIMELINE_ROW])
+    return pb.Timeline.FromString(context.replicated_state.values[TIMELINE_ROW])
 
 
-def identity_mismatch(context: ArchiveContext, timeline: pb.Timeline, settings: pb.Settings) -> str:
+def new_timeline_reason(
+    context: ArchiveContext, timeline: pb.Timeline, settings: pb.Settings
+) -> str:
     """Returns why the cluster must start a new archive timeline instead of appending to `timeline`;
     empty if no such reason applies.
 
@@ -94,7 +103,7 @@ def identity_mismatch(context: ArchiveContext, timeline: pb.Timeline, settings: 
     return "the archive's key has changed" if timeline.key_id != settings.key_id else ""
 
 
-async def take_over(
+async def take_over_archive(
     context: ArchiveContext, client: StoreClient, settings: pb.Settings, keyring: Keyring
 ) -> tuple[pb.Timeline, TimelineEnd]:
     """Prepares a new leader to write the archive. Returns the timeline to append to and its last
@@ -111,13 +120,15 @@ async def take_over(
         raise ArchiveError("the leader has changed")
     if not context.replica.raw.position().incarnation:
         raise ArchiveError("the cluster's history has no identity yet")
-    is_own = end.tail is not None and is_own_history(context, end.tail.header.end)
-    reason = identity_mismatch(context, timeline, settings)
+    is_own = end.last_valid_segment is not None and matches_applied_log(
+        context, end.last_valid_segment.header.end
+    )
+    reason = new_timeline_reason(context, timeline, settings)
     if not reason and not end.is_intact:
         reason = "the timeline's last segment is missing, corrupt or forged"
-    elif not reason and end.tail is not None and not is_own:
+    elif not reason and end.last_valid_segment is not None and not is_own:
         reason = "the timeline has another history: a member was rolled back or cloned"
-    if reason or end.tail is None:
+    if reason or end.last_valid_segment is None:
         await client.run(partial(_reject_plaintext, settings))
     if not reason:
         return timeline, end
@@ -153,11 +164,11 @@ async def _start_timeline(
     """
     environment, incarnation = context.environment, context.replica.raw.position().incarnation
     parent = pb.Parent(name=old.name) if old.name else old.parent
-    if shared is not None and shared.tail is not None:
-        parent.shared_revision = shared.tail.header.end.revision
+    if shared is not None and shared.last_valid_segment is not None:
+        parent.shared_revision = shared.last_valid_segment.header.end.revision
         # Another incarnation may be a copy of a cluster that still runs.
         if old.incarnation == incarnation:
-            parent.superseded_at = shared.tail.header.sequence
+            parent.superseded_at = shared.last_valid_segment.header.sequence
     new = pb.Timeline(
         name=new_timeline_name(environment.time(), environment.random.getrandbits(32)),
         incarnation=incarnation,
@@ -165,11 +176,11 @@ async def _start_timeline(
         key_id=settings.key_id,
         parent=parent,
     )
-    expected = context.rows.values[TIMELINE_ROW]
+    expected = context.replicated_state.values[TIMELINE_ROW]
     await context.update_row(ArchiveUpdate(TIMELINE_ROW, expected, new.SerializeToString()))
     if old.name:
         text = f"started a new timeline in the archive, because {reason}"
-        context.events.record("archive-timeline", text, timeline=new.name, parent=old.name)
+        context.remediation_log.record("archive-timeline", text, timeline=new.name, parent=old.name)
     else:
         context.log.info("started a timeline in the archive", timeline=new.name, reason=reason)
     return new

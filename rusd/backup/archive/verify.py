@@ -25,9 +25,9 @@ from rusd.backup.archive.restore import (
     ProgressBarFactory,
     RecoveryPoint,
     RecoveryTarget,
-    end_of,
     no_progress,
     prepare_recovery,
+    recovery_point_at_end,
 )
 from rusd.backup.restore import RevisionBump, restore
 from rusd.config import load
@@ -85,7 +85,7 @@ def verify(
     `name` selects the archive timeline, and may be empty if there is only one candidate. Raises
     RestoreMismatchError and the other `READ_ERRORS`.
     """
-    timeline = catalog.choose(name)
+    timeline = catalog.choose_timeline(name)
     recovery = prepare_recovery(catalog, timeline, NEWEST_TARGET, scratch, progress)
     if recovery.warnings:
         raise ArchiveError(f"{recovery.warnings[0]}, a restore would still succeed")
@@ -103,13 +103,13 @@ def verify(
             raise RestoreMismatchError(f"the restored {what} at {hashed} differ from the cluster's")
     if newest.index != hashed.index:
         summary, _ = _restore(chain, newest, scratch, progress)
-    if summary != chain.end.summary:
+    if summary != chain.last_header.summary:
         raise RestoreMismatchError(
             f"the restored number of keys or leases, or the auth revision, at {newest} differs "
             "from the cluster's"
         )
     manifest = chain.base.manifest
-    base, is_authenticated = end_of(manifest), bool(manifest.key_id)
+    base, is_authenticated = recovery_point_at_end(manifest), bool(manifest.key_id)
     return VerifyResult(timeline.name, base, hashed, newest, summary, is_authenticated)
 
 

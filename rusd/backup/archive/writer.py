@@ -17,7 +17,7 @@ from rusd.backup.archive.clock import ClockOffsets, CommitInterval, WallClocks
 from rusd.backup.archive.codec import ArchiveKey, Compressor
 from rusd.backup.archive.context import ArchiveContext
 from rusd.backup.archive.digest import compute_digest
-from rusd.backup.archive.envelope import MAX_PAYLOAD_BYTES, Segment, seal
+from rusd.backup.archive.envelope import MAX_PAYLOAD_BYTES, SegmentRange, sign_and_serialize
 from rusd.backup.archive.errors import ArchiveError
 from rusd.backup.archive.payload import encode_changes, events_prefix, split_events
 from rusd.backup.archive.spool import Upload, UploadSpool
@@ -43,7 +43,7 @@ That takes a few milliseconds.
 With 500, each put takes a tenth more of the loop's time, because the write batches between two
 steps are smaller.
 """
-_MAX_RECORDED_BYTES: Final = 512 << 20
+_MAX_CAPTURED_BYTES: Final = 512 << 20
 """The maximum uncompressed size of the events that are buffered in memory for the next segment.
 Beyond it, the buffer is dropped and the events are read from the database instead.
 """
@@ -59,7 +59,7 @@ class _CompressedBlock:
     raw_size: int
 
 
-_RecordedEvents = Future[list[_CompressedBlock]] | TombstoneBlockRefs
+_CapturedEvents = Future[list[_CompressedBlock]] | TombstoneBlockRefs
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,7 +103,7 @@ class SegmentWriter:
         context: ArchiveContext,
         timeline: pb.Timeline,
         key: ArchiveKey,
-        tail: Segment | None,
+        tail: SegmentRange | None,
         spool: UploadSpool,
         clocks: WallClocks,
     ) -> None:
@@ -113,33 +113,33 @@ class SegmentWriter:
         self._context, self._timeline, self._key = context, timeline, key
         self._keyspace, self._spool, self._clocks = context.keyspace, spool, clocks
         self._compressor = Compressor()
-        self._tail = pb.Header() if tail is None else tail.header
-        self._tail_hash = b"" if tail is None else tail.hash
-        self._content = self._keyspace.content
-        self._recorder: ChangeCapture | None = None
-        self._recorded: list[_RecordedEvents] = []
-        self._recorded_bytes = 0
+        self._last_header = pb.Header() if tail is None else tail.header
+        self._last_header_hash = b"" if tail is None else tail.header_hash
+        self._initial_keyspace_content = self._keyspace.content
+        self._capture: ChangeCapture | None = None
+        self._captured_events: list[_CapturedEvents] = []
+        self._captured_bytes = 0
         self._cut_lock = asyncio.Lock()
         self._is_closed = False
         self._last_upload: Upload | None = None
-        self._covered_index = self._tail.end.index
+        self._covered_index = self._last_header.end.index
         """The Raft log index up to which changes have been put into segments. It can be ahead of
         the last segment's end, because entries that change nothing produce no segment.
         """
-        self.hashes: dict[int, bytes] = {}
+        self.header_hashes: dict[int, bytes] = {}
         """The header hash of each segment that this writer created, by sequence number.
         `ArchiveSession` compares them with the object store to detect another writer, and removes
         old ones.
         """
-        self.last_complete_sequence = self._tail.sequence
+        self.last_complete_sequence = self._last_header.sequence
         """The sequence number of the last segment that ends at a restorable point. A large batch of
         changes spans several segments, of which only the final one does.
         """
-        self.gap_sequence = 0
+        self.last_gap_sequence = 0
         """The sequence number of the latest segment before which this writer had to skip changes,
         because they were already compacted; 0 if it has skipped none.
         """
-        self.digest: pb.Digest | None = None
+        self.pending_digest: pb.Digest | None = None
         """A hash of the member's keys, leases and auth data, waiting to be stored in the next
         segment's header; None if there is none.
         """
@@ -147,14 +147,14 @@ class SegmentWriter:
     @property
     def sequence(self) -> int:
         """The sequence number of the last segment that was created."""
-        return self._tail.sequence
+        return self._last_header.sequence
 
     @property
     def time_ms(self) -> int:
         """The Unix time in milliseconds in the last segment's header. Later changes always get
         later timestamps, even if the clock goes back.
         """
-        return self._tail.time
+        return self._last_header.time
 
     async def start(self) -> None:
         """Uploads an empty segment, which fences off the previous leader's writer. Raises
@@ -165,31 +165,34 @@ class SegmentWriter:
         timestamped.
         """
         header = pb.Header()
-        if self._tail.sequence:
-            header.end.CopyFrom(self._tail.end)
-            header.summary.CopyFrom(self._tail.summary)
+        if self._last_header.sequence:
+            header.end.CopyFrom(self._last_header.end)
+            header.summary.CopyFrom(self._last_header.summary)
         else:
             await self._wait_for_entry_boundary()
             header.end.CopyFrom(self._position())
             header.summary.CopyFrom(self._summary())
             self._covered_index = header.end.index
         header.start.CopyFrom(header.end)
-        header.time, header.complete_until = self._tail.time, self._tail.complete_until
+        header.time, header.complete_until = (
+            self._last_header.time,
+            self._last_header.complete_until,
+        )
         await self._append(header, [], -inf)
         await self._spool.wait_uploaded(self.sequence)
 
     def close(self) -> None:
         """Stops capturing key-value events. Any later call of `cut` raises ArchiveError."""
         self._is_closed = True
-        self._stop_recording()
+        self._stop_capture()
 
-    def _stop_recording(self) -> None:
+    def _stop_capture(self) -> None:
         """Stops capturing key-value events in memory, and drops the buffered ones. The next segment
         reads them from the `events` table instead.
         """
-        if self._recorder is not None:
-            self._keyspace.stop_capture(self._recorder)
-        self._recorder, self._recorded, self._recorded_bytes = None, [], 0
+        if self._capture is not None:
+            self._keyspace.stop_capture(self._capture)
+        self._capture, self._captured_events, self._captured_bytes = None, [], 0
 
     async def cut(self, is_forced: bool = False, with_digest: bool = False) -> SegmentCut:
         """Puts all changes applied since the previous call into one or more new segments, and
@@ -202,7 +205,7 @@ class SegmentWriter:
             if self._is_closed:
                 raise ArchiveError("an earlier segment could not be made")
             if self._spool.is_full:
-                self._stop_recording()
+                self._stop_capture()
                 await self._spool.wait_uploaded(self.sequence)
             await self._wait_for_entry_boundary()
             try:
@@ -218,16 +221,21 @@ class SegmentWriter:
 
     async def _cut(self, is_forced: bool, with_digest: bool) -> SegmentCut:
         # 1. Capture everything without yielding, so that it belongs to one log position.
-        context, state, floor = self._context, self._keyspace.backend.state, self._tail.time
+        context, state, floor = self._context, self._keyspace.backend.state, self._last_header.time
         end, now, offsets = self._position(), context.environment.now(), self._clocks.offsets()
-        header = pb.Header(start=self._tail.end, end=end, summary=self._summary())
+        header = pb.Header(start=self._last_header.end, end=end, summary=self._summary())
         after, events = self._covered_index, self._take_events(end)
         if events is None:
             self._report_gap(end)
             header.start.CopyFrom(end)
             after, events, is_forced = end.index, _no_blocks(), True
-        labels = _JournalEncoder(context.times.between(after, end.index), offsets, floor)
-        journal, up_to_date_at = read_journal(state, after, end.index), context.times.up_to_date_at
+        labels = _JournalEncoder(
+            context.commit_times.intervals_between(after, end.index), offsets, floor
+        )
+        journal, up_to_date_at = (
+            read_journal(state, after, end.index),
+            context.commit_times.up_to_date_at,
+        )
         writer = current_row(state) if with_digest else None
         digest = self._start_digest() if with_digest else None
         # 2. Encode it, in partial segments if it is large.
@@ -248,11 +256,11 @@ class SegmentWriter:
                 header.time = max(offsets.lower_ms(now), floor + 1)
                 header.clock_time = offsets.upper_ms(now)
                 header.complete_until = max(
-                    offsets.lower_ms(up_to_date_at), self._tail.complete_until
+                    offsets.lower_ms(up_to_date_at), self._last_header.complete_until
                 )
-                if self.digest is not None and self.digest.index <= end.index:
-                    header.digest.CopyFrom(self.digest)
-                    self.digest = None
+                if self.pending_digest is not None and self.pending_digest.index <= end.index:
+                    header.digest.CopyFrom(self.pending_digest)
+                    self.pending_digest = None
                 await self._append(header, payload.take(), up_to_date_at)
         except BaseException:
             if digest is not None:
@@ -264,7 +272,7 @@ class SegmentWriter:
 
     def _position(self) -> pb.Position:
         keyspace = self._keyspace
-        if keyspace.content is not self._content:
+        if keyspace.content is not self._initial_keyspace_content:
             raise ArchiveError("a snapshot has replaced this member's data")
         position = position_of(self._context, keyspace.consistent_index.position)
         if position is None:
@@ -283,7 +291,7 @@ class SegmentWriter:
         Its end equals its start, so only the batch's last segment, `final`, advances the restorable
         point.
         """
-        tail = self._tail
+        tail = self._last_header
         return pb.Header(
             start=final.start,
             end=final.start,
@@ -294,13 +302,13 @@ class SegmentWriter:
         )
 
     def _report_gap(self, end: pb.Position) -> None:
-        self.gap_sequence = self.sequence + 1
+        self.last_gap_sequence = self.sequence + 1
         if self.sequence > 1:  # otherwise there is no base backup yet that the gap could follow
-            self._context.events.record(
+            self._context.remediation_log.record(
                 "archive-gap",
                 "the archive has a gap, because history was compacted before it was archived; "
                 "taking a new base backup",
-                after_revision=self._tail.end.revision,
+                after_revision=self._last_header.end.revision,
                 until_revision=end.revision,
             )
 
@@ -311,19 +319,19 @@ class SegmentWriter:
         header.timeline, header.incarnation = timeline.name, timeline.incarnation
         header.parent.CopyFrom(timeline.parent)
         header.member_id = self._context.replica.id
-        header.sequence, header.previous = self.sequence + 1, self._tail_hash
+        header.sequence, header.previous = self.sequence + 1, self._last_header_hash
         header.content.raw_size = sum(block.raw_size for block in blocks)
 
-        def finish() -> tuple[Segment, bytes]:
+        def finish() -> tuple[SegmentRange, bytes]:
             frames = b"".join(block.frames for block in blocks)
             content = self._key.encrypt(frames) if frames else b""
             if max(len(content), header.content.raw_size) > MAX_PAYLOAD_BYTES:
                 raise ArchiveError("a value is too large to be archived")
-            return seal(header, self._key, content)
+            return sign_and_serialize(header, self._key, content)
 
-        segment, stored = await self._context.run(finish)
-        self._tail, self._tail_hash = header, segment.hash
-        self.hashes[header.sequence] = segment.hash
+        segment, stored = await self._context.run_in_thread(finish)
+        self._last_header, self._last_header_hash = header, segment.header_hash
+        self.header_hashes[header.sequence] = segment.header_hash
         if not header.is_partial:
             self.last_complete_sequence = header.sequence
         self._last_upload = await self._spool.add(segment, stored, up_to_date_at)
@@ -358,32 +366,32 @@ class SegmentWriter:
 
         Returns None if some of the changes have been compacted, so that the archive has a gap.
         """
-        keyspace, recorder, start = self._keyspace, self._recorder, self._tail.end
+        keyspace, recorder, start = self._keyspace, self._capture, self._last_header.end
         if recorder is not None:
             recorder.flush()
-        is_recorded = self._recorder is not None  # `cut` may have exceeded the limit
-        recorded, self._recorded, self._recorded_bytes = self._recorded, [], 0
+        is_recorded = self._capture is not None  # `cut` may have exceeded the limit
+        recorded, self._captured_events, self._captured_bytes = self._captured_events, [], 0
         if not is_recorded:
-            self._recorder = ChangeCapture(self._record)
-            keyspace.start_capture(self._recorder)
+            self._capture = ChangeCapture(self._buffer_events)
+            keyspace.start_capture(self._capture)
         if mark_at(keyspace.backend.state, self._covered_index) is None:
             return None
         if is_recorded:
-            return self._recorded_blocks(recorded)
+            return self._captured_blocks(recorded)
         if keyspace.compacted_revision > start.revision:
             return None
         bounds = REVISION.pack(start.revision + 1, 0), REVISION.pack(end.revision + 1, 0)
         return self._stored_blocks(scan(keyspace.backend.events, *bounds))
 
-    def _record(self, events: EncodedEvents | TombstoneBlockRefs) -> None:
+    def _buffer_events(self, events: EncodedEvents | TombstoneBlockRefs) -> None:
         """Buffers key-value events that the keyspace has just written, for the next segment. They
         are compressed at once, on a thread, to keep memory use low.
         """
-        recorder = self._recorder
+        recorder = self._capture
         if recorder is None:
             return
         if isinstance(events, TombstoneBlockRefs):
-            self._recorded.append(events)
+            self._captured_events.append(events)
             return
 
         def compress() -> list[_CompressedBlock]:
@@ -391,14 +399,14 @@ class SegmentWriter:
             recorder.recycle(events)
             return blocks
 
-        self._recorded_bytes += len(events.data)
-        if self._recorded_bytes > _MAX_RECORDED_BYTES:
-            self._stop_recording()
+        self._captured_bytes += len(events.data)
+        if self._captured_bytes > _MAX_CAPTURED_BYTES:
+            self._stop_capture()
         else:
-            self._recorded.append(self._context.threads.submit(compress))
+            self._captured_events.append(self._context.threads.submit(compress))
 
-    async def _recorded_blocks(
-        self, recorded: list[_RecordedEvents]
+    async def _captured_blocks(
+        self, recorded: list[_CapturedEvents]
     ) -> AsyncIterator[_CompressedBlock]:
         for each in recorded:
             if isinstance(each, TombstoneBlockRefs):
@@ -417,13 +425,15 @@ class SegmentWriter:
         self, chunks: Iterable[EncodedEvents]
     ) -> AsyncIterator[_CompressedBlock]:
         for chunk in chunks:
-            for block in await self._context.run(partial(self._compress_events, chunk.data)):
+            for block in await self._context.run_in_thread(
+                partial(self._compress_events, chunk.data)
+            ):
                 yield block
 
     async def _compress_all(self, messages: Iterable[bytes]) -> AsyncIterator[_CompressedBlock]:
         for message in messages:
             if message:
-                yield await self._context.run(partial(self._compress, message))
+                yield await self._context.run_in_thread(partial(self._compress, message))
             else:
                 await asyncio.sleep(0)
 
@@ -463,7 +473,7 @@ class _JournalEncoder:
 
     intervals: list[CommitInterval]
     offsets: ClockOffsets
-    floor_ms: int
+    previous_segment_time_ms: int
     """The Unix time of the previous segment. All new timestamps are later, so that a restore to an
     already archived time always gives the same result.
     """
@@ -476,7 +486,7 @@ class _JournalEncoder:
 
         `revision` is the store's revision before the first entry in `journal`.
         """
-        intervals = {interval.index: interval for interval in self.intervals}
+        intervals = {interval.last_index: interval for interval in self.intervals}
         changes, is_labeled = pb.Changes(), True
         parts: list[bytes] = []
         size = 0
@@ -493,8 +503,11 @@ class _JournalEncoder:
                     changes.entry_revisions.append(revision)
                 if not is_labeled and (interval := intervals.get(row.entry)) is not None:
                     changes.index, changes.last = row.entry, revision
-                    changes.since = self.offsets.lower_ms(interval.since)
-                    changes.time = max(self.offsets.upper_ms(interval.time), self.floor_ms + 1)
+                    changes.since = self.offsets.lower_ms(interval.earliest_time)
+                    changes.time = max(
+                        self.offsets.upper_ms(interval.latest_time),
+                        self.previous_segment_time_ms + 1,
+                    )
                     parts.append(encode_changes(changes))
                     changes, is_labeled = pb.Changes(), True
             if size > _STEP_BYTES or number % _STEP_ROWS == 0:

@@ -11,10 +11,10 @@ import pytest
 import zstandard
 
 from rusd.backup.archive import catalog, layout
-from rusd.backup.archive.catalog import Catalog, find_tail
+from rusd.backup.archive.catalog import Catalog, find_last_segment
 from rusd.backup.archive.codec import PLAINTEXT, ArchiveKey, Keyring
-from rusd.backup.archive.envelope import seal
-from rusd.backup.archive.layout import list_segments, segments_name
+from rusd.backup.archive.envelope import sign_and_serialize
+from rusd.backup.archive.layout import list_segments, segment_object_name
 from rusd.pb.archive_pb2 import Header
 from rusd.storage.objectstore.connect import open_store
 from rusd.storage.objectstore.interface import ObjectInfo, ObjectStore
@@ -52,16 +52,18 @@ class SampleArchive(ArchiveHarness):
     ) -> None:
         """Adds a well-formed segment that continues the chain."""
         store = open_store(self.url, 0)
-        tail = find_tail(store, self.keyring, layout.list_recent(store, self.timeline))
+        tail = find_last_segment(
+            store, self.keyring, layout.list_since_newest_base(store, self.timeline)
+        )
         assert tail is not None
         header = Header.FromString(tail.header.SerializeToString())
-        header.sequence, header.previous = header.sequence + 1, tail.hash
+        header.sequence, header.previous = header.sequence + 1, tail.header_hash
         header.start.CopyFrom(header.end)
         header.end.index, header.content.raw_size = header.end.index + 1, raw_size
         for name, value in changed.items():
             setattr(header.end, name, value)
-        name = segments_name(self.timeline, header.sequence, header.sequence)
-        store.create(name, seal(header, key, content)[1])
+        name = segment_object_name(self.timeline, header.sequence, header.sequence)
+        store.create(name, sign_and_serialize(header, key, content)[1])
 
 
 @pytest.fixture(scope="module")
@@ -245,7 +247,7 @@ def test_unreadable_timeline_is_a_candidate(
     store = open_store(sample.url, 0)
     objects = [*store.scan(), ObjectInfo("20990101T000000Z-00000000/", 0, 0, "unreadable")]
     monkeypatch.setattr(store, "scan", lambda *_: iter(objects))
-    assert len(Catalog(store, sample.keyring).candidates()) == 2
+    assert len(Catalog(store, sample.keyring).candidate_timelines()) == 2
 
 
 def test_restore_finds_segments_that_were_merged_after_the_listing(
@@ -253,7 +255,7 @@ def test_restore_finds_segments_that_were_merged_after_the_listing(
 ) -> None:
     def list_and_merge(store: ObjectStore) -> dict[str, layout.TimelineListing]:
         listings, paths = layout.list_archive(store), sample.objects("*.segments")[:-1]
-        merged = sample.directory / segments_name(sample.timeline, 1, len(paths))
+        merged = sample.directory / segment_object_name(sample.timeline, 1, len(paths))
         merged.write_bytes(b"".join(path.read_bytes() for path in paths))
         for path in paths:
             path.unlink()

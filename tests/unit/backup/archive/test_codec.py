@@ -13,9 +13,9 @@ from rusd.backup.archive.codec import (
     ArchiveKey,
     Compressor,
     Keyring,
-    decode_stream,
+    compress_and_encrypt,
     decompress,
-    encode_stream,
+    decrypt_and_decompress,
 )
 from rusd.backup.archive.errors import InvalidObjectError
 from rusd.storage.objectstore.interface import StoreError
@@ -34,7 +34,7 @@ def key(request: pytest.FixtureRequest, tmp_path: Path) -> ArchiveKey:
 
 def encoded(key: ArchiveKey) -> bytes:
     target = BytesIO()
-    encode_stream(BytesIO(_DATA), target, key)
+    compress_and_encrypt(BytesIO(_DATA), target, key)
     return target.getvalue()
 
 
@@ -59,12 +59,12 @@ def test_base_backup_is_readable_with_age_and_zstd(key: ArchiveKey) -> None:
 
 def test_stream_must_have_the_stated_size(key: ArchiveKey) -> None:
     content, target = encoded(key), BytesIO()
-    decode_stream(BytesIO(content), target, key, len(_DATA))
+    decrypt_and_decompress(BytesIO(content), target, key, len(_DATA))
     assert target.getvalue() == _DATA
     for stored, size in ((content, 10), (content, len(_DATA) + 1), (content[:-30], len(_DATA))):
         target = BytesIO()
         with pytest.raises(InvalidObjectError):
-            decode_stream(BytesIO(stored), target, key, size)
+            decrypt_and_decompress(BytesIO(stored), target, key, size)
         assert target.tell() <= size
 
 
@@ -74,6 +74,6 @@ def test_store_error_is_not_reported_as_corruption(key: ArchiveKey) -> None:
             raise StoreError("no space")
 
     with pytest.raises(StoreError, match="no space"):
-        encode_stream(BytesIO(_DATA), Failing(), key)
+        compress_and_encrypt(BytesIO(_DATA), Failing(), key)
     with pytest.raises(StoreError, match="no space"):
-        decode_stream(BytesIO(encoded(key)), Failing(), key, len(_DATA))
+        decrypt_and_decompress(BytesIO(encoded(key)), Failing(), key, len(_DATA))

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from rusd.backup.archive import archiver, leader
-from rusd.backup.archive.layout import segments_name
+from rusd.backup.archive.layout import segment_object_name
 from rusd.maintenance.archive_status import recovery_point_age
 from rusd.mvcc import journal
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
@@ -242,7 +242,7 @@ async def test_listing_that_a_restore_would_reject_is_a_failure(
     monkeypatch.setattr("rusd.backup.archive.layout._MAX_TIMELINES", 1)
     async with archive.run_member("data") as member:
         await archive.wait_caught_up(member)
-        other = archive.directory / segments_name("20990101T000000Z-00000000", 1, 1)
+        other = archive.directory / segment_object_name("20990101T000000Z-00000000", 1, 1)
         other.parent.mkdir(parents=True)
         other.touch()
         await until(lambda: "the archive has more than" in report_of(member).failure, "a failure")

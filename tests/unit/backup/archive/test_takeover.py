@@ -3,8 +3,8 @@
 import shutil
 
 from rusd.backup.archive.context import ArchiveContext
-from rusd.backup.archive.layout import segments_name
-from rusd.backup.archive.takeover import is_own_history
+from rusd.backup.archive.layout import segment_object_name
+from rusd.backup.archive.takeover import matches_applied_log
 from rusd.backup.archive.writer import position_of
 from rusd.pb.rpc_pb2 import PutRequest
 from tests.unit.backup.archive.harness import ArchiveHarness, findings_of, report_of, write_key_file
@@ -74,9 +74,9 @@ async def test_copy_of_a_running_process_has_another_history(archive: ArchiveHar
         context: ArchiveContext = member.archiver._context
         position = position_of(context, member.keyspace.consistent_index.position)
         assert position is not None
-        assert is_own_history(context, position)
+        assert matches_applied_log(context, position)
         position.checksum ^= 1
-        assert not is_own_history(context, position)
+        assert not matches_applied_log(context, position)
 
 
 async def test_drill_at_the_same_url_does_not_replace_production(archive: ArchiveHarness) -> None:
@@ -177,7 +177,7 @@ async def test_member_without_the_key_writes_nothing(archive: ArchiveHarness) ->
 async def test_forged_name_does_not_hide_a_later_fork(archive: ArchiveHarness) -> None:
     """The new timeline supersedes the old one only up to its last authentic segment."""
     old = await original_and_copy(archive)
-    forged = archive.directory / segments_name(old, 10**9, 10**9)
+    forged = archive.directory / segment_object_name(old, 10**9, 10**9)
     forged.touch()
     async with archive.run_member("data") as member:
         await archive.put(member, b"undone")
@@ -195,7 +195,7 @@ async def test_forged_objects_cannot_force_unlimited_new_timelines(archive: Arch
 
         def forge_until_it_pauses() -> bool:
             timelines.add(member.archiver.timeline)
-            forged = archive.directory / segments_name(member.archiver.timeline, 10**9, 10**9)
+            forged = archive.directory / segment_object_name(member.archiver.timeline, 10**9, 10**9)
             forged.parent.mkdir(parents=True, exist_ok=True)
             forged.touch()
             return "another process has written" in report_of(member).failure

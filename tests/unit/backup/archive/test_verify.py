@@ -58,7 +58,7 @@ async def test_verify_fails_if_the_restore_omits_something(
         writer = session._writer
 
         def has_digest() -> bool:
-            digests = writer.digest, writer._tail.digest
+            digests = writer.pending_digest, writer._last_header.digest
             return any(each is not None and each.index == index for each in digests)
 
         await until(lambda: not is_hashed or has_digest(), "a digest")
