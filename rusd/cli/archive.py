@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from rusd.backup.restore import RevisionBump
     from rusd.pb.archive_pb2 import Header
 
-_UNARCHIVED_REVISIONS: Final = 1_000_000
+_UNARCHIVED_REVISIONS_MARGIN: Final = 1_000_000
 """The margin added to the archive's highest revision on restore. It covers writes that clients saw
 but that were not archived, so that no revision number is reused.
 """
@@ -81,7 +81,7 @@ def status(
         raise bad_arguments_error("--archive-key-file and --timeline need exactly one URL")
     if args:
         key_file = archive_key_file or os.environ.get(_KEY_FILE_VARIABLE, "")
-        lines, document = _store_status(args[0], key_file, timeline)
+        lines, document = _read_archive_status(args[0], key_file, timeline)
     elif (cluster := fetch_archive_status(session)) is not None:
         lines, document = list(cluster.lines()), cluster.to_json()
     else:
@@ -94,19 +94,25 @@ def status(
 archive.add_command(status)
 
 
-def _store_status(url: str, key_file: str, name: str) -> tuple[list[str], dict[str, object]]:
+def _read_archive_status(
+    url: str, key_file: str, timeline_name: str
+) -> tuple[list[str], dict[str, object]]:
     """Reads the backup archive at `url` directly from the object store, and returns its status as
     text lines and as a JSON document.
 
-    `name` selects one timeline (one cluster lifetime's backups); "" reports all of them.
+    `timeline_name` selects one timeline (one cluster lifetime's backups); "" reports all of them.
     """
     with _open_catalog(url, key_file, _STATUS_RETRY_S, needs_key=False) as catalog:
         from rusd.backup.archive.inspection import inspect_timeline
 
-        timelines = [catalog.choose_timeline(name)] if name else list(catalog.timelines.values())
+        timelines = (
+            [catalog.choose_timeline(timeline_name)]
+            if timeline_name
+            else list(catalog.timelines.values())
+        )
         reports = [inspect_timeline(catalog, each, time.time()) for each in timelines]
         details = [line for each in reports for line in _timeline_lines(catalog, each)]
-    current = [each for each in reports if name or each.is_candidate]
+    current = [each for each in reports if timeline_name or each.is_candidate]
     age_s, failure = current[0].age_s if current else float("inf"), ""
     if len(current) == 1:
         failure = current[0].failure
@@ -119,7 +125,7 @@ def _store_status(url: str, key_file: str, name: str) -> tuple[list[str], dict[s
         "healthy": not failure,
         "failure": failure or None,
         "recovery_point_age_seconds": finite_or_none(age_s),
-        "timelines": [_timeline_document(each, bool(key_file)) for each in reports],
+        "timelines": [_timeline_to_json(each, bool(key_file)) for each in reports],
     }
     return [f"{url}: {summary}", *details], document
 
@@ -144,7 +150,7 @@ def _timeline_lines(catalog: "Catalog", report: "TimelineReport") -> Iterator[st
     yield from (f"  gap: {gap}" for gap in report.gaps)
 
 
-def _timeline_document(report: "TimelineReport", has_key: bool) -> dict[str, object]:
+def _timeline_to_json(report: "TimelineReport", has_key: bool) -> dict[str, object]:
     def point(header: "Header | None") -> dict[str, int] | None:
         if header is None:
             return None
@@ -226,7 +232,7 @@ def restore(
                 )
                 chain, point = recovery.chain, recovery.point
                 bump = _revision_bump(
-                    catalog, point.revision, bump_revision, is_default=output is None
+                    catalog, point.revision, bump_revision, bump_by_default=output is None
                 )
                 # Members restored to different points get different cluster IDs, and reject each
                 # other.
@@ -266,20 +272,20 @@ def _recovery_target(at: str | None, at_index: int | None) -> "RecoveryTarget":
 
 
 def _revision_bump(
-    catalog: "Catalog", revision: int, amount: int | None, is_default: bool
+    catalog: "Catalog", revision: int, amount: int | None, bump_by_default: bool
 ) -> "RevisionBump":
     """Returns the revision at which a restored cluster starts, and whether earlier revisions are
     marked as compacted.
 
-    `amount` (--bump-revision) is added to the restored `revision`. If it is None and `is_default`
+    `amount` (--bump-revision) is added to the restored `revision`. If it is None and `bump_by_default`
     is true, the cluster starts well above the highest archived revision.
     """
     from rusd.backup.restore import RevisionBump
 
-    if amount is not None or not is_default:
+    if amount is not None or not bump_by_default:
         return RevisionBump(mark_compacted=bool(amount), min_revision=revision + (amount or 0))
     headers = [each.header for each in catalog.timelines.values() if each.header is not None]
-    seen = max([revision, *(each.end.revision for each in headers)]) + _UNARCHIVED_REVISIONS
+    seen = max([revision, *(each.end.revision for each in headers)]) + _UNARCHIVED_REVISIONS_MARGIN
     return RevisionBump(
         mark_compacted=True, min_revision=-(-seen // _REVISION_STEP) * _REVISION_STEP
     )
@@ -365,8 +371,8 @@ def _scratch_directory(parent: Path) -> Iterator[Path]:
         yield Path(path)
 
 
-def _export_snapshot(data: Path, output: Path) -> None:
-    """Writes the data directory `data` to `output` as an etcd snapshot file, with a SHA-256
+def _export_snapshot(data_dir: Path, output: Path) -> None:
+    """Writes the data directory `data_dir` to `output` as an etcd snapshot file, with a SHA-256
     trailer.
     """
     from rusd.backup.writer import export
@@ -374,7 +380,7 @@ def _export_snapshot(data: Path, output: Path) -> None:
     from rusd.storage.datadir import current_database
 
     with private_files(), output.open("xb") as file:
-        export(current_database(data / "member"), file, int)
+        export(current_database(data_dir / "member"), file, int)
     digest = sha256()
     with output.open("rb+") as file:
         while chunk := file.read(1 << 20):

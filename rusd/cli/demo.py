@@ -57,7 +57,7 @@ def demo() -> None:
         endpoints = ",".join(members.endpoints)
         click.echo(f"client:       {program_name()} ctl --endpoints {endpoints} endpoint status")
         try:
-            _handle_keys(members, console_member)
+            _handle_key_presses(members, console_member)
         except KeyboardInterrupt:
             click.echo()
         stopped.set()
@@ -78,7 +78,7 @@ def _open_console(members: Cluster) -> Member:
     return console_member
 
 
-def _handle_keys(members: Cluster, console_member: Member) -> None:
+def _handle_key_presses(members: Cluster, console_member: Member) -> None:
     """Handles key presses until the user quits."""
     if not sys.stdin.isatty():
         signal.pause()

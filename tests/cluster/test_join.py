@@ -7,7 +7,7 @@ import shutil
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from rusd.cli.ctl.upgrade import MEMBERS
+from rusd.cli.ctl.upgrade import MEMBERS_METHOD
 from rusd.pb import rpc_pb2 as rpc
 from tests.certificates import Certificates
 from tests.cluster.calls import call_member, status
@@ -57,7 +57,7 @@ def test_members_join_and_rejoin_after_data_loss_with_the_same_command(tmp_path:
             )
         finding = f"other members cannot connect to it at {unreachable_url}".encode()
         with first.channel() as channel:
-            members = channel.unary_unary(MEMBERS.path)
+            members = channel.unary_unary(MEMBERS_METHOD.path)
             wait_for(lambda: finding in members(b""), 30, "the finding about the wrong URL")
 
 

@@ -6,7 +6,7 @@ from math import inf
 
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.ctl.time_spec import format_local_time
-from rusd.cli.ctl.upgrade import MEMBERS
+from rusd.cli.ctl.upgrade import MEMBERS_METHOD
 from rusd.cli.table import format_size
 from rusd.maintenance.archive_status import (
     cluster_archive,
@@ -109,6 +109,6 @@ def fetch_archive_status(session: CommandSession) -> ClusterArchiveStatus | None
     """Fetches the status of the cluster's continuous backup from its members. Returns None if no
     archive is configured. Raises `CtlRequestError`.
     """
-    view = session.client.call(MEMBERS, MembersRequest())
+    view = session.client.call(MEMBERS_METHOD, MembersRequest())
     archive = cluster_archive(view)
     return None if archive is None else ClusterArchiveStatus(archive, view)

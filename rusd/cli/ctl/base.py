@@ -116,7 +116,13 @@ class CtlGroup(_EtcdctlSyntax, LazyGroup):
     """
 
     def __init__(self, name: str, flags: Sequence[CtlFlag] = (), **kwargs: Any) -> None:
-        super().__init__(name, flags, callback=_help_if_bare, invoke_without_command=True, **kwargs)
+        super().__init__(
+            name,
+            flags,
+            callback=_print_help_without_subcommand,
+            invoke_without_command=True,
+            **kwargs,
+        )
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         names = self.list_commands(ctx)
@@ -135,7 +141,7 @@ class CtlGroup(_EtcdctlSyntax, LazyGroup):
         return found.name if found else None, found, args[1:]
 
 
-def _help_if_bare(**_flags: object) -> None:
+def _print_help_without_subcommand(**_flags: object) -> None:
     ctx = click.get_current_context()
     if ctx.invoked_subcommand is None:
         click.echo(ctx.get_help())

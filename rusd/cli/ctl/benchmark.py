@@ -193,7 +193,7 @@ def _clean_up(session: CommandSession, prefix: bytes, compact: bool, defrag: boo
             click.echo(f'Defragmented "{endpoint}"')
 
 
-def _print_verdict(passes: bool, pass_text: str, fail_text: str) -> bool:
+def _print_pass_or_fail(passes: bool, pass_text: str, fail_text: str) -> bool:
     """Prints a PASS or FAIL line, and returns `passes`."""
     word = click.style("PASS", fg="green") if passes else click.style("FAIL", fg="red")
     click.echo(f"{word}: {pass_text if passes else fail_text}")
@@ -251,24 +251,24 @@ def perf(
         bar.update(bar.length - bar.pos if bar.length else 0)
     _clean_up(session, key_prefix, auto_compact, auto_defrag)
     for text, count in results.errors.items():
-        _print_verdict(False, "", f"{count} writes failed: {text}")
+        _print_pass_or_fail(False, "", f"{count} writes failed: {text}")
     if not results.latencies_s:
         raise CommandError("nothing was written")
     throughput = len(results.latencies_s) / max(results.duration_s, 1e-9)
     slowest, deviation = max(results.latencies_s), statistics.pstdev(results.latencies_s)
     verdicts = (
         not results.errors,
-        _print_verdict(
+        _print_pass_or_fail(
             throughput >= _MIN_THROUGHPUT_RATIO * rate,
             f"Throughput is {throughput:.0f} writes/s",
             f"Throughput too low: {throughput:.0f} writes/s",
         ),
-        _print_verdict(
+        _print_pass_or_fail(
             slowest <= _MAX_LATENCY_S,
             f"Slowest request took {slowest:.6f}s",
             f"Slowest request took too long: {slowest:.6f}s",
         ),
-        _print_verdict(
+        _print_pass_or_fail(
             deviation <= _MAX_LATENCY_STDDEV_S,
             f"Stddev is {deviation:.6f}s",
             f"Stddev too high: {deviation:.6f}s",
@@ -317,9 +317,9 @@ def datascale(
     _clean_up(session, key_prefix, auto_compact, auto_defrag)
     if results.errors:
         for text, count in results.errors.items():
-            _print_verdict(False, "", f"ERROR({text}) -> {count}")
+            _print_pass_or_fail(False, "", f"ERROR({text}) -> {count}")
         raise CommandError
-    _print_verdict(True, f"Approximate system memory used : {growth_bytes / 1e6:.2f} MB.", "")
+    _print_pass_or_fail(True, f"Approximate system memory used : {growth_bytes / 1e6:.2f} MB.", "")
 
 
 def _resident_memory_bytes(session: CommandSession) -> float:

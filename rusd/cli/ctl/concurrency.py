@@ -24,7 +24,7 @@ from rusd.pb.kv_pb2 import KeyValue
 _DEFAULT_TTL_S: Final = 60
 """etcdctl's session TTL for elections, and for locks whose --ttl is not positive."""
 _FOREVER_S: Final = 365 * 24 * 3600.0
-_SESSION_EXPIRED: Final = "session expired"
+_SESSION_EXPIRED_ERROR: Final = "session expired"
 
 
 class Interrupted(BaseException):
@@ -46,11 +46,11 @@ def _open_client(session: CommandSession) -> Iterator[Client]:
         try:
             yield db
         except SessionLostError:
-            raise CommandError(_SESSION_EXPIRED) from None
+            raise CommandError(_SESSION_EXPIRED_ERROR) from None
 
 
 @contextmanager
-def _hold(
+def _hold_lock_or_leadership(
     db: Client, claim: Lock | Leadership
 ) -> Iterator[tuple[rpc.RangeResponse, Callable[[], None]]]:
     """Holds `claim`, a lock or an election leadership, for the duration of a `with` block. SIGINT
@@ -70,7 +70,7 @@ def _hold(
         while not claim.wait_lost(1.0):
             if interrupted.is_set():
                 raise Interrupted
-        raise CommandError(_SESSION_EXPIRED)
+        raise CommandError(_SESSION_EXPIRED_ERROR)
 
     previous = {each: signal.signal(each, interrupt) for each in (signal.SIGINT, signal.SIGTERM)}
     try:
@@ -79,7 +79,7 @@ def _hold(
         if interrupted.is_set():
             raise Interrupted
         if not holder_key.kvs or not claim.is_valid:
-            raise CommandError(_SESSION_EXPIRED)
+            raise CommandError(_SESSION_EXPIRED_ERROR)
         yield holder_key, wait
     finally:
         for each, handler in previous.items():
@@ -110,7 +110,7 @@ def lock(session: CommandSession, args: tuple[str, ...], ttl: int) -> None:
     name, *program = args
     with suppress(Interrupted), _open_client(session) as db:
         claim = db.lock(os.fsencode(name), ttl if ttl > 0 else _DEFAULT_TTL_S)
-        with _hold(db, claim) as (held, wait):
+        with _hold_lock_or_leadership(db, claim) as (held, wait):
             if program:
                 _run_program(program, held)
             else:
@@ -156,7 +156,7 @@ def elect(session: CommandSession, args: tuple[str, ...], listen: bool) -> None:
                 header = db.call(RANGE, request, timeout=_FOREVER_S).header
                 _print_leader(session.printer, header, KeyValue(**leader._asdict()))
             return
-        with _hold(db, election.campaign(os.fsencode(args[1]))) as (won, wait):
+        with _hold_lock_or_leadership(db, election.campaign(os.fsencode(args[1]))) as (won, wait):
             _print_leader(session.printer, won.header, won.kvs[0])
             wait()
 

@@ -15,7 +15,7 @@ from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, unsupported_format_error
 from rusd.cli.ctl.printers import encode_go_json
 from rusd.cli.ctl.session import CommandSession, connect_client, resolve_credentials
-from rusd.cli.ctl.upgrade import MEMBERS
+from rusd.cli.ctl.upgrade import MEMBERS_METHOD
 from rusd.client.methods import HASH_KV, STATUS
 from rusd.maintenance.archive_status import (
     cluster_archive,
@@ -57,7 +57,7 @@ def doctor(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG
         views = {name: each for name, each in responses.items() if not isinstance(each, str)}
         hashes = _fetch_hashes(views, clients) if views else {}
     diagnosis = diagnose(responses, hashes)
-    notes = list(_notes(best_view(list(views.values())))) if views else []
+    notes = list(_informational_notes(best_view(list(views.values())))) if views else []
     if session.printer.name == "json":
         click.echo(_format_json(diagnosis, notes), nl=False)
     else:
@@ -89,9 +89,9 @@ def _fetch_members(client: CtlClient, user: str, password: str) -> MembersRespon
         except CtlRequestError:
             # Learners and diverged members reject logins even if authentication is disabled.
             with suppress(CtlRequestError):
-                return client.call(MEMBERS, MembersRequest())
+                return client.call(MEMBERS_METHOD, MembersRequest())
             raise
-    return client.call(MEMBERS, MembersRequest())
+    return client.call(MEMBERS_METHOD, MembersRequest())
 
 
 def _fetch_hashes(
@@ -154,7 +154,7 @@ def _fetch_hash(client: CtlClient, revision: int) -> HashKVResponse:
         raise
 
 
-def _notes(view: MembersResponse) -> Iterator[str]:
+def _informational_notes(view: MembersResponse) -> Iterator[str]:
     """Yields the informational notes of the doctor report, which do not count as problems: the age
     of the newest backup, and the members that run uncompiled.
     """

@@ -14,8 +14,8 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
 _SERVICE: Final = "/rusd.Insight"
-REVISION_AT: Final = Method(f"{_SERVICE}/RevisionAt", pb.Moment, pb.RevisionAtResponse, True)
-KEYS_AT: Final = Method(f"{_SERVICE}/KeysAt", pb.KeysAtRequest, pb.KeysAtResponse, True)
+REVISION_AT_METHOD: Final = Method(f"{_SERVICE}/RevisionAt", pb.Moment, pb.RevisionAtResponse, True)
+KEYS_AT_METHOD: Final = Method(f"{_SERVICE}/KeysAt", pb.KeysAtRequest, pb.KeysAtResponse, True)
 ARCHIVE_QUERY_TIMEOUT_S: Final = 1800.0
 """Timeout for a request that a member serves from the backup archive, used instead of
 --command-timeout.
@@ -58,7 +58,7 @@ def keys_at(client: CtlClient, key: bytes, end: bytes, at: pb.Moment) -> rpc.Ran
     there is none.
     """
     try:
-        revision = client.call(REVISION_AT, at).revision
+        revision = client.call(REVISION_AT_METHOD, at).revision
         return client.call(RANGE, rpc.RangeRequest(key=key, range_end=end, revision=revision))
     except CtlRequestError as error:
         if not is_history_unavailable(error):
@@ -67,7 +67,7 @@ def keys_at(client: CtlClient, key: bytes, end: bytes, at: pb.Moment) -> rpc.Ran
     request = pb.KeysAtRequest(key=key, range_end=end, at=at)
     result = rpc.RangeResponse()
     while True:
-        response = call_archive(client, KEYS_AT, request, reason)
+        response = call_archive(client, KEYS_AT_METHOD, request, reason)
         result.header.CopyFrom(response.header)
         result.header.revision = response.revision
         result.kvs.extend(response.kvs)

@@ -23,13 +23,13 @@ from rusd.pb import insight_pb2 as pb
 from rusd.pb import kv_pb2 as kv
 
 _SERVICE: Final = "/rusd.Insight"
-USAGE: Final = Method(f"{_SERVICE}/Usage", pb.UsageRequest, pb.UsageResponse, True)
-TOP: Final = Method(f"{_SERVICE}/Top", pb.TopRequest, pb.TopResponse, True)
-HISTORY: Final = Method(f"{_SERVICE}/History", pb.HistoryRequest, pb.HistoryResponse, True)
-ARCHIVED_HISTORY: Final = Method(
+USAGE_METHOD: Final = Method(f"{_SERVICE}/Usage", pb.UsageRequest, pb.UsageResponse, True)
+TOP_METHOD: Final = Method(f"{_SERVICE}/Top", pb.TopRequest, pb.TopResponse, True)
+HISTORY_METHOD: Final = Method(f"{_SERVICE}/History", pb.HistoryRequest, pb.HistoryResponse, True)
+ARCHIVED_HISTORY_METHOD: Final = Method(
     f"{_SERVICE}/ArchivedHistory", pb.ArchivedHistoryRequest, pb.HistoryResponse, True
 )
-DIFF: Final = Method(f"{_SERVICE}/Diff", pb.DiffRequest, pb.DiffResponse, True)
+DIFF_METHOD: Final = Method(f"{_SERVICE}/Diff", pb.DiffRequest, pb.DiffResponse, True)
 _MAX_REVISIONS: Final = 1000
 
 
@@ -98,7 +98,7 @@ def usage(
     grouping = pb.Grouping(
         prefix=prefix_argument(args), depth=depth, delimiter=separator, limit=limit
     )
-    response = call_insight(session.client, USAGE, pb.UsageRequest(grouping=grouping))
+    response = call_insight(session.client, USAGE_METHOD, pb.UsageRequest(grouping=grouping))
 
     def simple() -> str:
         rows = [(_usage_cells(each), format_key(each.prefix)) for each in response.groups]
@@ -153,7 +153,7 @@ def top(
     endpoints = target_endpoints(session, cluster)
     timeout_s = interval + session.settings.command_timeout
     responses = call_each_endpoint(
-        session, endpoints, lambda client: call_insight(client, TOP, request, timeout_s)
+        session, endpoints, lambda client: call_insight(client, TOP_METHOD, request, timeout_s)
     )
     succeeded = [each for each in responses if not isinstance(each, CtlRequestError)]
     for endpoint, each in zip(endpoints, responses, strict=True):
@@ -241,12 +241,12 @@ def history(session: CommandSession, args: tuple[str, ...], limit: int, since: s
     (key,) = as_bytes(args)
     if session.printer.name != "simple":
         request = pb.HistoryRequest(key=key, limit=limit or _MAX_REVISIONS)
-        response = call_insight(session.client, HISTORY, request)
+        response = call_insight(session.client, HISTORY_METHOD, request)
         if since:
             archived = pb.ArchivedHistoryRequest(
                 key=key, since=parse_time_spec(since), limit=request.limit
             )
-            response = call_archive(session.client, ARCHIVED_HISTORY, archived)
+            response = call_archive(session.client, ARCHIVED_HISTORY_METHOD, archived)
         session.printer.print_response(response, str)
         return
     revisions = _fetch_revisions(session.client, key, parse_time_spec(since) if since else None)
@@ -276,7 +276,7 @@ def _fetch_revisions(
     """
     request = pb.HistoryRequest(key=key)
     while True:
-        response = call_insight(client, HISTORY, request)
+        response = call_insight(client, HISTORY_METHOD, request)
         yield from response.revisions
         if response.revisions:
             request.before = response.revisions[-1].event.kv.mod_revision
@@ -285,7 +285,7 @@ def _fetch_revisions(
     archived = pb.ArchivedHistoryRequest(key=key, since=since, before=request.before)
     more = since is not None and response.compact_revision > 0  # else nothing was compacted
     while more:
-        response = call_archive(client, ARCHIVED_HISTORY, archived)
+        response = call_archive(client, ARCHIVED_HISTORY_METHOD, archived)
         yield from response.revisions
         more = response.more
         if more:
@@ -328,7 +328,7 @@ def fetch_diff(
     request = pb.DiffRequest(prefix=prefix, before=before, after=after)
     while True:
         try:
-            response = call_insight(client, DIFF, request)
+            response = call_insight(client, DIFF_METHOD, request)
         except CtlRequestError as error:
             if not is_history_unavailable(error):
                 raise

@@ -18,8 +18,10 @@ from rusd.console.upgrade_status import (
 from rusd.pb import overview_pb2 as pb
 from rusd.runtime.feature_levels import RELEASE_BY_LEVEL
 
-MEMBERS: Final = Method("/rusd.Overview/Members", pb.MembersRequest, pb.MembersResponse, True)
-_FINALIZE: Final = Method("/rusd.Overview/Finalize", pb.FinalizeRequest, pb.FinalizeResponse)
+MEMBERS_METHOD: Final = Method(
+    "/rusd.Overview/Members", pb.MembersRequest, pb.MembersResponse, True
+)
+_FINALIZE_METHOD: Final = Method("/rusd.Overview/Finalize", pb.FinalizeRequest, pb.FinalizeResponse)
 
 
 def _format_status(response: pb.MembersResponse, release: str) -> str:
@@ -39,7 +41,7 @@ def _format_status(response: pb.MembersResponse, release: str) -> str:
 @command("status", "")
 def status(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """Show each member's version, and the steps that remain until the upgrade is finalized."""
-    response = session.call(MEMBERS, pb.MembersRequest())
+    response = session.call(MEMBERS_METHOD, pb.MembersRequest())
     versions = [each.rusd_version for each in response.members if each.rusd_version]
     release = newest_version(versions or [RELEASE_BY_LEVEL[1]])
     session.printer.print_response(response, lambda: _format_status(response, release))
@@ -56,7 +58,7 @@ def plan(session: CommandSession, args: tuple[str, ...]) -> None:
         raise bad_arguments_error(
             f'"{args[0]}" is not a version: give one such as {rusd.__version__}'
         )
-    response = session.call(MEMBERS, pb.MembersRequest())
+    response = session.call(MEMBERS_METHOD, pb.MembersRequest())
     try:
         check_target_version(response.members, response.level or 1, release)
     except UnsafeVersionError as error:
@@ -67,7 +69,7 @@ def plan(session: CommandSession, args: tuple[str, ...]) -> None:
 @command("finalize", "")
 def finalize(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """Finalize the upgrade now. Rollback to the previous version is then impossible."""
-    session.call_and_print(_FINALIZE, pb.FinalizeRequest(), "The upgrade is finalized.\n")
+    session.call_and_print(_FINALIZE_METHOD, pb.FinalizeRequest(), "The upgrade is finalized.\n")
 
 
 upgrade = group("upgrade", "Plan, monitor and finalize a rolling upgrade.", status, plan, finalize)

@@ -24,7 +24,7 @@ from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
-_BAD_ARGUMENT_COUNT: Final = "bad number of arguments"
+_BAD_ARGUMENT_COUNT_ERROR: Final = "bad number of arguments"
 
 
 class CtlWatch:
@@ -68,7 +68,7 @@ def build_watch_request(
 ) -> rpc.WatchCreateRequest:
     """Builds the request for the arguments and flags of `watch`. Raises `CommandError`."""
     if not 1 <= len(args) <= 2:
-        raise bad_arguments_error(_BAD_ARGUMENT_COUNT)
+        raise bad_arguments_error(_BAD_ARGUMENT_COUNT_ERROR)
     if prefix and len(args) > 1:
         raise bad_arguments_error("`range_end` and `--prefix` are mutually exclusive")
     key, *ends = as_bytes(args)
@@ -112,12 +112,14 @@ def _split_keys_and_program(args: tuple[str, ...]) -> tuple[list[str], list[str]
         keys, program = keys[:index], keys[index + 1 :]
         if not program:
             raise bad_arguments_error(
-                f"{_BAD_ARGUMENT_COUNT} (found separator --, but no commands)"
+                f"{_BAD_ARGUMENT_COUNT_ERROR} (found separator --, but no commands)"
             )
     key = os.environ.get(WATCH_KEY_VARIABLE, "")
     if key:
         if keys:
-            raise bad_arguments_error(f"{_BAD_ARGUMENT_COUNT} (found conflicting environment key)")
+            raise bad_arguments_error(
+                f"{_BAD_ARGUMENT_COUNT_ERROR} (found conflicting environment key)"
+            )
         end = os.environ.get(WATCH_RANGE_END_VARIABLE, "")
         keys = [key, end] if end else [key]
     return keys, program
