@@ -27,7 +27,7 @@ from rusd.client.transport import Transport
 from rusd.pb import auth_pb2
 from rusd.pb import rpc_pb2 as rpc
 
-_ROOT_CODEC: Final = Codec(b"")
+_NO_NAMESPACE_CODEC: Final = Codec(b"")
 
 
 class AsyncAuth:
@@ -134,7 +134,7 @@ class AsyncAuth:
         With `prefix=True` the permission covers all keys that start with `key`, and with `end` it
         covers the range [`key`, `end`).
         """
-        start, range_end = _ROOT_CODEC.key_range(key, prefix, end)
+        start, range_end = _NO_NAMESPACE_CODEC.key_range(key, prefix, end)
         permission = auth_pb2.Permission(permType=access, key=start, range_end=range_end)
         request = rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
         await self._call(methods.ROLE_GRANT, request, timeout)
@@ -151,7 +151,7 @@ class AsyncAuth:
         """Revokes a role's permission on a key or range. `key`, `prefix` and `end` must select
         exactly the range that was granted.
         """
-        start, range_end = _ROOT_CODEC.key_range(key, prefix, end)
+        start, range_end = _NO_NAMESPACE_CODEC.key_range(key, prefix, end)
         request = rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=range_end)
         await self._call(methods.ROLE_REVOKE, request, timeout)
 
@@ -170,7 +170,10 @@ class AsyncCluster:
         """
         method = methods.MEMBER_LIST._replace(requires_leader=not serializable)
         request = rpc.MemberListRequest(linearizable=not serializable)
-        return [_member(each) for each in (await self._call(method, request, timeout)).members]
+        return [
+            _member_from_proto(each)
+            for each in (await self._call(method, request, timeout)).members
+        ]
 
     async def add_member(
         self, peer_urls: Sequence[str], *, learner: bool = False, timeout: float | None = None
@@ -179,7 +182,7 @@ class AsyncCluster:
         caller must then start its process.
         """
         request = rpc.MemberAddRequest(peerURLs=peer_urls, isLearner=learner)
-        return _member((await self._call(methods.MEMBER_ADD, request, timeout)).member)
+        return _member_from_proto((await self._call(methods.MEMBER_ADD, request, timeout)).member)
 
     async def remove_member(self, member_id: int, *, timeout: float | None = None) -> None:
         """Removes a member."""
@@ -197,7 +200,7 @@ class AsyncCluster:
         await self._call(methods.MEMBER_PROMOTE, rpc.MemberPromoteRequest(ID=member_id), timeout)
 
 
-def _member(member: rpc.Member) -> Member:
+def _member_from_proto(member: rpc.Member) -> Member:
     peer_urls, client_urls = tuple(member.peerURLs), tuple(member.clientURLs)
     return Member(member.ID, member.name, peer_urls, client_urls, member.isLearner)
 

@@ -16,7 +16,7 @@ from rusd.client.runtime import (
     Metadata,
     StreamingCall,
     open_channel,
-    status_of,
+    to_status_error,
 )
 
 T = TypeVar("T")
@@ -35,7 +35,7 @@ async def _await_grpc(operation: Awaitable[T], is_closed: Callable[[], bool]) ->
     try:
         return await operation
     except grpc.RpcError as error:
-        raise status_of(error) from None
+        raise to_status_error(error) from None
     except asyncio.CancelledError:
         if not is_closed() or task.cancelling() > cancellations:
             raise
@@ -46,9 +46,9 @@ class _AsyncioStream:
     def __init__(self, start: Any, timeout: float | None, metadata: Metadata) -> None:
         self._requests: asyncio.Queue[bytes | None] = asyncio.Queue()
         self._is_cancelled = False
-        self.call = start(self._queued(), timeout=timeout, metadata=metadata)
+        self.call = start(self._iterate_requests(), timeout=timeout, metadata=metadata)
 
-    async def _queued(self) -> AsyncIterator[bytes]:
+    async def _iterate_requests(self) -> AsyncIterator[bytes]:
         while (message := await self._requests.get()) is not None:
             yield message
 

@@ -45,7 +45,7 @@ class RangeFollower:
         """
         self.items: dict[bytes, KeyValue] = {}
         self.revision = 0
-        self.changed_at = 0
+        self.last_change_revision = 0
         """The revision at which the tracked keys last changed: that of the last watch event, or of
         the last full read that found a difference.
         """
@@ -60,7 +60,7 @@ class RangeFollower:
         get = Get(self._key, prefix=self._prefix, limit=_PAGE_SIZE)
         while True:
             try:
-                pages = [page async for page in self._store._pages(get, timeout)]
+                pages = [page async for page in self._store._read_pages(get, timeout)]
             except CompactedError:
                 continue
             items = tuple(item for page in pages for item in page)
@@ -71,8 +71,8 @@ class RangeFollower:
         """Replaces the local copy and its revision with `listed`, the result of a range read."""
         items = {item.key: item for item in listed}
         with self.lock:
-            if items != self.items or not self.changed_at:
-                self.items, self.changed_at = items, listed.revision
+            if items != self.items or not self.last_change_revision:
+                self.items, self.last_change_revision = items, listed.revision
             self.revision = listed.revision
         self._needs_listing = False
 
@@ -101,7 +101,7 @@ class RangeFollower:
                         timeout=min(remaining or float("inf"), _RETRY_TIMEOUT_S),
                     )
                 elif await self._watch._receive(remaining):
-                    await self._apply(self._watch)
+                    await self._apply_events(self._watch)
                     return True
             except CompactedError:
                 self._watch, self._needs_listing = None, True
@@ -111,19 +111,19 @@ class RangeFollower:
             self.stop()  # for a watch that was starting during the first `stop`
         return False
 
-    async def _apply(self, watch: AsyncWatch) -> None:
+    async def _apply_events(self, watch: AsyncWatch) -> None:
         events = await watch.poll(0)
         with self.lock:
-            # `skip_ahead` may have passed the events of a key that came and went.
+            # `advance_if_unchanged` may have passed the events of a key that came and went.
             for event in (each for each in events if each.revision > self.revision):
                 if event.type is EventType.PUT:
                     self.items[event.key] = event.item
                 else:
                     self.items.pop(event.key, None)
-                self.changed_at = event.revision
+                self.last_change_revision = event.revision
             self.revision = max(self.revision, watch.revision)
 
-    async def skip_ahead(self, timeout: float) -> None:
+    async def advance_if_unchanged(self, timeout: float) -> None:
         """Advances the local copy's revision to the cluster's current one, if a read shows that
         none of the tracked keys has changed.
 
@@ -175,7 +175,7 @@ class CacheReader(ABC):
     """The dict-like read methods of a cache. They never block."""
 
     @abstractmethod
-    def _current(self) -> RangeFollower:
+    def _require_follower(self) -> RangeFollower:
         """Returns the `RangeFollower` that holds the cached keys. Raises ClientError if the cache
         is closed or can no longer be updated.
         """
@@ -183,13 +183,13 @@ class CacheReader(ABC):
     @property
     def revision(self) -> int:
         """The cluster revision that the cached keys reflect."""
-        return self._current().revision
+        return self._require_follower().revision
 
     def snapshot(self) -> RangeResult:
         """Returns a consistent copy of all cached keys in key order, with the revision that it
         reflects.
         """
-        follower = self._current()
+        follower = self._require_follower()
         with follower.lock:
             items, revision = list(follower.items.values()), follower.revision
         items.sort(key=lambda item: item.key)
@@ -199,7 +199,7 @@ class CacheReader(ABC):
         """Returns the cached `KeyValue` for `key`, or None if there is none. `key` includes the
         cache's prefix.
         """
-        follower = self._current()
+        follower = self._require_follower()
         with follower.lock:
             return follower.items.get(to_bytes(key))
 
@@ -215,7 +215,7 @@ class CacheReader(ABC):
         return (item.key for item in self.snapshot())
 
     def __len__(self) -> int:
-        follower = self._current()
+        follower = self._require_follower()
         with follower.lock:
             return len(follower.items)
 
@@ -253,7 +253,7 @@ class AsyncCache(CacheReader, AsyncResource):
         self._follower.stop()
         self._changed.notify()
 
-    def _current(self) -> RangeFollower:
+    def _require_follower(self) -> RangeFollower:
         if self._error is not None:
             raise self._error.with_traceback(None)
         if not self._follower.revision:
@@ -278,7 +278,7 @@ class AsyncCache(CacheReader, AsyncResource):
             # Servers drop a progress request while any watcher of the stream starts in the future,
             # as that of a lock does in a quiet store.
             with suppress(UnavailableError):
-                await follower.skip_ahead(min(remaining, _RETRY_TIMEOUT_S))
+                await follower.advance_if_unchanged(min(remaining, _RETRY_TIMEOUT_S))
             self._changed.notify()
             pause = min(2 * pause, _RETRY_TIMEOUT_S)
         return True
@@ -287,12 +287,12 @@ class AsyncCache(CacheReader, AsyncResource):
         """Waits until any cached key has changed at a revision later than `revision`, which
         typically comes from `snapshot`. Returns False after `timeout` seconds.
         """
-        return await self._wait(lambda: self._follower.changed_at > revision, timeout)
+        return await self._wait(lambda: self._follower.last_change_revision > revision, timeout)
 
     async def _wait(self, is_reached: Callable[[], bool], timeout: float | None) -> bool:
-        self._current()
+        self._require_follower()
         await self._changed.wait_for(lambda: is_reached() or self._error, timeout)
-        self._current()
+        self._require_follower()
         return is_reached()
 
     async def close(self) -> None:

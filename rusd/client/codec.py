@@ -18,10 +18,10 @@ from rusd.pb import kv_pb2
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
-NO_END: Final = b"\0"
+OPEN_RANGE_END: Final = b"\0"
 """The special `range_end` that selects all keys greater than or equal to the start key."""
-_OPERATORS: Final = {"==": "EQUAL", "!=": "NOT_EQUAL", "<": "LESS", ">": "GREATER"}
-_TARGETS: Final = {
+_COMPARE_OPERATORS: Final = {"==": "EQUAL", "!=": "NOT_EQUAL", "<": "LESS", ">": "GREATER"}
+_COMPARE_TARGETS: Final = {
     "value": "VALUE",
     "version": "VERSION",
     "create_revision": "CREATE",
@@ -66,7 +66,7 @@ class Codec:
         start = self.namespace + to_bytes(key)
         if end is None:
             return start or b"\0", prefix_end(start)
-        if to_bytes(end) == NO_END:
+        if to_bytes(end) == OPEN_RANGE_END:
             return start or b"\0", prefix_end(self.namespace)
         return start or b"\0", self.key(end)
 
@@ -114,15 +114,15 @@ class Codec:
     def txn_request(self, txn: Txn) -> rpc.TxnRequest:
         """Converts a `Txn` to a `TxnRequest`. Raises TypeError or ValueError for invalid parts."""
         return rpc.TxnRequest(
-            compare=[self._compare(each) for each in txn.compare],
-            success=[self._operation(each) for each in txn.success],
-            failure=[self._operation(each) for each in txn.failure],
+            compare=[self._encode_compare(each) for each in txn.compare],
+            success=[self._encode_operation(each) for each in txn.success],
+            failure=[self._encode_operation(each) for each in txn.failure],
         )
 
-    def _compare(self, compare: Compare) -> rpc.Compare:
+    def _encode_compare(self, compare: Compare) -> rpc.Compare:
         if not isinstance(compare, Compare):
             raise TypeError(f"expected a Compare, not {type(compare).__name__}")
-        if compare.target not in _TARGETS or compare.operator not in _OPERATORS:
+        if compare.target not in _COMPARE_TARGETS or compare.operator not in _COMPARE_OPERATORS:
             raise ValueError(f"cannot compare {compare.target!r} with {compare.operator!r}")
         codec = Codec(b"") if compare.absolute else self
         key, end = codec.key_range(compare.key, compare.prefix, compare.end)
@@ -134,12 +134,12 @@ class Codec:
         return rpc.Compare(
             key=key,
             range_end=end,
-            target=_TARGETS[compare.target],
-            result=_OPERATORS[compare.operator],
+            target=_COMPARE_TARGETS[compare.target],
+            result=_COMPARE_OPERATORS[compare.operator],
             **{compare.target: operand},
         )
 
-    def _operation(self, operation: Operation) -> rpc.RequestOp:
+    def _encode_operation(self, operation: Operation) -> rpc.RequestOp:
         match operation:
             case Get():
                 return rpc.RequestOp(request_range=self.range_request(operation))
@@ -154,7 +154,7 @@ class Codec:
                 return rpc.RequestOp(request_txn=self.txn_request(operation))
         raise TypeError(f"expected Get, Put, Delete or Txn, not {type(operation).__name__}")
 
-    def item(self, kv: kv_pb2.KeyValue) -> KeyValue:
+    def key_value(self, kv: kv_pb2.KeyValue) -> KeyValue:
         """Converts a protobuf KeyValue to the client's `KeyValue`, stripping the namespace prefix
         from the key.
         """
@@ -165,24 +165,26 @@ class Codec:
         """Converts a protobuf watch event to an `Event`, stripping the namespace prefix from its
         keys.
         """
-        previous = self.item(event.prev_kv) if event.HasField("prev_kv") else None
-        return Event(_EVENT_TYPES[event.type], self.item(event.kv), previous)
+        previous = self.key_value(event.prev_kv) if event.HasField("prev_kv") else None
+        return Event(_EVENT_TYPES[event.type], self.key_value(event.kv), previous)
 
     def range_result(self, response: rpc.RangeResponse, revision: int) -> RangeResult:
         """Converts a `RangeResponse` that was read at `revision` to a `RangeResult`."""
-        items = tuple(map(self.item, response.kvs))
+        items = tuple(map(self.key_value, response.kvs))
         return RangeResult(items, response.count, response.more, revision)
 
     def put_result(self, response: rpc.PutResponse, revision: int) -> PutResult:
         """Converts a `PutResponse` to a `PutResult`. `revision` is the revision of the put."""
-        previous = self.item(response.prev_kv) if response.HasField("prev_kv") else None
+        previous = self.key_value(response.prev_kv) if response.HasField("prev_kv") else None
         return PutResult(revision, previous)
 
     def delete_result(self, response: rpc.DeleteRangeResponse, revision: int) -> DeleteResult:
         """Converts a `DeleteRangeResponse` to a `DeleteResult`. `revision` is the revision after
         the delete.
         """
-        return DeleteResult(revision, response.deleted, tuple(map(self.item, response.prev_kvs)))
+        return DeleteResult(
+            revision, response.deleted, tuple(map(self.key_value, response.prev_kvs))
+        )
 
     def txn_result(self, txn: Txn, response: rpc.TxnResponse, revision: int) -> TxnResult:
         """Converts the `TxnResponse` for the request `txn` to a `TxnResult`, which has one result

@@ -44,7 +44,7 @@ def channel_arguments(endpoint: str, options: Options) -> ChannelArguments:
         _read_pem(path) if path else None for path in (options.cacert, options.key, options.cert)
     )
     if options.insecure_skip_tls_verify:
-        ca_bundle, name = _presented_certificate(target, options)
+        ca_bundle, name = _fetch_server_certificate(target, options)
         settings.append(("grpc.ssl_target_name_override", name))
     elif ca_bundle is None:
         ca_bundle = _system_ca_bundle()
@@ -70,7 +70,7 @@ def _system_ca_bundle() -> bytes | None:
     return _read_pem(path) if path else None
 
 
-def _presented_certificate(target: str, options: Options) -> tuple[bytes, str]:
+def _fetch_server_certificate(target: str, options: Options) -> tuple[bytes, str]:
     """Connects to `target` without verification, and returns its PEM certificate and a host name
     that the certificate covers.
 

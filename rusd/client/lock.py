@@ -28,7 +28,7 @@ from rusd.client.results import KeyValue, RangeResult
 from rusd.client.session import AsyncSession
 from rusd.client.store import Store
 
-_REPEATABLE_TXN: Final = methods.TXN._replace(repeatable=True)
+_IDEMPOTENT_TXN: Final = methods.TXN._replace(repeatable=True)
 _REREAD_INTERVAL_S: Final = 30.0
 """How often a client that waits for a lock re-reads the lock's keys instead of relying on its
 watch.
@@ -58,7 +58,7 @@ async def _wait_deleted(
         follower.stop()
 
 
-async def guard_key(store: Store, session: AsyncSession, item: KeyValue) -> None:
+async def mark_session_lost_on_delete(store: Store, session: AsyncSession, item: KeyValue) -> None:
     """Watches `item`, a key attached to the session's lease, and marks `session` as lost when the
     key is deleted or the watch fails permanently.
     """
@@ -200,10 +200,10 @@ class AsyncLock:
         put = Put(key, self._value, lease=session.lease)
         enqueue = Txn([Compare.missing(key)], [put, Get(key), oldest], [Get(key), oldest])
         try:
-            (item,), ahead = await self._read_two(enqueue, None)
+            (item,), ahead = await self._run_txn_with_two_reads(enqueue, None)
         except LeaseNotFoundError:
             raise SessionLostError("the session is lost: its lease has expired") from None
-        store._transport.runtime.spawn(guard_key(store, session, item), "lock")
+        store._transport.runtime.spawn(mark_session_lost_on_delete(store, session, item), "lock")
         predecessor = Get(
             self._prefix,
             prefix=True,
@@ -221,7 +221,7 @@ class AsyncLock:
                 return None
             with suppress(UnavailableError):
                 # One revision must show both that the own key exists and that none is ahead of it.
-                own, ahead = await self._read_two(
+                own, ahead = await self._run_txn_with_two_reads(
                     Txn(success=[Get(key), predecessor]), session.remaining
                 )
                 if [each.create_revision for each in own] != [item.create_revision]:
@@ -233,12 +233,14 @@ class AsyncLock:
         session.check()
         return item
 
-    async def _read_two(self, txn: Txn, timeout: float | None) -> tuple[RangeResult, RangeResult]:
+    async def _run_txn_with_two_reads(
+        self, txn: Txn, timeout: float | None
+    ) -> tuple[RangeResult, RangeResult]:
         """Runs an idempotent transaction with retries, and returns the results of its last two
         operations, which must be range reads.
         """
         codec = self._store._codec
-        response = await self._store.call(_REPEATABLE_TXN, codec.txn_request(txn), timeout=timeout)
+        response = await self._store.call(_IDEMPOTENT_TXN, codec.txn_request(txn), timeout=timeout)
         *_, first, second = codec.txn_result(txn, response, response.header.revision).results
         assert isinstance(first, RangeResult)
         assert isinstance(second, RangeResult)
@@ -260,10 +262,10 @@ class AsyncLock:
             raise TimeoutError(f"the lock was not acquired within {self._timeout} s")
         return self
 
-    async def __aexit__(self, kind: object, *_: object) -> None:
+    async def __aexit__(self, exc_type: object, *_: object) -> None:
         error = self._lost_error() if self._is_acquired and not self.is_valid else None
         await self.release()
-        if error is not None and kind is None:
+        if error is not None and exc_type is None:
             raise error
 
 
@@ -309,8 +311,8 @@ class AsyncElection:
 
         Short-lived leaders may be skipped. Iteration stops when the client is closed.
         """
-        return observe(self._store, self._name + b"/", _oldest)
+        return observe(self._store, self._name + b"/", _oldest_key)
 
 
-def _oldest(items: Iterable[KeyValue]) -> KeyValue | None:
+def _oldest_key(items: Iterable[KeyValue]) -> KeyValue | None:
     return min(items, key=lambda item: item.create_revision, default=None)

@@ -45,21 +45,21 @@ class MethodFactory:
         return Method(path, request, response, repeatable, self._requires_leader)
 
 
-_kv = MethodFactory("etcdserverpb.KV", requires_leader=True)
-RANGE: Final = _kv("Range", rpc.RangeRequest, rpc.RangeResponse, True)
-RANGE_STREAM: Final = _kv("RangeStream", rpc.RangeRequest, rpc.RangeStreamResponse, True)
-PUT: Final = _kv("Put", rpc.PutRequest, rpc.PutResponse)
-DELETE_RANGE: Final = _kv("DeleteRange", rpc.DeleteRangeRequest, rpc.DeleteRangeResponse)
-TXN: Final = _kv("Txn", rpc.TxnRequest, rpc.TxnResponse)
-COMPACT: Final = _kv("Compact", rpc.CompactionRequest, rpc.CompactionResponse)
+_kv_method = MethodFactory("etcdserverpb.KV", requires_leader=True)
+RANGE: Final = _kv_method("Range", rpc.RangeRequest, rpc.RangeResponse, True)
+RANGE_STREAM: Final = _kv_method("RangeStream", rpc.RangeRequest, rpc.RangeStreamResponse, True)
+PUT: Final = _kv_method("Put", rpc.PutRequest, rpc.PutResponse)
+DELETE_RANGE: Final = _kv_method("DeleteRange", rpc.DeleteRangeRequest, rpc.DeleteRangeResponse)
+TXN: Final = _kv_method("Txn", rpc.TxnRequest, rpc.TxnResponse)
+COMPACT: Final = _kv_method("Compact", rpc.CompactionRequest, rpc.CompactionResponse)
 
-_watch = MethodFactory("etcdserverpb.Watch", requires_leader=True)
-WATCH: Final = _watch("Watch", rpc.WatchRequest, rpc.WatchResponse, True)
+_watch_method = MethodFactory("etcdserverpb.Watch", requires_leader=True)
+WATCH: Final = _watch_method("Watch", rpc.WatchRequest, rpc.WatchResponse, True)
 
-_lease = MethodFactory("etcdserverpb.Lease", requires_leader=True)
-GRANT: Final = _lease("LeaseGrant", rpc.LeaseGrantRequest, rpc.LeaseGrantResponse)
-REVOKE: Final = _lease("LeaseRevoke", rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse)
-KEEP_ALIVE: Final = _lease(
+_lease_method = MethodFactory("etcdserverpb.Lease", requires_leader=True)
+GRANT: Final = _lease_method("LeaseGrant", rpc.LeaseGrantRequest, rpc.LeaseGrantResponse)
+REVOKE: Final = _lease_method("LeaseRevoke", rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse)
+KEEP_ALIVE: Final = _lease_method(
     "LeaseKeepAlive", rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse, True
 )
 """The LeaseKeepAlive method, which this client calls as a unary RPC.
@@ -67,56 +67,70 @@ KEEP_ALIVE: Final = _lease(
 A stream with one request and one response is identical to a unary call on the wire. This gives each
 renewal its own deadline, and a response cannot be mistaken for that of a later request.
 """
-TIME_TO_LIVE: Final = _lease(
+TIME_TO_LIVE: Final = _lease_method(
     "LeaseTimeToLive", rpc.LeaseTimeToLiveRequest, rpc.LeaseTimeToLiveResponse, True
 )
-LEASES: Final = _lease("LeaseLeases", rpc.LeaseLeasesRequest, rpc.LeaseLeasesResponse, True)
+LEASES: Final = _lease_method("LeaseLeases", rpc.LeaseLeasesRequest, rpc.LeaseLeasesResponse, True)
 
-_cluster = MethodFactory("etcdserverpb.Cluster")
-MEMBER_LIST: Final = _cluster("MemberList", rpc.MemberListRequest, rpc.MemberListResponse, True)
-MEMBER_ADD: Final = _cluster("MemberAdd", rpc.MemberAddRequest, rpc.MemberAddResponse)
-MEMBER_REMOVE: Final = _cluster("MemberRemove", rpc.MemberRemoveRequest, rpc.MemberRemoveResponse)
-MEMBER_UPDATE: Final = _cluster("MemberUpdate", rpc.MemberUpdateRequest, rpc.MemberUpdateResponse)
-MEMBER_PROMOTE: Final = _cluster(
+_cluster_method = MethodFactory("etcdserverpb.Cluster")
+MEMBER_LIST: Final = _cluster_method(
+    "MemberList", rpc.MemberListRequest, rpc.MemberListResponse, True
+)
+MEMBER_ADD: Final = _cluster_method("MemberAdd", rpc.MemberAddRequest, rpc.MemberAddResponse)
+MEMBER_REMOVE: Final = _cluster_method(
+    "MemberRemove", rpc.MemberRemoveRequest, rpc.MemberRemoveResponse
+)
+MEMBER_UPDATE: Final = _cluster_method(
+    "MemberUpdate", rpc.MemberUpdateRequest, rpc.MemberUpdateResponse
+)
+MEMBER_PROMOTE: Final = _cluster_method(
     "MemberPromote", rpc.MemberPromoteRequest, rpc.MemberPromoteResponse
 )
 
-_maintenance = MethodFactory("etcdserverpb.Maintenance")
-STATUS: Final = _maintenance("Status", rpc.StatusRequest, rpc.StatusResponse, True)
-HASH: Final = _maintenance("Hash", rpc.HashRequest, rpc.HashResponse, True)
-HASH_KV: Final = _maintenance("HashKV", rpc.HashKVRequest, rpc.HashKVResponse, True)
-ALARM: Final = _maintenance("Alarm", rpc.AlarmRequest, rpc.AlarmResponse)
-DEFRAGMENT: Final = _maintenance("Defragment", rpc.DefragmentRequest, rpc.DefragmentResponse)
-SNAPSHOT: Final = _maintenance("Snapshot", rpc.SnapshotRequest, rpc.SnapshotResponse, True)
-MOVE_LEADER: Final = _maintenance("MoveLeader", rpc.MoveLeaderRequest, rpc.MoveLeaderResponse)
-DOWNGRADE: Final = _maintenance("Downgrade", rpc.DowngradeRequest, rpc.DowngradeResponse)
+_maintenance_method = MethodFactory("etcdserverpb.Maintenance")
+STATUS: Final = _maintenance_method("Status", rpc.StatusRequest, rpc.StatusResponse, True)
+HASH: Final = _maintenance_method("Hash", rpc.HashRequest, rpc.HashResponse, True)
+HASH_KV: Final = _maintenance_method("HashKV", rpc.HashKVRequest, rpc.HashKVResponse, True)
+ALARM: Final = _maintenance_method("Alarm", rpc.AlarmRequest, rpc.AlarmResponse)
+DEFRAGMENT: Final = _maintenance_method("Defragment", rpc.DefragmentRequest, rpc.DefragmentResponse)
+SNAPSHOT: Final = _maintenance_method("Snapshot", rpc.SnapshotRequest, rpc.SnapshotResponse, True)
+MOVE_LEADER: Final = _maintenance_method(
+    "MoveLeader", rpc.MoveLeaderRequest, rpc.MoveLeaderResponse
+)
+DOWNGRADE: Final = _maintenance_method("Downgrade", rpc.DowngradeRequest, rpc.DowngradeResponse)
 
-_auth = MethodFactory("etcdserverpb.Auth")
-AUTH_ENABLE: Final = _auth("AuthEnable", rpc.AuthEnableRequest, rpc.AuthEnableResponse)
-AUTH_DISABLE: Final = _auth("AuthDisable", rpc.AuthDisableRequest, rpc.AuthDisableResponse)
-AUTH_STATUS: Final = _auth("AuthStatus", rpc.AuthStatusRequest, rpc.AuthStatusResponse, True)
-AUTHENTICATE: Final = _auth("Authenticate", rpc.AuthenticateRequest, rpc.AuthenticateResponse, True)
-USER_ADD: Final = _auth("UserAdd", rpc.AuthUserAddRequest, rpc.AuthUserAddResponse)
-USER_GET: Final = _auth("UserGet", rpc.AuthUserGetRequest, rpc.AuthUserGetResponse, True)
-USER_LIST: Final = _auth("UserList", rpc.AuthUserListRequest, rpc.AuthUserListResponse, True)
-USER_DELETE: Final = _auth("UserDelete", rpc.AuthUserDeleteRequest, rpc.AuthUserDeleteResponse)
-USER_CHANGE_PASSWORD: Final = _auth(
+_auth_method = MethodFactory("etcdserverpb.Auth")
+AUTH_ENABLE: Final = _auth_method("AuthEnable", rpc.AuthEnableRequest, rpc.AuthEnableResponse)
+AUTH_DISABLE: Final = _auth_method("AuthDisable", rpc.AuthDisableRequest, rpc.AuthDisableResponse)
+AUTH_STATUS: Final = _auth_method("AuthStatus", rpc.AuthStatusRequest, rpc.AuthStatusResponse, True)
+AUTHENTICATE: Final = _auth_method(
+    "Authenticate", rpc.AuthenticateRequest, rpc.AuthenticateResponse, True
+)
+USER_ADD: Final = _auth_method("UserAdd", rpc.AuthUserAddRequest, rpc.AuthUserAddResponse)
+USER_GET: Final = _auth_method("UserGet", rpc.AuthUserGetRequest, rpc.AuthUserGetResponse, True)
+USER_LIST: Final = _auth_method("UserList", rpc.AuthUserListRequest, rpc.AuthUserListResponse, True)
+USER_DELETE: Final = _auth_method(
+    "UserDelete", rpc.AuthUserDeleteRequest, rpc.AuthUserDeleteResponse
+)
+USER_CHANGE_PASSWORD: Final = _auth_method(
     "UserChangePassword", rpc.AuthUserChangePasswordRequest, rpc.AuthUserChangePasswordResponse
 )
-USER_GRANT_ROLE: Final = _auth(
+USER_GRANT_ROLE: Final = _auth_method(
     "UserGrantRole", rpc.AuthUserGrantRoleRequest, rpc.AuthUserGrantRoleResponse
 )
-USER_REVOKE_ROLE: Final = _auth(
+USER_REVOKE_ROLE: Final = _auth_method(
     "UserRevokeRole", rpc.AuthUserRevokeRoleRequest, rpc.AuthUserRevokeRoleResponse
 )
-ROLE_ADD: Final = _auth("RoleAdd", rpc.AuthRoleAddRequest, rpc.AuthRoleAddResponse)
-ROLE_GET: Final = _auth("RoleGet", rpc.AuthRoleGetRequest, rpc.AuthRoleGetResponse, True)
-ROLE_LIST: Final = _auth("RoleList", rpc.AuthRoleListRequest, rpc.AuthRoleListResponse, True)
-ROLE_DELETE: Final = _auth("RoleDelete", rpc.AuthRoleDeleteRequest, rpc.AuthRoleDeleteResponse)
-ROLE_GRANT: Final = _auth(
+ROLE_ADD: Final = _auth_method("RoleAdd", rpc.AuthRoleAddRequest, rpc.AuthRoleAddResponse)
+ROLE_GET: Final = _auth_method("RoleGet", rpc.AuthRoleGetRequest, rpc.AuthRoleGetResponse, True)
+ROLE_LIST: Final = _auth_method("RoleList", rpc.AuthRoleListRequest, rpc.AuthRoleListResponse, True)
+ROLE_DELETE: Final = _auth_method(
+    "RoleDelete", rpc.AuthRoleDeleteRequest, rpc.AuthRoleDeleteResponse
+)
+ROLE_GRANT: Final = _auth_method(
     "RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest, rpc.AuthRoleGrantPermissionResponse
 )
-ROLE_REVOKE: Final = _auth(
+ROLE_REVOKE: Final = _auth_method(
     "RoleRevokePermission",
     rpc.AuthRoleRevokePermissionRequest,
     rpc.AuthRoleRevokePermissionResponse,
@@ -130,7 +144,7 @@ def for_request(method: Method[Request, Response], request: Request) -> Method[R
     if isinstance(request, rpc.RangeRequest) and request.serializable:
         return method._replace(requires_leader=False)
     if isinstance(request, rpc.TxnRequest):
-        operations = list(_operations(request))
+        operations = list(_flatten_operations(request))
         if all(each.HasField("request_range") for each in operations):
             is_local = bool(operations) and all(op.request_range.serializable for op in operations)
             return method._replace(repeatable=True, requires_leader=not is_local)
@@ -139,10 +153,10 @@ def for_request(method: Method[Request, Response], request: Request) -> Method[R
     return method
 
 
-def _operations(txn: rpc.TxnRequest) -> Iterator[rpc.RequestOp]:
+def _flatten_operations(txn: rpc.TxnRequest) -> Iterator[rpc.RequestOp]:
     """Yields the operations of both branches, and of nested transactions."""
     for operation in (*txn.success, *txn.failure):
         if operation.HasField("request_txn"):
-            yield from _operations(operation.request_txn)
+            yield from _flatten_operations(operation.request_txn)
         else:
             yield operation

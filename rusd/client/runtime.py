@@ -114,7 +114,7 @@ def iterate(source: AsyncGenerator[T, None]) -> Generator[T, None, None]:
         run(source.aclose())
 
 
-def status_of(error: Any) -> StatusError:
+def to_status_error(error: Any) -> StatusError:
     """Converts a `grpc.RpcError` to a StatusError."""
     return StatusError(error.code().name, error.details() or "")
 
@@ -138,7 +138,7 @@ class _ThreadStream:
         try:
             return next(self._call, None)
         except grpc.RpcError as error:
-            raise status_of(error) from None
+            raise to_status_error(error) from None
         except ValueError:
             raise StatusError("CANCELLED", CHANNEL_CLOSED) from None
 
@@ -163,7 +163,7 @@ class _ThreadChannel:
                 method = self._methods[path] = self._channel.unary_unary(path)
             response: bytes = method(message, timeout=timeout, metadata=metadata)
         except grpc.RpcError as error:
-            raise status_of(error) from None
+            raise to_status_error(error) from None
         except ValueError as error:
             raise _map_closed_error(error) from None
         return response

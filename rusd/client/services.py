@@ -10,7 +10,7 @@ from typing import Any
 
 from rusd.client.cache import observe
 from rusd.client.errors import ClientError
-from rusd.client.lock import guard_key
+from rusd.client.lock import mark_session_lost_on_delete
 from rusd.client.resource import AsyncResource
 from rusd.client.results import KeyValue
 from rusd.client.session import AsyncSession
@@ -46,7 +46,7 @@ class AsyncRegistration(AsyncResource):
 
     async def _start(self) -> None:
         first = await self._register()
-        self._store._transport.runtime.spawn(self._maintain(*first), "registration")
+        self._store._transport.runtime.spawn(self._keep_registered(*first), "registration")
 
     async def _register(self) -> tuple[AsyncSession, KeyValue]:
         session = await AsyncSession(self._store, self._ttl)
@@ -63,10 +63,10 @@ class AsyncRegistration(AsyncResource):
             await session.close()
         return session, item
 
-    async def _maintain(self, session: AsyncSession, item: KeyValue) -> None:
+    async def _keep_registered(self, session: AsyncSession, item: KeyValue) -> None:
         transport, failures = self._store._transport, 0
         while True:
-            await guard_key(self._store, session, item)
+            await mark_session_lost_on_delete(self._store, session, item)
             # The old lease is left to expire: the key stays until the new one takes it over.
             failures += 1
             await transport.back_off(failures)
@@ -103,16 +103,16 @@ class AsyncService:
 
     async def instances(self, *, timeout: float | None = None) -> tuple[Instance, ...]:
         """Returns the registered instances, in the order of their keys."""
-        return _instances(await self._store.get_prefix(f"{self._name}/", timeout=timeout))
+        return _parse_instances(await self._store.get_prefix(f"{self._name}/", timeout=timeout))
 
     def observe(self) -> AsyncGenerator[tuple[Instance, ...], None]:
         """Yields the service's registered instances, and again after each change. Iteration stops
         when the client is closed.
         """
-        return observe(self._store, f"{self._name}/", _instances)
+        return observe(self._store, f"{self._name}/", _parse_instances)
 
 
-def _instances(items: Iterable[KeyValue]) -> tuple[Instance, ...]:
+def _parse_instances(items: Iterable[KeyValue]) -> tuple[Instance, ...]:
     """Parses key-values into service instances, in key order. Like etcd's Go client, it skips
     values that are not valid registrations.
     """

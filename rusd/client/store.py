@@ -5,7 +5,7 @@ from time import monotonic
 from typing import Unpack
 
 from rusd.client import errors, methods
-from rusd.client.codec import NO_END, Codec, to_bytes
+from rusd.client.codec import OPEN_RANGE_END, Codec, to_bytes
 from rusd.client.errors import LeaseNotFoundError, UnavailableError
 from rusd.client.methods import Method, Request, Response
 from rusd.client.operations import Compare, Data, Delete, Get, Operation, Put, RangeOptions, Txn
@@ -25,8 +25,8 @@ from rusd.pb import rpc_pb2 as rpc
 
 # Retrying these is harmless: a duplicate lease has no keys and expires, and a second revocation
 # finds no lease.
-_REPEATABLE_GRANT = methods.GRANT._replace(repeatable=True)
-_REPEATABLE_REVOKE = methods.REVOKE._replace(repeatable=True)
+_RETRYABLE_LEASE_GRANT = methods.GRANT._replace(repeatable=True)
+_RETRYABLE_LEASE_REVOKE = methods.REVOKE._replace(repeatable=True)
 
 
 class Store:
@@ -68,7 +68,7 @@ class Store:
         key = self._codec.key(key)
         request = rpc.RangeRequest(key=key, revision=revision, serializable=serializable)
         found = (await self._transport.call(methods.RANGE, request, timeout)).kvs
-        return self._codec.item(found[0]) if found else None
+        return self._codec.key_value(found[0]) if found else None
 
     async def get_prefix(
         self, prefix: Data, *, timeout: float | None = None, **options: Unpack[RangeOptions]
@@ -87,7 +87,9 @@ class Store:
         """Returns the keys in the range [`start`, `end`). If `end` is None, returns all keys from
         `start` on.
         """
-        return await self._read(Get(start, end=NO_END if end is None else end, **options), timeout)
+        return await self._read(
+            Get(start, end=OPEN_RANGE_END if end is None else end, **options), timeout
+        )
 
     async def _read(self, get: Get, timeout: float | None) -> RangeResult:
         response = await self._transport.call(
@@ -122,11 +124,13 @@ class Store:
             revision=revision,
             keys_only=keys_only,
         )
-        async for page in self._pages(get, timeout):
+        async for page in self._read_pages(get, timeout):
             for item in page:
                 yield item
 
-    async def _pages(self, get: Get, timeout: float | None) -> AsyncGenerator[RangeResult, None]:
+    async def _read_pages(
+        self, get: Get, timeout: float | None
+    ) -> AsyncGenerator[RangeResult, None]:
         request = self._codec.range_request(get)
         while True:
             response = await self._transport.call(methods.RANGE, request, timeout)
@@ -283,7 +287,7 @@ class Store:
         """
         request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease)
         response = await self._transport.call(
-            methods.GRANT if lease else _REPEATABLE_GRANT, request, timeout
+            methods.GRANT if lease else _RETRYABLE_LEASE_GRANT, request, timeout
         )
         return Lease(response.ID, response.TTL)
 
@@ -303,7 +307,7 @@ class Store:
         """
         try:
             await self._transport.call(
-                _REPEATABLE_REVOKE, rpc.LeaseRevokeRequest(ID=lease), timeout
+                _RETRYABLE_LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=lease), timeout
             )
         except LeaseNotFoundError:
             return

@@ -27,12 +27,12 @@ ResourceCore = TypeVar("ResourceCore", bound=AsyncResource)
 LockCore = TypeVar("LockCore", bound=AsyncLock)
 
 
-class _Facade(Generic[Core]):
+class _BlockingWrapper(Generic[Core]):
     def __init__(self, core: Core) -> None:
         self._core = core
 
 
-def _returning(
+def _wrap_method(
     method: Callable[Concatenate[Any, P], Core], convert: Callable[[Core], T]
 ) -> Callable[Concatenate[Any, P], T]:
     """Builds a method for a blocking wrapper class. It calls `method` on the wrapped async object,
@@ -40,25 +40,25 @@ def _returning(
     """
 
     @wraps(method)
-    def call(self: _Facade[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
+    def call(self: _BlockingWrapper[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return convert(method(self._core, *args, **kwargs))
 
     return call
 
 
-def _blocking(
+def _wrap_coroutine(
     method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
 ) -> Callable[Concatenate[Any, P], T]:
-    return _returning(method, run)
+    return _wrap_method(method, run)
 
 
-def _iterating(
+def _wrap_async_generator(
     method: Callable[Concatenate[Any, P], AsyncGenerator[T, None]],
 ) -> Callable[Concatenate[Any, P], Generator[T, None, None]]:
-    return _returning(method, iterate)
+    return _wrap_method(method, iterate)
 
 
-class _Resource(_Facade[ResourceCore]):
+class _BlockingResource(_BlockingWrapper[ResourceCore]):
     """The base class for blocking wrappers of watches, sessions, caches and registrations. It
     starts the wrapped async object when created, and closes it at the end of a `with` block.
     """
@@ -73,11 +73,11 @@ class _Resource(_Facade[ResourceCore]):
         run(self._core.close())
 
 
-class Watch(_Resource[AsyncWatch]):
+class Watch(_BlockingResource[AsyncWatch]):
     __doc__ = AsyncWatch.__doc__
 
-    poll = _blocking(AsyncWatch.poll)
-    close = _blocking(AsyncWatch.close)
+    poll = _wrap_coroutine(AsyncWatch.poll)
+    close = _wrap_coroutine(AsyncWatch.close)
 
     @property
     def revision(self) -> int:
@@ -101,11 +101,11 @@ class Watch(_Resource[AsyncWatch]):
             raise StopIteration from None
 
 
-class Session(_Resource[AsyncSession]):
+class Session(_BlockingResource[AsyncSession]):
     __doc__ = AsyncSession.__doc__
 
-    wait_lost = _blocking(AsyncSession.wait_lost)
-    close = _blocking(AsyncSession.close)
+    wait_lost = _wrap_coroutine(AsyncSession.wait_lost)
+    close = _wrap_coroutine(AsyncSession.close)
 
     @property
     def lease(self) -> int:
@@ -134,10 +134,10 @@ class Session(_Resource[AsyncSession]):
         self._core.check()
 
 
-class _Lock(_Facade[LockCore]):
-    acquire = _blocking(AsyncLock.acquire)
-    release = _blocking(AsyncLock.release)
-    wait_lost = _blocking(AsyncLock.wait_lost)
+class _Lock(_BlockingWrapper[LockCore]):
+    acquire = _wrap_coroutine(AsyncLock.acquire)
+    release = _wrap_coroutine(AsyncLock.release)
+    wait_lost = _wrap_coroutine(AsyncLock.wait_lost)
 
     @property
     def key(self) -> bytes:
@@ -181,8 +181,8 @@ class _Lock(_Facade[LockCore]):
         run(self._core.__aenter__())
         return self
 
-    def __exit__(self, kind: object, *_: object) -> None:
-        run(self._core.__aexit__(kind))
+    def __exit__(self, exc_type: object, *_: object) -> None:
+        run(self._core.__aexit__(exc_type))
 
 
 class Lock(_Lock[AsyncLock]):
@@ -192,32 +192,32 @@ class Lock(_Lock[AsyncLock]):
 class Leadership(_Lock[AsyncLeadership]):
     __doc__ = AsyncLeadership.__doc__
 
-    proclaim = _blocking(AsyncLeadership.proclaim)
+    proclaim = _wrap_coroutine(AsyncLeadership.proclaim)
 
 
-class Election(_Facade[AsyncElection]):
+class Election(_BlockingWrapper[AsyncElection]):
     __doc__ = AsyncElection.__doc__
 
-    campaign = _returning(AsyncElection.campaign, Leadership)
-    leader = _blocking(AsyncElection.leader)
-    observe = _iterating(AsyncElection.observe)
+    campaign = _wrap_method(AsyncElection.campaign, Leadership)
+    leader = _wrap_coroutine(AsyncElection.leader)
+    observe = _wrap_async_generator(AsyncElection.observe)
 
 
-class Cache(CacheReader, _Resource[AsyncCache]):
+class Cache(CacheReader, _BlockingResource[AsyncCache]):
     __doc__ = AsyncCache.__doc__
 
-    wait_for_revision = _blocking(AsyncCache.wait_for_revision)
-    wait_for_change = _blocking(AsyncCache.wait_for_change)
-    close = _blocking(AsyncCache.close)
+    wait_for_revision = _wrap_coroutine(AsyncCache.wait_for_revision)
+    wait_for_change = _wrap_coroutine(AsyncCache.wait_for_change)
+    close = _wrap_coroutine(AsyncCache.close)
 
-    def _current(self) -> RangeFollower:
-        return self._core._current()
+    def _require_follower(self) -> RangeFollower:
+        return self._core._require_follower()
 
 
-class Registration(_Resource[AsyncRegistration]):
+class Registration(_BlockingResource[AsyncRegistration]):
     __doc__ = AsyncRegistration.__doc__
 
-    close = _blocking(AsyncRegistration.close)
+    close = _wrap_coroutine(AsyncRegistration.close)
 
     @property
     def is_registered(self) -> bool:
@@ -225,59 +225,59 @@ class Registration(_Resource[AsyncRegistration]):
         return self._core.is_registered
 
 
-class Service(_Facade[AsyncService]):
+class Service(_BlockingWrapper[AsyncService]):
     __doc__ = AsyncService.__doc__
 
-    register = _returning(AsyncService.register, Registration)
-    instances = _blocking(AsyncService.instances)
-    observe = _iterating(AsyncService.observe)
+    register = _wrap_method(AsyncService.register, Registration)
+    instances = _wrap_coroutine(AsyncService.instances)
+    observe = _wrap_async_generator(AsyncService.observe)
 
 
-class Auth(_Facade[AsyncAuth]):
+class Auth(_BlockingWrapper[AsyncAuth]):
     __doc__ = AsyncAuth.__doc__
 
-    enable = _blocking(AsyncAuth.enable)
-    disable = _blocking(AsyncAuth.disable)
-    status = _blocking(AsyncAuth.status)
-    authenticate = _blocking(AsyncAuth.authenticate)
-    add_user = _blocking(AsyncAuth.add_user)
-    delete_user = _blocking(AsyncAuth.delete_user)
-    change_password = _blocking(AsyncAuth.change_password)
-    users = _blocking(AsyncAuth.users)
-    user_roles = _blocking(AsyncAuth.user_roles)
-    grant_role = _blocking(AsyncAuth.grant_role)
-    revoke_role = _blocking(AsyncAuth.revoke_role)
-    add_role = _blocking(AsyncAuth.add_role)
-    delete_role = _blocking(AsyncAuth.delete_role)
-    roles = _blocking(AsyncAuth.roles)
-    role_permissions = _blocking(AsyncAuth.role_permissions)
-    grant_permission = _blocking(AsyncAuth.grant_permission)
-    revoke_permission = _blocking(AsyncAuth.revoke_permission)
+    enable = _wrap_coroutine(AsyncAuth.enable)
+    disable = _wrap_coroutine(AsyncAuth.disable)
+    status = _wrap_coroutine(AsyncAuth.status)
+    authenticate = _wrap_coroutine(AsyncAuth.authenticate)
+    add_user = _wrap_coroutine(AsyncAuth.add_user)
+    delete_user = _wrap_coroutine(AsyncAuth.delete_user)
+    change_password = _wrap_coroutine(AsyncAuth.change_password)
+    users = _wrap_coroutine(AsyncAuth.users)
+    user_roles = _wrap_coroutine(AsyncAuth.user_roles)
+    grant_role = _wrap_coroutine(AsyncAuth.grant_role)
+    revoke_role = _wrap_coroutine(AsyncAuth.revoke_role)
+    add_role = _wrap_coroutine(AsyncAuth.add_role)
+    delete_role = _wrap_coroutine(AsyncAuth.delete_role)
+    roles = _wrap_coroutine(AsyncAuth.roles)
+    role_permissions = _wrap_coroutine(AsyncAuth.role_permissions)
+    grant_permission = _wrap_coroutine(AsyncAuth.grant_permission)
+    revoke_permission = _wrap_coroutine(AsyncAuth.revoke_permission)
 
 
-class Cluster(_Facade[AsyncCluster]):
+class Cluster(_BlockingWrapper[AsyncCluster]):
     __doc__ = AsyncCluster.__doc__
 
-    members = _blocking(AsyncCluster.members)
-    add_member = _blocking(AsyncCluster.add_member)
-    remove_member = _blocking(AsyncCluster.remove_member)
-    update_member = _blocking(AsyncCluster.update_member)
-    promote_member = _blocking(AsyncCluster.promote_member)
+    members = _wrap_coroutine(AsyncCluster.members)
+    add_member = _wrap_coroutine(AsyncCluster.add_member)
+    remove_member = _wrap_coroutine(AsyncCluster.remove_member)
+    update_member = _wrap_coroutine(AsyncCluster.update_member)
+    promote_member = _wrap_coroutine(AsyncCluster.promote_member)
 
 
-class Maintenance(_Facade[AsyncMaintenance]):
+class Maintenance(_BlockingWrapper[AsyncMaintenance]):
     __doc__ = AsyncMaintenance.__doc__
 
-    status = _blocking(AsyncMaintenance.status)
-    alarms = _blocking(AsyncMaintenance.alarms)
-    activate_alarm = _blocking(AsyncMaintenance.activate_alarm)
-    disarm_alarm = _blocking(AsyncMaintenance.disarm_alarm)
-    defragment = _blocking(AsyncMaintenance.defragment)
-    hash = _blocking(AsyncMaintenance.hash)
-    hash_kv = _blocking(AsyncMaintenance.hash_kv)
-    move_leader = _blocking(AsyncMaintenance.move_leader)
-    downgrade = _blocking(AsyncMaintenance.downgrade)
-    snapshot = _iterating(AsyncMaintenance.snapshot)
+    status = _wrap_coroutine(AsyncMaintenance.status)
+    alarms = _wrap_coroutine(AsyncMaintenance.alarms)
+    activate_alarm = _wrap_coroutine(AsyncMaintenance.activate_alarm)
+    disarm_alarm = _wrap_coroutine(AsyncMaintenance.disarm_alarm)
+    defragment = _wrap_coroutine(AsyncMaintenance.defragment)
+    hash = _wrap_coroutine(AsyncMaintenance.hash)
+    hash_kv = _wrap_coroutine(AsyncMaintenance.hash_kv)
+    move_leader = _wrap_coroutine(AsyncMaintenance.move_leader)
+    downgrade = _wrap_coroutine(AsyncMaintenance.downgrade)
+    snapshot = _wrap_async_generator(AsyncMaintenance.snapshot)
 
 
 class _ThreadClient(AsyncClient):
@@ -315,27 +315,27 @@ class Client:
         self.cluster = Cluster(self._core.cluster)
         self.maintenance = Maintenance(self._core.maintenance)
 
-    get = _blocking(AsyncClient.get)
-    get_prefix = _blocking(AsyncClient.get_prefix)
-    get_range = _blocking(AsyncClient.get_range)
-    scan = _iterating(AsyncClient.scan)
-    put = _blocking(AsyncClient.put)
-    delete = _blocking(AsyncClient.delete)
-    txn = _blocking(AsyncClient.txn)
-    update = _blocking(AsyncClient.update)
-    compact = _blocking(AsyncClient.compact)
-    grant_lease = _blocking(AsyncClient.grant_lease)
-    renew_lease = _blocking(AsyncClient.renew_lease)
-    revoke_lease = _blocking(AsyncClient.revoke_lease)
-    lease_info = _blocking(AsyncClient.lease_info)
-    leases = _blocking(AsyncClient.leases)
-    watch = _returning(AsyncClient.watch, Watch)
-    session = _returning(AsyncClient.session, Session)
-    lock = _returning(AsyncClient.lock, Lock)
-    election = _returning(AsyncClient.election, Election)
-    cache = _returning(AsyncClient.cache, Cache)
-    service = _returning(AsyncClient.service, Service)
-    close = _blocking(AsyncClient.close)
+    get = _wrap_coroutine(AsyncClient.get)
+    get_prefix = _wrap_coroutine(AsyncClient.get_prefix)
+    get_range = _wrap_coroutine(AsyncClient.get_range)
+    scan = _wrap_async_generator(AsyncClient.scan)
+    put = _wrap_coroutine(AsyncClient.put)
+    delete = _wrap_coroutine(AsyncClient.delete)
+    txn = _wrap_coroutine(AsyncClient.txn)
+    update = _wrap_coroutine(AsyncClient.update)
+    compact = _wrap_coroutine(AsyncClient.compact)
+    grant_lease = _wrap_coroutine(AsyncClient.grant_lease)
+    renew_lease = _wrap_coroutine(AsyncClient.renew_lease)
+    revoke_lease = _wrap_coroutine(AsyncClient.revoke_lease)
+    lease_info = _wrap_coroutine(AsyncClient.lease_info)
+    leases = _wrap_coroutine(AsyncClient.leases)
+    watch = _wrap_method(AsyncClient.watch, Watch)
+    session = _wrap_method(AsyncClient.session, Session)
+    lock = _wrap_method(AsyncClient.lock, Lock)
+    election = _wrap_method(AsyncClient.election, Election)
+    cache = _wrap_method(AsyncClient.cache, Cache)
+    service = _wrap_method(AsyncClient.service, Service)
+    close = _wrap_coroutine(AsyncClient.close)
 
     def call(
         self, method: Method[Request, Response], request: Request, *, timeout: float | None = None

@@ -119,7 +119,7 @@ class Transport:
         """
         self._endpoint_index = 0
         """The position, in `options.endpoints`, of the member that gets new calls."""
-        self._current: MemberConnection | None = None
+        self._current_connection: MemberConnection | None = None
         """The connection that new calls use; None until the next member is dialed. Other
         connections only finish their open calls.
         """
@@ -153,7 +153,7 @@ class Transport:
     async def close(self) -> None:
         """Fails all calls, and stops all background work."""
         with self._lock:
-            self.closed, self._current = True, None
+            self.closed, self._current_connection = True, None
             connections, self._connections = self._connections, set()
             conditions = list(self._conditions)
         for condition in conditions:
@@ -203,7 +203,7 @@ class Transport:
             try:
                 if (remaining := deadline - monotonic()) <= 0:
                     raise self.deadline_error()
-                metadata = _metadata(token, method.requires_leader)
+                metadata = _call_metadata(token, method.requires_leader)
                 response = await connection.channel.call(method.path, message, remaining, metadata)
             except StatusError as error:
                 status = error
@@ -214,7 +214,7 @@ class Transport:
                 self.failures.clear()
                 return method.response.FromString(response)
             finally:
-                self._release(connection)
+                self._release_connection(connection)
             if status.details in errors.STALE_TOKEN_ERRORS and method.path != AUTHENTICATE.path:
                 logins += 1
                 if logins <= _MAX_LOGINS_PER_CALL and self.discard_token(token):
@@ -240,13 +240,15 @@ class Transport:
         while True:
             token = await self.token(deadline)
             connection = await self._connect(deadline, is_write=False, retry=True)
-            metadata = _metadata(token, method.requires_leader)
+            metadata = _call_metadata(token, method.requires_leader)
             try:
                 stream = connection.channel.open(method.path, timeout, metadata)
             except StatusError:  # the connection was closed in the meantime
-                self._release(connection)
+                self._release_connection(connection)
             else:
-                return OpenStream(stream, connection, token, partial(self._release, connection))
+                return OpenStream(
+                    stream, connection, token, partial(self._release_connection, connection)
+                )
 
     async def responses(
         self, method: Method[Request, Response], request: Request, timeout: float | None
@@ -347,9 +349,9 @@ class Transport:
         """Fails over: sends new calls to the next member. Calls open on `connection` continue."""
         with self._lock:
             # Calls that fail together must advance by one endpoint in total.
-            if self._current is not connection:
+            if self._current_connection is not connection:
                 return
-            self._current = None
+            self._current_connection = None
             self._endpoint_index = (self._endpoint_index + 1) % len(self.options.endpoints)
         self._close_if_unused(connection)
         self._report_failure(connection.endpoint, status.details)
@@ -379,7 +381,7 @@ class Transport:
             self.check_open()
             if (now := monotonic()) >= deadline:
                 raise self.deadline_error()
-            connection, index = self._acquire()
+            connection, index = self._acquire_connection()
             if connection is not None:
                 silence = now - connection.responded_at
                 if silence <= (_MAX_SILENCE_BEFORE_WRITE_S if is_write else _MAX_TIMEOUT_S):
@@ -394,7 +396,7 @@ class Transport:
                 try:
                     await self._probe(connection, timeout, ())
                 except BaseException as error:
-                    self._release(connection)
+                    self._release_connection(connection)
                     if isinstance(error, StatusError):
                         self.fail_over(connection, error)
                     raise
@@ -405,24 +407,24 @@ class Transport:
             failures += 1
             await self.back_off(failures, deadline)
 
-    def _acquire(self) -> tuple[MemberConnection | None, int]:
+    def _acquire_connection(self) -> tuple[MemberConnection | None, int]:
         """Returns the current member connection, or None, and the index of its endpoint. Increments
         the connection's count of open calls, so the caller must release it.
         """
         with self._lock:
-            connection, index = self._current, self._endpoint_index
+            connection, index = self._current_connection, self._endpoint_index
             if connection is None:
                 return None, index
             connection.open_calls += 1
             needs_monitor, self._is_monitoring = not self._is_monitoring, True
         if needs_monitor:
-            self.runtime.spawn(self._monitor(), "monitor")
+            self.runtime.spawn(self._monitor_connections(), "monitor")
         return connection, index
 
-    def _release(self, connection: MemberConnection) -> None:
+    def _release_connection(self, connection: MemberConnection) -> None:
         with self._lock:
             connection.open_calls -= 1
-            if connection is self._current:
+            if connection is self._current_connection:
                 return
         self._close_if_unused(connection)
 
@@ -464,13 +466,17 @@ class Transport:
             connection = await self._dial(endpoint)
         except StatusError as status:
             with self._lock:
-                if self._current is None and self._endpoint_index == index:
+                if self._current_connection is None and self._endpoint_index == index:
                     self._endpoint_index = (index + 1) % len(self.options.endpoints)
             self._report_failure(endpoint, status.details)
             raise
         with self._lock:
-            if self._current is None and self._endpoint_index == index and not self.closed:
-                self._current = connection
+            if (
+                self._current_connection is None
+                and self._endpoint_index == index
+                and not self.closed
+            ):
+                self._current_connection = connection
                 return
         self._close_if_unused(connection)
 
@@ -485,7 +491,7 @@ class Transport:
                 raise
         connection.responded_at = monotonic()
 
-    async def _monitor(self) -> None:
+    async def _monitor_connections(self) -> None:
         """Closes connections whose calls are stuck at a frozen or partitioned member, so that they
         fail over. Runs while there are open calls.
 
@@ -532,23 +538,25 @@ class Transport:
                     if not await self._is_healthy(candidate, options.dial_timeout):
                         continue
                     if not await self._is_healthy(suspect, options.keepalive_timeout):
-                        self._replace(suspect, candidate, index)
+                        self._replace_connection(suspect, candidate, index)
                     return
                 finally:
-                    if candidate is not self._current:
+                    if candidate is not self._current_connection:
                         self._close_if_unused(candidate)
         suspect.healthy_at = monotonic()  # no member is better; try again after an interval
 
-    def _replace(self, suspect: MemberConnection, candidate: MemberConnection, index: int) -> None:
+    def _replace_connection(
+        self, suspect: MemberConnection, candidate: MemberConnection, index: int
+    ) -> None:
         with self._lock:
-            if self._current in (suspect, None) and not self.closed:
-                self._current, self._endpoint_index = candidate, index
+            if self._current_connection in (suspect, None) and not self.closed:
+                self._current_connection, self._endpoint_index = candidate, index
             self._connections.discard(suspect)
         suspect.channel.close()
         self._report_failure(suspect.endpoint, "the member does not respond, or has no leader")
 
 
-def _metadata(token: str, requires_leader: bool) -> Metadata:
+def _call_metadata(token: str, requires_leader: bool) -> Metadata:
     leader = _REQUIRE_LEADER if requires_leader else ()
     return (("token", token), *leader) if token else leader
 

@@ -75,7 +75,7 @@ class Subscription:
         """Whether the watch was cancelled or garbage collected. The watch's finalizer sets this
         flag without taking a lock.
         """
-        self.logins = 0
+        self.login_attempts = 0
         self.error: ClientError | None = None
         """The error that terminated the watch, if any. The consumer gets it after reading all
         buffered responses.
@@ -96,7 +96,7 @@ class _Watcher:
     The response to that request says nothing about this watcher.
     """
     id: int | None = None
-    created_at: int = 0
+    created_at_revision: int = 0
     """The member's revision when it created the watcher."""
 
 
@@ -109,7 +109,7 @@ class WatchMultiplexer:
         self._subscriptions: set[Subscription] = set()
         self._is_running = False
         self._stream: OpenStream | None = None
-        self._requested: deque[_Watcher] = deque()
+        self._unconfirmed_watchers: deque[_Watcher] = deque()
         """The watchers whose create requests the server has not confirmed yet, oldest first.
         Servers confirm them in request order.
         """
@@ -133,7 +133,7 @@ class WatchMultiplexer:
         subscription = Subscription(request, transport.condition(), reports_progress)
         with self._lock:
             self._subscriptions.add(subscription)
-            self._create(subscription)
+            self._create_watcher(subscription)
             needs_start, self._is_running = not self._is_running, True
         if needs_start:
             transport.runtime.spawn(self._run(), "watch stream")
@@ -155,7 +155,7 @@ class WatchMultiplexer:
         with self._lock:
             subscription.is_closed = True
             subscription.buffer.clear()
-            self._remove(subscription)
+            self._remove_subscription(subscription)
         subscription.changed.notify()
 
     async def take(
@@ -189,7 +189,7 @@ class WatchMultiplexer:
             subscription.buffered_bytes -= size
             if subscription.is_paused and subscription.buffered_bytes <= MAX_BUFFER_BYTES // 2:
                 subscription.is_paused = False
-                self._create(subscription)
+                self._create_watcher(subscription)
             return response
 
     def request_progress(self, subscription: Subscription | None = None) -> None:
@@ -214,14 +214,14 @@ class WatchMultiplexer:
             self._pending_progress_requests += 1
             self._stream.send(_PROGRESS_REQUEST)
 
-    def _create(self, subscription: Subscription) -> None:
+    def _create_watcher(self, subscription: Subscription) -> None:
         if self._stream is None or subscription.is_paused or subscription.error is not None:
             return
         subscription.watcher = _Watcher(subscription, self._pending_progress_requests > 0)
-        self._requested.append(subscription.watcher)
+        self._unconfirmed_watchers.append(subscription.watcher)
         self._stream.send(rpc.WatchRequest(create_request=subscription.request).SerializeToString())
 
-    def _cancel(self, watcher: _Watcher | None) -> None:
+    def _cancel_watcher(self, watcher: _Watcher | None) -> None:
         """Sends a cancel request for a server-side watcher. If the server has not confirmed the
         watcher yet, `_on_created` cancels it later.
         """
@@ -232,13 +232,13 @@ class WatchMultiplexer:
             cancel = rpc.WatchCancelRequest(watch_id=watcher.id)
             self._stream.send(rpc.WatchRequest(cancel_request=cancel).SerializeToString())
 
-    def _detach(self, subscription: Subscription) -> None:
-        self._cancel(subscription.watcher)
+    def _detach_watcher(self, subscription: Subscription) -> None:
+        self._cancel_watcher(subscription.watcher)
         subscription.watcher = None
 
-    def _remove(self, subscription: Subscription) -> None:
+    def _remove_subscription(self, subscription: Subscription) -> None:
         self._subscriptions.discard(subscription)
-        self._detach(subscription)
+        self._detach_watcher(subscription)
 
     def _dispatch(self, response: rpc.WatchResponse, size: int) -> list[Subscription]:
         """Handles a response, and returns the subscriptions that changed. Raises StatusError if
@@ -256,18 +256,21 @@ class WatchMultiplexer:
             self._on_cancelled(subscription, response)
         elif response.events:
             self._on_events(subscription, response, size)
-        elif self._advance(subscription, response) or subscription.request.progress_notify:
-            self._buffer(subscription, response, size)
+        elif (
+            self._advance_resume_revision(subscription, response)
+            or subscription.request.progress_notify
+        ):
+            self._buffer_response(subscription, response, size)
         return [subscription]
 
     def _on_created(self, response: rpc.WatchResponse) -> list[Subscription]:
-        watcher = self._requested.popleft()
+        watcher = self._unconfirmed_watchers.popleft()
         subscription = watcher.subscription
         if not response.canceled:
-            watcher.id, watcher.created_at = response.watch_id, response.header.revision
+            watcher.id, watcher.created_at_revision = response.watch_id, response.header.revision
             self._watchers[watcher.id] = watcher
         if subscription.watcher is not watcher:
-            self._cancel(watcher)
+            self._cancel_watcher(watcher)
             return []
         if response.canceled:
             self._on_cancelled(subscription, response)
@@ -276,7 +279,7 @@ class WatchMultiplexer:
         if not subscription.request.start_revision:
             subscription.request.start_revision = response.header.revision + 1
             subscription.first_revision = subscription.request.start_revision
-        subscription.is_established, subscription.logins = True, 0
+        subscription.is_established, subscription.login_attempts = True, 0
         return [subscription]
 
     def _on_events(
@@ -289,7 +292,7 @@ class WatchMultiplexer:
         if events:
             # Fragmentation is not requested, so a response has all events of its revisions.
             subscription.request.start_revision = events[-1].kv.mod_revision + 1
-            self._buffer(subscription, response, size)
+            self._buffer_response(subscription, response, size)
 
     def _on_progress(self, response: rpc.WatchResponse, size: int) -> list[Subscription]:
         self._pending_progress_requests = max(self._pending_progress_requests - 1, 0)
@@ -297,16 +300,24 @@ class WatchMultiplexer:
         for watcher in list(self._watchers.values()):
             # In etcd, a watcher's confirmation can overtake an earlier progress response, which
             # says nothing about that watcher. Such a response has no newer revision than it.
-            if watcher.follows_progress_request and response.header.revision <= watcher.created_at:
+            if (
+                watcher.follows_progress_request
+                and response.header.revision <= watcher.created_at_revision
+            ):
                 continue
             subscription = watcher.subscription
-            if self._advance(subscription, response) or subscription.awaits_progress:
+            if (
+                self._advance_resume_revision(subscription, response)
+                or subscription.awaits_progress
+            ):
                 subscription.awaits_progress = False
-                self._buffer(subscription, response, size)
+                self._buffer_response(subscription, response, size)
                 changed.append(subscription)
         return changed
 
-    def _advance(self, subscription: Subscription, progress: rpc.WatchResponse) -> bool:
+    def _advance_resume_revision(
+        self, subscription: Subscription, progress: rpc.WatchResponse
+    ) -> bool:
         """Advances a watch's resume revision to just after that of the progress notification
         `progress`, never backwards. Returns whether to deliver the notification to the consumer.
         """
@@ -315,7 +326,9 @@ class WatchMultiplexer:
         subscription.request.start_revision = progress.header.revision + 1
         return subscription.reports_progress
 
-    def _buffer(self, subscription: Subscription, response: rpc.WatchResponse, size: int) -> None:
+    def _buffer_response(
+        self, subscription: Subscription, response: rpc.WatchResponse, size: int
+    ) -> None:
         buffer = subscription.buffer
         # A response covers the progress before it, so a quiet watch does not fill its buffer.
         if subscription.reports_progress and buffer and not buffer[-1][0].events:
@@ -325,7 +338,7 @@ class WatchMultiplexer:
         # Blocking the stream instead would stall the client's other watches, and so its locks.
         if subscription.buffered_bytes > MAX_BUFFER_BYTES:
             subscription.is_paused = True
-            self._detach(subscription)
+            self._detach_watcher(subscription)
 
     def _on_cancelled(self, subscription: Subscription, response: rpc.WatchResponse) -> None:
         reason = response.cancel_reason
@@ -336,8 +349,14 @@ class WatchMultiplexer:
         may_be_stale = reason.endswith(errors.STALE_TOKEN_ERRORS) or (
             response.created and reason.endswith(errors.PERMISSION_DENIED)
         )
-        if may_be_stale and self.transport.options.user and subscription.logins < _MAX_LOGINS:
-            subscription.logins += 1 if reason.endswith(errors.STALE_TOKEN_ERRORS) else _MAX_LOGINS
+        if (
+            may_be_stale
+            and self.transport.options.user
+            and subscription.login_attempts < _MAX_LOGINS
+        ):
+            subscription.login_attempts += (
+                1 if reason.endswith(errors.STALE_TOKEN_ERRORS) else _MAX_LOGINS
+            )
             raise StatusError("UNAUTHENTICATED", errors.STALE_TOKEN_ERRORS[0])
         if response.compact_revision:
             error = CompactedError(
@@ -352,7 +371,7 @@ class WatchMultiplexer:
             status = StatusError("", reason or "the server cancelled the watch")
             subscription.error = final_error(status, is_write=False)
         subscription.cancellation = response
-        self._remove(subscription)
+        self._remove_subscription(subscription)
 
     async def _run(self) -> None:
         """Keeps a Watch stream open while any watch exists, and reopens it after a failure."""
@@ -397,7 +416,7 @@ class WatchMultiplexer:
 
     def _remove_abandoned(self) -> None:
         for subscription in [each for each in self._subscriptions if each.is_closed]:
-            self._remove(subscription)
+            self._remove_subscription(subscription)
 
     def _fail_all(self, error: ClientError) -> None:
         with self._lock:
@@ -419,8 +438,10 @@ class WatchMultiplexer:
             with self._lock:
                 self._stream = stream
                 for subscription in self._subscriptions:
-                    self._create(subscription)
-            self.transport.runtime.spawn(self._maintain(stream), "watch progress")
+                    self._create_watcher(subscription)
+            self.transport.runtime.spawn(
+                self._request_progress_until_idle(stream), "watch progress"
+            )
             while (message := await stream.receive()) is not None:
                 response = rpc.WatchResponse.FromString(message)
                 with self._lock:
@@ -436,12 +457,12 @@ class WatchMultiplexer:
         finally:
             with self._lock:
                 self._stream, self._pending_progress_requests = None, 0
-                self._requested.clear()
+                self._unconfirmed_watchers.clear()
                 self._watchers.clear()
             self._changed.notify()
             stream.close()
 
-    async def _maintain(self, stream: OpenStream) -> None:
+    async def _request_progress_until_idle(self, stream: OpenStream) -> None:
         """Sends periodic progress requests on the Watch stream, and cancels the stream once no
         watch remains.
         """

@@ -49,7 +49,7 @@ def without_key_guard(monkeypatch: pytest.MonkeyPatch) -> None:
     async def nothing(*_: object) -> None:
         pass
 
-    monkeypatch.setattr(lock, "guard_key", nothing)
+    monkeypatch.setattr(lock, "mark_session_lost_on_delete", nothing)
 
 
 def wait_for_contenders(db: Client, count: int) -> list[bytes]:
