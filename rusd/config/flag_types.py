@@ -96,7 +96,7 @@ def _format_initial_cluster(members: Sequence[InitialMember]) -> str:
     return ",".join(f"{member.name}={url}" for member in members for url in member.peer_urls)
 
 
-def _parse_rotation(text: str) -> RotationConfig:
+def _parse_log_rotation(text: str) -> RotationConfig:
     """Parses `--log-rotation-config-json`. Raises ValueError."""
     try:
         document = json.loads(text)
@@ -173,5 +173,5 @@ ORIGINS: Final = FlagType(
 INITIAL_CLUSTER: Final = FlagType(
     "name=url,...", parse_initial_cluster, format_for_log=_format_initial_cluster
 )
-ROTATION: Final = FlagType("json", _parse_rotation, format_for_log=asdict)
+LOG_ROTATION: Final = FlagType("json", _parse_log_rotation, format_for_log=asdict)
 FEATURE_GATES: Final = FlagType("name=bool,...", parse_feature_gates)

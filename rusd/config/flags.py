@@ -17,9 +17,9 @@ from rusd.config.flag_types import (
     INITIAL_CLUSTER,
     INT,
     LIST,
+    LOG_ROTATION,
     MILLISECONDS,
     ORIGINS,
-    ROTATION,
     SECONDS,
     TEXT,
     UINT,
@@ -462,7 +462,7 @@ class Config(NamedTuple):
         BOOL, "false", "rotate the log file when it reaches its maximum size"
     )
     log_rotation_config_json: RotationConfig = _logging_flag(
-        ROTATION,
+        LOG_ROTATION,
         '{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}',
         "log rotation: maximum file size (MiB), and retention of old files (days, count)",
     )

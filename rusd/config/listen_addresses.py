@@ -54,14 +54,16 @@ def _resolve_host(host: str) -> list[str]:
         results = []
         with suppress(OSError):  # a container may not know the name
             results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        return _bindable(dict.fromkeys(str(address[0]) for *_, address in results)) or ["127.0.0.1"]
+        return _bindable_addresses(dict.fromkeys(str(address[0]) for *_, address in results)) or [
+            "127.0.0.1"
+        ]
     address = ipaddress.ip_address(host)
     if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
         address = address.ipv4_mapped
-    return _bindable(_WILDCARD_ADDRESSES) if address.is_unspecified else [str(address)]
+    return _bindable_addresses(_WILDCARD_ADDRESSES) if address.is_unspecified else [str(address)]
 
 
-def _bindable(addresses: Iterable[str]) -> list[str]:
+def _bindable_addresses(addresses: Iterable[str]) -> list[str]:
     """Returns those of `addresses` that this machine can bind, since it may lack IPv4 or IPv6."""
     bindable = []
     for address in addresses:
