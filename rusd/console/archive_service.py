@@ -29,13 +29,13 @@ class ArchiveQueryService:
 
     def __init__(
         self,
-        queries: QueryClient,
+        query_client: QueryClient,
         keyspace: Keyspace,
         headers: ResponseHeaderCache,
-        identities: Authenticator,
+        authenticator: Authenticator,
     ) -> None:
-        self._queries, self._keyspace = queries, keyspace
-        self._headers, self._auth = headers, identities.store
+        self._query_client, self._keyspace = query_client, keyspace
+        self._headers, self._auth_store = headers, authenticator.store
         self._tasks = BackgroundTasks()
 
     def methods(self) -> list[UnaryMethod]:
@@ -49,7 +49,7 @@ class ArchiveQueryService:
         """Cancels the pending queries and stops the worker process."""
         for task in self._tasks:
             task.cancel()
-        self._queries.stop()
+        self._query_client.stop()
 
     def keys_at(self, calls: list[UnaryCall]) -> None:
         """Handles Insight.KeysAt, which returns a key range as of a past time or revision."""
@@ -75,7 +75,7 @@ class ArchiveQueryService:
 
         Current permissions apply, as they do to any read of an old revision.
         """
-        self._auth.check(identity, READ, keys.start, keys.range_end)
+        self._auth_store.check(identity, READ, keys.start, keys.range_end)
 
     def _start_query(
         self, caller: UnaryClient, tag: int, kind: int, message: bytes, keys: KeyRange
@@ -85,7 +85,7 @@ class ArchiveQueryService:
         except AuthError as error:
             caller.fail(tag, errors.status_of(error))
             return
-        if not self._queries.has_archive:
+        if not self._query_client.has_archive:
             caller.fail(tag, errors.NO_ARCHIVE)
             return
         self._tasks.start(self._run_query(caller, tag, kind, message, keys))
@@ -100,11 +100,11 @@ class ArchiveQueryService:
     ) -> None:
         identity = identity_of(caller)
         try:
-            payload = await self._queries.query(kind, message, self._keyspace.revision)
+            payload = await self._query_client.query(kind, message, self._keyspace.revision)
             # The query may have taken minutes, during which the user's permissions may have
             # changed.
             if identity is not None:
-                identity = self._auth.identity(identity.user)
+                identity = self._auth_store.identity(identity.user)
             self._check_read_permission(identity, keys)
         except QueryError as error:
             caller.fail(tag, Status(Code.FAILED_PRECONDITION, f"rusd: {error}"))
@@ -112,7 +112,11 @@ class ArchiveQueryService:
         except AuthError as error:
             caller.fail(tag, errors.status_of(error))
             return
-        if kind == QUERY_HISTORY and self._auth.enabled and not self._auth.is_root(identity):
+        if (
+            kind == QUERY_HISTORY
+            and self._auth_store.enabled
+            and not self._auth_store.is_root(identity)
+        ):
             response = pb.HistoryResponse.FromString(payload)
             for revision in response.revisions:
                 revision.ClearField("user")

@@ -43,10 +43,10 @@ class ClusterStatusService:
         peers: PeerTransport,
         headers: ResponseHeaderCache,
         finalizer: UpgradeFinalizer,
-        level: FeatureLevel,
+        feature_level: FeatureLevel,
         remediations: RemediationLog,
         diagnostics: Sequence[FindingSource],
-        backup: SnapshotService,
+        snapshot_service: SnapshotService,
         archiver: Archiver,
     ) -> None:
         """Registers the handler through which peers request this member's status.
@@ -55,8 +55,12 @@ class ClusterStatusService:
         `diagnostics` are functions that return the problems found on this member.
         """
         self._archiver = archiver
-        self._remediations, self._diagnostics, self._backup = remediations, diagnostics, backup
-        self._finalizer, self._feature_level = finalizer, level
+        self._remediations, self._diagnostics, self._snapshot_service = (
+            remediations,
+            diagnostics,
+            snapshot_service,
+        )
+        self._finalizer, self._feature_level = finalizer, feature_level
         self._maintenance, self._membership = maintenance, membership
         self._peers, self._headers = peers, headers
         self._tasks = BackgroundTasks()
@@ -138,7 +142,7 @@ class ClusterStatusService:
             findings=[each.to_proto(name) for source in self._diagnostics for each in source()],
             checks=[each.value for each in DoctorCheck if each not in CLUSTER_CHECKS],
             time=int(1000 * time.time()),
-            last_backup=self._backup.last_backup_time,
+            last_backup=self._snapshot_service.last_backup_time,
             interpreted=not rusd.is_compiled(),
         )
         if (archive := self._archiver.report()) is not None:

@@ -38,7 +38,7 @@ from rusd.statemachine.revision_authors import author_of
 from rusd.wire.service import UnaryCall, UnaryClient, UnaryMethod
 
 _SERVICE_PATH: Final = "/rusd.Insight/"
-_MAX_GROUPS: Final = 1000
+_MAX_PREFIX_GROUPS: Final = 1000
 _MAX_GROUP_DEPTH: Final = 100
 _MAX_DIFF_CHANGES: Final = 1000
 _DEFAULT_HISTORY_LIMIT: Final = 100
@@ -81,14 +81,18 @@ class InsightService:
         replica: Replica,
         keyspace: Keyspace,
         reads: ReadIndexBatcher,
-        times: RevisionTimeIndex,
-        watch: WatchService,
+        revision_times: RevisionTimeIndex,
+        watch_service: WatchService,
         headers: ResponseHeaderCache,
-        identities: Authenticator,
+        authenticator: Authenticator,
     ) -> None:
         self._keyspace, self._replica, self._reads = keyspace, replica, reads
-        self._revision_times, self._watch, self._headers = times, watch, headers
-        self._identities, self._auth = identities, identities.store
+        self._revision_times, self._watch_service, self._headers = (
+            revision_times,
+            watch_service,
+            headers,
+        )
+        self._authenticator, self._auth_store = authenticator, authenticator.store
         self.sampler = sampler
 
     def methods(self) -> list[UnaryMethod]:
@@ -107,7 +111,7 @@ class InsightService:
         the RPC with the auth error.
         """
         try:
-            self._auth.check(identity_of(caller), READ, keys.start, keys.range_end)
+            self._auth_store.check(identity_of(caller), READ, keys.start, keys.range_end)
         except AuthError as error:
             caller.fail(tag, errors.status_of(error))
             return False
@@ -117,9 +121,9 @@ class InsightService:
         """Returns whether responses to the caller may include user names and client addresses. They
         may if the caller is root, or auth is disabled.
         """
-        return not self._auth.enabled or self._auth.is_root(identity_of(caller))
+        return not self._auth_store.enabled or self._auth_store.is_root(identity_of(caller))
 
-    def _run_sliced(
+    def _run_in_time_slices(
         self, caller: UnaryClient, tag: int, steps: Generator[None, None, Message]
     ) -> None:
         """Runs the generator `steps` in time slices, so that it does not block the event loop, and
@@ -141,12 +145,12 @@ class InsightService:
 
         def on_read_index(error: Exception | None) -> None:
             if error is None:
-                self._run_sliced(caller, tag, steps)
+                self._run_in_time_slices(caller, tag, steps)
             else:
                 caller.fail(tag, errors.status_of(error))
 
         if self._replica.is_only_voter:
-            self._run_sliced(caller, tag, steps)
+            self._run_in_time_slices(caller, tag, steps)
         else:
             self._reads.wait(on_read_index)
 
@@ -156,7 +160,7 @@ class InsightService:
         """Handles Insight.Usage, which returns key counts and sizes by prefix."""
         for caller, tag, _, request in parse_calls(calls, pb.UsageRequest.FromString):
             if self._authorize_read(caller, tag, prefix_range(request.grouping.prefix)):
-                self._run_sliced(caller, tag, self._compute_usage(request))
+                self._run_in_time_slices(caller, tag, self._compute_usage(request))
 
     def _compute_usage(self, request: pb.UsageRequest) -> Generator[None, None, pb.UsageResponse]:
         grouping, limit = _parse_grouping(request.grouping)
@@ -201,7 +205,7 @@ class InsightService:
             (sample, sample.weight) for sample in self.sampler.samples if sample.taken_at >= since
         ]
         self.sampler.release()
-        self._run_sliced(
+        self._run_in_time_slices(
             caller, tag, self._compute_top(request, since, samples, self._may_see_users(caller))
         )
 
@@ -231,7 +235,7 @@ class InsightService:
                 remote = getattr(sample.client, "remote", "")  # internal calls have none
                 _add_sample(sample, weight, (total, group, clients[address(remote)], users[user]))
                 continue
-            watchers = self._watch.hub.watchers_of(sample.key)
+            watchers = self._watch_service.hub.watchers_of(sample.key)
             attributed = list(islice(watchers, _MAX_ATTRIBUTED_WATCHERS))
             watcher_count = len(attributed) + sum(1 for _ in watchers)
             _add_sample(sample, weight * watcher_count, (total, group))
@@ -244,7 +248,7 @@ class InsightService:
                     (clients[address(remote)], users[name.encode()]),
                 )
         index = 0
-        for stream in list(self._watch.streams):
+        for stream in list(self._watch_service.streams):
             for watcher in stream.watchers:
                 index += 1
                 if index % _SAMPLES_PER_YIELD == 0:
@@ -271,10 +275,10 @@ class InsightService:
         """
         assert sample.client is not None
         assert sample.head is not None
-        if not self._auth.enabled:
+        if not self._auth_store.enabled:
             return b""
         try:
-            identity: AuthIdentity | None = self._identities.identify_call(
+            identity: AuthIdentity | None = self._authenticator.identify_call(
                 sample.client, sample.head
             )
         except (AuthError, TokenAheadError):
@@ -370,7 +374,7 @@ class InsightService:
             if not request.key:
                 caller.fail(tag, errors.EMPTY_KEY)
             elif self._authorize_read(caller, tag, keys):
-                self._run_sliced(caller, tag, self._compute_search(request, keys))
+                self._run_in_time_slices(caller, tag, self._compute_search(request, keys))
 
     def _compute_search(
         self, request: pb.SearchRequest, keys: KeyRange
@@ -409,7 +413,7 @@ def _parse_grouping(requested: pb.Grouping) -> tuple[PrefixGrouping, int]:
     Returns the `PrefixGrouping` and the maximum number of groups to report.
     """
     depth = min(requested.depth or 1, _MAX_GROUP_DEPTH)
-    limit = min(requested.limit or _MAX_GROUPS, _MAX_GROUPS)
+    limit = min(requested.limit or _MAX_PREFIX_GROUPS, _MAX_PREFIX_GROUPS)
     return PrefixGrouping(requested.prefix, depth, requested.delimiter or b"/"), limit
 
 

@@ -47,7 +47,7 @@ class KeyHistoryPage(NamedTuple):
 
 
 def read_key_history(
-    keyspace: Keyspace, key: bytes, before: int, limit: int
+    keyspace: Keyspace, key: bytes, before_revision: int, limit: int
 ) -> Generator[None, None, KeyHistoryPage]:
     """Returns up to `limit` put and delete events of `key` with revisions below `before_revision`,
     newest first.
@@ -62,7 +62,7 @@ def read_key_history(
     )
     # Both read a snapshot, so writes and compactions between the yields do not affect them.
     events, start = tables.events.snapshot(), escape_key(key)
-    replaced = scan_reverse(tables.history, start, start + U64.pack(before - 1))
+    replaced = scan_reverse(tables.history, start, start + U64.pack(before_revision - 1))
     live = content.index.get(key)
     newest = [] if live is None else [(live[: REVISION.size], _NOT_REPLACED)]
     deleted = yield from _range_deleted_event_rows(content, key)
@@ -71,12 +71,16 @@ def read_key_history(
     for row, replaced_at in merge(newest, _replaced_event_rows(replaced), deleted, reverse=True):
         main = REVISION.unpack(row)[0]
         # A large range delete in progress may have written rows for a future revision.
-        if main >= before or replaced_at > current_revision:
+        if main >= before_revision or replaced_at > current_revision:
             continue
         if replaced_at != _NOT_REPLACED and replaced_at <= compacted:
             break
         row_events = [require_from_snapshot(events, row)[REVISION.size :]]
-        if replaced_at != _NOT_REPLACED and replaced_at != newer_revision and replaced_at < before:
+        if (
+            replaced_at != _NOT_REPLACED
+            and replaced_at != newer_revision
+            and replaced_at < before_revision
+        ):
             row_events.insert(0, delete_event(key, replaced_at))
         newer_revision = main
         for event in row_events:
@@ -98,15 +102,15 @@ def _replaced_event_rows(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tu
 
 
 def _range_deleted_event_rows(
-    content: KeyspaceState, key: bytes
+    state: KeyspaceState, key: bytes
 ) -> Generator[None, None, list[tuple[bytes, int]]]:
     """Finds the versions of `key` that large range deletes removed, which are recorded in tombstone
     blocks instead of the history table. Returns (row key in the events table, revision of the
     delete) pairs, newest first.
     """
     rows = []
-    events = content.backend.events
-    for block in reversed(content.tombstone_blocks):
+    events = state.backend.events
+    for block in reversed(state.tombstone_blocks):
         if block.first_key <= key <= block.last_key:
             row = get(events, block.row)
             keys, metas = (
@@ -128,7 +132,7 @@ class KeyDiff(NamedTuple):
 
 
 def diff_revisions(
-    keyspace: Keyspace, prefix: bytes, after: bytes, revisions: tuple[int, int], limit: int
+    keyspace: Keyspace, prefix: bytes, after_key: bytes, revisions: tuple[int, int], limit: int
 ) -> Generator[None, None, tuple[list[KeyDiff], bool]]:
     """Returns the keys under `prefix` whose value or lease differs between two revisions.
 
@@ -138,7 +142,7 @@ def diff_revisions(
     older, newer = sorted(revisions)
     check_revision(keyspace, newer)
     start, end = prefix_range(prefix)
-    start = max(start, after and after + b"\0")
+    start = max(start, after_key and after_key + b"\0")
     tables = keyspace.backend
     latest, events = tables.latest.snapshot(), tables.events.snapshot()
     since_newer = dict(

@@ -48,7 +48,7 @@ _TOMBSTONE_STRIDE: Final = 100
 """The sampling interval for estimating the size of keys that a large range delete removed: one in
 this many is read from disk.
 """
-_MAX_GROUPS: Final = 100_000
+_MAX_PREFIX_GROUPS: Final = 100_000
 
 
 class PrefixGrouping(NamedTuple):
@@ -140,7 +140,7 @@ def compute_usage(
     while chunk := list(islice(keyspace.live_keys(start, end), _ROWS_PER_CHUNK)):
         start = chunk[-1] + b"\0"
         offset = random_below(min(step, len(chunk)))
-        sizes = [] if keys_only else (yield from _live_sizes(tables, chunk[offset::step]))
+        sizes = [] if keys_only else (yield from _live_key_sizes(tables, chunk[offset::step]))
         for group, first, last in grouping.split_runs(chunk):
             totals = by_prefix[group]
             totals.keys += last - first
@@ -197,12 +197,12 @@ def _check_limit_and_yield(groups: Sized) -> Generator[None, None, None]:
     """Raises TooManyGroupsError if the usage scan has found too many distinct key prefixes, and
     otherwise yields to the event loop.
     """
-    if len(groups) > _MAX_GROUPS:
+    if len(groups) > _MAX_PREFIX_GROUPS:
         raise TooManyGroupsError
     yield
 
 
-def _live_sizes(tables: Backend, keys: list[bytes]) -> Generator[None, None, list[int]]:
+def _live_key_sizes(tables: Backend, keys: list[bytes]) -> Generator[None, None, list[int]]:
     """Returns the size in bytes of each live key's encoded KeyValue."""
     sizes: list[int] = []
     for first in range(0, len(keys), _READS_PER_YIELD):

@@ -61,10 +61,14 @@ class RequestSampler:
     def __init__(
         self, dispatcher: BatchDispatcher, after_entry: AfterEntryHooks, keyspace: Keyspace
     ) -> None:
-        self._dispatcher, self._after_entry, self._keyspace = dispatcher, after_entry, keyspace
+        self._dispatcher, self._after_entry_hooks, self._keyspace = (
+            dispatcher,
+            after_entry,
+            keyspace,
+        )
         self._active_callers = 0
         self.samples: list[LoadSample] = []
-        self._stride = 1
+        self._sampling_interval = 1
         """The current sampling interval: on average, one in this many requests is sampled."""
         self._requests_to_skip = self._txns_to_skip = 0
         """The numbers of requests and of transactions to skip before the next sample."""
@@ -75,9 +79,9 @@ class RequestSampler:
         if self._active_callers > 1:
             return
         self.samples = []
-        self._stride = max(1, self._stride // 2)
+        self._sampling_interval = max(1, self._sampling_interval // 2)
         self._dispatcher.add_observer(self._sample_calls)
-        self._after_entry.subscribe(AfterEntryPhase.OBSERVE, self._sample_changes)
+        self._after_entry_hooks.subscribe(AfterEntryPhase.OBSERVE, self._sample_changes)
 
     def release(self) -> None:
         """Ends one caller's sampling. After the last caller, sampling stops and the samples are
@@ -86,14 +90,14 @@ class RequestSampler:
         self._active_callers -= 1
         if not self._active_callers:
             self._dispatcher.remove_observer(self._sample_calls)
-            self._after_entry.unsubscribe(self._sample_changes)
+            self._after_entry_hooks.unsubscribe(self._sample_changes)
             self.samples = []
 
     def _next_gap(self) -> int:
         """Returns how many requests ahead the next sample is. The gap is random, because a fixed
         one could always hit the same client.
         """
-        return 1 + int(random() * (2 * self._stride - 1))
+        return 1 + int(random() * (2 * self._sampling_interval - 1))
 
     def _add_sample(self, sample: LoadSample) -> None:
         self.samples.append(sample)
@@ -101,7 +105,7 @@ class RequestSampler:
             self.samples = [kept for kept in self.samples if getrandbits(1)]
             for kept in self.samples:
                 kept.weight *= 2
-            self._stride *= 2
+            self._sampling_interval *= 2
 
     def _sample_calls(
         self, path: bytes, calls: list[UnaryCall], passed: list[UnaryCall]
@@ -131,7 +135,9 @@ class RequestSampler:
             kind, key = classify(message)
         except DecodeError:
             return passed  # the KV service rejects it
-        sample = LoadSample(monotonic(), self._stride, kind, key, len(message), client, head)
+        sample = LoadSample(
+            monotonic(), self._sampling_interval, kind, key, len(message), client, head
+        )
         self._add_sample(sample)
         if kind is SampleKind.WRITE:
             return passed
@@ -151,7 +157,7 @@ class RequestSampler:
             _, changes = transactions[index]
             if isinstance(changes, list):
                 for key, event, _ in changes[:_MAX_CHANGES_PER_TXN]:
-                    weight = self._stride * max(1, len(changes) / _MAX_CHANGES_PER_TXN)
+                    weight = self._sampling_interval * max(1, len(changes) / _MAX_CHANGES_PER_TXN)
                     self._add_sample(
                         LoadSample(monotonic(), weight, SampleKind.EVENT, key, len(event))
                     )

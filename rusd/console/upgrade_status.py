@@ -16,7 +16,7 @@ def newest_version(versions: Sequence[str]) -> str:
     return max(versions, key=_parse_version)
 
 
-def check_target_version(members: Sequence[MemberState], level: int, target: str) -> None:
+def check_target_version(members: Sequence[MemberState], feature_level: int, target: str) -> None:
     """Raises UnsafeVersionError unless a rolling restart can move the members to the version
     `target`, such as "0.2.0".
 
@@ -31,7 +31,7 @@ def check_target_version(members: Sequence[MemberState], level: int, target: str
         )
     # For a level that is newer than this program, the members' versions are the only bound known.
     reported = [_version_of(member) for member in members if member.HasField("status")]
-    oldest = RELEASE_BY_LEVEL.get(level) or min(reported, key=_parse_version)
+    oldest = RELEASE_BY_LEVEL.get(feature_level) or min(reported, key=_parse_version)
     if series < _major_minor(oldest):
         raise UnsafeVersionError(
             f"cannot roll back to rusd {target}: the cluster is finalized at rusd {oldest}, so"
@@ -52,16 +52,18 @@ def check_target_version(members: Sequence[MemberState], level: int, target: str
             )
 
 
-def upgrade_steps(members: Sequence[MemberState], level: int, release: str) -> Iterator[str]:
+def upgrade_steps(
+    members: Sequence[MemberState], feature_level: int, release: str
+) -> Iterator[str]:
     """Yields instructions for the operator: the steps that remain until all members run the version
     `release` and the upgrade is finalized.
 
     `feature_level` is the cluster's current feature level, which finalization raises.
     """
     finalizes_in_s = max((member.report.finalizes_in for member in members), default=0)
-    needs_finalization = level not in RELEASE_BY_LEVEL or _major_minor(release) > _major_minor(
-        RELEASE_BY_LEVEL[level]
-    )
+    needs_finalization = feature_level not in RELEASE_BY_LEVEL or _major_minor(
+        release
+    ) > _major_minor(RELEASE_BY_LEVEL[feature_level])
     if finalizes_in_s and not needs_finalization:
         yield (
             f"Begin the rollback within {_format_duration(finalizes_in_s)}. Then the upgrade is "
@@ -77,7 +79,7 @@ def upgrade_steps(members: Sequence[MemberState], level: int, release: str) -> I
         name, version = _name_of(member), _version_of(member)
         yield f"Restart {name}, which runs rusd {version}, with rusd {release}."
     supported_level = min((member.report.level or 1 for member in members), default=1)
-    if not needs_finalization or (not outdated and supported_level <= level):
+    if not needs_finalization or (not outdated and supported_level <= feature_level):
         return
     when = (
         f"in {_format_duration(finalizes_in_s)}"

@@ -22,7 +22,7 @@ _FIELDS_JSON: Final = Path(__file__).with_name("fields.json").read_bytes()
 because an upgrade may replace the file, and parsed on first use.
 """
 _PROTOBUF_MAGIC: Final = b"k8s\0"
-_VARINT, _BYTES, _GROUP = 0, 2, 3  # protobuf's wire types
+_WIRE_TYPE_VARINT, _WIRE_TYPE_BYTES, _WIRE_TYPE_GROUP = 0, 2, 3  # protobuf's wire types
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNKNOWN_KIND_SCHEMA: Final = {"1": "metadata ObjectMeta"}
 
@@ -134,9 +134,9 @@ class _ObjectDecoder:
         base64.
         """
         self.count_lines(None, depth)
-        if field.wire_type == _GROUP:
+        if field.wire_type == _WIRE_TYPE_GROUP:
             return self._decode_message(field.data, {}, depth + 1)
-        if field.wire_type != _BYTES:
+        if field.wire_type != _WIRE_TYPE_BYTES:
             return field.data
         text = _decode_utf8(field.data)
         if text.isprintable() and "\ufffd" not in text:
@@ -150,13 +150,13 @@ class _ObjectDecoder:
 
 
 def _decode_bytes(field: Any) -> bytes:
-    if field.wire_type != _BYTES:
+    if field.wire_type != _WIRE_TYPE_BYTES:
         raise ValueError("expected a length-delimited field")
     return field.data  # type: ignore[no-any-return]
 
 
 def _decode_int(field: Any) -> int:
-    if field.wire_type != _VARINT:
+    if field.wire_type != _WIRE_TYPE_VARINT:
         raise ValueError("expected a varint field")
     return _to_int64(field.data)
 
@@ -179,14 +179,18 @@ def _raw_fields(data: bytes) -> Any:
 
 
 def _bytes_fields(data: bytes) -> dict[int, bytes]:
-    return {each.field_number: each.data for each in _raw_fields(data) if each.wire_type == _BYTES}
+    return {
+        each.field_number: each.data
+        for each in _raw_fields(data)
+        if each.wire_type == _WIRE_TYPE_BYTES
+    }
 
 
 def _varint_fields(data: bytes) -> dict[int, int]:
     return {
         each.field_number: _to_int64(each.data)
         for each in _raw_fields(data)
-        if each.wire_type == _VARINT
+        if each.wire_type == _WIRE_TYPE_VARINT
     }
 
 
