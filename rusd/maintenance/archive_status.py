@@ -7,7 +7,7 @@ from math import inf
 from rusd.pb.overview_pb2 import Archive, MembersResponse
 
 
-def cluster_archive(view: MembersResponse) -> Archive | None:
+def latest_archive_status(view: MembersResponse) -> Archive | None:
     """Returns the most recent status of continuous backup (the archive) among the members' reports
     in `view`; None if no member has an archive.
 

@@ -113,7 +113,7 @@ class AutoCompactor:
         self._policy, self._proposer, self._log = policy, proposer, log
         self._replica, self._keyspace = replica, keyspace
         self._loop = asyncio.get_running_loop()
-        self._is_in_flight = False
+        self._is_proposal_in_flight = False
         self._periodic = PeriodicTask(
             policy.interval, lambda: self.compact_if_due(self._loop.time()), run_at_start=True
         )
@@ -143,13 +143,13 @@ class AutoCompactor:
         """
         now, keyspace = self._loop.time(), self._keyspace
         target = self._policy.max_compactable_revision(now, keyspace.revision)
-        if target > keyspace.compacted_revision and not self._is_in_flight:
+        if target > keyspace.compacted_revision and not self._is_proposal_in_flight:
             self._propose(now, target)
 
     def _propose(self, now: float, target: int) -> None:
         if not self._replica.is_leader:
             return
-        self._is_in_flight = True
+        self._is_proposal_in_flight = True
         self._log.info("starting auto compaction", revision=target)
         request = CompactionRequest(revision=target)
         proposal = ProposalWaiter()
@@ -161,7 +161,7 @@ class AutoCompactor:
     def _on_proposal_done(
         self, now: float, revision: int, failure: "asyncio.Future[object]"
     ) -> None:
-        self._is_in_flight = False
+        self._is_proposal_in_flight = False
         reason = failure.result()
         if reason is None:
             self._policy.record_compaction(now, revision)

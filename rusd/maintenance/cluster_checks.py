@@ -11,8 +11,8 @@ from enum import StrEnum
 from typing import Final
 
 from rusd.maintenance.archive_status import (
-    cluster_archive,
     describe_recovery_point,
+    latest_archive_status,
     recovery_point_age,
 )
 from rusd.maintenance.corruption_check import UNKNOWN_MEMBER_ID, find_corrupt_members
@@ -28,7 +28,7 @@ from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, HashKVResponse
 
 _MAX_CLOCK_SKEW_S: Final = 1.0
 _MAX_BACKUP_AGE_S: Final = 24 * 3600
-_KEEP_DATA_ADVICE: Final = (
+_DO_NOT_DELETE_DATA_ADVICE: Final = (
     "Do not delete any data directory: it may hold the only copy of some writes"
 )
 
@@ -61,7 +61,7 @@ class Diagnosis:
         return CheckOutcome.NOT_CHECKED if check in self.incomplete else CheckOutcome.OK
 
 
-def best_view(views: Sequence[MembersResponse]) -> MembersResponse:
+def most_complete_view(views: Sequence[MembersResponse]) -> MembersResponse:
     """Returns the most complete of several endpoints' cluster status responses. It prefers one that
     includes the leader's status, and then the one with the most responding members.
     """
@@ -75,7 +75,7 @@ def diagnose(
 
     Args:
         responses: by endpoint, its view of the cluster or the error with which it failed.
-        hashes: by ID of each voter in the `best_view`, its hash at a common revision or an error.
+        hashes: by ID of each voter in the `most_complete_view`, its hash at a common revision or an error.
     """
     findings = [
         Finding(
@@ -92,12 +92,12 @@ def diagnose(
     if not views:
         unchecked = (each for each in DoctorCheck if each is not DoctorCheck.ENDPOINTS)
         return Diagnosis(findings, dict.fromkeys(unchecked, "no endpoint returned a report"))
-    view = best_view(list(views.values()))
+    view = most_complete_view(list(views.values()))
     states = _all_member_states(view, list(views.values()))
-    incomplete = _missing_evidence(view, states)
+    incomplete = _incomplete_checks(view, states)
     if len(views) < len(responses):
         incomplete.setdefault(DoctorCheck.HISTORY, "not every endpoint returned a report")
-    findings += _check_identity(views)
+    findings += _check_cluster_identity(views)
     findings += [Finding.from_proto(each) for state in states for each in state.report.findings]
     conflicting = {each.member for each in findings if each.check is DoctorCheck.HISTORY}
     is_one_history = not conflicting and DoctorCheck.HISTORY not in incomplete
@@ -106,7 +106,7 @@ def diagnose(
     if reason := _why_hashes_are_incomplete(view, hashes):
         incomplete[DoctorCheck.HASHES] = reason
     findings += _check_hashes(view, hashes)
-    if now_ms := _own_state(view).report.time:
+    if now_ms := _responder_state(view).report.time:
         findings += _check_clocks(view, now_ms)
         if DoctorCheck.BACKUP not in incomplete:
             findings += _check_backup(view, now_ms / 1000)
@@ -131,7 +131,7 @@ def _has_leader(view: MembersResponse) -> bool:
     return any(each.status.leader == each.member.ID for each in _responding_members(view))
 
 
-def _own_state(view: MembersResponse) -> MemberState:
+def _responder_state(view: MembersResponse) -> MemberState:
     """Returns the status of the member that sent the cluster status response `view`; an empty
     message if that member was removed from the cluster.
     """
@@ -153,14 +153,14 @@ def _all_member_states(
     states = _responding_members(best)
     covered = {each.member.ID for each in states}
     return states + [
-        _own_state(view)
+        _responder_state(view)
         for view in views
         if _cluster_identity(view) != _cluster_identity(best)
         or view.header.member_id not in covered
     ]
 
 
-def _missing_evidence(
+def _incomplete_checks(
     view: MembersResponse, states: Sequence[MemberState]
 ) -> dict[DoctorCheck, str]:
     """Returns the `rusd doctor` checks that cannot be completed, each with the reason: a member
@@ -187,13 +187,13 @@ def _missing_evidence(
         # Only a leader detects conflicting logs and writes the archive.
         for check in (DoctorCheck.HISTORY, DoctorCheck.BACKUP):
             missing.setdefault(check, "there is no leader")
-    if not _own_state(view).report.time:
+    if not _responder_state(view).report.time:
         for check in (DoctorCheck.CLOCKS, DoctorCheck.BACKUP, DoctorCheck.UPGRADE):
             missing.setdefault(check, "the endpoint does not report its own state")
     return missing
 
 
-def _check_identity(views: Mapping[str, MembersResponse]) -> Iterator[Finding]:
+def _check_cluster_identity(views: Mapping[str, MembersResponse]) -> Iterator[Finding]:
     """Reports endpoints that disagree about the cluster ID or the member list."""
     if len({_cluster_identity(each) for each in views.values()}) == 1:
         return
@@ -208,7 +208,7 @@ def _check_identity(views: Mapping[str, MembersResponse]) -> Iterator[Finding]:
         f"the endpoints report different cluster IDs or member lists: {described}",
         "Check --endpoints, and repeat the command if the membership has just changed. Otherwise "
         "the cluster has split: stop client writes, and run `rusd conflict show`. "
-        f"{_KEEP_DATA_ADVICE}",
+        f"{_DO_NOT_DELETE_DATA_ADVICE}",
     )
 
 
@@ -236,7 +236,7 @@ def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Ite
                 remedy = (
                     "Move this member's data elsewhere and start it with an empty data directory"
                     if is_one_history and alarm.memberID != UNKNOWN_MEMBER_ID
-                    else _KEEP_DATA_ADVICE
+                    else _DO_NOT_DELETE_DATA_ADVICE
                 )
             else:
                 continue
@@ -323,13 +323,13 @@ def _check_hashes(
                 DoctorCheck.HASHES,
                 Severity.CRITICAL,
                 f"the members have different data at the same revision (hashes: {listed})",
-                f"{_KEEP_DATA_ADVICE}. Save a snapshot of each member, then compare their keys",
+                f"{_DO_NOT_DELETE_DATA_ADVICE}. Save a snapshot of each member, then compare their keys",
                 names.get(member, ""),
             )
 
 
 def _check_clocks(view: MembersResponse, now_ms: int) -> Iterator[Finding]:
-    reference = display_name(_own_state(view).member)
+    reference = display_name(_responder_state(view).member)
     for each in _responding_members(view):
         skew = abs(each.report.time - now_ms) / 1000
         if each.report.time and skew > _MAX_CLOCK_SKEW_S:
@@ -341,7 +341,7 @@ def _check_clocks(view: MembersResponse, now_ms: int) -> Iterator[Finding]:
 
 
 def _check_backup(view: MembersResponse, now: float) -> Iterator[Finding]:
-    if (archive := cluster_archive(view)) is not None:
+    if (archive := latest_archive_status(view)) is not None:
         if archive.failure:
             age = describe_recovery_point(recovery_point_age(archive))
             message = f"archiving is failing: {archive.failure} ({age})"

@@ -43,7 +43,7 @@ class Compactor:
         processed.
         """
         self._loop = asyncio.get_running_loop()
-        self._sweep: Iterator[int] | None = None
+        self._remaining_batches: Iterator[int] | None = None
         self._waiters: list[tuple[Callable[[], None], Callable[[CorruptBackendError], None]]] = []
         self._corruption_error: str | None = None
         """The message of the corruption error that has suspended physical compaction; None if it is
@@ -67,26 +67,26 @@ class Compactor:
         if self._corruption_error is not None or self._is_stopped:
             return
         if (
-            self._sweep is None
+            self._remaining_batches is None
             and self._keyspace.physically_compacted_revision < self._keyspace.compacted_revision
         ):
             self._started_at = self._loop.time()
-            self._sweep = compact_physically(self._keyspace, self._batch_limit)
-            self._loop.call_soon(self._sweep_batch, self._sweep)
+            self._remaining_batches = compact_physically(self._keyspace, self._batch_limit)
+            self._loop.call_soon(self._compact_next_batch, self._remaining_batches)
 
     def stop(self) -> None:
         """Abandons the physical compaction in progress and starts no other. It is resumed when the
         member next starts.
         """
-        self._is_stopped, self._sweep = True, None
+        self._is_stopped, self._remaining_batches = True, None
 
     def restart(self) -> None:
         """Abandons the physical compaction in progress and starts over. Call it after a snapshot
         has replaced the keyspace.
         """
-        self._sweep = self._corruption_error = None
+        self._remaining_batches = self._corruption_error = None
         self.start()
-        if self._sweep is None:
+        if self._remaining_batches is None:
             self._notify_waiters()
 
     def call_when_finished(
@@ -102,14 +102,14 @@ class Compactor:
         else:
             self._waiters.append((on_done, on_corrupt))
 
-    def _sweep_batch(self, current_sweep: Iterator[int]) -> None:
-        if current_sweep is not self._sweep:
+    def _compact_next_batch(self, batches: Iterator[int]) -> None:
+        if batches is not self._remaining_batches:
             return
         started_at = self._environment.now()
         try:
-            events = next(current_sweep, 0)
+            events = next(batches, 0)
         except CorruptBackendError as error:
-            self._sweep, self._corruption_error = None, str(error)
+            self._remaining_batches, self._corruption_error = None, str(error)
             self._log.warn("suspended compaction: the data is corrupt", error=str(error))
             self._keyspace.on_corruption(error)
             self._notify_waiters()
@@ -119,7 +119,7 @@ class Compactor:
             return
         self.batch_durations.observe(1000 * (self._environment.now() - started_at))
         if not events:
-            self._sweep = None
+            self._remaining_batches = None
             self.finished_at = self._environment.time()
             self.durations.observe(1000 * (self._loop.time() - self._started_at))
             self._log.info(
@@ -130,13 +130,13 @@ class Compactor:
                 },
             )
             self.start()
-            if self._sweep is None:
+            if self._remaining_batches is None:
                 self._notify_waiters()
                 for callback in self.on_finished:
                     callback()
         else:
             self._loop.call_later(
-                self._pause_per_event_s * events, self._sweep_batch, current_sweep
+                self._pause_per_event_s * events, self._compact_next_batch, batches
             )
 
     def _notify_waiters(self) -> None:

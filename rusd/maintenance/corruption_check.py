@@ -71,7 +71,7 @@ class CorruptionChecker:
         self._proposer, self._replica = proposer, replica
         self._keyspace, self._membership = keyspace, membership
         self._reads, self._peers, self._compactor, self._log = reads, peers, compactor, log
-        self._checked_compaction = 0
+        self._last_checked_compact_revision = 0
         """The latest compaction revision at which the members' hashes were compared; 0 if none."""
         checks = (
             (full_interval_s, self.check_current_revision),
@@ -124,8 +124,10 @@ class CorruptionChecker:
         not checked that revision yet.
         """
         compacted = self._keyspace.compacted_revision
-        if compacted > self._checked_compaction and await self._check_revision(compacted):
-            self._checked_compaction = compacted
+        if compacted > self._last_checked_compact_revision and await self._check_revision(
+            compacted
+        ):
+            self._last_checked_compact_revision = compacted
             self._log.info("finished compaction hash check", **{"compact-revision": compacted})
 
     async def _run_check(self, compare: Callable[[], Awaitable[None]]) -> None:

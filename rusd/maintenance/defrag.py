@@ -25,7 +25,7 @@ class Defragmenter:
     ) -> None:
         self._engine, self._executor, self._log = engine, executor, log
         self._corruption_reporter = corruption_reporter
-        self._running: asyncio.Future[None] | None = None
+        self._running_defrag: asyncio.Future[None] | None = None
         self.is_stopped = False
         self.durations = Histogram(LONG_OPERATION_BUCKETS_S)
         """Durations of successful defragmentations, in seconds."""
@@ -33,12 +33,12 @@ class Defragmenter:
     @property
     def is_running(self) -> bool:
         """Whether a defragmentation is in progress."""
-        return self._running is not None
+        return self._running_defrag is not None
 
     def stop(self) -> None:
         """Aborts the defragmentation in progress. Call it only after all writes are flushed."""
         self.is_stopped = True
-        if self._running is not None:
+        if self._running_defrag is not None:
             self._engine.cancel_background_work()
 
     def start(self) -> "asyncio.Future[None]":
@@ -47,15 +47,15 @@ class Defragmenter:
         On data that is known to be corrupt, the future fails immediately with an OSError: after
         RocksDB has read a corrupt block in a compaction, it rejects all writes.
         """
-        if self._running is None and self._corruption_reporter.found:
+        if self._running_defrag is None and self._corruption_reporter.found:
             rejected: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             rejected.set_exception(
                 OSError(f"cannot defragment corrupt data: {self._corruption_reporter.last_error}")
             )
             return rejected
-        if self._running is None:
-            self._running = self._start_compaction()
-        return self._running
+        if self._running_defrag is None:
+            self._running_defrag = self._start_compaction()
+        return self._running_defrag
 
     def _start_compaction(self) -> "asyncio.Future[None]":
         loop = asyncio.get_running_loop()
@@ -64,7 +64,7 @@ class Defragmenter:
         future = loop.run_in_executor(self._executor, self._engine.compact)
 
         def finish(done: "asyncio.Future[None]") -> None:
-            self._running, error = None, done.exception()
+            self._running_defrag, error = None, done.exception()
             if self.is_stopped:
                 return
             if error is not None:

@@ -60,13 +60,13 @@ class QuotaRecovery:
             remediation_log,
             log,
         )
-        self._has_warned = self._is_defrag_queued = False
+        self._has_warned_auto_compaction_off = self._is_defrag_queued = False
         self._needs_defrag = True
         """Whether the database files may still hold compacted data that a defragmentation would
         free. Initially true, because the previous process may have exited before it defragmented.
         """
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll, run_at_start=True)
-        self._clear_proposal: asyncio.Future[object] | None = None
+        self._clear_alarm_proposal: asyncio.Future[object] | None = None
         """The future of the latest proposal to clear a NOSPACE alarm; None if there was none. No
         further alarm is cleared until it is done.
         """
@@ -140,7 +140,7 @@ class QuotaRecovery:
         if self._quota.excess_bytes():
             if self._needs_defrag:
                 self.defragment_if_needed()
-        elif self._clear_proposal is None or self._clear_proposal.done():
+        elif self._clear_alarm_proposal is None or self._clear_alarm_proposal.done():
             self._clear_next_alarm()
 
     def _clear_next_alarm(self) -> None:
@@ -159,8 +159,8 @@ class QuotaRecovery:
                 text = f"cleared the NOSPACE alarm: {reason}"
                 self._remediation_log.record("disarmed", text, **{"member-id": f"{member:x}"})
 
-        self._clear_proposal = self._proposer.clear_alarm(NOSPACE, member)
-        self._clear_proposal.add_done_callback(log_cleared)
+        self._clear_alarm_proposal = self._proposer.clear_alarm(NOSPACE, member)
+        self._clear_alarm_proposal.add_done_callback(log_cleared)
 
     def _has_own_alarm(self) -> bool:
         return (self._replica.id, NOSPACE) in self._alarms.active()
@@ -169,8 +169,8 @@ class QuotaRecovery:
         """Compacts as far as the retention permits, or warns once that auto-compaction is off."""
         if self._auto_compactor is not None:
             self._auto_compactor.compact_early()
-        elif not self._has_warned:
-            self._has_warned = True
+        elif not self._has_warned_auto_compaction_off:
+            self._has_warned_auto_compaction_off = True
             self._log.warn(
                 "the database is near its quota, and auto-compaction is off",
                 advice="set --auto-compaction-retention=1h to keep one hour of history and reclaim "

@@ -47,7 +47,7 @@ class RevisionTimeIndex:
         self._path, self._keyspace, self._now = path, keyspace, now
         self._revisions, self._times = _load_samples(path)
         self._executor = executor
-        self._written_count = len(self._revisions)
+        self._written_sample_count = len(self._revisions)
         """How many of the (revision, time) samples in memory have been written to the file, or are
         being written. 0 makes the next write replace the file.
         """
@@ -60,7 +60,7 @@ class RevisionTimeIndex:
         """Discards all samples, which makes the times of all existing revisions unknown."""
         self._revisions = array("q", (self._keyspace.revision,))
         self._times = array("q", (int(self._now()),))
-        self._written_count = 0
+        self._written_sample_count = 0
 
     def start(self) -> None:
         """Starts sampling the revision once per second."""
@@ -80,7 +80,7 @@ class RevisionTimeIndex:
             self._times.append(max(int(self._now()), self._times[-1]))
             if len(self._revisions) > _MAX_SAMPLES:
                 self._thin_old_samples()
-        if self._written_count < len(self._revisions):
+        if self._written_sample_count < len(self._revisions):
             self._write_samples()
 
     def _thin_old_samples(self) -> None:
@@ -97,7 +97,7 @@ class RevisionTimeIndex:
         kept = [0, *reversed(kept)]
         self._revisions = array("q", map(self._revisions.__getitem__, kept))
         self._times = array("q", map(self._times.__getitem__, kept))
-        self._written_count = 0
+        self._written_sample_count = 0
 
     def time_of(self, revision: int) -> int:
         """Returns the Unix time at which a revision was written; 0 if that is unknown."""
@@ -134,8 +134,8 @@ class RevisionTimeIndex:
             if not self._pending_write.done():
                 return  # the disk is slow; the next write includes these samples
             if self._pending_write.exception() is not None:
-                self._written_count = 0
-        first, self._written_count = self._written_count, len(self._revisions)
+                self._written_sample_count = 0
+        first, self._written_sample_count = self._written_sample_count, len(self._revisions)
         samples = array("q")
         for sample in zip(self._revisions[first:], self._times[first:], strict=True):
             samples.extend(sample)

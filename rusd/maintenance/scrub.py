@@ -22,7 +22,7 @@ _INTERVAL_TO_DURATION_RATIO: Final = 20
 """The interval between two periodic scrubs of the database, as a multiple of how long the last
 scrub took.
 """
-_SLICE_S: Final = 0.001
+_CPU_SLICE_S: Final = 0.001
 """CPU time that the scrub thread uses between two pauses."""
 _PAUSE_TO_WORK_RATIO: Final = 30
 """How long a periodic scrub sleeps, as a multiple of the CPU time that it has used. This limits it
@@ -89,7 +89,7 @@ class Scrubber:
         self._slice_started_at = 0.0
         self._last_clean_pass: tuple[_ScrubPass, float] | None = None
         """The last pass that found no corruption, and the monotonic time at which it finished."""
-        self.completed_at = 0.0
+        self.last_success_at = 0.0
         """When the last scrub that found no corruption finished, in Unix seconds; 0 if there was
         none.
         """
@@ -170,7 +170,7 @@ class Scrubber:
         self._is_urgent = False
         self._schedule_next_pass(now - finished.started_at)
         if error is None:
-            self._last_clean_pass, self.completed_at = (finished, now), self._environment.time()
+            self._last_clean_pass, self.last_success_at = (finished, now), self._environment.time()
         elif isinstance(error, CorruptBackendError):
             self._corruption_reporter.report(error)
         else:
@@ -208,7 +208,7 @@ class Scrubber:
         environment = self._environment
         worked_s, paused_s = environment.thread_time() - self._slice_started_at, 0.0
         while not self._is_cancelled(database):
-            if worked_s < _SLICE_S:
+            if worked_s < _CPU_SLICE_S:
                 return
             factor = _URGENT_PAUSE_TO_WORK_RATIO if self._is_urgent else _PAUSE_TO_WORK_RATIO
             if paused_s >= factor * worked_s:

@@ -9,9 +9,9 @@ from rusd.cli.ctl.time_spec import format_local_time
 from rusd.cli.ctl.upgrade import MEMBERS_METHOD
 from rusd.cli.table import format_size
 from rusd.maintenance.archive_status import (
-    cluster_archive,
     describe_recovery_point,
     format_time_span,
+    latest_archive_status,
     recovery_point_age,
 )
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, display_name
@@ -110,5 +110,5 @@ def fetch_archive_status(session: CommandSession) -> ClusterArchiveStatus | None
     archive is configured. Raises `CtlRequestError`.
     """
     view = session.client.call(MEMBERS_METHOD, MembersRequest())
-    archive = cluster_archive(view)
+    archive = latest_archive_status(view)
     return None if archive is None else ClusterArchiveStatus(archive, view)

@@ -18,11 +18,11 @@ from rusd.cli.ctl.session import CommandSession, connect_client, resolve_credent
 from rusd.cli.ctl.upgrade import MEMBERS_METHOD
 from rusd.client.methods import HASH_KV, STATUS
 from rusd.maintenance.archive_status import (
-    cluster_archive,
     describe_recovery_point,
+    latest_archive_status,
     recovery_point_age,
 )
-from rusd.maintenance.cluster_checks import CheckOutcome, Diagnosis, best_view, diagnose
+from rusd.maintenance.cluster_checks import CheckOutcome, Diagnosis, diagnose, most_complete_view
 from rusd.maintenance.diagnostics import DoctorCheck, Finding
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, StatusRequest
@@ -57,7 +57,7 @@ def doctor(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG
         views = {name: each for name, each in responses.items() if not isinstance(each, str)}
         hashes = _fetch_hashes(views, clients) if views else {}
     diagnosis = diagnose(responses, hashes)
-    notes = list(_informational_notes(best_view(list(views.values())))) if views else []
+    notes = list(_informational_notes(most_complete_view(list(views.values())))) if views else []
     if session.printer.name == "json":
         click.echo(_format_json(diagnosis, notes), nl=False)
     else:
@@ -103,7 +103,7 @@ def _fetch_hashes(
     A voter that is not among the endpoints is called at its advertised client URL. A cluster with a
     single voter yields an empty map.
     """
-    best = best_view(list(views.values()))
+    best = most_complete_view(list(views.values()))
     voters = [each for each in best.members if not each.member.isLearner]
     if len(voters) == 1:
         return {}
@@ -158,7 +158,7 @@ def _informational_notes(view: MembersResponse) -> Iterator[str]:
     """Yields the informational notes of the doctor report, which do not count as problems: the age
     of the newest backup, and the members that run uncompiled.
     """
-    if (archive := cluster_archive(view)) is not None and not archive.failure:
+    if (archive := latest_archive_status(view)) is not None and not archive.failure:
         yield f"archive {archive.url}: {describe_recovery_point(recovery_point_age(archive))}"
     if names := [each.member.name for each in view.members if each.report.interpreted]:
         yield (

@@ -145,7 +145,7 @@ def corruption_families(
         gauge(
             "rusd_scrub_last_success_timestamp_seconds",
             "Unix time at which a scrub last verified the whole database; 0 if none has.",
-            lambda: scrubber.completed_at,
+            lambda: scrubber.last_success_at,
         ),
     ]
 

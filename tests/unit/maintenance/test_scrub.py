@@ -49,7 +49,7 @@ async def test_scrub_covers_only_recent_verified_entries_without_corruption(tmp_
             assert not scrubber.has_verified(0, HOUR_S)
             scrubber.request_urgent_pass()
             await until(lambda: scrubber.has_verified(site.applied_index, HOUR_S), "a pass")
-            assert scrubber.completed_at
+            assert scrubber.last_success_at
             assert not scrubber.has_verified(site.applied_index + 1, HOUR_S)
             assert not scrubber.has_verified(site.applied_index, -1)
             reporter.report(CorruptBackendError("Corruption"))
@@ -111,7 +111,7 @@ async def test_closing_cancels_a_paused_scrub(tmp_path: Path) -> None:
         async with running_scrubber(site, 0, slow) as (scrubber, _):
             scrubber.request_urgent_pass()
             await until(lambda: len(site.directory_names()) > 1, "the checkpoint")
-        assert not scrubber.completed_at
+        assert not scrubber.last_success_at
         assert site.directory_names() == {"keyspace"}
 
 
