@@ -34,25 +34,25 @@ class ClusterView:
     each peer reported when it was probed.
     """
 
-    own: pb.ProcessState
+    own_state: pb.ProcessState
     peer_urls: PeerUrls
     """This member's peer URLs: `--initial-advertise-peer-urls` if it is set, and otherwise those in
     its stored member list.
     """
     client_urls: PeerUrls
-    connected: frozenset[int]
+    connected_ids: frozenset[int]
     """IDs of the other members to which this member has an established peer connection."""
-    replies: Sequence[ProbeResult]
+    probe_results: Sequence[ProbeResult]
     """The probe results of all other members, and of processes that have contacted this one."""
     leaderless_s: float = 0.0
     """Seconds for which this member has had no leader."""
 
     @property
-    def is_misplaced(self) -> bool:
+    def has_other_members_data(self) -> bool:
         """Whether the data directory belongs to a member with other peer URLs than this process
         advertises, as when a disk is attached to the wrong machine.
         """
-        return not _is_registered_at(self.own, self.peer_urls)
+        return not _is_registered_at(self.own_state, self.peer_urls)
 
 
 class ConflictVerdict(Enum):
@@ -86,21 +86,23 @@ def assess_conflict(view: ClusterView) -> ConflictVerdict:
     log or no data. A single peer with the wrong disk never stops an intact quorum.
     """
     conflicting = find_conflicting_peers(view)
-    undecided = [reply for reply in conflicting if not is_superseded(view.own, reply)]
+    undecided = [reply for reply in conflicting if not is_superseded(view.own_state, reply)]
     if not _has_quorum_without(view, undecided) or any(
         _must_yield_to(view, each) for each in undecided
     ):
         return ConflictVerdict.STOP
     is_isolated = view.leaderless_s > _MEMBERSHIP_LAG_S
-    if is_isolated and view.is_misplaced:
+    if is_isolated and view.has_other_members_data:
         return ConflictVerdict.MISPLACED
-    if not view.own.has_leader and not _has_quorum_without(
+    if not view.own_state.has_leader and not _has_quorum_without(
         view, [*conflicting, *_peers_without_data(view)]
     ):
         return ConflictVerdict.QUORUM_LOST
-    if is_isolated and any(_serves_without_local_member(view, reply) for reply in view.replies):
+    if is_isolated and any(
+        _serves_without_local_member(view, reply) for reply in view.probe_results
+    ):
         return ConflictVerdict.UNLISTED
-    is_peer_waiting = any(reply.phase not in (None, pb.RUNNING) for reply in view.replies)
+    is_peer_waiting = any(reply.phase not in (None, pb.RUNNING) for reply in view.probe_results)
     if is_isolated and (
         is_peer_waiting or any(each.state.awaits_operator for each in _compatible_peers(view))
     ):
@@ -116,8 +118,8 @@ def may_resume(view: ClusterView) -> bool:
     other side proves nothing, so a member that is the only voter waits for the operator.
     """
     return (
-        bool(view.own.position.epoch)
-        and len(_voters(view.own)) > 1
+        bool(view.own_state.position.epoch)
+        and len(_voters(view.own_state)) > 1
         and _has_live_quorum(view)
         and assess_conflict(view) is not ConflictVerdict.STOP
     )
@@ -127,15 +129,15 @@ def find_conflicting_peers(view: ClusterView) -> list[ProbeResult]:
     """Returns the probe results of the peers whose committed Raft log diverges from the local one.
     Members of unrelated clusters are left out.
     """
-    members = {sorted_peer_urls(each.peerURLs) for each in view.own.members}
+    members = {sorted_peer_urls(each.peerURLs) for each in view.own_state.members}
     return [
         reply
-        for reply in view.replies
+        for reply in view.probe_results
         if _has_conflicting_history(reply)
         and (
             reply.urls in members
             or not reply.is_running  # it has contacted this member, and waits because of it
-            or reply.state.cluster_id == view.own.cluster_id
+            or reply.state.cluster_id == view.own_state.cluster_id
             or _lists_local_member(view, reply)
         )
     ]
@@ -152,11 +154,11 @@ def _serves_without_local_member(view: ClusterView, reply: ProbeResult) -> bool:
     """Returns whether a peer has a leader and all of the local member's committed entries, but does
     not have the local member in its member list.
     """
-    is_listed = _lists_id(reply.state, view.own.member_id)
+    is_listed = _lists_member_id(reply.state, view.own_state.member_id)
     return reply.state.has_leader and reply.comparison is HistoryComparison.COVERS and not is_listed
 
 
-def _lists_id(state: pb.ProcessState, member_id: int) -> bool:
+def _lists_member_id(state: pb.ProcessState, member_id: int) -> bool:
     return any(member_id == member.ID for member in state.members)
 
 
@@ -183,7 +185,7 @@ def _voters(state: pb.ProcessState) -> list[Member]:
 
 
 def _has_quorum_without(view: ClusterView, excluded: Iterable[ProbeResult]) -> bool:
-    voters, urls = _voters(view.own), {reply.urls for reply in excluded}
+    voters, urls = _voters(view.own_state), {reply.urls for reply in excluded}
     left = sum(sorted_peer_urls(voter.peerURLs) not in urls for voter in voters)
     return 2 * left > len(voters) or not voters
 
@@ -194,7 +196,7 @@ def _compatible_peers(view: ClusterView) -> list[ProbeResult]:
     """
     return [
         reply
-        for reply in view.replies
+        for reply in view.probe_results
         if reply.is_running
         and reply.comparison in (HistoryComparison.COVERS, HistoryComparison.BEHIND)
         and not _has_conflicting_history(reply)
@@ -203,13 +205,15 @@ def _compatible_peers(view: ClusterView) -> list[ProbeResult]:
 
 
 def _has_live_quorum(view: ClusterView) -> bool:
-    live = {view.own.member_id, *(reply.state.member_id for reply in _compatible_peers(view))}
+    live = {view.own_state.member_id, *(reply.state.member_id for reply in _compatible_peers(view))}
     # A connected member that does not respond to probes runs 0.1.0, or cannot be dialed.
     probed = {
-        reply.state.member_id for reply in view.replies if reply.outcome is ProbeOutcome.RESPONDED
+        reply.state.member_id
+        for reply in view.probe_results
+        if reply.outcome is ProbeOutcome.RESPONDED
     }
-    live |= view.connected - probed
-    voters = _voters(view.own)
+    live |= view.connected_ids - probed
+    voters = _voters(view.own_state)
     return 2 * sum(voter.ID in live for voter in voters) > len(voters)
 
 
@@ -219,7 +223,7 @@ def _peers_without_data(view: ClusterView) -> list[ProbeResult]:
     Such a peer is waiting to be replaced, or runs under another member ID from an old or a foreign
     disk.
     """
-    members = {sorted_peer_urls(each.peerURLs): each for each in view.own.members}
+    members = {sorted_peer_urls(each.peerURLs): each for each in view.own_state.members}
 
     def lacks_data(reply: ProbeResult) -> bool:
         state, member = reply.state, members[reply.urls]
@@ -228,10 +232,10 @@ def _peers_without_data(view: ClusterView) -> list[ProbeResult]:
             is_lost = bool(member.clientURLs) or view.leaderless_s > _MEMBERSHIP_LAG_S
             return reply.phase == pb.RETIRED or (reply.phase == pb.EMPTY and is_lost)
         # A member that is ahead may be a replacement that the local list does not have yet.
-        is_ahead = state.has_leader or state.position.index > view.own.position.index
+        is_ahead = state.has_leader or state.position.index > view.own_state.position.index
         return state.member_id != member.ID and not is_ahead
 
-    return [reply for reply in view.replies if reply.urls in members and lacks_data(reply)]
+    return [reply for reply in view.probe_results if reply.urls in members and lacks_data(reply)]
 
 
 def _lists_local_member(view: ClusterView, reply: ProbeResult) -> bool:
@@ -240,9 +244,9 @@ def _lists_local_member(view: ClusterView, reply: ProbeResult) -> bool:
     An unrelated cluster may still list a peer URL that was reused. Clients can confuse the two only
     if the client URL is the same as well.
     """
-    is_same_cluster = reply.state.cluster_id == view.own.cluster_id
+    is_same_cluster = reply.state.cluster_id == view.own_state.cluster_id
     return any(
-        (is_same_cluster and view.own.member_id == member.ID)
+        (is_same_cluster and view.own_state.member_id == member.ID)
         or (
             sorted_peer_urls(member.peerURLs) == view.peer_urls
             and (is_same_cluster or not set(member.clientURLs).isdisjoint(view.client_urls))
@@ -256,7 +260,7 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
     divergent Raft log. That is mainly so when the rival's cluster has a leader and more voters, or
     when the local side has no live quorum.
     """
-    own, other = view.own, rival.state
+    own, other = view.own_state, rival.state
     ours, theirs = len(_voters(own)), len(_voters(other))
     is_same_cluster = other.cluster_id == own.cluster_id
     if not _lists_local_member(view, rival):
@@ -266,14 +270,14 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
             is_same_cluster
             and (other.has_leader or (own.is_stopped and rival.is_running and not other.is_stopped))
             and theirs >= max(ours, 2)
-            and _lists_id(own, other.member_id)
+            and _lists_member_id(own, other.member_id)
             and _is_registered_at(other, rival.urls)
         )
     if not other.has_leader:
         return False
     if theirs == 1:  # it may be an old copy that has elected itself, which proves little
-        return ours == 1 and is_same_cluster and not _lists_id(own, other.member_id)
-    return theirs > ours or view.is_misplaced or not _has_live_quorum(view)
+        return ours == 1 and is_same_cluster and not _lists_member_id(own, other.member_id)
+    return theirs > ours or view.has_other_members_data or not _has_live_quorum(view)
 
 
 # Resolution by an operator.
@@ -300,7 +304,11 @@ def plan_resolution(view: ClusterView) -> ResolutionPlan:
     rejoin, and whether the local member must force a new cluster. If that is not possible, the
     plan's `obstacle` says why.
     """
-    own, conflicting, dataless = view.own, find_conflicting_peers(view), _peers_without_data(view)
+    own, conflicting, dataless = (
+        view.own_state,
+        find_conflicting_peers(view),
+        _peers_without_data(view),
+    )
     # Unusable data that this history does not cover can only be given up by an operator.
     conflicting += [
         reply
@@ -329,25 +337,27 @@ def plan_resolution(view: ClusterView) -> ResolutionPlan:
     ahead = [
         each
         for each in _compatible_peers(view)
-        if _is_ahead(each.state, own) and not each.state.is_corrupt
+        if _has_longer_log(each.state, own) and not each.state.is_corrupt
     ]
     if force and ahead:
         newest = max(ahead, key=lambda reply: (reply.state.last_term, reply.state.last_index))
         return ResolutionPlan(
-            f"{newest.label} has a longer copy of this history: run the command there"
+            f"{newest.display_name} has a longer copy of this history: run the command there"
         )
     members = {sorted_peer_urls(each.peerURLs) for each in own.members}
     affected = [
-        each for each in view.replies if each in conflicting or (force and each.urls in members)
+        each
+        for each in view.probe_results
+        if each in conflicting or (force and each.urls in members)
     ]
     steps = [f"{own.name} restarts as the only voter, keeping its data."] if force else []
     if own.is_stopped and not force:
         steps.append(f"{own.name} serves again.")
-    steps += map(_describe_step, affected)
+    steps += map(_describe_resolution_step, affected)
     return ResolutionPlan("", force, tuple(map(_superseded_entry, affected)), tuple(steps))
 
 
-def _is_ahead(one: pb.ProcessState, other: pb.ProcessState) -> bool:
+def _has_longer_log(one: pb.ProcessState, other: pb.ProcessState) -> bool:
     """Returns whether member `one` may have acknowledged entries that member `other` lacks. The two
     Raft logs must not have diverged.
 
@@ -367,12 +377,12 @@ def _superseded_entry(reply: ProbeResult) -> pb.Superseded:
     return entry
 
 
-def _describe_step(reply: ProbeResult) -> str:
+def _describe_resolution_step(reply: ProbeResult) -> str:
     if reply.state.HasField("position"):
-        return f"{reply.label} moves its data to quarantine and rejoins."
+        return f"{reply.display_name} moves its data to quarantine and rejoins."
     if reply.phase in (pb.EMPTY, pb.RETIRED):
-        return f"{reply.label} has no usable data, and rejoins."
-    return f"{reply.label} is removed. Its data could not be inspected and may be newer."
+        return f"{reply.display_name} has no usable data, and rejoins."
+    return f"{reply.display_name} is removed. Its data could not be inspected and may be newer."
 
 
 @dataclass(frozen=True, slots=True)
@@ -403,10 +413,10 @@ def member_histories(view: ClusterView) -> list[MemberHistory]:
     process.
     """
     conflicting, compatible = find_conflicting_peers(view), _compatible_peers(view)
-    members = {sorted_peer_urls(each.peerURLs): each.name for each in view.own.members}
-    rows = [_history_row(view.own.name, view.own, "this member")]
-    for reply in view.replies:
-        name = reply.state.name or members.get(reply.urls) or reply.label
+    members = {sorted_peer_urls(each.peerURLs): each.name for each in view.own_state.members}
+    rows = [_history_row(view.own_state.name, view.own_state, "this member")]
+    for reply in view.probe_results:
+        name = reply.state.name or members.get(reply.urls) or reply.display_name
         if reply in conflicting:
             rows.append(_history_row(name, reply.state, "CONFLICTS"))
         elif reply in compatible or reply.comparison in (

@@ -98,9 +98,9 @@ def take_response(data_dir: Path, request: ConflictRequest) -> ConflictResponse 
     return None
 
 
-def _write_json(path: Path, content: ConflictRequest | ConflictResponse) -> None:
+def _write_json(path: Path, message: ConflictRequest | ConflictResponse) -> None:
     temporary = path.with_name(f"{path.name}.next")
-    temporary.write_text(json.dumps(asdict(content)), encoding="utf-8")
+    temporary.write_text(json.dumps(asdict(message)), encoding="utf-8")
     temporary.chmod(0o644)  # the command may run as root, and the member as another user
     temporary.rename(path)
 

@@ -44,13 +44,15 @@ member lists. They may not have applied its `member add` yet.
 """
 _EXISTING_CLUSTER_TIMEOUT_S: Final = 10.0
 """How long `--initial-cluster-state=existing` waits for a peer that times out, as in etcd."""
-_MAX_CONTACT_WINDOW_S: Final = 5.0
+_MAX_WAIT_FOR_EXISTING_CLUSTER_S: Final = 5.0
 """Upper limit, in seconds, on how long a process waits to be contacted by an existing cluster
 before it bootstraps a single-member cluster.
 """
 
-_SEE_RECOVERY: Final = "see docs/disaster-recovery.md"
-_SEE_CORRUPTION: Final = "the data was left in place; replace this member: see docs/corruption.md"
+_RECOVERY_DOC_HINT: Final = "see docs/disaster-recovery.md"
+_CORRUPTION_DOC_HINT: Final = (
+    "the data was left in place; replace this member: see docs/corruption.md"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -129,20 +131,20 @@ def decide_startup_action(
     or that has contacted this process. `elapsed_s` is the time in seconds for which the process had
     been listening when it sent the probes.
     """
-    if local.disk is DataDirState.ACTIVE:
-        return _decide_active(local, config, replies)
+    if local.data_state is DataDirState.ACTIVE:
+        return _decide_with_intact_data(local, config, replies)
     for reply in replies:
         if reply.outcome is ProbeOutcome.REJECTED:
             return Refuse(reply.error)
-    match local.disk:
+    match local.data_state:
         case DataDirState.RESTORED:
-            return _decide_restored(local, config, replies, elapsed_s)
+            return _decide_with_restored_data(local, config, replies, elapsed_s)
         case DataDirState.STALE | DataDirState.CORRUPT | DataDirState.SUPERSEDED:
             return _decide_replacement(local, config, replies)
         case _ if config.join:
             return _decide_join(local, config, replies)
         case _:
-            return _decide_empty(local, config, replies, elapsed_s)
+            return _decide_without_data(local, config, replies, elapsed_s)
 
 
 def own_peer_urls(local: LocalState, config: Config) -> PeerUrls:
@@ -158,7 +160,7 @@ def initial_peers(config: Config) -> list[PeerUrls]:
     return [sorted_peer_urls(url.text for url in each.peer_urls) for each in others]
 
 
-def must_check_join(local: LocalState, config: Config) -> bool:
+def must_verify_join_target(local: LocalState, config: Config) -> bool:
     """Returns whether startup must check that the existing data belongs to the cluster of `--join`.
     That is needed if `--join` names other processes, and none of its URLs belongs to a peer in the
     stored member list.
@@ -173,10 +175,10 @@ def must_check_join(local: LocalState, config: Config) -> bool:
 # A member with data.
 
 
-def _decide_active(
+def _decide_with_intact_data(
     local: LocalState, config: Config, replies: Sequence[ProbeResult]
 ) -> StartupAction:
-    if not must_check_join(local, config):
+    if not must_verify_join_target(local, config):
         return Resume()
     summary = local.summary
     running = [reply for reply in replies if reply.is_running]
@@ -208,11 +210,13 @@ def _decide_active(
 _COMPATIBLE_HISTORIES: Final = (HistoryComparison.COVERS, HistoryComparison.BEHIND)
 
 
-def _decide_restored(
+def _decide_with_restored_data(
     local: LocalState, config: Config, replies: Sequence[ProbeResult], elapsed_s: float
 ) -> StartupAction:
     same = [reply for reply in replies if reply.comparison is HistoryComparison.COVERS]
-    if any(reply.is_running and not _has_unused_slot(local, reply) for reply in same):
+    if any(
+        reply.is_running and not _lists_local_member_as_unstarted(local, reply) for reply in same
+    ):
         return MarkStale()  # restored a second time: it has forgotten what it acknowledged
     if any(reply.state.has_leader for reply in same):
         return Resume()
@@ -222,7 +226,7 @@ def _decide_restored(
         return Wait(
             f"this member was restored from a snapshot, but {_format_peer_names(holders)} has "
             "other data. Restore every member from the same snapshot, or keep the other data by "
-            f"running `rusd conflict resolve` there; {_SEE_RECOVERY}",
+            f"running `rusd conflict resolve` there; {_RECOVERY_DOC_HINT}",
             needs_attention=True,
         )
     awaited_event = "to be restored from the same snapshot and started"
@@ -234,7 +238,7 @@ def _decide_restored(
     )
 
 
-def _has_unused_slot(local: LocalState, reply: ProbeResult) -> bool:
+def _lists_local_member_as_unstarted(local: LocalState, reply: ProbeResult) -> bool:
     """Returns whether the peer in `reply` lists the local member as unstarted, that is, without
     client URLs.
     """
@@ -253,7 +257,7 @@ def _decide_replacement(
     """
     problem = local.error or "this member's data is an old copy"
     targets = [reply for reply in replies if reply.is_running]
-    if local.disk is DataDirState.SUPERSEDED:
+    if local.data_state is DataDirState.SUPERSEDED:
         problem = "an operator has chosen another history"
     elif (obstacle := _replacement_obstacle(local, config)) is not None:
         return Refuse(f"{problem}; {obstacle}")
@@ -263,14 +267,14 @@ def _decide_replacement(
             for reply in targets
             if reply.comparison is HistoryComparison.COVERS and reply.state.is_verified
         ]
-    action = _request_slot(local, config, replies, targets)
+    action = _next_rejoin_action(local, config, replies, targets)
     if action is not None:
         return action
     if _has_rejoin_code(targets, pb.NO_SUCH_MEMBER):
         return Refuse(f"{problem}; the member was removed from the cluster, its data left in place")
     return Wait(
         f"{problem}. The data stays in place until the other members have a quorum and a verified "
-        f"copy of everything that this member has committed; {_SEE_RECOVERY}",
+        f"copy of everything that this member has committed; {_RECOVERY_DOC_HINT}",
         needs_attention=True,
     )
 
@@ -278,21 +282,21 @@ def _decide_replacement(
 def _replacement_obstacle(local: LocalState, config: Config) -> str | None:
     summary = local.summary
     if not config.auto_rejoin:
-        return f"--auto-rejoin is false, so {_SEE_CORRUPTION}"
-    if not summary.is_identified:
+        return f"--auto-rejoin is false, so {_CORRUPTION_DOC_HINT}"
+    if not summary.has_comparable_log:
         return (
             "its history has no identity (the upgrade from 0.1.0 is not finalized, or too little "
-            f"is readable), so {_SEE_CORRUPTION}"
+            f"is readable), so {_CORRUPTION_DOC_HINT}"
         )
     if not summary.peers:
         return (
             "no other member has a copy. If a disk is not mounted, mount it. If only the WAL is "
-            f"lost, start once with --force-new-cluster. Otherwise {_SEE_CORRUPTION}"
+            f"lost, start once with --force-new-cluster. Otherwise {_CORRUPTION_DOC_HINT}"
         )
-    if local.blocking_quarantine is not None:
+    if local.previous_quarantine_dir is not None:
         return (
             "data was quarantined here before, so check the disk. Then move "
-            f"{local.blocking_quarantine} away and start the member: it gets the others' data"
+            f"{local.previous_quarantine_dir} away and start the member: it gets the others' data"
         )
     return None
 
@@ -306,19 +310,21 @@ def _decide_join(
     running = [reply for reply in replies if reply.is_running]
     if not running:
         return Wait("cannot join yet: no member of the cluster is reachable")
-    listing = next((reply for reply in running if reply.slot is not None), None)
+    listing = next((reply for reply in running if reply.listed_local_member is not None), None)
     if listing is None or _has_rejoin_code(running, pb.NO_SUCH_MEMBER):
         return AddMember(max(running, key=lambda reply: reply.state.has_leader))
     if not config.auto_rejoin:
-        return _take_slot(listing)
-    return _request_slot(local, config, replies, running) or _wait_for_slot()
+        return _join_as_listed_member(listing)
+    return _next_rejoin_action(local, config, replies, running) or _wait_for_replacement()
 
 
-def _decide_empty(
+def _decide_without_data(
     local: LocalState, config: Config, replies: Sequence[ProbeResult], elapsed_s: float
 ) -> StartupAction:
     initial, is_new = initial_peers(config), config.initial_cluster_state == "new"
-    running = [reply for reply in replies if reply.is_running and _is_own_cluster(config, reply)]
+    running = [
+        reply for reply in replies if reply.is_running and _may_be_own_cluster(config, reply)
+    ]
     if running:
         return _decide_with_running_peers(local, config, replies, running, elapsed_s)
     holders = [reply for reply in replies if reply.phase in (pb.RESTORED, pb.RETIRED)]
@@ -326,10 +332,10 @@ def _decide_empty(
         return Wait(
             f"this member has no data, and will not bootstrap a new cluster because "
             f"{_format_peer_names(holders)} has data. If that was restored from a snapshot, "
-            f"restore this member from the same one; {_SEE_RECOVERY}",
+            f"restore this member from the same one; {_RECOVERY_DOC_HINT}",
             needs_attention=True,
         )
-    if local.disk is DataDirState.QUARANTINED:
+    if local.data_state is DataDirState.QUARANTINED:
         return Wait(
             "this member's data was quarantined, so it will not bootstrap a new cluster, and no "
             "member of its cluster is reachable; if the flags name none, start it with --join",
@@ -348,11 +354,14 @@ def _decide_empty(
     return wait or Bootstrap(bootstrap_identity(config))
 
 
-def _is_own_cluster(config: Config, reply: ProbeResult) -> bool:
+def _may_be_own_cluster(config: Config, reply: ProbeResult) -> bool:
     """Returns whether the running peer in `reply` may belong to the cluster that this process,
     which has no data, is meant to be a member of.
     """
-    initial, is_listed = initial_peers(config), reply.slot is not None or reply.had_slot
+    initial, is_listed = (
+        initial_peers(config),
+        reply.listed_local_member is not None or reply.ever_listed_local_member,
+    )
     is_new = config.initial_cluster_state == "new"
     has_same_id = reply.state.cluster_id == bootstrap_identity(config).cluster_id
     if reply.urls not in initial:
@@ -400,7 +409,7 @@ def _wait_for_initial_members(
         )
     # No other machine can reach the default URL, so `rusd` without flags starts at once.
     is_reachable = config.initial_advertise_peer_urls != DEFAULTS.initial_advertise_peer_urls
-    window = min(config.election_timeout, _MAX_CONTACT_WINDOW_S)
+    window = min(config.election_timeout, _MAX_WAIT_FOR_EXISTING_CLUSTER_S)
     if not initial and is_reachable and elapsed_s < window:
         return Wait("waiting one election timeout in case an existing cluster has this member")
     return None
@@ -416,13 +425,19 @@ def _decide_with_running_peers(
     """Returns the startup action for a process that has no data, when at least one of its peers is
     already a running member of the cluster.
     """
-    slots = [reply.slot for reply in running if reply.slot is not None]
-    best = next((reply for reply in running if reply.slot is not None), running[0])
+    slots = [
+        reply.listed_local_member for reply in running if reply.listed_local_member is not None
+    ]
+    best = next((reply for reply in running if reply.listed_local_member is not None), running[0])
     is_new = config.initial_cluster_state == "new"
     if not slots and not is_new and elapsed_s < _MEMBER_ADD_LAG_S:
         return Wait("waiting for the existing cluster to list this member")
-    is_awaited = bool(slots) and all(map(_is_unstarted_slot, slots))
-    if is_awaited and not is_new and (mismatch := _flag_mismatch(config, best)) is not None:
+    is_awaited = bool(slots) and all(map(_is_unstarted_configured_member, slots))
+    if (
+        is_awaited
+        and not is_new
+        and (mismatch := _initial_cluster_mismatch(config, best)) is not None
+    ):
         return Refuse(mismatch)
     if (
         is_awaited
@@ -432,29 +447,40 @@ def _decide_with_running_peers(
         return action
     # One of two voters is no quorum, so it cannot confirm a rejoin. But it has all committed data.
     if is_awaited and len(best.state.members) == 2:
-        return _take_slot(best)
+        return _join_as_listed_member(best)
     if config.auto_rejoin:
-        action = _request_slot(local, config, replies, running)
+        action = _next_rejoin_action(local, config, replies, running)
         if action is not None:
             return action
-        is_final = all(_cannot_grant(reply) for reply in running) or (
+        is_final = all(_never_grants_rejoin(reply) for reply in running) or (
             # After a resolution, only the member that the operator chose expects this one.
             not slots
             and _has_rejoin_code(running, pb.NO_SUCH_MEMBER)
-            and not any(reply.state.superseded for reply in running if _may_grant_later(reply))
+            and not any(
+                reply.state.superseded for reply in running if _may_grant_rejoin_later(reply)
+            )
         )
         if not is_final:
-            return _wait_for_slot()
+            return _wait_for_replacement()
     # No member will replace this one, so etcd's rules apply.
-    if not is_new and (mismatch := _flag_mismatch(config, best)) is not None:
+    if not is_new and (mismatch := _initial_cluster_mismatch(config, best)) is not None:
         return Refuse(mismatch)
     if not slots:
         return Refuse(
-            f"{best.label} belongs to a cluster that has no member at "
+            f"{best.display_name} belongs to a cluster that has no member at "
             f"{', '.join(own_peer_urls(local, config))}: start this one with --join, or with the "
             "peer URL that `etcdctl member list` shows"
         )
-    return _take_slot(next((each for each in running if each.slot and each.slot.clientURLs), best))
+    return _join_as_listed_member(
+        next(
+            (
+                each
+                for each in running
+                if each.listed_local_member and each.listed_local_member.clientURLs
+            ),
+            best,
+        )
+    )
 
 
 def _decide_late_initial_member(
@@ -469,8 +495,9 @@ def _decide_late_initial_member(
     identity = bootstrap_identity(config)
     if not all(
         reply.comparison is HistoryComparison.COVERS
-        and reply.slot is not None
-        and (reply.state.cluster_id, reply.slot.ID) == (identity.cluster_id, identity.member.ID)
+        and reply.listed_local_member is not None
+        and (reply.state.cluster_id, reply.listed_local_member.ID)
+        == (identity.cluster_id, identity.member.ID)
         for reply in running
     ):
         return None
@@ -485,22 +512,22 @@ def _decide_late_initial_member(
     )
 
 
-def _is_unstarted_slot(slot: Member) -> bool:
+def _is_unstarted_configured_member(member: Member) -> bool:
     """Returns whether an entry of the member list was created by a bootstrap or by an operator's
     `member add`, and its member has never started.
     """
-    return not slot.clientURLs and not is_auto_added(slot)
+    return not member.clientURLs and not is_auto_added(member)
 
 
-def is_auto_added(slot: Member) -> bool:
+def is_auto_added(member: Member) -> bool:
     """Returns whether a member was added automatically, to replace one that lost its data or for
     `--join`, and not by a bootstrap or an operator.
     """
-    return origin_of(slot.ID, slot.peerURLs) is not None
+    return origin_of(member.ID, member.peerURLs) is not None
 
 
-def _take_slot(reply: ProbeResult) -> StartupAction:
-    slot = reply.slot
+def _join_as_listed_member(reply: ProbeResult) -> StartupAction:
+    slot = reply.listed_local_member
     assert slot is not None
     if slot.clientURLs:
         # etcd lets such a member start, and it panics at the first heartbeat.
@@ -508,7 +535,7 @@ def _take_slot(reply: ProbeResult) -> StartupAction:
     return Join(_joining_identity(reply.state.cluster_id, slot, reply.state.members))
 
 
-def _request_slot(
+def _next_rejoin_action(
     local: LocalState,
     config: Config,
     replies: Sequence[ProbeResult],
@@ -518,50 +545,55 @@ def _request_slot(
     `Rejoin` to ask one of `targets` that was not asked yet. Returns None if all have declined.
     """
     for reply in replies:
-        if reply.rejoin is not None and reply.rejoin.code == pb.GRANTED:
-            identity = slot_identity(reply.rejoin.members, own_peer_urls(local, config))
+        if reply.rejoin_response is not None and reply.rejoin_response.code == pb.GRANTED:
+            identity = identity_from_member_list(
+                reply.rejoin_response.members, own_peer_urls(local, config)
+            )
             if identity is not None:
                 return Join(identity)
-    pending = [reply for reply in targets if reply.rejoin is None]
+    pending = [reply for reply in targets if reply.rejoin_response is None]
     return Rejoin(max(pending, key=lambda reply: reply.state.has_leader)) if pending else None
 
 
-def _wait_for_slot() -> Wait:
+def _wait_for_replacement() -> Wait:
     return Wait(
         "this member has no data, and the cluster cannot replace it yet. Start the other members. "
         "If a quorum has lost its data, run `rusd conflict resolve` on a member that still has "
-        f"it; {_SEE_RECOVERY}",
+        f"it; {_RECOVERY_DOC_HINT}",
         needs_attention=True,
     )
 
 
 def _has_rejoin_code(replies: Iterable[ProbeResult], code: int) -> bool:
-    return any(reply.rejoin is not None and reply.rejoin.code == code for reply in replies)
+    return any(
+        reply.rejoin_response is not None and reply.rejoin_response.code == code
+        for reply in replies
+    )
 
 
-def _may_grant_later(reply: ProbeResult) -> bool:
+def _may_grant_rejoin_later(reply: ProbeResult) -> bool:
     return _has_rejoin_code([reply], pb.TRY_AGAIN) or _has_rejoin_code([reply], pb.NO_QUORUM)
 
 
-def _cannot_grant(reply: ProbeResult) -> bool:
+def _never_grants_rejoin(reply: ProbeResult) -> bool:
     """Returns whether a peer will never grant a request to rejoin with a new member ID, because it
     runs rusd 0.1.0 or has `--auto-rejoin=false`.
     """
     return reply.outcome is ProbeOutcome.LISTED or _has_rejoin_code([reply], pb.DISABLED)
 
 
-def find_slot(members: Iterable[Member], urls: PeerUrls) -> Member | None:
+def find_member_by_peer_urls(members: Iterable[Member], urls: PeerUrls) -> Member | None:
     """Returns the member whose peer URLs are `urls`; None if there is none. URLs that differ as
     text are compared after resolving their host names.
     """
     return next((each for each in members if same_urls(urls, each.peerURLs)), None)
 
 
-def slot_identity(listing: MemberListResponse, urls: PeerUrls) -> MemberIdentity | None:
+def identity_from_member_list(listing: MemberListResponse, urls: PeerUrls) -> MemberIdentity | None:
     """Returns the identity (cluster ID, member and peers) with which a process joins as the member
     that `listing` has at the peer URLs `urls`; None if there is no such member.
     """
-    slot = find_slot(listing.members, urls)
+    slot = find_member_by_peer_urls(listing.members, urls)
     return (
         None
         if slot is None
@@ -574,7 +606,7 @@ def _joining_identity(cluster_id: int, slot: Member, members: Iterable[Member]) 
     return MemberIdentity(cluster_id, slot, others, is_joining=True)
 
 
-def _flag_mismatch(config: Config, reply: ProbeResult) -> str | None:
+def _initial_cluster_mismatch(config: Config, reply: ProbeResult) -> str | None:
     """Returns etcd's error if `--initial-cluster` is not the running cluster's member list."""
     members = reply.state.members
     shown = " ".join(
@@ -603,4 +635,4 @@ def _flag_mismatch(config: Config, reply: ProbeResult) -> str | None:
 
 
 def _format_peer_names(replies: Iterable[ProbeResult]) -> str:
-    return " and ".join(reply.label for reply in replies)
+    return " and ".join(reply.display_name for reply in replies)

@@ -109,7 +109,7 @@ async def _register_and_wait(
     waiting_for = 0
     while True:
         try:
-            size, members = await asyncio.to_thread(registry.read)
+            size, members = await asyncio.to_thread(registry.read_size_and_members)
             first = dict(islice(members.items(), size))
             if len(first) == size and key not in first:
                 raise _discovery_error("discovery: cluster is full")
@@ -161,7 +161,7 @@ class _DiscoveryRegistry:
     def close(self) -> None:
         self._client.close()
 
-    def read(self) -> tuple[int, dict[str, str]]:
+    def read_size_and_members(self) -> tuple[int, dict[str, str]]:
         """Returns the cluster size, and the registered members in order of creation.
 
         Raises BootstrapError if the size is missing or invalid, or if authentication fails.

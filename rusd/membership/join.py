@@ -19,7 +19,7 @@ from rusd.client.errors import StatusError
 from rusd.client.options import Options
 from rusd.config import Config, ConfigError
 from rusd.config.url import Url, parse_url
-from rusd.membership.decision import Join, Refuse, Wait, slot_identity
+from rusd.membership.decision import Join, Refuse, Wait, identity_from_member_list
 from rusd.membership.probe import (
     PROBE_TIMEOUT_S,
     PeerUrls,
@@ -60,24 +60,28 @@ class JoinClient:
     def __init__(self, config: Config, environment: Environment) -> None:
         self._config, self._environment = config, environment
 
-    async def list_members(self, text: str) -> ProbeResult:
+    async def list_members(self, client_url: str) -> ProbeResult:
         """Calls MemberList at the client URL `client_url`, and returns the members as a
         `ProbeResult`. A failed call is reported in the result's `outcome` and `error`.
         """
-        url = parse_url(text)
+        url = parse_url(client_url)
         try:
             try:
                 body = await self._call(url, "MemberList", rpc.MemberListRequest(linearizable=True))
-                return result_from_member_list((text,), rpc.MemberListResponse.FromString(body))
+                return result_from_member_list(
+                    (client_url,), rpc.MemberListResponse.FromString(body)
+                )
             except (StatusError, OSError, DecodeError) as error:
                 if await self._run_blocking(partial(self._is_etcd_peer_url, url)):
                     raise _not_rusd_error(url) from None
-                return ProbeResult((text,), ProbeOutcome.UNREACHABLE, error=_describe_error(error))
+                return ProbeResult(
+                    (client_url,), ProbeOutcome.UNREACHABLE, error=_describe_error(error)
+                )
         except _JoinRejectedError as error:
-            return ProbeResult((text,), ProbeOutcome.REJECTED, error=str(error))
+            return ProbeResult((client_url,), ProbeOutcome.REJECTED, error=str(error))
 
     async def add_member(
-        self, via: ProbeResult, replies: Sequence[ProbeResult], own: PeerUrls
+        self, via: ProbeResult, replies: Sequence[ProbeResult], peer_urls: PeerUrls
     ) -> Join | Wait | Refuse:
         """Calls MemberAdd to add this process as a learner, with `peer_urls`, to the cluster of the
         probed peer `via`.
@@ -89,7 +93,7 @@ class JoinClient:
         urls = [each.urls[0] for each in replies if each.outcome is ProbeOutcome.LISTED]
         urls = [url for url in urls if url in given]
         urls += [url for each in via.state.members if not each.isLearner for url in each.clientURLs]
-        request = rpc.MemberAddRequest(peerURLs=own, isLearner=True)
+        request = rpc.MemberAddRequest(peerURLs=peer_urls, isLearner=True)
         reason = "no member has client URLs"
         for url in dict.fromkeys(urls):
             try:
@@ -105,7 +109,7 @@ class JoinClient:
                 reason = "; ".join((error.details, *_unreachable_member_advice(via, replies)))
                 break
             members = rpc.MemberListResponse(header=added.header, members=added.members)
-            if (identity := slot_identity(members, own)) is not None:
+            if (identity := identity_from_member_list(members, peer_urls)) is not None:
                 return Join(identity)
         return Wait(f"cannot join yet: {reason}")
 

@@ -73,7 +73,7 @@ class DataSummary:
     revision: int = 0
 
     @property
-    def is_identified(self) -> bool:
+    def has_comparable_log(self) -> bool:
         """Whether a peer can prove that its Raft log contains all of this data. That needs an epoch
         ID (a random ID that each leader logs; rusd 0.1.0 does not), or a known cluster and an empty
         log.
@@ -97,11 +97,11 @@ class DataSummary:
 class LocalState:
     """The state of the local data directory, as input to the startup decision."""
 
-    disk: DataDirState
+    data_state: DataDirState
     summary: DataSummary = field(default_factory=DataSummary)
     error: str = ""
     """The error that shows the corruption, if the data is corrupt."""
-    blocking_quarantine: Path | None = None
+    previous_quarantine_dir: Path | None = None
     """The directory to which this member's data was moved on an earlier occasion, if it prevents
     replacing corrupt data automatically again. The operator must check the disk and move it away.
     """
@@ -111,7 +111,7 @@ class LocalState:
 class RestartRequest:
     """A request to close a member and open it again within the same process, with the reason."""
 
-    disk: DataDirState | None = None
+    data_state: DataDirState | None = None
     """The state (stale, corrupt or superseded) in which the member found its data before the
     restart; None to inspect the data directory again.
     """
@@ -171,7 +171,7 @@ def inspect_data_dir(config: Config, restart: RestartRequest, now: float) -> Loc
     """
     data_dir = Path(config.data_dir)
     _check_wal_dir(data_dir, config.wal_dir)
-    disk, summary, error = restart.disk, restart.summary, restart.error
+    disk, summary, error = restart.data_state, restart.summary, restart.error
     if disk is None:
         disk, summary, error = _classify_data_dir(config)
     if disk is not DataDirState.CORRUPT:
@@ -182,7 +182,7 @@ def inspect_data_dir(config: Config, restart: RestartRequest, now: float) -> Loc
         if (data_dir / "member").exists()
         else None
     )
-    return LocalState(disk, summary or _summary_of_corrupt(config), error, blocking)
+    return LocalState(disk, summary or _summarize_corrupt_data(config), error, blocking)
 
 
 def _check_wal_dir(data_dir: Path, wal: str) -> None:
@@ -236,7 +236,7 @@ def _read_database_summary(data_dir: Path) -> DataSummary | None:
         return None
     with open_state_table(directory) as state:
         try:
-            membership, marks, epochs = (
+            membership, metadata, epochs = (
                 Membership.load(state),
                 read_store_metadata(state),
                 load_epochs(state),
@@ -245,8 +245,8 @@ def _read_database_summary(data_dir: Path) -> DataSummary | None:
             raise OSError(f"the database in {directory} cannot be read: {error}") from None
     if membership is None:
         return None
-    position = History(epochs).position(marks.consistent_index.position)
-    return summarize_data(membership, position, marks.revision)
+    position = History(epochs).position(metadata.consistent_index.position)
+    return summarize_data(membership, position, metadata.revision)
 
 
 def _has_voted_or_logged(log: Path) -> bool:
@@ -256,7 +256,7 @@ def _has_voted_or_logged(log: Path) -> bool:
     )
 
 
-def _summary_of_corrupt(config: Config) -> DataSummary:
+def _summarize_corrupt_data(config: Config) -> DataSummary:
     """Summarizes a corrupt data directory from what is still readable of the identity file, the
     database and the WAL. The summary has the highest committed log position that any of them shows.
     """

@@ -29,7 +29,7 @@ from rusd.membership.probe import (
     HistoryComparison,
     PeerUrls,
     ProbeResult,
-    find_superseded,
+    find_superseding_peer,
     probe,
     sorted_peer_urls,
 )
@@ -142,10 +142,10 @@ class HistoryMonitor:
         self._periodic = PeriodicTask(
             min(_MAX_POLL_INTERVAL_S, config.election_timeout / 2), self._poll
         )
-        self._view: ClusterView | None = None
+        self._cluster_view: ClusterView | None = None
         """The result of the last round of probes; None while no probes are needed."""
-        self.verdict = ConflictVerdict.NO_CONFLICT
-        self.blocked = asyncio.Event()
+        self.conflict_verdict = ConflictVerdict.NO_CONFLICT
+        self.needs_operator = asyncio.Event()
         """Set once this member cannot serve until an operator acts."""
         peers.register_rpc_handler(PeerMethod.PROBE, self._serve_probe, public=True)
 
@@ -159,19 +159,20 @@ class HistoryMonitor:
         """Stops polling, and cancels the probes in flight."""
         self._periodic.stop()
 
-    def summary(self) -> DataSummary:
+    def data_summary(self) -> DataSummary:
         """Returns this member's current IDs, committed log position, revision and peer URLs."""
         summary = summarize_data(
             self._membership, self._replica.raw.position(), self._keyspace.revision
         )
         return replace(summary, own_urls=summary.own_urls or self._advertised_urls)
 
-    def is_invited(self, urls: PeerUrls) -> bool:
+    def may_join_after_resolution(self, urls: PeerUrls) -> bool:
         """Returns whether a recent `rusd conflict resolve` on this member allows the process at the
         peer URLs `urls` to join, even if it is not in the member list.
         """
         return any(
-            sorted_peer_urls(entry.peer_urls) == urls for entry in self._current_superseded()
+            sorted_peer_urls(entry.peer_urls) == urls
+            for entry in self._unexpired_superseded_peers()
         )
 
     @property
@@ -179,26 +180,32 @@ class HistoryMonitor:
         """A message for the operator that says why this member cannot serve (such as a divergent
         Raft log or quorum loss) and what to do; empty if no such problem is known.
         """
-        if self._view is None or self.verdict not in _BLOCKING_VERDICTS:
+        if self._cluster_view is None or self.conflict_verdict not in _BLOCKING_VERDICTS:
             return ""
-        return f"{self._describe(self._view)}; {self._remedy}"
+        return f"{self._describe_problem(self._cluster_view)}; {self._remedy}"
 
     def findings(self) -> Iterator[Finding]:
         """Yields a `rusd doctor` finding if the last probes of the peers showed a problem, such as
         a divergent Raft log or quorum loss.
         """
-        if self._view is not None and self.verdict is not ConflictVerdict.NO_CONFLICT:
+        if (
+            self._cluster_view is not None
+            and self.conflict_verdict is not ConflictVerdict.NO_CONFLICT
+        ):
             yield Finding(
-                DoctorCheck.HISTORY, Severity.CRITICAL, self._describe(self._view), self._remedy
+                DoctorCheck.HISTORY,
+                Severity.CRITICAL,
+                self._describe_problem(self._cluster_view),
+                self._remedy,
             )
 
     @property
     def _remedy(self) -> str:
-        return _REMEDIES.get(self.verdict, _DEFAULT_REMEDY)
+        return _REMEDIES.get(self.conflict_verdict, _DEFAULT_REMEDY)
 
-    def _describe(self, view: ClusterView) -> str:
+    def _describe_problem(self, view: ClusterView) -> str:
         return (
-            f"{_PROBLEM_MESSAGES[self.verdict]}: "
+            f"{_PROBLEM_MESSAGES[self.conflict_verdict]}: "
             f"{'; '.join(map(str, conflicts.member_histories(view)))}"
         )
 
@@ -208,7 +215,7 @@ class HistoryMonitor:
         if self._needs_probes():
             self._act_on_view(await self.probe_peers())
         else:
-            self._view, self.verdict = None, ConflictVerdict.NO_CONFLICT
+            self._cluster_view, self.conflict_verdict = None, ConflictVerdict.NO_CONFLICT
 
     def _needs_probes(self) -> bool:
         oldest = self._loop.time() - _CONTACT_TTL_S
@@ -216,7 +223,7 @@ class HistoryMonitor:
             urls: at for urls, at in self._last_contact_at.items() if at > oldest
         }
         return (
-            bool(self._last_contact_at or self._current_superseded())
+            bool(self._last_contact_at or self._unexpired_superseded_peers())
             or (not self._has_leader and not self._membership.is_single_member)
             or self._replica.divergence is not None
             or bool(self._replica.raw.diverged)
@@ -240,7 +247,7 @@ class HistoryMonitor:
         """Requests the state of all other members, and of non-members that have recently probed
         this one. Returns the results together with this member's own state.
         """
-        raw, summary = self._replica.raw, self.summary()
+        raw, summary = self._replica.raw, self.data_summary()
         # A foreign disk lists other URLs for this member than those at which it listens.
         is_default = (
             self._config.initial_advertise_peer_urls == DEFAULTS.initial_advertise_peer_urls
@@ -248,7 +255,7 @@ class HistoryMonitor:
         own_urls = summary.own_urls if is_default else self._advertised_urls
         expected = (
             *summary.peers,
-            *(sorted_peer_urls(e.peer_urls) for e in self._current_superseded()),
+            *(sorted_peer_urls(e.peer_urls) for e in self._unexpired_superseded_peers()),
         )
 
         def probe_at(urls: PeerUrls) -> Awaitable[ProbeResult]:
@@ -280,23 +287,23 @@ class HistoryMonitor:
         verdict = ConflictVerdict.STOP if is_conflict else conflicts.assess_conflict(view)
         self._record_verdict(view, verdict)
         self._disconnect_conflicting_peers(view)
-        chosen = find_superseded(view.replies, raw.id, raw.compare)
-        if chosen is not None and conflicts.is_superseded(view.own, chosen[0]):
+        chosen = find_superseding_peer(view.probe_results, raw.id, raw.compare)
+        if chosen is not None and conflicts.is_superseded(view.own_state, chosen[0]):
             self._log.error(
                 "operators have chosen both histories at the same time; the choice of this one "
                 "is withdrawn",
-                peer=chosen[0].label,
+                peer=chosen[0].display_name,
             )
             self._superseded = ()
         elif chosen is not None:
             winner, own = chosen
-            summary = replace(self.summary(), own_urls=own, peers=(winner.urls,))
+            summary = replace(self.data_summary(), own_urls=own, peers=(winner.urls,))
             self._request_restart(RestartRequest(DataDirState.SUPERSEDED, summary))
         elif is_conflict and conflicts.may_resume(view):
             self._log.info("a quorum has this member's history again; resuming")
             self._request_restart(RestartRequest(resume=True))
         elif divergence is not None and divergence.is_loss and self._may_replace_own_data(view):
-            self._request_restart(RestartRequest(DataDirState.STALE, self.summary()))
+            self._request_restart(RestartRequest(DataDirState.STALE, self.data_summary()))
         elif verdict is ConflictVerdict.STOP and divergence is None:
             rival = conflicts.find_conflicting_peers(view)[0]
             raw.stop(Divergence(raw.id, rival.state.member_id, raw.commit, is_loss=False))
@@ -304,26 +311,26 @@ class HistoryMonitor:
         elif (
             verdict is not ConflictVerdict.NO_CONFLICT
             or divergence is not None
-            or self._has_retired_peer(view)
+            or self._has_peer_with_unusable_data(view)
         ):
             self._serve_conflict_command(view)
 
     @staticmethod
-    def _has_retired_peer(view: ClusterView) -> bool:
-        return any(reply.phase == pb.RETIRED for reply in view.replies)
+    def _has_peer_with_unusable_data(view: ClusterView) -> bool:
+        return any(reply.phase == pb.RETIRED for reply in view.probe_results)
 
     def _disconnect_conflicting_peers(self, view: ClusterView) -> None:
         """Disconnects the peers whose Raft log was found to diverge from this member's after they
         had connected.
         """
-        for reply in view.replies:
+        for reply in view.probe_results:
             if (
                 reply.comparison is HistoryComparison.CONFLICTS
-                and reply.state.member_id in view.connected
+                and reply.state.member_id in view.connected_ids
             ):
                 self._peers.disconnect(reply.state.member_id, "the histories conflict")
-        if view.connected <= {reply.state.member_id for reply in view.replies}:
-            self._compared_incarnation = view.own.position.incarnation
+        if view.connected_ids <= {reply.state.member_id for reply in view.probe_results}:
+            self._compared_incarnation = view.own_state.position.incarnation
 
     def _may_replace_own_data(self, view: ClusterView) -> bool:
         """Returns whether this member's data may be replaced, because a serving member provably has
@@ -331,18 +338,18 @@ class HistoryMonitor:
         """
         return (
             self._config.auto_rejoin
-            and self.summary().is_identified
+            and self.data_summary().has_comparable_log
             and any(
                 reply.comparison is HistoryComparison.COVERS and reply.state.has_leader
-                for reply in view.replies
+                for reply in view.probe_results
             )
         )
 
     def _record_verdict(self, view: ClusterView, verdict: ConflictVerdict) -> None:
-        is_new = verdict is not self.verdict
-        self._view, self.verdict = view, verdict
+        is_new = verdict is not self.conflict_verdict
+        self._cluster_view, self.conflict_verdict = view, verdict
         if verdict in _BLOCKING_VERDICTS:
-            self.blocked.set()
+            self.needs_operator.set()
         if is_new and verdict is not ConflictVerdict.NO_CONFLICT:
             rows = list(map(str, conflicts.member_histories(view)))
             self._log.error(_PROBLEM_MESSAGES[verdict], histories=rows, advice=self._remedy)
@@ -371,7 +378,7 @@ class HistoryMonitor:
             return
         self._log.warn("an operator has chosen this member's history", steps=plan.steps)
         self._superseded, self._superseded_at = plan.superseded, self._loop.time()
-        if plan.force_new_cluster or view.own.is_stopped:
+        if plan.force_new_cluster or view.own_state.is_stopped:
             self._request_restart(
                 RestartRequest(
                     resume=True,
@@ -391,15 +398,15 @@ class HistoryMonitor:
         view, corruption_reporter = await self.probe_peers(), self._health.corruption_reporter
         if conflicts.find_conflicting_peers(view) and not self._membership.is_removed:
             return True  # the next probes decide
-        summary = self.summary()
-        if not self._config.auto_rejoin or not summary.is_identified:
+        summary = self.data_summary()
+        if not self._config.auto_rejoin or not summary.has_comparable_log:
             return False
         if corruption_reporter.found:
             self._request_restart(
                 RestartRequest(DataDirState.CORRUPT, summary, corruption_reporter.last_error)
             )
             return True
-        for reply in view.replies:
+        for reply in view.probe_results:
             for member in reply.state.members:
                 is_successor = sorted_peer_urls(
                     member.peerURLs
@@ -409,7 +416,7 @@ class HistoryMonitor:
                     return True
         return False
 
-    def _current_superseded(self) -> tuple[pb.Superseded, ...]:
+    def _unexpired_superseded_peers(self) -> tuple[pb.Superseded, ...]:
         return (
             self._superseded if self._loop.time() < self._superseded_at + _RESOLUTION_TTL_S else ()
         )
@@ -430,10 +437,11 @@ class HistoryMonitor:
             revision=keyspace.revision,
             keys=len(keyspace.content),
             last_write_time=self._health.revision_times.time_of(keyspace.revision),
-            superseded=self._current_superseded(),
+            superseded=self._unexpired_superseded_peers(),
             last_term=last_term,
             last_index=last_index,
-            awaits_operator=self.verdict in (ConflictVerdict.QUORUM_LOST, ConflictVerdict.STOP),
+            awaits_operator=self.conflict_verdict
+            in (ConflictVerdict.QUORUM_LOST, ConflictVerdict.STOP),
         )
 
     async def _serve_probe(self, _member: int, body: bytes) -> bytes:

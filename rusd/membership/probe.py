@@ -72,15 +72,15 @@ class ProbeResult:
     comparison: HistoryComparison = HistoryComparison.UNKNOWN
     error: str = ""
     """Why the probe returned no state, for the log."""
-    slot: Member | None = None
+    listed_local_member: Member | None = None
     """The entry in the peer's member list that has this process's peer URLs; None if there is none.
     Set only during startup.
     """
-    had_slot: bool = False
+    ever_listed_local_member: bool = False
     """Whether this peer's member list has contained this process's peer URLs in any probe so far.
     Set only during startup.
     """
-    rejoin: pb.RejoinResponse | None = None
+    rejoin_response: pb.RejoinResponse | None = None
     """The peer's response to this process's request to rejoin with a new member ID; None if none
     was sent. Set only during startup.
     """
@@ -102,7 +102,7 @@ class ProbeResult:
         return self.phase == pb.RUNNING
 
     @property
-    def label(self) -> str:
+    def display_name(self) -> str:
         """The process's name, or else its URLs, for messages."""
         return self.state.name or ",".join(self.urls)
 
@@ -125,7 +125,7 @@ def result_from_member_list(urls: PeerUrls, members: MemberListResponse) -> Prob
 
 
 async def probe(
-    ask: BootstrapRpc,
+    call_peer: BootstrapRpc,
     urls: PeerUrls,
     request: pb.ProbeRequest,
     cluster_id: int,
@@ -140,9 +140,11 @@ async def probe(
     """
     try:
         try:
-            body = await ask(urls, PeerMethod.PROBE, request.SerializeToString(), PROBE_TIMEOUT_S)
+            body = await call_peer(
+                urls, PeerMethod.PROBE, request.SerializeToString(), PROBE_TIMEOUT_S
+            )
         except PeerCallError:  # 0.1.0 does not implement the call
-            body = await ask(urls, PeerMethod.MEMBERS, b"", PROBE_TIMEOUT_S)
+            body = await call_peer(urls, PeerMethod.MEMBERS, b"", PROBE_TIMEOUT_S)
             return result_from_member_list(urls, MemberListResponse.FromString(body))
         state = pb.ProcessState.FromString(body)
     except (PeerCallError, PeerUnreachableError, DecodeError) as error:
@@ -171,7 +173,7 @@ def _compare_histories(
     return HistoryComparison.BEHIND if relation is Relation.CONTAINS else HistoryComparison.UNKNOWN
 
 
-def find_superseded(
+def find_superseding_peer(
     replies: Iterable[ProbeResult], member_id: int, compare: Callable[[Position], Relation]
 ) -> tuple[ProbeResult, PeerUrls] | None:
     """Finds a peer on which an operator ran `rusd conflict resolve` to replace the local member's

@@ -103,7 +103,7 @@ class MembershipChanger:
         self._proposer, self._replica, self._peers = proposer, replica, peers
         self._membership, self._loop = membership, asyncio.get_running_loop()
         self._timeout_s, self._time, self._random = timeout, time, random
-        self._strict, self._max_learners = strict, max_learners
+        self._strict_reconfig_check, self._max_learners = strict, max_learners
         # Raft accepts one configuration change at a time, and would drop a second one.
         self._change_lock = asyncio.Lock()
         self._unreachable_since: dict[int, float] = {}
@@ -122,7 +122,7 @@ class MembershipChanger:
     async def add(self, peer_urls: Sequence[str], is_learner: bool) -> tuple[Member, list[Member]]:
         """Adds a voter or a learner. Returns the new member and the new member list."""
         urls = _normalize_urls(peer_urls)
-        if self._strict:
+        if self._strict_reconfig_check:
             if not is_learner and not _has_started_quorum(
                 [*self._voters(), Member()], joining=True
             ):
@@ -136,7 +136,7 @@ class MembershipChanger:
 
     async def remove(self, id_: int) -> list[Member]:
         """Removes a member. Returns the new member list."""
-        if self._strict:
+        if self._strict_reconfig_check:
             self._check_removal(id_)
         try:
             return await self._propose_change(MemberAction.REMOVE, Member(ID=id_))
@@ -148,7 +148,7 @@ class MembershipChanger:
         automatically. Returns the new member and the new member list.
         """
         urls, membership = _normalize_urls(peer_urls), self._membership
-        if self._strict:
+        if self._strict_reconfig_check:
             self._check_addition()
         joining = [
             each for each in membership.learners if membership.origin(each) == LearnerOrigin.JOINS
@@ -242,7 +242,9 @@ class MembershipChanger:
             raise _NotLeaderError
         if id_ in progress and not self._has_caught_up(id_):
             raise errors.LearnerNotReadyError
-        if self._strict and not _has_started_quorum([*self._voters(), Member(name="promoted")]):
+        if self._strict_reconfig_check and not _has_started_quorum(
+            [*self._voters(), Member(name="promoted")]
+        ):
             raise errors.NotEnoughStartedError
         members = await self._propose_change(MemberAction.PROMOTE, Member(ID=id_))
         self.promotion_count += 1

@@ -52,7 +52,7 @@ class RejoinServer:
         replica: Replica,
         reads: ReadIndexBatcher,
         peers: PeerTransport,
-        ask: BootstrapRpc,
+        call_peer: BootstrapRpc,
         remediation_log: RemediationLog,
         is_enabled: bool,
         is_invited: Callable[[PeerUrls], bool],
@@ -64,7 +64,12 @@ class RejoinServer:
         peer URLs to join. Such a process is admitted even if it is not a member.
         """
         self._membership_changer, self._membership = membership_changer, membership
-        self._replica, self._reads, self._peers, self._bootstrap_rpc = replica, reads, peers, ask
+        self._replica, self._reads, self._peers, self._bootstrap_rpc = (
+            replica,
+            reads,
+            peers,
+            call_peer,
+        )
         self._remediation_log, self._is_enabled, self._is_invited = (
             remediation_log,
             is_enabled,

@@ -69,7 +69,7 @@ class CorruptionRepair:
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
         self._logged_obstacle = ""
         self._lock = asyncio.Lock()
-        self._safe_since: dict[int, tuple[float, float]] = {}
+        self._healthy_quorum_periods: dict[int, tuple[float, float]] = {}
         """For each corrupt member that asks to be replaced, by ID: the event loop times of the
         first and the latest of its consecutive requests at which the other voters were a healthy
         quorum.
@@ -119,7 +119,7 @@ class CorruptionRepair:
 
     async def _transfer_leadership(self) -> str:
         voters = self._replica.raw.conf_state.voters
-        for reply in (await self._monitor.probe_peers()).replies:
+        for reply in (await self._monitor.probe_peers()).probe_results:
             target = reply.state.member_id
             is_candidate = reply.is_running and not reply.state.is_corrupt and target in voters
             if is_candidate and self._membership_changer.is_healthy(target):
@@ -142,7 +142,7 @@ class CorruptionRepair:
     def _removal_obstacle(self, member: int) -> str:
         """Returns why `member` must not be removed now; empty if it may."""
         membership, scrubber, now = self._membership, self._health.scrubber, self._loop.time()
-        since, last = self._safe_since.pop(member, (now, now))
+        since, last = self._healthy_quorum_periods.pop(member, (now, now))
         if not self._config.auto_rejoin:
             return "the leader runs with --auto-rejoin=false"
         if not self._replica.is_ready_leader or member not in membership.members:
@@ -159,11 +159,11 @@ class CorruptionRepair:
             return "the other voters would have no quorum"
         if now - last > HEALTH_INTERVAL_S:
             since = now
-        self._safe_since[member] = since, now
+        self._healthy_quorum_periods[member] = since, now
         return "" if now - since >= HEALTH_INTERVAL_S else "waiting for the quorum to be stable"
 
     async def _replace_member(self, member: int) -> str:
-        self._safe_since.clear()
+        self._healthy_quorum_periods.clear()
         corrupt = self._membership.members[member]
         try:
             await self._membership_changer.replace(corrupt)

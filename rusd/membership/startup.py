@@ -34,7 +34,7 @@ from rusd.membership.probe import (
     PeerUrls,
     ProbeOutcome,
     ProbeResult,
-    find_superseded,
+    find_superseding_peer,
     probe,
     sorted_peer_urls,
 )
@@ -53,7 +53,7 @@ from rusd.storage import quarantine
 _TOKEN_BYTES: Final = 16
 _REJOIN_TIMEOUT_S: Final = 10.0
 _FAST_POLL_INTERVAL_S: Final = 0.1
-_FAST_POLL_PERIOD_S: Final = 10.0
+_FAST_POLL_DURATION_S: Final = 10.0
 """Seconds after startup during which peers are probed every `_FAST_POLL_INTERVAL_S` instead of
 every `_SLOW_POLL_INTERVAL_S`, because members often start together.
 """
@@ -64,7 +64,7 @@ _PHASE_BY_DISK_STATE: Final = {DataDirState.EMPTY: pb.EMPTY, DataDirState.RESTOR
 _STATES_TO_QUARANTINE: Final = (DataDirState.STALE, DataDirState.CORRUPT, DataDirState.SUPERSEDED)
 
 
-async def _ignore(_: object) -> None:
+async def _noop_hook(_: object) -> None:
     pass
 
 
@@ -74,9 +74,9 @@ class StartupHooks:
     for peers. By default they do nothing, which suits the simulator.
     """
 
-    listen: Callable[[PeerTransport], Awaitable[None]] = _ignore
+    listen: Callable[[PeerTransport], Awaitable[None]] = _noop_hook
     """Opens the listeners of `--listen-peer-urls` for the given transport. Raises OSError."""
-    on_wait: Callable[[Wait], Awaitable[None]] = _ignore
+    on_wait: Callable[[Wait], Awaitable[None]] = _noop_hook
     """Called with the reason each time that startup decides to keep waiting for its peers."""
 
 
@@ -97,7 +97,7 @@ class StartupProcedure:
         found by DNS or a discovery service, if one is used. `environment` must dial peers with this
         member's TLS settings.
         """
-        self._local, self._config, self._environment = local, config, environment
+        self._local_state, self._config, self._environment = local, config, environment
         self._hooks, self._log = hooks, log
         self._loop = asyncio.get_running_loop()
         self._rejoin_token = b""
@@ -106,7 +106,7 @@ class StartupProcedure:
         """The peer URLs to probe, as an ordered set. An unreachable peer stays in it, because it
         may hold the only copy of the cluster's data.
         """
-        self._listed_by: set[PeerUrls] = set()
+        self._peers_that_listed_local_member: set[PeerUrls] = set()
         self._last_logged_wait: tuple[object, float] = None, 0.0
 
     async def run(self) -> MemberIdentity | None:
@@ -116,45 +116,49 @@ class StartupProcedure:
 
         Raises BootstrapError, ConfigError, OSError and RestartError.
         """
-        local, config = self._local, self._config
-        if local.disk in (DataDirState.EMPTY, DataDirState.QUARANTINED):
+        local, config = self._local_state, self._config
+        if local.data_state in (DataDirState.EMPTY, DataDirState.QUARANTINED):
             if not config.join:
                 check_bootstrap(config)
                 self._add_targets(decision.initial_peers(config))
-        elif local.disk is not DataDirState.ACTIVE:
+        elif local.data_state is not DataDirState.ACTIVE:
             self._add_targets(local.summary.peers)
         if not self._probe_targets:
             # Most starts need no peer, and do not open the peer port twice.
             match decision.decide_startup_action(local, config, (), 0.0):
-                case Resume() if not decision.must_check_join(local, config):
+                case Resume() if not decision.must_verify_join_target(local, config):
                     return None
                 case Bootstrap(identity):
                     return identity
                 case Refuse(reason):
                     raise BootstrapError(reason)
         self._rejoin_token = self._environment.random.randbytes(_TOKEN_BYTES)
-        async with self._listening():
+        async with self._listen_for_peers():
             identity_or_none = await self._decide_until_done()
-        if self._local.disk in _STATES_TO_QUARANTINE:
+        if self._local_state.data_state in _STATES_TO_QUARANTINE:
             self._quarantine()
         return identity_or_none
 
     async def _decide_until_done(self) -> MemberIdentity | None:
-        started, mounts = self._loop.time(), self._mount_identities()
+        started, mounts = self._loop.time(), self._directory_inodes()
         while True:
             elapsed = self._loop.time() - started
             replies = await self._probe_all()
-            if self._adopt_operator_choice(replies):
+            if self._adopt_conflict_resolution(replies):
                 continue
             if not self._probe_targets.keys() <= {reply.urls for reply in replies}:
                 continue  # a member made contact during the probes
-            action = decision.decide_startup_action(self._local, self._config, replies, elapsed)
+            action = decision.decide_startup_action(
+                self._local_state, self._config, replies, elapsed
+            )
             while isinstance(action, Rejoin):
                 replies = await self._rejoin(replies, action.target)
-                action = decision.decide_startup_action(self._local, self._config, replies, elapsed)
+                action = decision.decide_startup_action(
+                    self._local_state, self._config, replies, elapsed
+                )
             if isinstance(action, AddMember):
                 action = await self._add_member(action.via, replies)
-            if self._mount_identities() != mounts:
+            if self._directory_inodes() != mounts:
                 self._log.warn("a volume was mounted or replaced; inspecting the data again")
                 raise RestartError
             match action:
@@ -165,15 +169,15 @@ class StartupProcedure:
                 case Refuse(reason):
                     raise BootstrapError(reason)
                 case MarkStale():
-                    self._local = replace(self._local, disk=DataDirState.STALE)
+                    self._local_state = replace(self._local_state, data_state=DataDirState.STALE)
                     continue
                 case Wait():
                     self._log_wait(action, replies)
                     await self._hooks.on_wait(action)
-            is_early = elapsed < _FAST_POLL_PERIOD_S and not self._config.join
+            is_early = elapsed < _FAST_POLL_DURATION_S and not self._config.join
             await asyncio.sleep(_FAST_POLL_INTERVAL_S if is_early else _SLOW_POLL_INTERVAL_S)
 
-    def _mount_identities(self) -> list[tuple[int, int] | None]:
+    def _directory_inodes(self) -> list[tuple[int, int] | None]:
         """Returns device and inode of the data and WAL directories, which a mount changes."""
         found: list[tuple[int, int] | None] = []
         for path in filter(None, (self._config.data_dir, self._config.wal_dir)):
@@ -188,7 +192,7 @@ class StartupProcedure:
 
     @property
     def _own_urls(self) -> PeerUrls:
-        return decision.own_peer_urls(self._local, self._config)
+        return decision.own_peer_urls(self._local_state, self._config)
 
     def _add_targets(self, targets: Iterable[PeerUrls]) -> None:
         for urls in targets:
@@ -199,7 +203,7 @@ class StartupProcedure:
         """Adds the peer URLs of a member that has contacted this starting process to the peers to
         probe. That member's cluster may expect this process to be one of its members.
         """
-        if self._local.disk not in (DataDirState.ACTIVE, DataDirState.SUPERSEDED):
+        if self._local_state.data_state not in (DataDirState.ACTIVE, DataDirState.SUPERSEDED):
             self._add_targets([sorted_peer_urls(urls)])
 
     async def _probe_all(self) -> list[ProbeResult]:
@@ -207,13 +211,19 @@ class StartupProcedure:
         peers list. Returns all results.
         """
         replies = list(await asyncio.gather(*map(self._probe, self._probe_targets)))
-        if self._local.disk in (DataDirState.EMPTY, DataDirState.QUARANTINED, DataDirState.ACTIVE):
+        if self._local_state.data_state in (
+            DataDirState.EMPTY,
+            DataDirState.QUARANTINED,
+            DataDirState.ACTIVE,
+        ):
             replies += await asyncio.gather(*(self._probe_join(u.text) for u in self._config.join))
         for reply in replies:
-            if (reply.slot is not None or self._config.join) and self._should_probe_members_of(
-                reply
-            ):
-                members = (each for each in reply.state.members if each != reply.slot)
+            if (
+                reply.listed_local_member is not None or self._config.join
+            ) and self._should_probe_members_of(reply):
+                members = (
+                    each for each in reply.state.members if each != reply.listed_local_member
+                )
                 self._add_targets(sorted_peer_urls(each.peerURLs) for each in members)
         probed = {reply.urls for reply in replies}
         replies += await asyncio.gather(
@@ -228,13 +238,13 @@ class StartupProcedure:
         A member whose data an operator has rejected contacts only the peer that the operator chose:
         its former peers would let it rejoin the rejected side.
         """
-        return self._local.disk is not DataDirState.SUPERSEDED and (
+        return self._local_state.data_state is not DataDirState.SUPERSEDED and (
             reply.comparison is not HistoryComparison.CONFLICTS
-            or not self._local.summary.cluster_id
+            or not self._local_state.summary.cluster_id
         )
 
     async def _probe(self, urls: PeerUrls) -> ProbeResult:
-        summary, disk = self._local.summary, self._local.disk
+        summary, disk = self._local_state.summary, self._local_state.data_state
         request = pb.ProbeRequest(
             position=encode_position(summary.position if summary.cluster_id else _EMPTY_POSITION),
             peer_urls=self._own_urls
@@ -243,36 +253,42 @@ class StartupProcedure:
             verify=disk in (DataDirState.STALE, DataDirState.CORRUPT),
         )
         ask = self._environment.call_peer
-        return self._with_slot(await probe(ask, urls, request, summary.cluster_id, summary.compare))
+        return self._with_listed_local_member(
+            await probe(ask, urls, request, summary.cluster_id, summary.compare)
+        )
 
     async def _probe_join(self, url: str) -> ProbeResult:
         """Probes a URL of `--join`, which is either a peer URL or a client URL."""
         reply = await self._probe((url,))
         if reply.outcome in (ProbeOutcome.UNREACHABLE, ProbeOutcome.TIMED_OUT):
-            return self._with_slot(await self._join_client.list_members(url))
+            return self._with_listed_local_member(await self._join_client.list_members(url))
         return reply
 
-    def _with_slot(self, reply: ProbeResult) -> ProbeResult:
-        slot = decision.find_slot(reply.state.members, self._own_urls)
+    def _with_listed_local_member(self, reply: ProbeResult) -> ProbeResult:
+        slot = decision.find_member_by_peer_urls(reply.state.members, self._own_urls)
         if slot is not None:
-            self._listed_by.add(reply.urls)
-        return replace(reply, slot=slot, had_slot=reply.urls in self._listed_by)
+            self._peers_that_listed_local_member.add(reply.urls)
+        return replace(
+            reply,
+            listed_local_member=slot,
+            ever_listed_local_member=reply.urls in self._peers_that_listed_local_member,
+        )
 
-    def _adopt_operator_choice(self, replies: Sequence[ProbeResult]) -> bool:
+    def _adopt_conflict_resolution(self, replies: Sequence[ProbeResult]) -> bool:
         """Checks whether a peer reports that an operator has rejected the local data with `rusd
         conflict resolve`. If so, sets the data's state to SUPERSEDED, probes only that peer from
         now on, and returns True.
         """
-        summary = self._local.summary
-        found = find_superseded(replies, summary.member_id, summary.compare)
-        if found is None or self._local.disk not in (
+        summary = self._local_state.summary
+        found = find_superseding_peer(replies, summary.member_id, summary.compare)
+        if found is None or self._local_state.data_state not in (
             DataDirState.RESTORED,
             DataDirState.STALE,
             DataDirState.CORRUPT,
         ):
             return False
         chosen, own = found
-        self._local = LocalState(DataDirState.SUPERSEDED, replace(summary, own_urls=own))
+        self._local_state = LocalState(DataDirState.SUPERSEDED, replace(summary, own_urls=own))
         self._probe_targets = {chosen.urls: None}
         return True
 
@@ -288,7 +304,7 @@ class StartupProcedure:
             token=self._rejoin_token,
             peer_urls=self._own_urls,
             incarnation=target.state.position.incarnation
-            if self._local.summary.cluster_id
+            if self._local_state.summary.cluster_id
             else b"",
         )
         try:
@@ -304,7 +320,9 @@ class StartupProcedure:
             DecodeError,
         ) as error:
             response = pb.RejoinResponse(code=pb.NO_RESPONSE, detail=str(error) or "timeout")
-        return [replace(each, rejoin=response) if each is target else each for each in replies]
+        return [
+            replace(each, rejoin_response=response) if each is target else each for each in replies
+        ]
 
     async def _add_member(
         self, via: ProbeResult, replies: Sequence[ProbeResult]
@@ -325,7 +343,7 @@ class StartupProcedure:
         self._log.warn(
             "moved the data directory to quarantine; rejoining the cluster as a learner",
             path=str(path),
-            reason=self._local.error or self._local.disk.name.lower(),
+            reason=self._local_state.error or self._local_state.data_state.name.lower(),
         )
 
     def _log_wait(self, wait: Wait, replies: Sequence[ProbeResult]) -> None:
@@ -340,7 +358,7 @@ class StartupProcedure:
     # Responding.
 
     @asynccontextmanager
-    async def _listening(self) -> AsyncIterator[None]:
+    async def _listen_for_peers(self) -> AsyncIterator[None]:
         peers = self._environment.create_peer_transport(
             0,
             self._environment.random.getrandbits(63) or 1,
@@ -355,7 +373,7 @@ class StartupProcedure:
             return self._rejoin_token
 
         peers.register_rpc_handler(PeerMethod.TOKEN, serve_token, public=True)
-        if self._local.disk is not DataDirState.ACTIVE:
+        if self._local_state.data_state is not DataDirState.ACTIVE:
             peers.register_rpc_handler(PeerMethod.PROBE, self._serve_probe, public=True)
         try:
             await self._hooks.listen(peers)
@@ -368,7 +386,7 @@ class StartupProcedure:
         with suppress(DecodeError):
             request.ParseFromString(body)
         self._on_contact(request.peer_urls)
-        disk, summary = self._local.disk, self._local.summary
+        disk, summary = self._local_state.data_state, self._local_state.summary
         state = pb.ProcessState(
             phase=_PHASE_BY_DISK_STATE.get(disk, pb.RETIRED), name=self._config.name
         )
@@ -382,8 +400,8 @@ class StartupProcedure:
 
 def _describe_probe_result(reply: ProbeResult) -> str:
     """Returns what a peer has replied, for the log."""
-    if reply.rejoin is not None:
-        return reply.rejoin.detail or pb.RejoinCode.Name(reply.rejoin.code)
+    if reply.rejoin_response is not None:
+        return reply.rejoin_response.detail or pb.RejoinCode.Name(reply.rejoin_response.code)
     if reply.phase is None:
         return reply.error
     if reply.is_running and reply.state.is_corrupt:

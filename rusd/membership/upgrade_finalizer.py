@@ -66,15 +66,15 @@ class UpgradeFinalizer:
         """
         self._data_dir, self.supported_level, self._delay_s = data_dir, supported_level, delay_s
         self._proposer, self._replica, self._peers = proposer, replica, peers
-        self._level, self._membership = level, membership
+        self._feature_level, self._membership = level, membership
         self._run_blocking, self._log = run_blocking, log
         self._loop = asyncio.get_running_loop()
-        self._ready_since: float | None = None
+        self._countdown_started_at: float | None = None
         """The event loop time at which the countdown to automatic finalization started; None if it
         is not running. It runs while this member is the leader and all members support a higher
         feature level.
         """
-        self._task: asyncio.Task[None] | None = None
+        self._finalize_task: asyncio.Task[None] | None = None
         self._periodic = PeriodicTask(
             _POLL_INTERVAL_S, self._poll_until_finalized, run_at_start=True
         )
@@ -86,39 +86,42 @@ class UpgradeFinalizer:
         automatically. Polling ends when the cluster is at the highest level that this version
         supports.
         """
-        if self._level.number < self.supported_level:
+        if self._feature_level.number < self.supported_level:
             self._periodic.start()
 
     def stop(self) -> None:
         """Disables automatic finalization, and cancels an attempt in progress."""
         self._periodic.stop()
         self._delay_s = 0.0
-        if self._task is not None:
-            self._task.cancel()
+        if self._finalize_task is not None:
+            self._finalize_task.cancel()
 
     @property
     def remaining_s(self) -> float | None:
         """Seconds until this member, as the leader, finalizes the upgrade; None if no countdown is
         running.
         """
-        if self._ready_since is None or not self._delay_s:
+        if self._countdown_started_at is None or not self._delay_s:
             return None
-        return max(0.0, self._ready_since + self._delay_s - self._loop.time())
+        return max(0.0, self._countdown_started_at + self._delay_s - self._loop.time())
 
     def _poll_until_finalized(self) -> None:
-        if self._level.number < self.supported_level:
+        if self._feature_level.number < self.supported_level:
             self._update_countdown()
         else:
-            self._ready_since = None
+            self._countdown_started_at = None
             self._periodic.stop()
 
     def _update_countdown(self) -> None:
-        if not self._replica.is_ready_leader or self._common_level() <= self._level.number:
-            self._ready_since = None
-        elif self._ready_since is None:
-            self._ready_since = self._loop.time()
-        elif self.remaining_s == 0 and (self._task is None or self._task.done()):
-            self._task = self._loop.create_task(self._try_finalize())
+        if (
+            not self._replica.is_ready_leader
+            or self._common_feature_level() <= self._feature_level.number
+        ):
+            self._countdown_started_at = None
+        elif self._countdown_started_at is None:
+            self._countdown_started_at = self._loop.time()
+        elif self.remaining_s == 0 and (self._finalize_task is None or self._finalize_task.done()):
+            self._finalize_task = self._loop.create_task(self._try_finalize())
 
     async def _try_finalize(self) -> None:
         try:
@@ -129,7 +132,7 @@ class UpgradeFinalizer:
     def _other_member_ids(self) -> list[int]:
         return [member for member in self._membership.members if member != self._replica.id]
 
-    def _common_level(self) -> int:
+    def _common_feature_level(self) -> int:
         """Returns the highest feature level that all members support; 0 while a member is
         unreachable.
         """
@@ -143,10 +146,10 @@ class UpgradeFinalizer:
 
         Raises FinalizationError.
         """
-        level = self._common_level()
+        level = self._common_feature_level()
         if not level:
             raise FinalizationError("not all members are reachable")
-        if level <= self._level.number:
+        if level <= self._feature_level.number:
             if level < self.supported_level:
                 members = self._membership.members
                 older = [
@@ -156,7 +159,7 @@ class UpgradeFinalizer:
                 ]
                 names = ", ".join(members[each].name for each in older)
                 raise FinalizationError(f"{names} must be upgraded first")
-            return self._level.number
+            return self._feature_level.number
         others = self._other_member_ids()
         body = bytes((level,))
         self._log.info("finalizing the upgrade", level=level)
@@ -178,7 +181,7 @@ class UpgradeFinalizer:
         status = await proposal.failure
         if status is not None:
             raise FinalizationError(f"the proposal to raise the feature level failed: {status}")
-        return self._level.number
+        return self._feature_level.number
 
     async def _prepare_data_dir(self, _member: int, body: bytes) -> bytes:
         """Serves the PREPARE peer RPC: durably raises the data directory's format version to the

@@ -165,10 +165,10 @@ class Member:
                 config.force_new_cluster and not forced_marker.exists()
             )
             local = inspect_data_dir(config, restart, environment.time())
-            if force and local.disk is DataDirState.RESTORED:
+            if force and local.data_state is DataDirState.RESTORED:
                 local = LocalState(DataDirState.ACTIVE)
             discovered_config = config
-            if local.disk in (DataDirState.EMPTY, DataDirState.QUARANTINED):
+            if local.data_state in (DataDirState.EMPTY, DataDirState.QUARANTINED):
                 discovered_config = await discover_initial_cluster(config, log)
                 if dial and config.discovery_srv and not config.peer_trusted_ca_file:
                     # As in etcd. Forged DNS records can name hosts with valid certificates, but
@@ -523,7 +523,7 @@ class Member:
             environment.call_peer,
             self.remediation_log,
             config.auto_rejoin,
-            monitor.is_invited,
+            monitor.may_join_after_resolution,
         )
         promoter = LearnerPromoter(
             membership_changer,
@@ -548,7 +548,7 @@ class Member:
             log,
         )
         self._identity_file = IdentityFile(
-            config, monitor.summary, environment.create_executor(1, "identity"), log
+            config, monitor.data_summary, environment.create_executor(1, "identity"), log
         )
         self.entry_applier.on_epoch.append(self._identity_file.update)
         replica.on_conf_change.append(self._identity_file.update)

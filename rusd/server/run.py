@@ -100,7 +100,7 @@ def _run_once(
     except Exception as error:
         next_restart = restart_request_for(error, None)
         if next_restart is None or (
-            next_restart.disk is not None and next_restart.disk is restart.disk
+            next_restart.data_state is not None and next_restart.data_state is restart.data_state
         ):
             raise
         return next_restart
@@ -177,7 +177,7 @@ async def _serve(
             reason = await stopped
             failed = isinstance(reason, Exception)
             if isinstance(reason, Exception):
-                reason = restart_request_for(reason, member.history_monitor.summary()) or 1
+                reason = restart_request_for(reason, member.history_monitor.data_summary()) or 1
             log.info("closing etcd server")
             if not isinstance(reason, RestartRequest):
                 _notify_systemd(STOPPING, log)
@@ -202,7 +202,7 @@ async def _serve_clients(
     doctor` get the reason.
     """
     ready = asyncio.create_task(member.wait_until_ready())
-    blocked = asyncio.create_task(member.history_monitor.blocked.wait())
+    blocked = asyncio.create_task(member.history_monitor.needs_operator.wait())
     try:
         await asyncio.wait((ready, blocked, stopped), return_when=asyncio.FIRST_COMPLETED)
         if stopped.done():

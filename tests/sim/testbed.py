@@ -383,7 +383,9 @@ def _describe(simulated: SimulatedMember) -> str:
         return f"waits: {simulated.startup_wait}"
     role = "learner" if member.membership.is_learner else member.raw_node.role.name.lower()
     state = (
-        "serves" if serves(simulated) else f"does not serve ({member.history_monitor.verdict.name})"
+        "serves"
+        if serves(simulated)
+        else f"does not serve ({member.history_monitor.conflict_verdict.name})"
     )
     return (
         f"{state} as {role} of {len(member.membership.voters)} voters at {member.raw_node.commit}"

@@ -257,7 +257,9 @@ def membership_families(monitor: HistoryMonitor, replica: Replica) -> list[Metri
         gauge(
             "rusd_history_conflict",
             "Whether this member knows of a member with a conflicting history (1) or not (0).",
-            lambda: monitor.verdict in (ConflictVerdict.PEER_CONFLICTS, ConflictVerdict.STOP),
+            lambda: (
+                monitor.conflict_verdict in (ConflictVerdict.PEER_CONFLICTS, ConflictVerdict.STOP)
+            ),
         ),
         gauge(
             "rusd_blocked",

@@ -15,7 +15,7 @@ from rusd.membership.conflicts import (
     may_resume,
     plan_resolution,
 )
-from rusd.membership.probe import HistoryComparison, ProbeResult, find_superseded
+from rusd.membership.probe import HistoryComparison, ProbeResult, find_superseding_peer
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.peer_pb2 import Position
 from rusd.pb.rpc_pb2 import Member
@@ -268,10 +268,10 @@ def test_resolution_forces_a_new_cluster_only_without_a_quorum() -> None:
 def test_choice_applies_only_to_the_member_and_history_that_it_names() -> None:
     entry = pb.Superseded(peer_urls=[url(3)], member_id=M3, position=Position(index=9))
     replies = [conflicting_peer(1, superseded=[entry])]
-    assert find_superseded(replies, M3, lambda _: Relation.CONTAINS)
-    assert not find_superseded(replies, M2, lambda _: Relation.CONTAINS)
-    assert not find_superseded(replies, M3, lambda _: Relation.CONFLICTS)
-    assert not find_superseded(replies, M3, lambda _: Relation.UNKNOWN)
+    assert find_superseding_peer(replies, M3, lambda _: Relation.CONTAINS)
+    assert not find_superseding_peer(replies, M2, lambda _: Relation.CONTAINS)
+    assert not find_superseding_peer(replies, M3, lambda _: Relation.CONFLICTS)
+    assert not find_superseding_peer(replies, M3, lambda _: Relation.UNKNOWN)
 
 
 def test_request_of_a_killed_command_expires(tmp_path: Path) -> None:

@@ -70,8 +70,8 @@ def running_peer(
         ProbeOutcome.RESPONDED,
         pb.ProcessState(phase=pb.RUNNING, members=members, **{"cluster_id": CLUSTER_ID, **state}),
         comparison,
-        slot=decision.find_slot(members, (url(3),)),
-        rejoin=None if code is None else pb.RejoinResponse(code=code, members=granted),
+        listed_local_member=decision.find_member_by_peer_urls(members, (url(3),)),
+        rejoin_response=None if code is None else pb.RejoinResponse(code=code, members=granted),
     )
 
 
@@ -198,7 +198,10 @@ DECISION_CASES = {
         EMPTY, [waiting_peer(1), waiting_peer(2), running_peer(7, cluster_id=1)], Bootstrap
     ),
     "alone, removed while waiting": DecisionCase(
-        EMPTY, [replace(running_peer(1, WITHOUT_M3), had_slot=True)], Rejoin, [ALONE_FLAG]
+        EMPTY,
+        [replace(running_peer(1, WITHOUT_M3), ever_listed_local_member=True)],
+        Rejoin,
+        [ALONE_FLAG],
     ),
     "contacted by later members of its cluster": DecisionCase(
         EMPTY, [unreachable_peer(1), unreachable_peer(2), running_peer(7)], Rejoin
@@ -401,7 +404,7 @@ DECISION_CASES = {
         text="no identity",
     ),
     "corrupt again": DecisionCase(
-        replace(CORRUPT, blocking_quarantine=Path("aside-1")),
+        replace(CORRUPT, previous_quarantine_dir=Path("aside-1")),
         [running_peer(1, is_verified=True)],
         Refuse,
         text="move aside-1 away",

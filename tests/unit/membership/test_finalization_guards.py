@@ -119,7 +119,7 @@ async def test_level_is_not_raised_if_a_member_is_added_meanwhile(tmp_path: Path
             return await call(to, method, body, timeout)
 
         with (
-            patch.object(leader.membership_changer, "_strict", False),
+            patch.object(leader.membership_changer, "_strict_reconfig_check", False),
             patch.object(leader.peers, "call", add_a_member_first),
             pytest.raises(FinalizationError),
         ):

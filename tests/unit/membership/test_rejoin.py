@@ -84,7 +84,7 @@ async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
 async def test_dead_learner_gives_its_slot_to_a_joining_member(tmp_path: Path) -> None:
     async with running_trio(tmp_path) as trio:
         changes = trio[1].membership_changer
-        changes._strict = False
+        changes._strict_reconfig_check = False
         dead = [
             (await changes.add_joining_learner([f"http://127.0.0.1:{port}"]))[0].ID
             for port in (1, 2)

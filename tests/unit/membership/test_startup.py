@@ -71,7 +71,7 @@ async def test_corrupt_data_is_identified_by_whatever_is_readable(
         lost, expected.index
     )
     if lost == "tables":
-        assert inspect_data_dir(config, RestartRequest(), 0).disk is DataDirState.CORRUPT, (
+        assert inspect_data_dir(config, RestartRequest(), 0).data_state is DataDirState.CORRUPT, (
             "it would start as a new member"
         )
 
@@ -98,16 +98,16 @@ async def test_wal_of_another_database_is_refused(
         async with running(tmp_path / name, f"--wal-dir={tmp_path / name}.wal") as member:
             await member.propose(RequestKind.PUT, PutRequest(key=name.encode()))
             configs.append(member.config)
-    assert inspect_data_dir(configs[0], RestartRequest(), 0).disk is DataDirState.ACTIVE
+    assert inspect_data_dir(configs[0], RestartRequest(), 0).data_state is DataDirState.ACTIVE
     with pytest.raises(BootstrapError, match="belongs to another database"):
         inspect_data_dir(configs[0]._replace(wal_dir=configs[1].wal_dir), RestartRequest(disk), 0)
 
 
 def test_directory_with_only_quarantined_data_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
     config = load([f"--data-dir={tmp_path}"], {})
-    assert inspect_data_dir(config, RestartRequest(), 0).disk is DataDirState.EMPTY
+    assert inspect_data_dir(config, RestartRequest(), 0).data_state is DataDirState.EMPTY
     move_to_quarantine(tmp_path, "", 0)
-    assert inspect_data_dir(config, RestartRequest(), 0).disk is DataDirState.QUARANTINED
+    assert inspect_data_dir(config, RestartRequest(), 0).data_state is DataDirState.QUARANTINED
 
 
 def test_only_corruption_leads_to_a_replacement() -> None:
