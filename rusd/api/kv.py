@@ -192,7 +192,7 @@ class KVService:
                     connection.defer(stream, retry)
                     continue
             except CorruptBackendError as error:
-                keyspace.on_corruption(error)
+                keyspace.report_corruption(error)
                 connection.fail(stream, errors.CORRUPT)
                 continue
             connection.reply(
@@ -237,7 +237,7 @@ class KVService:
 
         keyspace = self._keyspace
         run_incremental_read(
-            self._read_range(request), connection, stream, done, keyspace.on_corruption
+            self._read_range(request), connection, stream, done, keyspace.report_corruption
         )
 
     def _read_range(self, request: RangeRequest) -> ReadSteps:
@@ -332,7 +332,7 @@ class KVService:
         keyspace = self._keyspace
         read = self._with_header(read_only_txn(keyspace, plan))
         reply = partial(connection.reply, stream)
-        run_incremental_read(read, connection, stream, reply, keyspace.on_corruption)
+        run_incremental_read(read, connection, stream, reply, keyspace.report_corruption)
 
     def compact(self, calls: list[UnaryCall]) -> None:
         """Proposes Compact calls. With `physical`, the response waits for physical compaction."""
@@ -466,7 +466,7 @@ class _RangeStream:
             self._stream.finish(errors.status_of(error))
         except CorruptBackendError as error:
             self._chunks = None
-            self._keyspace.on_corruption(error)
+            self._keyspace.report_corruption(error)
             self._stream.finish(errors.CORRUPT)
         except Exception as unexpected:
             self._chunks = None

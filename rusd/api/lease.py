@@ -161,7 +161,7 @@ class LeaseService:
         attached keys of each lease. Otherwise fails the call.
         """
         check = self.authorizer.check_lease_read(identity_of(connection), keys)
-        run_incremental_read(check, connection, stream, respond, self._keyspace.on_corruption)
+        run_incremental_read(check, connection, stream, respond, self._keyspace.report_corruption)
 
     def list_leases(self, calls: list[UnaryCall]) -> None:
         """Serves LeaseLeases calls with a linearizable list of all lease IDs."""
@@ -184,7 +184,7 @@ class LeaseService:
 
         def respond(_: None) -> None:
             run_incremental_read(
-                _encode_lease_list(ids), connection, stream, reply, self._keyspace.on_corruption
+                _encode_lease_list(ids), connection, stream, reply, self._keyspace.report_corruption
             )
 
         if self.auth_store.enabled:

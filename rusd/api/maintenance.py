@@ -184,7 +184,7 @@ class MaintenanceService:
             client.reply(tag, self._header() + respond(result).SerializeToString())
 
         return partial(
-            run_incremental_read, hash_steps, client, tag, done, self._keyspace.on_corruption
+            run_incremental_read, hash_steps, client, tag, done, self._keyspace.report_corruption
         )
 
     def defragment(self, calls: list[UnaryCall]) -> None:
@@ -219,7 +219,7 @@ def _hash_response(result: HashResult) -> rpc.HashResponse:
 def _hash_kv_response(result: HashResult) -> rpc.HashKVResponse:
     return rpc.HashKVResponse(
         hash=result.hash,
-        compact_revision=result.compacted,
+        compact_revision=result.compacted_revision,
         hash_revision=result.revision,
     )
 

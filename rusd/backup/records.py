@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.encoding import REVISION, varint_at
+from rusd.mvcc.encoding import REVISION_STRUCT, varint_at
 from rusd.pb.kv_pb2 import KeyValue
 
 KeyValueFields = tuple[int, int, int]
@@ -101,7 +101,7 @@ class RecordBatch(NamedTuple):
 
     def _check_revisions(self, kvs: list[KeyValue]) -> None:
         for row, is_tombstone, value, kv in zip(*self, kvs, strict=True):
-            main, _ = REVISION.unpack(row)
+            main, _ = REVISION_STRUCT.unpack(row)
             if value and not is_tombstone and kv.mod_revision != main:
                 raise SchemaError(
                     f"bucket key: revision {format_revision(row)} has mod_revision "
@@ -124,4 +124,4 @@ LONG_KEY_BYTES: Final = 128
 
 def format_revision(row: bytes) -> str:
     """Formats a 12-byte revision as `main/sub`, for error messages."""
-    return "/".join(map(str, REVISION.unpack(row)))
+    return "/".join(map(str, REVISION_STRUCT.unpack(row)))

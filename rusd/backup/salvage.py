@@ -40,10 +40,10 @@ from rusd.mvcc.backend import (
 )
 from rusd.mvcc.encoding import (
     DELETE_EVENT_TAG,
-    META,
-    META_SIZE,
+    KEY_META_BYTES,
+    KEY_META_STRUCT,
     NO_REVISION,
-    REVISION,
+    REVISION_STRUCT,
     U64,
     encode_kv,
     escape_key,
@@ -192,11 +192,11 @@ class _SalvagedDatabase:
         self._tables, self._report = tables, report
         self.lost_values: dict[bytes, bytes] = {}
         """Maps each key whose value was unreadable to its encoded revision, version and lease
-        (`META`). The key has an empty placeholder value until `finish`.
+        (`KEY_META_STRUCT`). The key has an empty placeholder value until `finish`.
         """
         self._unverified_latest: dict[bytes, bytes] = {}
         """Maps each key whose row in the `latest` table may be outdated, because newer data was
-        unreadable, to that row's revision, version and lease (`META`). These rows are not copied.
+        unreadable, to that row's revision, version and lease (`KEY_META_STRUCT`). These rows are not copied.
         """
         self._state_reader, self._latest_reader, self._events_reader, self._history_reader = (
             readers
@@ -225,7 +225,7 @@ class _SalvagedDatabase:
     ) -> Iterator[tuple[bytes, bytes]]:
         for key, value, is_verified in reader.rows(advance):
             if value is not None and reader is self._latest_reader and not is_verified:
-                self._unverified_latest[key] = value[:META_SIZE]
+                self._unverified_latest[key] = value[:KEY_META_BYTES]
             elif value is not None:
                 yield key, value
 
@@ -272,15 +272,17 @@ class _SalvagedDatabase:
             for gap in self._events_reader.gaps
         ]
         losses.append(f"the history: the snapshot is compacted at revision {revision}")
-        live = {row[: REVISION.size] for _, row in scan(tables.latest, b"", None)}
+        live = {row[: REVISION_STRUCT.size] for _, row in scan(tables.latest, b"", None)}
         old = (
             (position, None)
             for position, _ in scan(tables.events, b"", None)
             if position not in live
         )
         self._write(tables.events_family, old)
-        small = (row for _, row in scan(tables.latest, b"", None) if len(row) > META_SIZE)
-        events = ((row[: REVISION.size], NO_REVISION + row[META_SIZE:]) for row in small)
+        small = (row for _, row in scan(tables.latest, b"", None) if len(row) > KEY_META_BYTES)
+        events = (
+            (row[: REVISION_STRUCT.size], NO_REVISION + row[KEY_META_BYTES:]) for row in small
+        )
         self._write(tables.events_family, events)
         self._write(
             None,
@@ -315,14 +317,14 @@ class _SalvagedDatabase:
         )
         newest: dict[bytes, tuple[bytes, bool]] = {}
         for position, row in tombstone_blocks.scan_events(
-            tables.events, b"", REVISION.pack(metadata.revision + 1, 0)
+            tables.events, b"", REVISION_STRUCT.pack(metadata.revision + 1, 0)
         ):
-            key = event_key(row[REVISION.size :])
+            key = event_key(row[REVISION_STRUCT.size :])
             if self._latest_reader.is_unverified(key):
-                newest[key] = position, row[REVISION.size] != DELETE_EVENT_TAG
+                newest[key] = position, row[REVISION_STRUCT.size] != DELETE_EVENT_TAG
         for key in sorted(newest.keys() | self._unverified_latest.keys()):
             position, is_put = newest.get(key, (NO_REVISION, False))
-            indexed = self._unverified_latest.get(key, NO_REVISION)[: REVISION.size]
+            indexed = self._unverified_latest.get(key, NO_REVISION)[: REVISION_STRUCT.size]
             if (indexed > position and self._events_reader.has_gap(indexed, indexed)) or (
                 is_put
                 and self._may_be_replaced(key, position, metadata.compacted_revision, large_deletes)
@@ -333,7 +335,7 @@ class _SalvagedDatabase:
                     "is unreadable"
                 )
             elif is_put:
-                item = (get(tables.events, position) or b"")[REVISION.size :]
+                item = (get(tables.events, position) or b"")[REVISION_STRUCT.size :]
                 kv = decode_kv(item)
                 # A restored key may name a lease that is gone. It then has none.
                 name = Lessor.row_name(kv.lease)
@@ -341,7 +343,9 @@ class _SalvagedDatabase:
                     name
                 )
                 lease = 0 if is_gone else kv.lease
-                meta = META.pack(*REVISION.unpack(position), kv.create_revision, kv.version, lease)
+                meta = KEY_META_STRUCT.pack(
+                    *REVISION_STRUCT.unpack(position), kv.create_revision, kv.version, lease
+                )
                 yield key, meta + item
         if self._events_reader.gaps:
             losses += [
@@ -384,9 +388,12 @@ class _SalvagedDatabase:
         only in an unreadable event, and records the key in `lost_values`.
         """
         for key, row in scan(self._tables.latest, b"", None):
-            if len(row) == META_SIZE and get(self._tables.events, row[: REVISION.size]) is None:
+            if (
+                len(row) == KEY_META_BYTES
+                and get(self._tables.events, row[: REVISION_STRUCT.size]) is None
+            ):
                 self.lost_values[key] = row
-                mod, _, create, version, lease = META.unpack(row)
+                mod, _, create, version, lease = KEY_META_STRUCT.unpack(row)
                 yield key, row + encode_kv(key, create, mod, version, b"", lease)
 
     def _repair_auth(self) -> None:
@@ -420,7 +427,7 @@ class _SalvagedDatabase:
         tables, losses, lessor = self._tables, self._report.losses, Lessor(lambda: 0.0)
         if self._state_reader.has_gap(ROW_PREFIX, ROW_PREFIX + b"\xff" * 8):
             losses.append("leases without keys may be missing, and revoked leases may be back")
-        used = {META.unpack_from(row)[4] for _, row in scan(tables.latest, b"", None)}
+        used = {KEY_META_STRUCT.unpack_from(row)[4] for _, row in scan(tables.latest, b"", None)}
         for lease in sorted(used - {0}):
             if get(tables.state, lessor.row_name(lease)) is None:
                 lessor.grant(lease, _REPLACEMENT_LEASE_TTL_S, 0)

@@ -128,7 +128,7 @@ def _reads_lost_value(
     else:
         return False
     return any(
-        start <= key and (end == b"\0" or key < end) and keyspace.content.index.get(key) == meta
+        start <= key and (end == b"\0" or key < end) and keyspace.state.index.get(key) == meta
         for key, meta in lost.items()
     )
 

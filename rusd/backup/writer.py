@@ -12,7 +12,7 @@ from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, US
 from rusd.backup import schema
 from rusd.backup.bbolt import BucketItems, Buckets, measure, write
 from rusd.mvcc.backend import Backend, scan_prefix
-from rusd.mvcc.encoding import DELETE_EVENT_TAG, REVISION, U64, event_key, varint
+from rusd.mvcc.encoding import DELETE_EVENT_TAG, REVISION_STRUCT, U64, event_key, varint
 from rusd.mvcc.metadata import StoreMetadata, read_store_metadata
 from rusd.mvcc.tombstone_blocks import scan_events
 from rusd.pb.lease_pb2 import Lease
@@ -63,7 +63,7 @@ def _buckets(tables: Backend, membership: Membership) -> Buckets:
 def _key_bucket(tables: Backend, last_revision: int) -> Iterator[tuple[bytes, bytes]]:
     """Yields the `key` bucket: all events up to `last_revision`, in revision order."""
     main_end = 8
-    for row, value in scan_events(tables.events, b"", REVISION.pack(last_revision + 1, 0)):
+    for row, value in scan_events(tables.events, b"", REVISION_STRUCT.pack(last_revision + 1, 0)):
         revision = row[:main_end] + b"_\0\0\0\0" + row[main_end:]
         is_tombstone, record = event_to_record(value)
         yield (revision + schema.TOMBSTONE if is_tombstone else revision), record

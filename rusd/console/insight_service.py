@@ -134,7 +134,7 @@ class InsightService:
             header = self._headers.encode(self._keyspace.revision)
             caller.reply(tag, header + response.SerializeToString())
 
-        run_incremental_read(steps, caller, tag, reply, self._keyspace.on_corruption)
+        run_incremental_read(steps, caller, tag, reply, self._keyspace.report_corruption)
 
     def _run_linearizable(
         self, caller: UnaryClient, tag: int, steps: Generator[None, None, Message]

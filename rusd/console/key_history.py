@@ -8,9 +8,9 @@ from typing import Final, NamedTuple
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import get, get_from_snapshot, require_from_snapshot, scan_reverse
 from rusd.mvcc.encoding import (
-    META_SIZE,
+    KEY_META_BYTES,
     NO_REVISION,
-    REVISION,
+    REVISION_STRUCT,
     U64,
     delete_event,
     escape_key,
@@ -54,7 +54,7 @@ def read_key_history(
 
     The generator yields between batches of reads. Compacted revisions are omitted.
     """
-    content = keyspace.content
+    content = keyspace.state
     tables, current_revision, compacted = (
         content.backend,
         content.revision,
@@ -64,18 +64,18 @@ def read_key_history(
     events, start = tables.events.snapshot(), escape_key(key)
     replaced = scan_reverse(tables.history, start, start + U64.pack(before_revision - 1))
     live = content.index.get(key)
-    newest = [] if live is None else [(live[: REVISION.size], _NOT_REPLACED)]
+    newest = [] if live is None else [(live[: REVISION_STRUCT.size], _NOT_REPLACED)]
     deleted = yield from _range_deleted_event_rows(content, key)
     page: list[bytes] = []
     size = newer_revision = 0
     for row, replaced_at in merge(newest, _replaced_event_rows(replaced), deleted, reverse=True):
-        main = REVISION.unpack(row)[0]
+        main = REVISION_STRUCT.unpack(row)[0]
         # A large range delete in progress may have written rows for a future revision.
         if main >= before_revision or replaced_at > current_revision:
             continue
         if replaced_at != _NOT_REPLACED and replaced_at <= compacted:
             break
-        row_events = [require_from_snapshot(events, row)[REVISION.size :]]
+        row_events = [require_from_snapshot(events, row)[REVISION_STRUCT.size :]]
         if (
             replaced_at != _NOT_REPLACED
             and replaced_at != newer_revision
@@ -118,7 +118,9 @@ def _range_deleted_event_rows(
             )  # just removed by a compaction
             index = bisect_left(keys, key)
             if keys[index : index + 1] == [key]:
-                rows.append((metas[index * META_SIZE :][: REVISION.size], block.revision))
+                rows.append(
+                    (metas[index * KEY_META_BYTES :][: REVISION_STRUCT.size], block.revision)
+                )
             yield
     return rows
 
@@ -160,14 +162,15 @@ def diff_revisions(
         older_row = since_older.get(key, NO_REVISION)
         # For keys unchanged since the newer revision, the snapshot has the row.
         newer_row = (
-            since_newer.get(key) or (get_from_snapshot(latest, key) or NO_REVISION)[: REVISION.size]
+            since_newer.get(key)
+            or (get_from_snapshot(latest, key) or NO_REVISION)[: REVISION_STRUCT.size]
         )
         if older_row == newer_row:
             continue
         items = [
             None
             if each == NO_REVISION
-            else decode_kv(require_from_snapshot(events, each)[REVISION.size :])
+            else decode_kv(require_from_snapshot(events, each)[REVISION_STRUCT.size :])
             for each in (older_row, newer_row)
         ]
         if _same_value_and_lease(*items):

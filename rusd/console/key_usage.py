@@ -15,9 +15,9 @@ from typing import Final, NamedTuple
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import Backend, get, get_many, scan
 from rusd.mvcc.encoding import (
-    META_SIZE,
+    KEY_META_BYTES,
     NO_REVISION,
-    REVISION,
+    REVISION_STRUCT,
     history_range,
     range_end,
     unescape_key,
@@ -133,10 +133,10 @@ def compute_usage(
     """
     start, end = prefix_range(grouping.prefix)
     by_prefix: defaultdict[bytes, PrefixUsage] = defaultdict(PrefixUsage)
-    tables, blocks = keyspace.backend, list(keyspace.content.tombstone_blocks)
+    tables, blocks = keyspace.backend, list(keyspace.state.tombstone_blocks)
     # The iterator reads a snapshot of the history table.
     history = scan(tables.history, *history_range(start, end))
-    step = -(-keyspace.content.count(start, end) // _MAX_SAMPLED_KEYS)
+    step = -(-keyspace.state.count(start, end) // _MAX_SAMPLED_KEYS)
     while chunk := list(islice(keyspace.live_keys(start, end), _ROWS_PER_CHUNK)):
         start = chunk[-1] + b"\0"
         offset = random_below(min(step, len(chunk)))
@@ -172,11 +172,11 @@ def compute_usage(
         first = bisect_left(keys, grouping.prefix)
         keys = keys[first : None if end is None else bisect_left(keys, end)]
         meta_offsets = [
-            first * META_SIZE + META_SIZE * offset
+            first * KEY_META_BYTES + KEY_META_BYTES * offset
             for offset in range(0, len(keys), _TOMBSTONE_STRIDE)
         ]
         sizes = yield from _event_sizes(
-            tables, [metas[offset : offset + REVISION.size] for offset in meta_offsets]
+            tables, [metas[offset : offset + REVISION_STRUCT.size] for offset in meta_offsets]
         )
         for group, first, last in grouping.split_runs(keys):
             _add_old_revisions(
@@ -209,10 +209,11 @@ def _live_key_sizes(tables: Backend, keys: list[bytes]) -> Generator[None, None,
         metas = [
             row or b"" for row in get_many(tables.latest, keys[first : first + _READS_PER_YIELD])
         ]
-        large = [row[: REVISION.size] for row in metas if len(row) == META_SIZE]
+        large = [row[: REVISION_STRUCT.size] for row in metas if len(row) == KEY_META_BYTES]
         events = iter((yield from _event_sizes(tables, large)))
         sizes += [
-            next(events) if len(row) == META_SIZE else max(0, len(row) - META_SIZE) for row in metas
+            next(events) if len(row) == KEY_META_BYTES else max(0, len(row) - KEY_META_BYTES)
+            for row in metas
         ]
         yield
     return sizes
@@ -225,7 +226,7 @@ def _event_sizes(tables: Backend, events: list[bytes]) -> Generator[None, None, 
     sizes: list[int] = []
     for first in range(0, len(events), _READS_PER_YIELD):
         values = get_many(tables.events, events[first : first + _READS_PER_YIELD])
-        sizes += [len(event or NO_REVISION) - REVISION.size for event in values]
+        sizes += [len(event or NO_REVISION) - REVISION_STRUCT.size for event in values]
         yield
     return sizes
 

@@ -17,7 +17,7 @@ class Compactor:
     """Runs physical compaction: after each Compact request, deletes the compacted revisions from
     the backend in batches, with a pause between them.
 
-    If it reads corrupt data, it reports that to `Keyspace.on_corruption` and is suspended until
+    If it reads corrupt data, it reports that to `Keyspace.report_corruption` and is suspended until
     `restart`. The member keeps running, because its exit could cost the cluster its quorum.
     """
 
@@ -111,7 +111,7 @@ class Compactor:
         except CorruptBackendError as error:
             self._remaining_batches, self._corruption_error = None, str(error)
             self._log.warn("suspended compaction: the data is corrupt", error=str(error))
-            self._keyspace.on_corruption(error)
+            self._keyspace.report_corruption(error)
             self._notify_waiters()
             return
         except Exception as error:

@@ -134,7 +134,7 @@ class CorruptionChecker:
         try:
             await compare()
         except CorruptBackendError as error:
-            self._keyspace.on_corruption(error)
+            self._keyspace.report_corruption(error)
         except KeyspaceError as error:
             self._log.warn("failed to run the corruption check", error=error)
 
@@ -199,7 +199,7 @@ class CorruptionChecker:
             await self._reads.confirm()
             return _HASH_RESPONSE.pack(*await self._local_hash(revision))
         except CorruptBackendError as error:
-            self._keyspace.on_corruption(error)
+            self._keyspace.report_corruption(error)
             raise PeerCallError(str(error)) from None
         except (struct.error, KeyspaceError, DivergedError, *UNCONFIRMED_READ_ERRORS) as error:
             raise PeerCallError(str(error) or type(error).__name__) from None

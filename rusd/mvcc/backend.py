@@ -159,10 +159,10 @@ def _checked_scan(
     cursor.seek(start if last is None else last[0])
     if last is not None and cursor.valid():
         cursor.next()
-    _check_status(cursor)
+    _raise_if_cursor_failed(cursor)
 
 
-def _check_status(cursor: RdictIter) -> None:
+def _raise_if_cursor_failed(cursor: RdictIter) -> None:
     """Raises `CorruptBackendError` if a cursor is invalid because of corruption."""
     if not cursor.valid():
         try:
@@ -195,7 +195,7 @@ def _iterate_forward(cursor: RdictIter, end: bytes) -> Iterator[tuple[bytes, byt
     while cursor.valid() and (key := cursor.key()) < end:
         yield key, cursor.value()
         cursor.next()
-    _check_status(cursor)
+    _raise_if_cursor_failed(cursor)
 
 
 def scan_reverse(table: Rdict, start: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
@@ -213,7 +213,7 @@ def _iterate_backward(cursor: RdictIter, start: bytes) -> Iterator[tuple[bytes, 
     while cursor.valid() and (key := cursor.key()) >= start:
         yield key, cursor.value()
         cursor.prev()
-    _check_status(cursor)
+    _raise_if_cursor_failed(cursor)
 
 
 def scan_values(
@@ -228,11 +228,11 @@ def scan_values(
     counter = count(1)
     # Counting with itertools is free, unlike running Python code for each value.
     return chain(
-        compress(found, counter), _check_count(counter, expected_count, table, start, options)
+        compress(found, counter), _check_row_count(counter, expected_count, table, start, options)
     )
 
 
-def _check_count(
+def _check_row_count(
     counter: "count[int]", expected_count: int, table: Rdict, start: bytes, options: ReadOptions
 ) -> Iterator[bytes]:
     """Raises `CorruptBackendError` if a finished scan returned fewer than `expected_count` values.
@@ -246,7 +246,7 @@ def _check_count(
         cursor.seek(start)
         while cursor.valid():
             cursor.next()
-        _check_status(cursor)
+        _raise_if_cursor_failed(cursor)
         raise CorruptBackendError(
             f"a table has only {actual_count} rows for {expected_count} indexed keys"
         )

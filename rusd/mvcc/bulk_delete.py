@@ -13,7 +13,7 @@ from typing import Final, TypeVar
 
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import new_batch
-from rusd.mvcc.encoding import META_SIZE
+from rusd.mvcc.encoding import KEY_META_BYTES
 from rusd.mvcc.sorted_keys import merge_sorted_runs
 from rusd.mvcc.state import KeyspaceState
 
@@ -58,12 +58,12 @@ class BulkDelete:
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
-        self.spans: list[tuple[bytes, bytes]] = []
+        self.contiguous_ranges: list[tuple[bytes, bytes]] = []
         """The first and last key of each contiguous range of keys to delete.
 
         No surviving key lies inside such a range, so one RocksDB range deletion removes it.
         """
-        self._last_span_end = -1
+        self._last_range_end_index = -1
         """The index, in the sorted list of all keys, just past the last contiguous range added to
         `contiguous_ranges`.
 
@@ -93,9 +93,9 @@ class BulkDelete:
         if last - first > len(keys):
             self.scattered_keys += keys
             return
-        start = self.spans.pop()[0] if self._last_span_end == first else keys[0]
-        self.spans.append((start, keys[-1]))
-        self._last_span_end = last
+        start = self.contiguous_ranges.pop()[0] if self._last_range_end_index == first else keys[0]
+        self.contiguous_ranges.append((start, keys[-1]))
+        self._last_range_end_index = last
 
     def record_leases(self, keys: list[bytes], metas: bytes) -> None:
         """Groups `keys` by lease ID in `keys_by_lease`, so that the delete can detach them from
@@ -103,17 +103,18 @@ class BulkDelete:
 
         `metas` is the concatenation of the keys' fixed-size metadata records.
         """
-        lease = metas[META_SIZE - 8 : META_SIZE]
+        lease = metas[KEY_META_BYTES - 8 : KEY_META_BYTES]
         # Usually all keys have the same lease, or none. Comparing byte columns detects that
         # cheaply.
         if all(
-            metas[META_SIZE - 8 + offset :: META_SIZE] == lease[offset : offset + 1] * len(keys)
+            metas[KEY_META_BYTES - 8 + offset :: KEY_META_BYTES]
+            == lease[offset : offset + 1] * len(keys)
             for offset in range(8)
         ):
             if lease != _NO_LEASE:
                 self.keys_by_lease.setdefault(lease, []).extend(keys)
             return
-        for key, end in zip(keys, count(META_SIZE, META_SIZE), strict=False):
+        for key, end in zip(keys, count(KEY_META_BYTES, KEY_META_BYTES), strict=False):
             if metas[end - 8 : end] != _NO_LEASE:
                 self.keys_by_lease.setdefault(metas[end - 8 : end], []).append(key)
 
@@ -124,17 +125,23 @@ class BulkDelete:
         deleted individually instead.
         """
         if keys_put_in_txn:
-            self.keys_put_in_txn, self.spans, self.scattered_keys = keys_put_in_txn, [], self.keys
+            self.keys_put_in_txn, self.contiguous_ranges, self.scattered_keys = (
+                keys_put_in_txn,
+                [],
+                self.keys,
+            )
 
 
-def stage_tombstones(content: KeyspaceState, keys: Iterable[bytes], sub: int) -> Steps[BulkDelete]:
+def stage_tombstones(
+    keyspace_state: KeyspaceState, keys: Iterable[bytes], sub: int
+) -> Steps[BulkDelete]:
     """Prepares a bulk delete: incrementally writes the tombstones of `keys` at the next revision,
     which readers cannot see yet.
 
     `keys` must exist and be sorted. They stay readable until `Keyspace.bulk_delete` is called with
     the result. `sub` is the number of earlier changes in the same transaction.
     """
-    index, live, backend = content.index, content.keys, content.backend
+    index, live, backend = keyspace_state.index, keyspace_state.keys, keyspace_state.backend
     deletion = BulkDelete()
     remaining = iter(keys)
     while step := list(islice(remaining, _KEYS_PER_STEP)):
@@ -152,7 +159,7 @@ def stage_tombstones(content: KeyspaceState, keys: Iterable[bytes], sub: int) ->
             metas = b"".join(index.metas(block_keys))
             sub += len(block_keys)
             handle = tombstone_blocks.add_block(
-                batch, backend, content.revision + 1, sub - 1, block_keys, metas
+                batch, backend, keyspace_state.revision + 1, sub - 1, block_keys, metas
             )
             deletion.tombstone_blocks.append(handle)
             deletion.record_leases(block_keys, metas)
@@ -161,26 +168,26 @@ def stage_tombstones(content: KeyspaceState, keys: Iterable[bytes], sub: int) ->
     return deletion
 
 
-def discard_staged_tombstones(content: KeyspaceState) -> None:
+def discard_staged_tombstones(keyspace_state: KeyspaceState) -> None:
     """Removes the tombstones that a failed bulk delete has written ahead of the current
     revision.
     """
-    backend = content.backend
+    backend = keyspace_state.backend
     written = tombstone_blocks.read_handles(backend.state)
     batch = new_batch()
-    for handle in written[tombstone_blocks.count_up_to(written, content.revision) :]:
+    for handle in written[tombstone_blocks.count_up_to(written, keyspace_state.revision) :]:
         batch.delete(handle.row, backend.events_family)
         tombstone_blocks.delete_handle(batch, handle)
     backend.write(batch)
 
 
-def sort_live_keys(content: KeyspaceState, keys: set[bytes]) -> Steps[Iterable[bytes]]:
+def sort_live_keys(keyspace_state: KeyspaceState, keys: set[bytes]) -> Steps[Iterable[bytes]]:
     """Returns a large set of existing keys in sorted order, yielding to the event loop while it
     sorts.
     """
-    if len(keys) * _MIN_SPARSENESS_TO_SORT > len(content):
+    if len(keys) * _SORT_VS_FILTER_SIZE_RATIO > len(keyspace_state):
         # Filtering the sorted list of all live keys takes a tenth of the time of sorting.
-        return filter(keys.__contains__, content.keys)
+        return filter(keys.__contains__, keyspace_state.keys)
     remaining = iter(keys)
     runs: deque[list[bytes]] = deque()
     while run := sorted(islice(remaining, _KEYS_PER_STEP)):
@@ -189,7 +196,7 @@ def sort_live_keys(content: KeyspaceState, keys: set[bytes]) -> Steps[Iterable[b
     return (yield from merge_sorted_runs(runs))
 
 
-_MIN_SPARSENESS_TO_SORT: Final = 20
+_SORT_VS_FILTER_SIZE_RATIO: Final = 20
 """Chooses how `sort_live_keys` orders a set of keys.
 
 It sorts the set if the keyspace has at least this many times as many keys. Otherwise it is faster

@@ -11,7 +11,7 @@ from itertools import islice
 from typing import Final
 
 from rusd.mvcc.backend import new_batch
-from rusd.mvcc.encoding import DELETE_EVENT_TAG, NO_REVISION, REVISION, escape_key, event_key
+from rusd.mvcc.encoding import DELETE_EVENT_TAG, NO_REVISION, REVISION_STRUCT, escape_key, event_key
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.tombstone_blocks import scan_events
 
@@ -35,10 +35,10 @@ def compact_physically(keyspace: Keyspace, max_events: int = EVENTS_PER_STEP) ->
     backend = keyspace.backend
     target_revision = keyspace.compacted_revision
     row, end = (
-        REVISION.pack(max(0, keyspace.physically_compacted_revision), 0),
-        REVISION.pack(target_revision + 1, 0),
+        REVISION_STRUCT.pack(max(0, keyspace.physically_compacted_revision), 0),
+        REVISION_STRUCT.pack(target_revision + 1, 0),
     )
-    last = REVISION.pack(target_revision, 0)
+    last = REVISION_STRUCT.pack(target_revision, 0)
     while True:
         events, remaining_bytes = [], _MAX_STEP_BYTES
         for event in islice(scan_events(backend.events, row, end), max_events):

@@ -22,20 +22,20 @@ their own: see `tombstone_blocks`.
 import struct
 from typing import Final
 
-META: Final = struct.Struct(">QIQQq")
+KEY_META_STRUCT: Final = struct.Struct(">QIQQq")
 """A key's metadata record: mod revision, sub-revision, create revision, version and lease ID.
 
 The first 12 bytes are the row key of the key's newest event in the events table.
 """
 
-META_SIZE: Final = META.size
+KEY_META_BYTES: Final = KEY_META_STRUCT.size
 LARGE_KV_BYTES: Final = 1024
 """Encoded KeyValues of this size or more are not copied into the latest table.
 
 Smaller ones are stored twice, to save a second lookup (4 us). Copies of larger ones, such as
 Kubernetes objects, made up half of a member's disk writes and delayed WAL fsyncs.
 """
-REVISION: Final = struct.Struct(">QI")
+REVISION_STRUCT: Final = struct.Struct(">QI")
 """The row key format of the events table: main revision (8 bytes) and sub-revision (4 bytes)."""
 
 NO_LEASE: Final = bytes(8)

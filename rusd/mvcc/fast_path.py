@@ -85,7 +85,7 @@ class CompareAndPut:
 
     def apply(self, keyspace: Keyspace) -> WriteResult:
         """Applies the transaction. Raises `LeaseNotFoundError` without changing anything."""
-        content = keyspace.content
+        content = keyspace.state
         counters = keyspace.counters
         counters.txns += 1
         row = content.index.get(self.compare_key)
@@ -102,7 +102,7 @@ class CompareAndPut:
         counters.ranges += 1
         encoded_kv = content.get(self.failure_read_key)
         body = b"" if encoded_kv is None else encoded_kv + b"\x20\x01"
-        return content.revision, b"".join(encode_response_op(RANGE, keyspace.inner_header(), body))
+        return content.revision, b"".join(encode_response_op(RANGE, keyspace.txn_op_header(), body))
 
 
 _PUT_RESPONSE_PREFIXES: Final = [
@@ -121,25 +121,25 @@ class MultiPut:
     It gives the same result as the general path (`TxnPlan`), and is twice as fast.
     """
 
-    __slots__ = ("requests",)
+    __slots__ = ("puts",)
 
     has_puts: Final = True
 
     def __init__(self, requests: list[tuple[bytes, bytes, int]]) -> None:
-        self.requests = requests
+        self.puts = requests
         """Key, value and lease ID of each put."""
 
     def required_permissions(self) -> list[RequiredPermission]:
         """Returns the permissions that the transaction requires, like
         `TxnPlan.required_permissions`.
         """
-        return [(True, key, b"", lease) for key, _, lease in self.requests]
+        return [(True, key, b"", lease) for key, _, lease in self.puts]
 
     def apply(self, keyspace: Keyspace) -> WriteResult:
         """Applies all puts as one revision. Raises `LeaseNotFoundError` without changing
         anything.
         """
-        requests, leases = self.requests, keyspace.leases
+        requests, leases = self.puts, keyspace.leases
         counters = keyspace.counters
         counters.txns += 1
         for _, _, lease in requests:
@@ -148,7 +148,7 @@ class MultiPut:
         counters.puts += len(requests)
         for key, value, lease in requests:
             keyspace.put(key, value, lease)
-        put_response = b"".join(encode_response_op(PUT, keyspace.inner_header(), b""))
+        put_response = b"".join(encode_response_op(PUT, keyspace.txn_op_header(), b""))
         return keyspace.end_txn(), b"\x10\x01" + put_response * len(requests)
 
 

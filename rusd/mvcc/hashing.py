@@ -14,7 +14,7 @@ from zlib import crc32
 from rocksdict import Snapshot
 
 from rusd.mvcc.backend import require_from_snapshot, scan
-from rusd.mvcc.encoding import META_SIZE, NO_REVISION, REVISION
+from rusd.mvcc.encoding import KEY_META_BYTES, NO_REVISION, REVISION_STRUCT
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import check_revision
 from rusd.mvcc.tombstone_blocks import scan_events
@@ -35,7 +35,7 @@ class HashResult(NamedTuple):
 
     hash: int
     revision: int
-    compacted: int
+    compacted_revision: int
 
 
 def hash_keys(keyspace: Keyspace, revision: int) -> Generator[None, None, HashResult]:
@@ -46,7 +46,7 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Generator[None, None, HashRe
     """
     revision, compacted = _resolve_revision(keyspace, revision)
     # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
-    end, now = (REVISION.pack(each + 1, 0) for each in (revision, keyspace.revision))
+    end, now = (REVISION_STRUCT.pack(each + 1, 0) for each in (revision, keyspace.revision))
     backend = keyspace.backend
     # All three see the backend as of now, regardless of later writes and physical compaction.
     latest, later_events = scan(backend.latest, b"", None), scan_events(backend.events, end, now)
@@ -85,13 +85,13 @@ def _unchanged_kvs(
     KeyValue, so that the caller can still count the work.
     """
     for _, value in latest:
-        row = value[: REVISION.size]
+        row = value[: REVISION_STRUCT.size]
         if row >= end:
             yield row, b""
-        elif len(value) > META_SIZE:
-            yield row, memoryview(value)[META_SIZE:]
+        elif len(value) > KEY_META_BYTES:
+            yield row, memoryview(value)[KEY_META_BYTES:]
         else:
-            yield row, memoryview(require_from_snapshot(events, row))[REVISION.size :]
+            yield row, memoryview(require_from_snapshot(events, row))[REVISION_STRUCT.size :]
 
 
 def _replaced_kvs(
@@ -104,11 +104,13 @@ def _replaced_kvs(
     from before `end` yields an empty KeyValue, so that the caller can still count the work.
     """
     for _, value in later_events:
-        row = value[: REVISION.size]
+        row = value[: REVISION_STRUCT.size]
         is_found = NO_REVISION != row < end
         yield (
             row,
-            memoryview(require_from_snapshot(events, row))[REVISION.size :] if is_found else b"",
+            memoryview(require_from_snapshot(events, row))[REVISION_STRUCT.size :]
+            if is_found
+            else b"",
         )
 
 
@@ -119,10 +121,10 @@ def hash_history(keyspace: Keyspace, revision: int) -> Generator[None, None, Has
     first step. Raises `CompactedError` or `FutureRevisionError`.
     """
     revision, compacted = _resolve_revision(keyspace, revision)
-    events = scan_events(keyspace.backend.events, b"", REVISION.pack(revision + 1, 0))
+    events = scan_events(keyspace.backend.events, b"", REVISION_STRUCT.pack(revision + 1, 0))
     checksum, remaining_bytes = crc32(compacted.to_bytes(8, "big", signed=True)), _BYTES_PER_STEP
     for row, value in events:
-        checksum = crc32(memoryview(value)[REVISION.size :], crc32(row, checksum))
+        checksum = crc32(memoryview(value)[REVISION_STRUCT.size :], crc32(row, checksum))
         remaining_bytes -= len(value) + _ROW_COST_BYTES
         if remaining_bytes < 0:
             remaining_bytes = _BYTES_PER_STEP

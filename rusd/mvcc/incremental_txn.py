@@ -62,10 +62,10 @@ def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult
     For a delete of many keys, it instead raises `IncrementalApplyRequiredError`, which carries a
     generator that applies the delete in steps.
     """
-    key_count = count_keys_in(keyspace.content, request)
+    key_count = count_keys_in(keyspace.state, request)
     if (
         key_count
-        and key_count + len(keyspace.content.pending.changed_keys) > INCREMENTAL_THRESHOLD_KEYS
+        and key_count + len(keyspace.state.pending.changed_keys) > INCREMENTAL_THRESHOLD_KEYS
     ):
         raise IncrementalApplyRequiredError(_delete_incrementally(keyspace, request))
     return txn.delete_range(keyspace, request)
@@ -73,28 +73,28 @@ def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult
 
 def _delete_incrementally(keyspace: Keyspace, request: DeleteRangeRequest) -> Steps[WriteResult]:
     yield None
-    if count_keys_in(keyspace.content, request) <= INCREMENTAL_THRESHOLD_KEYS:
+    if count_keys_in(keyspace.state, request) <= INCREMENTAL_THRESHOLD_KEYS:
         return txn.delete_range(keyspace, request)
-    keys = txn.keys_in(keyspace.content, request)
+    keys = txn.keys_in(keyspace.state, request)
     deletion, body = yield from _stage_delete(keyspace, request, keys, [], 0)
     keyspace.bulk_delete(deletion)
     return keyspace.end_txn(), body
 
 
-def apply(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
+def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
     """Applies a transaction, and returns its revision and response body.
 
     If it covers many keys or reads at an explicit revision, this instead raises
     `IncrementalApplyRequiredError`, which carries a generator that applies it in steps. Raises
     `TooManyKeysError` beyond `_MAX_TXN_KEYS`.
     """
-    content = keyspace.content
-    key_count = _total_keys(content, plan.range_requests)
+    keyspace_state = keyspace.state
+    key_count = _total_keys(keyspace_state, plan.multi_key_requests)
     if key_count > _MAX_TXN_KEYS:
         raise TooManyKeysError
     if (
         plan.reads_at_revision
-        or key_count + len(content.pending.changed_keys) > INCREMENTAL_THRESHOLD_KEYS
+        or key_count + len(keyspace_state.pending.changed_keys) > INCREMENTAL_THRESHOLD_KEYS
     ):
         raise IncrementalApplyRequiredError(_apply_incrementally(keyspace, plan))
     return txn.txn(keyspace, plan)
@@ -103,10 +103,10 @@ def apply(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
 def _apply_incrementally(keyspace: Keyspace, plan: TxnPlan) -> Steps[WriteResult]:
     yield None
     keyspace.counters.txns += 1
-    branch = yield from _choose_branch(keyspace.content, plan)
+    branch = yield from _choose_branch(keyspace.state, plan)
     txn.check_branch(keyspace, branch)
-    yield from _prepare(keyspace, branch)
-    body = txn.execute(keyspace, branch)
+    yield from _prepare_slow_operations(keyspace, branch)
+    body = txn.execute_branch(keyspace, branch)
     return keyspace.end_txn(), body
 
 
@@ -115,48 +115,48 @@ def has_large_compares(keyspace: Keyspace, plan: TxnPlan) -> bool:
 
     Such a transaction must be applied like a write, so that no key changes between its steps.
     """
-    return _total_keys(keyspace.content, plan.compares) > INCREMENTAL_THRESHOLD_KEYS
+    return _total_keys(keyspace.state, plan.compares) > INCREMENTAL_THRESHOLD_KEYS
 
 
-def _total_keys(content: KeyspaceState, requests: Iterable[txn.KeyRangeMessage]) -> int:
+def _total_keys(keyspace_state: KeyspaceState, requests: Iterable[txn.KeyRangeMessage]) -> int:
     """Returns the total number of live keys in the ranges of `requests`."""
-    return sum(count_keys_in(content, request) for request in requests)
+    return sum(count_keys_in(keyspace_state, request) for request in requests)
 
 
-def _choose_branch(content: KeyspaceState, plan: TxnPlan) -> Steps[TxnBranch]:
+def _choose_branch(keyspace_state: KeyspaceState, plan: TxnPlan) -> Steps[TxnBranch]:
     """Evaluates the compares incrementally, and returns a copy of the chosen branch."""
     succeeded = True
     for compare in plan.compares:
-        if not (yield from _evaluate_compare(content, compare)):
+        if not (yield from _evaluate_compare(keyspace_state, compare)):
             succeeded = False
             break
     operations: list[TxnOp] = []
     for kind, request in plan.success if succeeded else plan.failure:
-        chosen = (yield from _choose_branch(content, request)) if kind == TXN else request
+        chosen = (yield from _choose_branch(keyspace_state, request)) if kind == TXN else request
         operations.append((kind, chosen))
     return TxnBranch(succeeded, operations)
 
 
-def _evaluate_compare(content: KeyspaceState, compare: Compare) -> Steps[bool]:
-    keys = txn.keys_in(content, compare)
+def _evaluate_compare(keyspace_state: KeyspaceState, compare: Compare) -> Steps[bool]:
+    keys = txn.keys_in(keyspace_state, compare)
     for offset in range(0, len(keys), _KEYS_PER_STEP):
         if not all(
-            txn.evaluate_compare_for_key(content, compare, key)
+            txn.evaluate_compare_for_key(keyspace_state, compare, key)
             for key in keys[offset : offset + _KEYS_PER_STEP]
         ):
             return False
         yield None
-    return bool(keys) or txn.evaluate_compare(content, compare)
+    return bool(keys) or txn.evaluate_compare(keyspace_state, compare)
 
 
-def _prepare(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
+def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
     """Does the slow work of a transaction's large ranges and deletes ahead of time, yielding to the
     event loop.
 
     Each such operation in `branch` is replaced with a `PreparedOp` that completes it. Nothing
     becomes visible to readers yet.
     """
-    content = keyspace.content
+    keyspace_state = keyspace.state
     # The keys that the operations so far put, and those that they delete.
     put_keys: set[bytes] = set()
     deleted: set[bytes] = set()
@@ -170,7 +170,7 @@ def _prepare(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
             changes += 1
         elif kind == DELETE_RANGE:
             deletes.append(request)
-            keys = txn.keys_in(content, request)
+            keys = txn.keys_in(keyspace_state, request)
             keys_put_in_txn = sorted(key for key in put_keys if _contains_key(request, key))
             if put_keys or deleted:
                 keys = [key for key in keys if key not in put_keys and key not in deleted]
@@ -181,7 +181,7 @@ def _prepare(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
             put_keys.difference_update(keys_put_in_txn)
             deleted.update(keys, keys_put_in_txn)
         else:
-            key_count = count_keys_in(content, request)
+            key_count = count_keys_in(keyspace_state, request)
             if (
                 request.revision <= 0
                 and key_count > _MAX_UNPREPARED_KEYS
@@ -190,7 +190,7 @@ def _prepare(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
                 reread_keys += key_count
                 if reread_keys > _MAX_REREAD_KEYS:
                     raise TooManyKeysError
-                prefetched = yield from _prefetch_range(content, request, put_keys)
+                prefetched = yield from _prefetch_range(keyspace_state, request, put_keys)
                 finish = partial(_read_modified_range, keyspace, request, prefetched)
             elif request.revision > 0 or key_count > _MAX_UNPREPARED_KEYS:
                 finish = partial(bytes, (yield from read_range(keyspace, request)))
@@ -232,18 +232,18 @@ def _contains_key(request: RangeRequest | DeleteRangeRequest, key: bytes) -> boo
 
 
 def _prefetch_range(
-    content: KeyspaceState, request: RangeRequest, put_keys: set[bytes]
+    keyspace_state: KeyspaceState, request: RangeRequest, put_keys: set[bytes]
 ) -> Steps[dict[bytes, bytes]]:
     """Reads a range ahead of its transaction's execution, and returns the encoded KeyValues by key.
 
     It omits `put_keys`, which the transaction overwrites before it reads the range.
     """
     encoded_kvs: dict[bytes, bytes] = {}
-    keys = txn.keys_in(content, request)
+    keys = txn.keys_in(keyspace_state, request)
     size = 0
     for offset in range(0, len(keys), _KEYS_PER_STEP):
         for key in keys[offset : offset + _KEYS_PER_STEP]:
-            encoded_kv = content.get(key)
+            encoded_kv = keyspace_state.get(key)
             assert encoded_kv is not None
             size += len(encoded_kv)
             if key not in put_keys:
@@ -274,19 +274,20 @@ def _stage_delete(
     `keys_put_in_txn`. `earlier_changes` is the number of changes that precede the delete in its
     transaction.
     """
-    content = keyspace.content
+    keyspace_state = keyspace.state
     keyspace.counters.deletes += len(keys)
     parts = [b"\x10" + varint(len(keys) + len(keys_put_in_txn))]
     if request.prev_kv:
         size = 0
         for offset in range(0, len(keys), _KEYS_PER_STEP):
             encoded_kvs = b"".join(
-                txn.encode_prev_kv(content, key) for key in keys[offset : offset + _KEYS_PER_STEP]
+                txn.encode_prev_kv(keyspace_state, key)
+                for key in keys[offset : offset + _KEYS_PER_STEP]
             )
             size = txn.add_response_size(size, encoded_kvs)
             parts.append(encoded_kvs)
             yield None
-    deletion = yield from stage_tombstones(content, keys, earlier_changes)
+    deletion = yield from stage_tombstones(keyspace_state, keys, earlier_changes)
     deletion.add_keys_put_in_txn(keys_put_in_txn)
     return deletion, b"".join(parts)
 
@@ -297,7 +298,7 @@ def _finish_delete(
     keyspace.bulk_delete(deletion)
     if request.prev_kv:
         body = b"".join(
-            (body, *(txn.encode_prev_kv(keyspace.content, key) for key in deletion.keys_put_in_txn))
+            (body, *(txn.encode_prev_kv(keyspace.state, key) for key in deletion.keys_put_in_txn))
         )
     for key in deletion.keys_put_in_txn:
         keyspace.delete(key)

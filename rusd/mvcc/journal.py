@@ -39,8 +39,8 @@ _JOURNALED_PREFIXES: Final = (b"lease/", b"auth/", b"writer/", COMPACTED_ROW)
 revision authors and the compacted revision.
 """
 _MARK_SUFFIX: Final = b"\xff"
-_MARK: Final = Struct(">QI")
-_CHANGE_KEY: Final = Struct(">QQ")
+_MARK_VALUE_STRUCT: Final = Struct(">QI")
+_CHANGE_KEY_STRUCT: Final = Struct(">QQ")
 
 
 class JournalMark(NamedTuple):
@@ -96,7 +96,7 @@ class Journal:
         Rows that a restore from backup does not need are ignored.
         """
         if name.startswith(_JOURNALED_PREFIXES):
-            key = JOURNAL_PREFIX + _CHANGE_KEY.pack(index, next_revision) + name
+            key = JOURNAL_PREFIX + _CHANGE_KEY_STRUCT.pack(index, next_revision) + name
             batch.put(key, b"" if row is None else b"\x01" + row)
 
     def mark_entry(self, batch: WriteBatch, index: int, revision: int, data: bytes) -> None:
@@ -106,15 +106,20 @@ class Journal:
         Periodically deletes old journal rows.
         """
         self._checksum = google_crc32c.extend(self._checksum, data)
-        batch.put(_first_key(index) + _MARK_SUFFIX, _MARK.pack(revision, self._checksum))
+        batch.put(
+            _entry_key_prefix(index) + _MARK_SUFFIX,
+            _MARK_VALUE_STRUCT.pack(revision, self._checksum),
+        )
         if index % _TRUNCATION_STEP_ENTRIES == 0 and index > _RETAINED_ENTRIES:
             end = index - _RETAINED_ENTRIES
-            batch.delete_range(_first_key(max(0, end - _TRUNCATION_STEP_ENTRIES)), _first_key(end))
+            batch.delete_range(
+                _entry_key_prefix(max(0, end - _TRUNCATION_STEP_ENTRIES)), _entry_key_prefix(end)
+            )
 
 
 def delete_journal(batch: WriteBatch) -> None:
     """Deletes all journal rows."""
-    batch.delete_range(JOURNAL_PREFIX, _first_key(2**64 - 1))
+    batch.delete_range(JOURNAL_PREFIX, _entry_key_prefix(2**64 - 1))
 
 
 def mark_at(state: Rdict, index: int) -> JournalMark | None:
@@ -123,10 +128,10 @@ def mark_at(state: Rdict, index: int) -> JournalMark | None:
 
     Raises `CorruptBackendError`.
     """
-    row = get(state, _first_key(index) + _MARK_SUFFIX)
+    row = get(state, _entry_key_prefix(index) + _MARK_SUFFIX)
     if row is None:
         return None
-    revision, checksum = _MARK.unpack(row)
+    revision, checksum = _MARK_VALUE_STRUCT.unpack(row)
     return JournalMark(index, revision, checksum)
 
 
@@ -136,17 +141,22 @@ def read_journal(state: Rdict, after: int, last: int) -> Iterator[JournalMark | 
 
     Later writes are not seen. The iterator raises `CorruptBackendError` if a row is unreadable.
     """
-    return map(_decode, scan_without_snapshot(state, _first_key(after + 1), _first_key(last + 1)))
+    return map(
+        _decode_record,
+        scan_without_snapshot(state, _entry_key_prefix(after + 1), _entry_key_prefix(last + 1)),
+    )
 
 
-def _first_key(index: int) -> bytes:
+def _entry_key_prefix(index: int) -> bytes:
     return JOURNAL_PREFIX + U64.pack(index)
 
 
-def _decode(row: tuple[bytes, bytes]) -> JournalMark | StateChange:
+def _decode_record(row: tuple[bytes, bytes]) -> JournalMark | StateChange:
     key, value = row[0][len(JOURNAL_PREFIX) :], row[1]
     if key[U64.size :] == _MARK_SUFFIX:
-        revision, checksum = _MARK.unpack(value)
+        revision, checksum = _MARK_VALUE_STRUCT.unpack(value)
         return JournalMark(U64.unpack_from(key)[0], revision, checksum)
-    index, next_revision = _CHANGE_KEY.unpack_from(key)
-    return StateChange(index, next_revision, key[_CHANGE_KEY.size :], value[1:] if value else None)
+    index, next_revision = _CHANGE_KEY_STRUCT.unpack_from(key)
+    return StateChange(
+        index, next_revision, key[_CHANGE_KEY_STRUCT.size :], value[1:] if value else None
+    )

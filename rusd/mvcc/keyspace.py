@@ -18,11 +18,11 @@ from rusd.mvcc.backend import Backend, CorruptBackendError
 from rusd.mvcc.bulk_delete import BulkDelete
 from rusd.mvcc.change_capture import ChangeCapture
 from rusd.mvcc.encoding import (
+    KEY_META_STRUCT,
     LARGE_KV_BYTES,
-    META,
     NO_LEASE,
     NO_REVISION,
-    REVISION,
+    REVISION_STRUCT,
     U64,
     delete_event,
     escape_key,
@@ -59,7 +59,10 @@ class StoredChanges:
         self._backend, self._revision = backend, revision
 
     def __iter__(self) -> Iterator[KeyChange]:
-        bounds = REVISION.pack(self._revision, 0), REVISION.pack(self._revision + 1, 0)
+        bounds = (
+            REVISION_STRUCT.pack(self._revision, 0),
+            REVISION_STRUCT.pack(self._revision + 1, 0),
+        )
         for _, value in tombstone_blocks.scan_events(self._backend.events, *bounds):
             event = value[12:]
             yield event_key(event), event, value[:12]
@@ -110,7 +113,7 @@ class Keyspace:
         cache_bytes: int = 128 << 20,
         now: Callable[[], float] = monotonic,
     ) -> None:
-        self.content = KeyspaceState(backend, cache_bytes, leases.attach)
+        self.state = KeyspaceState(backend, cache_bytes, leases.attach)
         """The backend, key index and caches.
 
         Installing a snapshot replaces this object, which happens only between two log entries.
@@ -138,7 +141,7 @@ class Keyspace:
         """
         self._corruption_listeners.append(listener)
 
-    def on_corruption(self, error: CorruptBackendError) -> None:
+    def report_corruption(self, error: CorruptBackendError) -> None:
         """Reports to the listeners that a read has failed because the backend is corrupt."""
         for listener in self._corruption_listeners:
             listener(error)
@@ -157,71 +160,71 @@ class Keyspace:
 
         Reads in progress finish on the old state.
         """
-        assert self.content.pending.batch.is_empty(), "an entry is being applied"
-        self.content, other.content = other.content, self.content
+        assert self.state.pending.batch.is_empty(), "an entry is being applied"
+        self.state, other.state = other.state, self.state
 
     @property
     def backend(self) -> Backend:
-        return self.content.backend
+        return self.state.backend
 
     @property
     def revision(self) -> int:
         """The current revision."""
-        return self.content.revision
+        return self.state.revision
 
     @property
     def compacted_revision(self) -> int:
         """The revision of the last compaction, or `NEVER_COMPACTED`."""
-        return self.content.compacted_revision
+        return self.state.compacted_revision
 
     @property
     def physically_compacted_revision(self) -> int:
         """The last compacted revision whose physical compaction has finished."""
-        return self.content.physically_compacted_revision
+        return self.state.physically_compacted_revision
 
     @property
     def consistent_index(self) -> ConsistentIndex:
         """How much of the Raft log has been applied to this keyspace."""
-        return self.content.consistent_index
+        return self.state.consistent_index
 
     def get(self, key: bytes) -> bytes | None:
         """Returns a key's encoded KeyValue, or None if it is not live. Raises
         `CorruptBackendError`.
         """
-        return self.content.get(key)
+        return self.state.get(key)
 
     def live_keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterates over the live keys in [start, end) in order. An `end` of None is unbounded."""
-        return self.content.live_keys(start, end)
+        return self.state.live_keys(start, end)
 
-    def inner_header(self) -> bytes:
+    def txn_op_header(self) -> bytes:
         """Returns the serialized `header` field for the response to one operation of a transaction.
 
         The header contains only the revision.
         """
-        pending = self.content.pending
-        packed = pending.revision_varint if pending.sub_revision else varint(self.content.revision)
+        pending = self.state.pending
+        packed = pending.revision_varint if pending.sub_revision else varint(self.state.revision)
         return b"\x0a" + varint(len(packed) + 1) + b"\x18" + packed
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Writes a key in the current transaction. `lease` must be 0 or an existing lease ID."""
-        content = self.content
-        pending, backend = content.pending, content.backend
+        state = self.state
+        pending, backend = state.pending, state.backend
         pending.changed_keys.append(key)
         main, mod = pending.revision_bytes, pending.revision_varint
         event_row = main + u32(pending.sub_revision)
         put = pending.put
-        shard = content.index.shard(key)
+        shard = state.index.shard(key)
         old = shard.get(key)
         if old is None:
             create, create_varint, version, replaced = main, mod, 1, NO_REVISION
-            content.insert(key)
+            state.insert_sorted_key(key)
         else:
             create, create_varint = old[12:20], varint(u64_at(old, 12))
             version, replaced = u64_at(old, 20) + 1, old[:12]
             put(escape_key(key) + old[:8], main + old[8:12], backend.history_family)
             if not old.endswith(NO_LEASE):
-                self.leases.detach(META.unpack(old)[4], key)
+                self.leases.detach(KEY_META_STRUCT.unpack(old)[4], key)
         value_head = b"\x2a" + varint(len(value)) if value else b""
         lease_field, lease_bytes = b"", NO_LEASE
         if lease:
@@ -229,7 +232,7 @@ class Keyspace:
             lease_bytes = lease.to_bytes(8, "big", signed=True)
             self.leases.attach(lease, key)
         # When compiled, a format of only %b just copies its parts. A join would allocate a view per
-        # part, and `META.pack` an object per number.
+        # part, and `KEY_META_STRUCT.pack` an object per number.
         meta = b"%b%b%b%b" % (event_row, create, u64(version), lease_bytes)
         head = b"\x0a%b%b\x10%b\x18%b\x20%b%b" % (
             varint(len(key)),
@@ -246,11 +249,11 @@ class Keyspace:
             put(key, meta + encoded_kv, backend.latest_family)
         else:
             put(key, meta, backend.latest_family)
-            content.has_large_values = True
+            state.has_large_values = True
         event = replaced + encoded_kv
         put(event_row, event, backend.events_family)
-        content.young_cache[key] = encoded_kv
-        content.young_cache_bytes += len(encoded_kv)
+        state.young_cache[key] = encoded_kv
+        state.young_cache_bytes += len(encoded_kv)
         pending.sub_revision += 1
         if self.has_watchers:
             pending.changes.append((key, encoded_kv, replaced))
@@ -259,17 +262,17 @@ class Keyspace:
 
     def delete(self, key: bytes) -> None:
         """Deletes a live key in the current transaction."""
-        content = self.content
-        pending, backend = content.pending, content.backend
+        state = self.state
+        pending, backend = state.pending, state.backend
         pending.changed_keys.append(key)
-        old = content.index.shard(key).pop(key)
-        content.keys.remove(key)
-        content.young_cache.pop(key, None)
-        content.old_cache.pop(key, None)
-        lease = META.unpack(old)[4]
+        old = state.index.shard(key).pop(key)
+        state.keys.remove(key)
+        state.young_cache.pop(key, None)
+        state.old_cache.pop(key, None)
+        lease = KEY_META_STRUCT.unpack(old)[4]
         if lease:
             self.leases.detach(lease, key)
-        revision = REVISION.pack(pending.revision, pending.sub_revision)
+        revision = REVISION_STRUCT.pack(pending.revision, pending.sub_revision)
         event = delete_event(key, pending.revision)
         batch = pending.batch
         batch.delete(key, backend.latest_family)
@@ -286,33 +289,33 @@ class Keyspace:
         """Deletes many keys in the current transaction. `deletion` comes from `stage_tombstones`,
         which has already written their tombstones.
         """
-        content, keys = self.content, deletion.keys
-        pending, live, latest = content.pending, content.keys, content.backend.latest_family
+        state, keys = self.state, deletion.keys
+        pending, live, latest = state.pending, state.keys, state.backend.latest_family
         pending.changed_keys += keys
         pending.has_bulk_delete = True
-        content.index.remove_all(keys)
-        for first, last in deletion.spans:
+        state.index.remove_all(keys)
+        for first, last in deletion.contiguous_ranges:
             pending.batch.delete_range(first, last + b"\0", latest)
             live.remove_slice(live.bisect_left(first), live.bisect_right(last))
         for key in deletion.scattered_keys:
             pending.batch.delete(key, latest)
         if len(deletion.scattered_keys) * _REMOVE_TO_REBUILD_COST_RATIO > len(live):
-            content.keys = SortedKeys(filterfalse(set(deletion.scattered_keys).__contains__, live))
+            state.keys = SortedKeys(filterfalse(set(deletion.scattered_keys).__contains__, live))
         else:
             deque(map(live.remove, deletion.scattered_keys), maxlen=0)
         if pending.sub_revision:
             # Values that this transaction has put are not in the backend yet, so they must stay
             # cached.
-            for cache in (content.young_cache, content.old_cache):
+            for cache in (state.young_cache, state.old_cache):
                 deque(map(cache.pop, keys, repeat(None)), maxlen=0)
         else:
-            content.young_cache, content.old_cache, content.young_cache_bytes = {}, {}, 0
+            state.young_cache, state.old_cache, state.young_cache_bytes = {}, {}, 0
         for lease, attached in deletion.keys_by_lease.items():
             self.leases.detach_all(int.from_bytes(lease, "big", signed=True), attached)
-        content.tombstone_blocks += deletion.tombstone_blocks
+        state.tombstone_blocks += deletion.tombstone_blocks
         if self.change_capture is not None:
             self.change_capture.add_tombstone_blocks(
-                deletion.tombstone_blocks, content.backend.events.snapshot()
+                deletion.tombstone_blocks, state.backend.events.snapshot()
             )
         pending.sub_revision += len(keys)
 
@@ -320,37 +323,37 @@ class Keyspace:
         """Ends the current transaction and returns the revision, which is new if anything
         changed.
         """
-        content = self.content
-        pending = content.pending
+        state = self.state
+        pending = state.pending
         if pending.sub_revision:
-            revision = content.revision = pending.revision
+            revision = state.revision = pending.revision
             if pending.has_bulk_delete:
                 if self.has_watchers:
-                    stored = StoredChanges(content.backend, revision)
+                    stored = StoredChanges(state.backend, revision)
                     self.undelivered_txns.append((revision, stored))
             elif pending.changes:
                 self.undelivered_txns.append((revision, pending.changes))
             pending.begin_txn(revision + 1)
-        return content.revision
+        return state.revision
 
     def compact(self, revision: int) -> None:
         """Makes reads below `revision` fail from now on. Physical compaction follows later."""
-        self.content.compacted_revision = revision
-        self.set_state(COMPACTED_ROW, U64.pack(revision))
+        self.state.compacted_revision = revision
+        self.set_state_row(COMPACTED_ROW, U64.pack(revision))
 
     def finish_physical_compaction(self, batch: WriteBatch, revision: int) -> None:
         """Writes the last batch of a physical compaction, atomically with the record that it
         finished.
         """
-        content = self.content
+        state = self.state
         batch.put(PHYSICALLY_COMPACTED_ROW, U64.pack(revision))
         # Only reads at older revisions need the handles of these tombstone blocks.
-        obsolete_count = tombstone_blocks.count_up_to(content.tombstone_blocks, revision)
-        for handle in content.tombstone_blocks[:obsolete_count]:
+        obsolete_count = tombstone_blocks.count_up_to(state.tombstone_blocks, revision)
+        for handle in state.tombstone_blocks[:obsolete_count]:
             tombstone_blocks.delete_handle(batch, handle)
-        content.backend.write(batch)
-        del content.tombstone_blocks[:obsolete_count]
-        content.physically_compacted_revision = revision
+        state.backend.write(batch)
+        del state.tombstone_blocks[:obsolete_count]
+        state.physically_compacted_revision = revision
 
     def set_durable_log_position(self, position: DurableLogPosition | None) -> None:
         """Records the last log entry that is fsynced to this member's WAL, before the member
@@ -358,17 +361,17 @@ class Keyspace:
 
         None means that every applied entry is fsynced.
         """
-        self.content.durable_log_position = position
+        self.state.durable_log_position = position
         if position is None:
-            self.set_state(DURABLE_LOG_POSITION_ROW, None)
+            self.set_state_row(DURABLE_LOG_POSITION_ROW, None)
 
-    def set_state(self, name: bytes, row: bytes | None) -> None:
+    def set_state_row(self, name: bytes, row: bytes | None) -> None:
         """Sets the row `name` in the state table, which holds leases, users and other data outside
         the keyspace.
 
         A `row` of None deletes it. The change reaches RocksDB with the next `write`.
         """
-        batch = self.content.pending.batch
+        batch = self.state.pending.batch
         if self.journal is not None:
             self.journal.add_change(
                 batch, self.consistent_index.position + 1, self.revision + 1, name, row
@@ -382,29 +385,29 @@ class Keyspace:
         """Writes the pending batch to RocksDB, atomically with the revision and the consistent
         index.
         """
-        content = self.content
-        pending = content.pending
+        state = self.state
+        pending = state.pending
         batch = pending.batch
-        batch.put(REVISION_ROW, U64.pack(content.revision))
-        batch.put(CONSISTENT_INDEX_ROW, CONSISTENT_INDEX_STRUCT.pack(*content.consistent_index))
-        if content.durable_log_position is not None:
+        batch.put(REVISION_ROW, U64.pack(state.revision))
+        batch.put(CONSISTENT_INDEX_ROW, CONSISTENT_INDEX_STRUCT.pack(*state.consistent_index))
+        if state.durable_log_position is not None:
             batch.put(
                 DURABLE_LOG_POSITION_ROW,
-                DURABLE_LOG_POSITION_STRUCT.pack(*content.durable_log_position),
+                DURABLE_LOG_POSITION_STRUCT.pack(*state.durable_log_position),
             )
-        content.backend.write(batch)
-        if content.keys_only_cache:
-            content.evict_changed_from_keys_only_cache()
+        state.backend.write(batch)
+        if state.keys_only_cache:
+            state.evict_changed_from_keys_only_cache()
         pending.clear()
         if self.change_capture is not None:
             self.change_capture.commit()
         self.leases.commit()
-        content.rotate_cache()
+        state.rotate_cache()
 
     def rollback(self) -> None:
         """Discards all changes since the last `write`."""
-        self.content.rollback()
-        revision = self.content.revision
+        self.state.rollback()
+        revision = self.state.revision
         self.undelivered_txns = [each for each in self.undelivered_txns if each[0] <= revision]
         self.leases.rollback()
         if self.change_capture is not None:

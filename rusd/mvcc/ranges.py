@@ -32,7 +32,7 @@ _KEYS_PER_STEP: Final = 1000
 work.
 """
 
-_CHUNK_BYTES: Final = 512 << 10
+_STREAM_CHUNK_BYTES: Final = 512 << 10
 """The target size of one RangeStream message. A message ends with the first KeyValue that exceeds
 it.
 """
@@ -72,7 +72,7 @@ def stream_range(keyspace: Keyspace, request: RangeRequest) -> Generator[bytes, 
     if view is None:
         return b""
     if request.count_only:
-        return _encode_totals(more=False, view=view)
+        return _encode_more_and_count(more=False, view=view)
     encoded_kvs: Iterator[bytes]
     if request.sort_target == RangeRequest.KEY:
         encoded_kvs = view.keys_only_kvs() if request.keys_only else view.encoded_kvs()
@@ -80,17 +80,17 @@ def stream_range(keyspace: Keyspace, request: RangeRequest) -> Generator[bytes, 
         if more:
             encoded_kvs = islice(encoded_kvs, request.limit)
     else:
-        selected, more = yield from _yield_empty_chunks(_select(request, view, keyspace.now))
+        selected, more = yield from _yield_empty_chunks(_select_kvs(request, view, keyspace.now))
         encoded_kvs = iter(selected)
     chunk: list[bytes] = []
     size = 0
     for encoded_kv in encoded_kvs:
-        if size > _CHUNK_BYTES or len(chunk) == _KEYS_PER_STEP:
+        if size > _STREAM_CHUNK_BYTES or len(chunk) == _KEYS_PER_STEP:
             yield b"".join(chunk)
             chunk, size = [], 0
         chunk.append(encoded_kv)
         size += len(encoded_kv)
-    chunk.append(_encode_totals(more, view))
+    chunk.append(_encode_more_and_count(more, view))
     return b"".join(chunk)
 
 
@@ -120,7 +120,7 @@ def _open_view(
     if 0 < request.revision < keyspace.revision:
         return (yield from open_historical_view(keyspace, start, end, request.revision))
     if prefetched is not None:
-        return TxnView(keyspace.content, start, end, prefetched)
+        return TxnView(keyspace.state, start, end, prefetched)
     return CurrentView(keyspace, start, end)
 
 
@@ -135,7 +135,7 @@ def check_revision(keyspace: Keyspace, revision: int) -> None:
         raise CompactedError
 
 
-_SORT_FIELD: Final[dict[int, Callable[[KeyValue], Any]]] = {
+_SORT_KEY_BY_TARGET: Final[dict[int, Callable[[KeyValue], Any]]] = {
     RangeRequest.KEY: lambda kv: kv.key,
     RangeRequest.VERSION: lambda kv: kv.version,
     RangeRequest.CREATE: lambda kv: kv.create_revision,
@@ -149,14 +149,14 @@ def _build_response(
 ) -> ReadSteps:
     """Builds a RangeResponse from the header, the selected KeyValues, `more` and `count`."""
     if request.count_only:
-        return header + _encode_totals(more=False, view=view)
-    selected, more = yield from _select(request, view, clock)
+        return header + _encode_more_and_count(more=False, view=view)
+    selected, more = yield from _select_kvs(request, view, clock)
     selected.insert(0, header)  # so that the response is joined only once
-    selected.append(_encode_totals(more, view))
+    selected.append(_encode_more_and_count(more, view))
     return b"".join(selected)
 
 
-def _select(
+def _select_kvs(
     request: RangeRequest, view: ReadView, clock: Callable[[], float]
 ) -> Generator[None, None, tuple[list[bytes], bool]]:
     """Applies a Range request's filters, sort order and limit. Returns the encoded KeyValues and
@@ -188,21 +188,21 @@ def _select(
     more = 0 < limit < view.count
     result_count = limit if more else view.count
     if keys_only:
-        return (yield from _collect(view.keys_only_kvs(), result_count, clock)), more
+        return (yield from _collect_kvs(view.keys_only_kvs(), result_count, clock)), more
     result = view.from_cache(result_count)
     if result is None:
-        result = yield from _collect(view.encoded_kvs(), result_count, clock)
+        result = yield from _collect_kvs(view.encoded_kvs(), result_count, clock)
         view.fill_cache(result)
     return result, more
 
 
-def _encode_totals(more: bool, view: ReadView) -> bytes:
+def _encode_more_and_count(more: bool, view: ReadView) -> bytes:
     """Encodes the `more` and `count` fields of a RangeResponse."""
     count = b"\x20" + varint(view.count) if view.count else b""
     return b"\x18\x01" + count if more else count
 
 
-def _collect(
+def _collect_kvs(
     encoded_kvs: Iterator[bytes], limit: int, clock: Callable[[], float]
 ) -> Generator[None, None, list[bytes]]:
     """Reads up to `limit` KeyValues from an iterator into a list, yielding to the event loop about
@@ -255,7 +255,7 @@ def _sorted_and_filtered(
     request: RangeRequest, encoded_kvs: Iterator[bytes], max_keys: int
 ) -> Generator[None, None, list[bytes]]:
     """Returns the first `max_keys` KeyValues that pass the filters, in the requested order."""
-    field = _SORT_FIELD[request.sort_target]
+    field = _SORT_KEY_BY_TARGET[request.sort_target]
     min_mod, max_mod = request.min_mod_revision, request.max_mod_revision
     min_create, max_create = request.min_create_revision, request.max_create_revision
     selected: list[tuple[Any, bytes]] = []

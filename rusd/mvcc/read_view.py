@@ -18,10 +18,10 @@ from rocksdict import Snapshot
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import require_from_snapshot, scan, scan_values
 from rusd.mvcc.encoding import (
-    META,
-    META_SIZE,
+    KEY_META_BYTES,
+    KEY_META_STRUCT,
     NO_REVISION,
-    REVISION,
+    REVISION_STRUCT,
     U64,
     encode_kv,
     event_key,
@@ -71,57 +71,59 @@ class CurrentView(ReadView):
     """A view of a range at the current revision."""
 
     def __init__(self, keyspace: Keyspace, start: bytes, end: bytes | None) -> None:
-        self._keyspace, self.content = keyspace, keyspace.content
+        self._keyspace, self.keyspace_state = keyspace, keyspace.state
         self.start, self.end = start, end
-        self.count = self.content.count(start, end)
-        self._revision = self.content.revision
+        self.count = self.keyspace_state.count(start, end)
+        self._revision = self.keyspace_state.revision
 
     def from_cache(self, count: int) -> list[bytes] | None:
         if count > _MAX_IN_MEMORY_RANGE_KEYS:
             return None
-        return self.content.cached_range(self.start, count)
+        return self.keyspace_state.cached_range(self.start, count)
 
     def fill_cache(self, encoded_kvs: list[bytes]) -> None:
         # Do not use `self.content`: if a snapshot has replaced it, another thread is freeing it.
-        content = self._keyspace.content
-        if content.revision == self._revision and not content.pending.changed_keys:
-            content.cache_range(self.start, encoded_kvs)
+        keyspace_state = self._keyspace.state
+        if keyspace_state.revision == self._revision and not keyspace_state.pending.changed_keys:
+            keyspace_state.cache_range(self.start, encoded_kvs)
 
     def encoded_kvs(self) -> Iterator[bytes]:
-        content = self.content
+        keyspace_state = self.keyspace_state
         if self.count == 1:
-            key = next(content.live_keys(self.start, self.end))
-            encoded_kv = content.get(key)
+            key = next(keyspace_state.live_keys(self.start, self.end))
+            encoded_kv = keyspace_state.get(key)
             assert encoded_kv is not None
             return iter((encoded_kv,))
         # The iterator sees the backend as of now, regardless of later writes.
-        backend = content.backend
+        backend = keyspace_state.backend
         # Pending puts are in the count but not in the backend yet, so the number of rows cannot be
         # checked while there are any.
-        number = 0 if content.pending.changed_keys else self.count
+        number = 0 if keyspace_state.pending.changed_keys else self.count
         latest = scan_values(backend.latest, self.start, self.end, number)
-        if not content.has_large_values:
+        if not keyspace_state.has_large_values:
             return map(_EXTRACT_KV, latest)
         return _resolve_large_kvs(latest, backend.events.snapshot())
 
     def keys_only_kvs(self) -> Iterator[bytes]:
-        content, start, end = self.content, self.start, self.end
+        keyspace_state, start, end = self.keyspace_state, self.start, self.end
         if self.count > _MAX_IN_MEMORY_RANGE_KEYS:
-            return starmap(_keys_only_kv, scan(content.backend.latest, start, end, fill_cache=True))
-        first = content.keys.bisect_left(start)
-        keys = content.keys[first : first + self.count]
-        if content.pending.changed_keys:
-            return map(_keys_only_kv, keys, content.index.metas(keys))
-        cached = list(map(content.keys_only_cache.get, keys))
+            return starmap(
+                _keys_only_kv, scan(keyspace_state.backend.latest, start, end, fill_cache=True)
+            )
+        first = keyspace_state.keys.bisect_left(start)
+        keys = keyspace_state.keys[first : first + self.count]
+        if keyspace_state.pending.changed_keys:
+            return map(_keys_only_kv, keys, keyspace_state.index.metas(keys))
+        cached = list(map(keyspace_state.keys_only_cache.get, keys))
         if all(cached):
             return iter(cast("list[bytes]", cached))
         missing = [keys[at] for at, encoded_kv in enumerate(cached) if encoded_kv is None]
         return _fill_keys_only_cache(
-            content, cached, iter(missing), iter(content.index.metas(missing))
+            keyspace_state, cached, iter(missing), iter(keyspace_state.index.metas(missing))
         )
 
 
-_EXTRACT_KV: Final = itemgetter(slice(META_SIZE, None))
+_EXTRACT_KV: Final = itemgetter(slice(KEY_META_BYTES, None))
 """Strips the metadata prefix from a row value of the `latest` table, which leaves the encoded
 KeyValue.
 """
@@ -135,8 +137,8 @@ def _resolve_large_kvs(latest: Iterator[bytes], events: Snapshot) -> Iterator[by
     """
     for value in latest:
         yield (
-            value[META_SIZE:]
-            or require_from_snapshot(events, value[: REVISION.size])[REVISION.size :]
+            value[KEY_META_BYTES:]
+            or require_from_snapshot(events, value[: REVISION_STRUCT.size])[REVISION_STRUCT.size :]
         )
 
 
@@ -144,12 +146,12 @@ def _keys_only_kv(key: bytes, value: bytes) -> bytes:
     """Encodes the KeyValue of `key` for a `keys_only` range. Only the packed metadata at the start
     of `value` is used.
     """
-    mod, _, create, version, lease = META.unpack_from(value)
+    mod, _, create, version, lease = KEY_META_STRUCT.unpack_from(value)
     return encode_kv(key, create, mod, version, b"", lease)
 
 
 def _fill_keys_only_cache(
-    content: KeyspaceState,
+    keyspace_state: KeyspaceState,
     cached: list[bytes | None],
     keys: Iterator[bytes],
     metas: Iterator[bytes],
@@ -164,10 +166,10 @@ def _fill_keys_only_cache(
             key, meta = next(keys), next(metas)
             encoded_kv = _keys_only_kv(key, meta)
             # The key may have changed since the read began.
-            if content.index.get(key) == meta:
-                if len(content.keys_only_cache) >= _MAX_KEYS_ONLY_CACHE_ENTRIES:
-                    content.keys_only_cache.clear()
-                content.keys_only_cache[key] = encoded_kv
+            if keyspace_state.index.get(key) == meta:
+                if len(keyspace_state.keys_only_cache) >= _MAX_KEYS_ONLY_CACHE_ENTRIES:
+                    keyspace_state.keys_only_cache.clear()
+                keyspace_state.keys_only_cache[key] = encoded_kv
         yield encoded_kv
 
 
@@ -186,7 +188,7 @@ class TxnView(ReadView):
 
     def __init__(
         self,
-        content: KeyspaceState,
+        keyspace_state: KeyspaceState,
         start: bytes,
         end: bytes | None,
         prefetched: dict[bytes, bytes],
@@ -194,13 +196,18 @@ class TxnView(ReadView):
         """`prefetched` holds KeyValues that were read earlier and that the transaction has not
         changed.
         """
-        self.content, self.start, self.end, self.prefetched = content, start, end, prefetched
-        self.count = content.count(start, end)
+        self.keyspace_state, self.start, self.end, self.prefetched = (
+            keyspace_state,
+            start,
+            end,
+            prefetched,
+        )
+        self.count = keyspace_state.count(start, end)
 
     def encoded_kvs(self) -> Iterator[bytes]:
         prefetched = self.prefetched
-        for key in self.content.live_keys(self.start, self.end):
-            encoded_kv = prefetched.get(key) or self.content.get(key)
+        for key in self.keyspace_state.live_keys(self.start, self.end):
+            encoded_kv = prefetched.get(key) or self.keyspace_state.get(key)
             assert encoded_kv is not None
             yield encoded_kv
 
@@ -241,41 +248,41 @@ class HistoricalView(ReadView):
         view's revision.
         """
         if row != NO_REVISION:
-            yield require_from_snapshot(self.events, row)[REVISION.size :]
+            yield require_from_snapshot(self.events, row)[REVISION_STRUCT.size :]
 
 
 def open_historical_view(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
 ) -> Generator[None, None, HistoricalView]:
     """Incrementally builds the view of [start, end) at an earlier revision."""
-    now, content = CurrentView(keyspace, start, end), keyspace.content
+    now, keyspace_state = CurrentView(keyspace, start, end), keyspace.state
     # Open all iterators and snapshots before the first yield, so that they see the same state.
-    current_kvs, events = now.encoded_kvs(), content.backend.events.snapshot()
-    changes = content.delta_cache.take(revision)
-    if content.revision - changes.last_revision <= max(_ALWAYS_SCANNED_REVISIONS, now.count):
-        yield from changes.advance_to(content.backend.events, content.revision)
+    current_kvs, events = now.encoded_kvs(), keyspace_state.backend.events.snapshot()
+    changes = keyspace_state.delta_cache.take(revision)
+    if keyspace_state.revision - changes.last_revision <= max(_ALWAYS_SCANNED_REVISIONS, now.count):
+        yield from changes.advance_to(keyspace_state.backend.events, keyspace_state.revision)
         changed, live = changes.changes_in_range(start, end)
-        content.delta_cache.put(revision, changes)
+        keyspace_state.delta_cache.put(revision, changes)
     else:
-        changed, live = yield from _scan_range_history(content, start, end, revision, events)
+        changed, live = yield from _scan_range_history(keyspace_state, start, end, revision, events)
     count = now.count - live + len(changed.rows) - changed.rows.count(NO_REVISION)
     return HistoricalView(current_kvs, count, changed, events)
 
 
 def _scan_range_history(
-    content: KeyspaceState, start: bytes, end: bytes | None, revision: int, events: Snapshot
+    keyspace_state: KeyspaceState, start: bytes, end: bytes | None, revision: int, events: Snapshot
 ) -> Generator[None, None, tuple[ChangedKeys, int]]:
     """Finds the keys in [start, end) that changed after `revision`, by scanning the old versions of
     the keys in that range.
 
     Returns those keys, and how many of them exist at the current revision.
     """
-    latest = scan(content.backend.latest, start, end, fill_cache=True)
-    later_blocks = content.tombstone_blocks[
-        tombstone_blocks.count_up_to(content.tombstone_blocks, revision) :
+    latest = scan(keyspace_state.backend.latest, start, end, fill_cache=True)
+    later_blocks = keyspace_state.tombstone_blocks[
+        tombstone_blocks.count_up_to(keyspace_state.tombstone_blocks, revision) :
     ]
-    replaced = scan(content.backend.history, *history_range(start, end), fill_cache=True)
-    bound, now = U64.pack(revision), U64.pack(content.revision)
+    replaced = scan(keyspace_state.backend.history, *history_range(start, end), fill_cache=True)
+    bound, now = U64.pack(revision), U64.pack(keyspace_state.revision)
     changed: dict[bytes, bytes] = {}
     for number, (key, value) in enumerate(latest):
         if value[:8] > bound:
@@ -295,7 +302,7 @@ def _scan_range_history(
         keys, metas = tombstone_blocks.decode_block(require_from_snapshot(events, handle.row))
         first = bisect_left(keys, start)
         for number in range(first, len(keys) if end is None else bisect_left(keys, end, first)):
-            mod = metas[number * META_SIZE : number * META_SIZE + REVISION.size]
+            mod = metas[number * KEY_META_BYTES : number * KEY_META_BYTES + REVISION_STRUCT.size]
             if mod[:8] <= bound:
                 changed[keys[number]] = mod
         yield

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
-from rusd.mvcc.encoding import DELETE_EVENT_TAG, REVISION, event_key
+from rusd.mvcc.encoding import DELETE_EVENT_TAG, REVISION_STRUCT, event_key
 from rusd.mvcc.sorted_keys import merge_sorted_runs
 from rusd.mvcc.tombstone_blocks import scan_events
 
@@ -64,7 +64,10 @@ class RevisionDelta:
         """
         rows, deleted = self._replaced_rows, self._deleted
         # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
-        bounds = REVISION.pack(self.last_revision + 1, 0), REVISION.pack(revision + 1, 0)
+        bounds = (
+            REVISION_STRUCT.pack(self.last_revision + 1, 0),
+            REVISION_STRUCT.pack(revision + 1, 0),
+        )
         later = scan_events(events, *bounds)
         runs = deque([self._keys])
         while step := list(islice(later, _EVENTS_PER_STEP)):

@@ -12,7 +12,7 @@ from rocksdict import ColumnFamily
 
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import Backend, CorruptBackendError, get, new_batch, scan
-from rusd.mvcc.encoding import META, META_SIZE, NO_LEASE, REVISION, varint
+from rusd.mvcc.encoding import KEY_META_BYTES, KEY_META_STRUCT, NO_LEASE, REVISION_STRUCT, varint
 from rusd.mvcc.key_index import KeyIndex
 from rusd.mvcc.metadata import read_durable_log_position, read_store_metadata
 from rusd.mvcc.revision_delta import RevisionDeltaCache
@@ -102,10 +102,10 @@ class KeyspaceState:
         keys: list[bytes] = []
         for key, value in scan(backend.latest, b"", None):
             keys.append(key)
-            meta = self.index.shard(key)[key] = value[:META_SIZE]
+            meta = self.index.shard(key)[key] = value[:KEY_META_BYTES]
             if not meta.endswith(NO_LEASE):
-                attach(META.unpack(meta)[4], key)
-            if len(value) == META_SIZE:
+                attach(KEY_META_STRUCT.unpack(meta)[4], key)
+            if len(value) == KEY_META_BYTES:
                 self.has_large_values = True
         self.keys = SortedKeys(keys)
         self.delta_cache = RevisionDeltaCache()
@@ -157,7 +157,7 @@ class KeyspaceState:
             key = self.keys.pop()
             self.index.shard(key).pop(key, None)
 
-    def insert(self, key: bytes) -> None:
+    def insert_sorted_key(self, key: bytes) -> None:
         """Adds a new key to the sorted key list. It does the same as `keys.add`, but is faster when
         this module is compiled.
         """
@@ -184,7 +184,7 @@ class KeyspaceState:
     def meta(self, key: bytes) -> KeyMeta | None:
         """Returns the metadata of a key, or None if it is not live."""
         row = self.index.get(key)
-        return None if row is None else KeyMeta._make(META.unpack(row))
+        return None if row is None else KeyMeta._make(KEY_META_STRUCT.unpack(row))
 
     def get(self, key: bytes) -> bytes | None:
         """Returns a key's encoded KeyValue, or None if it is not live. Raises
@@ -200,7 +200,7 @@ class KeyspaceState:
             row = get(self.backend.latest, key)
             if row is None:
                 raise CorruptBackendError(f"the latest table lacks {key!r}, which the index has")
-            encoded_kv = row[META_SIZE:] or self._read_large_kv(row[: REVISION.size])
+            encoded_kv = row[KEY_META_BYTES:] or self._read_large_kv(row[: REVISION_STRUCT.size])
         self._cache_kv(key, encoded_kv)
         return encoded_kv
 
@@ -208,7 +208,7 @@ class KeyspaceState:
         row = get(self.backend.events, event)
         if row is None:
             raise CorruptBackendError(f"the events table lacks {event.hex()}, which a key names")
-        return row[REVISION.size :]
+        return row[REVISION_STRUCT.size :]
 
     def live_keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterates over the live keys in [start, end) in order. An `end` of None is unbounded."""
@@ -298,7 +298,7 @@ class KeyspaceState:
             if row is None:
                 index.shard(key).pop(key, None)
             else:
-                index.shard(key)[key] = row[:META_SIZE]
+                index.shard(key)[key] = row[:KEY_META_BYTES]
         if has_bulk_delete:
             # `bulk_delete` may have been interrupted while it changed the list.
             self.keys = SortedKeys(index)

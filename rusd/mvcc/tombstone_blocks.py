@@ -21,7 +21,7 @@ from typing import Final, NamedTuple
 from rocksdict import Rdict, WriteBatch
 
 from rusd.mvcc.backend import Backend, scan, scan_prefix
-from rusd.mvcc.encoding import META_SIZE, NO_REVISION, REVISION, delete_event
+from rusd.mvcc.encoding import KEY_META_BYTES, NO_REVISION, REVISION_STRUCT, delete_event
 
 MAX_BLOCK_KEYS: Final = 1000
 """Maximum number of keys in a tombstone block."""
@@ -66,7 +66,7 @@ def add_block(
     revision and sub-revision of the block's last delete.
     """
     lengths = pack(f">{len(keys)}I", *map(len, keys))
-    handle = BlockHandle(REVISION.pack(main, sub), keys[0], keys[-1])
+    handle = BlockHandle(REVISION_STRUCT.pack(main, sub), keys[0], keys[-1])
     value = (_BLOCK_MARKER, _U32.pack(len(keys)), lengths, metas, *keys)
     batch.put(handle.row, b"".join(value), backend.events_family)
     batch.put(
@@ -106,7 +106,7 @@ def decode_block(value: bytes) -> TombstoneBlock:
     number = _U32.unpack_from(value, start - 4)[0]
     lengths = unpack_from(f">{number}I", value, start)
     start += 4 * number
-    end = start + META_SIZE * number
+    end = start + KEY_META_BYTES * number
     keys = [value[each:after] for each, after in pairwise(accumulate(lengths, initial=end))]
     return TombstoneBlock(keys, value[start:end])
 
@@ -131,10 +131,10 @@ def expand_blocks(
             continue
         row, value = each
         keys, metas = decode_block(value)
-        main, last = REVISION.unpack(row)
+        main, last = REVISION_STRUCT.unpack(row)
         sub = last + 1 - len(keys)
-        for key, at in zip(keys, range(0, len(metas), META_SIZE), strict=True):
-            event_row = REVISION.pack(main, sub)
+        for key, at in zip(keys, range(0, len(metas), KEY_META_BYTES), strict=True):
+            event_row = REVISION_STRUCT.pack(main, sub)
             if event_row >= start:
                 yield event_row, metas[at : at + 12] + delete_event(key, main)
             sub += 1

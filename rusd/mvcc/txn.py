@@ -60,7 +60,7 @@ class TxnPlan:
 
     def __init__(self, request: TxnRequest) -> None:
         self.compares: list[Compare] = list(request.compare)
-        self.range_requests: list[KeyRangeMessage] = [
+        self.multi_key_requests: list[KeyRangeMessage] = [
             compare for compare in self.compares if compare.range_end
         ]
         """The compares and operations, in both branches, that have a `range_end`."""
@@ -88,7 +88,7 @@ class TxnPlan:
                 if request.revision > 0:
                     self.reads_at_revision = True
                 if request.range_end:
-                    self.range_requests.append(request)
+                    self.multi_key_requests.append(request)
                 if not request.serializable:
                     self.serializable = False
                 operations.append((RANGE, request))
@@ -99,14 +99,14 @@ class TxnPlan:
                 operations.append((PUT, op.request_put))
             elif kind == "request_delete_range":
                 if op.request_delete_range.range_end:
-                    self.range_requests.append(op.request_delete_range)
+                    self.multi_key_requests.append(op.request_delete_range)
                 operations.append((DELETE_RANGE, op.request_delete_range))
             elif kind == "request_txn":
                 nested = TxnPlan(op.request_txn)
                 self.has_nested_txn = True
                 self.reads_at_revision = self.reads_at_revision or nested.reads_at_revision
                 self.has_puts = self.has_puts or nested.has_puts
-                self.range_requests += nested.range_requests
+                self.multi_key_requests += nested.multi_key_requests
                 operations.append((TXN, nested))
             else:
                 operations.append((0, None))
@@ -164,8 +164,8 @@ def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> WriteResult:
         keyspace.put(request.key, request.value, 0)
         body = b""
     else:
-        check_lease(keyspace, request)
-        check_key(keyspace, request)
+        check_put_lease_exists(keyspace, request)
+        check_put_key_exists(keyspace, request)
         body = _put(keyspace, request)
     return keyspace.end_txn(), body
 
@@ -179,9 +179,9 @@ def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult
 def txn(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
     """Applies a transaction: compares, then the operations of one branch, as one revision."""
     keyspace.counters.txns += 1
-    branch = _choose_branch(keyspace.content, plan)
+    branch = _choose_branch(keyspace.state, plan)
     check_branch(keyspace, branch)
-    body = execute(keyspace, branch)
+    body = execute_branch(keyspace, branch)
     return keyspace.end_txn(), body
 
 
@@ -190,9 +190,9 @@ def read_only_txn(keyspace: Keyspace, plan: TxnPlan) -> ReadSteps:
 
     All its ranges see the keyspace as of the first step.
     """
-    branch = _choose_branch(keyspace.content, plan)
+    branch = _choose_branch(keyspace.state, plan)
     check_branch(keyspace, branch)
-    header = keyspace.inner_header()
+    header = keyspace.txn_op_header()
     reads: list[bytes | ReadSteps] = []
     for _, request in branch.operations:
         point = _point_read(keyspace, request)
@@ -243,35 +243,36 @@ class TxnBranch(NamedTuple):
     operations: list[TxnOp]
 
 
-def _choose_branch(content: KeyspaceState, plan: TxnPlan) -> TxnBranch:
+def _choose_branch(keyspace_state: KeyspaceState, plan: TxnPlan) -> TxnBranch:
     """Evaluates all compares, nested ones too, before any operation takes effect."""
     succeeded = True
     for compare in plan.compares:
-        if not evaluate_compare(content, compare):
+        if not evaluate_compare(keyspace_state, compare):
             succeeded = False
             break
     branch = plan.success if succeeded else plan.failure
     if plan.has_nested_txn:
         branch = [
-            (kind, _choose_branch(content, each) if kind == TXN else each) for kind, each in branch
+            (kind, _choose_branch(keyspace_state, each) if kind == TXN else each)
+            for kind, each in branch
         ]
     return TxnBranch(succeeded, branch)
 
 
-def evaluate_compare(content: KeyspaceState, compare: Compare) -> bool:
+def evaluate_compare(keyspace_state: KeyspaceState, compare: Compare) -> bool:
     """Returns whether a compare is true for its key, or for every live key in its range."""
-    keys = keys_in(content, compare)
+    keys = keys_in(keyspace_state, compare)
     if not keys:
         # Any compare with the value of a missing key is false; its other fields count as 0.
         return compare.target != Compare.VALUE and _compare_target(compare, _MISSING_KEY_META, b"")
-    return all(evaluate_compare_for_key(content, compare, key) for key in keys)
+    return all(evaluate_compare_for_key(keyspace_state, compare, key) for key in keys)
 
 
-def evaluate_compare_for_key(content: KeyspaceState, compare: Compare, key: bytes) -> bool:
+def evaluate_compare_for_key(keyspace_state: KeyspaceState, compare: Compare, key: bytes) -> bool:
     """Returns whether a compare is true for one live key."""
-    meta = content.meta(key)
+    meta = keyspace_state.meta(key)
     assert meta is not None
-    encoded_kv = content.get(key) if compare.target == Compare.VALUE else b""
+    encoded_kv = keyspace_state.get(key) if compare.target == Compare.VALUE else b""
     assert encoded_kv is not None
     return _compare_target(compare, meta, encoded_kv)
 
@@ -315,8 +316,8 @@ def _check_puts(keyspace: Keyspace, branch: TxnBranch) -> None:
         if kind == PUT:
             # If both key and lease are missing, etcd reports the key inside a transaction, and the
             # lease outside of one.
-            check_key(keyspace, request)
-            check_lease(keyspace, request)
+            check_put_key_exists(keyspace, request)
+            check_put_lease_exists(keyspace, request)
         elif kind == TXN:
             _check_puts(keyspace, request)
 
@@ -333,13 +334,13 @@ def _check_ranges(keyspace: Keyspace, branch: TxnBranch) -> None:
             _check_ranges(keyspace, request)
 
 
-def check_key(keyspace: Keyspace, request: PutRequest) -> None:
+def check_put_key_exists(keyspace: Keyspace, request: PutRequest) -> None:
     """Raises KeyNotFoundError for a put that keeps the value or lease of a missing key."""
-    if (request.ignore_value or request.ignore_lease) and request.key not in keyspace.content.index:
+    if (request.ignore_value or request.ignore_lease) and request.key not in keyspace.state.index:
         raise KeyNotFoundError
 
 
-def check_lease(keyspace: Keyspace, request: PutRequest) -> None:
+def check_put_lease_exists(keyspace: Keyspace, request: PutRequest) -> None:
     """Raises LeaseNotFoundError for a put that names a lease that does not exist."""
     if request.lease and request.lease not in keyspace.leases:
         raise LeaseNotFoundError
@@ -357,7 +358,7 @@ class PreparedOp(NamedTuple):
     """Completes the operation, and returns its response body."""
 
 
-def execute(keyspace: Keyspace, branch: TxnBranch) -> bytes:
+def execute_branch(keyspace: Keyspace, branch: TxnBranch) -> bytes:
     """Executes the operations of a validated branch, and returns the TxnResponse body."""
     parts = [b"\x10\x01"] if branch.succeeded else []
     size = 0
@@ -371,10 +372,10 @@ def execute(keyspace: Keyspace, branch: TxnBranch) -> bytes:
         elif kind == DELETE_RANGE:
             body = _delete(keyspace, request)
         else:
-            body = execute(keyspace, request)
+            body = execute_branch(keyspace, request)
         size = add_response_size(size, body)
         parts += encode_response_op(
-            kind, _EMPTY_HEADER if kind == TXN else keyspace.inner_header(), body
+            kind, _EMPTY_HEADER if kind == TXN else keyspace.txn_op_header(), body
         )
     return b"".join(parts)
 
@@ -393,14 +394,14 @@ _RESPONSE_TAG: Final = {RANGE: b"\x0a", PUT: b"\x12", DELETE_RANGE: b"\x1a", TXN
 
 def _put(keyspace: Keyspace, request: PutRequest) -> bytes:
     key, value, lease = request.key, request.value, request.lease
-    content = keyspace.content
+    keyspace_state = keyspace.state
     keyspace.counters.puts += 1
-    old = content.get(key) if request.prev_kv or request.ignore_value else None
+    old = keyspace_state.get(key) if request.prev_kv or request.ignore_value else None
     if request.ignore_value:
         assert old is not None
         value = kv_value(old)
     if request.ignore_lease:
-        meta = content.meta(key)
+        meta = keyspace_state.meta(key)
         assert meta is not None
         lease = meta.lease
     keyspace.put(key, value, lease)
@@ -430,40 +431,40 @@ def _point_read(keyspace: Keyspace, request: RangeRequest) -> bytes | None:
     if len(key) >= 128 or request.ByteSize() != len(key) + 2:
         return None
     keyspace.counters.ranges += 1
-    encoded_kv = keyspace.content.get(key)
+    encoded_kv = keyspace.state.get(key)
     return b"" if encoded_kv is None else encoded_kv + b"\x20\x01"
 
 
 def _delete(keyspace: Keyspace, request: DeleteRangeRequest) -> bytes:
-    keys = keys_in(keyspace.content, request)
+    keys = keys_in(keyspace.state, request)
     if not keys:
         return b""
     keyspace.counters.deletes += len(keys)
     parts = [b"\x10" + varint(len(keys))]
     for key in keys:
         if request.prev_kv:
-            parts.append(encode_prev_kv(keyspace.content, key))
+            parts.append(encode_prev_kv(keyspace.state, key))
         keyspace.delete(key)
     return b"".join(parts)
 
 
-def encode_prev_kv(content: KeyspaceState, key: bytes) -> bytes:
+def encode_prev_kv(keyspace_state: KeyspaceState, key: bytes) -> bytes:
     """Encodes a live key as an element of DeleteRangeResponse.prev_kvs."""
-    encoded_kv = content.get(key)
+    encoded_kv = keyspace_state.get(key)
     assert encoded_kv is not None
     return b"\x1a" + encoded_kv[1:]
 
 
-def count_keys_in(content: KeyspaceState, request: KeyRangeMessage) -> int:
+def count_keys_in(keyspace_state: KeyspaceState, request: KeyRangeMessage) -> int:
     """Returns the number of live keys in a request's range, or 0 if it has no `range_end`."""
     if not request.range_end:
         return 0
-    return content.count(request.key, range_end(request.range_end))
+    return keyspace_state.count(request.key, range_end(request.range_end))
 
 
-def keys_in(content: KeyspaceState, request: KeyRangeMessage) -> list[bytes]:
+def keys_in(keyspace_state: KeyspaceState, request: KeyRangeMessage) -> list[bytes]:
     """Returns the live keys that a request covers. Takes 10 ms per million keys."""
     if not request.range_end:
-        return [request.key] if request.key in content.index else []
-    first = content.keys.bisect_left(request.key)
-    return content.keys[first : first + count_keys_in(content, request)]
+        return [request.key] if request.key in keyspace_state.index else []
+    first = keyspace_state.keys.bisect_left(request.key)
+    return keyspace_state.keys[first : first + count_keys_in(keyspace_state, request)]

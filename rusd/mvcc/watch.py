@@ -133,14 +133,14 @@ class WatchHub:
         """`now` is a monotonic clock in seconds, which bounds the time slices."""
         self._keyspace, self._now = keyspace, now
         self._loop = asyncio.get_running_loop()
-        self._count = 0
+        self._watcher_count = 0
         self.events_delivered = 0
         """The total number of events sent to watchers. An event sent to two watchers
         counts twice.
         """
         self._groups: dict[tuple[bytes, bytes | None], _WatcherGroup] = {}
-        self._index: IntervalTree[_WatcherGroup] = IntervalTree()
-        self._history = EventHistory(keyspace)
+        self._groups_by_range: IntervalTree[_WatcherGroup] = IntervalTree()
+        self._event_history = EventHistory(keyspace)
 
         self._broadcast: Iterator[None] | None = None
         """The generator that is delivering one batch of events to the synced watchers, or None if
@@ -174,11 +174,11 @@ class WatchHub:
         """Watchers of closed streams that have yet to be taken out of the index of synced
         watchers.
         """
-        self._scheduled: set[Callable[[], None]] = set()
+        self._scheduled_callbacks: set[Callable[[], None]] = set()
         """Callbacks that are already scheduled on the event loop."""
 
     def __len__(self) -> int:
-        return self._count
+        return self._watcher_count
 
     @property
     def unsynced_count(self) -> int:
@@ -216,7 +216,7 @@ class WatchHub:
 
     def watchers_of(self, key: bytes) -> Iterator[Watcher]:
         """Yields the synced watchers whose range contains `key`."""
-        for group in self._index.find(key):
+        for group in self._groups_by_range.find(key):
             yield from chain.from_iterable(group.watchers.values())
 
     def notify_after_broadcast(self, sink: WatchSink) -> None:
@@ -227,7 +227,7 @@ class WatchHub:
 
     def add(self, watcher: Watcher) -> None:
         """Registers a watcher, which starts at its `next_revision`."""
-        self._count += 1
+        self._watcher_count += 1
         self._keyspace.has_watchers = True
         if watcher.next_revision > self._dispatched_revision:
             self._add_synced(watcher)
@@ -247,7 +247,7 @@ class WatchHub:
                 if not unsynced:
                     del self._unsynced[sink]
                     sink.on_caught_up()
-        self._decrease_count(1)
+        self._decrease_watcher_count(1)
 
     def remove_all(self, sink: WatchSink, watchers: Collection[Watcher]) -> None:
         """Removes `watchers`, which are all the watchers of the closed watch stream `sink`."""
@@ -258,8 +258,8 @@ class WatchHub:
             watcher.next_revision = _REMOVED_REVISION
             if watcher.synced:
                 self._removed_watchers.append(watcher)
-        self._decrease_count(len(watchers))
-        if self._purge_removed not in self._scheduled:
+        self._decrease_watcher_count(len(watchers))
+        if self._purge_removed not in self._scheduled_callbacks:
             self._purge_removed()
 
     def _purge_removed(self) -> None:
@@ -267,10 +267,10 @@ class WatchHub:
 
         If that takes more than one time slice, it continues in the next event loop iteration.
         """
-        if not self._run_time_slice(self._leave_groups()):
+        if not self._run_time_slice(self._purge_removed_steps()):
             self._schedule(self._purge_removed)
 
-    def _leave_groups(self) -> Iterator[None]:
+    def _purge_removed_steps(self) -> Iterator[None]:
         while self._removed_watchers:
             self._leave_group(self._removed_watchers.popleft())
             yield
@@ -285,22 +285,22 @@ class WatchHub:
 
     def _schedule(self, work: Callable[[], None]) -> None:
         """Schedules `work` for the next event loop iteration, unless it is already scheduled."""
-        if work not in self._scheduled:
-            self._scheduled.add(work)
+        if work not in self._scheduled_callbacks:
+            self._scheduled_callbacks.add(work)
             self._loop.call_soon(self._run_scheduled, work)
 
     def _run_scheduled(self, work: Callable[[], None]) -> None:
-        self._scheduled.discard(work)
+        self._scheduled_callbacks.discard(work)
         work()
 
-    def _decrease_count(self, count: int) -> None:
+    def _decrease_watcher_count(self, count: int) -> None:
         """Decreases the watcher count, and drops all buffered events when it reaches zero."""
-        self._count -= count
-        if not self._count:
+        self._watcher_count -= count
+        if not self._watcher_count:
             self._keyspace.has_watchers = False
             self._keyspace.undelivered_txns.clear()
             self._queued_txns, self._queued_bytes = [], 0
-            self._history.clear()
+            self._event_history.clear()
 
     def on_writable(self, sink: WatchSink) -> None:
         """Resumes sending missed events to the unsynced watchers of the watch stream `sink`, whose
@@ -321,7 +321,7 @@ class WatchHub:
             # The new backend may no longer have these events.
             self._continue_broadcast(may_yield=False)
             self._broadcast_queued()
-        self._history.clear()
+        self._event_history.clear()
         if previous_revision < self._keyspace.revision:
             self._mark_unsynced(previous_revision + 1, self._synced_watchers())
         self._broadcast_waiters = waiters
@@ -339,7 +339,7 @@ class WatchHub:
         if not transactions:
             return
         self._keyspace.undelivered_txns = []
-        if not self._count:
+        if not self._watcher_count:
             return
         if self._broadcast is None and not self._queued_txns:
             self._start_broadcast(transactions)
@@ -373,14 +373,14 @@ class WatchHub:
             self._broadcast = self._deliver(batch, groups)
         else:
             # Until this batch is loaded, unsynced watchers read its events from the backend.
-            self._history.clear()
+            self._event_history.clear()
             self._broadcast = self._deliver_large(transactions)
         self._continue_broadcast()
 
     def _record_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:
         first, last = transactions[0][0], transactions[-1][0]
         batch = EventBatch(self._keyspace, first, last, transactions)
-        self._history.add(batch)
+        self._event_history.add(batch)
         return batch
 
     def _continue_broadcast(self, may_yield: bool = True) -> None:
@@ -532,7 +532,7 @@ class WatchHub:
 
         If finding them would take too many lookups, returns all groups.
         """
-        find = self._index.find
+        find = self._groups_by_range.find
         if batch.change_count == 1:
             return find(batch.transactions[0][1][0][0])
         found: dict[_WatcherGroup, None] = {}
@@ -552,7 +552,7 @@ class WatchHub:
         group = self._groups.get((start, end))
         if group is None:
             group = self._groups[start, end] = _WatcherGroup()
-            self._index.add(start, end, group)
+            self._groups_by_range.add(start, end, group)
         group.watchers.setdefault(watcher.event_filter, {})[watcher] = None
         watcher.synced = True
 
@@ -566,7 +566,7 @@ class WatchHub:
             del group.watchers[event_filter]
             if not group.watchers:
                 del self._groups[event_filter.start, event_filter.end]
-                self._index.remove(event_filter.start, event_filter.end)
+                self._groups_by_range.remove(event_filter.start, event_filter.end)
 
     # Unsynced watchers.
 
@@ -591,7 +591,7 @@ class WatchHub:
             self._catch_up_in_progress = work
             self._schedule(self._sync_watchers)
         elif not self._unsynced:
-            self._history.drop_loaded_batches()
+            self._event_history.drop_loaded_batches()
 
     def _catch_up_steps(self) -> Iterator[None]:
         while self._writable_sinks:
@@ -617,12 +617,12 @@ class WatchHub:
         """Delivers one batch to an unsynced watcher, and returns whether it is still unsynced."""
         keyspace = self._keyspace
         if watcher.next_revision < keyspace.compacted_revision:
-            self._decrease_count(1)
+            self._decrease_watcher_count(1)
             watcher.sink.on_compacted(watcher, keyspace.compacted_revision)
             return False
         if watcher.next_revision <= self._dispatched_revision:
             try:
-                batch = yield from self._history.batch_at(
+                batch = yield from self._event_history.batch_at(
                     watcher.next_revision, self._dispatched_revision
                 )
                 chunks = yield from batch.chunks_incrementally(
@@ -630,8 +630,8 @@ class WatchHub:
                 )
             except CorruptBackendError as error:
                 if watcher.next_revision != _REMOVED_REVISION:
-                    keyspace.on_corruption(error)
-                    self._decrease_count(1)
+                    keyspace.report_corruption(error)
+                    self._decrease_watcher_count(1)
                     watcher.sink.on_corruption(watcher)
                 return False
             if watcher.next_revision == _REMOVED_REVISION:

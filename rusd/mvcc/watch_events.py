@@ -10,7 +10,14 @@ from itertools import pairwise
 from typing import Final, NamedTuple, TypeGuard
 
 from rusd.mvcc.backend import get
-from rusd.mvcc.encoding import DELETE_EVENT_TAG, NO_REVISION, REVISION, U64, event_key, varint
+from rusd.mvcc.encoding import (
+    DELETE_EVENT_TAG,
+    NO_REVISION,
+    REVISION_STRUCT,
+    U64,
+    event_key,
+    varint,
+)
 from rusd.mvcc.keyspace import Keyspace, TxnChanges
 from rusd.mvcc.ranges import run_to_completion
 from rusd.mvcc.state import KeyChange
@@ -20,7 +27,7 @@ _MAX_CHUNK_BYTES: Final = 512 << 10
 """The target size of the events in one WatchResponse. A response ends with the first transaction
 that exceeds it.
 """
-_MAX_RECENT_BYTES: Final = 16 << 20
+_MAX_RECENT_EVENTS_BYTES: Final = 16 << 20
 _HISTORY_BATCH_REVISIONS: Final = 512
 """The number of revisions at which a batch of past events, kept for unsynced watchers to catch up
 from, is full.
@@ -316,7 +323,7 @@ class EventHistory:
             self.clear()
         self._next_revision = batch.last_revision + 1
         # A very large batch is not cached; it is read from the backend on demand.
-        if batch.size_bytes >= _MAX_RECENT_BYTES:
+        if batch.size_bytes >= _MAX_RECENT_EVENTS_BYTES:
             self.clear()
             return
         if batch.size_bytes >= _HISTORY_BATCH_BYTES:
@@ -335,12 +342,15 @@ class EventHistory:
 
     def _append_recent(self, batch: EventBatch) -> None:
         """Adds a full batch to the cache of recent events, evicting the oldest batches to stay
-        within `_MAX_RECENT_BYTES`.
+        within `_MAX_RECENT_EVENTS_BYTES`.
 
         Also empties `_newest_txns`, in which the next batch accumulates.
         """
         self._newest_txns, self._newest_bytes, self._newest_batch = [], 0, None
-        while self._recent_batches and self._recent_bytes + batch.size_bytes > _MAX_RECENT_BYTES:
+        while (
+            self._recent_batches
+            and self._recent_bytes + batch.size_bytes > _MAX_RECENT_EVENTS_BYTES
+        ):
             self._recent_bytes -= self._recent_batches.popleft().size_bytes
         self._recent_batches.append(batch)
         self._recent_bytes += batch.size_bytes
@@ -378,11 +388,11 @@ class EventHistory:
         last = min(first - first % _HISTORY_BATCH_REVISIONS + _HISTORY_BATCH_REVISIONS - 1, last)
         transactions: list[InMemoryTxn] = []
         size = 0
-        bounds = REVISION.pack(first, 0), REVISION.pack(last + 1, 0)
+        bounds = REVISION_STRUCT.pack(first, 0), REVISION_STRUCT.pack(last + 1, 0)
         for number, (row, value) in enumerate(
             scan_events(self._keyspace.backend.events, *bounds), 1
         ):
-            revision = REVISION.unpack(row)[0]
+            revision = REVISION_STRUCT.unpack(row)[0]
             if not transactions or revision != transactions[-1][0]:
                 if size > _HISTORY_BATCH_BYTES:
                     last = transactions[-1][0]

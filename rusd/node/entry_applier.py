@@ -86,10 +86,10 @@ class EntryApplier:
         if entry.index > persisted:
             # The backend gets ahead of the WAL. Recovery accepts that only with this record.
             keyspace.set_durable_log_position(DurableLogPosition(persisted, entry.term))
-        elif keyspace.content.durable_log_position is not None:
+        elif keyspace.state.durable_log_position is not None:
             keyspace.set_durable_log_position(None)
         if entry.kind == EntryKind.EPOCH:
-            keyspace.set_state(*epoch_row(decode_epoch(entry.index, data)))
+            keyspace.set_state_row(*epoch_row(decode_epoch(entry.index, data)))
             data = b""  # it has no requests
             for callback in self.on_epoch:
                 callback()

@@ -283,7 +283,7 @@ class Applier:
                 if _is_local_error(error):
                     raise
                 self.keyspace.rollback()
-                discard_staged_tombstones(self.keyspace.content)
+                discard_staged_tombstones(self.keyspace.state)
                 context.failures.append((caller, tag, self._undo_request(context, number, error)))
             else:
                 context.results.append((caller, tag, revision, body))
@@ -369,7 +369,7 @@ class Applier:
         """Sets the consistent index to the middle of a log entry: only the first `applied_count`
         requests of the entry at `log_index` are applied.
         """
-        self.keyspace.content.consistent_index = ConsistentIndex(
+        self.keyspace.state.consistent_index = ConsistentIndex(
             self.keyspace.consistent_index.term, position - 1, requests
         )
 
@@ -377,9 +377,9 @@ class Applier:
         """Records the entry at `position` as applied, and writes all its changes to the backend."""
         journal = self.keyspace.journal
         if journal is not None:
-            batch = self.keyspace.content.pending.batch
+            batch = self.keyspace.state.pending.batch
             journal.mark_entry(batch, position, self.keyspace.revision, data)
-        self.keyspace.content.consistent_index = ConsistentIndex(term, position)
+        self.keyspace.state.consistent_index = ConsistentIndex(term, position)
         started_at = monotonic()
         self.keyspace.write()
         self.commit_durations.observe(monotonic() - started_at)
@@ -404,7 +404,7 @@ class Applier:
 
     def _txn(self, request: ParsedTxn) -> WriteResult:
         if isinstance(request, TxnPlan):
-            return incremental_txn.apply(self.keyspace, request)
+            return incremental_txn.apply_txn(self.keyspace, request)
         return request.apply(self.keyspace)
 
     def _compact(self, request: CompactionRequest) -> WriteResult:
@@ -436,7 +436,7 @@ class Applier:
     def _delete_lease(self, lease: Lease) -> WriteResult:
         if (
             lease.keys
-            and len(lease.keys) + len(self.keyspace.content.pending.changed_keys)
+            and len(lease.keys) + len(self.keyspace.state.pending.changed_keys)
             > INCREMENTAL_THRESHOLD_KEYS
         ):
             raise IncrementalApplyRequiredError(self._delete_large_lease(lease))
@@ -448,8 +448,8 @@ class Applier:
         return self.keyspace.end_txn(), b""
 
     def _delete_large_lease(self, lease: Lease) -> Steps[WriteResult]:
-        keys = yield from sort_live_keys(self.keyspace.content, lease.keys)
-        deletion = yield from stage_tombstones(self.keyspace.content, keys, 0)
+        keys = yield from sort_live_keys(self.keyspace.state, lease.keys)
+        deletion = yield from stage_tombstones(self.keyspace.state, keys, 0)
         self.lessor.revoke(lease.id)
         self.keyspace.bulk_delete(deletion)
         self._store_lease(lease.id)
@@ -462,11 +462,11 @@ class Applier:
         return self.keyspace.revision, b""
 
     def _store_lease(self, lease: int) -> None:
-        self.keyspace.set_state(self.lessor.row_name(lease), self.lessor.row(lease))
+        self.keyspace.set_state_row(self.lessor.row_name(lease), self.lessor.row(lease))
 
     def _alarm(self, request: AlarmRequest) -> WriteResult:
         raised = self.alarms.apply(request)
-        self.keyspace.set_state(AlarmStore.ROW, self.alarms.row())
+        self.keyspace.set_state_row(AlarmStore.ROW, self.alarms.row())
         self._select_handlers()
         return self.keyspace.revision, raised
 
@@ -474,12 +474,12 @@ class Applier:
         """Stores a downgrade request from rusd 0.1.0. It has no effect, but keeps all backends
         identical.
         """
-        self.keyspace.set_state(b"downgrade", info.SerializeToString(deterministic=True))
+        self.keyspace.set_state_row(b"downgrade", info.SerializeToString(deterministic=True))
         return self.keyspace.revision, b""
 
     def _raise_level(self, number: int) -> WriteResult:
         if number > self.level.number:
-            self.keyspace.set_state(*level_row(number))
+            self.keyspace.set_state_row(*level_row(number))
             self.level.set(number)
         return self.keyspace.revision, b""
 
@@ -596,7 +596,7 @@ class Applier:
 
     def _store_rows(self, rows: RowChanges) -> None:
         for name, row in rows:
-            self.keyspace.set_state(name, row)
+            self.keyspace.set_state_row(name, row)
 
     def _publish_member(self, request: Member) -> WriteResult:
         self._store_rows(self.membership.publish(request))

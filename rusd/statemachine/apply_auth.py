@@ -129,5 +129,5 @@ class AuthApplier:
     def _store_rows(self, rows: RowWrites) -> WriteResult:
         """Writes changed auth rows to the state table, and returns an empty response."""
         for name, row in rows:
-            self._keyspace.set_state(name, row)
+            self._keyspace.set_state_row(name, row)
         return self._keyspace.revision, b""

@@ -81,10 +81,10 @@ class ArchiveRows:
             return
         keyspace = self._keyspace
         self.values[update.name] = update.value
-        keyspace.set_state(update.name, update.value or None)
+        keyspace.set_state_row(update.name, update.value or None)
         if not self.values[SETTINGS_ROW]:
             keyspace.journal = None
-            delete_journal(keyspace.content.pending.batch)
+            delete_journal(keyspace.state.pending.batch)
         elif keyspace.journal is None:
             keyspace.journal = Journal(None)
         self._notify()

@@ -62,7 +62,7 @@ class RevisionAuthors:
         if user != self._user:
             self._user = user
             name = AUTHOR_ROW_PREFIX + U64.pack(self._keyspace.revision + 1)
-            self._keyspace.set_state(name, user.encode())
+            self._keyspace.set_state_row(name, user.encode())
 
     def prune(self) -> None:
         """Deletes the records of who wrote revisions more than `RETAINED_AUTHOR_REVISIONS` below
@@ -73,4 +73,4 @@ class RevisionAuthors:
         oldest = max(0, self._keyspace.compacted_revision - RETAINED_AUTHOR_REVISIONS)
         name, _ = _row_at(self._keyspace.backend.state, oldest)
         if name:
-            self._keyspace.content.pending.batch.delete_range(AUTHOR_ROW_PREFIX, name)
+            self._keyspace.state.pending.batch.delete_range(AUTHOR_ROW_PREFIX, name)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final, Generic, NamedTuple, TypeVar
 
 from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, CorruptBackendError
-from rusd.mvcc.encoding import REVISION
+from rusd.mvcc.encoding import REVISION_STRUCT
 from rusd.storage.manifest import KEY_SUFFIX_BYTES, LiveFile
 from rusd.storage.sst import (
     PROPERTIES_BLOCK,
@@ -261,9 +261,9 @@ def _infer_column_family(value: bytes) -> str:
 
     See `rusd.mvcc.encoding` for the value formats.
     """
-    if len(value) == REVISION.size:
+    if len(value) == REVISION_STRUCT.size:
         return HISTORY_TABLE
-    return EVENTS_TABLE if value and value[REVISION.size] else LATEST_TABLE
+    return EVENTS_TABLE if value and value[REVISION_STRUCT.size] else LATEST_TABLE
 
 
 def _blocks_without_index(table: SstFile, file: LiveFile) -> Iterator[SstBlockHandle]:

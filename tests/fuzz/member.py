@@ -339,7 +339,7 @@ def _replicated_state(member: RunningMember) -> dict[str, Any]:
     return {
         "revisions": (keyspace.revision, keyspace.compacted_revision),
         "HashKV": final_result(hash_history(keyspace, 0)),
-        "keys": [(key, keyspace.content.meta(key)) for key in sorted(keyspace.content.index)],
+        "keys": [(key, keyspace.state.meta(key)) for key in sorted(keyspace.state.index)],
         "leases": sorted(
             (lease.id, lease.ttl, lease.grant_index, lease.remaining_ttl, sorted(lease.keys))
             for lease in member.lessor

@@ -13,7 +13,7 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from rusd.mvcc.encoding import REVISION
+from rusd.mvcc.encoding import REVISION_STRUCT
 from rusd.mvcc.tombstone_blocks import scan_events
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
@@ -59,9 +59,9 @@ class KeyspaceHistory:
             return revision
         first = max(checked_revision, keyspace.compacted_revision) + 1
         found: defaultdict[int, list[Event]] = defaultdict(list)
-        bounds = REVISION.pack(first, 0), REVISION.pack(revision + 1, 0)
+        bounds = REVISION_STRUCT.pack(first, 0), REVISION_STRUCT.pack(revision + 1, 0)
         for row, value in scan_events(keyspace.backend.events, *bounds):
-            found[REVISION.unpack(row)[0]].append(Event.FromString(value[_EVENT_OFFSET:]))
+            found[REVISION_STRUCT.unpack(row)[0]].append(Event.FromString(value[_EVENT_OFFSET:]))
         for each in range(first, revision + 1):
             known = self.changes.get(each)
             if known is None:

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.mvcc.backend import CorruptBackendError, scan
-from rusd.mvcc.encoding import REVISION
+from rusd.mvcc.encoding import REVISION_STRUCT
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import Event
 from rusd.server.member import Member
@@ -104,7 +104,7 @@ class SafetyChecker:
             return
         try:
             # Revision 1 is the empty state, and every later revision is one put.
-            start = REVISION.pack(len(copy.applied) + 2, 0)
+            start = REVISION_STRUCT.pack(len(copy.applied) + 2, 0)
             values = [value for _, value in scan(member.keyspace.backend.events, start, None)]
         except CorruptBackendError:
             require(copy.has_bit_flip, simulated, "has corrupt data that no fault has put there")

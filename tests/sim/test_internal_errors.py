@@ -89,8 +89,8 @@ class StandaloneStateMachine:
         if membership is None:
             membership = Membership(1, 1, {1: Member(ID=1)})
             for row in membership.rows():
-                keyspace.set_state(*row)
-            keyspace.content.consistent_index = ConsistentIndex(1, 1)
+                keyspace.set_state_row(*row)
+            keyspace.state.consistent_index = ConsistentIndex(1, 1)
             keyspace.write()
         self.applier = Applier(keyspace, lessor, membership, lambda *_: None)
 
@@ -126,9 +126,9 @@ class StandaloneStateMachine:
         keyspace, store = applier.keyspace, applier.auth_applier.store
         return {
             "revision": (keyspace.revision, keyspace.compacted_revision),
-            "index": {key: keyspace.content.meta(key) for key in keyspace.content.index},
-            "keys": list(keyspace.content.keys),
-            "items": {key: keyspace.get(key) for key in keyspace.content.keys},
+            "index": {key: keyspace.state.meta(key) for key in keyspace.state.index},
+            "keys": list(keyspace.state.keys),
+            "items": {key: keyspace.get(key) for key in keyspace.state.keys},
             "transactions": [
                 (revision, list(made)) for revision, made in keyspace.undelivered_txns
             ],

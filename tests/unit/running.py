@@ -201,7 +201,7 @@ class RunningMember(Member):
         await self.close(has_failed)
         # RocksDB's lock is released with the last reference to a column family, but tests keep the
         # member.
-        self.keyspace.content.backend = Backend.__new__(Backend)
+        self.keyspace.state.backend = Backend.__new__(Backend)
         vars(self.engine).clear()
         self.log.close()
 

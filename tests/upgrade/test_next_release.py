@@ -67,8 +67,8 @@ CHANGES: Final = {
             ),
             (
                 "rusd/mvcc/txn.py",
-                "        check_key(keyspace, request)\n        body =",
-                "        check_key(keyspace, request)\n"
+                "        check_put_key_exists(keyspace, request)\n        body =",
+                "        check_put_key_exists(keyspace, request)\n"
                 "        request.value += request.tag.encode()\n        body =",
             ),
         ),

@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 
 from rusd.backup.archive.errors import ArchiveError, InvalidObjectError
 from rusd.mvcc.change_capture import PUT_EVENT_TAG, encode_events
-from rusd.mvcc.encoding import REVISION, varint, varint_at
+from rusd.mvcc.encoding import REVISION_STRUCT, varint, varint_at
 from rusd.pb.archive_pb2 import Changes
 
 EventRow = tuple[bytes, bytes]
@@ -105,14 +105,17 @@ def _decode_chunk(data: bytes) -> Iterator[EventRow]:
     """Yields the events in a chunk of encoded events. Raises IndexError for a truncated row."""
     position, row = 0, b""
     while position < len(data):
-        mark = position + REVISION.size
+        mark = position + REVISION_STRUCT.size
         is_bare_put = data[mark] == PUT_EVENT_TAG
         size, rest = varint_at(data, mark + is_bare_put)
         if is_bare_put:
-            row, start = row and REVISION.pack(REVISION.unpack(row)[0] + 1, 0), position
+            row, start = (
+                row and REVISION_STRUCT.pack(REVISION_STRUCT.unpack(row)[0] + 1, 0),
+                position,
+            )
         else:
             row, start = data[position:mark], rest
         position = rest + size
-        if not row or not start + REVISION.size < position <= len(data):
+        if not row or not start + REVISION_STRUCT.size < position <= len(data):
             raise IndexError
         yield row, data[start:position]

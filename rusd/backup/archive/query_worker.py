@@ -38,7 +38,7 @@ from rusd.backup.archive.restore import (
     no_progress,
     recovery_point_at_end,
 )
-from rusd.mvcc.encoding import REVISION, U64
+from rusd.mvcc.encoding import REVISION_STRUCT, U64
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.ranges import key_range
@@ -84,7 +84,7 @@ class ContiguousHistory:
             for records in backup.records(lambda _: None):
                 for row, is_tombstone, value, key in zip(*records, records.keys(), strict=True):
                     if start <= key and (end is None or key < end):
-                        revision = REVISION.unpack(row)[0]
+                        revision = REVISION_STRUCT.unpack(row)[0]
                         if revision <= last_revision:
                             event = KeyEvent(revision, key, None if is_tombstone else value)
                             self.events.append(event)

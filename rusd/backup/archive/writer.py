@@ -23,7 +23,7 @@ from rusd.backup.archive.payload import encode_changes, events_prefix, split_eve
 from rusd.backup.archive.spool import Upload, UploadSpool
 from rusd.mvcc.backend import scan
 from rusd.mvcc.change_capture import ChangeCapture, EncodedEvents, TombstoneBlockRefs, encode_events
-from rusd.mvcc.encoding import REVISION
+from rusd.mvcc.encoding import REVISION_STRUCT
 from rusd.mvcc.journal import JournalMark, StateChange, mark_at, read_journal
 from rusd.pb import archive_pb2 as pb
 from rusd.statemachine.revision_authors import current_row
@@ -115,7 +115,7 @@ class SegmentWriter:
         self._compressor = Compressor()
         self._last_header = pb.Header() if tail is None else tail.header
         self._last_header_hash = b"" if tail is None else tail.header_hash
-        self._initial_keyspace_content = self._keyspace.content
+        self._initial_keyspace_content = self._keyspace.state
         self._capture: ChangeCapture | None = None
         self._captured_events: list[_CapturedEvents] = []
         self._captured_bytes = 0
@@ -216,7 +216,7 @@ class SegmentWriter:
 
     async def _wait_for_entry_boundary(self) -> None:
         keyspace = self._keyspace
-        while keyspace.consistent_index.requests or not keyspace.content.pending.batch.is_empty():
+        while keyspace.consistent_index.requests or not keyspace.state.pending.batch.is_empty():
             await asyncio.sleep(_ENTRY_POLL_S)  # a long request is being applied
 
     async def _cut(self, is_forced: bool, with_digest: bool) -> SegmentCut:
@@ -272,7 +272,7 @@ class SegmentWriter:
 
     def _position(self) -> pb.Position:
         keyspace = self._keyspace
-        if keyspace.content is not self._initial_keyspace_content:
+        if keyspace.state is not self._initial_keyspace_content:
             raise ArchiveError("a snapshot has replaced this member's data")
         position = position_of(self._context, keyspace.consistent_index.position)
         if position is None:
@@ -281,7 +281,7 @@ class SegmentWriter:
 
     def _summary(self) -> pb.Summary:
         return pb.Summary(
-            keys=len(self._keyspace.content),
+            keys=len(self._keyspace.state),
             leases=len(self._context.lessor),
             auth_revision=self._context.auth_store.revision,
         )
@@ -380,7 +380,10 @@ class SegmentWriter:
             return self._captured_blocks(recorded)
         if keyspace.compacted_revision > start.revision:
             return None
-        bounds = REVISION.pack(start.revision + 1, 0), REVISION.pack(end.revision + 1, 0)
+        bounds = (
+            REVISION_STRUCT.pack(start.revision + 1, 0),
+            REVISION_STRUCT.pack(end.revision + 1, 0),
+        )
         return self._stored_blocks(scan(keyspace.backend.events, *bounds))
 
     def _buffer_events(self, events: EncodedEvents | TombstoneBlockRefs) -> None:

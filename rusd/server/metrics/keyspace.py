@@ -48,7 +48,7 @@ def keyspace_families(
             lambda: counters.txns,
         ),
         gauge(
-            "etcd_debugging_mvcc_keys_total", "Number of live keys.", lambda: len(keyspace.content)
+            "etcd_debugging_mvcc_keys_total", "Number of live keys.", lambda: len(keyspace.state)
         ),
         gauge(
             "etcd_debugging_mvcc_current_revision",

@@ -48,7 +48,7 @@ class LockHarness:
     """A member with two leases, whose services call each other."""
 
     def __init__(self, member: RunningMember) -> None:
-        self.member, self.keys = member, member.keyspace.content.index
+        self.member, self.keys = member, member.keyspace.state.index
         self.channel = in_process_server(member.services, member.log).in_process
 
     def call(self, method: str, *requests: Message) -> tuple[RecordingClient, InProcessStream]:

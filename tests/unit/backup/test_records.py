@@ -4,7 +4,7 @@ import random
 
 from rusd.backup.records import RecordBatch
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.encoding import REVISION
+from rusd.mvcc.encoding import REVISION_STRUCT
 from rusd.pb.kv_pb2 import KeyValue
 
 
@@ -24,7 +24,7 @@ def test_numeric_fields_match_protobuf_or_are_empty() -> None:
         )
         value = kv.SerializeToString()
         expected = kv.create_revision, kv.version, kv.lease
-        row = REVISION.pack(mod, 0)
+        row = REVISION_STRUCT.pack(mod, 0)
         assert RecordBatch([row], [False], [value]).numeric_fields() == [expected]
         # Keys and values are all zeros, so this picks a tag, a length or a number.
         offset = rng.choice([at for at, byte in enumerate(value) if byte])
@@ -44,6 +44,6 @@ def test_numeric_fields_match_protobuf_or_are_empty() -> None:
 
 def test_numeric_fields_of_tombstone_are_zero() -> None:
     """A tombstone stores only its key."""
-    row, value = REVISION.pack(5, 0), KeyValue(key=b"k").SerializeToString()
+    row, value = REVISION_STRUCT.pack(5, 0), KeyValue(key=b"k").SerializeToString()
     assert RecordBatch([row], [True], [value]).numeric_fields() == [(0, 0, 0)]
     assert RecordBatch([row], [False], [value]).numeric_fields() == []

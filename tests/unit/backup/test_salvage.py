@@ -150,8 +150,8 @@ def _build_source(data: Path, *, has_auth: bool = False) -> SalvageSource:
                 )
             engine.flush()
         if has_auth:
-            keyspace.set_state(USER_PREFIX + b"root", User(name=b"root").SerializeToString())
-            keyspace.set_state(AUTH_ENABLED_ROW, b"\x01")
+            keyspace.set_state_row(USER_PREFIX + b"root", User(name=b"root").SerializeToString())
+            keyspace.set_state_row(AUTH_ENABLED_ROW, b"\x01")
             keyspace.write()
         wal.sync()
         return SalvageSource(

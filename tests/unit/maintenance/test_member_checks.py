@@ -75,7 +75,7 @@ async def test_quarantine_check_names_directories_in_data_and_wal_dir(tmp_path: 
 
 async def test_checksum_check_reports_a_failed_read(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        member.keyspace.on_corruption(CorruptBackendError("block checksum mismatch"))
+        member.keyspace.report_corruption(CorruptBackendError("block checksum mismatch"))
         (finding,) = findings(member, DoctorCheck.CHECKSUMS)
         assert finding.severity is Severity.CRITICAL
 

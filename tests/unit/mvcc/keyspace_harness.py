@@ -118,7 +118,7 @@ class KeyspaceHarness:
                         run_to_completion(txn.read_only_txn(keyspace, plan))
                     )
                 return TxnResponse.FromString(
-                    apply_to_completion(keyspace, lambda: incremental_txn.apply(keyspace, plan))
+                    apply_to_completion(keyspace, lambda: incremental_txn.apply_txn(keyspace, plan))
                 )
         raise AssertionError(request)
 

@@ -66,7 +66,7 @@ def test_capture_has_every_written_event_once_and_in_order(script: list[Any]) ->
                     keyspace.write()
                 case "rollback":
                     keyspace.rollback()
-                    bulk_delete.discard_staged_tombstones(keyspace.content)
+                    bulk_delete.discard_staged_tombstones(keyspace.state)
                 case "flush":
                     keyspace.write()
                     capture.flush()

@@ -29,7 +29,7 @@ def multi_put(*puts: PutRequest) -> TxnRequest:
 def to_txn_request(put: CompareAndPut | MultiPut) -> TxnRequest:
     """Converts a parsed fast path transaction back to a TxnRequest."""
     if isinstance(put, MultiPut):
-        return multi_put(*(PutRequest(key=key, value=v, lease=to) for key, v, to in put.requests))
+        return multi_put(*(PutRequest(key=key, value=v, lease=to) for key, v, to in put.puts))
     read = [put.failure_read_key] if put.failure_read_key else []
     request = kubernetes_update(put.key, put.value, put.expected_mod_revision, put.lease, *read)
     request.compare[0].key = put.compare_key

@@ -32,7 +32,7 @@ def versions(items: Iterator[bytes]) -> dict[bytes, int]:
 @pytest.mark.parametrize("puts", [1, 5], ids=["few changes", "more changes than cached items"])
 def test_keys_only_sees_changes_to_cached_keys(store: KeyspaceHarness, puts: int) -> None:
     assert versions(begin_read(store)) == {b"a": 1, b"b": 1, b"c": 1}
-    assert len(store.keyspace.content.keys_only_cache) == 3
+    assert len(store.keyspace.state.keys_only_cache) == 3
     for _ in range(puts):
         store.execute(PutRequest(key=b"a"))
     store.execute(DeleteRangeRequest(key=b"b"))

@@ -25,7 +25,7 @@ from rusd.mvcc import state as state_module
 from rusd.mvcc.backend import CorruptBackendError, scan_values
 from rusd.mvcc.bulk_delete import stage_tombstones
 from rusd.mvcc.compaction import compact_physically
-from rusd.mvcc.encoding import META_SIZE
+from rusd.mvcc.encoding import KEY_META_BYTES
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.ranges import read_range, run_to_completion, stream_range
 from rusd.pb.rpc_pb2 import (
@@ -55,7 +55,7 @@ RANGE_ALL_KEYS = RangeRequest(key=b"\x00", range_end=b"\x00")
 @pytest.fixture(autouse=True)
 def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lowers all step sizes, so that short tests yield often."""
-    monkeypatch.setattr(ranges, "_CHUNK_BYTES", 200)
+    monkeypatch.setattr(ranges, "_STREAM_CHUNK_BYTES", 200)
     monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 3)
     monkeypatch.setattr(key_usage, "_ROWS_PER_CHUNK", 3)
     monkeypatch.setattr(key_usage, "_TOMBSTONE_STRIDE", 1)
@@ -217,7 +217,7 @@ class KeyspaceAndModel:
             self.execute(RangeRequest(key=b"\x00", range_end=b"\x00", revision=revision))
         for lease in self.harness.leases:
             assert lease.keys == model.keys_of_lease(lease.id)
-        assert len(keyspace.content) == len(model.live)
+        assert len(keyspace.state) == len(model.live)
         self.physical_compaction = None
         self.harness.compact_physically()
         check_history_queries(keyspace, model)
@@ -286,7 +286,7 @@ def test_hash_ignores_staged_tombstones(tmp_path: Path) -> None:
     for number in range(20):
         harness.execute(PutRequest(key=b"%d" % number))
     expected = [harness.hash_keys(), harness.hash_keys(10), harness.hash()]
-    steps = stage_tombstones(harness.keyspace.content, list(harness.keyspace.content.keys), 0)
+    steps = stage_tombstones(harness.keyspace.state, list(harness.keyspace.state.keys), 0)
     next(steps)
     assert [harness.hash_keys(), harness.hash_keys(10), harness.hash()] == expected
     harness.close()
@@ -383,7 +383,7 @@ def test_range_does_not_cache_stale_values(tmp_path: Path) -> None:
         harness.execute(PutRequest(key=key, value=b"old"))
     harness.close()
     harness = KeyspaceHarness(tmp_path)
-    assert harness.keyspace.content.cached_range(b"a", 3) is None
+    assert harness.keyspace.state.cached_range(b"a", 3) is None
     read = read_range(harness.keyspace, RANGE_ALL_KEYS)
     next(read)
     harness.execute(PutRequest(key=b"a", value=b"new"))
@@ -394,7 +394,7 @@ def test_range_does_not_cache_stale_values(tmp_path: Path) -> None:
     for _ in range(2):
         found = harness.execute(RANGE_ALL_KEYS)
         assert [kv.value for kv in found.kvs] == [b"new", b"old", b"old"]
-        assert harness.keyspace.content.cached_range(b"a", 3) is not None
+        assert harness.keyspace.state.cached_range(b"a", 3) is not None
     harness.close()
 
 
@@ -432,7 +432,7 @@ def test_large_value_is_stored_once(tmp_path: Path) -> None:
             )
         harness.keyspace.write()
         sizes = [len(row) for row in scan_values(harness.keyspace.backend.latest, b"", None, 6)]
-        assert sizes == [sizes[0], META_SIZE] * 3
+        assert sizes == [sizes[0], KEY_META_BYTES] * 3
 
 
 def test_compare_with_unknown_target_counts_as_equal(tmp_path: Path) -> None:
@@ -535,7 +535,7 @@ def test_key_hash_is_independent_of_compaction(script: list[Any], data: st.DataO
 
 def test_value_cache_stays_bounded_with_tiny_values(tmp_path: Path) -> None:
     harness = KeyspaceHarness(tmp_path, cache=1 << 18)
-    keyspace, content = harness.keyspace, harness.keyspace.content
+    keyspace, content = harness.keyspace, harness.keyspace.state
     for number in range(10_000):
         keyspace.put(b"%d" % number, b"", 0)
         keyspace.end_txn()

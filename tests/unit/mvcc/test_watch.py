@@ -29,7 +29,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_REVISIONS", 4)
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 500)
     monkeypatch.setattr(watch_events, "_MAX_LOADED_BATCHES", 2)
-    monkeypatch.setattr(watch_events, "_MAX_RECENT_BYTES", 2000)
+    monkeypatch.setattr(watch_events, "_MAX_RECENT_EVENTS_BYTES", 2000)
     monkeypatch.setattr(watch_events, "_MAX_CHUNK_BYTES", 60)
     monkeypatch.setattr(watch_events, "_MAX_LINEAR_SCAN_CHANGES", 2)
     monkeypatch.setattr(watch_events, "_MAX_FIRST_LINEAR_SCAN_CHANGES", 4)
@@ -304,7 +304,7 @@ async def wait_until_synced(hub: WatchHub, *clients: RecordingSink) -> None:
 
 def cached_batches(hub: WatchHub) -> list[EventBatch]:
     """Returns the event batches that are in memory."""
-    past = hub._history
+    past = hub._event_history
     newest = [past._make_batch(past._newest_txns)] if past._newest_txns else []
     if past._newest_batch is not None:
         newest.append(past._newest_batch)
@@ -355,7 +355,9 @@ async def test_event_history_is_loaded_in_bounded_batches(
         for number, client in enumerate(clients):
             hub.add(Watcher(0, WATCH_ALL_KEYS, 2 + number * 30, client))
         while any(hub.has_unsynced(client) for client in clients):
-            assert all(chunk.size_bytes < 20_000 for chunk in hub._history._loaded_batches.values())
+            assert all(
+                chunk.size_bytes < 20_000 for chunk in hub._event_history._loaded_batches.values()
+            )
             await asyncio.sleep(0)
         counts = [len(seen) for client in clients for seen in client.received.values()]
         assert counts == [100, 70, 40]
@@ -459,7 +461,7 @@ async def test_new_watcher_misses_no_event_after_bulk_delete(
     loaded.
     """
     monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", INCREMENTAL_THRESHOLD_KEYS)
-    monkeypatch.setattr(watch_events, "_MAX_RECENT_BYTES", 1 << 24)
+    monkeypatch.setattr(watch_events, "_MAX_RECENT_EVENTS_BYTES", 1 << 24)
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 1 << 20)
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_REVISIONS", 512)
 

@@ -224,8 +224,8 @@ async def test_oversized_response_undoes_its_transaction(
         ]
         assert small.succeeded
         assert too_large == errors.RESPONSE_TOO_LARGE
-        assert b"t2" in member.keyspace.content.index
-        assert b"t3" not in member.keyspace.content.index
+        assert b"t2" in member.keyspace.state.index
+        assert b"t3" not in member.keyspace.state.index
         assert not member.applier.internal_errors
 
 

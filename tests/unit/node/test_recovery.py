@@ -234,7 +234,7 @@ def test_force_new_cluster_leaves_one_member_with_all_of_its_log(
             assert membership.members == {2: member(2)}
             assert membership.removed == {1, 3, 5}
             assert membership.conf_state == ConfState(voters=(2,))
-            assert len(applier.keyspace.content) == 2
+            assert len(applier.keyspace.state) == 2
 
 
 def test_force_new_cluster_without_wal_keeps_backend_keys(
@@ -245,7 +245,7 @@ def test_force_new_cluster_without_wal_keeps_backend_keys(
         pass
     with directory.recovered() as (applier, _):
         apply(applier, (put(2), put(3, 7)))
-        applier.keyspace.content.consistent_index = ConsistentIndex(7, 3, requests=1)
+        applier.keyspace.state.consistent_index = ConsistentIndex(7, 3, requests=1)
         applier.keyspace.write()
     shutil.rmtree(directory.path / "wal")
     for force in (True, False):
@@ -256,11 +256,11 @@ def test_force_new_cluster_without_wal_keeps_backend_keys(
                 (7, 7),
             ]
             assert persisted.hard_state == HardState(7, 0, 7)
-            assert len(applier.keyspace.content) == 2
+            assert len(applier.keyspace.state) == 2
     with directory.recovered() as (applier, persisted):
         apply(applier, (*persisted.entries, put(8, 7)))
         assert applier.membership.members == {2: member(2)}
-        assert len(applier.keyspace.content) == 3
+        assert len(applier.keyspace.state) == 3
 
 
 def test_force_new_cluster_rejects_removed_member(directory: MemberDirectory) -> None:

@@ -77,7 +77,7 @@ def test_compaction_keeps_authors_of_last_million_revisions(tmp_path: Path) -> N
     keyspace = opened.keyspace
     writers = RevisionAuthors(keyspace)
     for revision, user in ((10, "a"), (20, "b"), (30, "c")):
-        keyspace.content.revision = revision - 1
+        keyspace.state.revision = revision - 1
         writers.record(user)
     for compacted, first in ((5, "a"), (RETAINED_AUTHOR_REVISIONS + 25, "")):
         keyspace.compact(compacted)

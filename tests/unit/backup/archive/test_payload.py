@@ -10,18 +10,18 @@ from rusd.backup.archive import payload
 from rusd.backup.archive.errors import ArchiveError, InvalidObjectError
 from rusd.backup.archive.payload import decode_changes, decode_events, encode_changes, events_prefix
 from rusd.mvcc.change_capture import encode_events
-from rusd.mvcc.encoding import NO_REVISION, REVISION, encode_kv
+from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT, encode_kv
 from rusd.pb.archive_pb2 import Changes, Object, Row
 
 PUT = NO_REVISION + encode_kv(b"k", 2, 2, 1, b"v", 0)
-ROW = bytes(encode_events([(REVISION.pack(2, 0), PUT)]).data)
+ROW = bytes(encode_events([(REVISION_STRUCT.pack(2, 0), PUT)]).data)
 
 
 def test_payload_is_the_documented_message() -> None:
     label = Changes(time=5, state=[Row(name=b"a")])
     data = events_prefix(len(ROW)) + ROW + encode_changes(label)
     assert Object.FromString(data) == Object(changes=[Changes(events=[ROW]), label])
-    assert [*decode_events(data)] == [(REVISION.pack(2, 0), PUT)]
+    assert [*decode_events(data)] == [(REVISION_STRUCT.pack(2, 0), PUT)]
     assert [*decode_changes(data)] == [label]
 
 

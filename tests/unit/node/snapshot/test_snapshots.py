@@ -366,7 +366,7 @@ async def test_snapshot_replaces_active_alarms(tmp_path: Path) -> None:
         await install_snapshot(sender, receiver)
         assert receiver.applier.handlers[RequestKind.PUT] is not handler
         receiver.fill(1, first=3)
-        assert len(receiver.applier.keyspace.content) == 4
+        assert len(receiver.applier.keyspace.state) == 4
 
 
 async def test_snapshot_install_keeps_remaining_time_of_known_lease(tmp_path: Path) -> None:
