@@ -30,7 +30,7 @@ def report_divergence(
     proposer: Proposer,
     reads: ReadIndexBatcher,
     local_id: int,
-    data: Path,
+    data_dir: Path,
     log: Logger,
     divergence: Divergence,
 ) -> None:
@@ -45,7 +45,7 @@ def report_divergence(
         proposer.fail_all(DivergedError)
         reads.fail_all(DivergedError)
         try:
-            write_divergence(data, divergence)
+            write_divergence(data_dir, divergence)
         except OSError as error:
             log.warn("failed to record the divergence; a restart will forget it", error=error)
     else:

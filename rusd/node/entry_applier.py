@@ -192,11 +192,11 @@ class EntryApplier:
                 expected_duration=format_duration(expected_s),
                 waiting_and_syncing=format_duration(wait_s),
                 applying_the_batch=format_duration(apply_s),
-                request=_describe(request),
+                request=_describe_request(request),
                 requests_in_batch=len(batch),
             )
 
 
-def _describe(request: EntryRequest) -> str:
+def _describe_request(request: EntryRequest) -> str:
     key = getattr(request.parsed, "key", b"")
     return f"{RequestKind(request.kind).name.lower()} key:{key!r} size:{len(request.message)}"

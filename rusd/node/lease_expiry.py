@@ -60,7 +60,7 @@ class LeaseExpirer:
         replica: Replica,
         membership: Membership,
         lessor: Lessor,
-        grace: float,
+        failover_grace_s: float,
         now: Callable[[], float],
     ) -> None:
         """`failover_grace_s` is the number of seconds added to every lease after a failover,
@@ -69,7 +69,7 @@ class LeaseExpirer:
         `now` is a monotonic clock. The event loop's own clock is cached, and so misses a stall in
         the current iteration.
         """
-        self._proposer, self._replica, self._failover_grace_s = proposer, replica, grace
+        self._proposer, self._replica, self._failover_grace_s = proposer, replica, failover_grace_s
         self._membership, self._lessor = membership, lessor
         self._loop, self._now = asyncio.get_running_loop(), now
         self._timer: asyncio.TimerHandle | None = None
@@ -83,7 +83,7 @@ class LeaseExpirer:
         """
         self._last_commit_index = 0
         """The Raft commit index at the previous periodic expiry check."""
-        self._scan: Iterator[int] = iter(())
+        self._unscanned_lease_ids: Iterator[int] = iter(())
         self._next_scan_at = self._now() + _CHECKPOINT_SCAN_INTERVAL_S
         self._replica.on_ready_leader.append(self._restart_leases)
         if self._replica.is_ready_leader:
@@ -134,7 +134,7 @@ class LeaseExpirer:
         self._timer = self._loop.call_later(delay, self._tick)
 
     def _tick(self) -> None:
-        is_blocked = self._is_blocked()
+        is_blocked = self._is_raft_blocked()
         if self._replica.is_ready_leader:
             outage_s = self._now() - min(self._next_tick_at, self._blocked_since)
             if outage_s > EXPIRY_CHECK_INTERVAL_S:
@@ -150,7 +150,7 @@ class LeaseExpirer:
         is_behind = self._replica.is_ready_leader and self._lessor.has_due_leases()
         self._schedule(_BACKLOG_CHECK_INTERVAL_S if is_behind else EXPIRY_CHECK_INTERVAL_S)
 
-    def _is_blocked(self) -> bool:
+    def _is_raft_blocked(self) -> bool:
         """Returns whether Raft is stuck, so that lease renewals may be failing through no fault of
         the clients.
 
@@ -171,13 +171,16 @@ class LeaseExpirer:
         lessor = self._lessor
         scanned = [
             lessor.get(lease)
-            for lease in islice(self._scan, _SCANNED_LEASES_PER_TICK)
+            for lease in islice(self._unscanned_lease_ids, _SCANNED_LEASES_PER_TICK)
             if lease in lessor
         ]
         if scanned:
             self._checkpoint(lease for lease in scanned if lessor.needs_checkpoint(lease))
         elif self._next_scan_at <= (now := self._now()):
-            self._scan, self._next_scan_at = iter(lessor.ids()), now + _CHECKPOINT_SCAN_INTERVAL_S
+            self._unscanned_lease_ids, self._next_scan_at = (
+                iter(lessor.ids()),
+                now + _CHECKPOINT_SCAN_INTERVAL_S,
+            )
 
     def _checkpoint(self, leases: Iterable[Lease]) -> None:
         reduced = (

@@ -54,7 +54,7 @@ class LeaseRenewer:
         """`timeout` is how long to keep trying to reach a leader, in seconds."""
         self._replica, self._reads, self._peers = replica, reads, peers
         self._lessor, self._expirer, self._timeout = lessor, expirer, timeout
-        self._waiting: list[tuple[int, Callable[[int | Exception], None]]] = []
+        self._queued_renewals: list[tuple[int, Callable[[int | Exception], None]]] = []
         self._tasks = BackgroundTasks()
         peers.register_rpc_handler(
             PeerMethod.KEEP_ALIVE, partial(_serve_forwarded, self._serve_renew)
@@ -67,9 +67,9 @@ class LeaseRenewer:
         """Renews a lease. `done` gets its TTL in seconds, 0 if it does not exist, or a
         TimedOutError.
         """
-        self._waiting.append((lease, done))
-        if len(self._waiting) == 1:
-            self._tasks.start(self._renew_waiting())
+        self._queued_renewals.append((lease, done))
+        if len(self._queued_renewals) == 1:
+            self._tasks.start(self._renew_queued())
 
     def time_to_live(
         self,
@@ -81,8 +81,8 @@ class LeaseRenewer:
         """
         self._tasks.start(self._time_to_live(request, done))
 
-    async def _renew_waiting(self) -> None:
-        waiting, self._waiting = self._waiting, []
+    async def _renew_queued(self) -> None:
+        waiting, self._queued_renewals = self._queued_renewals, []
         for first in range(0, len(waiting), _MAX_RENEWALS_PER_CALL):
             chunk = waiting[first : first + _MAX_RENEWALS_PER_CALL]
             leases = list(dict.fromkeys(lease for lease, _ in chunk))

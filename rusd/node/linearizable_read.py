@@ -44,17 +44,17 @@ class ReadIndexBatcher:
         """`timeout` is the maximum time that a read waits, in seconds."""
         self._replica, self._timeout = replica, timeout
         self._loop = replica.loop
-        self._waiting: list[tuple[float, ReadCallback]] = []
-        self._round: list[tuple[float, ReadCallback]] = []
+        self._queued_reads: list[tuple[float, ReadCallback]] = []
+        self._inflight_reads: list[tuple[float, ReadCallback]] = []
         self._requested_at = 0.0
         self._round_term_and_leader = (0, 0)
         # Random, so that it is unique across members and restarts.
-        self._context = environment.random.getrandbits(96)
-        self._unapplied: list[tuple[int, list[tuple[float, ReadCallback]]]] = []
+        self._read_index_context = environment.random.getrandbits(96)
+        self._reads_awaiting_apply: list[tuple[int, list[tuple[float, ReadCallback]]]] = []
         """The reads that wait for this member to apply up to their confirmed read index, as pairs
         of that index and its reads, in ascending order of index.
         """
-        self._scheduled = False
+        self._is_round_scheduled = False
         self.round_sizes = Histogram(BATCH_SIZE_BUCKETS)
         """A histogram of the number of reads that shared each ReadIndex request."""
         self.read_latency = Histogram(REQUEST_LATENCY_BUCKETS_S)
@@ -75,16 +75,16 @@ class ReadIndexBatcher:
     @property
     def pending_count(self) -> int:
         """The number of reads that wait for confirmation, or for their index to be applied."""
-        unapplied = sum(len(reads) for _, reads in self._unapplied)
-        return len(self._waiting) + len(self._round) + unapplied
+        unapplied = sum(len(reads) for _, reads in self._reads_awaiting_apply)
+        return len(self._queued_reads) + len(self._inflight_reads) + unapplied
 
     def wait(self, done: ReadCallback) -> None:
         """Queues a linearizable read. In a later event loop iteration, `done` is called with None
         if the read may be served from local state, or with an error.
         """
-        self._waiting.append((self._loop.time(), done))
-        if not self._round and not self._scheduled:
-            self._scheduled = True
+        self._queued_reads.append((self._loop.time(), done))
+        if not self._inflight_reads and not self._is_round_scheduled:
+            self._is_round_scheduled = True
             self._loop.call_soon(self._start_round)
 
     async def confirm(self) -> None:
@@ -115,18 +115,18 @@ class ReadIndexBatcher:
 
     def fail_all(self, reason: type[Exception] = StoppedError) -> None:
         """Fails all pending reads with `reason`."""
-        waiting = [*self._round, *self._waiting]
-        for _, unapplied in self._unapplied:
+        waiting = [*self._inflight_reads, *self._queued_reads]
+        for _, unapplied in self._reads_awaiting_apply:
             waiting += unapplied
-        self._round, self._waiting, self._unapplied = [], [], []
+        self._inflight_reads, self._queued_reads, self._reads_awaiting_apply = [], [], []
         self._complete_reads(waiting, reason())
 
     def _start_round(self) -> None:
         """Sends one ReadIndex request for all waiting reads, unless one is in flight or no leader
         is known.
         """
-        self._scheduled = False
-        if self._round or not self._waiting:
+        self._is_round_scheduled = False
+        if self._inflight_reads or not self._queued_reads:
             return
         replica = self._replica
         if replica.divergence is not None:
@@ -134,27 +134,30 @@ class ReadIndexBatcher:
             return
         if not replica.leader:
             return
-        self._round, self._waiting = self._waiting, []
+        self._inflight_reads, self._queued_reads = self._queued_reads, []
         self._requested_at, self._round_term_and_leader = (
             self._loop.time(),
             (replica.raw.term, replica.leader),
         )
-        self._context += 1
-        self.round_sizes.observe(len(self._round))
+        self._read_index_context += 1
+        self.round_sizes.observe(len(self._inflight_reads))
         self._request_read_index()
 
     def _request_read_index(self) -> None:
         # A retry reuses the context. A response to any attempt confirms the round, because every
         # attempt was made after the round began.
-        self._replica.raw.read_index(self._context.to_bytes(16, "big"))
+        self._replica.raw.read_index(self._read_index_context.to_bytes(16, "big"))
         self._replica.run()
 
     def _on_read_index(self, state: ReadState) -> None:
-        if int.from_bytes(state.context, "big") != self._context or not self._round:
+        if (
+            int.from_bytes(state.context, "big") != self._read_index_context
+            or not self._inflight_reads
+        ):
             return
-        confirmed, self._round = self._round, []
+        confirmed, self._inflight_reads = self._inflight_reads, []
         # The list stays sorted, because the commit index never decreases.
-        self._unapplied.append((state.index, confirmed))
+        self._reads_awaiting_apply.append((state.index, confirmed))
         self._loop.call_soon(self._release_and_start_round)
 
     def _release_and_start_round(self) -> None:
@@ -165,7 +168,7 @@ class ReadIndexBatcher:
         """Runs the callbacks of the reads whose confirmed read index this member has now
         applied.
         """
-        waiting, index = self._unapplied, self._replica.applied_index
+        waiting, index = self._reads_awaiting_apply, self._replica.applied_index
         if not waiting or waiting[0][0] > index:
             return
         while waiting and waiting[0][0] <= index:
@@ -184,12 +187,12 @@ class ReadIndexBatcher:
         """
         replica = self._replica
         if (
-            self._round
+            self._inflight_reads
             and replica.leader
             and self._round_term_and_leader != (replica.raw.term, replica.leader)
         ):
-            self._waiting, self._round = self._round + self._waiting, []
-        if not self._round:
+            self._queued_reads, self._inflight_reads = self._inflight_reads + self._queued_reads, []
+        if not self._inflight_reads:
             self._start_round()
 
     def _check_timeouts(self) -> None:
@@ -200,16 +203,20 @@ class ReadIndexBatcher:
         now = self._loop.time()
         cutoff = now - self._timeout
         timed_out: list[tuple[float, ReadCallback]] = []
-        for reads in (self._round, self._waiting, *(each for _, each in self._unapplied)):
+        for reads in (
+            self._inflight_reads,
+            self._queued_reads,
+            *(each for _, each in self._reads_awaiting_apply),
+        ):
             if reads and reads[0][0] < cutoff:
                 timed_out += [read for read in reads if read[0] < cutoff]
                 reads[:] = [read for read in reads if read[0] >= cutoff]
         self._complete_reads(timed_out, ReadTimeoutError())
-        if self._round and now - self._requested_at > _READ_INDEX_RETRY_S:
+        if self._inflight_reads and now - self._requested_at > _READ_INDEX_RETRY_S:
             self._requested_at = now
             self.retried_rounds += 1
             self._request_read_index()
-        elif not self._round:
+        elif not self._inflight_reads:
             self._start_round()
 
     def _complete_reads(

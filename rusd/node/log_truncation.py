@@ -16,13 +16,13 @@ from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
 from rusd.statemachine.membership import Membership
 
-_MARK_INTERVAL_BYTES, _MARK_INTERVAL_ENTRIES = 1 << 20, 1000
+_TRUNCATION_STEP_BYTES, _TRUNCATION_STEP_ENTRIES = 1 << 20, 1000
 """The distance, in applied bytes or entries, between the indexes at which the in-memory Raft log
 can be truncated.
 """
 
-_RETAINED_MARKS: Final = 100
-_RETAINED_BYTES_DURING_SNAPSHOT, _RETAINED_MARKS_DURING_SNAPSHOT = 512 << 20, 1000
+_RETAINED_TRUNCATION_POINTS: Final = 100
+_RETAINED_BYTES_DURING_SNAPSHOT, _RETAINED_POINTS_DURING_SNAPSHOT = 512 << 20, 1000
 """How much of the Raft log stays in memory while a snapshot is being sent, in bytes and in
 truncation points. Without the entries that follow the snapshot, the receiver would need another
 one.
@@ -45,9 +45,9 @@ class LogTruncator:
         flush: Callable[[], None],
         executor: Executor,
         log: Logger,
-        entries: int,
-        needed: Callable[[], int | None] = lambda: None,
-        size: int = 64 << 20,
+        flush_interval_entries: int,
+        needed_index: Callable[[], int | None] = lambda: None,
+        flush_interval_bytes: int = 64 << 20,
     ) -> None:
         """`flush` writes the backend's memtables to disk. It blocks, and runs on `executor`.
 
@@ -56,17 +56,25 @@ class LogTruncator:
         """
         self._replica = replica
         self._keyspace, self._membership = keyspace, membership
-        self._flush, self._executor, self._log, self._needed_index = flush, executor, log, needed
-        self._flush_interval_entries, self._flush_interval_bytes = entries, size
+        self._flush, self._executor, self._log, self._needed_index = (
+            flush,
+            executor,
+            log,
+            needed_index,
+        )
+        self._flush_interval_entries, self._flush_interval_bytes = (
+            flush_interval_entries,
+            flush_interval_bytes,
+        )
         self._flushed_index = self._keyspace.consistent_index.position
         self._flushed_bytes = 0
         self._is_flushing = False
-        self._marks: deque[tuple[int, int]] = deque([(self._flushed_index, 0)])
+        self._truncation_points: deque[tuple[int, int]] = deque([(self._flushed_index, 0)])
         """The indexes at which the in-memory log can be truncated, oldest first. Each is paired
         with the total bytes applied up to it.
         """
 
-    def check(self) -> None:
+    def truncate_if_due(self) -> None:
         """Truncates the in-memory log and starts a flush of the backend, if either is due. Call it
         after each applied entry.
         """
@@ -84,25 +92,32 @@ class LogTruncator:
                 lambda future: self._truncate_wal(self._flushed_index, future)
             )
 
-    def _compact_memory(self, applied: int, appended: int) -> None:
+    def _compact_memory(self, applied: int, applied_bytes: int) -> None:
         """Discards from memory the applied entries that no follower is expected to need."""
-        marks = self._marks
-        index, size = marks[-1]
-        if appended - size < _MARK_INTERVAL_BYTES and applied - index < _MARK_INTERVAL_ENTRIES:
+        points = self._truncation_points
+        index, size = points[-1]
+        if (
+            applied_bytes - size < _TRUNCATION_STEP_BYTES
+            and applied - index < _TRUNCATION_STEP_ENTRIES
+        ):
             return
-        marks.append((applied, appended))
-        kept_bytes, kept_marks = (
-            (0, 1) if self._membership.is_single_member else (CATCH_UP_ENTRY_BYTES, _RETAINED_MARKS)
+        points.append((applied, applied_bytes))
+        kept_bytes, kept_points = (
+            (0, 1)
+            if self._membership.is_single_member
+            else (CATCH_UP_ENTRY_BYTES, _RETAINED_TRUNCATION_POINTS)
         )
         compact_index = 0
         needed = self._needed_index()
         if needed is not None:
-            kept_bytes, kept_marks = (
+            kept_bytes, kept_points = (
                 _RETAINED_BYTES_DURING_SNAPSHOT,
-                _RETAINED_MARKS_DURING_SNAPSHOT,
+                _RETAINED_POINTS_DURING_SNAPSHOT,
             )
-        while len(marks) > kept_marks or (len(marks) > 1 and appended - marks[1][1] >= kept_bytes):
-            compact_index, _ = marks.popleft()
+        while len(points) > kept_points or (
+            len(points) > 1 and applied_bytes - points[1][1] >= kept_bytes
+        ):
+            compact_index, _ = points.popleft()
         raw = self._replica.raw
         raw.compact(min(compact_index, raw.applied))
 

@@ -101,7 +101,7 @@ class Proposer:
         gRPC status that its caller receives.
         """
         self._replica, self._pending, self._connections = replica, pending, connections
-        self._auth, self._level, self._membership = auth, level, membership
+        self._auth, self._feature_level, self._membership = auth, level, membership
         self._status_of, self._log, self.limits = status_of, log, limits
         self._loop = asyncio.get_running_loop()
         self.batch_sizes = Histogram(BATCH_SIZE_BUCKETS)
@@ -111,13 +111,13 @@ class Proposer:
         self._queue: list[EntryRequest] = []
         self._queued_bytes = 0
         self._oldest_arrived_at = 0.0
-        self._arrival_marks: list[tuple[float, int]] = []
+        self._queue_length_samples: list[tuple[float, int]] = []
         """Samples of the queue's length, which detect timeouts without a timestamp per request. A
         pair `(time, N)` means that the first N queued requests had arrived by that time.
         """
         self._flush_scheduled = False
         # Start at random, because batches from before a restart may still be in the log.
-        self._sequence = random.getrandbits(62)
+        self._last_sequence = random.getrandbits(62)
         self._last_proposed_at = 0.0
         self._applied_term = applied_term
         self._rejection_error: type[Exception] = OverloadedError
@@ -208,10 +208,12 @@ class Proposer:
         """
         if self._closed_error is not None:
             raise self._closed_error
-        self._sequence += 1
+        self._last_sequence += 1
         done: asyncio.Future[None] = self._loop.create_future()
-        waiter = PendingConfChange(change.to_conf_change(self._replica.id, self._sequence), done)
-        self._pending.conf_changes[self._sequence] = waiter
+        waiter = PendingConfChange(
+            change.to_conf_change(self._replica.id, self._last_sequence), done
+        )
+        self._pending.conf_changes[self._last_sequence] = waiter
         self._idle.clear()
         self._propose_conf_change(waiter)
         try:
@@ -276,7 +278,12 @@ class Proposer:
         applied.
         """
         self._closed_error = self._closed_error or reason
-        waiting, self._queue, self._queued_bytes, self._arrival_marks = self._queue, [], 0, []
+        waiting, self._queue, self._queued_bytes, self._queue_length_samples = (
+            self._queue,
+            [],
+            0,
+            [],
+        )
         pending, self._pending.batches = self._pending.batches, {}
         for requests in (waiting, *(batch.requests for batch in pending.values())):
             for request in requests:
@@ -303,7 +310,7 @@ class Proposer:
 
     def _propose_next_batch(self) -> bool:
         """Passes a batch to the Raft core if one is due, and returns whether it did."""
-        if self._level.disabled_kinds:
+        if self._feature_level.disabled_kinds:
             self._reject_disabled_kinds()
         if not self._queue:
             return False
@@ -345,28 +352,28 @@ class Proposer:
         waiting, size, marks, oldest = (
             self._queue,
             self._queued_bytes,
-            self._arrival_marks,
+            self._queue_length_samples,
             self._oldest_arrived_at,
         )
         batch = waiting
         if size > limits.max_batch_bytes or len(batch) > limits.max_batch_requests:
             batch = self._take_batch()
         else:
-            self._queue, self._queued_bytes, self._arrival_marks = [], 0, []
+            self._queue, self._queued_bytes, self._queue_length_samples = [], 0, []
         if self._auth.enabled:
             batch = _with_identities(batch)
-        self._sequence += 1
-        data = encode(batch, replica.id, self._sequence)
+        self._last_sequence += 1
+        data = encode(batch, replica.id, self._last_sequence)
         now = self._loop.time()
-        self._pending.batches[self._sequence] = ProposedBatch(
+        self._pending.batches[self._last_sequence] = ProposedBatch(
             batch, oldest, now, len(data), replica.raw.term
         )
         try:
             replica.raw.propose((data,))
         except ProposalDroppedError:
             # The leader is transferring leadership or has too much uncommitted data. Retry later.
-            del self._pending.batches[self._sequence]
-            self._queue, self._queued_bytes, self._arrival_marks = waiting, size, marks
+            del self._pending.batches[self._last_sequence]
+            self._queue, self._queued_bytes, self._queue_length_samples = waiting, size, marks
             self._oldest_arrived_at = oldest
             return False
         self._last_proposed_at = now
@@ -377,7 +384,7 @@ class Proposer:
         """Rejects the queued requests of types that the cluster enables only once its upgrade is
         finalized.
         """
-        disabled = self._level.disabled_kinds
+        disabled = self._feature_level.disabled_kinds
         for request in self._filter_queue([each.kind not in disabled for each in self._queue]):
             self._reject(request.caller, request.tag, FeatureNotEnabledError())
 
@@ -392,8 +399,8 @@ class Proposer:
         self._queued_bytes -= size
         # The arrival time of the oldest remaining request is unknown, so count from now.
         self._oldest_arrived_at = self._loop.time()
-        self._arrival_marks = [
-            (seen, count - taken) for seen, count in self._arrival_marks if count > taken
+        self._queue_length_samples = [
+            (seen, count - taken) for seen, count in self._queue_length_samples if count > taken
         ]
         return batch
 
@@ -433,8 +440,8 @@ class Proposer:
             self._log.info(
                 "requeued requests that were lost in a leader change", requests=len(requeued)
             )
-            self._arrival_marks = marks + [
-                (at, count + len(requeued)) for at, count in self._arrival_marks
+            self._queue_length_samples = marks + [
+                (at, count + len(requeued)) for at, count in self._queue_length_samples
             ]
             self._queue = requeued + self._queue
             self._queued_bytes += sum(len(request.message) for request in requeued)
@@ -469,8 +476,8 @@ class Proposer:
     def _filter_queue(self, kept: list[bool]) -> list[EntryRequest]:
         """Keeps the queued requests whose flag in `kept` is true, and returns the others."""
         waiting, counts = self._queue, list(accumulate(kept, initial=0))
-        self._arrival_marks = [
-            (at, counts[count]) for at, count in self._arrival_marks if counts[count]
+        self._queue_length_samples = [
+            (at, counts[count]) for at, count in self._queue_length_samples if counts[count]
         ]
         self._queue = list(compress(waiting, kept))
         self._queued_bytes = sum(len(request.message) for request in self._queue)
@@ -489,14 +496,14 @@ class Proposer:
         for number in timed_out:
             batch = self._pending.batches.pop(number)
             self._time_out(batch.requests, batch.arrived_at)
-        seen = max((count for at, count in self._arrival_marks if at < cutoff), default=0)
+        seen = max((count for at, count in self._queue_length_samples if at < cutoff), default=0)
         if seen:
             # Queued lease checkpoints never time out, because the lessor counts them as pending
             # until they are applied or the leader changes.
             kept = [_is_periodic_checkpoint(request) for request in self._queue[:seen]]
             self._time_out(self._filter_queue(kept + [True] * (len(self._queue) - seen)), cutoff)
         if self._queue:
-            self._arrival_marks.append((now, len(self._queue)))
+            self._queue_length_samples.append((now, len(self._queue)))
         for change in self._pending.conf_changes.values():
             self._propose_conf_change(change)
         self.flush()

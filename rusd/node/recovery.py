@@ -193,13 +193,13 @@ def _load_raft_state(wal: Wal, applier: Applier) -> InitialState:
     )
 
 
-def _load_entries(wal: Wal, applied: int, alone: bool) -> Iterable[Entry]:
+def _load_entries(wal: Wal, applied: int, is_single_member: bool) -> Iterable[Entry]:
     """Returns the WAL's entries after the index `applied`. Unless this is the only member, up to
     `CATCH_UP_ENTRY_BYTES` of earlier entries precede them, for lagging followers.
     """
     entries: deque[Entry] = deque()
     earlier_bytes = 0
-    for entry in wal.entries(applied if alone else wal.first_index - 1):
+    for entry in wal.entries(applied if is_single_member else wal.first_index - 1):
         entries.append(entry)
         if entry.index <= applied:
             earlier_bytes += len(entry.data)

@@ -192,17 +192,17 @@ class Replica:
             wal, self.loop, self.fail, self.run, self._set_disk_full_error, environment
         )
         self._inflight_writes = 0
-        self._committed: deque[Entry] = deque()
+        self._entries_to_apply: deque[Entry] = deque()
         self._large_entry_task: asyncio.Task[None] | None = None
         """The task that applies a large entry in steps. Later entries wait for it."""
         self._delayed_commits: dict[int, Message] = {}
         """The empty APPEND messages that only announce a new commit index and are held back
         briefly, by follower ID. See `_delay_commits`.
         """
-        self._delayed_since = 0.0
+        self._commits_delayed_since = 0.0
         self._is_delay_timer_set = False
         self._staged_snapshot: StagedSnapshot | None = None
-        self._running = self._run_requested = self._installing = False
+        self._running = self._run_requested = self._is_installing_snapshot = False
         self._next_slice_scheduled = False
         self._last_leader_state: tuple[int, int, int] = (0, NO_MEMBER, Role.FOLLOWER)
         """The term, leader and role at the last call of `on_leader_change`."""
@@ -270,7 +270,7 @@ class Replica:
     @property
     def is_installing_snapshot(self) -> bool:
         """Whether a snapshot is being installed."""
-        return self._installing
+        return self._is_installing_snapshot
 
     # Input for the core.
 
@@ -436,11 +436,11 @@ class Replica:
         """Handles every pending `Ready` of the Raft core, and runs the callbacks for leader changes
         and divergences. Committed entries are only queued, not applied.
         """
-        if self._installing or self._stopped:
+        if self._is_installing_snapshot or self._stopped:
             return
         raw = self.raw
         try:
-            while raw.has_ready() and not self._installing:
+            while raw.has_ready() and not self._is_installing_snapshot:
                 self._handle_ready(raw.ready())
         except Exception as error:
             self.fail(error)
@@ -453,7 +453,7 @@ class Replica:
             self._notify_leader_change()
             self._update_is_only_voter()
         if self._staged_snapshot is not None and not (
-            self._installing or raw.has_deferred_snapshot
+            self._is_installing_snapshot or raw.has_deferred_snapshot
         ):
             # The core ignored the snapshot.
             self._staged_snapshot.discard()
@@ -483,7 +483,7 @@ class Replica:
         elif ready.messages_after_sync:
             self._network.send(ready.messages_after_sync)
         if ready.committed:
-            self._committed.extend(ready.committed)
+            self._entries_to_apply.extend(ready.committed)
         for state in ready.reads:
             for callback in self.on_read_index:
                 callback(state)
@@ -519,7 +519,7 @@ class Replica:
         if any(entry.kind != EntryKind.NORMAL for entry in ready.committed):
             return messages
         if not self._delayed_commits:
-            self._delayed_since = self._now()
+            self._commits_delayed_since = self._now()
             if not self._is_delay_timer_set:
                 self._is_delay_timer_set = True
                 self.loop.call_later(_MAX_COMMIT_DELAY_S, self._on_delay_timer)
@@ -530,7 +530,10 @@ class Replica:
 
     def _on_delay_timer(self) -> None:
         self._is_delay_timer_set = False
-        if self._delayed_commits and self._now() - self._delayed_since < _MAX_COMMIT_DELAY_S:
+        if (
+            self._delayed_commits
+            and self._now() - self._commits_delayed_since < _MAX_COMMIT_DELAY_S
+        ):
             # An append carried the commit index that this timer was set for; a newer one waits.
             self._is_delay_timer_set = True
             self.loop.call_later(_MAX_COMMIT_DELAY_S, self._on_delay_timer)
@@ -562,8 +565,8 @@ class Replica:
         """Starts installing a snapshot. All other work waits, because later entries build on it."""
         staged = self._staged_snapshot
         assert staged is not None, "the core accepted a snapshot that did not arrive"
-        self._installing = True
-        self._committed.clear()
+        self._is_installing_snapshot = True
+        self._entries_to_apply.clear()
         hard_state, entries = ready.hard_state, ready.entries
 
         def install(wal: Wal) -> None:
@@ -582,7 +585,7 @@ class Replica:
             self._cancel_large_entry()
             self._proposer.on_snapshot_installed()
             staged.swap()
-            self._staged_snapshot, self._installing = None, False
+            self._staged_snapshot, self._is_installing_snapshot = None, False
             self.applied_index = staged.snapshot.index
             self.notify_conf_change()
             self._on_write_done(ready)
@@ -594,13 +597,13 @@ class Replica:
         is_paused = (
             self._stopped or self._next_slice_scheduled or self._large_entry_task is not None
         )
-        return bool(self._committed) and not is_paused
+        return bool(self._entries_to_apply) and not is_paused
 
     def _apply_committed(self) -> None:
         """The apply loop: applies committed entries in order, for up to `_APPLY_SLICE_S`
         seconds.
         """
-        committed, proposer, machine = self._committed, self._proposer, self._state_machine
+        committed, proposer, machine = self._entries_to_apply, self._proposer, self._state_machine
         deadline = self._now() + _APPLY_SLICE_S
         applied = None
         try:

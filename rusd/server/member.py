@@ -354,7 +354,7 @@ class Member:
             self.watchers.on_snapshot_installed,
         ]
         after_entry = self.entry_applier.after_entry
-        after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.log_truncator.check)
+        after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.log_truncator.truncate_if_due)
         after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.quota_monitor.check)
         after_entry.subscribe(AfterEntryPhase.NOTIFY_WATCHERS, self.watchers.notify)
         self._resources = opened.pop_all()

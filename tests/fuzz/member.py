@@ -131,7 +131,7 @@ class FuzzTarget:
             lambda error: self._failures.append(f"corruption: {error}")
         )
         # Other members replay the WAL from its start, so it must not be truncated.
-        member.entry_applier.after_entry.unsubscribe(member.log_truncator.check)
+        member.entry_applier.after_entry.unsubscribe(member.log_truncator.truncate_if_due)
         member.entry_applier.after_entry.unsubscribe(member.quota_monitor.check)
         # Time passes only in `advance_clock`.
         member.lease_expirer.stop()

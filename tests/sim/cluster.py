@@ -68,9 +68,9 @@ _SMALL_LIMITS: Final[tuple[tuple[Any, str, float], ...]] = (
     (apply, "INCREMENTAL_THRESHOLD_KEYS", 3),
     (bulk_delete, "_KEYS_PER_STEP", 2),
     *FAST_ARCHIVE_PATCHES,
-    (log_truncation, "_MARK_INTERVAL_ENTRIES", 3),
-    (log_truncation, "_RETAINED_MARKS", 1),
-    (log_truncation, "_RETAINED_MARKS_DURING_SNAPSHOT", 10),
+    (log_truncation, "_TRUNCATION_STEP_ENTRIES", 3),
+    (log_truncation, "_RETAINED_TRUNCATION_POINTS", 1),
+    (log_truncation, "_RETAINED_POINTS_DURING_SNAPSHOT", 10),
 )
 """Patches that shrink production limits. With them, the WAL has several segments, a range delete
 takes several steps, and a member that was down briefly needs a snapshot.

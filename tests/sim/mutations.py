@@ -68,7 +68,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "power-loss-during-fsync",
     ),
     "drop-the-log-before-the-flush": FunctionMutation(
-        LogTruncator.check, "self._flush)", "lambda: None)", "crashes-under-load"
+        LogTruncator.truncate_if_due, "self._flush)", "lambda: None)", "crashes-under-load"
     ),
     "renew-before-the-log-promises-it": FunctionMutation(
         LeaseRenewer._serve_renew,
@@ -119,7 +119,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "upgrade-and-rollback",
     ),
     "take-newer-tables-under-an-older-format": FunctionMutation(
-        StagingDir._check_level,
+        StagingDir._adopt_feature_level,
         "raise_format(self.directory.parent.parent, level)",
         "pass",
         "member-replaced-during-upgrade",

@@ -45,9 +45,9 @@ from tests.sim.violation import ViolationError, require
 
 _PATCHES: Final = (
     (wal, "SEGMENT_BYTES", 4 << 10),
-    (log_truncation, "_MARK_INTERVAL_ENTRIES", 3),
-    (log_truncation, "_RETAINED_MARKS", 1),
-    (log_truncation, "_RETAINED_MARKS_DURING_SNAPSHOT", 10),
+    (log_truncation, "_TRUNCATION_STEP_ENTRIES", 3),
+    (log_truncation, "_RETAINED_TRUNCATION_POINTS", 1),
+    (log_truncation, "_RETAINED_POINTS_DURING_SNAPSHOT", 10),
     (engine, "_low_io_priority_env", Env),
     (Engine, "size", lambda _: 0),
     (ProcessPool, "start", lambda _, work: work()),  # a worker of a process pool cannot fork

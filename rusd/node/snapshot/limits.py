@@ -38,12 +38,12 @@ class SnapshotRateLimiter:
     """Limits the bandwidth of outgoing snapshots, more strictly while the member is busy."""
 
     def __init__(
-        self, limits: SnapshotLimits, served: Callable[[], int], now: Callable[[], float]
+        self, limits: SnapshotLimits, request_count: Callable[[], int], now: Callable[[], float]
     ) -> None:
         """`request_count` returns the number of client requests that this member has served
         so far.
         """
-        self._limits, self._request_count = limits, served
+        self._limits, self._request_count = limits, request_count
         self._now = now
         self._lock = Lock()
         self._next_send_at = 0.0

@@ -42,8 +42,8 @@ class SnapshotReceiver:
         keyspace: Keyspace,
         membership: Membership,
         engine: Engine,
-        wanted: Callable[[Message], bool],
-        received: Callable[[Message, StagedSnapshot], None],
+        is_wanted: Callable[[Message], bool],
+        on_received: Callable[[Message, StagedSnapshot], None],
         log: Logger,
         limits: SnapshotLimits | None = None,
         environment: Environment = REAL_ENVIRONMENT,
@@ -56,7 +56,7 @@ class SnapshotReceiver:
         """
         self._applier, self._engine, self._log = applier, engine, log
         self._keyspace, self._membership = keyspace, membership
-        self.is_wanted, self._on_received = wanted, received
+        self.is_wanted, self._on_received = is_wanted, on_received
         self._stall_timeout_s = (limits or SnapshotLimits()).stall_timeout_s
         self.on_swap: list[Callable[[int], None]] = []
         """Called with the previous revision after a snapshot has replaced the keyspace."""
@@ -68,7 +68,7 @@ class SnapshotReceiver:
         self._threads = environment.create_executor(2, "snapshot-receiver")
         self._staging: StagingDir | None = None
         """Holds the files received so far, across connections, until the snapshot is complete."""
-        self._receiving: tuple[int, asyncio.Task[Any]] | None = None
+        self._active_transfer: tuple[int, asyncio.Task[Any]] | None = None
         """The Raft term and the task of the transfer in progress."""
         self._tasks = BackgroundTasks()
         self._stopped = False
@@ -80,8 +80,8 @@ class SnapshotReceiver:
         Whatever remains is deleted at the next startup.
         """
         self._stopped = True
-        if self._receiving is not None:
-            self._receiving[1].cancel()
+        if self._active_transfer is not None:
+            self._active_transfer[1].cancel()
         if self._tasks:
             await asyncio.wait([*self._tasks], timeout=self._stall_timeout_s)
         if self._staging is not None:
@@ -136,14 +136,14 @@ class SnapshotReceiver:
         await self._preempt_transfer(message.term)
         started_at, task = self._loop.time(), asyncio.current_task()
         assert task is not None
-        self._receiving = (message.term, task)
+        self._active_transfer = (message.term, task)
         try:
             if self._staging is None:
                 self._staging = StagingDir(self._member_dir, snapshot.index, self._environment)
             staging = self._staging
             prepared = await self._receive_files(staging, manifest, snapshot, writer)
         finally:
-            self._receiving = None
+            self._active_transfer = None
         self._log.info(
             "received a snapshot",
             **{
@@ -225,8 +225,8 @@ class SnapshotReceiver:
         The highest term wins, and within a term the newest connection. Raises SnapshotError if
         `term` is lower than that of the transfer in progress.
         """
-        while self._receiving is not None:
-            current_term, task = self._receiving
+        while self._active_transfer is not None:
+            current_term, task = self._active_transfer
             if term < current_term:
                 raise protocol.SnapshotError("a snapshot of a later term is being received")
             task.cancel()

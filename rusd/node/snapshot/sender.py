@@ -72,8 +72,8 @@ class SnapshotSender:
         keyspace: Keyspace,
         engine: Engine,
         open_stream: Callable[[int], Awaitable[StreamPair]],
-        wanted: Callable[[Message], bool],
-        report: Callable[[int, bool], None],
+        is_wanted: Callable[[Message], bool],
+        report_result: Callable[[int, bool], None],
         log: Logger,
         limits: SnapshotLimits | None = None,
         environment: Environment = REAL_ENVIRONMENT,
@@ -85,7 +85,11 @@ class SnapshotSender:
         receiver's ID and whether the transfer succeeded.
         """
         self._keyspace, self._engine, self._log = keyspace, engine, log
-        self._open_stream, self.is_wanted, self._report = open_stream, wanted, report
+        self._open_stream, self.is_wanted, self._report_result = (
+            open_stream,
+            is_wanted,
+            report_result,
+        )
         self.limits = limits or SnapshotLimits()
         self.transfers: defaultdict[int, SnapshotTransferStats] = defaultdict(SnapshotTransferStats)
         """The transfer statistics by receiver ID."""
@@ -98,7 +102,7 @@ class SnapshotSender:
             self.limits.max_concurrent_sends + 1, "snapshot-sender"
         )
         self._sleep = environment.sleep
-        self._slots = asyncio.Semaphore(self.limits.max_concurrent_sends)
+        self._send_semaphore = asyncio.Semaphore(self.limits.max_concurrent_sends)
         self._rate_limiter = SnapshotRateLimiter(self.limits, self._request_count, environment.now)
         self._active_transfers: dict[int, _ActiveTransfer] = {}
         """The transfers in progress by receiver ID."""
@@ -152,7 +156,7 @@ class SnapshotSender:
         stats, started_at = self.transfers[message.to], self._loop.time()
         stats.in_flight += 1
         try:
-            async with self._slots:
+            async with self._send_semaphore:
                 done = await self._send_checkpoint(message)
         except (*CONNECTION_ERRORS, protocol.SnapshotError) as error:
             self._log.warn(
@@ -172,7 +176,7 @@ class SnapshotSender:
             if sending is not None and sending.message is message:
                 del self._active_transfers[message.to]
                 if not self._stopped:
-                    self._report(message.to, done)
+                    self._report_result(message.to, done)
 
     async def _send_checkpoint(self, message: Message) -> bool:
         if not self.is_wanted(message):

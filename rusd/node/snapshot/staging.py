@@ -49,7 +49,7 @@ class StagingDir:
     """
 
     def __init__(
-        self, member: Path, index: int, environment: Environment = REAL_ENVIRONMENT
+        self, member_dir: Path, index: int, environment: Environment = REAL_ENVIRONMENT
     ) -> None:
         """`member_dir` is `<data-dir>/member`, in which the staging directory is created. `index`
         is the snapshot's Raft index, and becomes part of the directory's name.
@@ -57,7 +57,7 @@ class StagingDir:
         self.thread = environment.create_executor(1, "snapshot")
         self._max_feature_level = environment.max_feature_level
         self.directory = (
-            member / f"{KEYSPACE_DIR_PREFIX}-{index:x}-{environment.random.getrandbits(32):08x}"
+            member_dir / f"{KEYSPACE_DIR_PREFIX}-{index:x}-{environment.random.getrandbits(32):08x}"
         )
         self._disk_space = environment.disk_space
         self._files: list[FileInfo] = []
@@ -160,7 +160,7 @@ class StagingDir:
         verify_database(self.directory)
         engine = Engine(self.directory.parent, self.directory, is_small=is_small)
         try:
-            self._check_level(engine)
+            self._adopt_feature_level(engine)
             batch = new_batch()
             batch.put(*cluster_row)
             batch.delete(DURABLE_LOG_POSITION_ROW)  # it describes the sender's WAL
@@ -176,7 +176,7 @@ class StagingDir:
             raise SnapshotError(f"the data is at {applied}, but the message announced {snapshot}")
         return prepared
 
-    def _check_level(self, engine: Engine) -> None:
+    def _adopt_feature_level(self, engine: Engine) -> None:
         """Raises SnapshotError if the snapshot's feature level needs a newer rusd. Otherwise
         upgrades the data directory's format version to match it.
 

@@ -90,7 +90,7 @@ async def test_follower_read_waits_until_acknowledged_write_is_applied(trio: Tri
     trio.drop_messages(MessageKind.APPEND, 2)
     await trio[1].write(b"lagging")
     read = asyncio.ensure_future(trio[2].read())
-    await until(lambda: trio[2].reads._unapplied or read.done(), "the read is confirmed")
+    await until(lambda: trio[2].reads._reads_awaiting_apply or read.done(), "the read is confirmed")
     await trio[1].write(b"one round trip later")
     assert not read.done()
     trio.heal()
@@ -141,9 +141,9 @@ async def test_read_is_confirmed_by_late_reply_to_repeated_round(trio: Trio) -> 
 
 
 async def test_concurrent_reads_share_one_round(trio: Trio) -> None:
-    before = trio[2].reads._context
+    before = trio[2].reads._read_index_context
     assert await asyncio.gather(*(trio[2].read() for _ in range(50))) == [None] * 50
-    assert trio[2].reads._context == before + 1
+    assert trio[2].reads._read_index_context == before + 1
 
 
 async def test_read_without_leader_resumes_after_election(trio: Trio) -> None:

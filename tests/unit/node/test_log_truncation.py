@@ -27,10 +27,10 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     snapshot.
     """
     monkeypatch.setattr("rusd.storage.wal.SEGMENT_BYTES", 4096)
-    monkeypatch.setattr(truncation, "_MARK_INTERVAL_ENTRIES", MARK_ENTRIES)
-    monkeypatch.setattr(truncation, "_RETAINED_MARKS", RETAINED_MARKS)
+    monkeypatch.setattr(truncation, "_TRUNCATION_STEP_ENTRIES", MARK_ENTRIES)
+    monkeypatch.setattr(truncation, "_RETAINED_TRUNCATION_POINTS", RETAINED_MARKS)
     monkeypatch.setattr(
-        truncation, "_RETAINED_MARKS_DURING_SNAPSHOT", RETAINED_MARKS_DURING_SNAPSHOT
+        truncation, "_RETAINED_POINTS_DURING_SNAPSHOT", RETAINED_MARKS_DURING_SNAPSHOT
     )
 
 
@@ -58,8 +58,10 @@ class TruncatedMember:
             needed,
             size,
         )
-        member.entry_applier.after_entry.unsubscribe(member.log_truncator.check)
-        member.entry_applier.after_entry.subscribe(AfterEntryPhase.MAINTAIN, truncation.check)
+        member.entry_applier.after_entry.unsubscribe(member.log_truncator.truncate_if_due)
+        member.entry_applier.after_entry.subscribe(
+            AfterEntryPhase.MAINTAIN, truncation.truncate_if_due
+        )
 
     def _flush(self) -> None:
         if self.flush_error is not None:
@@ -82,14 +84,14 @@ class TruncatedMember:
 async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(truncation, "_MARK_INTERVAL_BYTES", 1000)
+    monkeypatch.setattr(truncation, "_TRUNCATION_STEP_BYTES", 1000)
     monkeypatch.setattr(truncation, "CATCH_UP_ENTRY_BYTES", 20_000)
 
     async with running_trio(tmp_path) as trio:
         log = TruncatedMember(trio[1])
         await log.put(100)
         assert RETAINED_MARKS * MARK_ENTRIES <= log.length <= (RETAINED_MARKS + 2) * MARK_ENTRIES
-        monkeypatch.setattr(truncation, "_RETAINED_MARKS", 10**6)
+        monkeypatch.setattr(truncation, "_RETAINED_TRUNCATION_POINTS", 10**6)
         await log.put(60, 1000)
         assert 20 <= log.length <= 24
 
