@@ -60,7 +60,7 @@ class FrameScheduler:
         """
         self._run_scheduled = False
         self._calls_started = 0
-        self._callers: dict[Schedulable, None] = {}
+        self._waiting_dispatchers: dict[Schedulable, None] = {}
         """The `RpcDispatcher`s whose incoming RPCs are waiting for their turn to start, in
         round-robin order.
         """
@@ -94,11 +94,11 @@ class FrameScheduler:
         self._wake()
         return True
 
-    def enqueue_caller(self, caller: Schedulable) -> None:
+    def enqueue_dispatcher(self, dispatcher: Schedulable) -> None:
         """Queues an `RpcDispatcher` that has incoming RPCs waiting. Its `run_step` is called when
         it may start one.
         """
-        self._callers[caller] = None
+        self._waiting_dispatchers[dispatcher] = None
         self._wake()
 
     def close(self) -> None:
@@ -116,11 +116,11 @@ class FrameScheduler:
         self._run_scheduled = False
         self._period_started_at = 0.0
         self._calls_started = 0
-        while self._callers and self.try_start_call():
-            caller = next(iter(self._callers))
-            del self._callers[caller]
-            if caller.run_step():
-                self._callers[caller] = None
+        while self._waiting_dispatchers and self.try_start_call():
+            dispatcher = next(iter(self._waiting_dispatchers))
+            del self._waiting_dispatchers[dispatcher]
+            if dispatcher.run_step():
+                self._waiting_dispatchers[dispatcher] = None
         self.frames.run()
 
 
@@ -203,7 +203,7 @@ class ReceiveMemoryBudget:
         """Bytes received so far of each connection's message, oldest message first."""
         self._total_bytes = 0
         self._paused_connections: set[ThrottledConnection] = set()
-        self._oldest_since = 0.0
+        self._oldest_message_since = 0.0
 
     def record_received(self, connection: ThrottledConnection, received_bytes: int) -> bool:
         """Records how many bytes of a large message `connection` has received so far.
@@ -212,7 +212,7 @@ class ReceiveMemoryBudget:
         `process_frames` is then called when it may read again.
         """
         if not self._received_bytes:
-            self._oldest_since = self._loop.time()
+            self._oldest_message_since = self._loop.time()
         self._total_bytes += received_bytes - self._received_bytes.get(connection, 0)
         self._received_bytes[connection] = received_bytes
         if self._total_bytes <= self._max_bytes or next(iter(self._received_bytes)) is connection:
@@ -225,7 +225,7 @@ class ReceiveMemoryBudget:
         if connection not in self._received_bytes:
             return
         if next(iter(self._received_bytes)) is connection:
-            self._oldest_since = self._loop.time()
+            self._oldest_message_since = self._loop.time()
         self._total_bytes -= self._received_bytes.pop(connection)
         self._paused_connections.discard(connection)
         for paused in [*self._paused_connections]:
@@ -242,4 +242,6 @@ class ReceiveMemoryBudget:
         """
         if not self._paused_connections or next(iter(self._received_bytes)) is not connection:
             return False
-        return self._loop.time() - self._oldest_since > timeout + size / _MIN_BYTES_PER_SECOND
+        return (
+            self._loop.time() - self._oldest_message_since > timeout + size / _MIN_BYTES_PER_SECOND
+        )

@@ -128,7 +128,7 @@ class TransportContext:
     """
     source_address: str = ""
     """The local IP address to dial from, or "" to let the OS choose."""
-    supported_level: int = MAX_FEATURE_LEVEL
+    supported_feature_level: int = MAX_FEATURE_LEVEL
     """The highest feature level (rusd's counterpart of etcd's cluster version) that this member
     supports.
     """
@@ -140,11 +140,11 @@ class TransportContext:
     """Called with the peer URLs that a dialing member advertised, when this member rejects its
     handshake.
     """
-    cluster_level: int = 1
+    cluster_feature_level: int = 1
     """The cluster's current feature level (rusd's counterpart of etcd's cluster version).
     Handshakes with members that do not support it are rejected.
     """
-    peer_levels: dict[int, int] = field(default_factory=dict)
+    peer_feature_levels: dict[int, int] = field(default_factory=dict)
     """The highest feature level (comparable to etcd's cluster version) that each other member
     supports, by member ID, as reported in its handshake response.
     """
@@ -164,11 +164,11 @@ class TransportContext:
             to,
             self.version,
             self.peer_urls,
-            level=self.supported_level,
-            position=self.position(),
+            level=self.supported_feature_level,
+            position=self.committed_position(),
         )
 
-    def position(self) -> Position:
+    def committed_position(self) -> Position:
         """Returns the position of this member's last committed Raft log entry, which the handshake
         sends so that diverged logs are detected.
         """
@@ -240,8 +240,8 @@ class PeerConnection(asyncio.Protocol):
         """
         self._last_received_at = self._last_write_progress_at = self._loop.time()
         self._bytes_written = 0
-        self._unsent_at_last_check = 0
-        self._sent_at_last_check = 0
+        self._unsent_bytes_at_last_check = 0
+        self._sent_bytes_at_last_check = 0
 
     @property
     def host(self) -> str:
@@ -601,13 +601,13 @@ class PeerConnection(asyncio.Protocol):
             self._last_received_at = now  # the silence is not the peer's fault: reading is paused
         unsent = self.unsent_bytes
         sent = self._bytes_written + self._queued_bytes - unsent
-        made_progress = sent > self._sent_at_last_check
+        made_progress = sent > self._sent_bytes_at_last_check
         if made_progress or not unsent:
             self._last_write_progress_at = now
-        if made_progress and self._unsent_at_last_check:
+        if made_progress and self._unsent_bytes_at_last_check:
             # The last ping was queued behind these bytes, so its pong cannot be expected yet.
             self._last_received_at = now
-        self._sent_at_last_check, self._unsent_at_last_check = sent, unsent
+        self._sent_bytes_at_last_check, self._unsent_bytes_at_last_check = sent, unsent
         if self._memory_budget is not None and self._memory_budget.is_too_slow(
             self, self._reader.needed_bytes, limits.read_timeout
         ):

@@ -105,12 +105,12 @@ def _verify_response(context: TransportContext, hello: Hello, welcome: HelloResp
     The remote member's own checks are not relied on. Also records the feature level that it
     supports.
     """
-    check_compatible(welcome, hello.purpose, hello.cluster, context.cluster_level)
+    check_compatible(welcome, hello.purpose, hello.cluster, context.cluster_feature_level)
     if hello.purpose != ConnectionType.ASK and welcome.member != hello.to:
         text = f"this is member {welcome.member:x}, not {hello.to:x}"
         raise HandshakeRejectedError(RejectReason.WRONG_MEMBER, text)
     check_history(context.history, welcome.position)
-    context.peer_levels[welcome.member] = welcome.level
+    context.peer_feature_levels[welcome.member] = welcome.level
 
 
 class _OutboundHandshake:

@@ -37,7 +37,7 @@ from rusd.runtime.feature_levels import FEATURE_MIN_LEVELS
 
 PeerStreamHandler = Callable[[int, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
-_LINK_TYPES: Final = frozenset((ConnectionType.CONTROL, ConnectionType.BULK))
+_PERSISTENT_CONNECTION_TYPES: Final = frozenset((ConnectionType.CONTROL, ConnectionType.BULK))
 _MAX_LOGGED_SENDERS: Final = 256
 """Maximum number of members and hosts whose last logged handshake rejection is remembered, to avoid
 logging the same rejection repeatedly.
@@ -83,7 +83,7 @@ class PeerAcceptor:
         self.context = context
         self.on_messages = on_messages
         self.members: Collection[int] = ()
-        self.removed: Collection[int] = ()
+        self.removed_member_ids: Collection[int] = ()
         self.rpc_handlers: dict[int, RpcHandler] = {}
         self.public_methods: set[int] = set()
         self.stream_handlers: dict[int, PeerStreamHandler] = {}
@@ -92,9 +92,9 @@ class PeerAcceptor:
         self._on_connected = on_connected
         self._on_disconnected = on_disconnected
         self._pending_handshakes: dict[PeerConnection, None] = {}
-        self._links: dict[tuple[int, int], _InboundLink] = {}
+        self._inbound_links: dict[tuple[int, int], _InboundLink] = {}
         self._non_member_connections: dict[PeerConnection, None] = {}
-        self._unknown_member_rate = TokenBucket(
+        self._unknown_member_rate_limiter = TokenBucket(
             context.limits.max_unknown_members, _UNKNOWN_MEMBER_INTERVAL_S
         )
         self._untrusted_time_budget = LoopTimeBudget(context.limits.untrusted_time_fraction)
@@ -106,11 +106,11 @@ class PeerAcceptor:
             limits.max_unknown_member_buffer_bytes, limits.max_unknown_member_frame_bytes
         )
         self._open_streams: dict[int, set[asyncio.Task[None]]] = {}
-        self._reverse_waiters: dict[asyncio.Future[PeerConnection], int] = {}
+        self._reverse_connection_waiters: dict[asyncio.Future[PeerConnection], int] = {}
         """Pending requests for members that cannot be dialed to open a connection to this one
         instead. Maps the future for each connection to the member's ID.
         """
-        self._last_logged: dict[object, object] = {}
+        self._last_logged_rejections: dict[object, object] = {}
         self._stopping = False
 
     def create_connection(self) -> PeerConnection:
@@ -132,7 +132,9 @@ class PeerAcceptor:
         connection.deadline = asyncio.get_running_loop().time() + self.context.limits.hello_timeout
         self._pending_handshakes[connection] = None
         if len(self._pending_handshakes) > self.context.limits.max_pending_handshakes:
-            _oldest_of_busiest_host(self._pending_handshakes).abort("too many pending handshakes")
+            _oldest_connection_of_busiest_host(self._pending_handshakes).abort(
+                "too many pending handshakes"
+            )
 
     async def request_reverse_connection(self, member: int) -> PeerConnection:
         """Asks a member that cannot be dialed to open a connection to this member instead (a
@@ -141,42 +143,42 @@ class PeerAcceptor:
         Raises OSError if the member is not connected to this one, runs a version without reverse
         connections, or does not connect in time.
         """
-        link = self._links.get((member, ConnectionType.CONTROL))
+        link = self._inbound_links.get((member, ConnectionType.CONTROL))
         if link is None or not link.supports_reverse:
             raise ConnectionError("the member cannot open a reverse connection")
         waiter: asyncio.Future[PeerConnection] = asyncio.get_running_loop().create_future()
-        self._reverse_waiters[waiter] = member
+        self._reverse_connection_waiters[waiter] = member
         try:
             link.connection.enqueue(REVERSE_REQUEST_FRAME)
             link.connection.flush()
             async with asyncio.timeout(self.context.limits.connect_timeout):
                 return await waiter
         finally:
-            del self._reverse_waiters[waiter]
+            del self._reverse_connection_waiters[waiter]
 
     def connected_since(self, member: int) -> float | None:
         """Returns the event loop time at which the member's inbound CONTROL connection was
         accepted, or None.
         """
-        link = self._links.get((member, ConnectionType.CONTROL))
+        link = self._inbound_links.get((member, ConnectionType.CONTROL))
         return link.connected_at if link is not None else None
 
     def is_dialed_by(self, member: int) -> bool:
         """Returns whether `member` has a CONTROL connection to this member that it dialed itself.
         False if it has none, or uses one that this member had to open for it.
         """
-        link = self._links.get((member, ConnectionType.CONTROL))
+        link = self._inbound_links.get((member, ConnectionType.CONTROL))
         return link is not None and not link.connection.is_reverse
 
     def update_members(self, members: Collection[int], removed: Collection[int]) -> None:
         """Sets the current and the removed member IDs, and disconnects members that have left."""
         previous = self.members
-        self.members, self.removed = members, removed
+        self.members, self.removed_member_ids = members, removed
 
         def has_left(member: int) -> bool:
             return member in removed or (member in previous and member not in members)
 
-        for (member, _), link in list(self._links.items()):
+        for (member, _), link in list(self._inbound_links.items()):
             if has_left(member):
                 # A removed member learns of its removal when it connects again.
                 link.connection.close("no longer a cluster member")
@@ -190,7 +192,7 @@ class PeerAcceptor:
         """Closes all inbound connections from `member`, including snapshot streams, so that it must
         reconnect and repeat the handshake.
         """
-        for (sender, _), link in list(self._links.items()):
+        for (sender, _), link in list(self._inbound_links.items()):
             if sender == member:
                 link.connection.abort(reason)
         for task in self._open_streams.get(member, ()):
@@ -239,10 +241,10 @@ class PeerAcceptor:
             raise HandshakeRejectedError(
                 RejectReason.BUSY, "this process has no data yet and is waiting to join the cluster"
             )
-        check_compatible(hello, hello.purpose, context.cluster_id, context.cluster_level)
+        check_compatible(hello, hello.purpose, context.cluster_id, context.cluster_feature_level)
         if hello.purpose == ConnectionType.ASK:
             return
-        if hello.sender in self.removed:
+        if hello.sender in self.removed_member_ids:
             text = "the member has been permanently removed from the cluster"
             raise HandshakeRejectedError(RejectReason.REMOVED, text)
         if hello.to != context.member_id:
@@ -254,16 +256,16 @@ class PeerAcceptor:
             raise HandshakeRejectedError(RejectReason.UNKNOWN_MEMBER, text)
         if hello.purpose == ConnectionType.CONTROL:
             now = asyncio.get_running_loop().time()
-            if hello.sender not in self.members and not self._unknown_member_rate.take(now):
+            if hello.sender not in self.members and not self._unknown_member_rate_limiter.take(now):
                 raise HandshakeRejectedError(
                     RejectReason.BUSY, "too many connections from unknown members"
                 )
         elif hello.purpose == ConnectionType.LENT:
-            if self._oldest_reverse_waiter(hello.sender) is None:
+            if self._oldest_reverse_connection_waiter(hello.sender) is None:
                 raise HandshakeRejectedError(
                     RejectReason.BUSY, "this member has not requested a reverse connection"
                 )
-        elif hello.purpose not in _LINK_TYPES:
+        elif hello.purpose not in _PERSISTENT_CONNECTION_TYPES:
             if hello.purpose not in self.stream_handlers:
                 raise HandshakeRejectedError(
                     RejectReason.PURPOSE, f"unknown purpose {hello.purpose}"
@@ -271,11 +273,13 @@ class PeerAcceptor:
             if self._count_streams(hello.sender) >= context.limits.max_streams:
                 raise HandshakeRejectedError(RejectReason.BUSY, "too many connections")
 
-    def _oldest_reverse_waiter(self, member: int) -> asyncio.Future[PeerConnection] | None:
+    def _oldest_reverse_connection_waiter(
+        self, member: int
+    ) -> asyncio.Future[PeerConnection] | None:
         """Returns the future of the oldest pending request that `member` open a connection to this
         one (`request_reverse_connection`), or None.
         """
-        waiters = self._reverse_waiters.items()
+        waiters = self._reverse_connection_waiters.items()
         return next(
             (waiter for waiter, member_id in waiters if member_id == member and not waiter.done()),
             None,
@@ -299,7 +303,9 @@ class PeerAcceptor:
         Such a peer may be a real member: while this member was down, new members may have replaced
         all those that it knows.
         """
-        unknown_members = {member for member, _ in self._links if member not in self.members}
+        unknown_members = {
+            member for member, _ in self._inbound_links if member not in self.members
+        }
         unknown_members.add(hello.sender)
         return (
             bool(hello.peer_urls)
@@ -312,7 +318,7 @@ class PeerAcceptor:
     ) -> None:
         self._pending_handshakes.pop(connection, None)
         # A non-member can use a new ID each time, so deduplicate its log lines by host.
-        is_member = hello.sender in self.members or hello.sender in self.removed
+        is_member = hello.sender in self.members or hello.sender in self.removed_member_ids
         if (
             self._should_log(hello.sender, error.reason)
             if is_member
@@ -334,8 +340,8 @@ class PeerAcceptor:
             context.cluster_id,
             context.member_id,
             context.version,
-            level=context.supported_level,
-            position=context.position(),
+            level=context.supported_feature_level,
+            position=context.committed_position(),
         )
         connection.enqueue(encode_hello_response(welcome))
         connection.flush()
@@ -345,25 +351,25 @@ class PeerAcceptor:
             connection.deadline = asyncio.get_running_loop().time() + _NON_MEMBER_LIFETIME_S
             self._non_member_connections[connection] = None
             if len(self._non_member_connections) > context.limits.max_non_member_connections:
-                _oldest_of_busiest_host(self._non_member_connections).abort(
+                _oldest_connection_of_busiest_host(self._non_member_connections).abort(
                     "too many connections from non-members"
                 )
             return
         if (
             purpose == ConnectionType.LENT
-            and (waiter := self._oldest_reverse_waiter(member)) is not None
+            and (waiter := self._oldest_reverse_connection_waiter(member)) is not None
         ):
             connection.pause()
             connection.is_reverse = True
             waiter.set_result(connection)  # if unused, it is closed at its deadline
             return
-        self._last_logged.pop(member, None)
-        if purpose not in _LINK_TYPES:
+        self._last_logged_rejections.pop(member, None)
+        if purpose not in _PERSISTENT_CONNECTION_TYPES:
             self._open_stream(connection, member, purpose)
             return
-        previous = self._links.get((member, purpose))
+        previous = self._inbound_links.get((member, purpose))
         supports_reverse = hello.level >= FEATURE_MIN_LEVELS["frame LEND"]
-        link = self._links[member, purpose] = _InboundLink(
+        link = self._inbound_links[member, purpose] = _InboundLink(
             self, connection, member, purpose, supports_reverse
         )
         connection.set_handler(link, member=member)
@@ -398,12 +404,12 @@ class PeerAcceptor:
         """Suppresses repeated log lines. Returns True if `state`, such as a rejection reason,
         differs from the last one recorded for the sender `key`, and records it.
         """
-        if self._last_logged.get(key) == state:
+        if self._last_logged_rejections.get(key) == state:
             return False
-        self._last_logged.pop(key, None)
-        self._last_logged[key] = state
-        if len(self._last_logged) > _MAX_LOGGED_SENDERS:
-            del self._last_logged[next(iter(self._last_logged))]
+        self._last_logged_rejections.pop(key, None)
+        self._last_logged_rejections[key] = state
+        if len(self._last_logged_rejections) > _MAX_LOGGED_SENDERS:
+            del self._last_logged_rejections[next(iter(self._last_logged_rejections))]
         return True
 
     # --- open connections --------------------------------------------------------------------
@@ -411,9 +417,9 @@ class PeerAcceptor:
     def on_link_lost(self, link: "_InboundLink", reason: str) -> None:
         """Unregisters a member's inbound CONTROL or BULK connection after it has closed."""
         key = (link.member, link.purpose)
-        if self._links.get(key) is link:
-            del self._links[key]
-            is_gone = not any(member == link.member for member, _ in self._links)
+        if self._inbound_links.get(key) is link:
+            del self._inbound_links[key]
+            is_gone = not any(member == link.member for member, _ in self._inbound_links)
             if is_gone and link.member not in self.members:
                 self.context.peer_stats.pop(link.member, None)
             if link.purpose == ConnectionType.CONTROL:
@@ -549,7 +555,7 @@ class _NonMemberSession:
         self._acceptor.on_non_member_lost(connection)
 
 
-def _oldest_of_busiest_host(connections: Iterable[PeerConnection]) -> PeerConnection:
+def _oldest_connection_of_busiest_host(connections: Iterable[PeerConnection]) -> PeerConnection:
     """Returns the oldest connection of the host that has the most connections.
 
     Evicting that one keeps a flood from one host from displacing the connections of other hosts.

@@ -64,13 +64,13 @@ class RemotePeer:
         self._advertised_urls: tuple[str, ...] = ()
         self._inbound_address = ""
         """The source address of the member's inbound connection, or "" if it has none."""
-        self.last_target: DialTarget = "", ""
+        self.last_dial_target: DialTarget = "", ""
         """The peer URL and IP address at which the member was last dialed successfully."""
         self.control = PeerLink(self, ConnectionType.CONTROL)
         self.bulk = PeerLink(self, ConnectionType.BULK)
         self._reverse_dial_tasks = BackgroundTasks()
         self._pending_calls: dict[int, asyncio.Future[bytes]] = {}
-        self._call_slots = asyncio.Semaphore(context.limits.max_calls)
+        self._call_semaphore = asyncio.Semaphore(context.limits.max_calls)
         self._last_call_id = 0
         self._status = _PeerStatus.NEW
         self._logged_errors: set[str] = set()
@@ -88,11 +88,11 @@ class RemotePeer:
         host = self._inbound_address
         moved = [url for url in self._advertised_urls if host and f"//{host}:" not in url]
         targets = named + [(url, host.strip("[]")) for url in moved]
-        url, address = self.last_target
+        url, address = self.last_dial_target
         if url in self.urls:
-            targets.sort(key=lambda target: target != self.last_target)
-        elif url and not address and self.last_target not in targets:
-            targets.append(self.last_target)
+            targets.sort(key=lambda target: target != self.last_dial_target)
+        elif url and not address and self.last_dial_target not in targets:
+            targets.append(self.last_dial_target)
         return targets
 
     def set_urls(self, urls: Sequence[str]) -> None:
@@ -173,7 +173,7 @@ class RemotePeer:
             self._reverse_dial_tasks.start(self._dial_reverse())
 
     async def _dial_reverse(self) -> None:
-        url, address = self.last_target
+        url, address = self.last_dial_target
         try:
             hello = self.context.build_hello(ConnectionType.LENT, self.member)
             self.acceptor.serve_reverse_connection(await dial(self.context, url, hello, address))
@@ -193,7 +193,7 @@ class RemotePeer:
         """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
-        async with asyncio.timeout_at(deadline), self._call_slots:
+        async with asyncio.timeout_at(deadline), self._call_semaphore:
             connection = self.control.connection
             if connection is None:
                 raise PeerUnreachableError(f"member {self.member:x} is not connected")
@@ -392,7 +392,7 @@ class PeerLink:
             reverse, reason = self.connection, "the member can be dialed again"
             reverse.abort(reason)
             self.on_connection_lost(reverse, reason)
-        peer.last_target = url, address
+        peer.last_dial_target = url, address
         connected_at = self._loop.time()
         self._attach(connection)
         await connection.closed.wait()

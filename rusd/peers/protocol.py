@@ -173,7 +173,9 @@ class RejectReason(IntEnum):
     """
 
 
-BULK_KINDS: Final = frozenset((MessageKind.APPEND, MessageKind.SNAPSHOT, MessageKind.PROPOSE))
+BULK_MESSAGE_KINDS: Final = frozenset(
+    (MessageKind.APPEND, MessageKind.SNAPSHOT, MessageKind.PROPOSE)
+)
 """The Raft message types that can be large, and so are sent on a separate (BULK) connection. All
 others use the CONTROL connection, so heartbeats, votes and acknowledgements never wait behind
 appends, and may overtake them.
@@ -274,7 +276,9 @@ _TLS_RECORD_PREFIX: Final = b"\x16\x03"
 """First bytes of a TLS handshake (RFC 8446 section 5.1)."""
 _HTTP_REQUEST_PREFIXES: Final = (b"GET ", b"HEAD", b"POST", b"PUT ", b"DELE", b"OPTI", b"PRI ")
 """First four bytes of common HTTP/1.1 requests, and of the HTTP/2 preface."""
-_ETCD_HINT: Final = "if the peer is etcd, note that etcd and rusd members cannot share a cluster"
+_MIXED_CLUSTER_HINT: Final = (
+    "if the peer is etcd, note that etcd and rusd members cannot share a cluster"
+)
 
 
 def _describe_oversized_frame(start: bytes, length: int) -> str:
@@ -284,9 +288,9 @@ def _describe_oversized_frame(start: bytes, length: int) -> str:
     if start.startswith(_TLS_RECORD_PREFIX):
         return "received a TLS handshake on a peer URL without TLS"
     if start.startswith(_HTTP_REQUEST_PREFIXES):
-        return f"received an HTTP request on the peer port; {_ETCD_HINT}"
+        return f"received an HTTP request on the peer port; {_MIXED_CLUSTER_HINT}"
     if start.startswith(b"HTTP"):
-        return f"received an HTTP response, so this is not a rusd peer URL; {_ETCD_HINT}"
+        return f"received an HTTP response, so this is not a rusd peer URL; {_MIXED_CLUSTER_HINT}"
     return f"a frame of {length} bytes exceeds the size limit"
 
 
@@ -473,7 +477,9 @@ handshake has completed. It takes the place of a TLS "bad certificate" alert.
 """
 
 
-def check_compatible(other: Hello | HelloResponse, purpose: int, expected: int, level: int) -> None:
+def check_compatible(
+    other: Hello | HelloResponse, purpose: int, expected_cluster_id: int, feature_level: int
+) -> None:
     """Raises HandshakeRejectedError if the peer that sent the handshake message `other` is
     incompatible with this cluster.
 
@@ -483,14 +489,12 @@ def check_compatible(other: Hello | HelloResponse, purpose: int, expected: int, 
     if other.protocol != PEER_PROTOCOL_VERSION:
         text = f"peer protocol {other.protocol} instead of {PEER_PROTOCOL_VERSION}"
         raise HandshakeRejectedError(RejectReason.PROTOCOL, text)
-    if other.level < level:
-        text = (
-            f"this cluster's members need {release_for_level(level)}, and not rusd {other.version}"
-        )
+    if other.level < feature_level:
+        text = f"this cluster's members need {release_for_level(feature_level)}, and not rusd {other.version}"
         raise HandshakeRejectedError(RejectReason.PROTOCOL, text)
     cluster = other.cluster
-    if purpose != ConnectionType.ASK and cluster != expected:
-        text = f"request cluster ID mismatch (got {cluster:x} want {expected:x})"
+    if purpose != ConnectionType.ASK and cluster != expected_cluster_id:
+        text = f"request cluster ID mismatch (got {cluster:x} want {expected_cluster_id:x})"
         raise HandshakeRejectedError(RejectReason.CLUSTER_MISMATCH, text)
 
 

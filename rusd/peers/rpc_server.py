@@ -53,7 +53,7 @@ class RpcDispatcher:
             if self._is_full(len(self._queue), self._queued_bytes):
                 self.connection.pause()
             if self._has_capacity:
-                self.context.scheduler.enqueue_caller(self)
+                self.context.scheduler.enqueue_dispatcher(self)
         else:
             self._start(call, handler)
 
@@ -79,7 +79,7 @@ class RpcDispatcher:
         self.all_tasks.discard(task)
         self._running_bytes -= size
         if self._queue:
-            self.context.scheduler.enqueue_caller(self)
+            self.context.scheduler.enqueue_dispatcher(self)
 
     def run_step(self) -> bool:
         """Starts the oldest queued call. Returns whether another one can start now."""

@@ -24,7 +24,7 @@ from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.inbound import PeerAcceptor, PeerStreamHandler
 from rusd.peers.limits import PeerLimits
 from rusd.peers.outbound import RemotePeer
-from rusd.peers.protocol import BULK_KINDS, CommittedHistory, encode_message
+from rusd.peers.protocol import BULK_MESSAGE_KINDS, CommittedHistory, encode_message
 from rusd.peers.rpc_server import RpcHandler
 from rusd.peers.stats import PeerStats
 from rusd.raft.message import Message
@@ -178,14 +178,16 @@ class PeerTransport:
         """Sets the cluster's current feature level (rusd's counterpart of etcd's cluster version).
         Later handshakes with members that do not support it are rejected.
         """
-        self._context.cluster_level = level
+        self._context.cluster_feature_level = level
 
     def supported_level(self, member: int) -> int | None:
         """Returns the highest feature level (comparable to etcd's cluster version) that `member`
         supports, or None if it is not connected.
         """
         return (
-            self._context.peer_levels.get(member) if self.active_since(member) is not None else None
+            self._context.peer_feature_levels.get(member)
+            if self.active_since(member) is not None
+            else None
         )
 
     def set_advertised_urls(self, peer_urls: Sequence[str]) -> None:
@@ -199,7 +201,7 @@ class PeerTransport:
             peer = self._peers.get(message.to)
             if peer is None:
                 continue
-            bulk = message.kind in BULK_KINDS
+            bulk = message.kind in BULK_MESSAGE_KINDS
             connection = (peer.bulk if bulk else peer.control).connection
             if connection is None or not connection.enqueue(*encode_message(message)):
                 self._context.peer_stats[message.to].dropped_messages += 1
@@ -334,7 +336,7 @@ class PeerTransport:
 
     def _drop_member_state(self, member: int) -> None:
         self._context.peer_stats.pop(member, None)
-        self._context.peer_levels.pop(member, None)
+        self._context.peer_feature_levels.pop(member, None)
 
     def _report_unreachable(self, member: int) -> None:
         if not self._pending_unreachable:

@@ -16,7 +16,7 @@ from greenlet import getcurrent
 
 from rusd.peers.errors import HandshakeRejectedError, PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import (
-    BULK_KINDS,
+    BULK_MESSAGE_KINDS,
     CommittedHistory,
     check_history,
     decode_message,
@@ -123,7 +123,7 @@ class SimulatedNetwork:
             if rng.random() < 0.5:
                 sender.machine.post(sender.report_unreachable, message.to)
             return
-        stream_key = (sender.id, message.to, message.kind in BULK_KINDS)
+        stream_key = (sender.id, message.to, message.kind in BULK_MESSAGE_KINDS)
         latency_s = self.draw_latency() + (
             rng.expovariate(2) if rng.random() < self.long_delay_rate else 0.0
         )
