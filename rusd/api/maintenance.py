@@ -94,7 +94,7 @@ class MaintenanceService:
         problems = [] if raw.leader else [errors.NO_LEADER.message]
         if replica.disk_full_error is not None:
             problems.append(errors.DISK_FULL.message)
-        problems += map(divergence_reason, raw.diverged.values())
+        problems += map(divergence_reason, raw.divergences_by_member.values())
         return rpc.StatusResponse(
             version=rusd.ETCD_VERSION,
             dbSize=self._engine.size(),

@@ -37,7 +37,7 @@ def check_history(raw: RawNode, membership: Membership) -> Iterator[Finding]:
     """Yields a `rusd doctor` finding for each member known to have stopped because its Raft log
     diverges from the cluster's: this member or, on the leader, its followers.
     """
-    for member_id, divergence in raw.diverged.items():
+    for member_id, divergence in raw.divergences_by_member.items():
         member = membership.members.get(member_id)
         yield Finding(
             DoctorCheck.HISTORY,

@@ -134,7 +134,7 @@ class HistoryMonitor:
         URLs.
         """
         self._had_leader_at = self._loop.time()
-        self._compared_incarnation = replica.raw.position().incarnation
+        self._compared_incarnation = replica.raw.commit_position().incarnation
         """The Raft log's incarnation ID (which changes with each bootstrap or restore) when all
         connected peers were last compared with it. If it has changed since, they are probed again,
         because their handshakes may predate a divergence.
@@ -162,7 +162,7 @@ class HistoryMonitor:
     def data_summary(self) -> DataSummary:
         """Returns this member's current IDs, committed log position, revision and peer URLs."""
         summary = summarize_data(
-            self._membership, self._replica.raw.position(), self._keyspace.revision
+            self._membership, self._replica.raw.commit_position(), self._keyspace.revision
         )
         return replace(summary, own_urls=summary.own_urls or self._advertised_urls)
 
@@ -226,8 +226,8 @@ class HistoryMonitor:
             bool(self._last_contact_at or self._unexpired_superseded_peers())
             or (not self._has_leader and not self._membership.is_single_member)
             or self._replica.divergence is not None
-            or bool(self._replica.raw.diverged)
-            or self._replica.raw.position().incarnation != self._compared_incarnation
+            or bool(self._replica.raw.divergences_by_member)
+            or self._replica.raw.commit_position().incarnation != self._compared_incarnation
             or len(self._connected_members()) < len(self._membership.members) - 1
         )
 
@@ -265,7 +265,7 @@ class HistoryMonitor:
                 peer_urls=own_urls if urls in expected else (),
             )
             return probe(
-                self._environment.call_peer, urls, request, summary.cluster_id, raw.compare
+                self._environment.call_peer, urls, request, summary.cluster_id, raw.compare_position
             )
 
         targets = dict.fromkeys((*expected, *self._last_contact_at))
@@ -287,7 +287,7 @@ class HistoryMonitor:
         verdict = ConflictVerdict.STOP if is_conflict else conflicts.assess_conflict(view)
         self._record_verdict(view, verdict)
         self._disconnect_conflicting_peers(view)
-        chosen = find_superseding_peer(view.probe_results, raw.id, raw.compare)
+        chosen = find_superseding_peer(view.probe_results, raw.id, raw.compare_position)
         if chosen is not None and conflicts.is_superseded(view.own_state, chosen[0]):
             self._log.error(
                 "operators have chosen both histories at the same time; the choice of this one "
@@ -426,7 +426,7 @@ class HistoryMonitor:
         last_term, last_index = self._replica.raw.log_end()
         return pb.ProcessState(
             phase=pb.RUNNING,
-            position=encode_position(self._replica.raw.position()),
+            position=encode_position(self._replica.raw.commit_position()),
             cluster_id=membership.cluster_id,
             member_id=membership.local_id,
             name=self._config.name,
@@ -450,7 +450,7 @@ class HistoryMonitor:
         except DecodeError:
             raise PeerCallError("the request is not a ProbeRequest") from None
         position, state = decode_position(request.position), self._process_state()
-        state.relation = relation = self._replica.raw.compare(position)
+        state.relation = relation = self._replica.raw.compare_position(position)
         # A request proves nothing. It only names a process to probe, whose response then counts.
         urls = sorted_peer_urls(request.peer_urls)
         others = (member for member in state.members if state.member_id != member.ID)

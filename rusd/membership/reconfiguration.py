@@ -186,7 +186,7 @@ class MembershipChanger:
         replica = self._replica
         if id_ == replica.id:
             return True
-        if self._peers.active_since(id_) is None or id_ in replica.raw.diverged:
+        if self._peers.active_since(id_) is None or id_ in replica.raw.divergences_by_member:
             return False
         progress = replica.raw.progress()
         return not progress or (id_ in progress and self._has_caught_up(id_))

@@ -92,7 +92,7 @@ class RejoinServer:
             return pb.RejoinResponse(code=pb.DISABLED, detail="--auto-rejoin is false")
         if not await self._confirm_quorum():
             return pb.RejoinResponse(code=pb.NO_QUORUM, detail="the member has no quorum")
-        if request.incarnation not in (b"", self._replica.raw.position().incarnation):
+        if request.incarnation not in (b"", self._replica.raw.commit_position().incarnation):
             return pb.RejoinResponse(code=pb.TRY_AGAIN, detail="the member has another history")
         lost = self._member_at(urls)
         if lost is None and not self._is_invited(urls):

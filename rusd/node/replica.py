@@ -17,7 +17,7 @@ Durability invariants:
 * Only committed entries are applied, one at a time and in log order. A client gets its response
   only after its entry is applied.
 * An applied entry is not necessarily in *this* member's WAL. From feature level 2, a member applies
-  an entry that a quorum has fsynced even if its own disk lags behind (`RawNode.apply_unwritten`).
+  an entry that a quorum has fsynced even if its own disk lags behind (`RawNode.allow_apply_before_fsync`).
   The backend then records how far the WAL was durable, so that recovery can tell this state from a
   WAL that lost data. At level 1 an entry is applied only after the local fsync.
 * Backend writes are not fsynced. The WAL is truncated only up to entries whose changes the backend
@@ -445,9 +445,9 @@ class Replica:
         except Exception as error:
             self.fail(error)
             return
-        for member in raw.take_conflicts():
+        for member in raw.take_conflicting_peers():
             self._network.disconnect(member)
-        if raw.diverged:
+        if raw.divergences_by_member:
             self._notify_divergences()
         if (raw.term, raw.leader, raw.role) != self._last_leader_state:
             self._notify_leader_change()
@@ -688,7 +688,7 @@ class Replica:
         )
 
     def _notify_divergences(self) -> None:
-        for member, divergence in self.raw.diverged.items():
+        for member, divergence in self.raw.divergences_by_member.items():
             if self._reported_divergences.get(member) != divergence:
                 self._reported_divergences[member] = divergence
                 for callback in self.on_divergence:

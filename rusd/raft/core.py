@@ -89,7 +89,7 @@ class RaftCore:
         """A function that generates the random ID for the EPOCH entry with which a leader starts
         its term. It is None until all members support such entries.
         """
-        self.conflicts: list[int] = []
+        self.conflicting_peers: list[int] = []
         """The IDs of the peers whose messages contradicted this member's committed log.
         `RawNode.take_conflicting_peers` returns and clears them.
         """
@@ -356,7 +356,7 @@ class RaftCore:
         elif outcome is VoteResult.WON:
             self.become_leader()
 
-    def _is_granted(self, message: Message) -> bool:
+    def _is_countable_grant(self, message: Message) -> bool:
         """Returns whether a vote reply is a grant from a voter whose last committed entry this
         candidate also has.
 
@@ -371,7 +371,7 @@ class RaftCore:
         )
 
     def _on_vote_reply(self, message: Message) -> None:
-        self._count_vote(message.sender, self._is_granted(message))
+        self._count_vote(message.sender, self._is_countable_grant(message))
         if message.reject and self.leader_state is None:
             self.shorten_election_timeout()
         self._learn_commit(message)
@@ -379,7 +379,7 @@ class RaftCore:
     def _on_pre_vote_reply(self, message: Message) -> None:
         # A pre-vote that was granted for this term, not the next, was for an earlier candidacy.
         if message.reject or message.term == self.term + 1:
-            self._count_vote(message.sender, self._is_granted(message))
+            self._count_vote(message.sender, self._is_countable_grant(message))
         if self.role is not Role.CANDIDATE:
             self._learn_commit(message)
 
@@ -421,7 +421,7 @@ class RaftCore:
         """
         if not self.log.has_epoch(message.commit, message.epoch):
             if message.commit <= self.log.commit:
-                self.conflicts.append(message.sender)
+                self.conflicting_peers.append(message.sender)
             return
         if self.leader_state is not None or not self.log.matches(message.commit, message.hint):
             return
@@ -493,7 +493,7 @@ class RaftCore:
             previous, term = compacted[-1].index, compacted[-1].term
             entries = entries[len(compacted) :]
         if log.contradicts(previous, term, epoch):
-            self._on_conflict(message, min(previous, log.commit))
+            self._on_conflicting_leader(message, min(previous, log.commit))
         elif previous > log.commit and not log.matches(previous, term):
             self._reject_append(message, message.index)
         elif not log.has_epoch(previous, epoch):
@@ -506,9 +506,9 @@ class RaftCore:
             self._acknowledge(message, last)
         else:
             conflicts = [entry.index for entry in entries if not log.contains(entry)]
-            self._on_conflict(message, conflicts[0])
+            self._on_conflicting_leader(message, conflicts[0])
 
-    def _on_conflict(self, message: Message, index: int) -> None:
+    def _on_conflicting_leader(self, message: Message, index: int) -> None:
         """Handles a leader whose log contradicts this member's committed entry at `index`: stops
         following it, and adds it to `conflicting_peers`.
 
@@ -519,7 +519,7 @@ class RaftCore:
         """
         if self.log.history.epoch_at(self.log.commit):
             self.become_follower(self.term, NO_MEMBER)
-            self.conflicts.append(message.sender)
+            self.conflicting_peers.append(message.sender)
         else:
             self._diverge(message, index, is_loss=False)
 
@@ -618,7 +618,7 @@ class RaftCore:
         if snapshot is None or snapshot.term > message.term:
             return
         if log.contradicts(snapshot.index, snapshot.term, message.epoch):
-            self._on_conflict(message, min(snapshot.index, log.commit))
+            self._on_conflicting_leader(message, min(snapshot.index, log.commit))
         elif snapshot.index <= log.commit:
             self._acknowledge(message, snapshot.index)
         elif log.matches(snapshot.index, snapshot.term) and log.has_epoch(
@@ -628,7 +628,7 @@ class RaftCore:
             self._acknowledge(message, snapshot.index)
         elif not log.has_epoch(log.commit, History(snapshot.epochs).epoch_at(log.commit)):
             # A snapshot may replace only a history that it extends.
-            self._on_conflict(message, log.commit)
+            self._on_conflicting_leader(message, log.commit)
         elif self.id not in confchange.members(snapshot.conf_state):
             # No leader sends this: it sends snapshots only to members of its configuration.
             return
@@ -657,7 +657,7 @@ class RaftCore:
         """
         self._follow_sender(message)
         if self.log.contradicts(message.index, message.term, message.epoch):
-            self._on_conflict(message, min(message.index, self.log.commit))
+            self._on_conflicting_leader(message, min(message.index, self.log.commit))
         else:
             self.reads.append(ReadState(message.index, message.context))
 

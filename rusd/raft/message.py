@@ -198,7 +198,7 @@ class Ready(NamedTuple):
     Two steps need not wait for the writes of step 2:
 
     * Apply `committed` in order. These entries are durable on a quorum. They are also durable on
-      this member, unless `RawNode.apply_unwritten` was called.
+      this member, unless `RawNode.allow_apply_before_fsync` was called.
     * Serve each of `reads` once its index is applied.
     """
 

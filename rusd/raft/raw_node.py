@@ -206,7 +206,7 @@ class RawNode:
             self._core.apply_conf_change(change)
         return self._core.conf_state
 
-    def apply_unwritten(self) -> None:
+    def allow_apply_before_fsync(self) -> None:
         """Lets `ready` return committed entries before they are durable on this member's
         own disk.
         """
@@ -231,9 +231,9 @@ class RawNode:
         """
         self._core.stop(divergence)
 
-    def take_conflicts(self) -> tuple[int, ...]:
+    def take_conflicting_peers(self) -> tuple[int, ...]:
         """Returns the members whose messages contradicted the committed log since the last call."""
-        return _drain(self._core.conflicts)
+        return _drain(self._core.conflicting_peers)
 
     def compact(self, index: int) -> None:
         """Discards the durable entries up to `index` from memory. Raises LogError if it is not
@@ -315,7 +315,7 @@ class RawNode:
         return self._core.divergence
 
     @property
-    def diverged(self) -> Mapping[int, Divergence]:
+    def divergences_by_member(self) -> Mapping[int, Divergence]:
         """The members whose log is known to have lost or conflicting entries, by member ID. A
         leader reports its followers, and any other member only itself.
         """
@@ -340,7 +340,7 @@ class RawNode:
         core = self._core
         return core.role == Role.FOLLOWER and core.elapsed_ticks >= 2 * core.config.election_ticks
 
-    def position(self) -> Position:
+    def commit_position(self) -> Position:
         """Returns the commit index, with the IDs that let another member check that its log is the
         same up to there.
         """
@@ -358,7 +358,7 @@ class RawNode:
         log = self._core.log
         return log.last_term, log.last_index
 
-    def compare(self, other: Position) -> Relation:
+    def compare_position(self, other: Position) -> Relation:
         """Returns whether the local committed log contains another member's log position, conflicts
         with it, or is too short to tell.
         """

@@ -788,7 +788,7 @@ class Member:
         level = self.feature_level.number
         self.peers.set_cluster_level(level)
         if self.feature_level.has("row logged"):
-            self.raw_node.apply_unwritten()
+            self.raw_node.allow_apply_before_fsync()
         if self.feature_level.has("raft entry EPOCH"):
             self.raw_node.enable_epochs(partial(self._environment.random.randbytes, EPOCH_ID_BYTES))
 

@@ -446,7 +446,7 @@ class SimulatedCluster:
             if (
                 not self._wiped_member_id
                 and member.raw_node.commit
-                and not member.raw_node.position().epoch
+                and not member.raw_node.commit_position().epoch
             ):
                 self._lacks_history_identity = True
                 self._wipe_when_stopped(simulated, member.replica.id)

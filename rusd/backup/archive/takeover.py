@@ -96,7 +96,7 @@ def new_timeline_reason(
     """
     if not timeline.name:
         return "the cluster was restored" if timeline.parent.name else "it is the cluster's first"
-    if timeline.incarnation != context.replica.raw.position().incarnation:
+    if timeline.incarnation != context.replica.raw.commit_position().incarnation:
         return "a new cluster was forced"
     if timeline.url != settings.url:
         return "the archive's URL has changed"
@@ -118,7 +118,7 @@ async def take_over_archive(
     await context.reads.confirm()
     if timeline != current_timeline(context) or not context.replica.is_ready_leader:
         raise ArchiveError("the leader has changed")
-    if not context.replica.raw.position().incarnation:
+    if not context.replica.raw.commit_position().incarnation:
         raise ArchiveError("the cluster's history has no identity yet")
     is_own = end.last_valid_segment is not None and matches_applied_log(
         context, end.last_valid_segment.header.end
@@ -162,7 +162,10 @@ async def _start_timeline(
 
     `shared` is the stored end of `old` if this member's Raft log matches it, and otherwise None.
     """
-    environment, incarnation = context.environment, context.replica.raw.position().incarnation
+    environment, incarnation = (
+        context.environment,
+        context.replica.raw.commit_position().incarnation,
+    )
     parent = pb.Parent(name=old.name) if old.name else old.parent
     if shared is not None and shared.last_valid_segment is not None:
         parent.shared_revision = shared.last_valid_segment.header.end.revision

@@ -53,7 +53,7 @@ async def test_corrupt_data_is_identified_by_whatever_is_readable(
     async with running(tmp_path / "data") as member:
         await member.propose(RequestKind.PUT, PutRequest(key=b"k"))
         await member.propose(RequestKind.PUT, PutRequest(key=b"k"))
-        config, expected = member.config, member.raw_node.position()
+        config, expected = member.config, member.raw_node.commit_position()
     assert expected.incarnation
     patterns = {
         "tables": ["keyspace*/*"],
@@ -81,7 +81,7 @@ async def test_log_supplies_the_commits_after_an_outdated_summary(tmp_path: Path
     async with running(tmp_path / "data") as member:
         for _ in range(3):
             await member.propose(RequestKind.PUT, PutRequest(key=b"k"))
-        expected = replace(member.raw_node.position(), index=member.wal.hard_state.commit)
+        expected = replace(member.raw_node.commit_position(), index=member.wal.hard_state.commit)
         config = member.config._replace(data_dir=str(member.crash_copy(tmp_path / "copy")))
     assert (
         inspect_data_dir(config, RestartRequest(DataDirState.CORRUPT), 0).summary.position

@@ -40,10 +40,10 @@ async def wait_for_divergence(member: TrioMember, leader: TrioMember) -> Diverge
 
     def found() -> bool:
         leader.tick()
-        return member.id in leader.raw_node.diverged
+        return member.id in leader.raw_node.divergences_by_member
 
     await until(found, f"{member.id} reports its divergence to {leader.id}")
-    divergence = leader.raw_node.diverged[member.id]
+    divergence = leader.raw_node.divergences_by_member[member.id]
     assert member.replica.divergence == divergence
     status = await leader.request(StatusRequest())
     assert list(status.errors) == [divergence_reason(divergence)]

@@ -60,7 +60,7 @@ def test_member_with_conflicting_committed_entry_stops_participating(
     found = net[1].node.divergence
     assert found is not None
     assert not found.is_loss
-    assert net[3].node.diverged == {1: found}
+    assert net[3].node.divergences_by_member == {1: found}
     assert not net[1].node.read_index(b"read")
     assert net[1].inject(MessageKind.VOTE, 2, term=99, index=99, log_term=99) == []
     net[1].tick(5 * ELECTION_TICKS)
@@ -113,7 +113,7 @@ def test_member_with_outdated_disk_stops_participating(is_idle: bool) -> None:
         net.settle()
     net.tick(2)
     assert net[2].node.divergence == Divergence(2, 1, commit, is_loss=True)
-    assert net[1].node.diverged == {2: net[2].node.divergence}
+    assert net[1].node.divergences_by_member == {2: net[2].node.divergence}
     assert net[2].disk == old, "it is sent nothing that would hide the loss"
     assert net[2].inject(MessageKind.VOTE, 3, term=99, index=99, log_term=99) == []
 
@@ -131,7 +131,7 @@ def test_member_without_fsync_refetches_lost_entries() -> None:
     net[1].propose(b"on")
     net.tick(5)
     assert net[2].values == [*OLD, *NEW, b"on"]
-    assert net[1].node.diverged == {}
+    assert net[1].node.divergences_by_member == {}
 
 
 def test_heartbeat_does_not_commit_stale_entries_of_outdated_disk() -> None:

@@ -63,9 +63,9 @@ def test_append_of_another_history_is_rejected_without_stopping_the_member() -> 
     raw = new_node(commit=4)
     raw.step(append(OTHER.id, 4, Entry(2, 5, b"c")))
     assert (raw.last_index, raw.leader, raw.divergence) == (4, 0, None)
-    assert raw.take_conflicts() == (2,)
+    assert raw.take_conflicting_peers() == (2,)
     raw.step(append(OWN.id, 4, Entry(2, 5, b"c")))
-    assert (raw.commit, raw.take_conflicts()) == (5, ())
+    assert (raw.commit, raw.take_conflicting_peers()) == (5, ())
 
 
 def test_uncommitted_entries_of_a_reused_term_are_replaced_and_never_committed() -> None:
@@ -77,7 +77,7 @@ def test_uncommitted_entries_of_a_reused_term_are_replaced_and_never_committed()
     rejection = raw.ready().messages_after_sync[0]
     assert (rejection.reject, rejection.hint) == (True, 1)
     raw.step(append(INITIAL.id, 1, epoch_entry(OTHER), Entry(2, 3, b"a")))
-    assert (raw.position(), raw.last_index) == (Position(3, OTHER.id, OTHER.id), 3)
+    assert (raw.commit_position(), raw.last_index) == (Position(3, OTHER.id, OTHER.id), 3)
 
 
 @pytest.mark.parametrize(("first", "is_installed"), [(OWN, True), (OTHER, False)])
@@ -86,7 +86,7 @@ def test_snapshot_replaces_only_a_history_that_it_extends(first: Epoch, is_insta
     snapshot = Snapshot(99, 3, VOTERS, (INITIAL, first, last))
     raw.step(Message(MessageKind.SNAPSHOT, 1, 2, 3, snapshot=snapshot, epoch=last.id))
     assert (raw.ready().snapshot is not None) is is_installed
-    assert raw.take_conflicts() == (() if is_installed else (2,))
+    assert raw.take_conflicting_peers() == (() if is_installed else (2,))
 
 
 def test_read_index_of_another_history_is_not_used() -> None:
