@@ -100,7 +100,7 @@ class Listeners:
         }
         self.http_paths = tuple(pages)
         """The HTTP paths of the client port, excluding those of the JSON gateway."""
-        methods = services.guarded_methods()
+        methods = services.intercepted_methods()
         self._client_server = server = Server(
             methods if tracing is None else tracing.wrap_streams(methods),
             _client_http_handler(
@@ -246,9 +246,9 @@ class StartupListeners:
         self._config, self._tls, self._log = config, tls, log
         self.sockets: dict[ListenAddress, socket] = {}
         """The listening client sockets, to be passed to `Listeners.listen_for_clients`."""
-        self._wait = Wait("")
+        self._current_wait = Wait("")
         self._servers: list[Server] = []
-        self._is_serving_reason = False
+        self._is_reporting_wait_reason = False
 
     async def serve_metrics(self) -> None:
         """Opens the listeners of `--listen-metrics-urls`, so that health checks can see that the
@@ -260,12 +260,12 @@ class StartupListeners:
 
     async def on_wait(self, wait: Wait) -> None:
         """Records why the process is waiting, and binds its client ports. Raises OSError."""
-        self._wait = wait
+        self._current_wait = wait
         for address, _ in _client_addresses(self._config):
             if address not in self.sockets and not is_unix_socket_path(address.host):
                 self.sockets[address] = bind_tcp(address.host, address.port)
-        if wait.needs_attention and not self._is_serving_reason:
-            self._is_serving_reason, server = True, self._create_server()
+        if wait.needs_attention and not self._is_reporting_wait_reason:
+            self._is_reporting_wait_reason, server = True, self._create_server()
             for address, protocols in _client_addresses(self._config):
                 await _serve_at(address, server, self._tls, protocols, FdQuota(), self.sockets)
 
@@ -285,10 +285,14 @@ class StartupListeners:
 
     def _create_server(self) -> Server:
         def reject(stream: ServerStream) -> StreamHandler:
-            stream.finish(Status(Code.UNAVAILABLE, f"rusd: not serving: {self._wait.reason}"))
+            stream.finish(
+                Status(Code.UNAVAILABLE, f"rusd: not serving: {self._current_wait.reason}")
+            )
             return RejectedStreamHandler()
 
-        pages = startup_routes(lambda: (self._wait.reason, self._wait.needs_attention))
+        pages = startup_routes(
+            lambda: (self._current_wait.reason, self._current_wait.needs_attention)
+        )
         methods = [StreamMethod(path, reject) for path in ACCESS_LEVELS]
         log = standard_logger(self._log, "rusd.wire")
         self._servers.append(

@@ -255,7 +255,7 @@ class Member:
         self._environment = environment
         self._loop = asyncio.get_running_loop()
         self._removal_task: asyncio.Task[None] | None = None
-        self._rejected_by: set[int] = set()
+        self._peers_reporting_removal: set[int] = set()
         """The IDs of the peers that have refused this member's connections because it was removed
         from the cluster.
         """
@@ -357,7 +357,7 @@ class Member:
         after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.log_truncator.truncate_if_due)
         after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.quota_monitor.check)
         after_entry.subscribe(AfterEntryPhase.NOTIFY_WATCHERS, self.watchers.notify)
-        self._resources = opened.pop_all()
+        self._exit_stack = opened.pop_all()
 
     def _create_replica_parts(
         self, status_of: Callable[[Exception], Status], limits: ProposalLimits, replica: Replica
@@ -427,7 +427,7 @@ class Member:
         auto_compactor = (
             None if policy is None else AutoCompactor(policy, proposer, replica, keyspace, log)
         )
-        self._create_quota(auto_compactor)
+        self._create_quota_components(auto_compactor)
         checks_compactions = COMPACT_HASH_CHECK in config.feature_gates
         self.corruption_checker = CorruptionChecker(
             proposer,
@@ -454,7 +454,7 @@ class Member:
         jobs: list[BackgroundJob] = [self.revision_times, self.disk_stall_monitor, self.scrubber]
         return jobs if auto_compactor is None else [*jobs, auto_compactor]
 
-    def _create_quota(self, auto_compactor: AutoCompactor | None) -> None:
+    def _create_quota_components(self, auto_compactor: AutoCompactor | None) -> None:
         """Creates the space quota monitor and, unless `--reclaim-space` is false, the job that
         frees space and clears the NOSPACE alarm.
         """
@@ -633,12 +633,12 @@ class Member:
         await publish_member_attributes(self.proposer, replica, self.membership, config.name, urls)
         await self.reads.barrier()
         if self._quota_recovery is not None:
-            self._add_job(self._quota_recovery)
+            self._start_and_register_job(self._quota_recovery)
         if INITIAL_CORRUPT_CHECK in config.feature_gates:
             await self.corruption_checker.check_before_serving()
-        self._add_job(self.corruption_checker)
+        self._start_and_register_job(self.corruption_checker)
 
-    def _add_job(self, job: BackgroundJob) -> None:
+    def _start_and_register_job(self, job: BackgroundJob) -> None:
         """Starts a background job after the member has become ready, and registers it so that
         `stop_background_jobs` stops it.
         """
@@ -711,7 +711,7 @@ class Member:
             await self._loop.run_in_executor(self.background_executor, self.engine.flush)
         self.defragmenter.stop()
         self.background_executor.shutdown()
-        self._resources.close()
+        self._exit_stack.close()
 
     # Peers and membership.
 
@@ -805,16 +805,16 @@ class Member:
         One peer is not enough evidence. It may have been forced into a cluster of its own, while
         the rest of this member's cluster continues, now or later.
         """
-        self._rejected_by.add(member)
+        self._peers_reporting_removal.add(member)
         if self.membership.is_removed:
             self._start_removal_task()
-        elif len(self._rejected_by) >= min(2, len(self.membership.members) - 1):
+        elif len(self._peers_reporting_removal) >= min(2, len(self.membership.members) - 1):
             self._loop.call_later(2 * self._config.election_timeout, self._exit_if_leaderless)
 
     def _exit_if_leaderless(self) -> None:
         leader = self.replica.leader
         if self.replica.is_leader or (leader and self.raft_transport.is_reachable(leader)):
-            self._rejected_by.clear()
+            self._peers_reporting_removal.clear()
         else:
             self._start_removal_task()
 

@@ -177,7 +177,7 @@ class Services:
         ]
         """All gRPC methods: etcd's, those of the gRPC health service, and rusd's own."""
 
-    def guarded_methods(self) -> Sequence[UnaryMethod | StreamMethod]:
+    def intercepted_methods(self) -> Sequence[UnaryMethod | StreamMethod]:
         """Returns all gRPC methods for the client port, with the streaming ones wrapped in
         `AdmissionInterceptor`, which can reject a stream before its service sees it.
         """

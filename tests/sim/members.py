@@ -303,7 +303,7 @@ class SimulatedMember:
         for member, _, machine in self._dead_incarnations:
             machine.close()
             if member is not None:
-                member._resources.close()
+                member._exit_stack.close()
 
     # Client requests.
 

@@ -216,7 +216,7 @@ def in_process_server(services: Services, log: Logger) -> Server:
 
     logger = standard_logger(log, "rusd.tests")
     return Server(
-        services.guarded_methods(), no_http, ServerLimits(), logger, services.local_channel
+        services.intercepted_methods(), no_http, ServerLimits(), logger, services.local_channel
     )
 
 

@@ -33,11 +33,13 @@ class GrpcMetrics:
     snapshot.
     """
 
-    def __init__(self, server: Server, paths: Sequence[str], timer: LatencyRecorder | None) -> None:
+    def __init__(
+        self, server: Server, paths: Sequence[str], latency_recorder: LatencyRecorder | None
+    ) -> None:
         """`paths` lists the paths of all gRPC methods. `latency_recorder` has their latency
         histograms; it is None without `--metrics=extensive`.
         """
-        self._server, self._timer = server, timer
+        self._server, self._latency_recorder = server, latency_recorder
         self._labels_by_path = {path.encode(): _method_labels(path) for path in paths}
         self._unary_paths = {
             path for path, labels in self._labels_by_path.items() if labels[0] == "unary"
@@ -107,7 +109,7 @@ class GrpcMetrics:
                 lambda: self._server.bytes_sent,
             ),
         ]
-        timer = self._timer
+        timer = self._latency_recorder
         if timer is not None:
             seconds = timer.histograms
             families.append(

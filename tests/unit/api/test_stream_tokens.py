@@ -26,7 +26,7 @@ _CREATE_WATCH_REQUEST = WatchRequest(create_request={"key": b"a"}).SerializeToSt
 
 
 def _open(member: RunningMember, path: str, token: bytes) -> tuple[RecordedStream, StreamHandler]:
-    (method,) = [each for each in member.services.guarded_methods() if each.path == path]
+    (method,) = [each for each in member.services.intercepted_methods() if each.path == path]
     assert isinstance(method, StreamMethod)
     client = RecordedStream({b"token": token})
     return client, method.open(client.stream)
