@@ -27,7 +27,7 @@ from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.syscalls import private_files
 from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.epochs import epoch_row, initial_epoch
-from rusd.statemachine.feature_level import level_row
+from rusd.statemachine.feature_level import feature_level_row
 from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import RowChanges
 from rusd.storage import datadir
@@ -160,7 +160,7 @@ def populate_member_dir(
         state = sorted((name, row) for name, row in content if row is not None)
         for name, row in (
             *initial_membership(identity).rows(),
-            level_row(MAX_FEATURE_LEVEL),
+            feature_level_row(MAX_FEATURE_LEVEL),
             *state,
             epoch_row(initial_epoch(chain(state, scan(engine.tables.events, b"", None)))),
             *backup.extra_state_rows(),

@@ -36,7 +36,7 @@ from rusd.membership.probe import (
 from rusd.node.identity import MemberIdentity, bootstrap_identity
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member, MemberListResponse
-from rusd.statemachine.ids import origin_of
+from rusd.statemachine.ids import learner_origin_from_id
 
 _MEMBER_ADD_LAG_S: Final = 3.0
 """Seconds for which a process with `--initial-cluster-state=existing` waits to appear in its peers'
@@ -523,7 +523,7 @@ def is_auto_added(member: Member) -> bool:
     """Returns whether a member was added automatically, to replace one that lost its data or for
     `--join`, and not by a bootstrap or an operator.
     """
-    return origin_of(member.ID, member.peerURLs) is not None
+    return learner_origin_from_id(member.ID, member.peerURLs) is not None
 
 
 def _join_as_listed_member(reply: ProbeResult) -> StartupAction:

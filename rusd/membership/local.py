@@ -22,7 +22,7 @@ from rusd.pb import membership_pb2 as pb
 from rusd.raft.history import History, Position, Relation, decode_epoch
 from rusd.raft.message import EntryKind
 from rusd.runtime.log import Logger
-from rusd.statemachine.epochs import EMPTY_EPOCH, load_epochs
+from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH, load_epochs
 from rusd.statemachine.membership import Membership
 from rusd.storage import quarantine
 from rusd.storage.datadir import current_database, replace_file, wal_directory
@@ -221,7 +221,7 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
     position = tables.position
     is_initial = position.index == BOOTSTRAP_SNAPSHOT.index and position.epoch not in (
         b"",
-        EMPTY_EPOCH.id,
+        EMPTY_CLUSTER_EPOCH.id,
     )
     is_restored = is_initial and not _has_voted_or_logged(log)
     return DataDirState.RESTORED if is_restored else DataDirState.ACTIVE, tables, ""

@@ -28,11 +28,11 @@ def next_promotions(membership: Membership, is_ready: Callable[[Member], bool]) 
     up: an even number tolerates no more failures than one voter less, and has more members that can
     fail.
     """
-    origins = [(learner, membership.origin(learner)) for learner in membership.learners]
+    origins = [(learner, membership.learner_origin(learner)) for learner in membership.learners]
     replacing = [learner for learner, origin in origins if origin is LearnerOrigin.REPLACES]
     if ready := [learner for learner in replacing if is_ready(learner)]:
         return ready[:1]
-    vacant = sum(not member.isLearner for member in membership.vacant.values())
+    vacant = sum(not member.isLearner for member in membership.awaiting_replacement.values())
     needed = 2 if (len(membership.voters) + len(replacing) + vacant) % 2 else 1
     joining = [each for each, origin in origins if origin is LearnerOrigin.JOINS and is_ready(each)]
     return joining[:needed] if len(joining) >= needed else []

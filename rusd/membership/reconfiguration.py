@@ -20,7 +20,7 @@ from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
-from rusd.statemachine.ids import LearnerOrigin, generated_id, member_id
+from rusd.statemachine.ids import LearnerOrigin, generate_learner_id, member_id
 from rusd.statemachine.membership import (
     LastVoterError,
     MemberAction,
@@ -151,7 +151,9 @@ class MembershipChanger:
         if self._strict_reconfig_check:
             self._check_addition()
         joining = [
-            each for each in membership.learners if membership.origin(each) == LearnerOrigin.JOINS
+            each
+            for each in membership.learners
+            if membership.learner_origin(each) == LearnerOrigin.JOINS
         ]
         if len(joining) >= _MAX_JOINING_LEARNERS:
             await self._evict_dead_learner(joining)
@@ -198,11 +200,11 @@ class MembershipChanger:
     async def replace(self, lost: Member) -> list[Member]:
         """Removes a member that has lost its data, and adds a learner with the same peer URLs.
 
-        If it fails between the two steps, `lost` is in `Membership.vacant`, and a retry continues
+        If it fails between the two steps, `lost` is in `Membership.awaiting_replacement`, and a retry continues
         from there.
         """
         membership, urls = self._membership, list(lost.peerURLs)
-        origin = membership.origin(lost) if lost.isLearner else LearnerOrigin.REPLACES
+        origin = membership.learner_origin(lost) if lost.isLearner else LearnerOrigin.REPLACES
         if lost.ID in membership.members:
             row = Member(ID=lost.ID, peerURLs=urls, isLearner=lost.isLearner)
             await self._propose_change(MemberAction.REMOVE, row)
@@ -271,7 +273,7 @@ class MembershipChanger:
             raise errors.TimedOutError from None
 
     def _generate_id(self, urls: Sequence[str], origin: LearnerOrigin) -> int:
-        return generated_id(urls, origin, self._random.getrandbits(32))
+        return generate_learner_id(urls, origin, self._random.getrandbits(32))
 
     def _unused_member_id(self, urls: Iterable[str]) -> int:
         membership, now = self._membership, int(self._time())

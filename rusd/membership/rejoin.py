@@ -143,7 +143,7 @@ class RejoinServer:
         replacement has not been added yet. Returns None if there is neither.
         """
         membership = self._membership
-        rows = (*membership.members.values(), *membership.vacant.values())
+        rows = (*membership.members.values(), *membership.awaiting_replacement.values())
         return next((row for row in rows if sorted_peer_urls(row.peerURLs) == urls), None)
 
     async def _check_token(self, token: bytes, urls: PeerUrls) -> str | None:

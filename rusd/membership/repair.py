@@ -152,7 +152,10 @@ class CorruptionRepair:
             return "the leader's own data is not verified"
         if membership.members[member].isLearner:
             return ""
-        if any(membership.origin(each) is LearnerOrigin.REPLACES for each in membership.learners):
+        if any(
+            membership.learner_origin(each) is LearnerOrigin.REPLACES
+            for each in membership.learners
+        ):
             return "another member is being replaced"
         others = [voter.ID for voter in membership.voters if member != voter.ID]
         if 2 * sum(map(self._membership_changer.is_healthy, others)) <= len(others):

@@ -47,7 +47,7 @@ from rusd.peers.protocol import PeerMethod, decode_position, encode_position
 from rusd.peers.transport import PeerTransport
 from rusd.raft.history import History
 from rusd.runtime.log import NULL_LOGGER, Logger
-from rusd.statemachine.epochs import EMPTY_EPOCH
+from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH
 from rusd.storage import quarantine
 
 _TOKEN_BYTES: Final = 16
@@ -59,7 +59,7 @@ every `_SLOW_POLL_INTERVAL_S`, because members often start together.
 """
 _SLOW_POLL_INTERVAL_S: Final = 1.0
 _LOG_REPEAT_S: Final = 30.0
-_EMPTY_POSITION: Final = History([EMPTY_EPOCH]).position(EMPTY_EPOCH.index)
+_EMPTY_POSITION: Final = History([EMPTY_CLUSTER_EPOCH]).position(EMPTY_CLUSTER_EPOCH.index)
 _PHASE_BY_DISK_STATE: Final = {DataDirState.EMPTY: pb.EMPTY, DataDirState.RESTORED: pb.RESTORED}
 _STATES_TO_QUARANTINE: Final = (DataDirState.STALE, DataDirState.CORRUPT, DataDirState.SUPERSEDED)
 

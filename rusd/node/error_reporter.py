@@ -17,7 +17,7 @@ from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.pb.fields import is_repeated
 from rusd.pb.rpc_pb2 import TxnRequest
 from rusd.runtime.log import Logger
-from rusd.statemachine.apply import PARSERS
+from rusd.statemachine.apply import REQUEST_PARSERS
 from rusd.statemachine.entry import RequestKind
 from rusd.storage.errors import CorruptWalError
 
@@ -126,7 +126,7 @@ def _summarize_request(kind: int, message: bytes) -> str:
     """Returns a summary of a request that shows keys, but only the sizes of other strings."""
     if kind == RequestKind.TXN:
         return _format_message(TxnRequest.FromString(message))
-    parsed = PARSERS[kind](message) if kind in PARSERS else None
+    parsed = REQUEST_PARSERS[kind](message) if kind in REQUEST_PARSERS else None
     return _format_message(parsed) if isinstance(parsed, Message) else ""
 
 

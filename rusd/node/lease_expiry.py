@@ -127,7 +127,9 @@ class LeaseExpirer:
         """Restarts the expiry countdown of every lease when this member becomes the leader, because
         it cannot know which leases the previous leader renewed.
         """
-        self._lessor.restart_all(0 if self._membership.is_single_member else self._failover_grace_s)
+        self._lessor.restart_all_ttls(
+            0 if self._membership.is_single_member else self._failover_grace_s
+        )
 
     def _schedule(self, delay: float) -> None:
         self._next_tick_at = self._now() + delay

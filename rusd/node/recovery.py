@@ -19,8 +19,8 @@ from rusd.raft.message import Entry, EntryKind, HardState, InitialState, Snapsho
 from rusd.runtime.feature_levels import FEATURE_MIN_LEVELS, MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.epochs import EMPTY_EPOCH, epoch_row, load_epochs
-from rusd.statemachine.feature_level import level_row
+from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH, epoch_row, load_epochs
+from rusd.statemachine.feature_level import feature_level_row
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import MemberAction, MemberChange, Membership, MembershipError
 from rusd.storage.engine import Engine
@@ -96,7 +96,7 @@ def recover(
     if force_new_cluster:
         _force_new_cluster(wal, applier, random.randbytes(EPOCH_ID_BYTES), log)
     raft_state = _load_raft_state(wal, applier)
-    lessor.restart_all(0)
+    lessor.restart_all_ttls(0)
     _log_recovery(applier, raft_state, log)
     return RecoveredState(applier, raft_state)
 
@@ -114,9 +114,9 @@ def _initialize_member(
         )
         wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))
         wal.record_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
-        keyspace.set_state_row(*level_row(level))
+        keyspace.set_state_row(*feature_level_row(level))
         if level >= FEATURE_MIN_LEVELS["row epoch/"]:
-            keyspace.set_state_row(*epoch_row(EMPTY_EPOCH))
+            keyspace.set_state_row(*epoch_row(EMPTY_CLUSTER_EPOCH))
     for name, row in membership.rows():
         keyspace.set_state_row(name, row)
     keyspace.write()
@@ -231,7 +231,7 @@ def _force_new_cluster(wal: Wal, applier: Applier, incarnation: bytes, log: Logg
         membership.conf_state,
     )
     applied = applier.keyspace.consistent_index.position
-    has_epochs = applier.level.has("raft entry EPOCH")
+    has_epochs = applier.feature_level.has("raft entry EPOCH")
     for entry in wal.entries(applied):
         has_epochs |= entry.kind == EntryKind.EPOCH
         if entry.kind == EntryKind.CONF_CHANGE:

@@ -265,7 +265,7 @@ class Member:
         self.applier = applier = recovered.applier
         self.keyspace, self.lessor = keyspace, lessor = applier.keyspace, applier.lessor
         self.membership = membership = applier.membership
-        self.alarms, self.feature_level = applier.alarms, applier.level
+        self.alarms, self.feature_level = applier.alarms, applier.feature_level
         self.auth_applier, self.authorizer = applier.auth_applier, applier.authorizer
         self.corruption_reporter = CorruptionReporter(log, environment.now)
         keyspace.subscribe_to_corruption(self.corruption_reporter.report)

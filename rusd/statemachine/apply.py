@@ -65,7 +65,7 @@ from rusd.statemachine.entry import (
     decode,
     decode_identity,
 )
-from rusd.statemachine.feature_level import FeatureLevel, level_row
+from rusd.statemachine.feature_level import FeatureLevel, feature_level_row
 from rusd.statemachine.lessor import Lease, LeaseError, LeaseExpireRequest, Lessor
 from rusd.statemachine.membership import MemberChange, Membership, MembershipError, RowChanges
 from rusd.statemachine.revision_authors import RevisionAuthors
@@ -96,10 +96,15 @@ def strip_traceback(error: ErrorT) -> ErrorT:
 class ApplyContext:
     """An entry that is being applied, with the results of its requests so far."""
 
-    __slots__ = ("data", "done", "failures", "position", "requests", "results", "term")
+    __slots__ = ("applied_count", "data", "failures", "log_index", "requests", "results", "term")
 
     def __init__(
-        self, term: int, position: int, requests: list[EntryRequest], data: bytes, done: int = 0
+        self,
+        term: int,
+        log_index: int,
+        requests: list[EntryRequest],
+        data: bytes,
+        applied_count: int = 0,
     ) -> None:
         """Prepares to apply the `requests` of the log entry at `log_index`, whose raw payload is
         `data`.
@@ -107,7 +112,12 @@ class ApplyContext:
         The first `applied_count` requests are skipped: the member applied them before it stopped in
         the middle of this entry.
         """
-        self.term, self.position, self.requests, self.done = term, position, requests, done
+        self.term, self.log_index, self.requests, self.applied_count = (
+            term,
+            log_index,
+            requests,
+            applied_count,
+        )
         self.data = data
         """The log entry's raw payload, which is added to the backup journal's running checksum."""
         self.results: list[tuple[Any, int, int, bytes]] = []
@@ -138,7 +148,7 @@ def parse_txn(message: bytes) -> ParsedTxn:
     return parse_fast_path_txn(message) or TxnPlan(TxnRequest.FromString(message))
 
 
-PARSERS: Final[dict[int, Callable[[bytes], Any]]] = {
+REQUEST_PARSERS: Final[dict[int, Callable[[bytes], Any]]] = {
     RequestKind.PUT: parse_put,
     RequestKind.DELETE_RANGE: rpc_pb2.DeleteRangeRequest.FromString,
     RequestKind.TXN: parse_txn,
@@ -183,7 +193,7 @@ class Applier:
         store = AuthStore.load(keyspace.backend.state)
         self.alarms: Final = AlarmStore(keyspace.backend.state.get(AlarmStore.ROW))
         self.auth_applier: Final = AuthApplier(store, keyspace)
-        self.level: Final = FeatureLevel(keyspace.backend.state.get(FeatureLevel.ROW))
+        self.feature_level: Final = FeatureLevel(keyspace.backend.state.get(FeatureLevel.ROW))
         self.authorizer: Final = Authorizer(store, lessor)
         self.revision_authors = RevisionAuthors(keyspace)
         self.archive: Final = ArchiveRows(keyspace)
@@ -193,7 +203,7 @@ class Applier:
         """The authenticated user on whose behalf requests are being applied, as recorded in the log
         entry. None for an anonymous client.
         """
-        self.internal_errors = 0
+        self.internal_error_count = 0
         """The number of requests that failed with an InternalError."""
         self.on_compact: list[Callable[[], None]] = []
         """Called after each compaction request, to start the physical compaction."""
@@ -210,13 +220,15 @@ class Applier:
             RequestKind.LEASE_EXPIRE: self._lease_expire,
             RequestKind.IDENTITY: self._set_identity,
             RequestKind.DOWNGRADE: self._downgrade,
-            RequestKind.LEVEL: self._raise_level,
+            RequestKind.LEVEL: self._raise_feature_level,
             RequestKind.ARCHIVE: self._update_archive,
             **self.auth_applier.handlers,
-            RequestKind.AUTH_ENABLE: partial(self._switch_auth, RequestKind.AUTH_ENABLE),
-            RequestKind.AUTH_DISABLE: partial(self._switch_auth, RequestKind.AUTH_DISABLE),
+            RequestKind.AUTH_ENABLE: partial(self._enable_or_disable_auth, RequestKind.AUTH_ENABLE),
+            RequestKind.AUTH_DISABLE: partial(
+                self._enable_or_disable_auth, RequestKind.AUTH_DISABLE
+            ),
         }
-        self._plain_handlers = self.handlers.copy()
+        self._unchecked_handlers = self.handlers.copy()
         self._auth_handlers = self._build_auth_handlers()
         self._select_handlers()
 
@@ -239,7 +251,7 @@ class Applier:
         self.auth_applier.store.reload(state)
         self.authorizer.clear_cache()
         self.alarms.reload(state.get(AlarmStore.ROW))
-        self.level.reload(state.get(FeatureLevel.ROW))
+        self.feature_level.reload(state.get(FeatureLevel.ROW))
         self.archive.reload()
         self._select_handlers()
 
@@ -256,7 +268,8 @@ class Applier:
         restart.
         """
         requests = [
-            EntryRequest(kind, message, PARSERS[kind](message)) for kind, message in decode(data)
+            EntryRequest(kind, message, REQUEST_PARSERS[kind](message))
+            for kind, message in decode(data)
         ]
         return ApplyContext(term, position, requests, data, self.keyspace.consistent_index.requests)
 
@@ -267,13 +280,13 @@ class Applier:
         keys or reads at a given revision.
         """
         requests = context.requests
-        if context.done:
-            self._restore_identity(requests[: context.done])
+        if context.applied_count:
+            self._restore_identity(requests[: context.applied_count])
         while (large_request := self._apply_requests(context)) is not None:
-            number = context.done
+            number = context.applied_count
             # Write the earlier requests first, so that the large one can read the backend and can
             # be undone on its own.
-            self._write_partial_entry(context.position, number)
+            self._write_partial_entry(context.log_index, number)
             caller, tag = requests[number].caller, requests[number].tag
             try:
                 revision, body = yield from large_request
@@ -287,9 +300,9 @@ class Applier:
                 context.failures.append((caller, tag, self._undo_request(context, number, error)))
             else:
                 context.results.append((caller, tag, revision, body))
-            context.done = number + 1
-            self._write_partial_entry(context.position, number + 1)
-        self.finish_entry(context.term, context.position, context.data)
+            context.applied_count = number + 1
+            self._write_partial_entry(context.log_index, number + 1)
+        self.finish_entry(context.term, context.log_index, context.data)
 
     def _apply_requests(self, context: ApplyContext) -> Steps[WriteResult] | None:
         """Applies the entry's remaining requests, stopping at the first one that must run
@@ -298,8 +311,8 @@ class Applier:
         Returns the generator that applies that request, or None if the entry is finished.
         """
         handlers, results, failures = self.handlers, context.results, context.failures
-        number = context.done - 1
-        for request in islice(context.requests, context.done, None):
+        number = context.applied_count - 1
+        for request in islice(context.requests, context.applied_count, None):
             number += 1
             caller, tag = request.caller, request.tag
             try:
@@ -307,16 +320,18 @@ class Applier:
             except REQUEST_ERRORS as error:
                 failures.append((caller, tag, strip_traceback(error)))
             except IncrementalApplyRequiredError as large_request:
-                context.done = number
+                context.applied_count = number
                 return large_request.steps
             except Exception as error:
                 failures.append((caller, tag, self._undo_request(context, number, error)))
             else:
                 results.append((caller, tag, revision, body))
-        context.done = number + 1
+        context.applied_count = number + 1
         return None
 
-    def _undo_request(self, context: ApplyContext, number: int, error: Exception) -> Exception:
+    def _undo_request(
+        self, context: ApplyContext, request_index: int, error: Exception
+    ) -> Exception:
         """Rolls back the entry's request at `request_index`, which raised an unexpected `error`,
         and returns the error to send to the client.
 
@@ -331,24 +346,26 @@ class Applier:
         self.revision_authors.reload()
         done = self.keyspace.consistent_index.requests
         if not _KEYSPACE_ONLY_KINDS.issuperset(
-            request.kind for request in requests[done : number + 1]
+            request.kind for request in requests[done : request_index + 1]
         ):
             self._reload()
         self._restore_identity(requests[:done])
-        for request in requests[done:number]:
+        for request in requests[done:request_index]:
             with suppress(*REQUEST_ERRORS):
                 self.handlers[request.kind](request.parsed)
         # The requests after a failed IDENTITY still belong to its user, not to the previous one.
-        self._restore_identity(requests[number : number + 1])
+        self._restore_identity(requests[request_index : request_index + 1])
         # Write now, so that another failure in this entry does not apply these requests again.
-        self._write_partial_entry(context.position, number + 1)
+        self._write_partial_entry(context.log_index, request_index + 1)
         if isinstance(error, ResponseTooLargeError):
             return strip_traceback(error)
-        self._report_internal_error(error, requests[number].kind, requests[number].message)
+        self._report_internal_error(
+            error, requests[request_index].kind, requests[request_index].message
+        )
         return InternalError()
 
     def _report_internal_error(self, error: Exception, kind: int, message: bytes) -> None:
-        self.internal_errors += 1
+        self.internal_error_count += 1
         self.on_internal_error(error, kind, message)
 
     def _restore_identity(self, requests: Iterable[EntryRequest]) -> None:
@@ -361,16 +378,16 @@ class Applier:
             if request.kind == RequestKind.IDENTITY:
                 self.current_identity = request.parsed
 
-    def _write_partial_entry(self, position: int, requests: int) -> None:
-        self.set_partial_progress(position, requests)
+    def _write_partial_entry(self, log_index: int, applied_count: int) -> None:
+        self.set_partial_progress(log_index, applied_count)
         self.keyspace.write()
 
-    def set_partial_progress(self, position: int, requests: int) -> None:
+    def set_partial_progress(self, log_index: int, applied_count: int) -> None:
         """Sets the consistent index to the middle of a log entry: only the first `applied_count`
         requests of the entry at `log_index` are applied.
         """
         self.keyspace.state.consistent_index = ConsistentIndex(
-            self.keyspace.consistent_index.term, position - 1, requests
+            self.keyspace.consistent_index.term, log_index - 1, applied_count
         )
 
     def finish_entry(self, term: int, position: int, data: bytes = b"") -> None:
@@ -465,10 +482,10 @@ class Applier:
         self.keyspace.set_state_row(self.lessor.row_name(lease), self.lessor.row(lease))
 
     def _alarm(self, request: AlarmRequest) -> WriteResult:
-        raised = self.alarms.apply(request)
+        response = self.alarms.apply(request)
         self.keyspace.set_state_row(AlarmStore.ROW, self.alarms.row())
         self._select_handlers()
-        return self.keyspace.revision, raised
+        return self.keyspace.revision, response
 
     def _downgrade(self, info: DowngradeInfo) -> WriteResult:
         """Stores a downgrade request from rusd 0.1.0. It has no effect, but keeps all backends
@@ -477,17 +494,17 @@ class Applier:
         self.keyspace.set_state_row(b"downgrade", info.SerializeToString(deterministic=True))
         return self.keyspace.revision, b""
 
-    def _raise_level(self, number: int) -> WriteResult:
-        if number > self.level.number:
-            self.keyspace.set_state_row(*level_row(number))
-            self.level.set(number)
+    def _raise_feature_level(self, level: int) -> WriteResult:
+        if level > self.feature_level.number:
+            self.keyspace.set_state_row(*feature_level_row(level))
+            self.feature_level.set(level)
         return self.keyspace.revision, b""
 
     def _update_archive(self, update: ArchiveUpdate) -> WriteResult:
         self.archive.apply(update)
         return self.keyspace.revision, b""
 
-    def _switch_auth(self, kind: int, request: Any) -> WriteResult:
+    def _enable_or_disable_auth(self, kind: int, request: Any) -> WriteResult:
         result = self.auth_applier.handlers[kind](request)
         self._select_handlers()
         if kind == RequestKind.AUTH_DISABLE:
@@ -525,12 +542,12 @@ class Applier:
             **dict.fromkeys(ADMIN_KINDS, admin),
         }
         checked = {
-            kind: self._with_check(check, self._plain_handlers[kind])
+            kind: self._with_permission_check(check, self._unchecked_handlers[kind])
             for kind, check in checks.items()
         }
         return {RequestKind.IDENTITY: self._set_identity_and_author, **checked}
 
-    def _with_check(
+    def _with_permission_check(
         self, check: Callable[[AuthIdentity | None, Any], None], handle: RequestHandler
     ) -> RequestHandler:
         """Wraps `handle` so that `check` runs first, with the current identity."""
@@ -551,7 +568,7 @@ class Applier:
         As in etcd since 3.6, a forbidden request gets the alarm's error even if its caller lacks
         permission. All other requests keep their permission check.
         """
-        self.handlers.update(self._plain_handlers)
+        self.handlers.update(self._unchecked_handlers)
         if self.authorizer.store.enabled:
             self.handlers.update(self._auth_handlers)
         rejection = self.alarms.rejection_error

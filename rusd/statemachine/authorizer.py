@@ -88,19 +88,19 @@ class Authorizer:
         As in etcd, an empty transaction needs no permission, but its token must have the current
         auth revision.
         """
-        needs = request.required_permissions()
-        if not needs and identity is not None and identity.revision < self.store.revision:
+        required = request.required_permissions()
+        if not required and identity is not None and identity.revision < self.store.revision:
             raise AuthOldRevisionError
-        self._check_permissions(identity, needs)
+        self._check_permissions(identity, required)
 
     def _check_permissions(
-        self, identity: AuthIdentity | None, needs: list[RequiredPermission]
+        self, identity: AuthIdentity | None, required: list[RequiredPermission]
     ) -> None:
         """Checks each required permission. Attaching a key to a lease requires write permission on
         all of that lease's keys.
         """
         check = self.store.check
-        for writes, key, end, lease in needs:
+        for writes, key, end, lease in required:
             check(identity, WRITE if writes else READ, key, end)
             if lease:
                 self._check_attach(identity, lease, key)

@@ -84,7 +84,7 @@ class EntryRequest:
         self.message = message
         """The serialized request as the client sent it. Only this and `kind` go into the log."""
         self.parsed = parsed
-        """The request object that `rusd.statemachine.apply.PARSERS` produces from the serialized
+        """The request object that `rusd.statemachine.apply.REQUEST_PARSERS` produces from the serialized
         `message`.
         """
         self.caller = caller

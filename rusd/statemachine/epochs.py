@@ -55,7 +55,7 @@ def initial_epoch(rows: Iterable[tuple[bytes, bytes]]) -> Epoch:
     return Epoch(1, digest.digest()[:EPOCH_ID_BYTES])
 
 
-EMPTY_EPOCH: Final = initial_epoch(())
+EMPTY_CLUSTER_EPOCH: Final = initial_epoch(())
 """The first epoch (start index and ID of a stretch of the Raft log) of every cluster that is
 bootstrapped without data.
 """

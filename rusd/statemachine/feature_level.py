@@ -53,7 +53,7 @@ class FeatureLevel:
         return feature_levels.FEATURE_MIN_LEVELS[name] <= self.number
 
 
-def level_row(number: int) -> tuple[bytes, bytes]:
+def feature_level_row(number: int) -> tuple[bytes, bytes]:
     """Returns the name and value of the state table row that stores `number` as the cluster's
     feature level.
     """

@@ -10,7 +10,7 @@ class LearnerOrigin(StrEnum):
     `--join`.
 
     Such a learner is also promoted automatically. The origin is encoded in its ID (see
-    `generated_id`), so it reaches all members, even through those of older versions.
+    `generate_learner_id`), so it reaches all members, even through those of older versions.
     """
 
     REPLACES = "replaces"
@@ -30,9 +30,9 @@ def member_id(peer_urls: Iterable[str], cluster_token: str, added_at: int | None
     return int.from_bytes(hashlib.sha1(text.encode()).digest()[:8], "big")
 
 
-def generated_id(peer_urls: Iterable[str], origin: LearnerOrigin, random_bits: int) -> int:
+def generate_learner_id(peer_urls: Iterable[str], origin: LearnerOrigin, random_bits: int) -> int:
     """Returns the member ID for an automatically added learner: `random_bits` (32 bits), then a
-    32-bit hash from which `origin_of` recovers `origin`.
+    32-bit hash from which `learner_origin_from_id` recovers `origin`.
 
     The ID must not follow from the URLs alone. Two clusters whose logs have diverged would give it
     to different members, and an empty learner of one could then vote as a member of the other.
@@ -40,7 +40,7 @@ def generated_id(peer_urls: Iterable[str], origin: LearnerOrigin, random_bits: i
     return random_bits << 32 | member_id(peer_urls, origin, random_bits) >> 32
 
 
-def origin_of(id_: int, peer_urls: Iterable[str]) -> LearnerOrigin | None:
+def learner_origin_from_id(id_: int, peer_urls: Iterable[str]) -> LearnerOrigin | None:
     """Decodes from a learner's member ID whether it was added to replace a voter or through
     `--join`.
 
@@ -48,7 +48,7 @@ def origin_of(id_: int, peer_urls: Iterable[str]) -> LearnerOrigin | None:
     """
     urls = tuple(peer_urls)
     for origin in LearnerOrigin:
-        if id_ == generated_id(urls, origin, id_ >> 32):
+        if id_ == generate_learner_id(urls, origin, id_ >> 32):
             return origin
     return None
 

@@ -27,7 +27,7 @@ MAX_OUTAGE_GRACE_S: Final = 2.0
 
 Leases that expired during the outage may still be renewed in the grace period.
 """
-MAX_DEFERRAL_S: Final = 10.0
+MAX_EXPIRY_DEFERRAL_S: Final = 10.0
 """The longest that a lease can outlive its TTL through grace periods, which are given when an
 outage has prevented renewals.
 """
@@ -174,11 +174,11 @@ class Lessor:
             raise LeaseExistsError
         self.granted_ttls.observe(ttl)
         self._undo_log.append((self._leases.pop, (lease, None)))
-        self._add(lease, ttl, ttl, position)
+        self._add_lease(lease, ttl, ttl, position)
 
     def revoke(self, lease: int) -> None:
         """Removes a lease; the caller must delete its keys. Raises NoSuchLeaseError."""
-        self._undo_log.append((self._restore, (self.get(lease),)))
+        self._undo_log.append((self._undo_revoke, (self.get(lease),)))
         del self._leases[lease]
         self.revoked_count += 1
 
@@ -199,7 +199,7 @@ class Lessor:
         found = self._leases.get(lease)
         if found is not None:
             self._undo_log.append(
-                (self._restore_checkpoint, (found, found.remaining_ttl, found.pending_checkpoints))
+                (self._undo_checkpoint, (found, found.remaining_ttl, found.pending_checkpoints))
             )
             found.remaining_ttl = remaining or found.ttl
             if remaining and found.pending_checkpoints:
@@ -237,13 +237,13 @@ class Lessor:
         for function, arguments in steps:
             function(*arguments)
 
-    def _restore(self, lease: Lease) -> None:
+    def _undo_revoke(self, lease: Lease) -> None:
         self._leases[lease.id] = lease
-        self._enqueue(lease, lease.expires_at)
+        self._schedule_expiry_check(lease, lease.expires_at)
 
     @staticmethod
-    def _restore_checkpoint(lease: Lease, remaining: int, reductions: int) -> None:
-        lease.remaining_ttl, lease.pending_checkpoints = remaining, reductions
+    def _undo_checkpoint(lease: Lease, remaining: int, pending_checkpoints: int) -> None:
+        lease.remaining_ttl, lease.pending_checkpoints = remaining, pending_checkpoints
 
     # Persistence in the state table.
 
@@ -267,7 +267,7 @@ class Lessor:
         """
         for name, row in rows:
             lease = int.from_bytes(name[len(ROW_PREFIX) :], "big", signed=True)
-            self._add(lease, *_ROW_STRUCT.unpack(row))
+            self._add_lease(lease, *_ROW_STRUCT.unpack(row))
 
     def replace_with(self, other: "Lessor") -> None:
         """Replaces all leases with those of `other`, which was loaded from a snapshot.
@@ -295,7 +295,7 @@ class Lessor:
         now = self._now()
         if found.expires_at <= now and self._deadline(found) <= now:
             raise NoSuchLeaseError
-        # A renewal never makes the expiry earlier: after `restart_all` it may be more than a TTL
+        # A renewal never makes the expiry earlier: after `restart_all_ttls` it may be more than a TTL
         # away.
         found.expires_at = max(found.expires_at, now + found.ttl)
         found.inherited_ttl = 0
@@ -323,7 +323,7 @@ class Lessor:
             for start, end in self._outages:
                 if start <= lease.expires_at:
                     deadline = max(deadline, end)
-        return min(deadline, lease.expires_at + MAX_DEFERRAL_S)
+        return min(deadline, lease.expires_at + MAX_EXPIRY_DEFERRAL_S)
 
     def seconds_left(self, lease: Lease) -> float:
         """Returns the seconds until a lease expires; negative if it has expired."""
@@ -345,10 +345,10 @@ class Lessor:
                 continue
             deadline = self._deadline(live)
             if deadline > now:
-                self._enqueue(live, deadline)
+                self._schedule_expiry_check(live, deadline)
             else:
                 live.is_expired = True
-                self._enqueue(live, now + _EXPIRY_RETRY_S)
+                self._schedule_expiry_check(live, now + _EXPIRY_RETRY_S)
                 found.append(LeaseExpireRequest(lease, live.grant_index))
         return found
 
@@ -383,27 +383,27 @@ class Lessor:
             is_due = True
         return is_due and seconds_left > 0 and not lease.pending_checkpoints
 
-    def restart_all(self, seconds: float) -> None:
+    def restart_all_ttls(self, extension_s: float) -> None:
         """Restarts every lease with its checkpointed TTL plus `extension_s`, like etcd's `Promote`.
 
         After a restart or an election, this member cannot know which leases were renewed.
         """
         now = self._now()
         for lease in self._leases.values():
-            lease.expires_at = now + lease.remaining_ttl + seconds
+            lease.expires_at = now + lease.remaining_ttl + extension_s
             lease.pending_checkpoints = 0
             lease.inherited_ttl, lease.is_expired = lease.remaining_ttl, False
         self._rebuild_heap()
 
-    def _add(self, lease: int, ttl: int, remaining: int, grant_index: int) -> None:
+    def _add_lease(self, lease: int, ttl: int, remaining: int, grant_index: int) -> None:
         added = Lease(lease, ttl, grant_index, remaining, self._now() + remaining)
         self._leases[lease] = added
-        self._enqueue(added, added.expires_at)
+        self._schedule_expiry_check(added, added.expires_at)
         # Otherwise the heap items of leases that were revoked early would accumulate.
         if len(self._expiry_heap) > 2 * len(self._leases) + _HEAP_SLACK_ITEMS:
             self._rebuild_heap()
 
-    def _enqueue(self, lease: Lease, due: float) -> None:
+    def _schedule_expiry_check(self, lease: Lease, due: float) -> None:
         lease.next_check_at = due
         heappush(self._expiry_heap, (due, lease.id))
 

@@ -16,7 +16,7 @@ from rusd.mvcc.backend import scan_prefix
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import ConfChange, ConfChangeKind, ConfChangeSingle
 from rusd.raft.message import ConfState
-from rusd.statemachine.ids import LearnerOrigin, origin_of
+from rusd.statemachine.ids import LearnerOrigin, learner_origin_from_id
 
 CLUSTER_ROW: Final = b"cluster"
 _CONF_STATE_ROW: Final = b"conf_state"
@@ -26,7 +26,7 @@ _ID_STRUCT: Final = struct.Struct(">Q")
 _CLUSTER_STRUCT: Final = struct.Struct(">QQ")
 _CONF_STATE_STRUCT: Final = struct.Struct("<?HHHH")
 _CHANGE_STRUCT: Final = struct.Struct("<BI")
-_ORIGIN_STRUCT: Final = struct.Struct("<QQ")
+_PROPOSAL_ID_STRUCT: Final = struct.Struct("<QQ")
 
 RowChanges = list[tuple[bytes, bytes | None]]
 """Changes to the state table as (name, value) pairs. A value of None deletes the row."""
@@ -98,7 +98,9 @@ class MemberChange(NamedTuple):
         """
         kind = _CONF_CHANGE_KINDS.get(self.action)
         changes = () if kind is None else (ConfChangeSingle(kind, self.member.ID),)
-        return ConfChange(changes, context=_ORIGIN_STRUCT.pack(origin, sequence) + self.encode())
+        return ConfChange(
+            changes, context=_PROPOSAL_ID_STRUCT.pack(origin, sequence) + self.encode()
+        )
 
     @classmethod
     def from_conf_change(cls, change: ConfChange) -> "tuple[int, int, MemberChange] | None":
@@ -110,8 +112,8 @@ class MemberChange(NamedTuple):
         context = change.context
         if not context:
             return None
-        origin, sequence = _ORIGIN_STRUCT.unpack_from(context)
-        return origin, sequence, cls.decode(context[_ORIGIN_STRUCT.size :])
+        origin, sequence = _PROPOSAL_ID_STRUCT.unpack_from(context)
+        return origin, sequence, cls.decode(context[_PROPOSAL_ID_STRUCT.size :])
 
     def encode(self) -> bytes:
         """Serializes the action, the learner limit and the member."""
@@ -140,7 +142,7 @@ class Membership:
     removed: set[int] = field(default_factory=set)
     """The IDs of removed members. They can never be members again."""
     conf_state: ConfState = field(default_factory=ConfState)
-    vacant: dict[int, Member] = field(default_factory=dict)
+    awaiting_replacement: dict[int, Member] = field(default_factory=dict)
     """Members that were removed after losing their data and await a replacement, by ID.
 
     Each is dropped from here when a new member takes over its peer URLs.
@@ -165,12 +167,12 @@ class Membership:
             member = Member.FromString(row)
             self.members[member.ID] = member
         self.removed.clear()
-        self.vacant.clear()
+        self.awaiting_replacement.clear()
         for name, row in scan_prefix(state, _REMOVED_ROW_PREFIX):
             (id_,) = _ID_STRUCT.unpack_from(name, -8)
             self.removed.add(id_)
             if row:
-                self.vacant[id_] = Member.FromString(row)
+                self.awaiting_replacement[id_] = Member.FromString(row)
         stored: bytes | None = state.get(_CONF_STATE_ROW)
         # A table without the row was written by a version whose clusters had one member.
         self.conf_state = (
@@ -224,11 +226,11 @@ class Membership:
     def learners(self) -> list[Member]:
         return [member for member in self.members.values() if member.isLearner]
 
-    def origin(self, learner: Member) -> LearnerOrigin | None:
+    def learner_origin(self, learner: Member) -> LearnerOrigin | None:
         """Returns whether `learner` was added to replace a voter or through `--join`; None if an
         operator added it.
         """
-        return origin_of(learner.ID, learner.peerURLs)
+        return learner_origin_from_id(learner.ID, learner.peerURLs)
 
     def check(self, change: MemberChange) -> None:
         """Raises MembershipError if the change is invalid for the current members."""
@@ -269,7 +271,7 @@ class Membership:
             self.removed.add(id_)
             row = b""
             if change.member.peerURLs:  # it will be replaced
-                self.vacant[id_] = change.member
+                self.awaiting_replacement[id_] = change.member
                 row = change.member.SerializeToString(deterministic=True)
             return [
                 (_MEMBER_ROW_PREFIX + _ID_STRUCT.pack(id_), None),
@@ -281,18 +283,22 @@ class Membership:
             member.peerURLs[:] = change.member.peerURLs
         else:
             member.isLearner = action == MemberAction.ADD_LEARNER
-        return [*self._store_member(member), *self._fill_vacancies(member)]
+        return [*self._store_member(member), *self._record_replacement(member)]
 
-    def _fill_vacancies(self, member: Member) -> RowChanges:
+    def _record_replacement(self, member: Member) -> RowChanges:
         """Records that `member` replaces any removed member that awaited a replacement at one of
         its peer URLs.
 
         Returns the state table rows to write.
         """
         urls = set(member.peerURLs)
-        filled = [id_ for id_, lost in self.vacant.items() if not urls.isdisjoint(lost.peerURLs)]
+        filled = [
+            id_
+            for id_, lost in self.awaiting_replacement.items()
+            if not urls.isdisjoint(lost.peerURLs)
+        ]
         for id_ in filled:
-            del self.vacant[id_]
+            del self.awaiting_replacement[id_]
         return [(_REMOVED_ROW_PREFIX + _ID_STRUCT.pack(id_), b"") for id_ in filled]
 
     def publish(self, published: Member) -> RowChanges:

@@ -22,18 +22,18 @@ Keys that still exist may have been written that long ago. The records take at m
 
 def author_of(state: Rdict, revision: int) -> str:
     """Returns the name of the user who wrote `revision`, or an empty string if it is unknown."""
-    return _row_at(state, revision)[1]
+    return _author_row_at(state, revision)[1]
 
 
-def current_row(state: Rdict) -> tuple[bytes, bytes] | None:
+def latest_author_row(state: Rdict) -> tuple[bytes, bytes] | None:
     """Returns the name and value of the newest state table row that records which user wrote a
     revision, or None if there is none.
     """
-    name, user = _row_at(state, 2**64 - 1)
+    name, user = _author_row_at(state, 2**64 - 1)
     return (name, user.encode()) if name else None
 
 
-def _row_at(state: Rdict, revision: int) -> tuple[bytes, str]:
+def _author_row_at(state: Rdict, revision: int) -> tuple[bytes, str]:
     """Finds the state table row that records who wrote `revision`. Returns its name and the user,
     or two empty values if there is none.
     """
@@ -55,7 +55,7 @@ class RevisionAuthors:
         """Rereads from the backend which user the latest revisions are attributed to, for example
         after a rollback or a snapshot.
         """
-        self._user = _row_at(self._keyspace.backend.state, 2**64 - 1)[1]
+        self._user = _author_row_at(self._keyspace.backend.state, 2**64 - 1)[1]
 
     def record(self, user: str) -> None:
         """Records `user` as the author of the following revisions. An empty name means unknown."""
@@ -71,6 +71,6 @@ class RevisionAuthors:
         Call it after a compaction.
         """
         oldest = max(0, self._keyspace.compacted_revision - RETAINED_AUTHOR_REVISIONS)
-        name, _ = _row_at(self._keyspace.backend.state, oldest)
+        name, _ = _author_row_at(self._keyspace.backend.state, oldest)
         if name:
             self._keyspace.state.pending.batch.delete_range(AUTHOR_ROW_PREFIX, name)

@@ -345,7 +345,7 @@ def _replicated_state(member: RunningMember) -> dict[str, Any]:
             for lease in member.lessor
         ),
         "alarms": applier.alarms.row(),
-        "level": applier.level.number,
+        "level": applier.feature_level.number,
         "members": sorted(applier.membership.members.items()),
         "auth": (store.enabled, store.revision),
         "users": [(name, store.find_user(name)) for name in store.users()],

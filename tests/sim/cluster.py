@@ -489,7 +489,7 @@ class SimulatedCluster:
     def observe(self, simulated: SimulatedMember) -> None:
         member, history = simulated.member, self.history
         assert member is not None
-        level = member.applier.level.number
+        level = member.applier.feature_level.number
         require(
             level <= simulated.feature_level,
             simulated,
@@ -978,7 +978,9 @@ class SimulatedCluster:
         return check_archive(self.network.store, member.archiver.timeline, self.history, revisions)
 
     def _is_finalized(self) -> bool:
-        levels = [each.member.applier.level for each in self.members.values() if each.member]
+        levels = [
+            each.member.applier.feature_level for each in self.members.values() if each.member
+        ]
         return all(level.number == MAX_FEATURE_LEVEL for level in levels)
 
     def _describe_members(self) -> str:

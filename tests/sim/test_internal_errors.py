@@ -138,7 +138,7 @@ class StandaloneStateMachine:
             },
             "auth": (store.enabled, store.revision, dict(store._users), dict(store._roles)),
             "alarms": applier.alarms.row(),
-            "level": applier.level.number,
+            "level": applier.feature_level.number,
             "members": dict(applier.membership.members),
         }
 

@@ -16,7 +16,7 @@ from rusd.pb.rpc_pb2 import (
     AuthUserDeleteRequest,
     AuthUserGrantRoleRequest,
 )
-from rusd.statemachine.apply import PARSERS
+from rusd.statemachine.apply import REQUEST_PARSERS
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from tests.unit.running import ResponseRecorder, RunningMember
@@ -116,7 +116,7 @@ class AuthUsers:
         """Proposes a request with tag 1, and returns the client that will get the response."""
         caller = IdentifiedClient(identity)
         message = request.SerializeToString()
-        self.member.proposer.propose(kind, message, PARSERS[kind](message), caller, 1)
+        self.member.proposer.propose(kind, message, REQUEST_PARSERS[kind](message), caller, 1)
         return caller
 
     async def _request_as_root(self, kind: int, request: Any) -> None:

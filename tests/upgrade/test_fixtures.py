@@ -23,7 +23,7 @@ from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind
 from rusd.runtime.feature_levels import RELEASE_BY_LEVEL as LEVELS
-from rusd.statemachine.feature_level import FeatureLevel, level_row
+from rusd.statemachine.feature_level import FeatureLevel, feature_level_row
 from rusd.statemachine.membership import Membership
 from rusd.storage.datadir import current_database
 from rusd.storage.engine import open_read_only
@@ -108,7 +108,7 @@ def test_replaying_released_wal_gives_identical_rows(
         expected, swept = all_rows(tables), tables.state.get(_SWEPT_ROW)
         membership = Membership.load(tables.state)
         if tables.state.get(FeatureLevel.ROW) is None:  # as 0.1.0 leaves it
-            expected.add(("state", *level_row(1)))
+            expected.add(("state", *feature_level_row(1)))
     assert membership is not None
     local = membership.members[membership.local_id]
     replayed = tmp_path / "again"

@@ -45,8 +45,8 @@ CHANGES: Final = {
             ),
             (
                 "rusd/statemachine/apply.py",
-                "            RequestKind.LEVEL: self._raise_level,\n",
-                "            RequestKind.LEVEL: self._raise_level,\n"
+                "            RequestKind.LEVEL: self._raise_feature_level,\n",
+                "            RequestKind.LEVEL: self._raise_feature_level,\n"
                 "            RequestKind.TAG: lambda tag: (keyspace.revision, tag),\n",
             ),
             (

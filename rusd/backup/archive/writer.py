@@ -26,7 +26,7 @@ from rusd.mvcc.change_capture import ChangeCapture, EncodedEvents, TombstoneBloc
 from rusd.mvcc.encoding import REVISION_STRUCT
 from rusd.mvcc.journal import JournalMark, StateChange, mark_at, read_journal
 from rusd.pb import archive_pb2 as pb
-from rusd.statemachine.revision_authors import current_row
+from rusd.statemachine.revision_authors import latest_author_row
 
 T = TypeVar("T")
 
@@ -236,7 +236,7 @@ class SegmentWriter:
             read_journal(state, after, end.index),
             context.commit_times.up_to_date_at,
         )
-        writer = current_row(state) if with_digest else None
+        writer = latest_author_row(state) if with_digest else None
         digest = self._start_digest() if with_digest else None
         # 2. Encode it, in partial segments if it is large.
         payload = _PayloadBuilder()

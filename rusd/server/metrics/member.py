@@ -214,7 +214,7 @@ def _proposal_families(
         counter(
             "rusd_defective_requests_total",
             "Total number of requests rolled back because of an internal error. See the log.",
-            lambda: applier.internal_errors,
+            lambda: applier.internal_error_count,
         ),
         counter(
             "rusd_applied_entry_bytes_total",

@@ -23,7 +23,7 @@ NEXT_LEVEL = MAX_FEATURE_LEVEL + 1
 def assert_can_roll_back(*members: RunningMember) -> None:
     """Asserts that the level is unchanged, and that the previous version accepts each directory."""
     for member in members:
-        assert member.applier.level.number == MAX_FEATURE_LEVEL
+        assert member.applier.feature_level.number == MAX_FEATURE_LEVEL
         ensure_format(member.directory, MAX_FEATURE_LEVEL)
 
 
@@ -61,7 +61,9 @@ async def test_upgrade_is_not_finalized_automatically_when_disabled_or_before_th
             member = running(tmp_path / delay, flag, environment=environment)
             members.append(await stack.enter_async_context(member))
         *waiting, control = members
-        await until(lambda: control.applier.level.number == NEXT_LEVEL, "the control is finalized")
+        await until(
+            lambda: control.applier.feature_level.number == NEXT_LEVEL, "the control is finalized"
+        )
         assert_can_roll_back(*waiting)
 
 
@@ -105,7 +107,7 @@ async def test_level_is_not_raised_unless_every_data_directory_is_marked(
         with pytest.raises(FinalizationError):
             await trio[1].upgrade_finalizer.finalize()
         await trio.wait_until_synced()
-        assert {member.applier.level.number for member in trio} == {MAX_FEATURE_LEVEL}
+        assert {member.applier.feature_level.number for member in trio} == {MAX_FEATURE_LEVEL}
 
 
 async def test_level_is_not_raised_if_a_member_is_added_meanwhile(tmp_path: Path) -> None:
@@ -125,4 +127,4 @@ async def test_level_is_not_raised_if_a_member_is_added_meanwhile(tmp_path: Path
         ):
             await leader.upgrade_finalizer.finalize()
         assert len(leader.membership.members) == 4
-        assert leader.applier.level.number == MAX_FEATURE_LEVEL
+        assert leader.applier.feature_level.number == MAX_FEATURE_LEVEL

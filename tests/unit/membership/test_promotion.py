@@ -4,7 +4,7 @@ import pytest
 
 from rusd.membership.promotion import next_promotions
 from rusd.pb.rpc_pb2 import Member
-from rusd.statemachine.ids import LearnerOrigin, generated_id
+from rusd.statemachine.ids import LearnerOrigin, generate_learner_id
 from rusd.statemachine.membership import Membership
 
 _ORIGINS = {"j": LearnerOrigin.JOINS, "r": LearnerOrigin.REPLACES}
@@ -34,8 +34,8 @@ def test_promotions_keep_the_number_of_voters_odd(
     for number, kind in enumerate(learners):
         urls = [f"http://127.0.0.1:{number}"]
         origin = _ORIGINS.get(kind.lower())
-        id_ = 100 if origin is None else generated_id(urls, origin, number)
-        rows = membership.vacant if kind == "v" else membership.members
+        id_ = 100 if origin is None else generate_learner_id(urls, origin, number)
+        rows = membership.awaiting_replacement if kind == "v" else membership.members
         rows[id_] = Member(ID=id_, name=kind, peerURLs=urls, isLearner=kind != "v")
     chosen = next_promotions(membership, lambda learner: learner.name.isupper())
     assert "".join(learner.name for learner in chosen) == promoted

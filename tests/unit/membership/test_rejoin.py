@@ -51,7 +51,7 @@ async def test_member_with_an_empty_disk_rejoins_automatically(tmp_path: Path) -
         assert back.has_key(b"k")
         assert set(leader.raw_node.conf_state.voters) == {1, 2, back.id}
         assert leader.membership.removed == {3}
-        assert not leader.membership.vacant
+        assert not leader.membership.awaiting_replacement
         assert not leader.applier.alarms.active()
 
 

@@ -9,7 +9,7 @@ from rusd.node.lease_expiry import EXPIRY_CHECK_INTERVAL_S
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.entry import RequestKind
-from rusd.statemachine.lessor import MAX_DEFERRAL_S, Lease
+from rusd.statemachine.lessor import MAX_EXPIRY_DEFERRAL_S, Lease
 from tests.unit.running import ResponseRecorder, RunningMember, running, until
 from tests.unit.trio import BlockableDisk
 
@@ -133,7 +133,7 @@ async def test_blocked_log_defers_lease_expiry_up_to_the_bound(tmp_path: Path) -
             await until(lambda: len(member.lessor._outages) > noticed + 2, "the outage continues")
             member.clock.now += EXPIRY_CHECK_INTERVAL_S * 3 / 4
             assert await member.renew(1) == 2
-            member.clock.now += MAX_DEFERRAL_S
+            member.clock.now += MAX_EXPIRY_DEFERRAL_S
             assert await member.renew(2) == 0
         finally:
             disk.unblock()
@@ -157,7 +157,7 @@ async def test_expiry_revokes_more_leases_than_one_tick_handles(tmp_path: Path) 
             member.submit(RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=10))
         await member.proposer.wait_idle()
         assert len(member.lessor) == 3000
-        member.clock.now += 10 + MAX_DEFERRAL_S
+        member.clock.now += 10 + MAX_EXPIRY_DEFERRAL_S
         await until(lambda: not len(member.lessor), "all leases expire")
 
 

@@ -226,7 +226,7 @@ async def test_oversized_response_undoes_its_transaction(
         assert too_large == errors.RESPONSE_TOO_LARGE
         assert b"t2" in member.keyspace.state.index
         assert b"t3" not in member.keyspace.state.index
-        assert not member.applier.internal_errors
+        assert not member.applier.internal_error_count
 
 
 async def test_rejected_request_does_not_fail_its_batch(tmp_path: Path) -> None:

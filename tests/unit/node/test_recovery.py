@@ -19,7 +19,7 @@ from rusd.raft.message import ConfState, Entry, EntryKind, HardState, Snapshot
 from rusd.runtime.log import NULL_LOGGER
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
-from rusd.statemachine.epochs import EMPTY_EPOCH
+from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH
 from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import MemberAction, MemberChange
 from rusd.storage.engine import Engine
@@ -114,7 +114,7 @@ def apply(applier: Applier, entries: tuple[Entry, ...]) -> None:
 
 
 FIRST_STATE = HardState(1, 0, 1)
-FIRST_SNAPSHOT = Snapshot(1, 1, ConfState(voters=(1, 2, 3)), (EMPTY_EPOCH,))
+FIRST_SNAPSHOT = Snapshot(1, 1, ConfState(voters=(1, 2, 3)), (EMPTY_CLUSTER_EPOCH,))
 
 
 @pytest.mark.parametrize(

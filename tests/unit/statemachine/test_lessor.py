@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
 from rusd.statemachine.lessor import (
-    MAX_DEFERRAL_S,
+    MAX_EXPIRY_DEFERRAL_S,
     MAX_OUTAGE_GRACE_S,
     LeaseExistsError,
     LeaseExpireRequest,
@@ -147,7 +147,7 @@ def test_endless_outage_defers_expiry_only_up_to_the_bound() -> None:
         lessor.defer_expiry(clock.now - granted_at)
         if lessor.collect_expired(10):
             break
-    assert clock.now - granted_at == 3 + MAX_DEFERRAL_S
+    assert clock.now - granted_at == 3 + MAX_EXPIRY_DEFERRAL_S
 
 
 def test_outage_does_not_revive_lease_whose_revocation_was_proposed() -> None:
@@ -162,7 +162,7 @@ def test_outage_does_not_revive_lease_whose_revocation_was_proposed() -> None:
 def test_inherited_lease_is_checkpointed_at_doubling_intervals_until_renewed() -> None:
     clock, lessor = _with_lease(1000)
     lease, checkpointed_at = lessor.get(1), []
-    lessor.restart_all(0)
+    lessor.restart_all_ttls(0)
     for second in range(1, 21):
         clock.now += 1
         if lessor.needs_checkpoint(lease):
@@ -292,7 +292,7 @@ class LessorModel(RuleBasedStateMachine):
         self.lessor = Lessor(self.clock)
         self.lessor.load(rows)
         self.clock.now += 5.0  # the log is replayed meanwhile
-        self.lessor.restart_all(more)
+        self.lessor.restart_all_ttls(more)
         for lease, known in self.model.items():
             known.expires = self.clock.now + known.remaining + more
             known.retry_at = 0.0

@@ -374,7 +374,7 @@ async def test_snapshot_install_keeps_remaining_time_of_known_lease(tmp_path: Pa
         sender.grant(7, 100)
         await install_snapshot(sender, receiver)
         lessor = receiver.applier.lessor
-        lessor.restart_all(50)
+        lessor.restart_all_ttls(50)
         receiver.clock.now += 20
         sender.grant(8, 10)
         await install_snapshot(sender, receiver)
