@@ -27,7 +27,7 @@ from rusd.statemachine.membership import Membership
 from rusd.storage import quarantine
 from rusd.storage.datadir import current_database, replace_file, wal_directory
 from rusd.storage.engine import has_database, open_state_table
-from rusd.storage.wal import is_unused, read_intact
+from rusd.storage.wal import is_unused, read_intact_frames
 from rusd.storage.wal_dir import is_foreign_wal
 
 
@@ -252,7 +252,8 @@ def _read_database_summary(data_dir: Path) -> DataSummary | None:
 def _has_voted_or_logged(log: Path) -> bool:
     """Returns whether the WAL contains more than a bootstrap or a restore writes."""
     return any(
-        entries or state.term > BOOTSTRAP_SNAPSHOT.term for entries, state in read_intact(log)
+        entries or state.term > BOOTSTRAP_SNAPSHOT.term
+        for entries, state in read_intact_frames(log)
     )
 
 
@@ -268,7 +269,7 @@ def _summarize_corrupt_data(config: Config) -> DataSummary:
     summary = max(summaries, key=lambda each: each.position.index, default=DataSummary())
     known = summary.position
     history, commit = History(), known.index
-    for entries, state in read_intact(wal_directory(data_dir, config.wal_dir)):
+    for entries, state in read_intact_frames(wal_directory(data_dir, config.wal_dir)):
         commit = max(commit, state.commit)
         for entry in entries:
             history.truncate(entry.index - 1)  # a later record replaces entries from its index on

@@ -26,7 +26,7 @@ from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import Membership
-from rusd.storage.format_version import raise_format
+from rusd.storage.format_version import upgrade_format
 
 _POLL_INTERVAL_S: Final = 1.0
 """Interval between checks of the members' feature levels."""
@@ -192,7 +192,7 @@ class UpgradeFinalizer:
         if level > self.supported_level:
             raise PeerCallError(f"level {level} needs {release_for_level(level)}")
         try:
-            await self._run_blocking(partial(raise_format, self._data_dir, level))
+            await self._run_blocking(partial(upgrade_format, self._data_dir, level))
         except OSError as error:
             raise PeerCallError(str(error)) from None
         return b""

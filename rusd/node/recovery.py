@@ -79,7 +79,7 @@ def recover(
     membership = Membership.load(state)
     if membership is None:
         membership = _initialize_member(engine, wal, keyspace, identity, level)
-    wal.reconcile(keyspace.consistent_index.position)
+    wal.finish_interrupted_reset(keyspace.consistent_index.position)
     if _reset_lagging_wal(wal, keyspace):
         engine.flush()
     try:

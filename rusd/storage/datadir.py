@@ -40,17 +40,17 @@ _NON_OWNER_PERMISSIONS: Final = 0o077
 """The permission bits of the group and of other users."""
 
 
-def current_database(member: Path) -> Path:
+def current_database(member_dir: Path) -> Path:
     """Returns the directory of the active RocksDB database in `member_dir`, which is
     `<data-dir>/member`.
 
     Raises OSError if the pointer file `CURRENT` names a directory that does not exist.
     """
-    pointer = member / _CURRENT_FILE
+    pointer = member_dir / _CURRENT_FILE
     if not pointer.exists():
-        return member / KEYSPACE_DIR_PREFIX
+        return member_dir / KEYSPACE_DIR_PREFIX
     name = pointer.read_text(encoding="utf-8").strip()
-    directory = member / name
+    directory = member_dir / name
     if not name.startswith(KEYSPACE_DIR_PREFIX) or "/" in name or not directory.is_dir():
         raise OSError(f"{pointer} names {name!r} as the database, but it does not exist")
     return directory
@@ -61,32 +61,32 @@ def set_current_database(directory: Path) -> None:
 
     The caller must have synced the files in it. Raises OSError.
     """
-    member = directory.parent
+    member_dir = directory.parent
     sync_directory(directory)
     # The directory entry must be durable before `CURRENT` refers to it.
-    sync_directory(member)
-    replace_file(member / _CURRENT_FILE, f"{directory.name}\n")
+    sync_directory(member_dir)
+    replace_file(member_dir / _CURRENT_FILE, f"{directory.name}\n")
 
 
 @contextmanager
-def temporary_checkpoint_dir(member: Path) -> Iterator[Path]:
+def temporary_checkpoint_dir(member_dir: Path) -> Iterator[Path]:
     """Yields an unused path for a RocksDB checkpoint in `<data-dir>/member`, and deletes that path
     on exit.
     """
-    path = member / f"{_CHECKPOINT_DIR_PREFIX}-{secrets.token_hex(8)}"
+    path = member_dir / f"{_CHECKPOINT_DIR_PREFIX}-{secrets.token_hex(8)}"
     try:
         yield path
     finally:
         shutil.rmtree(path, ignore_errors=True)
 
 
-def remove_leftovers(member: Path) -> list[Path]:
+def remove_leftovers(member_dir: Path) -> list[Path]:
     """Deletes the inactive databases and checkpoints that a crash left, and returns their paths."""
-    active = current_database(member)
+    active = current_database(member_dir)
     leftovers = [
         path
         for pattern in (KEYSPACE_DIR_PREFIX + "*", _CHECKPOINT_DIR_PREFIX + "*")
-        for path in sorted(member.glob(pattern))
+        for path in sorted(member_dir.glob(pattern))
         if path != active
     ]
     for path in leftovers:
@@ -94,37 +94,37 @@ def remove_leftovers(member: Path) -> list[Path]:
     return leftovers
 
 
-def lock_directory(data: Path) -> int:
+def lock_directory(data_dir: Path) -> int:
     """Creates the data directory if necessary, and locks it exclusively.
 
     Returns a file descriptor that holds the lock until it is closed. Raises OSError, in particular
     if another process holds the lock.
     """
-    make_directory(data)
-    lock = os.open(data / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
+    make_directory(data_dir)
+    lock = os.open(data_dir / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
     try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except OSError:
         os.close(lock)
-        raise OSError(f"another process uses the data directory {data}") from None
+        raise OSError(f"another process uses the data directory {data_dir}") from None
     return lock
 
 
-def restrict_permissions(data: Path, log: Logger) -> None:
+def restrict_permissions(data_dir: Path, log: Logger) -> None:
     """Removes group and world permissions from the member's files, which a copy may have added.
 
     The mode of the data directory itself is left to the operator. As in etcd, a permissive one
     causes a warning.
     """
-    mode = data.stat().st_mode
+    mode = data_dir.stat().st_mode
     if mode & _NON_OWNER_PERMISSIONS:
         log.warn(
             "check file permission",
-            error=f'directory "{data}" exist, but the permission is "{stat.filemode(mode)}". The '
+            error=f'directory "{data_dir}" exist, but the permission is "{stat.filemode(mode)}". The '
             'recommended permission is "-rwx------" to prevent possible unprivileged access to the '
             "data",
         )
-    for path in (*data.glob("member"), *data.glob("member/**/*")):
+    for path in (*data_dir.glob("member"), *data_dir.glob("member/**/*")):
         with suppress(OSError):  # another user's file, or a dangling symbolic link
             mode = stat.S_IMODE(path.stat().st_mode)
             if mode & _NON_OWNER_PERMISSIONS:
@@ -164,8 +164,8 @@ def sync_directory(path: Path) -> None:
         os.close(fd)
 
 
-def wal_directory(data: Path, wal: str) -> Path:
+def wal_directory(data_dir: Path, wal: str) -> Path:
     """Returns the WAL directory: the value of --wal-dir (`wal`) if it is set, and otherwise
     `<data_dir>/member/wal`.
     """
-    return Path(wal) if wal else data / "member" / "wal"
+    return Path(wal) if wal else data_dir / "member" / "wal"

@@ -29,15 +29,15 @@ _FORMAT_FILE: Final = "FORMAT"
 class EtcdDataError(OSError):
     """The data directory belongs to etcd and cannot be converted. It was not modified."""
 
-    def __init__(self, data: Path, reason: str) -> None:
+    def __init__(self, data_dir: Path, reason: str) -> None:
         super().__init__(
-            f"{data} is the data directory of an etcd that has run ({reason}): save a backup of "
+            f"{data_dir} is the data directory of an etcd that has run ({reason}): save a backup of "
             "the running member with `etcdctl snapshot save`, and restore it into a new directory "
             "with `etcdutl snapshot restore` (see docs/migrate.md)"
         )
 
 
-def ensure_format(data: Path, level: int = MAX_FEATURE_LEVEL) -> int | None:
+def ensure_format(data_dir: Path, level: int = MAX_FEATURE_LEVEL) -> int | None:
     """Checks that this rusd, which supports feature levels up to `level`, can read the data
     directory. Writes the format version file if it is missing or predates 0.1.0.
 
@@ -48,65 +48,65 @@ def ensure_format(data: Path, level: int = MAX_FEATURE_LEVEL) -> int | None:
     and changes nothing, if a newer rusd wrote the directory, or if etcd did
     (`rusd.backup.etcd_import` must convert it first).
     """
-    found = _read_format(data)
+    found = _read_format(data_dir)
     if found is None:
-        set_format(data, level)
+        set_format(data_dir, level)
     elif found < _FORMAT_OF_LEVEL_1:
-        set_format(data, 1)
+        set_format(data_dir, 1)
         return found
     elif found > _format_of(level):
-        made_by = _read_program(data) or "a newer rusd"
+        made_by = _read_program(data_dir) or "a newer rusd"
         raise OSError(
-            f"the data directory {data} has format {found}, made by {made_by}; "
+            f"the data directory {data_dir} has format {found}, made by {made_by}; "
             f"this is rusd {rusd.__version__}, which reads up to format {_format_of(level)}"
         )
     return None
 
 
-def set_format(data: Path, level: int) -> None:
+def set_format(data_dir: Path, level: int) -> None:
     """Durably writes the data directory's FORMAT file, with the format version that belongs to the
     feature level `level`.
     """
     text = f"format {_format_of(level)}\nprogram rusd {rusd.__version__}\n"
-    replace_file(data / _FORMAT_FILE, text)
+    replace_file(data_dir / _FORMAT_FILE, text)
 
 
-def raise_format(data: Path, level: int) -> None:
+def upgrade_format(data_dir: Path, level: int) -> None:
     """Durably upgrades the data directory's format version to that of the feature level `level`, so
     that older versions of rusd reject the directory. It never lowers the version.
     """
-    if (_read_format(data) or 0) < _format_of(level):
-        set_format(data, level)
+    if (_read_format(data_dir) or 0) < _format_of(level):
+        set_format(data_dir, level)
 
 
-def is_etcd_data_dir(data: Path) -> bool:
+def is_etcd_data_dir(data_dir: Path) -> bool:
     """Returns whether a data directory was written by etcd rather than by rusd.
 
     For a directory of rusd, the check costs one `stat` call.
     """
-    return (data / "member" / "snap" / "db").exists() and not (data / _FORMAT_FILE).exists()
+    return (data_dir / "member" / "snap" / "db").exists() and not (data_dir / _FORMAT_FILE).exists()
 
 
 def _format_of(level: int) -> int:
     return _FORMAT_OF_LEVEL_1 - 1 + level
 
 
-def _read_format(data: Path) -> int | None:
+def _read_format(data_dir: Path) -> int | None:
     """Returns a data directory's format, or None for a new one. Raises OSError."""
     try:
-        text = (data / _FORMAT_FILE).read_text(encoding="utf-8", errors="replace")
+        text = (data_dir / _FORMAT_FILE).read_text(encoding="utf-8", errors="replace")
     except FileNotFoundError:
-        if is_etcd_data_dir(data):
-            raise EtcdDataError(data, "it was not converted") from None
-        return 0 if (data / "member").exists() else None
+        if is_etcd_data_dir(data_dir):
+            raise EtcdDataError(data_dir, "it was not converted") from None
+        return 0 if (data_dir / "member").exists() else None
     matched = re.match(r"format ([0-9]{1,9})\n", text)
     if matched is None:
-        raise OSError(f"{data / _FORMAT_FILE} is corrupt: it has no valid format version")
+        raise OSError(f"{data_dir / _FORMAT_FILE} is corrupt: it has no valid format version")
     return int(matched[1])
 
 
-def _read_program(data: Path) -> str:
+def _read_program(data_dir: Path) -> str:
     matched = re.search(
-        r"^program (.{1,100})$", (data / _FORMAT_FILE).read_text(errors="replace"), re.M
+        r"^program (.{1,100})$", (data_dir / _FORMAT_FILE).read_text(errors="replace"), re.M
     )
     return matched[1] if matched else ""

@@ -35,7 +35,7 @@ _CRC_MASK_DELTA: Final = 0xA282EAD8
 _END_OF_FILE_FIELDS: Final = 1
 
 
-class _Tag(IntEnum):
+class _VersionEditTag(IntEnum):
     """Field tags of a MANIFEST record (a `VersionEdit`)."""
 
     COMPARATOR = 1
@@ -84,7 +84,7 @@ def live_files(database: Path, pace: Callable[[], None] = lambda: None) -> list[
             raise CorruptBackendError(f"Corruption: {database / 'CURRENT'} names no MANIFEST")
         path = database / name[:-1]
         files = _FileSet()
-        for record in _records(path):
+        for record in _read_records(path):
             files.apply(record)
             pace()
     except OSError as error:
@@ -105,7 +105,7 @@ class _FileSet:
         self.live: dict[int, LiveFile] = {}
         self.has_records = False
         self._tables = {0: STATE_COLUMN_FAMILY}
-        self._pending: list[tuple[int, LiveFile | None]] = []
+        self._pending_changes: list[tuple[int, LiveFile | None]] = []
         """The file additions and deletions of a RocksDB atomic group, which take effect only with
         the group's last record. None stands for a deletion.
         """
@@ -115,7 +115,7 @@ class _FileSet:
         added: list[tuple[int, int, int, bytes, bytes, int, int]] = []
         while fields.position < len(record):
             tag = fields.read_varint()
-            if tag == _Tag.NEW_FILE:
+            if tag == _VersionEditTag.NEW_FILE:
                 level, number, size = (
                     fields.read_varint(),
                     fields.read_varint(),
@@ -127,21 +127,21 @@ class _FileSet:
                 )
                 while fields.read_varint() != _END_OF_FILE_FIELDS:
                     fields.read_bytes()
-            elif tag == _Tag.DELETED_FILE:
+            elif tag == _VersionEditTag.DELETED_FILE:
                 fields.read_varint()  # its level
-                self._pending.append((fields.read_varint(), None))
-            elif tag == _Tag.FAMILY:
+                self._pending_changes.append((fields.read_varint(), None))
+            elif tag == _VersionEditTag.FAMILY:
                 family = fields.read_varint()
-            elif tag == _Tag.FAMILY_ADD:
+            elif tag == _VersionEditTag.FAMILY_ADD:
                 name = fields.read_bytes().decode()
-            elif tag == _Tag.ATOMIC_GROUP:
+            elif tag == _VersionEditTag.ATOMIC_GROUP:
                 remaining = fields.read_varint()
-            elif tag == _Tag.COMPACT_CURSOR:
+            elif tag == _VersionEditTag.COMPACT_CURSOR:
                 fields.read_varint()
                 fields.read_bytes()
             elif tag in _NUMBER_TAGS:
                 fields.read_varint()
-            elif tag == _Tag.COMPARATOR or tag & _IGNORABLE_TAG_BIT:
+            elif tag == _VersionEditTag.COMPARATOR or tag & _IGNORABLE_TAG_BIT:
                 fields.read_bytes()
             else:
                 raise OSError(f"the MANIFEST has a field with the unsupported tag {tag}")
@@ -149,17 +149,19 @@ class _FileSet:
             self._tables[family] = name
         # After the deletions: a file that moves to another level is deleted and added.
         for file in added:
-            self._pending.append((file[0], LiveFile(file[0], self._tables[family], *file[1:])))
+            self._pending_changes.append(
+                (file[0], LiveFile(file[0], self._tables[family], *file[1:]))
+            )
         if not remaining:
             self._commit()
 
     def _commit(self) -> None:
-        for number, file in self._pending:
+        for number, file in self._pending_changes:
             if file is None:
                 self.live.pop(number, None)
             else:
                 self.live[number] = file
-        self._pending.clear()
+        self._pending_changes.clear()
         self.has_records = True
 
 
@@ -179,7 +181,7 @@ class _FieldReader:
         return self._record[self.position - size : self.position]
 
 
-def _records(path: Path) -> Iterator[bytes]:
+def _read_records(path: Path) -> Iterator[bytes]:
     """Yields the complete records of a MANIFEST file, and ignores a last record that a crash or a
     checkpoint has truncated. Raises CorruptBackendError on a checksum mismatch.
     """

@@ -34,30 +34,30 @@ _MIN_QUARANTINE_INTERVAL_S: Final = 24 * 3600
 _MAX_QUARANTINE_DIRS: Final = 3
 
 
-def read_divergence(data: Path) -> Divergence | None:
+def read_divergence(data_dir: Path) -> Divergence | None:
     """Returns the record that this member's Raft log has diverged from the cluster's, from the
     DIVERGED file in the data directory. Returns None without that file. Raises OSError.
     """
     try:
-        text = (data / _DIVERGED_FILE).read_text(encoding="utf-8")
+        text = (data_dir / _DIVERGED_FILE).read_text(encoding="utf-8")
     except FileNotFoundError:
         return None
     try:
         return Divergence(**json.loads(text))
     except (ValueError, TypeError):
         raise OSError(
-            f"{data / _DIVERGED_FILE} is corrupt: it has no valid divergence record"
+            f"{data_dir / _DIVERGED_FILE} is corrupt: it has no valid divergence record"
         ) from None
 
 
-def write_divergence(data: Path, divergence: Divergence) -> None:
+def write_divergence(data_dir: Path, divergence: Divergence) -> None:
     """Durably writes the DIVERGED file, which records that this member's Raft log has diverged from
     the cluster's and keeps it out of service after a restart. Raises OSError.
     """
-    replace_file(data / _DIVERGED_FILE, json.dumps(asdict(divergence)) + "\n")
+    replace_file(data_dir / _DIVERGED_FILE, json.dumps(asdict(divergence)) + "\n")
 
 
-def move_to_quarantine(data: Path, wal: str, now: float) -> Path:
+def move_to_quarantine(data_dir: Path, wal: str, now: float) -> Path:
     """Moves the member's files to a new quarantine directory within the data directory, and returns
     its path.
 
@@ -65,36 +65,36 @@ def move_to_quarantine(data: Path, wal: str, now: float) -> Path:
     be using the files. `now` is a Unix time in seconds. Raises OSError.
     """
     while (
-        quarantine_dir := data / time.strftime(_QUARANTINE_NAME_FORMAT, time.gmtime(now))
+        quarantine_dir := data_dir / time.strftime(_QUARANTINE_NAME_FORMAT, time.gmtime(now))
     ).exists():
         now += 1
     quarantine_dir.mkdir(0o700)
-    if (data / "FORMAT").exists():
-        shutil.copy2(data / "FORMAT", quarantine_dir)
-    if (data / "member").exists():
-        (data / "member").rename(quarantine_dir / "member")
+    if (data_dir / "FORMAT").exists():
+        shutil.copy2(data_dir / "FORMAT", quarantine_dir)
+    if (data_dir / "member").exists():
+        (data_dir / "member").rename(quarantine_dir / "member")
     if segments := separate_wal_segments(wal):
         (Path(wal) / quarantine_dir.name).mkdir(0o700, exist_ok=True)
         for path in (*segments, *Path(wal).glob(IDENTITY_FILE), *Path(wal).glob(WAL_ID_FILE)):
             path.rename(path.parent / quarantine_dir.name / path.name)
         sync_directory(Path(wal))
     with suppress(FileNotFoundError):
-        (data / _DIVERGED_FILE).rename(quarantine_dir / _DIVERGED_FILE)
-    sync_directory(data)
+        (data_dir / _DIVERGED_FILE).rename(quarantine_dir / _DIVERGED_FILE)
+    sync_directory(data_dir)
     # RocksDB identifies open databases by path, and an object in this process may still hold the
     # old one open. So the new database gets a path that was never used.
-    keyspace = data / "member" / f"{KEYSPACE_DIR_PREFIX}-{quarantine_dir.name}"
+    keyspace = data_dir / "member" / f"{KEYSPACE_DIR_PREFIX}-{quarantine_dir.name}"
     keyspace.mkdir(0o700, parents=True, exist_ok=True)
     set_current_database(keyspace)
     return quarantine_dir
 
 
-def has_quarantined_data(data: Path) -> bool:
+def has_quarantined_data(data_dir: Path) -> bool:
     """Returns whether the data directory contains a quarantine directory."""
-    return any(data.glob(f"{_QUARANTINE_PREFIX}*"))
+    return any(data_dir.glob(f"{_QUARANTINE_PREFIX}*"))
 
 
-def blocking_quarantine_dir(data: Path, now: float) -> Path | None:
+def blocking_quarantine_dir(data_dir: Path, now: float) -> Path | None:
     """Rate-limits quarantining: returns None if corrupt data may be quarantined now, and otherwise
     the existing quarantine directory that prevents it.
 
@@ -102,7 +102,7 @@ def blocking_quarantine_dir(data: Path, now: float) -> Path | None:
     directory if there are three or more. This way, a disk that keeps corrupting data gets noticed
     and does not fill up with copies. `now` is a Unix time in seconds.
     """
-    quarantine_dirs = sorted(data.glob(f"{_QUARANTINE_PREFIX}*"))
+    quarantine_dirs = sorted(data_dir.glob(f"{_QUARANTINE_PREFIX}*"))
     yesterday = time.strftime(
         _QUARANTINE_NAME_FORMAT, time.gmtime(now - _MIN_QUARANTINE_INTERVAL_S)
     )
@@ -117,9 +117,9 @@ def separate_wal_segments(wal: str) -> list[Path]:
     return sorted(Path(wal).glob("*.log")) if wal else []
 
 
-def clear_divergence(data: Path) -> None:
+def clear_divergence(data_dir: Path) -> None:
     """Deletes the DIVERGED file, which keeps a member with a diverged Raft log out of service. Call
     it when the member's data starts a new cluster.
     """
     with suppress(FileNotFoundError):
-        (data / _DIVERGED_FILE).unlink()
+        (data_dir / _DIVERGED_FILE).unlink()

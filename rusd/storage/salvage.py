@@ -94,7 +94,7 @@ class SalvageReader:
         """
         self._deletions: list[_RangeDeletion] = []
         self._scans = [self._scan_file(file) for file in files]
-        self._verified_in_gaps: set[bytes] = set()
+        self._verified_keys_in_gaps: set[bytes] = set()
 
     def rows(self, advance: Callable[[int], object]) -> Iterator[SalvagedRow]:
         """Yields the newest readable version of each row, in key order. `advance` reports progress:
@@ -123,14 +123,14 @@ class SalvageReader:
                 for gap in around
             )
             if around and is_verified:
-                self._verified_in_gaps.add(key)
+                self._verified_keys_in_gaps.add(key)
             yield SalvagedRow(key, value, is_verified)
 
     def is_unverified(self, key: bytes) -> bool:
         """Returns whether a corrupt block may hide a newer write or deletion of `key`. Call it only
         after iterating over all of `rows`.
         """
-        return key not in self._verified_in_gaps and self.has_gap(key, key)
+        return key not in self._verified_keys_in_gaps and self.has_gap(key, key)
 
     def has_gap(self, first: bytes, last: bytes) -> bool:
         """Returns whether any key from `first` to `last`, inclusive, is in a range that corruption

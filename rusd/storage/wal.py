@@ -158,7 +158,7 @@ class Wal:
         """The total bytes appended to the WAL since it was opened, without padding."""
         self._failed = False
         self._remover = remover or ThreadPoolExecutor(1, "log-remover")
-        self._removal: Future[None] | None = None
+        self._segment_removal: Future[None] | None = None
         self._is_removal_urgent = False
         self._segments = [
             _Segment(int(path.stem.split("-")[0]), path, int(path.stem.split("-")[1]), 0)
@@ -191,7 +191,7 @@ class Wal:
                 (later.first_index for later in self._segments[position + 1 :]), default=0
             )
             kept: dict[int, Entry] = {}
-            for _, records in _frames(segment.path, self._bad_frame_handler(position)):
+            for _, records in _read_frames(segment.path, self._bad_frame_handler(position)):
                 for kind, body in records:
                     if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
                         entry = _decode_entry(kind, body)
@@ -276,7 +276,7 @@ class Wal:
     def record_snapshot(self, index: int, term: int) -> None:
         """Durably records that a snapshot is about to be installed.
 
-        After a crash, the record lets `reconcile` tell an interrupted installation, which leaves
+        After a crash, the record lets `finish_interrupted_reset` tell an interrupted installation, which leaves
         the state machine ahead of the WAL, from lost entries.
         """
         self._pending_records += _snapshot_record(_KIND_SNAPSHOT, SnapshotRecord(index, term))
@@ -294,14 +294,14 @@ class Wal:
         try:
             self._close_segment()
             self._start_segment(index + 1, self._allocate_segment(), is_reset=True)
-            self._drop_oldest(len(self._segments) - 1)
+            self._drop_oldest_segments(len(self._segments) - 1)
             self._finish_removal()
         except OSError:
             self._failed = True
             raise
         self.first_index, self.last_index = index + 1, index
 
-    def reconcile(self, applied: int) -> None:
+    def finish_interrupted_reset(self, applied: int) -> None:
         """Finishes a snapshot installation that a crash interrupted, by resetting the WAL to the
         snapshot's index.
 
@@ -326,7 +326,7 @@ class Wal:
         count = 0
         while count < len(self._segments) - 1 and self._segments[count].last_index < index:
             count += 1
-        self._drop_oldest(count)
+        self._drop_oldest_segments(count)
 
     @property
     def segment_count(self) -> int:
@@ -347,18 +347,18 @@ class Wal:
         """Waits for the background deletion of old segments, if one is running, and turns off its
         throttling. Raises the deletion's error if it failed.
         """
-        if self._removal is not None:
-            removal, self._removal = self._removal, None
+        if self._segment_removal is not None:
+            removal, self._segment_removal = self._segment_removal, None
             self._is_removal_urgent = True
             removal.result()
 
-    def _drop_oldest(self, count: int) -> None:
+    def _drop_oldest_segments(self, count: int) -> None:
         """Starts deleting the oldest `count` segments."""
         if count:
             self._finish_removal()
             paths = [segment.path for segment in self._segments[:count]]
             self._is_removal_urgent = False
-            self._removal = self._remover.submit(self._delete_files, paths)
+            self._segment_removal = self._remover.submit(self._delete_files, paths)
             del self._segments[:count]
             self.first_index = self._segments[0].first_index
 
@@ -381,7 +381,7 @@ class Wal:
         free, disk_size = self._disk_space(self.directory)
         reserved = min(_RESERVED_BYTES, disk_size // _RESERVED_DISK_DIVISOR)
         if free < SEGMENT_BYTES + reserved:
-            if self._removal is not None:
+            if self._segment_removal is not None:
                 self._finish_removal()
                 return self._allocate_segment_with_reserve()
             raise WalDiskFullError(
@@ -455,7 +455,7 @@ class Wal:
         for position, segment in enumerate(self._segments):
             segment.last_index = segment.first_index - 1
             self._offset = 0
-            for end, records in _frames(segment.path, self._bad_frame_handler(position)):
+            for end, records in _read_frames(segment.path, self._bad_frame_handler(position)):
                 self._offset = end
                 for kind, body in records:
                     if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
@@ -477,7 +477,7 @@ class Wal:
         if corruption is not None:
             raise corruption
         if self._segments:
-            self._drop_oldest(reset_position)
+            self._drop_oldest_segments(reset_position)
             self._finish_removal()
             self.first_index = self._segments[0].first_index if self.last_index else 0
 
@@ -581,10 +581,10 @@ def is_unused(directory: Path) -> bool:
     paths = list(directory.glob("*.log"))
     if len(paths) > 1:
         return False
-    return all(len(list(_frames(path, lambda *_: None))) <= 1 for path in paths)
+    return all(len(list(_read_frames(path, lambda *_: None))) <= 1 for path in paths)
 
 
-def read_intact(directory: Path) -> Iterator[tuple[list[Entry], HardState]]:
+def read_intact_frames(directory: Path) -> Iterator[tuple[list[Entry], HardState]]:
     """Yields the entries and the hard state of each WAL frame (one fsynced write) whose checksum is
     valid, in the order of writing.
 
@@ -645,7 +645,7 @@ def _decode_entry(kind: int, body: bytes) -> Entry:
     return Entry(term, index, body[_TYPED_ENTRY_HEADER.size :], entry_kind)
 
 
-def _frames(
+def _read_frames(
     path: Path, on_bad_frame: Callable[[bytes, int], None]
 ) -> Iterator[tuple[int, list[tuple[int, bytes]]]]:
     """Yields the end offset and the (kind, body) records of each frame of a segment.

@@ -15,37 +15,37 @@ WAL_ID_FILE: Final = "WAL-ID"
 """The file that pairs a separate WAL directory with its database: both hold the same random ID."""
 
 
-def last_wal_directory(data: Path, wal: str) -> Path:
+def last_wal_directory(data_dir: Path, wal: str) -> Path:
     """Returns the directory that holds the WAL of `data_dir`, which may also be a quarantine
     directory. Changes nothing.
 
     `wal` is the value of --wal-dir. If it is empty, the value recorded at the member's last start
     is used.
     """
-    data = data.resolve()
-    is_quarantine = data.name.startswith("aside-")
-    if not wal and (data / "member" / "wal").exists() and is_quarantine:
-        return wal_directory(data, "")
-    path_file = (data.parent if is_quarantine else data) / _WAL_PATH_FILE
+    data_dir = data_dir.resolve()
+    is_quarantine = data_dir.name.startswith("aside-")
+    if not wal and (data_dir / "member" / "wal").exists() and is_quarantine:
+        return wal_directory(data_dir, "")
+    path_file = (data_dir.parent if is_quarantine else data_dir) / _WAL_PATH_FILE
     if not wal and path_file.exists():
         wal = path_file.read_text(encoding="utf-8").rstrip("\n")
-    directory = wal_directory(data, wal)
+    directory = wal_directory(data_dir, wal)
     # The files of a separate WAL directory are quarantined in a subdirectory of it.
     return (
-        directory / data.name
-        if wal and is_quarantine and directory.name != data.name
+        directory / data_dir.name
+        if wal and is_quarantine and directory.name != data_dir.name
         else directory
     )
 
 
-def resolve_wal_directory(data: Path, wal: str) -> Path:
+def resolve_wal_directory(data_dir: Path, wal: str) -> Path:
     """Returns the WAL directory to use at startup, and records a change of --wal-dir (`wal`).
 
     Raises OSError if --wal-dir was changed but the WAL files were not moved.
     """
-    directory, path_file = wal_directory(data, wal).absolute(), data / _WAL_PATH_FILE
+    directory, path_file = wal_directory(data_dir, wal).absolute(), data_dir / _WAL_PATH_FILE
     previous_flag = path_file.read_text(encoding="utf-8").rstrip("\n") if path_file.exists() else ""
-    previous = wal_directory(data, previous_flag).absolute()
+    previous = wal_directory(data_dir, previous_flag).absolute()
     if directory != previous:
         if is_unused(directory) and not is_unused(previous):
             for path in directory.glob("*.log"):  # rusd 0.1.0 created an empty WAL there
@@ -58,7 +58,7 @@ def resolve_wal_directory(data: Path, wal: str) -> Path:
     return directory
 
 
-def is_foreign_wal(data: Path, wal: str) -> bool:
+def is_foreign_wal(data_dir: Path, wal: str) -> bool:
     """Returns whether the WAL in --wal-dir (`wal`) was written for another database than the one in
     `data_dir`. Raises OSError.
 
@@ -68,23 +68,23 @@ def is_foreign_wal(data: Path, wal: str) -> bool:
     """
     if not wal or not any(Path(wal).glob("*.log")):
         return False
-    return _read_id(Path(wal)) not in ("", _read_id(data / "member"))
+    return _read_id(Path(wal)) not in ("", _read_id(data_dir / "member"))
 
 
-def pair_wal_with_database(data: Path, wal: str) -> None:
+def pair_wal_with_database(data_dir: Path, wal: str) -> None:
     """Writes the same random ID to --wal-dir (`wal`) and to the data directory, so that a WAL of
     another database can be detected.
 
     Does nothing if the flag is not set or the IDs already match. Raises OSError.
     """
-    if not wal or _read_id(data / "member") == _read_id(Path(wal)) != "":
+    if not wal or _read_id(data_dir / "member") == _read_id(Path(wal)) != "":
         return
     # A new WAL gets a new ID, so that the WAL it replaced is rejected if it reappears. The order of
     # the steps ensures that a crash leaves no mismatch.
     (Path(wal) / WAL_ID_FILE).unlink(missing_ok=True)
     sync_directory(Path(wal))
     text = f"{secrets.token_hex(16)}\n"
-    for directory in (data / "member", Path(wal)):
+    for directory in (data_dir / "member", Path(wal)):
         replace_file(directory / WAL_ID_FILE, text)
 
 

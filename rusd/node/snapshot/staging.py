@@ -27,7 +27,7 @@ from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.storage.datadir import KEYSPACE_DIR_PREFIX, set_current_database, sync_directory
 from rusd.storage.engine import Engine, destroy_database
-from rusd.storage.format_version import raise_format
+from rusd.storage.format_version import upgrade_format
 from rusd.storage.verification import verify_database
 from rusd.storage.wal import Wal
 
@@ -186,7 +186,7 @@ class StagingDir:
         level = FeatureLevel(engine.tables.state.get(FeatureLevel.ROW)).number
         if level > self._max_feature_level:
             raise SnapshotError(f"its feature level {level} needs {release_for_level(level)}")
-        raise_format(self.directory.parent.parent, level)
+        upgrade_format(self.directory.parent.parent, level)
 
     def _close_current_file(self) -> None:
         if self._current_file is not None:
@@ -240,7 +240,7 @@ class StagedSnapshot:
         """
         index, term = self.snapshot.index, self.snapshot.term
         # The order matters. After a crash in between, the keyspace is ahead of the WAL, and only
-        # the snapshot record tells `Wal.reconcile` that this is not corruption.
+        # the snapshot record tells `Wal.finish_interrupted_reset` that this is not corruption.
         wal.record_snapshot(index, term)
         set_current_database(self._directory)
         wal.reset(index, term)

@@ -36,7 +36,7 @@ from rusd.storage.objectstore.streams import CHUNK_BYTES, ChunkReader, ChunkWrit
 _T = TypeVar("_T")
 
 _TEMPORARY_PREFIX: Final = ".rusd-tmp-"
-_STALE_AFTER_S: Final = 3600
+_STALE_TEMPORARY_FILE_AGE_S: Final = 3600
 """The age at which an unmodified temporary file is presumed to be left by a killed process, and is
 deleted.
 """
@@ -94,7 +94,7 @@ class DirectoryStore:
         def run(call: Callable[[], _T]) -> _T:
             return self._run("write", check_name(name), call)
 
-        with self._cleanup() as cleanup:
+        with self._cleanup_stack() as cleanup:
             file, temporary = run(lambda: self._open_temporary(cleanup))
             run(lambda: self._remove_stale_files(os.fstat(file.fileno()).st_mtime))
             writer = ChunkWriter(lambda chunk: run(lambda: file.write(chunk)), CHUNK_BYTES)
@@ -110,7 +110,7 @@ class DirectoryStore:
                 flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
                 return cleanup.enter_context(io.FileIO(os.open(leaf, flags, dir_fd=directory)))
 
-        with self._cleanup() as cleanup:
+        with self._cleanup_stack() as cleanup:
             file = self._run("read", name, open_file)
             yield ChunkReader(lambda: self._run("read", name, lambda: file.read(CHUNK_BYTES)))
 
@@ -135,7 +135,7 @@ class DirectoryStore:
             ) from None
 
     @contextmanager
-    def _cleanup(self) -> Iterator[ExitStack]:
+    def _cleanup_stack(self) -> Iterator[ExitStack]:
         """Yields an ExitStack whose callbacks run on a separate thread, which can be abandoned if
         the file system hangs.
         """
@@ -158,7 +158,7 @@ class DirectoryStore:
             ) from None
 
     @contextmanager
-    def _directory(self, path: str, create: bool = False) -> Iterator[int]:
+    def _open_directory(self, path: str, create: bool = False) -> Iterator[int]:
         """Yields a file descriptor for the directory `path` under the root, without following
         symbolic links. With `create`, missing directories are created durably.
         """
@@ -193,7 +193,7 @@ class DirectoryStore:
         result. Raises ObjectNotFoundError unless it is a regular file.
         """
         parent, _, leaf = check_name(name).rpartition("/")
-        with self._ignoring_absence(), self._directory(parent) as directory:
+        with self._ignoring_absence(), self._open_directory(parent) as directory:
             status = os.lstat(leaf, dir_fd=directory)
             if stat.S_ISREG(status.st_mode):
                 yield directory, leaf, status
@@ -218,7 +218,7 @@ class DirectoryStore:
     ) -> Iterator[ObjectInfo]:
         with (
             self._ignoring_absence(),
-            self._directory(path) as directory,
+            self._open_directory(path) as directory,
             os.scandir(directory) as entries,
         ):
             for entry in entries:
@@ -248,7 +248,7 @@ class DirectoryStore:
         """
         for path in self._root.glob(_TEMPORARY_PREFIX + "*"):
             with suppress(OSError):
-                if path.lstat().st_mtime < now - _STALE_AFTER_S:
+                if path.lstat().st_mtime < now - _STALE_TEMPORARY_FILE_AGE_S:
                     path.unlink()
 
     def _publish(
@@ -264,7 +264,7 @@ class DirectoryStore:
         parent, _, leaf = name.rpartition("/")
         for attempt in range(1, _PUBLISH_ATTEMPTS + 1):
             try:
-                with self._directory(parent, create=True) as directory:
+                with self._open_directory(parent, create=True) as directory:
                     try:
                         move(temporary, directory, leaf)
                     finally:
@@ -278,7 +278,7 @@ class DirectoryStore:
                     raise
 
     def _delete(self, parent: str, leaves: list[str]) -> None:
-        with self._ignoring_absence(), self._directory(parent) as directory:
+        with self._ignoring_absence(), self._open_directory(parent) as directory:
             for leaf in leaves:
                 with suppress(FileNotFoundError, IsADirectoryError):
                     os.unlink(leaf, dir_fd=directory)
@@ -286,7 +286,7 @@ class DirectoryStore:
         with suppress(OSError):  # the first directory that is not empty
             while parent:
                 parent, _, leaf = parent.rpartition("/")
-                with self._directory(parent) as directory:
+                with self._open_directory(parent) as directory:
                     os.rmdir(leaf, dir_fd=directory)
 
 

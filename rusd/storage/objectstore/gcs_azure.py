@@ -94,7 +94,7 @@ class GcsAzureStore:
 
     def stat(self, name: str) -> ObjectInfo:
         def head() -> ObjectInfo:
-            with self._mapping_absence(name):
+            with self._mapping_not_found(name):
                 return _object_info(name, obstore.head(self._download_client, self._key(name)))
 
         return self._retry(name, head)
@@ -153,7 +153,7 @@ class GcsAzureStore:
                 obstore.delete(self._download_client, keys)
 
         def delete_one(name: str) -> None:
-            with suppress(ObjectNotFoundError), self._mapping_absence(name):
+            with suppress(ObjectNotFoundError), self._mapping_not_found(name):
                 obstore.delete(self._download_client, self._key(name))
 
         for first in range(0, len(names), _DELETE_BATCH_SIZE):
@@ -209,7 +209,7 @@ class GcsAzureStore:
                 yield from map(bytes, result.stream(min_chunk_size=64 << 10))
 
         options: Any = {"range": {"offset": offset}} if offset else {}
-        with self._mapping_errors(name), self._mapping_absence(name):
+        with self._mapping_errors(name), self._mapping_not_found(name):
             result = obstore.get(self._download_client, self._key(name), options=options)
         info = _object_info(name, result.meta)
         return Download(info.version, info.size, chunks())
@@ -222,7 +222,7 @@ class GcsAzureStore:
         return self._calls.retry(attempt, self._timeouts.retry_s)
 
     @contextmanager
-    def _mapping_absence(self, name: str) -> Iterator[None]:
+    def _mapping_not_found(self, name: str) -> Iterator[None]:
         try:
             yield
         except (FileNotFoundError, exceptions.NotFoundError):

@@ -31,7 +31,7 @@ _COMPLETION_TIMEOUT_S: Final = 300
 """The extra time that S3 may take to respond when it completes a multipart upload or a batch
 deletion.
 """
-_ABANDONED_AFTER_S: Final = 7 * 86400
+_ABANDONED_UPLOAD_AGE_S: Final = 7 * 86400
 _UPLOAD_MARKER: Final = "x-amz-meta-rusd-upload"
 _XMLNS: Final = 'xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
 
@@ -150,7 +150,7 @@ class S3Store:
             except S3RejectedError:
                 is_rejected = True
             for key in batch:
-                with suppress(ObjectNotFoundError), self._mapping_absence(key):
+                with suppress(ObjectNotFoundError), self._mapping_not_found(key):
                     self._call(BucketRequest("DELETE", key))
             if is_rejected:
                 self._has_batch_delete = False
@@ -188,7 +188,7 @@ class S3Store:
             ) from None
 
     @contextmanager
-    def _mapping_absence(self, key: str) -> Iterator[None]:
+    def _mapping_not_found(self, key: str) -> Iterator[None]:
         try:
             yield
         except S3RejectedError as error:
@@ -199,7 +199,7 @@ class S3Store:
             raise
 
     def _get_headers(self, name: str) -> Mapping[str, str]:
-        with self._mapping_absence(key := self._key(name)):
+        with self._mapping_not_found(key := self._key(name)):
             response = self._http.send(BucketRequest("GET", key))
         next(response.chunks, None)
         response.chunks.close()
@@ -207,7 +207,7 @@ class S3Store:
 
     def _download(self, name: str, offset: int) -> Download:
         headers = {"Range": f"bytes={offset}-"} if offset else {}
-        with self._mapping_absence(key := self._key(name)):
+        with self._mapping_not_found(key := self._key(name)):
             response = self._http.send(BucketRequest("GET", key, headers=headers))
         content_range = response.headers.get("Content-Range", "bytes 0-")
         if not content_range.startswith(f"bytes {offset}-"):
@@ -215,7 +215,7 @@ class S3Store:
         with self._mapping_parse_errors():
             length = response.headers.get("Content-Length")
             size = None if length is None else offset + int(length)
-        return Download(_version(response.headers.get("ETag", "")), size, response.chunks)
+        return Download(_version_from_etag(response.headers.get("ETag", "")), size, response.chunks)
 
     def _create(self, key: str, data: bytes) -> None:
         exists = ObjectExistsError(f"s3://{self._location.bucket}/{key} already exists")
@@ -303,15 +303,18 @@ class S3Store:
             with self._mapping_parse_errors():
                 started = datetime.fromisoformat(entry.findtext("Initiated", "")).timestamp()
                 age_s = parsedate_to_datetime(headers["Date"]).timestamp() - started
-            if age_s > _ABANDONED_AFTER_S and other.key[: other.key.rfind("/") + 1] == directory:
+            if (
+                age_s > _ABANDONED_UPLOAD_AGE_S
+                and other.key[: other.key.rfind("/") + 1] == directory
+            ):
                 with suppress(S3RejectedError):
                     self._abort(other)
 
 
-def _version(etag: str) -> str:
+def _version_from_etag(etag: str) -> str:
     return etag.removeprefix("W/").strip('"')[:256]
 
 
 def _object_info(name: str, size: str, modified: datetime, etag: str) -> ObjectInfo:
     # Listings have milliseconds and headers do not, but `scan` and `stat` must agree.
-    return ObjectInfo(name, int(size), modified.timestamp() // 1, _version(etag))
+    return ObjectInfo(name, int(size), modified.timestamp() // 1, _version_from_etag(etag))

@@ -144,10 +144,10 @@ class S3Http:
         response = self.send(request)
         root = _parse_xml(_read_bounded(response.chunks))
         if root.tag == "Error":  # S3 sends the status of a slow operation before it has a result
-            raise self._error(request, response.status, root, self._credentials.get())
+            raise self._error_from_response(request, response.status, root, self._credentials.get())
         if root.tag != tag:
             raise TransientStoreError(
-                f"{self._describe(request)}: the response is malformed or too large;"
+                f"{self._failure_prefix(request)}: the response is malformed or too large;"
                 " check that the endpoint is an S3 API"
             )
         return root, response.headers
@@ -188,7 +188,7 @@ class S3Http:
             raw = self._pool.urlopen(
                 request.method,
                 url,
-                body=self._blocks(request.body) if request.body else None,
+                body=self._request_body_blocks(request.body) if request.body else None,
                 headers=dict(signed.headers.items()),
                 timeout=urllib3.Timeout(connect=self._timeouts.stall_s, read=read_s),
                 retries=False,
@@ -196,21 +196,21 @@ class S3Http:
                 preload_content=False,
                 decode_content=False,
             )
-        chunks = self._chunks(request, credentials, raw)
+        chunks = self._response_chunks(request, credentials, raw)
         if 200 <= raw.status < 300:
             return BucketResponse(raw.status, raw.headers, chunks)
         root = _parse_xml(_read_bounded(chunks))
         actual_region = raw.headers.get("x-amz-bucket-region", root.findtext("Region", ""))
         if raw.status in (301, 307, 400) and REGION_PATTERN.fullmatch(actual_region):
             self._region = actual_region
-        raise self._error(request, raw.status, root, credentials)
+        raise self._error_from_response(request, raw.status, root, credentials)
 
-    def _blocks(self, body: bytes) -> Iterator[bytes]:
+    def _request_body_blocks(self, body: bytes) -> Iterator[bytes]:
         for offset in range(0, len(body), _BLOCK_BYTES):
             self._check_open()
             yield body[offset : offset + _BLOCK_BYTES]
 
-    def _chunks(
+    def _response_chunks(
         self, request: BucketRequest, credentials: Credentials, raw: urllib3.BaseHTTPResponse
     ) -> Generator[bytes, None, None]:
         try:
@@ -227,7 +227,7 @@ class S3Http:
             yield
         except (urllib3.exceptions.HTTPError, OSError, ValueError) as error:
             cause = error.__cause__ or error
-            text = f"{self._describe(request)}: {redact(str(cause), _secrets(credentials))}"
+            text = f"{self._failure_prefix(request)}: {redact(str(cause), _secrets(credentials))}"
             if any(isinstance(each, ssl.SSLCertVerificationError) for each in error.args):
                 raise StoreError(
                     f"{text}; if the store has a private CA, set AWS_CA_BUNDLE to its certificate"
@@ -237,12 +237,12 @@ class S3Http:
                 " (AWS_ENDPOINT_URL selects a store other than Amazon S3)"
             ) from None
 
-    def _error(
+    def _error_from_response(
         self, request: BucketRequest, status: int, root: Element, credentials: Credentials
     ) -> StoreError:
         code = root.findtext("Code", "")
         reason = redact(f"{code} {root.findtext('Message', '')}", _secrets(credentials))
-        text = f"{self._describe(request)}: HTTP {status} {reason}".rstrip(" .")
+        text = f"{self._failure_prefix(request)}: HTTP {status} {reason}".rstrip(" .")
         if code in _TRANSIENT_CODES or status in (408, 429) or (status >= 500 and status != 501):
             return TransientStoreError(
                 f"{text}; the store is overloaded or failing, try again later"
@@ -250,7 +250,7 @@ class S3Http:
         advice = _ADVICE_BY_ERROR_CODE.get(code, "check the URL, AWS_ENDPOINT_URL and AWS_REGION")
         return S3RejectedError(f"{text}; {advice}", status, code)
 
-    def _describe(self, request: BucketRequest) -> str:
+    def _failure_prefix(self, request: BucketRequest) -> str:
         return f"{request.method} s3://{self._bucket}/{request.key} failed"
 
 

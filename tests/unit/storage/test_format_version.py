@@ -8,7 +8,7 @@ import pytest
 
 import rusd
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
-from rusd.storage.format_version import ensure_format, raise_format
+from rusd.storage.format_version import ensure_format, upgrade_format
 from rusd.testing import Member
 
 _FORMAT_0_ARCHIVE = Path(__file__).with_name("data") / "format-0.tar.xz"
@@ -46,9 +46,9 @@ def test_older_version_is_rejected_only_after_format_is_raised(
         assert ensure_format(tmp_path, MAX_FEATURE_LEVEL + 1) is None
         assert file_stats(tmp_path) == before
         assert ensure_format(tmp_path) is None
-        raise_format(tmp_path, MAX_FEATURE_LEVEL + 1)
+        upgrade_format(tmp_path, MAX_FEATURE_LEVEL + 1)
         assert ensure_format(tmp_path, MAX_FEATURE_LEVEL + 1) is None
-        raise_format(tmp_path, MAX_FEATURE_LEVEL)
+        upgrade_format(tmp_path, MAX_FEATURE_LEVEL)
     before = file_stats(tmp_path)
     with pytest.raises(
         OSError, match=f"has format {MAX_FEATURE_LEVEL + 2}, made by rusd 7.8.9; this is rusd"

@@ -433,11 +433,11 @@ def test_reconcile_resets_wal_only_if_it_does_not_match_the_snapshot(tmp_path: P
         log.record_snapshot(5, 2)
         entries = [Entry(term, index, b"") for index in range(4, 9)]
         log.append(entries)
-        log.reconcile(4)
+        log.finish_interrupted_reset(4)
         assert log.last_index == 8
         log.close()
         log = Wal(tmp_path / str(term))
-        log.reconcile(5)
+        log.finish_interrupted_reset(5)
         assert read_entries(log, 3) == (entries if term == 2 else [])
         assert log.last_index == (8 if term == 2 else 5)
         log.close()
