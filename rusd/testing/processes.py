@@ -239,15 +239,15 @@ class ForkServer:
         return response
 
 
-_current: ForkServer | None = None
+_current_fork_server: ForkServer | None = None
 _start_lock = threading.Lock()
 
 
 def fork_server() -> ForkServer:
     """Returns this process's fork server, starting it on the first call."""
-    global _current
+    global _current_fork_server
     with _start_lock:
         # After a fork without exec, the existing server belongs to the parent process.
-        if _current is None or _current.client_pid != os.getpid():
-            _current = ForkServer()
-        return _current
+        if _current_fork_server is None or _current_fork_server.client_pid != os.getpid():
+            _current_fork_server = ForkServer()
+        return _current_fork_server
