@@ -20,7 +20,7 @@ from rusd.wire.round_robin import RoundRobinScheduler
 
 _ProtocolFactory = Callable[[], asyncio.Protocol]
 
-_MAX_LOGGED_FAILURES: Final = 256
+_MAX_LOG_SUPPRESSION_ENTRIES: Final = 256
 _LOG_SUPPRESSION_S: Final = 60.0
 
 
@@ -55,11 +55,11 @@ class TlsAcceptor:
         self._pending_handshakes: dict[TlsTransport, asyncio.TimerHandle] = {}
         # A signature takes up to a few milliseconds, and hundreds of clients may connect at the
         # same time.
-        self._scheduler = RoundRobinScheduler(self._wake)
-        self._run_scheduled = False
+        self._scheduler = RoundRobinScheduler(self._schedule_run)
+        self._is_run_scheduled = False
         self._address_check_tasks = BackgroundTasks()
-        self._suppressed_until: dict[str, float] = {}
-        self._suppressed_count = 0
+        self._log_suppressed_until: dict[str, float] = {}
+        self._suppressed_log_count = 0
 
     def wrap(self, factory: _ProtocolFactory, rejection: bytes = b"") -> _ProtocolFactory:
         """Returns an asyncio protocol factory that runs the protocols from `factory` inside TLS.
@@ -72,13 +72,13 @@ class TlsAcceptor:
             self._contexts.get(), self._on_connected, on_handshake_done, scheduler=self._scheduler
         )
 
-    def _wake(self) -> None:
-        if not self._run_scheduled:
-            self._run_scheduled = True
+    def _schedule_run(self) -> None:
+        if not self._is_run_scheduled:
+            self._is_run_scheduled = True
             asyncio.get_running_loop().call_soon(self._run_scheduler)
 
     def _run_scheduler(self) -> None:
-        self._run_scheduled = False
+        self._is_run_scheduled = False
         self._scheduler.run()
 
     def stop(self) -> None:
@@ -145,15 +145,17 @@ class TlsAcceptor:
         transport.close()
         now = asyncio.get_running_loop().time()
         key = f"{transport.address} {reason}"
-        suppressed = now < self._suppressed_until.pop(key, 0.0)
-        self._suppressed_until[key] = now + _LOG_SUPPRESSION_S
-        if len(self._suppressed_until) > _MAX_LOGGED_FAILURES:
-            del self._suppressed_until[next(iter(self._suppressed_until))]
+        suppressed = now < self._log_suppressed_until.pop(key, 0.0)
+        self._log_suppressed_until[key] = now + _LOG_SUPPRESSION_S
+        if len(self._log_suppressed_until) > _MAX_LOG_SUPPRESSION_ENTRIES:
+            del self._log_suppressed_until[next(iter(self._log_suppressed_until))]
         if suppressed:
-            self._suppressed_count += 1
+            self._suppressed_log_count += 1
             return
-        fields = {"not-logged-before": self._suppressed_count} if self._suppressed_count else {}
-        self._suppressed_count = 0
+        fields = (
+            {"not-logged-before": self._suppressed_log_count} if self._suppressed_log_count else {}
+        )
+        self._suppressed_log_count = 0
         self._log.warn(
             f"rejected connection on {self._endpoint} endpoint",
             **{"remote-addr": transport.remote, "error": reason, **fields},

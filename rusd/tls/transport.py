@@ -70,7 +70,7 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         self._protocol: asyncio.Protocol | None = None
         self._error: Exception | None = None
         self._can_send = True
-        self._saw_eof = self._keep_open_after_eof = False
+        self._eof_delivered = self._keep_open_after_eof = False
         # An SSL object must not be used by two threads at a time; see `to_blocking_socket`.
         self._lock = Lock()
 
@@ -119,8 +119,8 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
 
     def eof_received(self) -> bool:
         """Passes a TLS close_notify or a TCP EOF to the protocol, at most once."""
-        if not self._saw_eof and self._state is _TlsState.OPEN and self._protocol is not None:
-            self._saw_eof = True
+        if not self._eof_delivered and self._state is _TlsState.OPEN and self._protocol is not None:
+            self._eof_delivered = True
             self._keep_open_after_eof = bool(self._protocol.eof_received())
         return self._keep_open_after_eof
 
