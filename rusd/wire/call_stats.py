@@ -50,7 +50,7 @@ class CallStats:
         """Number of batches of unary calls dispatched, by method path."""
         self.failed: Counter[tuple[bytes, int]] = Counter()
         """Number of gRPC calls that finished with an error, by method path and status code."""
-        self.open_in_process: Counter[bytes] = Counter()
+        self.open_in_process_calls: Counter[bytes] = Counter()
         """Number of unfinished calls made from inside this process, such as by the JSON gateway, by
         method path.
         """
@@ -89,7 +89,7 @@ class CallStats:
         counts = CallCounts(
             self.started.copy(),
             Counter(self.failed),
-            self.open_in_process.copy(),
+            self.open_in_process_calls.copy(),
             self.received.copy(),
             self.sent.copy(),
         )

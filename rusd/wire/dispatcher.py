@@ -55,13 +55,13 @@ class _MethodQueue:
     def __init__(self, method: UnaryMethod) -> None:
         self.method = method
         self.calls: list[UnaryCall] = []
-        self.max_batch_size = 4 * _MIN_BATCH_LIMIT
+        self.max_batch_size = 4 * _MIN_BATCH_SIZE_LIMIT
         """Maximum calls passed to the service in one batch. It is adjusted from the duration of
         earlier batches, so that a batch takes about `BatchDispatcher.TIME_SLICE_S`.
         """
 
 
-_MIN_BATCH_LIMIT: Final = 32
+_MIN_BATCH_SIZE_LIMIT: Final = 32
 """The adaptive batch size limit never falls below this number of calls."""
 
 
@@ -110,11 +110,11 @@ class BatchDispatcher:
         """
         self.observers: list[CallObserver] = []
         self._methods: dict[str, UnaryMethod] = {}
-        self._requeued: dict[str, list[UnaryCall]] = {}
-        self._withdrawn: set[tuple[object, int]] = set()
+        self._requeued_calls: dict[str, list[UnaryCall]] = {}
+        self._withdrawn_calls: set[tuple[object, int]] = set()
         self._dirty_connections: list[Flushable] = []
         self._running = False
-        self._scheduled = False
+        self._run_scheduled = False
         self.register(methods)
 
     def register(self, methods: Sequence[UnaryMethod]) -> None:
@@ -147,8 +147,8 @@ class BatchDispatcher:
         """Schedules the event loop callback that dispatches queued calls and flushes responses,
         unless it is already scheduled.
         """
-        if not self._scheduled:
-            self._scheduled = True
+        if not self._run_scheduled:
+            self._run_scheduled = True
             self._loop.call_soon(self._run)
 
     def requeue(self, path: str, call: UnaryCall) -> None:
@@ -158,14 +158,14 @@ class BatchDispatcher:
         The admission check runs on the call again. The call is not counted twice in the metrics,
         and its trace and latency still start at its arrival.
         """
-        self._requeued.setdefault(path, []).append(call)
+        self._requeued_calls.setdefault(path, []).append(call)
         self.wake()
 
     def withdraw(self, connection: UnaryClient, stream_id: int) -> None:
         """Cancels a queued unary call because its HTTP/2 stream has closed. Has no effect if the
         service already has the call.
         """
-        self._withdrawn.add((connection, stream_id))
+        self._withdrawn_calls.add((connection, stream_id))
         self.wake()
 
     def mark_dirty(self, connection: Flushable) -> None:
@@ -185,11 +185,11 @@ class BatchDispatcher:
         self._loop.call_later(delay, callback)
 
     def _run(self) -> None:
-        self._scheduled = False
+        self._run_scheduled = False
         self._running = True
         try:
-            if self._requeued:
-                requeued, self._requeued = self._requeued, {}
+            if self._requeued_calls:
+                requeued, self._requeued_calls = self._requeued_calls, {}
                 for path, calls in requeued.items():
                     self._dispatch_batch(self._methods[path], calls, requeued=True)
             if self._dispatch_queued():
@@ -222,17 +222,17 @@ class BatchDispatcher:
             calls = batch.calls[: batch.max_batch_size]
             del batch.calls[: batch.max_batch_size]
             self._dispatch_batch(batch.method, calls)
-            if len(calls) >= _MIN_BATCH_LIMIT:
+            if len(calls) >= _MIN_BATCH_SIZE_LIMIT:
                 calls_per_slice = int(len(calls) * self.TIME_SLICE_S / (monotonic() - now + 1e-6))
                 batch.max_batch_size = max(
-                    _MIN_BATCH_LIMIT, min(calls_per_slice, 2 * batch.max_batch_size)
+                    _MIN_BATCH_SIZE_LIMIT, min(calls_per_slice, 2 * batch.max_batch_size)
                 )
             if batch.calls:
                 has_backlog = True
-        if self._withdrawn:
+        if self._withdrawn_calls:
             if has_backlog:
                 self._drop_withdrawn()
-            self._withdrawn.clear()
+            self._withdrawn_calls.clear()
         return not has_backlog
 
     def _drop_withdrawn(self) -> None:
@@ -255,7 +255,7 @@ class BatchDispatcher:
         try:
             if not requeued:
                 stats.started[path] += len(calls)
-                if self._withdrawn and not (calls := self._without_withdrawn(calls)):
+                if self._withdrawn_calls and not (calls := self._without_withdrawn(calls)):
                     return
                 arrived = calls
                 if self.tracer is not None:
@@ -279,7 +279,7 @@ class BatchDispatcher:
         remaining = []
         for call in calls:
             connection, stream_id = call[0], call[1]
-            if (connection, stream_id) in self._withdrawn:
+            if (connection, stream_id) in self._withdrawn_calls:
                 connection.fail(stream_id, _CANCELLED)
             else:
                 remaining.append(call)

@@ -172,7 +172,7 @@ class _InProcessCall(InProcessPeer):
         origin = origin or InProcessPeer()
         super().__init__(origin.common_name, origin.remote)
         self._path, self._stats = path, stats
-        stats.open_in_process[path] += 1
+        stats.open_in_process_calls[path] += 1
         self._on_response: ResponseCallback | None = on_response
         self._deadline_timer: asyncio.TimerHandle | None = None
 
@@ -208,7 +208,7 @@ class _InProcessCall(InProcessPeer):
             self._deadline_timer.cancel()
             self._deadline_timer = None
         if on_response is not None:
-            self._stats.open_in_process[self._path] -= 1
+            self._stats.open_in_process_calls[self._path] -= 1
             self._stats.record_finished(self._path, code)
             on_response(response)
 
@@ -234,7 +234,7 @@ class InProcessStream:
         self.head = head
         self._stats, self._on_finished = stats, on_finished
         stats.started[head.path] += 1
-        stats.open_in_process[head.path] += 1
+        stats.open_in_process_calls[head.path] += 1
         self._messages_received = self._messages_sent = 0
         self.connection = origin
         self.closed = False
@@ -314,7 +314,7 @@ class InProcessStream:
 
     def _close(self, code: int) -> None:
         self.closed = True
-        self._stats.open_in_process[self.head.path] -= 1
+        self._stats.open_in_process_calls[self.head.path] -= 1
         self._stats.record_finished(
             self.head.path, code, self._messages_received, self._messages_sent
         )

@@ -86,11 +86,11 @@ class Server:
         self._memory_limiter = MemoryLimiter(max_bytes, lambda: self._connections, log)
         self.on_buffered = self._memory_limiter.record_buffered
         """Callback through which connections report newly buffered bytes to the memory limiter."""
-        self._all_closed = asyncio.Event()
-        self._all_closed.set()
+        self._all_connections_closed = asyncio.Event()
+        self._all_connections_closed.set()
         self._next_deadline = _NO_DEADLINE
         self._deadline_timer: asyncio.TimerHandle | None = None
-        self._check_timer: asyncio.TimerHandle | None = None
+        self._timeout_check_timer: asyncio.TimerHandle | None = None
         self._last_check_at = _NO_DEADLINE
 
     async def listen(
@@ -116,8 +116,8 @@ class Server:
         listener = Listener(host, port, protocol_factory, fd_quota, bound)
         await listener.start()
         self._listeners.append(listener)
-        if self._check_timer is None:
-            self._check_timer = self._loop.call_later(
+        if self._timeout_check_timer is None:
+            self._timeout_check_timer = self._loop.call_later(
                 self.limits.check_interval, self._check_timeouts
             )
 
@@ -167,7 +167,7 @@ class Server:
         """
         self.send_goaway()
         try:
-            await asyncio.wait_for(self._all_closed.wait(), timeout)
+            await asyncio.wait_for(self._all_connections_closed.wait(), timeout)
         except TimeoutError:
             self.log.info("closing connections with open calls")
         await self.close()
@@ -181,14 +181,14 @@ class Server:
         for connection in list(self._connections):
             connection.close()
         try:
-            await asyncio.wait_for(self._all_closed.wait(), 2 * LINGER_S)
+            await asyncio.wait_for(self._all_connections_closed.wait(), 2 * LINGER_S)
         except TimeoutError:
             for connection in list(self._connections):
                 connection.abort()
-        for timer in (self._check_timer, self._deadline_timer):
+        for timer in (self._timeout_check_timer, self._deadline_timer):
             if timer is not None:
                 timer.cancel()
-        self._check_timer = self._deadline_timer = None
+        self._timeout_check_timer = self._deadline_timer = None
 
     # --- called by connections ---------------------------------------------------------------
 
@@ -203,13 +203,13 @@ class Server:
     def add_connection(self, connection: _AnyConnection) -> None:
         """Registers a connection whose protocol has been detected."""
         self._connections.add(connection)
-        self._all_closed.clear()
+        self._all_connections_closed.clear()
 
     def remove_connection(self, connection: _AnyConnection) -> None:
         """Unregisters a closed connection."""
         self._connections.discard(connection)
         if not self._connections:
-            self._all_closed.set()
+            self._all_connections_closed.set()
 
     def schedule_expiry(self, deadline: float) -> None:
         """Schedules a check, at `deadline` (monotonic seconds), that fails the gRPC calls whose
@@ -242,7 +242,7 @@ class Server:
         if late:
             # The process was suspended or the event loop was blocked. Data that clients sent
             # meanwhile is still unread, so they only appear idle. Skip this check.
-            self._check_timer = self._loop.call_later(
+            self._timeout_check_timer = self._loop.call_later(
                 self.limits.check_interval, self._check_timeouts
             )
             return
@@ -251,7 +251,9 @@ class Server:
             sniffer.check_timeouts(now)
         for connection in list(self._connections):
             connection.check_timeouts(now)
-        self._check_timer = self._loop.call_later(self.limits.check_interval, self._check_timeouts)
+        self._timeout_check_timer = self._loop.call_later(
+            self.limits.check_interval, self._check_timeouts
+        )
 
 
 class _ProtocolSniffer(asyncio.Protocol):

@@ -174,7 +174,7 @@ class Http1Connection(asyncio.Protocol):
         self._limits = limits
         self._log = log
         self._transport: asyncio.Transport | None = None
-        self._unparsed = b""
+        self._unparsed_input = b""
         self._parser = RequestParser(limits)
         self._error_response: HttpResponse | None = None
         """The 4xx or 5xx response to send for a request that could not be parsed, or None. The
@@ -184,7 +184,7 @@ class Http1Connection(asyncio.Protocol):
         self._exchange: Http1Exchange | None = None
         self._timeout_started_at = monotonic()
         self._responses_sent = 0
-        self._serving = self._scheduled = False
+        self._is_processing = self._scheduled = False
         self._closing = False
         self._saw_eof = False
         """Whether the client has half-closed the connection."""
@@ -213,7 +213,7 @@ class Http1Connection(asyncio.Protocol):
     def connection_lost(self, _exc: Exception | None) -> None:
         self._transport = None
         self._closing = True
-        self._unparsed = b""
+        self._unparsed_input = b""
         self._parser.close()
         exchange, self._exchange = self._exchange, None
         if exchange is not None:
@@ -223,10 +223,10 @@ class Http1Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
-        if not self._unparsed and self._parser.is_idle:
+        if not self._unparsed_input and self._parser.is_idle:
             self._timeout_started_at = monotonic()
         self._owner.on_buffered(len(data))
-        self._unparsed = self._unparsed + data if self._unparsed else data
+        self._unparsed_input = self._unparsed_input + data if self._unparsed_input else data
         self._process_requests()
 
     def eof_received(self) -> bool:
@@ -238,10 +238,10 @@ class Http1Connection(asyncio.Protocol):
         """
         self._saw_eof = True
         self._process_requests()
-        return not self._closing and not self._is_abandoned
+        return not self._closing and not self._is_request_abandoned
 
     @property
-    def _is_abandoned(self) -> bool:
+    def _is_request_abandoned(self) -> bool:
         """Whether the client has half-closed the connection while the current request's handler
         listens for disconnects, as a JSON gateway call does. This counts as a disconnect.
 
@@ -271,16 +271,16 @@ class Http1Connection(asyncio.Protocol):
         """Handles buffered requests in order. Stops when a handler returns before completing its
         response, or when this event loop iteration's time slice is used up.
         """
-        if self._serving or self._scheduled:
+        if self._is_processing or self._scheduled:
             return
-        self._serving = True
+        self._is_processing = True
         while self._has_work():
             if not self._scheduler.has_time():
                 self._scheduled = True
                 self._scheduler.enqueue(self)
                 break
             self._process_next()
-        self._serving = False
+        self._is_processing = False
         self._on_idle()
 
     def _on_idle(self) -> None:
@@ -296,14 +296,14 @@ class Http1Connection(asyncio.Protocol):
     def _has_work(self) -> bool:
         if self._closing or self.write_paused or self._exchange is not None:
             return False
-        return bool(self._parser.requests or self._unparsed or self._error_response)
+        return bool(self._parser.requests or self._unparsed_input or self._error_response)
 
     def run_step(self) -> bool:
         """Starts the next request or parses more input. Implements `Schedulable`."""
-        self._serving = True
+        self._is_processing = True
         if self._has_work():
             self._process_next()
-        self._serving = False
+        self._is_processing = False
         self._scheduled = self._has_work()
         if not self._scheduled:
             self._on_idle()
@@ -317,9 +317,9 @@ class Http1Connection(asyncio.Protocol):
         elif self._error_response is not None:
             self._reject_request(self._error_response)
         else:
-            data, self._unparsed = (
-                self._unparsed[: self.MAX_PARSE_BYTES],
-                self._unparsed[self.MAX_PARSE_BYTES :],
+            data, self._unparsed_input = (
+                self._unparsed_input[: self.MAX_PARSE_BYTES],
+                self._unparsed_input[self.MAX_PARSE_BYTES :],
             )
             try:
                 parser.feed(data)
@@ -341,7 +341,7 @@ class Http1Connection(asyncio.Protocol):
                 exchange.respond(HttpResponse(500, b"internal error\n"))
 
     def _reject_request(self, response: HttpResponse) -> None:
-        self._unparsed = b""
+        self._unparsed_input = b""
         exchange = Http1Exchange(self, ParsedRequest(HttpRequest("", ""), "1", False))
         self._exchange = exchange
         exchange.respond(response)
@@ -382,7 +382,7 @@ class Http1Connection(asyncio.Protocol):
         transport = self._transport
         if transport is None or transport.is_closing() or self._closing or self._saw_eof:
             return
-        is_backlogged = len(self._unparsed) > self._limits.max_http1_head_bytes
+        is_backlogged = len(self._unparsed_input) > self._limits.max_http1_head_bytes
         exchange = self._exchange
         if is_backlogged and exchange is not None and exchange.is_streaming:
             self._log.info(
@@ -407,16 +407,16 @@ class Http1Connection(asyncio.Protocol):
             return 0
         unsent = self._transport.get_write_buffer_size()
         request_bytes = self._exchange.request_bytes if self._exchange is not None else 0
-        return len(self._unparsed) + self._parser.pending_bytes + request_bytes + unsent
+        return len(self._unparsed_input) + self._parser.pending_bytes + request_bytes + unsent
 
     def check_timeouts(self, now: float) -> None:
         """Closes the connection if a timeout has expired. Called about once a second."""
-        if self._is_abandoned:
+        if self._is_request_abandoned:
             self.close()
         if self._exchange is not None or self.write_paused:
             return
         limits, parser = self._limits, self._parser
-        if self._responses_sent and parser.is_idle and not self._unparsed:
+        if self._responses_sent and parser.is_idle and not self._unparsed_input:
             timeout = limits.idle_http1_timeout
         else:
             timeout = limits.handshake_timeout + parser.pending_bytes / self.MIN_BYTES_PER_SECOND
@@ -426,13 +426,13 @@ class Http1Connection(asyncio.Protocol):
     def drain(self) -> None:
         """Closes the connection after the in-flight request, if any, has completed."""
         self.draining = True
-        if self._exchange is None and self._parser.is_idle and not self._unparsed:
+        if self._exchange is None and self._parser.is_idle and not self._unparsed_input:
             self.close()
 
     def close(self) -> None:
         """Closes the connection after flushing the write buffer."""
         self._closing = True
-        self._unparsed = b""
+        self._unparsed_input = b""
         if self._transport is not None:
             self._transport.close()
 

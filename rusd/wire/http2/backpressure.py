@@ -46,7 +46,7 @@ class BackpressureQueue:
         """Calls whose service is waiting for permission to build a large response: the callback
         that resumes each one, by stream ID.
         """
-        self._building: set[int] = set()
+        self._large_response_stream_ids: set[int] = set()
         """Stream IDs of the calls for which a large response is being built. Completed calls are
         removed lazily, by `_has_build_capacity`.
         """
@@ -75,14 +75,14 @@ class BackpressureQueue:
         """Returns whether the service may build a large response for this call now. If so, the call
         counts towards the connection's `max_concurrent_large_responses` until it completes.
         """
-        if stream_id not in self._building:
+        if stream_id not in self._large_response_stream_ids:
             if self.deferred_calls or not self._has_build_capacity():
                 return False
-            self._building.add(stream_id)
+            self._large_response_stream_ids.add(stream_id)
         return True
 
     def _has_build_capacity(self) -> bool:
-        building = self._building
+        building = self._large_response_stream_ids
         if len(building) >= self._max_large_responses:
             building -= {each for each in building if not self._streams.is_in_flight(each)}
         return len(building) < self._max_large_responses and not self.is_saturated
@@ -119,7 +119,7 @@ class BackpressureQueue:
         """
         if self.deferred_calls and self._has_build_capacity():
             stream_id = next(iter(self.deferred_calls))
-            self._building.add(stream_id)
+            self._large_response_stream_ids.add(stream_id)
             self.deferred_calls.pop(stream_id)()
 
     def clear(self) -> None:

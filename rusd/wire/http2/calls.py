@@ -151,7 +151,7 @@ class CallTable:
         self.inbound = inbound = InboundFlow(outbound, limits, on_buffered)
         self.streams = streams = StreamTable(limits)
         self.backpressure = BackpressureQueue(streams, inbound, outbound, limits)
-        self.too_many_abandoned = False
+        self.has_too_many_abandoned_calls = False
         """Whether more than `max_open_streams` calls are still running in services although their
         streams have closed, as in a Rapid Reset attack. If so, no frames are parsed until some of
         those calls complete.
@@ -213,8 +213,8 @@ class CallTable:
             encoded_id,
             OK_TRAILERS,
         )
-        if not outbound.dirty:
-            outbound.dirty = True
+        if not outbound.needs_flush:
+            outbound.needs_flush = True
             outbound.mark_dirty()
 
     def fail(self, stream_id: int, status: Status) -> None:
@@ -233,11 +233,14 @@ class CallTable:
             return stream
         if call is not None and call.state == ABANDONED:
             del self._calls[stream_id]
-            streams.abandoned_count -= 1
+            streams.abandoned_call_count -= 1
         if self.backpressure.deferred_calls:
             self.schedule_resume()
-        if self.too_many_abandoned and streams.abandoned_count <= self.limits.max_open_streams:
-            self.too_many_abandoned = False
+        if (
+            self.has_too_many_abandoned_calls
+            and streams.abandoned_call_count <= self.limits.max_open_streams
+        ):
+            self.has_too_many_abandoned_calls = False
             self.outbound.write(size=0)  # triggers a flush, which resumes frame parsing
         return None
 
@@ -607,10 +610,10 @@ class CallTable:
             return  # the service deferred the call, so no work is in flight
         streams = self.streams
         self._calls[stream_id] = OpenCall(route, ABANDONED)
-        streams.abandoned_count += 1
+        streams.abandoned_call_count += 1
         self._dispatcher.withdraw(self, stream_id)
-        if streams.abandoned_count > self.limits.max_open_streams:
-            self.too_many_abandoned = True
+        if streams.abandoned_call_count > self.limits.max_open_streams:
+            self.has_too_many_abandoned_calls = True
 
     def _close_stream(self, stream: Stream) -> None:
         """Closes a stream and frees its resources. Calls the handler's `closed` unless the service
@@ -631,7 +634,7 @@ class CallTable:
                     monotonic() - stream.started_at
                 )
         del self._calls[stream.id]
-        self.streams.stream_object_count -= 1
+        self.streams.full_stream_count -= 1
         self.congested_streams.pop(stream, None)
         self._scheduled_streams.pop(stream, None)
         self.outbound.discard(stream)
@@ -653,10 +656,10 @@ class CallTable:
         for call in self._calls.values():
             if call.state == DISPATCHED and not isinstance(call, Stream):
                 self._dispatcher.stats.record_finished(call.route.head.path, Code.CANCELLED)
-        remaining = {stream.id: stream for stream in streams.stream_objects()}
+        remaining = {stream.id: stream for stream in streams.full_streams()}
         self._calls.clear()
         self._calls.update(remaining)
-        streams.abandoned_count = 0
+        streams.abandoned_call_count = 0
         self.backpressure.clear()
         self.next_deadline = NO_DEADLINE
         # Close in batches: there may be thousands of streams, each with a handler to call.
@@ -695,26 +698,26 @@ class CallTable:
         """Returns the stream IDs of expired calls and clears their deadlines. The caller must pass
         them to `expire_batch`.
         """
-        due = []
+        expired_ids = []
         earliest = NO_DEADLINE
         for stream_id, call in self._calls.items():
             if call.deadline <= now:
                 call.deadline = NO_DEADLINE
-                due.append(stream_id)
+                expired_ids.append(stream_id)
             elif call.deadline < earliest:
                 earliest = call.deadline
         if earliest < NO_DEADLINE:
             self.next_deadline = earliest
             self._schedule_expiry(earliest)
-        due.reverse()
-        return due
+        expired_ids.reverse()
+        return expired_ids
 
-    def expire_batch(self, due: list[int]) -> bool:
+    def expire_batch(self, expired_ids: list[int]) -> bool:
         """Removes up to `MAX_CLOSED_PER_STEP` stream IDs from `expired_ids`, and fails their calls
         with DEADLINE_EXCEEDED. Returns whether any IDs remain.
         """
-        for _ in range(min(len(due), self.MAX_CLOSED_PER_STEP)):
-            stream_id = due.pop()
+        for _ in range(min(len(expired_ids), self.MAX_CLOSED_PER_STEP)):
+            stream_id = expired_ids.pop()
             call = self._calls.get(stream_id)
             if isinstance(call, Stream):
                 if call.send_queue.may_start_mid_message:
@@ -728,7 +731,7 @@ class CallTable:
                 )
             elif call is not None and call.state == DISPATCHED:
                 self.abort(self._ensure_stream(stream_id, call), _DEADLINE_EXCEEDED)
-        return bool(due)
+        return bool(expired_ids)
 
     # --- backpressure ------------------------------------------------------------------------
 
@@ -746,7 +749,7 @@ class CallTable:
         """Approximate bytes of memory used by the open calls."""
         requests = self.inbound.buffered_bytes + sum(self.backpressure.held_calls.values())
         streams = (
-            _STREAM_OVERHEAD_BYTES * self.streams.stream_object_count
+            _STREAM_OVERHEAD_BYTES * self.streams.full_stream_count
             + _TABLE_ENTRY_BYTES * self.streams.lightweight_entry_count
         )
         return requests + self.outbound.queued_bytes + self.unsent_bytes + streams
@@ -777,17 +780,17 @@ class CallTable:
         connections go first.
         """
         if not self._resume_scheduled and (
-            self.outbound.can_send_blocked or self.backpressure.can_proceed
+            self.outbound.can_send_blocked_streams or self.backpressure.can_proceed
         ):
             self._resume_scheduled = True
-            self._dispatcher.call_soon(self._resume)
+            self._dispatcher.call_soon(self._resume_blocked_work)
 
-    def _resume(self) -> None:
+    def _resume_blocked_work(self) -> None:
         """Sends more queued response data, and resumes calls that were delayed because the client
         was not reading its responses.
         """
         self._resume_scheduled = False
-        self.outbound.send_blocked()
+        self.outbound.send_blocked_streams()
         for stream in self.backpressure.release_batch():
             self._enqueue_unary_call(stream)
         self.backpressure.resume_deferred()

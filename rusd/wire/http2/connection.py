@@ -104,7 +104,7 @@ class Http2Connection:
     an unbatched call.
     """
 
-    STREAM_OPEN_COST: Final = 8
+    STREAM_OPEN_COST_FRAMES: Final = 8
     """How many frames opening a streaming call counts as, against the limit on frames that one
     connection may parse before others get a turn (`frames_per_slice`).
     """
@@ -126,11 +126,13 @@ class Http2Connection:
             owner.on_buffered,
         )
         self._streams = calls.streams
-        self._inbound = calls.inbound
-        self._outbound = calls.outbound
-        self._control = ControlFrameHandler(calls.streams, calls.outbound, limits, monotonic())
+        self._inbound_flow = calls.inbound
+        self._outbound_flow = calls.outbound
+        self._control_frame_handler = ControlFrameHandler(
+            calls.streams, calls.outbound, limits, monotonic()
+        )
         self._header_decoder = HeaderDecoder(router, limits)
-        self._header_block: _PartialHeaderBlock | None = None
+        self._partial_header_block: _PartialHeaderBlock | None = None
         self._buffer = b""
         self._state = _AWAITING_SETTINGS
         self._started_at = self._last_received_at = monotonic()
@@ -142,7 +144,7 @@ class Http2Connection:
         """Whether reading from the transport is paused."""
         self._half_closed = False
         """Whether the transport was closed for writing, so that a write would raise."""
-        self._peer = ""
+        self._remote_address = ""
         """The remote address, for logs."""
         self._dispatcher = dispatcher
         self._owner = owner
@@ -174,7 +176,7 @@ class Http2Connection:
         except Http2ConnectionError as error:
             self._close_with_goaway(error.code, error.reason)
         except Exception:
-            self._log.exception("connection failed", extra={"peer": self._peer})
+            self._log.exception("connection failed", extra={"peer": self._remote_address})
             self._close_with_goaway(ErrorCode.INTERNAL_ERROR, "internal error")
 
     def _parse_frames(self) -> None:
@@ -184,16 +186,16 @@ class Http2Connection:
         buffer = self._buffer
         size = len(buffer)
         position = received = 0
-        calls, streams, inbound = self.calls, self._streams, self._inbound
+        calls, streams, inbound = self.calls, self._streams, self._inbound_flow
         # Frames that this slice may still parse.
-        budget = 0 if calls.too_many_abandoned else self._limits.frames_per_slice
-        free_streams = streams.free_slots()
+        budget = 0 if calls.has_too_many_abandoned_calls else self._limits.frames_per_slice
+        free_streams = streams.remaining_stream_capacity()
         has_new_calls = False
         # If set, the fast paths are disabled and `_handle_frame` handles the next frame.
         slow_path = (
             self._state != _OPEN
-            or self._header_block is not None
-            or self._outbound.queued_bytes > self._limits.max_queued_response_bytes
+            or self._partial_header_block is not None
+            or self._outbound_flow.queued_bytes > self._limits.max_queued_response_bytes
         )
         open_calls = streams.calls
         route_cache = self._header_decoder.route_cache
@@ -264,20 +266,20 @@ class Http2Connection:
                         calls.set_deadline(self._last_received_at + route[0][2], call)
                 else:
                     self._open_stream(stream_id, route, False)
-                    budget -= self.STREAM_OPEN_COST
-                    free_streams = streams.free_slots()
+                    budget -= self.STREAM_OPEN_COST_FRAMES
+                    free_streams = streams.remaining_stream_capacity()
                 continue
             budget -= self._handle_frame(
                 frame_type, flags, stream_id & MAX_STREAM_ID, buffer[start:end]
             )
-            if calls.too_many_abandoned:
+            if calls.has_too_many_abandoned_calls:
                 budget = 0
             slow_path = (
                 self._state != _OPEN
-                or self._header_block is not None
-                or self._outbound.queued_bytes > self._limits.max_queued_response_bytes
+                or self._partial_header_block is not None
+                or self._outbound_flow.queued_bytes > self._limits.max_queued_response_bytes
             )
-            free_streams = streams.free_slots()
+            free_streams = streams.remaining_stream_capacity()
         self._buffer = buffer[position:]
         if received:
             inbound.charge_window(received)
@@ -285,10 +287,10 @@ class Http2Connection:
             inbound.return_credit()
         if has_new_calls:
             self._dispatcher.wake()
-        if self._parse_deferred or calls.too_many_abandoned:
+        if self._parse_deferred or calls.has_too_many_abandoned_calls:
             self._parse_deferred = True
             self._pause_reading()
-            if not calls.too_many_abandoned:
+            if not calls.has_too_many_abandoned_calls:
                 self._dispatcher.frame_scheduler.enqueue(self)
 
     def run_step(self) -> bool:
@@ -308,7 +310,7 @@ class Http2Connection:
         Returns an estimate of the extra CPU time that it took, as a number of ordinary frames. The
         caller counts this against `frames_per_slice`.
         """
-        block = self._header_block
+        block = self._partial_header_block
         if block is not None and (frame_type != CONTINUATION or stream_id != block.stream_id):
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION expected")
         if self._state == _AWAITING_SETTINGS and (frame_type != SETTINGS or flags & ACK):
@@ -331,7 +333,9 @@ class Http2Connection:
                 self.calls.handle_rst_stream(stream_id)
                 return 1
             else:
-                self._control.handle(frame_type, flags, stream_id, payload, self._last_received_at)
+                self._control_frame_handler.handle(
+                    frame_type, flags, stream_id, payload, self._last_received_at
+                )
                 if frame_type == SETTINGS:
                     if self._state == _AWAITING_SETTINGS:
                         self._state = _OPEN
@@ -355,12 +359,12 @@ class Http2Connection:
         if flags & END_HEADERS:
             self._handle_header_block(stream_id, end_stream, payload)
         else:
-            self._header_block = _PartialHeaderBlock(
+            self._partial_header_block = _PartialHeaderBlock(
                 stream_id, end_stream, payload, self._last_received_at
             )
 
     def _handle_continuation(self, flags: int, payload: bytes) -> None:
-        block = self._header_block
+        block = self._partial_header_block
         if block is None:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         block.continuation_count += 1
@@ -372,7 +376,7 @@ class Http2Connection:
         ):
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "header block too long")
         if flags & END_HEADERS:
-            self._header_block = None
+            self._partial_header_block = None
             self._handle_header_block(block.stream_id, block.end_stream, bytes(block.data))
 
     def _handle_header_block(self, stream_id: int, end_stream: bool, block: bytes) -> None:
@@ -398,9 +402,9 @@ class Http2Connection:
         """Starts the call that a request's headers were routed to, or rejects the request."""
         streams, calls, rejection = self._streams, self.calls, route.rejection
         streams.last_stream_id = stream_id
-        if stream_id > streams.max_accepted_id:
+        if stream_id > streams.max_accepted_stream_id:
             streams.record_reset(stream_id)
-        elif streams.free_slots() <= 0:
+        elif streams.remaining_stream_capacity() <= 0:
             calls.reset(stream_id, ErrorCode.REFUSED_STREAM)
         elif rejection:
             calls.respond_with_headers(stream_id, rejection, end_stream=end_stream)
@@ -411,10 +415,10 @@ class Http2Connection:
 
     def _handle_data(self, flags: int, stream_id: int, payload: bytes) -> int:
         self._streams.check_not_idle(stream_id)
-        self._inbound.charge_window(len(payload))
+        self._inbound_flow.charge_window(len(payload))
         data = strip_padding(payload) if flags & PADDED else payload
         if not data and not flags & END_STREAM:
-            self._control.charge_frame(self._last_received_at)
+            self._control_frame_handler.charge_frame(self._last_received_at)
         calls = self.calls
         stream = calls.stream_for_request_frame(stream_id)
         if stream is None:
@@ -435,7 +439,7 @@ class Http2Connection:
             if flags & END_STREAM:
                 calls.end_request(stream)
             else:
-                self._inbound.update_stream_window(stream)
+                self._inbound_flow.update_stream_window(stream)
         # Decompressing 2 KiB takes about as long as handling an ordinary frame.
         return (stream.reader.decompressed_bytes - inflated) >> 11
 
@@ -466,7 +470,7 @@ class Http2Connection:
         ):
             return False
         receive_window.available -= size
-        self._inbound.charge_window(size)
+        self._inbound_flow.charge_window(size)
         stream.messages_received += 1
         self.calls.invoke_handler(
             stream, handler.message, buffer[start + MESSAGE_PREFIX_BYTES : end]
@@ -480,14 +484,14 @@ class Http2Connection:
         if not stream_id:
             if not increment:
                 raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "zero WINDOW_UPDATE increment")
-            self._outbound.update_connection_window(increment)
+            self._outbound_flow.update_connection_window(increment)
             return
         stream = self.calls.stream_for_window_update(stream_id)
         if stream is None:
             return
         if not increment:
             raise Http2StreamError(ErrorCode.PROTOCOL_ERROR, "zero WINDOW_UPDATE increment")
-        self._outbound.update_stream_window(stream, increment)
+        self._outbound_flow.update_stream_window(stream, increment)
 
     # --- lifecycle ---------------------------------------------------------------------------
 
@@ -495,7 +499,7 @@ class Http2Connection:
         """Sends the server's SETTINGS and initial window, and registers the connection."""
         # uvloop's transports have the methods of asyncio.Transport without being one.
         self.calls.transport = transport = cast(asyncio.Transport, transport)
-        self._peer = remote_address(transport)
+        self._remote_address = remote_address(transport)
         # At the streams' low-water mark, so that `resume_writing` resumes every congested stream.
         limits = self._limits
         low = limits.stream_low_water
@@ -504,9 +508,9 @@ class Http2Connection:
             Setting.MAX_CONCURRENT_STREAMS: limits.max_open_streams,
             Setting.MAX_HEADER_LIST_SIZE: limits.max_header_list_bytes,
         }
-        self._outbound.write(encode_settings(local_settings), size=0)
+        self._outbound_flow.write(encode_settings(local_settings), size=0)
         if limits.receive_window > DEFAULT_WINDOW_BYTES:
-            self._outbound.write(
+            self._outbound_flow.write(
                 encode_window_update(0, limits.receive_window - DEFAULT_WINDOW_BYTES), size=0
             )
         self._owner.add_connection(self)
@@ -515,7 +519,7 @@ class Http2Connection:
         """Cancels all calls and unregisters the connection."""
         self.calls.transport = None
         self._drop_pending_work()
-        self._outbound.close()
+        self._outbound_flow.close()
         self._dispatcher.stats.record_closed_connection(self)
         self._owner.remove_connection(self)
 
@@ -527,7 +531,7 @@ class Http2Connection:
         """Writes the buffered frames to the transport. Then resumes the streams, calls and frame
         parsing that were waiting for buffer space, or completes a pending close.
         """
-        outbound, calls = self._outbound, self.calls
+        outbound, calls = self._outbound_flow, self.calls
         # Streams are closed in batches, so their services may still send after the half-close.
         transport = None if self._half_closed else calls.transport
         outbound.flush(transport)
@@ -546,21 +550,21 @@ class Http2Connection:
             calls.schedule_resume()
         if self._state == _CLOSED:
             self._disconnect()
-        elif self._streams.max_accepted_id != MAX_STREAM_ID and self._streams.is_idle:
+        elif self._streams.max_accepted_stream_id != MAX_STREAM_ID and self._streams.is_idle:
             self.close()
-        elif self._parse_deferred and not calls.too_many_abandoned:
+        elif self._parse_deferred and not calls.has_too_many_abandoned_calls:
             self._dispatcher.frame_scheduler.enqueue(self)
 
     def pause_writing(self) -> None:
         """Stops passing queued DATA to the transport, because its buffer is full."""
-        self._outbound.write_paused = True
+        self._outbound_flow.write_paused = True
         self._owner.on_buffered(self.calls.unsent_bytes)
 
     def resume_writing(self) -> None:
         """Resumes reading and sending after the transport's buffer has drained."""
-        self._outbound.write_paused = False
+        self._outbound_flow.write_paused = False
         self._resume_reading()
-        self._outbound.send_blocked()
+        self._outbound_flow.send_blocked_streams()
         self.calls.notify_writable()
 
     def _pause_reading(self) -> None:
@@ -593,15 +597,15 @@ class Http2Connection:
             if now - self._started_at > limits.handshake_timeout:
                 self._close_with_goaway(ErrorCode.PROTOCOL_ERROR, "HTTP/2 handshake timed out")
         elif (
-            self._header_block is not None
-            and now - self._header_block.started_at > limits.handshake_timeout
+            self._partial_header_block is not None
+            and now - self._partial_header_block.started_at > limits.handshake_timeout
         ):
             self._close_with_goaway(ErrorCode.ENHANCE_YOUR_CALM, "header block timed out")
-        elif not self._read_paused and not self._control.check_keepalive(
+        elif not self._read_paused and not self._control_frame_handler.check_keepalive(
             now, self._last_received_at
         ):
             self._log.info(
-                "closing connection: keepalive ping timed out", extra={"peer": self._peer}
+                "closing connection: keepalive ping timed out", extra={"peer": self._remote_address}
             )
             self.abort()
 
@@ -610,11 +614,11 @@ class Http2Connection:
         finished.
         """
         if self._state != _CLOSED:
-            self._control.drain()
+            self._control_frame_handler.drain()
 
     @property
     def peer(self) -> str:
-        return self._peer
+        return self._remote_address
 
     @property
     def buffered_bytes(self) -> int:
@@ -623,11 +627,11 @@ class Http2Connection:
 
     @property
     def bytes_received(self) -> int:
-        return self._inbound.window.received
+        return self._inbound_flow.window.received
 
     @property
     def bytes_sent(self) -> int:
-        return self._outbound.data_bytes_sent
+        return self._outbound_flow.data_bytes_sent
 
     def count_open_calls(self, counts: CallCounts) -> None:
         self._streams.count_open_calls(counts)
@@ -649,10 +653,10 @@ class Http2Connection:
         if self._state == _CLOSED:
             return
         if code != ErrorCode.NO_ERROR:
-            extra = {"peer": self._peer, "code": code.name, "reason": reason}
+            extra = {"peer": self._remote_address, "code": code.name, "reason": reason}
             self._log.info("closing connection", extra=extra)
         self._drop_pending_work()
-        self._outbound.write(
+        self._outbound_flow.write(
             encode_goaway(self._streams.last_stream_id, code, reason.encode()), size=0
         )
         self._state = _CLOSED

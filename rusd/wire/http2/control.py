@@ -37,8 +37,8 @@ if TYPE_CHECKING:
     from rusd.wire.http2.streams import StreamTable
     from rusd.wire.limits import ServerLimits
 
-_KEEPALIVE_PING: Final = b"rusdkeep"
-_DRAIN_PING: Final = b"rusdbye!"
+_KEEPALIVE_PING_PAYLOAD: Final = b"rusdkeep"
+_DRAIN_PING_PAYLOAD: Final = b"rusdbye!"
 _CONNECTION_FRAME_NAMES: Final = {SETTINGS: "SETTINGS", PING: "PING", GOAWAY: "GOAWAY"}
 
 
@@ -84,7 +84,7 @@ class ControlFrameHandler:
         self._rate_limiter = FrameRateLimiter(
             limits.control_frame_burst, limits.control_frames_per_second, now
         )
-        self._progress_at_last_frame = self._progress_at_last_ping = 0
+        self._response_progress_at_last_frame = self._progress_at_last_ping = 0
         self._last_ping_at = float("-inf")
         self._ping_strikes = 0
         self._ping_sent_at: float | None = None
@@ -118,8 +118,8 @@ class ControlFrameHandler:
         response is sent. Raises Http2ConnectionError if the limit is exceeded.
         """
         progress = self._outbound.response_progress
-        if progress != self._progress_at_last_frame:
-            self._progress_at_last_frame = progress
+        if progress != self._response_progress_at_last_frame:
+            self._response_progress_at_last_frame = progress
             self._rate_limiter.refill()
         if not self._rate_limiter.take(now):
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames")
@@ -154,13 +154,13 @@ class ControlFrameHandler:
         # Send the ACK first. The client applies the old window until it reads the ACK, and DATA
         # allowed by the new window could overflow the old one.
         outbound.write(encode_frame(SETTINGS, ACK, 0), size=0)
-        outbound.apply_settings(initial_window, max_frame, self._streams.stream_objects())
+        outbound.apply_settings(initial_window, max_frame, self._streams.full_streams())
 
     def _handle_ping(self, flags: int, payload: bytes, now: float) -> None:
         if len(payload) != 8:
             raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid PING length")
         if flags & ACK:
-            if payload == _DRAIN_PING and self._streams.draining:
+            if payload == _DRAIN_PING_PAYLOAD and self._streams.draining:
                 self._send_final_goaway()
             return
         self.charge_frame(now)
@@ -189,7 +189,7 @@ class ControlFrameHandler:
     def _handle_goaway(self, payload: bytes) -> None:
         if len(payload) < 8:
             raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid GOAWAY length")
-        self._streams.max_accepted_id = self._streams.last_stream_id
+        self._streams.max_accepted_stream_id = self._streams.last_stream_id
         self._outbound.write(size=0)  # the flush closes the connection if no call is open
 
     def drain(self) -> None:
@@ -200,12 +200,12 @@ class ControlFrameHandler:
         # New calls may be in flight. The last stream ID is known only once the PING's ACK shows
         # that the client has read the GOAWAY.
         self._outbound.write(encode_goaway(MAX_STREAM_ID, ErrorCode.NO_ERROR), size=0)
-        self._outbound.write(encode_frame(PING, 0, 0, _DRAIN_PING), size=8)
+        self._outbound.write(encode_frame(PING, 0, 0, _DRAIN_PING_PAYLOAD), size=8)
 
     def _send_final_goaway(self) -> None:
         streams = self._streams
-        if streams.max_accepted_id == MAX_STREAM_ID:
-            streams.max_accepted_id = streams.last_stream_id
+        if streams.max_accepted_stream_id == MAX_STREAM_ID:
+            streams.max_accepted_stream_id = streams.last_stream_id
             self._outbound.write(encode_goaway(streams.last_stream_id, ErrorCode.NO_ERROR), size=0)
 
     def check_keepalive(self, now: float, last_received_at: float) -> bool:
@@ -217,7 +217,7 @@ class ControlFrameHandler:
         if self._ping_sent_at is None:
             if 0 < limits.keepalive_interval < now - last_received_at:
                 self._ping_sent_at = now
-                self._outbound.write(encode_frame(PING, 0, 0, _KEEPALIVE_PING), size=8)
+                self._outbound.write(encode_frame(PING, 0, 0, _KEEPALIVE_PING_PAYLOAD), size=8)
         elif last_received_at >= self._ping_sent_at:
             self._ping_sent_at = None
         else:

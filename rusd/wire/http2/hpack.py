@@ -47,7 +47,7 @@ _INDEXED_FIELD_BYTES = bytes(range(0x81, 0xFF))
 """All byte values that are, on their own, a complete HPACK indexed header field: a one-byte
 reference to a table entry (RFC 7541 section 6.1).
 """
-_all_indexed = re.compile(rb"[\x81-\xfe]*").fullmatch
+_match_only_indexed_fields = re.compile(rb"[\x81-\xfe]*").fullmatch
 
 
 # Byte values available as IDs of dynamic entries. 0x81 to 0xbd denote the static table.
@@ -78,11 +78,11 @@ class _CachingHeaderTable(HeaderTable):
         (normally grpc-timeout). The key is the stable IDs of the HPACK table entries that they
         refer to.
         """
-        self.untimed_route_cache: dict[bytes, RouteResult] = {}
+        self.route_cache_without_timeout: dict[bytes, RouteResult] = {}
         """Cached routing results for header blocks that differ only in their grpc-timeout. The key
         is the stable IDs of the HPACK table entries that the other fields refer to.
         """
-        self._recent_ids = b""
+        self._newest_entry_ids = b""
         self._id_counter = 0
         self.entry_ids = _STATIC_ENTRY_IDS + _UNUSED_ENTRY_IDS
 
@@ -101,7 +101,7 @@ class _CachingHeaderTable(HeaderTable):
         number = self._id_counter = (self._id_counter + 1) % 194
         if number % 97 == 0:
             self.clear_id_caches()
-        self._recent_ids = _DYNAMIC_ENTRY_IDS[number : number + 1] + self._recent_ids
+        self._newest_entry_ids = _DYNAMIC_ENTRY_IDS[number : number + 1] + self._newest_entry_ids
         self.reindex()
 
     def clear_id_caches(self) -> None:
@@ -110,14 +110,16 @@ class _CachingHeaderTable(HeaderTable):
         """
         self.version += 1
         self.prefix_cache.clear()
-        self.untimed_route_cache.clear()
+        self.route_cache_without_timeout.clear()
 
     def reindex(self) -> None:
         """Updates the caches after the HPACK dynamic table has changed, which shifts its indexes.
         Rebuilds the map from index to stable entry ID (`entry_ids`), and clears `route_cache`.
         """
-        self._recent_ids = self._recent_ids[: min(len(self.dynamic_entries), _MAX_ONE_BYTE_ENTRIES)]
-        self.entry_ids = _STATIC_ENTRY_IDS + (self._recent_ids + _UNUSED_ENTRY_IDS)[:66]
+        self._newest_entry_ids = self._newest_entry_ids[
+            : min(len(self.dynamic_entries), _MAX_ONE_BYTE_ENTRIES)
+        ]
+        self.entry_ids = _STATIC_ENTRY_IDS + (self._newest_entry_ids + _UNUSED_ENTRY_IDS)[:66]
         if self.route_cache:
             self.route_cache.clear()
 
@@ -208,7 +210,7 @@ class HeaderDecoder:
             value, end = _read_short_string(block, start)
         except (IndexError, HPACKError):
             return None
-        if not _all_indexed(block, end):
+        if not _match_only_indexed_fields(block, end):
             return None
         return value, end, byte & 0x40
 
@@ -226,11 +228,11 @@ class HeaderDecoder:
             table.add(TIMEOUT_HEADER, value)
         after = block[end:]
         key = prefix + b"\xff" + after.translate(table.entry_ids)
-        route = table.untimed_route_cache.get(key)
+        route = table.route_cache_without_timeout.get(key)
         if route is None:
             route = self._router.route(leading_fields + self.decode_fields(after))
-            if len(table.untimed_route_cache) < self.MAX_CACHED_BLOCKS:
-                table.untimed_route_cache[key] = route
+            if len(table.route_cache_without_timeout) < self.MAX_CACHED_BLOCKS:
+                table.route_cache_without_timeout[key] = route
         return with_timeout(route, value)
 
     def decode_fields(self, block: bytes) -> list[HeaderField]:

@@ -9,7 +9,7 @@ from rusd.wire.grpc import Code, Status
 MESSAGE_PREFIX_BYTES: Final = 5
 """Size of gRPC's message prefix: a 1-byte compressed flag and a 4-byte length."""
 
-unpack_prefix: Final = Struct(">BI").unpack_from
+unpack_message_prefix: Final = Struct(">BI").unpack_from
 
 
 class RequestRejectedError(Exception):
@@ -90,7 +90,7 @@ class MessageReader:
         """
         if len(self._buffer) < MESSAGE_PREFIX_BYTES:
             return 0
-        length: int = unpack_prefix(self._buffer)[1]
+        length: int = unpack_message_prefix(self._buffer)[1]
         return max(0, MESSAGE_PREFIX_BYTES + length - len(self._buffer))
 
     @property
@@ -101,7 +101,7 @@ class MessageReader:
         buffer = self._buffer
         if len(buffer) < MESSAGE_PREFIX_BYTES:
             return False
-        length: int = unpack_prefix(buffer)[1]
+        length: int = unpack_message_prefix(buffer)[1]
         return MESSAGE_PREFIX_BYTES + length <= len(buffer) or length > self._max_bytes
 
     def feed(self, data: bytes) -> None:
@@ -116,7 +116,7 @@ class MessageReader:
         buffer = self._buffer
         if len(buffer) < MESSAGE_PREFIX_BYTES:
             return None
-        compressed, length = unpack_prefix(buffer)
+        compressed, length = unpack_message_prefix(buffer)
         if length > self._max_bytes:
             text = f"grpc: received message larger than max ({length} vs. {self._max_bytes})"
             raise RequestRejectedError(Code.RESOURCE_EXHAUSTED, text)

@@ -68,7 +68,7 @@ class OutboundFlow:
         self.mark_dirty = mark_dirty
         self.on_drained = on_drained
         self.chunks: list[bytes | memoryview] = []
-        self.dirty = False
+        self.needs_flush = False
         self.window = DEFAULT_WINDOW_BYTES
         """The connection-level send window, in bytes."""
         self.initial_window = DEFAULT_WINDOW_BYTES
@@ -126,7 +126,7 @@ class OutboundFlow:
         )
 
     @property
-    def can_send_blocked(self) -> bool:
+    def can_send_blocked_streams(self) -> bool:
         """Whether some stream's queued data can be sent after the next flush, because the
         connection's flow-control window is open and the transport is not paused.
         """
@@ -144,14 +144,14 @@ class OutboundFlow:
         """
         self.chunks += chunks
         self.unflushed_bytes += size
-        if not self.dirty:
-            self.dirty = True
+        if not self.needs_flush:
+            self.needs_flush = True
             self.mark_dirty()
 
     def flush(self, transport: asyncio.Transport | None) -> None:
         """Writes the buffered frames to `transport`, or discards them if it is None."""
         chunks, size = self.chunks, self.unflushed_bytes
-        self.chunks, self.dirty, self.unflushed_bytes = [], False, 0
+        self.chunks, self.needs_flush, self.unflushed_bytes = [], False, 0
         if transport is None or not chunks:
             return
         if size > _WRITELINES_MIN_BYTES and size > len(chunks) * _WRITELINES_MIN_MEAN_CHUNK_BYTES:
@@ -208,7 +208,7 @@ class OutboundFlow:
         if not queue.size and stream.final_status is not None:
             self.on_drained(stream)
 
-    def send_blocked(self) -> None:
+    def send_blocked_streams(self) -> None:
         """Sends the queued data of streams that were waiting for the connection's flow-control
         window or for the transport, one frame per stream in round-robin order.
         """
@@ -232,7 +232,7 @@ class OutboundFlow:
             raise Http2ConnectionError(ErrorCode.FLOW_CONTROL_ERROR, "connection window too large")
         self.window = window
         self._total_window_granted += increment
-        self.send_blocked()
+        self.send_blocked_streams()
 
     def update_stream_window(self, stream: Stream, increment: int) -> None:
         """Applies a stream-level WINDOW_UPDATE. Raises Http2StreamError on overflow."""

@@ -267,38 +267,38 @@ class StreamTable:
 
     __slots__ = (
         "_max_open_streams",
-        "_max_reset_ids",
-        "_reset_ids",
-        "abandoned_count",
+        "_max_reset_stream_ids",
+        "_reset_stream_ids",
+        "abandoned_call_count",
         "calls",
         "draining",
+        "full_stream_count",
         "last_stream_id",
-        "max_accepted_id",
-        "stream_object_count",
+        "max_accepted_stream_id",
     )
 
     def __init__(self, limits: ServerLimits) -> None:
         self._max_open_streams = limits.max_open_streams
         # Every stream that could have been open may still have frames in flight.
-        self._max_reset_ids = limits.hard_max_streams
+        self._max_reset_stream_ids = limits.hard_max_streams
         self.last_stream_id = 0
         """The highest stream ID that the client has opened."""
-        self.max_accepted_id = MAX_STREAM_ID
+        self.max_accepted_stream_id = MAX_STREAM_ID
         """The highest stream ID that the server will process. GOAWAY lowers it."""
         self.draining = False
         """Whether a graceful shutdown of the connection has started. New streaming gRPC calls are
         then refused, but unary calls and plain HTTP requests are still served.
         """
         self.calls: dict[int, OpenCall] = {}
-        self.stream_object_count = 0
+        self.full_stream_count = 0
         """Number of calls that are tracked by a full `Stream` object: streaming calls and large
         unary calls. Small unary calls use a lightweight `OpenCall` instead.
         """
-        self.abandoned_count = 0
+        self.abandoned_call_count = 0
         """Number of unary calls whose HTTP/2 stream has closed, but whose service has not responded
         yet.
         """
-        self._reset_ids: OrderedDict[int, None] = OrderedDict()
+        self._reset_stream_ids: OrderedDict[int, None] = OrderedDict()
         """IDs of recently reset streams, for which frames may still be in flight."""
 
     def add(self, stream: Stream) -> Stream:
@@ -306,10 +306,10 @@ class StreamTable:
         same stream ID, if there is one.
         """
         self.calls[stream.id] = stream
-        self.stream_object_count += 1
+        self.full_stream_count += 1
         return stream
 
-    def stream_objects(self) -> list[Stream]:
+    def full_streams(self) -> list[Stream]:
         """Returns the calls that are tracked by a full `Stream` object. Small unary calls, which
         have only a lightweight `OpenCall` record, are omitted.
         """
@@ -318,20 +318,20 @@ class StreamTable:
     @property
     def is_idle(self) -> bool:
         """Whether the connection has no open streams."""
-        return len(self.calls) == self.abandoned_count
+        return len(self.calls) == self.abandoned_call_count
 
     @property
     def lightweight_entry_count(self) -> int:
         """Number of small unary calls and recently reset stream IDs that the table tracks without a
         `Stream` object. A client can create these cheaply, so they count towards the memory limit.
         """
-        return len(self.calls) - self.stream_object_count + len(self._reset_ids)
+        return len(self.calls) - self.full_stream_count + len(self._reset_stream_ids)
 
-    def free_slots(self) -> int:
+    def remaining_stream_capacity(self) -> int:
         """Returns how many more streams the client may open now."""
-        if self.max_accepted_id <= self.last_stream_id:
+        if self.max_accepted_stream_id <= self.last_stream_id:
             return 0
-        return self._max_open_streams - len(self.calls) + self.abandoned_count
+        return self._max_open_streams - len(self.calls) + self.abandoned_call_count
 
     def check_not_idle(self, stream_id: int) -> None:
         """Raises Http2ConnectionError if the client has never opened this stream."""
@@ -340,13 +340,13 @@ class StreamTable:
 
     def record_reset(self, stream_id: int) -> None:
         """Records that a stream was reset, so that its in-flight frames are ignored."""
-        self._reset_ids[stream_id] = None
-        if len(self._reset_ids) > self._max_reset_ids:
-            self._reset_ids.popitem(last=False)
+        self._reset_stream_ids[stream_id] = None
+        if len(self._reset_stream_ids) > self._max_reset_stream_ids:
+            self._reset_stream_ids.popitem(last=False)
 
     def was_reset(self, stream_id: int) -> bool:
         """Returns whether the stream was reset recently, so that its frames must be ignored."""
-        return stream_id in self._reset_ids
+        return stream_id in self._reset_stream_ids
 
     def is_in_flight(self, stream_id: int) -> bool:
         """Returns whether this unary call was dispatched and its service has not responded yet."""

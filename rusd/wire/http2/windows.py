@@ -19,17 +19,17 @@ def increase_window(window: int, increment: int) -> int | None:
 class ReceiveWindow:
     """A receive window: the bytes that the peer may still send, replenished as data is consumed."""
 
-    __slots__ = ("_consumed", "_granted", "_size", "available")
+    __slots__ = ("_consumed_bytes", "_size", "_total_granted_bytes", "available")
 
     def __init__(self, size: int = DEFAULT_WINDOW_BYTES) -> None:
         self._size = size
-        self._consumed = 0
-        self._granted = self.available = size
+        self._consumed_bytes = 0
+        self._total_granted_bytes = self.available = size
 
     @property
     def received(self) -> int:
         """Total bytes that the peer has sent against this window."""
-        return self._granted - self.available
+        return self._total_granted_bytes - self.available
 
     def charge(self, size: int) -> bool:
         """Subtracts `size` received bytes from the flow-control window. Returns False if the peer
@@ -43,17 +43,17 @@ class ReceiveWindow:
 
         The increment is 0 until half of the window has been consumed.
         """
-        self._consumed += size
-        if self._consumed * 2 < self._size:
+        self._consumed_bytes += size
+        if self._consumed_bytes * 2 < self._size:
             return 0
-        increment, self._consumed = self._consumed, 0
+        increment, self._consumed_bytes = self._consumed_bytes, 0
         self.extend(increment)
         return increment
 
     def extend(self, size: int) -> None:
         """Allows the peer to send `size` more bytes."""
         self.available += size
-        self._granted += size
+        self._total_granted_bytes += size
 
 
 class SendQueue:
@@ -104,18 +104,18 @@ class LargeMessageBudget(Generic[T]):
     message that gets a reservation can be received completely.
     """
 
-    __slots__ = ("_free_bytes", "_granted", "_waiting")
+    __slots__ = ("_free_bytes", "_reserved_bytes_by_owner", "_waiting")
 
     def __init__(self, size: int) -> None:
         self._free_bytes = size
-        self._granted: dict[T, int] = {}
+        self._reserved_bytes_by_owner: dict[T, int] = {}
         self._waiting: dict[T, int] = {}
 
     def reserve(self, owner: T, size: int) -> bool:
         """Reserves `size` bytes for `owner` and returns True. If too little is free or others are
         already waiting, adds `owner` to the waiting queue and returns False.
         """
-        if owner in self._granted:
+        if owner in self._reserved_bytes_by_owner:
             return True
         if self._waiting or size > self._free_bytes:
             self._waiting[owner] = size
@@ -128,7 +128,7 @@ class LargeMessageBudget(Generic[T]):
         the owners that now have a reservation.
         """
         self._waiting.pop(owner, None)
-        self._free_bytes += self._granted.pop(owner, 0)
+        self._free_bytes += self._reserved_bytes_by_owner.pop(owner, 0)
         admitted = []
         while self._waiting:
             waiting, size = next(iter(self._waiting.items()))
@@ -141,4 +141,4 @@ class LargeMessageBudget(Generic[T]):
 
     def _grant(self, owner: T, size: int) -> None:
         self._free_bytes -= size
-        self._granted[owner] = size
+        self._reserved_bytes_by_owner[owner] = size

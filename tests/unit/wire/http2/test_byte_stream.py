@@ -115,9 +115,9 @@ def test_corrupt_input_causes_no_internal_error_or_leak(seed: int, flips: int, c
         connection = memory.connection
         connection.connection_lost(None)
         assert connection.calls.streams.is_idle
-        assert not connection._outbound.blocked_streams
-        assert connection._outbound.queued_bytes == 0
-        assert connection._inbound.buffered_bytes == 0
+        assert not connection._outbound_flow.blocked_streams
+        assert connection._outbound_flow.queued_bytes == 0
+        assert connection._inbound_flow.buffered_bytes == 0
         return memory
 
     memory = asyncio.run(feed())

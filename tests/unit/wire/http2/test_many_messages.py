@@ -57,7 +57,7 @@ async def test_message_burst_yields_to_other_connections_without_loss(together: 
 async def test_message_delivery_pauses_while_responses_are_unread() -> None:
     memory = InMemoryConnection(window=0)
     await memory.feed(MAX_WINDOW_UPDATE, memory.headers(1, "Bidi"))
-    (stream,) = memory.calls.streams.stream_objects()
+    (stream,) = memory.calls.streams.full_streams()
     max_backlog = memory.calls.limits.max_stream_backlog_bytes
     long = b"".join([prefixed(bytes(8000))] * 8)
     memory.connection.data_received(data_frames(1, long))
@@ -92,4 +92,4 @@ async def test_saturated_connection_queues_one_response_per_stream() -> None:
     assert memory.calls.backpressure.is_saturated
     await memory.feed(memory.headers(5, "Bidi"), data_frames(5, _BODY[:7000]))
     await run_pending()
-    assert [each.messages_received for each in memory.calls.streams.stream_objects()] == [0, 0, 1]
+    assert [each.messages_received for each in memory.calls.streams.full_streams()] == [0, 0, 1]
