@@ -375,6 +375,9 @@ def _parse_leaf(page: BboltPage) -> LeafPage:
     end = len(body)
     if headers_end > end:
         raise BboltError(page.id, f"{count} items do not fit")
+    # The offset check below detects a corrupt count, unless that count is 0. bbolt zeroes pages.
+    if not count and any(body[headers_end : headers_end + LEAF_ELEMENT.size]):
+        raise BboltError(page.id, "its count of items is 0, but it has an item")
     sizes = list(unpack(f"<{4 * count}I", body[PAGE_HEADER.size : headers_end]))
     flags = tuple(sizes[::4])
     del sizes[::4]

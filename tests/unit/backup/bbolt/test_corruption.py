@@ -72,6 +72,18 @@ def test_bit_flip_is_detected_or_changes_at_most_one_item(
     assert all(outcomes.values()), outcomes
 
 
+def test_leaf_whose_count_became_zero_is_not_an_empty_bucket(
+    valid_file: bytearray, tmp_path: Path
+) -> None:
+    start = valid_file.index(b"one" + BUCKETS[b"large"][b"one"])
+    start -= start % SMALL_PAGE_BYTES
+    number, kind, _, overflow = PAGE_HEADER.unpack_from(valid_file, start)
+    PAGE_HEADER.pack_into(valid_file, start, number, kind, 0, overflow)
+    (tmp_path / "emptied").write_bytes(valid_file)
+    with pytest.raises(BboltError, match="its count of items is 0"):
+        read_bbolt(tmp_path / "emptied")
+
+
 def first_page_of_kind(data: bytearray, kind: int) -> int:
     """Returns the ID of the first page of a kind."""
     for start in range(2 * SMALL_PAGE_BYTES, len(data), SMALL_PAGE_BYTES):
