@@ -92,6 +92,8 @@ _MASKS = (
     # The columns: is leader, is learner, Raft term, and two indexes.
     (re.compile(rb"((true|false)( \xe2\x94\x82|,) +\d+)\3 +\d+\3 +\d+"), rb"\1<indexes>"),
     (re.compile(rb'(?i)(?<=index" : )\d+|(?<=index":)\d+'), b"<index>"),
+    # What remains of a lease of 1,000 s.
+    (re.compile(rb'(?i)(?<="ttl" : )9\d\d\b|(?<="ttl":)9\d\d\b'), b"<time>"),
     (re.compile(rb"\b\d{5,10}\b"), b"<hash>"),
     (re.compile(rb'(?i) *[\d.]+ [kM]?B\b|(?<=size" : )\d+'), b"<size>"),
 )

@@ -272,10 +272,12 @@ def test_maintenance_operations_are_measured(member: Member) -> None:
     with member.channel() as channel:
         for _ in range(10):
             raw_call(channel, "KV/Put", rpc.PutRequest(key=b"k", value=b"v"))
+        # Measured first, because a compaction of a small database starts a defragmentation too.
+        raw_call(channel, "Maintenance/Defragment", rpc.DefragmentRequest())
+        defragmented = scrape_member(member)
         raw_call(channel, "KV/Compact", rpc.CompactionRequest(revision=10, physical=True))
         raw_call(channel, "Maintenance/Hash", rpc.HashRequest())
         raw_call(channel, "Maintenance/HashKV", rpc.HashKVRequest())
-        raw_call(channel, "Maintenance/Defragment", rpc.DefragmentRequest())
         backup = channel.unary_stream("/etcdserverpb.Maintenance/Snapshot")
         assert list(backup(rpc.SnapshotRequest().SerializeToString(), timeout=TIMEOUT_S))
     after = scrape_member(member)
@@ -286,9 +288,10 @@ def test_maintenance_operations_are_measured(member: Member) -> None:
     assert after("etcd_debugging_mvcc_db_compaction_last") > 1.7e9
     assert increase("etcd_mvcc_hash_duration_seconds_count") == 1
     assert increase("etcd_mvcc_hash_rev_duration_seconds_count") == 1
-    assert increase("etcd_disk_backend_defrag_duration_seconds_count") == 1
+    defrag_increase = increase_between(before, defragmented)
+    assert defrag_increase("etcd_disk_backend_defrag_duration_seconds_count") == 1
     assert increase("etcd_disk_backend_snapshot_duration_seconds_count") == 1
-    assert after("etcd_disk_defrag_inflight") == 0
+    assert defragmented("etcd_disk_defrag_inflight") == 0
 
 
 def test_peer_metrics_in_three_member_cluster(tmp_path: Path, etcd_command: Sequence[str]) -> None:
