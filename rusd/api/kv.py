@@ -168,8 +168,8 @@ class KVService:
         header = self._headers.encode(keyspace.revision)
         for connection, stream, head, message in calls:
             size = len(message)
-            # Most reads are point reads. Recognizing them by their bytes (see `_KEY_FIELD_TAG`) saves a
-            # third of their cost.
+            # Most reads are point reads. Recognizing them by their bytes (see `_KEY_FIELD_TAG`)
+            # saves a third of their cost.
             try:
                 if (
                     size > 2

@@ -196,7 +196,8 @@ class _SalvagedDatabase:
         """
         self._unverified_latest: dict[bytes, bytes] = {}
         """Maps each key whose row in the `latest` table may be outdated, because newer data was
-        unreadable, to that row's revision, version and lease (`KEY_META_STRUCT`). These rows are not copied.
+        unreadable, to that row's revision, version and lease (`KEY_META_STRUCT`). These rows are
+        not copied.
         """
         self._state_reader, self._latest_reader, self._events_reader, self._history_reader = (
             readers

@@ -35,7 +35,9 @@ _RECORD_OVERHEAD_BYTES: Final = 200
 _MAX_PROCESSES: Final = 4
 
 _META_SUFFIX: Final = Struct(">QQq")
-"""The part of `rusd.mvcc.encoding.KEY_META_STRUCT` after the revision: create revision, version, lease."""
+"""The part of `rusd.mvcc.encoding.KEY_META_STRUCT` after the revision: create revision, version,
+lease.
+"""
 
 
 SstRow = tuple[bytes, bytes | None]

@@ -144,7 +144,8 @@ def _timeline_lines(catalog: "Catalog", report: "TimelineReport") -> Iterator[st
     if header is not None and header.key_id:
         has_key = catalog.keyring.find(header.key_id) is not None
         security = "encrypted" if has_key else "encrypted, not authenticated without the key"
-    yield f"  base backups: {report.base_backup_count}; {format_size(timeline.listing.size)}; {security}"
+    size = format_size(timeline.listing.size)
+    yield f"  base backups: {report.base_backup_count}; {size}; {security}"
     if report.failure and report.is_candidate:
         yield f"  problem: {report.failure}"
     yield from (f"  gap: {gap}" for gap in report.gaps)
@@ -277,8 +278,8 @@ def _revision_bump(
     """Returns the revision at which a restored cluster starts, and whether earlier revisions are
     marked as compacted.
 
-    `amount` (--bump-revision) is added to the restored `revision`. If it is None and `bump_by_default`
-    is true, the cluster starts well above the highest archived revision.
+    `amount` (--bump-revision) is added to the restored `revision`. If it is None and
+    `bump_by_default` is true, the cluster starts well above the highest archived revision.
     """
     from rusd.backup.restore import RevisionBump
 

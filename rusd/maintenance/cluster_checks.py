@@ -75,7 +75,8 @@ def diagnose(
 
     Args:
         responses: by endpoint, its view of the cluster or the error with which it failed.
-        hashes: by ID of each voter in the `most_complete_view`, its hash at a common revision or an error.
+        hashes: by ID of each voter in the `most_complete_view`, its hash at a common revision or an
+        error.
     """
     findings = [
         Finding(
@@ -323,7 +324,8 @@ def _check_hashes(
                 DoctorCheck.HASHES,
                 Severity.CRITICAL,
                 f"the members have different data at the same revision (hashes: {listed})",
-                f"{_DO_NOT_DELETE_DATA_ADVICE}. Save a snapshot of each member, then compare their keys",
+                f"{_DO_NOT_DELETE_DATA_ADVICE}. Save a snapshot of each member, then compare their "
+                "keys",
                 names.get(member, ""),
             )
 

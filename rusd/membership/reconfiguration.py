@@ -200,8 +200,8 @@ class MembershipChanger:
     async def replace(self, lost: Member) -> list[Member]:
         """Removes a member that has lost its data, and adds a learner with the same peer URLs.
 
-        If it fails between the two steps, `lost` is in `Membership.awaiting_replacement`, and a retry continues
-        from there.
+        If it fails between the two steps, `lost` is in `Membership.awaiting_replacement`, and a
+        retry continues from there.
         """
         membership, urls = self._membership, list(lost.peerURLs)
         origin = membership.learner_origin(lost) if lost.isLearner else LearnerOrigin.REPLACES

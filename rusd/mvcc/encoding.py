@@ -10,13 +10,13 @@ Tables (column families; integers are big-endian):
 ======== ============================== ==========================================================
 table    key                            value
 ======== ============================== ==========================================================
-latest   key                            META (36 bytes), kv unless it is large
+latest   key                            metadata (36 bytes), kv unless it is large
 events   main (8), sub (4)              the event that it replaced: main (8), sub (4); event
 history  escaped key, main (8)          main of the revision that replaced it (8), its own sub (4)
 ======== ============================== ==========================================================
 
-A large KeyValue is stored only in its event, which META points to. Bulk deletes use a format of
-their own: see `tombstone_blocks`.
+A large KeyValue is stored only in its event, which its metadata points to. Bulk deletes use a
+format of their own: see `tombstone_blocks`.
 """
 
 import struct

@@ -30,7 +30,9 @@ class KeyIndex:
         return self._shards[hash(key) % _SHARD_COUNT]
 
     def get(self, key: bytes) -> bytes | None:
-        """Returns a key's packed metadata (`encoding.META`), or None if the key does not exist."""
+        """Returns a key's packed metadata (`encoding.KEY_META_STRUCT`), or None if the key does not
+        exist.
+        """
         return self.shard(key).get(key)
 
     def __contains__(self, key: bytes) -> bool:
@@ -40,8 +42,8 @@ class KeyIndex:
         return chain.from_iterable(self._shards)
 
     def metas(self, keys: list[bytes]) -> list[bytes]:
-        """Returns the packed metadata (`encoding.META`) of each of `keys`. Raises KeyError if one
-        does not exist.
+        """Returns the packed metadata (`encoding.KEY_META_STRUCT`) of each of `keys`. Raises
+        KeyError if one does not exist.
         """
         return [self.shard(key)[key] for key in keys]
 

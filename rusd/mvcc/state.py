@@ -1,7 +1,7 @@
 """The stored state of a keyspace: its backend, in-memory index and value cache.
 
 The backend holds the live keys and all uncompacted history. Memory holds the sorted keys, 36 bytes
-of metadata per key (`encoding.META`), and recently used values.
+of metadata per key (`encoding.KEY_META_STRUCT`), and recently used values.
 """
 
 from bisect import bisect_left, insort

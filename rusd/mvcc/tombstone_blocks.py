@@ -7,7 +7,7 @@ per key instead of 1.3 us. `scan_events` expands blocks into individual events.
 table  key                                   value
 ====== ===================================== =====================================================
 events main (8), sub of its last delete (4)  NO_REVISION, 0, number of keys (4), length of each key
-                                             (4), META of each key before the delete, keys
+                                             (4), metadata of each key before the delete, keys
 state  `packs/`, key of the row above        length of the first key (4), first key, last key
 ====== ===================================== =====================================================
 """

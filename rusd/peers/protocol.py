@@ -490,7 +490,8 @@ def check_compatible(
         text = f"peer protocol {other.protocol} instead of {PEER_PROTOCOL_VERSION}"
         raise HandshakeRejectedError(RejectReason.PROTOCOL, text)
     if other.level < feature_level:
-        text = f"this cluster's members need {release_for_level(feature_level)}, and not rusd {other.version}"
+        required = release_for_level(feature_level)
+        text = f"this cluster's members need {required}, and not rusd {other.version}"
         raise HandshakeRejectedError(RejectReason.PROTOCOL, text)
     cluster = other.cluster
     if purpose != ConnectionType.ASK and cluster != expected_cluster_id:

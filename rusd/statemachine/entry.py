@@ -84,8 +84,8 @@ class EntryRequest:
         self.message = message
         """The serialized request as the client sent it. Only this and `kind` go into the log."""
         self.parsed = parsed
-        """The request object that `rusd.statemachine.apply.REQUEST_PARSERS` produces from the serialized
-        `message`.
+        """The request object that `rusd.statemachine.apply.REQUEST_PARSERS` produces from the
+        serialized `message`.
         """
         self.caller = caller
         """The object that waits for the result, which it receives through `reply(tag, message)` or

@@ -295,8 +295,8 @@ class Lessor:
         now = self._now()
         if found.expires_at <= now and self._deadline(found) <= now:
             raise NoSuchLeaseError
-        # A renewal never makes the expiry earlier: after `restart_all_ttls` it may be more than a TTL
-        # away.
+        # A renewal never makes the expiry earlier: after `restart_all_ttls` it may be more than a
+        # TTL away.
         found.expires_at = max(found.expires_at, now + found.ttl)
         found.inherited_ttl = 0
         self.renewed_count += 1

@@ -120,9 +120,9 @@ def restrict_permissions(data_dir: Path, log: Logger) -> None:
     if mode & _NON_OWNER_PERMISSIONS:
         log.warn(
             "check file permission",
-            error=f'directory "{data_dir}" exist, but the permission is "{stat.filemode(mode)}". The '
-            'recommended permission is "-rwx------" to prevent possible unprivileged access to the '
-            "data",
+            error=f'directory "{data_dir}" exist, but the permission is "{stat.filemode(mode)}". '
+            'The recommended permission is "-rwx------" to prevent possible unprivileged access to '
+            "the data",
         )
     for path in (*data_dir.glob("member"), *data_dir.glob("member/**/*")):
         with suppress(OSError):  # another user's file, or a dangling symbolic link

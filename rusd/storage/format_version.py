@@ -31,9 +31,9 @@ class EtcdDataError(OSError):
 
     def __init__(self, data_dir: Path, reason: str) -> None:
         super().__init__(
-            f"{data_dir} is the data directory of an etcd that has run ({reason}): save a backup of "
-            "the running member with `etcdctl snapshot save`, and restore it into a new directory "
-            "with `etcdutl snapshot restore` (see docs/migrate.md)"
+            f"{data_dir} is the data directory of an etcd that has run ({reason}): save a backup "
+            "of the running member with `etcdctl snapshot save`, and restore it into a new "
+            "directory with `etcdutl snapshot restore` (see docs/migrate.md)"
         )
 
 

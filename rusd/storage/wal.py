@@ -276,8 +276,8 @@ class Wal:
     def record_snapshot(self, index: int, term: int) -> None:
         """Durably records that a snapshot is about to be installed.
 
-        After a crash, the record lets `finish_interrupted_reset` tell an interrupted installation, which leaves
-        the state machine ahead of the WAL, from lost entries.
+        After a crash, the record lets `finish_interrupted_reset` tell an interrupted installation,
+        which leaves the state machine ahead of the WAL, from lost entries.
         """
         self._pending_records += _snapshot_record(_KIND_SNAPSHOT, SnapshotRecord(index, term))
         self.sync()

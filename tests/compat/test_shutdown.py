@@ -105,7 +105,7 @@ def stop_under_load(member: Member) -> dict[str, set[bytes]]:
 
 def test_shutdown_applies_exactly_the_acknowledged_puts(member: Member) -> None:
     """The status of every put says whether it was applied."""
-    with pytest.raises(TimeoutError, match="did not end"):
+    with pytest.raises(TimeoutError, match="did not exit"):
         member.wait_exit(0.01)
     keys_by_code = stop_under_load(member)
     member.start()

@@ -37,11 +37,11 @@ class Terminal:
 def test_demo_kills_and_restarts_leader() -> None:
     terminal = Terminal(str(Path(sys.executable).with_name("rusd")), "demo")
     url = terminal.wait_for_output(r"(http://\S+)/console")[1]
-    terminal.wait_for_output("q: end")
+    terminal.wait_for_output("q: quit")
     os.write(terminal.fd, b"k")
-    killed = terminal.wait_for_output(r"(m\d) was killed; (?!\1)m\d leads")[1]
+    killed = terminal.wait_for_output(r"killed (m\d); failover to (?!\1)m\d")[1]
     os.write(terminal.fd, b"s")
-    terminal.wait_for_output(f"{killed} is back")
+    terminal.wait_for_output(f"{killed} has restarted")
     key_count = 0
     while key_count < 3:  # wait for the sample traffic
         body = json.dumps({"key": "AA==", "range_end": "AA==", "count_only": True}).encode()
@@ -50,5 +50,5 @@ def test_demo_kills_and_restarts_leader() -> None:
     with urllib.request.urlopen(f"{url}/v3/overview/members", b"{}", _TIMEOUT_S) as response:
         assert b"unsafe" not in response.read(), "the console must not open with a warning"
     os.write(terminal.fd, b"q")
-    terminal.wait_for_output("data is removed")
+    terminal.wait_for_output("removed their data")
     assert os.waitpid(terminal.pid, 0)[1] == 0

@@ -58,14 +58,14 @@ MUTATIONS: Final = {
     ),
     "store-recent-upload": SourceMutation(
         "storage/objectstore/s3.py",
-        "age_s > _ABANDONED_AFTER_S and ",
-        "",
+        "age_s > _ABANDONED_UPLOAD_AGE_S",
+        "True",
         (f"{_STORE}::test_only_old_uploads_in_the_same_directory_are_aborted",),
     ),
     "store-foreign-upload": SourceMutation(
         "storage/objectstore/s3.py",
-        " + 1] == directory:",
-        " + 1]:",
+        " + 1] == directory",
+        " + 1]",
         (f"{_STORE}::test_only_old_uploads_in_the_same_directory_are_aborted",),
     ),
     "store-other-completion": SourceMutation(
@@ -82,7 +82,7 @@ MUTATIONS: Final = {
     ),
     "store-live-temporary": SourceMutation(
         "storage/objectstore/directory.py",
-        "path.lstat().st_mtime < now - _STALE_AFTER_S",
+        "path.lstat().st_mtime < now - _STALE_TEMPORARY_FILE_AGE_S",
         "path.lstat().st_mtime < now + 1",
         (f"{_DIRECTORY}::test_only_stale_temporary_files_are_removed",),
     ),
@@ -101,7 +101,7 @@ MUTATIONS: Final = {
     # Bootstrap.
     "wiped-bootstrap": SourceMutation(
         "membership/decision.py",
-        "if local.disk is DataDirState.QUARANTINED:",
+        "if local.data_state is DataDirState.QUARANTINED:",
         "if False:",
         (_DECISION,),
     ),
@@ -167,9 +167,9 @@ MUTATIONS: Final = {
     ),
     "bootstraps-beside-restored": SourceMutation(
         "membership/decision.py",
-        "        reply.comparison is HistoryComparison.COVERS\n        and reply.slot is not "
-        "None\n",
-        "        reply.slot is not None\n",
+        "        reply.comparison is HistoryComparison.COVERS\n        and "
+        "reply.listed_local_member is not None\n",
+        "        reply.listed_local_member is not None\n",
         (_DECISION,),
     ),
     "restored-starts-beside-other-data": SourceMutation(
@@ -247,8 +247,8 @@ MUTATIONS: Final = {
     ),
     "join-rejoins-when-disabled": SourceMutation(
         "membership/decision.py",
-        "    if not config.auto_rejoin:\n        return _take_slot",
-        "    if False:\n        return _take_slot",
+        "    if not config.auto_rejoin:\n        return _join_as_listed_member",
+        "    if False:\n        return _join_as_listed_member",
         (_DECISION,),
     ),
     "wiped-keeps-its-id": SourceMutation(
@@ -292,7 +292,7 @@ MUTATIONS: Final = {
     ),
     "one-peer-removes": SourceMutation(
         "server/member.py",
-        "len(self._rejected_by) >= min(2, len(self.membership.members) - 1)",
+        "len(self._peers_reporting_removal) >= min(2, len(self.membership.members) - 1)",
         "True",
         (f"{_STARTUP_SLOW}::test_member_forced_into_its_own_cluster_does_not_stop_the_others",),
     ),
@@ -335,7 +335,7 @@ MUTATIONS: Final = {
     ),
     "restored-again-resumes": SourceMutation(
         "membership/decision.py",
-        "reply.is_running and not _has_unused_slot(local, reply)",
+        "reply.is_running and not _lists_local_member_as_unstarted(local, reply)",
         "False",
         ("tests/unit/membership/test_decision.py",),
     ),
@@ -352,7 +352,10 @@ MUTATIONS: Final = {
         (_CONFLICTS,),
     ),
     "only-voter-resumes": SourceMutation(
-        "membership/conflicts.py", "        and len(_voters(view.own)) > 1\n", "", (_CONFLICTS,)
+        "membership/conflicts.py",
+        "        and len(_voters(view.own_state)) > 1\n",
+        "",
+        (_CONFLICTS,),
     ),
     "resolves-with-corrupt-copy": SourceMutation(
         "membership/conflicts.py", "    if own.is_corrupt:\n", "    if False:\n", (_CONFLICTS,)
@@ -397,11 +400,11 @@ MUTATIONS: Final = {
         "membership/decision.py", "if not summary.peers:", "if False:", (_DECISION,)
     ),
     "quarantine-without-identity": SourceMutation(
-        "membership/decision.py", "if not summary.is_identified:", "if False:", (_DECISION,)
+        "membership/decision.py", "if not summary.has_comparable_log:", "if False:", (_DECISION,)
     ),
     "quarantine-repeated": SourceMutation(
         "membership/decision.py",
-        "if local.blocking_quarantine is not None:",
+        "if local.previous_quarantine_dir is not None:",
         "if False:",
         (_DECISION,),
     ),
@@ -416,8 +419,8 @@ MUTATIONS: Final = {
     ),
     "quarantine-on-any-response": SourceMutation(
         "membership/decision.py",
-        "reply.rejoin is not None and reply.rejoin.code == pb.GRANTED",
-        "reply.rejoin is not None",
+        "reply.rejoin_response is not None and reply.rejoin_response.code == pb.GRANTED",
+        "reply.rejoin_response is not None",
         (_DECISION,),
     ),
     "quarantine-ignores-log": SourceMutation(
@@ -440,9 +443,8 @@ MUTATIONS: Final = {
     ),
     "repairs-two-at-once": SourceMutation(
         "membership/repair.py",
-        "if any(membership.origin(each) is LearnerOrigin.REPLACES for each in "
-        "membership.learners):",
-        "if False:",
+        "membership.learner_origin(each) is LearnerOrigin.REPLACES",
+        "False",
         ("tests/unit/membership/test_repair.py",),
     ),
     "quarantine-unbounded": SourceMutation(
@@ -453,8 +455,8 @@ MUTATIONS: Final = {
     ),
     "quarantine-deletes": SourceMutation(
         "storage/quarantine.py",
-        '(data / "member").rename(quarantine_dir / "member")',
-        'shutil.rmtree(data / "member")',
+        '(data_dir / "member").rename(quarantine_dir / "member")',
+        'shutil.rmtree(data_dir / "member")',
         (
             f"{_STARTUP_SLOW}"
             "::test_quarantine_keeps_the_corrupt_data_and_is_not_repeated_on_the_same_day",
@@ -462,7 +464,7 @@ MUTATIONS: Final = {
     ),
     "divergence-forgotten": SourceMutation(
         "node/divergence.py",
-        "            write_divergence(data, divergence)\n",
+        "            write_divergence(data_dir, divergence)\n",
         "            pass\n",
         (
             "tests/unit/node/test_divergence.py::test_member_with_an_old_copy_of_its_disk_serves_no_clients",
@@ -509,13 +511,13 @@ MUTATIONS: Final = {
     ),
     "retention-trusts-label": SourceMutation(
         "backup/archive/retention.py",
-        "/ 1000, base.listed.info.modified)",
+        "/ 1000, base.manifest_object.info.modified)",
         "/ 1000, 0)",
         (f"{_RETENTION}::test_base_backup_with_an_old_label_is_not_old_by_the_stores_clock",),
     ),
     "retention-during-gap": SourceMutation(
         "backup/archive/leader.py",
-        "        while not self._is_intact:\n",
+        "        while not self._is_chain_intact:\n",
         "        while False:\n",
         (f"{_RETENTION}::test_retention_waits_while_the_newest_point_is_not_restorable",),
     ),
@@ -593,14 +595,14 @@ MUTATIONS: Final = {
     ),
     "chain-hash-ignored": SourceMutation(
         "backup/archive/envelope.py",
-        "self.first.previous == previous.hash and ",
-        "",
+        "self.first.previous == previous.header_hash",
+        "True",
         (f"{_CATALOG}::test_authentic_segment_of_another_writer_is_not_spliced",),
     ),
     "restore-ignores-gap": SourceMutation(
         "backup/archive/restore.py",
-        "return None if self.gap else end_of",
-        "return end_of",
+        "return None if self.gap_reason else recovery_point_at_end",
+        "return recovery_point_at_end",
         (f"{_CATALOG}::test_gap_needs_a_flag_that_accepts_the_loss",),
     ),
     "restore-later-rows": SourceMutation(
@@ -633,8 +635,8 @@ MUTATIONS: Final = {
     ),
     "finalize-when-disabled": SourceMutation(
         "membership/upgrade_finalizer.py",
-        "if self._ready_since is None or not self._delay_s:",
-        "if self._ready_since is None:",
+        "if self._countdown_started_at is None or not self._delay_s:",
+        "if self._countdown_started_at is None:",
         (
             f"{_FINALIZATION}"
             "::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
@@ -642,8 +644,8 @@ MUTATIONS: Final = {
     ),
     "finalize-before-delay": SourceMutation(
         "membership/upgrade_finalizer.py",
-        "self._ready_since + self._delay_s -",
-        "self._ready_since -",
+        "self._countdown_started_at + self._delay_s -",
+        "self._countdown_started_at -",
         (
             f"{_FINALIZATION}"
             "::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
@@ -651,14 +653,14 @@ MUTATIONS: Final = {
     ),
     "finalize-by-follower": SourceMutation(
         "membership/upgrade_finalizer.py",
-        "if not self._replica.is_ready_leader or ",
-        "if ",
+        "not self._replica.is_ready_leader\n            or self._common",
+        "self._common",
         (f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_is_down",),
     ),
     "finalize-countdown-continues": SourceMutation(
         "membership/upgrade_finalizer.py",
-        " or self._common_level() <= self._level.number:",
-        ":",
+        "or self._common_feature_level() <= self._feature_level.number",
+        "",
         (f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_is_down",),
     ),
     "finalize-with-member-down": SourceMutation(
@@ -818,8 +820,8 @@ MUTATIONS: Final = {
     ),
     "stale-read": SourceMutation(
         "node/linearizable_read.py",
-        "self._unapplied, self._replica.applied_index",
-        "self._unapplied, self._replica.raw.applied",
+        "self._reads_awaiting_apply, self._replica.applied_index",
+        "self._reads_awaiting_apply, self._replica.raw.applied",
         ("tests/unit/node/test_linearizable_read.py",),
     ),
     "applied-twice": SourceMutation(
@@ -910,7 +912,7 @@ MUTATIONS: Final = {
     "client-namespace-open-ended": SourceMutation(
         "client/codec.py",
         "prefix_end(self.namespace)",
-        "NO_END",
+        "OPEN_RANGE_END",
         ("tests/client/test_store.py::test_namespace_confines_every_range",),
     ),
     "client-watch-resumes-now": SourceMutation(
@@ -939,8 +941,8 @@ MUTATIONS: Final = {
     ),
     "client-watch-overtaken-progress": SourceMutation(
         "client/watch_stream.py",
-        "if watcher.follows_progress_request and",
-        "if False and",
+        "watcher.follows_progress_request\n                and",
+        "False\n                and",
         (
             "tests/client/test_watch_protocol.py::test_progress_from_before_a_watch_does_not_skip_its_events",
         ),
@@ -999,7 +1001,7 @@ MUTATIONS: Final = {
     ),
     "client-lock-loss-unreported": SourceMutation(
         "client/lock.py",
-        "if error is not None and kind is None:",
+        "if error is not None and exc_type is None:",
         "if False:",
         ("tests/client/test_recipes.py::test_lost_lock_is_reported_and_its_writes_are_fenced",),
     ),
@@ -1011,8 +1013,8 @@ MUTATIONS: Final = {
     ),
     "client-cache-keeps-deleted": SourceMutation(
         "client/cache.py",
-        "self.items, self.changed_at = items,",
-        "self.items, self.changed_at = self.items | items,",
+        "self.items, self.last_change_revision = items,",
+        "self.items, self.last_change_revision = self.items | items,",
         ("tests/client/test_recipes.py::test_cache_lists_again_after_compaction",),
     ),
 }

@@ -78,7 +78,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
     ),
     "lead-without-giving-leases-time": FunctionMutation(
         LeaseExpirer._restart_leases,
-        "self._lessor.restart_all(",
+        "self._lessor.restart_all_ttls(",
         "abs(",
         "failover-after-lease-checkpoints",
     ),
@@ -114,13 +114,13 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
     ),
     "finalize-an-upgrade-that-can-be-undone": FunctionMutation(
         UpgradeFinalizer._prepare_data_dir,
-        "partial(raise_format, self._data_dir, level)",
+        "partial(upgrade_format, self._data_dir, level)",
         "lambda: None",
         "upgrade-and-rollback",
     ),
     "take-newer-tables-under-an-older-format": FunctionMutation(
         StagingDir._adopt_feature_level,
-        "raise_format(self.directory.parent.parent, level)",
+        "upgrade_format(self.directory.parent.parent, level)",
         "pass",
         "member-replaced-during-upgrade",
     ),

@@ -706,11 +706,13 @@ _MUTATIONS: Final = {
     ),
     "picks-newest-timeline": FunctionMutation(
         Catalog.choose_timeline,
-        "else self.candidates()",
-        "else self.candidates()[-1:]",
+        "else self.candidate_timelines()",
+        "else self.candidate_timelines()[-1:]",
         "histories",
     ),
-    "ignores-gap": FunctionMutation(BackupChain.locate, "None if self.gap else ", "", "objects"),
+    "ignores-gap": FunctionMutation(
+        BackupChain.locate, "None if self.gap_reason else ", "", "objects"
+    ),
     "status-ignores-store": FunctionMutation(
         ChainChecker.check, "failure = str(error)", "pass", "objects"
     ),

@@ -252,8 +252,9 @@ class ArchiveSession:
         warning = partial(Finding, DoctorCheck.BACKUP, Severity.WARNING)
         if self._other_candidate_timelines:
             yield warning(
-                f"the archive has other timelines ({', '.join(self._other_candidate_timelines[:3])}), so a "
-                f"restore of this cluster needs --timeline {self._timeline.name}",
+                "the archive has other timelines "
+                f"({', '.join(self._other_candidate_timelines[:3])}), so a restore of this cluster "
+                f"needs --timeline {self._timeline.name}",
                 "If this cluster has lost data, restore it from one of them. Otherwise give other "
                 "clusters their own --archive-url. Run `rusd archive delete` for an old timeline "
                 "only when you no longer need to restore from it",

@@ -501,7 +501,8 @@ def prepare_recovery(
             continue
         if owner is timeline and not chain.gap_reason:
             raise TargetError(
-                f"the archive ends at {describe_end(chain.last_header)}. Omit --at to restore that point"
+                f"the archive ends at {describe_end(chain.last_header)}. Omit --at to restore that "
+                "point"
             )
         problems.append(
             chain.gap_reason or f"timeline {timeline.name} has no base backup that early"
@@ -555,8 +556,9 @@ def _unrestorable_error(
     if fallbacks:
         return GapError(
             f"the archive has a gap: {reasons}. The last restorable point before it is "
-            f"{describe_end(fallbacks[0].last_header)}, and the timeline {catalog.describe_timeline(timeline)}. "
-            "To restore that point and lose the later changes, pass --accept-data-loss"
+            f"{describe_end(fallbacks[0].last_header)}, and the timeline "
+            f"{catalog.describe_timeline(timeline)}. To restore that point and lose the later "
+            "changes, pass --accept-data-loss"
         )
     if problems:
         return GapError(f"timeline {timeline.name} has no usable base backup: {reasons}")

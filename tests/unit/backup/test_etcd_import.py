@@ -116,7 +116,7 @@ def test_conversion_can_be_undone_and_is_rejected_after_etcd_ran(
     etcdutl_data_dir.rename(ours.data_dir)
     try:
         ours.start().stop()
-        (line,) = (line for line in ours.log.splitlines() if "undo" in line)
+        (line,) = (line for line in ours.log.splitlines() if '"undo":' in line)
         subprocess.run(json.loads(line)["undo"], shell=True, check=True)
         etcd.start()
         assert call_member(etcd, rpc.PutRequest(key=b"k"), rpc.PutResponse).header.revision == 3

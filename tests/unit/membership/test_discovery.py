@@ -24,8 +24,8 @@ FIRST_RECORD, SECOND_RECORD = "0 0 2380 127.0.0.1.", "0 0 2380 127.0.0.2."
 MAIN_WITH_TEST_RESOLVER = """
 import dns.resolver
 from rusd.cli import main
-from tests.unit.dns_server import resolver
-dns.resolver.default_resolver = resolver({port})
+from tests.unit.dns_server import loopback_resolver
+dns.resolver.default_resolver = loopback_resolver({port})
 main()
 """
 

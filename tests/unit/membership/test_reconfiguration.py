@@ -64,7 +64,7 @@ class ChangerHarness:
         self.change_lock = asyncio.Lock()
         self.handlers: dict[int, Callable[[int, bytes], Awaitable[bytes]]] = {}
         self.reconfiguration = MembershipChanger(
-            cast(Proposer, SimpleNamespace(change=self._change)),
+            cast(Proposer, SimpleNamespace(propose_member_change=self._change)),
             cast(Replica, self.replica),
             self.membership,
             cast(PeerTransport, self),
@@ -86,7 +86,7 @@ class ChangerHarness:
     def active_since(self, id_: int) -> float | None:
         return self.connected_since.get(id_)
 
-    def serve(self, method: int, handler: Any, *, public: bool = False) -> None:
+    def register_rpc_handler(self, method: int, handler: Any, *, public: bool = False) -> None:
         self.handlers[method] = handler
         assert public == (method == PeerMethod.MEMBERS)
 
