@@ -199,7 +199,7 @@ class AdmissionInterceptor:
                 self._loop.call_soon(pending.abandon)
                 return
             if not self._pending_streams:
-                self._loop.call_soon(self._release_next_stream)
+                self._loop.call_soon(self._retry_next_pending_stream)
             self._pending_streams.add(pending)
 
         self._catching_up_streams.add(pending)
@@ -226,12 +226,12 @@ class AdmissionInterceptor:
         if self._leader_grace_timer is not None:
             self._leader_grace_timer.cancel()
             self._leader_grace_timer = None
-            self._loop.call_soon(self._release_next_stream)
+            self._loop.call_soon(self._retry_next_pending_stream)
 
-    def _release_next_stream(self) -> None:
+    def _retry_next_pending_stream(self) -> None:
         """Retries the admission of one pending stream per event loop iteration."""
         if self._pending_streams and self._leader_grace_timer is None:
-            self._loop.call_soon(self._release_next_stream)
+            self._loop.call_soon(self._retry_next_pending_stream)
             self._pending_streams.pop().release()
 
     def _admit_calls(self, path: str, calls: list[UnaryCall]) -> list[UnaryCall]:

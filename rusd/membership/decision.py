@@ -78,8 +78,9 @@ class Join:
 
 @dataclass(frozen=True, slots=True)
 class Rejoin:
-    """Startup action: ask the running member `target` to replace this process's old member ID with
-    a new one, because its data is lost or unusable. Then decide again with the response.
+    """Startup action for a process whose data is lost or unusable: ask the running member `target`
+    to replace the process's old member ID with a new one. The response determines the next startup
+    action.
     """
 
     target: ProbeResult

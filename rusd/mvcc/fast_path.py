@@ -84,7 +84,9 @@ class CompareAndPut:
         )
 
     def apply(self, keyspace: Keyspace) -> WriteResult:
-        """Applies the transaction. Raises `LeaseNotFoundError` without changing anything."""
+        """Applies the transaction. If the put's lease does not exist, raises `LeaseNotFoundError`
+        and writes nothing.
+        """
         content = keyspace.state
         counters = keyspace.counters
         counters.txns += 1
@@ -136,8 +138,8 @@ class MultiPut:
         return [(True, key, b"", lease) for key, _, lease in self.puts]
 
     def apply(self, keyspace: Keyspace) -> WriteResult:
-        """Applies all puts as one revision. Raises `LeaseNotFoundError` without changing
-        anything.
+        """Applies all puts as one revision. If a lease does not exist, raises `LeaseNotFoundError`
+        and writes nothing.
         """
         requests, leases = self.puts, keyspace.leases
         counters = keyspace.counters

@@ -257,7 +257,9 @@ def _prefetch_range(
 def _read_modified_range(
     keyspace: Keyspace, request: RangeRequest, prefetched: dict[bytes, bytes]
 ) -> bytes:
-    """Reads a range that the transaction has modified. `prefetched` holds its unmodified keys."""
+    """Reads a range that overlaps earlier writes of the same transaction. `prefetched` holds the
+    range's unmodified key-values, which were read in advance.
+    """
     return run_to_completion(read_range(keyspace, request, prefetched))
 
 

@@ -31,7 +31,7 @@ _BLOCK_MARKER: Final = NO_REVISION + b"\0"
 Its last byte is zero, and no serialized event starts with a zero byte.
 """
 _U32: Final = Struct(">I")
-_HANDLE_PREFIX: Final = b"packs/"
+_BLOCK_HANDLE_ROW_PREFIX: Final = b"packs/"
 
 
 class BlockHandle(NamedTuple):
@@ -70,7 +70,7 @@ def add_block(
     value = (_BLOCK_MARKER, _U32.pack(len(keys)), lengths, metas, *keys)
     batch.put(handle.row, b"".join(value), backend.events_family)
     batch.put(
-        _HANDLE_PREFIX + handle.row,
+        _BLOCK_HANDLE_ROW_PREFIX + handle.row,
         _U32.pack(len(handle.first_key)) + handle.first_key + handle.last_key,
     )
     return handle
@@ -81,7 +81,7 @@ def delete_handle(batch: WriteBatch, handle: BlockHandle) -> None:
 
     Reads at revisions before the block need that row, so call this only once there can be none.
     """
-    batch.delete(_HANDLE_PREFIX + handle.row)
+    batch.delete(_BLOCK_HANDLE_ROW_PREFIX + handle.row)
 
 
 def read_handles(state: Rdict) -> list[BlockHandle]:
@@ -89,9 +89,11 @@ def read_handles(state: Rdict) -> list[BlockHandle]:
     order.
     """
     handles = []
-    for name, value in scan_prefix(state, _HANDLE_PREFIX):
+    for name, value in scan_prefix(state, _BLOCK_HANDLE_ROW_PREFIX):
         end = 4 + _U32.unpack_from(value)[0]
-        handles.append(BlockHandle(name[len(_HANDLE_PREFIX) :], value[4:end], value[end:]))
+        handles.append(
+            BlockHandle(name[len(_BLOCK_HANDLE_ROW_PREFIX) :], value[4:end], value[end:])
+        )
     return handles
 
 

@@ -172,7 +172,7 @@ class TransportContext:
         """Returns the position of this member's last committed Raft log entry, which the handshake
         sends so that diverged logs are detected.
         """
-        return Position() if self.history is None else self.history.position()
+        return Position() if self.history is None else self.history.commit_position()
 
 
 class PeerConnection(asyncio.Protocol):

@@ -224,12 +224,12 @@ class CommittedHistory(Protocol):
     logs. `RawNode` implements it.
     """
 
-    def position(self) -> Position:
+    def commit_position(self) -> Position:
         """Returns the position of the last committed Raft log entry: its index, and IDs that
         identify the log up to it.
         """
 
-    def compare(self, other: Position) -> Relation:
+    def compare_position(self, other: Position) -> Relation:
         """Returns whether this member's committed Raft log contains another member's last committed
         position `other`, has diverged from it, or is too short to tell.
         """
@@ -506,7 +506,7 @@ def check_history(history: CommittedHistory | None, other: Position) -> None:
     Only the member with the longer log can detect a divergence, so both sides of a connection call
     this.
     """
-    if history is not None and history.compare(other) is Relation.CONFLICTS:
+    if history is not None and history.compare_position(other) is Relation.CONFLICTS:
         text = "the members have conflicting histories: run `rusd conflict show`"
         raise HandshakeRejectedError(RejectReason.HISTORY_CONFLICT, text)
 

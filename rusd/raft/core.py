@@ -742,9 +742,9 @@ class RaftCore:
         return HardState(self.term, self.vote, self.log.commit)
 
     @property
-    def has_committed(self) -> bool:
+    def has_entries_to_apply(self) -> bool:
         """Whether committed entries are ready to be applied."""
-        return self._deferred_snapshot is None and self.log.has_committed
+        return self._deferred_snapshot is None and self.log.has_entries_to_apply
 
     def take_committed(self) -> tuple[Entry, ...]:
         """Returns the next committed entries to apply, or none while a received snapshot waits to

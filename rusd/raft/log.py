@@ -333,7 +333,7 @@ class RaftLog:
         return True
 
     @property
-    def has_committed(self) -> bool:
+    def has_entries_to_apply(self) -> bool:
         """Whether `take_committed` would return any entries."""
         applying = self.applying
         return applying < self.commit and applying < self._last_to_apply()

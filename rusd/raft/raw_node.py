@@ -130,7 +130,7 @@ class RawNode:
             or core.reads
             or log.persisting < log.last_index
             or log.snapshot is not None
-            or core.has_committed
+            or core.has_entries_to_apply
             or self._must_write_hard_state()
         )
 

@@ -29,7 +29,7 @@ from rusd.server.metrics.disk import corruption_families, disk_families, free_sp
 from rusd.server.metrics.family import MetricFamily
 from rusd.server.metrics.grpc import GrpcMetrics, health_check_families
 from rusd.server.metrics.handler import MetricsHandler
-from rusd.server.metrics.history import MetricsHistory, MetricsHistoryProxy, request_families
+from rusd.server.metrics.history import MetricsHistory, MetricsHistoryProxy, request_metric_families
 from rusd.server.metrics.keyspace import keyspace_families
 from rusd.server.metrics.listeners import listener_families
 from rusd.server.metrics.member import member_families, membership_families
@@ -115,7 +115,7 @@ class Listeners:
             GrpcMetrics(server, paths, server.dispatcher.latency).families()
         )
         if has_console:
-            requests = request_families(
+            requests = request_metric_families(
                 member.entry_applier.write_latency,
                 member.reads.read_latency,
                 server.dispatcher.stats.failed,

@@ -83,7 +83,7 @@ from rusd.node.response_header import ResponseHeaderCache
 from rusd.node.snapshot.receiver import SnapshotReceiver
 from rusd.node.snapshot.sender import SnapshotSender
 from rusd.peers.limits import PeerLimits
-from rusd.peers.protocol import ConnectionType
+from rusd.peers.protocol import CommittedHistory, ConnectionType
 from rusd.peers.transport import PeerTransport
 from rusd.raft.history import EPOCH_ID_BYTES
 from rusd.raft.message import RaftConfig as RaftConfig
@@ -685,8 +685,8 @@ class Member:
         self._disk_full_handler.stop()
 
     async def drain(self, timeout_s: float) -> None:
-        """Checkpoints the remaining lease TTLs, waits up to `timeout_s` for pending proposals, and
-        stops the archiver.
+        """Stops lease expiry, waits up to `timeout_s` for pending proposals, and stops the
+        archiver. If this member is still the leader, it first checkpoints the remaining lease TTLs.
         """
         self.lease_expirer.stop()
         await self.proposer.stop(timeout_s)
@@ -731,6 +731,7 @@ class Member:
     def _create_peer_transport(self, replica: Replica) -> tuple[PeerTransport, SnapshotSender]:
         """Creates the peer transport and the snapshot sender for a replica."""
         config, membership = self._config, self.membership
+        history: CommittedHistory = replica.raw  # the factory's arguments are not type-checked
         peers = self._environment.create_peer_transport(
             membership.cluster_id,
             membership.local_id,
@@ -743,7 +744,7 @@ class Member:
             peer_urls=[url.text for url in config.initial_advertise_peer_urls],
             source=config.peer_source_address,
             level=self._environment.max_feature_level,
-            history=replica.raw,
+            history=history,
             limits=PeerLimits(
                 read_timeout=config.raft_read_timeout, write_timeout=config.raft_write_timeout
             ).for_memory(syscalls.memory_limit_bytes()),

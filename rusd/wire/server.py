@@ -80,7 +80,7 @@ class Server:
         """
         self._loop = asyncio.get_running_loop()
         self._listeners: list[Listener] = []
-        self._sniffers: set[_ProtocolSniffer] = set()
+        self._protocol_sniffers: set[_ProtocolSniffer] = set()
         self._connections: set[_AnyConnection] = set()
         max_bytes = limits.max_total_buffered_bytes or syscalls.memory_limit_bytes() // 4
         self._memory_limiter = MemoryLimiter(max_bytes, lambda: self._connections, log)
@@ -156,7 +156,7 @@ class Server:
         """
         for listener in self._listeners:
             listener.close()
-        for sniffer in list(self._sniffers):
+        for sniffer in list(self._protocol_sniffers):
             sniffer.abort()
         for connection in list(self._connections):
             connection.drain()
@@ -176,7 +176,7 @@ class Server:
         """Stops listening and closes every connection, dropping open calls."""
         for listener in self._listeners:
             listener.close()
-        for sniffer in list(self._sniffers):
+        for sniffer in list(self._protocol_sniffers):
             sniffer.abort()
         for connection in list(self._connections):
             connection.close()
@@ -194,11 +194,11 @@ class Server:
 
     def add_sniffer(self, sniffer: "_ProtocolSniffer") -> None:
         """Tracks a new connection whose protocol has not been detected yet."""
-        self._sniffers.add(sniffer)
+        self._protocol_sniffers.add(sniffer)
 
     def remove_sniffer(self, sniffer: "_ProtocolSniffer") -> None:
         """Stops tracking a connection whose protocol was detected, or that has closed."""
-        self._sniffers.discard(sniffer)
+        self._protocol_sniffers.discard(sniffer)
 
     def add_connection(self, connection: _AnyConnection) -> None:
         """Registers a connection whose protocol has been detected."""
@@ -247,7 +247,7 @@ class Server:
             )
             return
         self._memory_limiter.enforce()
-        for sniffer in list(self._sniffers):
+        for sniffer in list(self._protocol_sniffers):
             sniffer.check_timeouts(now)
         for connection in list(self._connections):
             connection.check_timeouts(now)

@@ -323,7 +323,7 @@ MUTATIONS: Final = {
     ),
     "handshake-ignores-history": SourceMutation(
         "peers/protocol.py",
-        "if history is not None and history.compare(other) is Relation.CONFLICTS:",
+        "if history is not None and history.compare_position(other) is Relation.CONFLICTS:",
         "if False:",
         ("tests/sim/test_safety.py",),
     ),

@@ -101,8 +101,8 @@ class SimulatedNetwork:
         if one.cluster_id != other.cluster_id or one.history is None or other.history is None:
             return False
         try:
-            check_history(one.history, other.history.position())
-            check_history(other.history, one.history.position())
+            check_history(one.history, other.history.commit_position())
+            check_history(other.history, one.history.commit_position())
         except HandshakeRejectedError:
             return False
         self.connected_pairs.add(pair)

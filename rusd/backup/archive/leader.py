@@ -60,8 +60,9 @@ the reported recovery point.
 """
 _RETENTION_INTERVAL_S: Final = 300.0
 _MIN_STABLE_CLOCK_S: Final = 600.0
-"""How long the wall clock must have run without a forward jump before retention deletes anything. A
-clock that jumps ahead would make recent backups look expired.
+"""How long the wall clock must have run without a forward jump before retention expires backups,
+unless the retention period is shorter. A clock that jumps ahead would make recent backups look
+expired.
 """
 _RETRY_INTERVAL_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.05

@@ -65,8 +65,8 @@ change made at least this long before T.
 READ_ERRORS: Final = (ArchiveError, BboltError, OSError, SchemaError, StoreError)
 """The errors that reading an archive can raise."""
 _MAX_IN_MEMORY_FILTER_BYTES: Final = 2 << 30
-"""The largest backup for which a restore without history drops old revisions in memory, before
-writing. Larger backups are written with all their revisions.
+"""Size limit for dropping old revisions in memory, when a restore keeps only the current keys. A
+larger backup is written with all its revisions.
 """
 _RECORDS_PER_BATCH: Final = 2000
 
@@ -475,9 +475,9 @@ def prepare_recovery(
     """Downloads and verifies the base backup and the segments that are needed to restore `timeline`
     to `target`.
 
-    It falls back to older base backups, including those of superseded parent timelines. With
-    `accepts_data_loss`, it stops at the last point before missing changes. Raises GapError,
-    TargetError and the other `READ_ERRORS`.
+    If the newest suitable base backup is unusable, it tries older ones, including those of
+    superseded parent timelines. If segments are missing and `accepts_data_loss` is set, it stops
+    before the gap. Raises GapError, TargetError and the other `READ_ERRORS`.
     """
     problems: list[str] = []
     fallbacks: list[BackupChain] = []

@@ -47,7 +47,7 @@ _MAX_CAPTURED_BYTES: Final = 512 << 20
 """The maximum uncompressed size of the events that are buffered in memory for the next segment.
 Beyond it, the buffer is dropped and the events are read from the database instead.
 """
-_ENTRY_POLL_S: Final = 0.01
+_APPLY_DONE_POLL_INTERVAL_S: Final = 0.01
 _DIGEST_PAUSE_S: Final = 0.002
 
 
@@ -217,7 +217,7 @@ class SegmentWriter:
     async def _wait_for_entry_boundary(self) -> None:
         keyspace = self._keyspace
         while keyspace.consistent_index.requests or not keyspace.state.pending.batch.is_empty():
-            await asyncio.sleep(_ENTRY_POLL_S)  # a long request is being applied
+            await asyncio.sleep(_APPLY_DONE_POLL_INTERVAL_S)  # a long request is being applied
 
     async def _cut(self, is_forced: bool, with_digest: bool) -> SegmentCut:
         # 1. Capture everything without yielding, so that it belongs to one log position.

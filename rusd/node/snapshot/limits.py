@@ -15,13 +15,13 @@ class SnapshotLimits(NamedTuple):
 
     bytes_per_s: int = 1 << 30
     """The total bandwidth for outgoing snapshots while the client request rate is at most
-    `busy_requests_per_s`.
+    `busy_threshold_requests_per_s`.
     """
     busy_bytes_per_s: int = 64 << 20
     """The total bandwidth for outgoing snapshots while the client request rate exceeds
-    `busy_requests_per_s`.
+    `busy_threshold_requests_per_s`.
     """
-    busy_requests_per_s: float = 500.0
+    busy_threshold_requests_per_s: float = 500.0
     """The client request rate above which snapshots are throttled to `busy_bytes_per_s`."""
     max_concurrent_sends: int = 2
     max_attempts: int = 4
@@ -61,7 +61,7 @@ class SnapshotRateLimiter:
                 # After a pause the count says nothing about the current load, so assume it is high.
                 self._is_busy = (
                     elapsed > 2 * _LOAD_SAMPLE_INTERVAL_S
-                    or request_rate > self._limits.busy_requests_per_s
+                    or request_rate > self._limits.busy_threshold_requests_per_s
                 )
                 self._sampled_at, self._sampled_count = now, count
             rate = self._limits.busy_bytes_per_s if self._is_busy else self._limits.bytes_per_s

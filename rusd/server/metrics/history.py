@@ -59,7 +59,7 @@ _SERVER_ERROR_CODES: Final = frozenset(
 """The gRPC status codes that indicate a problem of the cluster rather than of the request."""
 
 
-def request_families(
+def request_metric_families(
     write_latency: Histogram, read_latency: Histogram, failed: Mapping[tuple[bytes, int], int]
 ) -> list[MetricFamily]:
     """Returns the latency and error metrics that only the console shows; /metrics omits them.

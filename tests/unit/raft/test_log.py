@@ -215,10 +215,10 @@ def test_only_persisted_entries_are_applied() -> None:
     log.append(entries(2, 1, 1))
     log.take_unwritten(1)
     log.commit_to(3)
-    assert not log.has_committed
+    assert not log.has_entries_to_apply
     log.mark_durable(1)
     assert [entry.index for entry in log.take_committed(100)] == [2, 3]
-    assert not log.has_committed
+    assert not log.has_entries_to_apply
     assert log.take_committed(100) == ()
 
 
@@ -240,7 +240,7 @@ def test_conf_change_waits_for_durable_commit_index() -> None:
     log.mark_durable(1)
     log.commit_to(4)
     assert [entry.index for entry in log.take_committed(100)] == [2]
-    assert not log.has_committed
+    assert not log.has_entries_to_apply
     log.durable_commit = 4
     assert [entry.index for entry in log.take_committed(100)] == [3, 4]
 
@@ -280,7 +280,7 @@ def test_snapshot_replaces_log() -> None:
     log.merge(entries(21, 3))
     log.commit_to(21)
     log.take_unwritten(2)
-    assert not log.has_committed
+    assert not log.has_entries_to_apply
     log.mark_durable(2)
     assert not log.is_installing
     assert [entry.index for entry in log.take_committed(100)] == [21]

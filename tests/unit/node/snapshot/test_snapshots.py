@@ -259,7 +259,9 @@ async def test_checkpoint_in_middle_of_entry_is_retried(
 def test_rate_limiter_throttles_while_member_is_busy() -> None:
     now, served = 0.0, 0
     limiter = SnapshotRateLimiter(
-        SnapshotLimits(bytes_per_s=1 << 30, busy_bytes_per_s=400_000, busy_requests_per_s=500),
+        SnapshotLimits(
+            bytes_per_s=1 << 30, busy_bytes_per_s=400_000, busy_threshold_requests_per_s=500
+        ),
         lambda: served,
         lambda: now,
     )

@@ -9,7 +9,7 @@ from rusd.pb.rpc_pb2 import PutRequest
 from rusd.runtime.histogram import Histogram
 from rusd.server.metrics import history
 from rusd.server.metrics.family import MetricType, counter, gauge, histogram
-from rusd.server.metrics.history import MetricsHistory, quantile_bound, request_families
+from rusd.server.metrics.history import MetricsHistory, quantile_bound, request_metric_families
 from rusd.wire.grpc import Code
 from rusd.wire.http import HttpRequest
 from tests.unit.api.http.test_gateway import RecordingExchange
@@ -70,7 +70,7 @@ async def test_history_samples_report_rates_and_means_per_interval(
 
 def test_error_counts_separate_server_from_client_errors() -> None:
     failed: dict[tuple[bytes, int], int] = {}
-    families = request_families(Histogram(()), Histogram(()), failed)
+    families = request_metric_families(Histogram(()), Histogram(()), failed)
     failed[b"/etcdserverpb.KV/Put", Code.UNAVAILABLE] = 1
     failed[b"/etcdserverpb.KV/Range", Code.DEADLINE_EXCEEDED] = 2
     failed[b"/etcdserverpb.KV/Range", Code.OUT_OF_RANGE] = 4
