@@ -28,7 +28,7 @@ from tests.unit.api.interceptor_harness import (
     UNLISTED_METHOD,
     InterceptorHarness,
 )
-from tests.unit.running import ManualClock, ResponseRecorder, RunningMember, running, until
+from tests.unit.running import ManualClock, ResponseRecorder, RunningMember, running
 from tests.unit.users import READ, AuthUsers
 
 TOKEN_TTL_S = 300.0
@@ -189,12 +189,10 @@ async def test_waiting_for_a_token_is_bounded(
     async with authenticating_member(tmp_path) as harness:
         ahead = harness.member.replica.applied_index + 1000
         token = {b"token": f"letters.{ahead}".encode()}
-        calls = [harness.start(PUT, b"", token) for _ in range(5)]
-        far = harness.start(PUT, b"", {b"token": b"letters.99999999"})
-        await until(lambda: far.responses, "an implausible index is rejected immediately")
-        assert [bool(each.responses) for each in calls] == [False, False, True, True, True]
-        for each in (*calls, far):
-            assert await each.wait_response(0) == errors.INVALID_AUTH_TOKEN
+        calls = harness.start(PUT, b"", *[token] * 5, {b"token": b"letters.99999999"})
+        for tag in range(6):
+            assert await calls.wait_response(tag) == errors.INVALID_AUTH_TOKEN
+        assert list(calls.responses) == [2, 3, 4, 5, 0, 1], "only the first two have waited"
 
 
 def test_every_method_has_an_access_level() -> None:

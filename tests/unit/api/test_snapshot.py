@@ -107,6 +107,7 @@ async def test_snapshot_for_too_slow_client_is_aborted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(snapshot, "_IDLE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(snapshot, "_IDLE_POLL_INTERVAL_S", 60.0)
     monkeypatch.setattr(snapshot, "_MIN_RATE_BYTES_PER_S", 1 << 40)
     async with snapshot_service(tmp_path) as backup:
         slow = RecordedStream()

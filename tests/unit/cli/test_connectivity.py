@@ -8,6 +8,7 @@ from pathlib import Path
 import grpc
 import pytest
 
+from rusd.cli.ctl import connectivity
 from rusd.cli.ctl.connectivity import probe_endpoint
 from rusd.cli.ctl.global_flags import GlobalFlags
 from tests.certificates import Certificates
@@ -15,6 +16,13 @@ from tests.members import free_ports
 from tests.unit.backup.fake_server import snapshot_server
 
 StartServer = Callable[..., str]
+LONG_TIMEOUT_FLAGS = GlobalFlags.with_defaults(dial_timeout=30)
+
+
+@pytest.fixture(autouse=True)
+def _uncapped_probe_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lets a probe wait for its whole dial timeout, so that a stalled server is not silent."""
+    monkeypatch.setattr(connectivity, "_MAX_PROBE_TIMEOUT_S", 30.0)
 
 
 @pytest.fixture
@@ -25,7 +33,7 @@ def start_server() -> Iterator[StartServer]:
 
 
 def test_probe_diagnoses_plaintext_endpoints(start_server: StartServer) -> None:
-    settings = GlobalFlags.with_defaults(dial_timeout=30)
+    settings = LONG_TIMEOUT_FLAGS
     plain = start_server()
     assert probe_endpoint(plain, False, settings) == ""
     assert f"http://{plain}" in probe_endpoint(plain, True, settings)
@@ -51,7 +59,7 @@ def test_probe_diagnoses_tls_endpoints(start_server: StartServer, tmp_path: Path
     secure = start_server(grpc.ssl_server_credentials([pair], authority, True))
 
     def probe(**settings: str) -> str:
-        return probe_endpoint(secure, True, GlobalFlags.with_defaults(**settings))
+        return probe_endpoint(secure, True, GlobalFlags.with_defaults(dial_timeout=30, **settings))
 
     assert "certificate was rejected: " in probe()
     assert "--cert" in probe(cacert=certificates["ca.crt"])
@@ -63,4 +71,4 @@ def test_probe_diagnoses_tls_endpoints(start_server: StartServer, tmp_path: Path
         )
         == ""
     )
-    assert f"https://{secure}" in probe_endpoint(secure, False, GlobalFlags.with_defaults())
+    assert f"https://{secure}" in probe_endpoint(secure, False, LONG_TIMEOUT_FLAGS)

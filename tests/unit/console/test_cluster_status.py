@@ -1,10 +1,19 @@
 """The Overview service reports the status of all members."""
 
+import pytest
+
 import rusd
+from rusd.console import cluster_status
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 from rusd.wire.service import UnaryMethod
-from tests.unit.running import ResponseRecorder, unary_call
+from tests.unit.running import WAIT_TIMEOUT_S, ResponseRecorder, unary_call
 from tests.unit.trio import Trio
+
+
+@pytest.fixture(autouse=True)
+def _long_peer_timeout(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keeps a stalled machine from making a member look unreachable."""
+    monkeypatch.setattr(cluster_status, "_PEER_TIMEOUT_S", WAIT_TIMEOUT_S)
 
 
 async def fetch_members(trio: Trio, member_id: int) -> MembersResponse:

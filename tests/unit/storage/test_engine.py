@@ -21,6 +21,7 @@ from rusd.storage.engine import (
     open_state_table,
     prune_checkpoint,
 )
+from tests.files import copy_consistently
 from tests.members import wait_for
 
 BATCH_ROWS, VALUE = 100, b"v" * 20_000
@@ -56,7 +57,7 @@ def stored_batches(tables: Backend) -> tuple[int, list[int]]:
 
 def tables_after_crash(engine: Engine, target: Path) -> Backend:
     """Returns the tables that a crash would leave now."""
-    shutil.copytree(engine.path.parent, target)
+    copy_consistently(engine.path.parent, target)
     return Engine(target).tables
 
 
@@ -134,7 +135,7 @@ def test_checkpoint_is_consistent_during_writes_and_compactions(
                     prune_checkpoint(copy, state)
             with open_read_only(copy) as tables:
                 last, others = stored_batches(tables)
-            assert least <= last < filled
+            assert least <= last <= filled, "a batch is counted only after it is written"
             assert others == [last + 1] * 3
             shutil.rmtree(copy)
     finally:
