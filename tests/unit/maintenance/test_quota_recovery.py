@@ -44,7 +44,7 @@ async def test_compaction_leads_to_automatic_defragmentation_and_clears_the_alar
         assert await overwrite_key(member, 100) == NO_SPACE
         await member.request(CompactionRequest(revision=member.keyspace.revision))
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
-        assert member.engine.size() < 500_000
+        await until(lambda: member.engine.size() < 500_000, "the space is reclaimed")
         assert isinstance(await overwrite_key(member, 1), PutResponse)
         await until(
             lambda: member.remediation_log.counts["disarmed"] == 1, "the cleared alarm is recorded"

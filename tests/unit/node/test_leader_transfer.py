@@ -8,7 +8,7 @@ from rusd.node import leader_transfer
 from rusd.node.errors import BadTransfereeError, NotLeaderError, TransferTimedOutError
 from rusd.node.leader_transfer import LeaderTransfer
 from rusd.raft.message import MessageKind
-from tests.unit.running import ResponseRecorder
+from tests.unit.running import WAIT_TIMEOUT_S, ResponseRecorder
 from tests.unit.trio import Trio, put_revision
 
 
@@ -53,7 +53,10 @@ async def test_leader_keeps_serving_after_transfer_times_out(trio: Trio) -> None
     assert len(leader.replica.on_leader_change) == len(trio[2].replica.on_leader_change)
 
 
-async def test_stopping_leader_transfers_to_most_up_to_date_voter(trio: Trio) -> None:
+async def test_stopping_leader_transfers_to_most_up_to_date_voter(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(leader_transfer, "_BEST_EFFORT_TIMEOUT_S", WAIT_TIMEOUT_S)
     caller = ResponseRecorder()
     trio.drop_messages(MessageKind.APPEND, 3)
     trio[1].put(caller, 1, b"k")

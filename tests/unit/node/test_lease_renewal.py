@@ -112,7 +112,8 @@ async def test_abandoned_lease_expires_despite_frequent_failovers(tmp_path: Path
             await until(lambda: lease.remaining_ttl == remaining, "the checkpoint")  # noqa: B023
         await trio.wait_until_synced()
         leader = await trio.elect(1)
-        leader.clock.now += ELECTION_TIMEOUT_S + 2
+        # Short of the full TTL, but too far past the expiry for a late tick to defer it.
+        leader.clock.now += ELECTION_TIMEOUT_S + 4.5
         await until(lambda: 6 not in leader.lessor, "the lease expires")
 
 

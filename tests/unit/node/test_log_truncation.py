@@ -79,6 +79,11 @@ class TruncatedMember:
         for tag in range(count):
             self.member.put(caller, tag, value=b"v" * size)
             put_revision(await caller.wait_response(tag))
+            # The followers may commit without this WAL, but only durable entries are discarded.
+            if self.member.replica.is_writing:
+                durable = asyncio.Event()
+                self.member.replica.submit_wal_job(lambda _: None, durable.set)
+                await asyncio.wait_for(durable.wait(), WAIT_TIMEOUT_S)
 
 
 async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(

@@ -149,19 +149,17 @@ async def test_rare_slow_fsync_does_not_disable_inline_writes(
         monkeypatch.setattr(log.writer, "_now", lambda: now)
         monkeypatch.setattr(log.wal, "_write_frame", slowly)
         log.writer._inline_disabled_until = 0.0  # however long the first entry took
-        on_loop: list[int] = []
         for index in range(2, 22):
-            on_loop.append(index)
-            log.writer.submit(log._write(index), lambda: on_loop.append(0), is_inline=True)
-            if on_loop.pop() != 0:
+            log.append(is_inline=True)
+            if log.done[-1] != index:
                 break
             now += 0.001
         # Each 3 ms fsync costs 150 ms of the 1 s credit, so seven of them use it up.
-        assert (index, log.wal.last_index) == (9, 8)
-        await until(lambda: log.wal.last_index == 9, "the one on the thread")
+        assert (index, log.done[-1]) == (9, 8)
+        await until(lambda: log.done[-1] == 9, "the one on the thread")
         now += 2
-        log.writer.submit(log._write(10), lambda: None, is_inline=True)
-        assert log.wal.last_index == 10, "on the loop again"
+        log.append(is_inline=True)
+        assert (log.done[-1], log.wal.last_index) == (10, 10), "on the loop again"
 
 
 async def test_jobs_wait_for_disk_space_and_complete_in_order(
