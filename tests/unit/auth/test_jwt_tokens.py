@@ -34,13 +34,14 @@ KEY_TYPES = {
 
 
 class OffsetClock:
-    """The wall clock plus an offset. It starts at the real time, which PyJWT also checks."""
+    """A stopped clock plus an offset. It starts at the real time, which PyJWT also checks."""
 
     def __init__(self) -> None:
         self.offset_s = 0.0
+        self._created_at = datetime.now(UTC).timestamp()
 
     def __call__(self) -> float:
-        return datetime.now(UTC).timestamp() + self.offset_s
+        return self._created_at + self.offset_s
 
 
 def hs256(directory: Path, clock: OffsetClock | None = None, **options: str) -> JwtTokens:

@@ -90,6 +90,13 @@ def suspended_worker(hasher: PasswordHasher) -> Iterator[None]:
             os.kill(pid, signal.SIGCONT)
 
 
+async def run_one_job_at_a_time(hasher: PasswordHasher) -> None:
+    """Makes jobs finish in the order of their dispatch, even if a worker thread stalls."""
+    while hasher._idle_threads < THREAD_COUNT:
+        await asyncio.sleep(0.001)
+    hasher._idle_threads = 1
+
+
 def start_logins(
     hasher: PasswordHasher, number: int, hashed: bytes | None = None, source: LoginSource = ANN
 ) -> list[Future[bool]]:
@@ -116,6 +123,7 @@ async def test_full_hasher_queue_rejects_immediately() -> None:
 async def test_password_guessing_does_not_block_other_clients() -> None:
     async with started_hasher(cost=7, queued=10) as hasher:
         hashed = await hasher.hash("x")
+        await run_one_job_at_a_time(hasher)
         with suspended_worker(hasher):
             guesses = start_logins(hasher, 10 * THREAD_COUNT, source=GUESSER)
             await asyncio.sleep(0)
@@ -145,7 +153,8 @@ async def test_cancelled_logins_are_not_hashed() -> None:
 
 
 async def test_setting_a_password_has_priority_over_logins() -> None:
-    async with started_hasher(cost=8) as hasher:
+    async with started_hasher(cost=7) as hasher:
+        await run_one_job_at_a_time(hasher)
         with suspended_worker(hasher):
             waiting = start_logins(hasher, 10 * THREAD_COUNT)
             await asyncio.sleep(0)

@@ -5,7 +5,8 @@ import gc
 import json
 import tempfile
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Self
@@ -29,7 +30,10 @@ UNREACHABLE_URL = "http://127.0.0.1:1"
 """A peer URL on which nothing listens."""
 OTHER_HOST = "127.0.0.2"
 """A loopback address on which no member listens."""
-FAST_LIMITS = PeerLimits(read_timeout=0.5, write_timeout=0.5, max_backoff=0.1, hello_timeout=0.5)
+FAST_LIMITS = PeerLimits(write_timeout=0.5, max_backoff=0.1, connect_timeout=5.0)
+"""Limits with frequent pings and redials, under which a connection survives a stalled machine."""
+SHORT_READ_LIMITS = replace(FAST_LIMITS, read_timeout=0.5)
+"""Limits for the tests that wait for the read timeout."""
 
 
 async def eventually(condition: Callable[[], object]) -> None:
@@ -343,17 +347,19 @@ class Relay:
 
     async def _forward(self, source: asyncio.StreamReader, sink: asyncio.StreamWriter) -> None:
         try:
-            while data := await source.read(self.CHUNK_BYTES):
-                await self._open.wait()
-                if self._rate is not None:
-                    async with self._rate_lock:
-                        now = asyncio.get_running_loop().time()
-                        self._due = max(self._due, now) + len(data) / self._rate
-                        await asyncio.sleep(max(self._due - now - self.TIMER_SLACK_S, 0))
-                sink.write(data)
-                self.forwarded_bytes += len(data)
-                await sink.drain()
-        except OSError:
-            pass
+            with suppress(OSError):
+                while data := await source.read(self.CHUNK_BYTES):
+                    await self._open.wait()
+                    if self._rate is not None:
+                        async with self._rate_lock:
+                            now = asyncio.get_running_loop().time()
+                            self._due = max(self._due, now) + len(data) / self._rate
+                            await asyncio.sleep(max(self._due - now - self.TIMER_SLACK_S, 0))
+                    if sink.is_closing():
+                        break
+                    sink.write(data)
+                    self.forwarded_bytes += len(data)
+                    await sink.drain()
+            await self._open.wait()  # a black hole does not pass on the close either
         finally:
             sink.close()

@@ -96,16 +96,18 @@ async def test_slow_message_that_blocks_others_is_aborted() -> None:
     max_bytes = MESSAGE_BYTES // 4
     limits = replace(LIMITS, read_timeout=0.3, max_receive_buffer_bytes=max_bytes)
     async with member_with_absent_peers(2, 3, limits=limits) as one:
-        slow, other = await open_bulk(one, 2), await open_bulk(one, 3)
-        message = large_append(2, 2 * max_bytes)
+        message, blocked = large_append(2, 2 * max_bytes), large_append(3)
+        slow = await open_bulk(one, 2)
         slow.write(message[: max_bytes + 1])
         await eventually(lambda: buffered_bytes(one) > max_bytes)
-        other.write(large_append(3))
+        other = await open_bulk(one, 3)  # only now, or the read timeout could close it
+        other.write(blocked)
         async with asyncio.timeout(TIMEOUT_S):
             for byte in message[max_bytes + 1 :]:
                 if one.received:
                     break
-                slow.write(bytes([byte]))
+                if not slow.is_closing():
+                    slow.write(bytes([byte]))
                 await asyncio.sleep(0.02)
         assert [each.sender for each in one.received] == [3]
         slow.close()

@@ -27,6 +27,7 @@ from rusd.raft.message import Message, MessageKind
 from tests.unit.peers.harness import (
     CLUSTER_ID,
     FAST_LIMITS,
+    SHORT_READ_LIMITS,
     TIMEOUT_S,
     UNREACHABLE_URL,
     Node,
@@ -106,7 +107,7 @@ async def test_random_input_does_not_affect_other_connections() -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     rng = random.Random(seed)
-    async with connected_members(2) as (one, two):
+    async with connected_members(2, SHORT_READ_LIMITS) as (one, two):
         one.peers.update_members({2: [two.url], 5: [UNREACHABLE_URL]}, ())
         since = one.peers.active_since(2)
         for _ in range(100):
@@ -151,7 +152,7 @@ async def test_peer_port_logs_http_request_with_etcd_hint(sent: bytes) -> None:
 
 
 async def test_connection_without_hello_times_out() -> None:
-    one = Node(1)
+    one = Node(1, limits=replace(FAST_LIMITS, hello_timeout=0.5))
     async with listening(one):
         assert await send_raw(one) == b""
         assert await send_raw(one, hello()[:-1]) == b""

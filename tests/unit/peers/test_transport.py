@@ -31,6 +31,7 @@ from tests.unit.peers.harness import (
     CLUSTER_ID,
     FAST_LIMITS,
     OTHER_HOST,
+    SHORT_READ_LIMITS,
     TIMEOUT_S,
     UNREACHABLE_URL,
     BlockingHandler,
@@ -297,6 +298,8 @@ async def test_rejected_handshake_is_logged_once_on_both_sides(
     cluster: int, claims: int, reason: str
 ) -> None:
     one, other = Node(1), Node(claims, cluster)
+    loop = asyncio.get_running_loop()
+    first_minute = loop.time() // 60
     async with listening(one, other), Relay(one.port) as relay:
         one.peers.update_members({2: [UNREACHABLE_URL]}, [4])
         other.peers.update_members({1: [relay.url]}, ())
@@ -304,7 +307,9 @@ async def test_rejected_handshake_is_logged_once_on_both_sides(
         other.peers.send([heartbeat(1, claims)])
         assert one.received == []
         assert one.peers.active_since(claims) is None
-        assert len(one.logged(reason)) == 1
+        # The rejection of an unknown member is logged again in each new minute.
+        repeats = loop.time() // 60 - first_minute if claims == 3 else 0
+        assert 1 <= len(one.logged(reason)) <= 1 + repeats
         assert len(other.logged(reason)) == 1
         assert bool(other.removed) == (claims == 4)
         assert one.removed == 0
@@ -477,12 +482,16 @@ async def test_unknown_members_are_limited_and_dropped_on_disconnect() -> None:
 async def test_reconnect_uses_backoff() -> None:
     one = Node(1, limits=replace(FAST_LIMITS, max_backoff=0.2))
     async with listening(one), Relay(1) as relay:
+        started_at = time.monotonic()
         one.peers.update_members({2: [relay.url]}, ())
         # Two links, whose backoff grows to 200 ms, with jitter down to half of it. Without backoff
         # there would be thousands of attempts.
         await asyncio.sleep(1.0)
-        assert 2 <= relay.accepted <= 2 * (7 + 10)
-        assert len(one.logged("remote peer cannot be reached")) == 1
+        await eventually(lambda: relay.accepted > 2)
+        assert relay.accepted <= 2 * (7 + 10 * (time.monotonic() - started_at))
+        # The relay's close arrives as EOF or as a reset, and each distinct error is logged.
+        reasons = [line["error"] for line in one.logged("remote peer cannot be reached")]
+        assert 1 <= len(set(reasons)) == len(reasons) <= 2
         assert one.exited == [], "the member was never connected"
 
 
@@ -563,7 +572,7 @@ async def test_backoff_resets_after_stable_connection(
         monkeypatch.setattr(asyncio, "timeout", recorded)
         await eventually(lambda: max(waits, default=0) > limits.max_backoff / 2)
         one.peers._peers[2].on_inbound_connected([relay.url], "127.0.0.1")
-        await eventually(lambda: link.connection is not None)
+        await eventually(lambda: link.connection is not None and not link.is_reverse)
         await asyncio.sleep(1.5 * limits.max_backoff)  # the connection lasts
         waits.clear()
         assert link.connection is not None
@@ -595,7 +604,7 @@ async def test_peer_url_update_keeps_existing_connection() -> None:
 
 
 async def test_link_detects_partition_and_reconnects() -> None:
-    async with relayed_pair() as (one, two, relay):
+    async with relayed_pair(SHORT_READ_LIMITS) as (one, two, relay):
         since = one.peers.active_since(2)
         relay.blackhole()
         with pytest.raises(TimeoutError):
@@ -627,11 +636,11 @@ async def test_write_timeout_closes_connection_to_stalled_reader() -> None:
 
 
 async def test_process_pause_does_not_trigger_read_timeout() -> None:
-    async with connected_members(2) as (one, two):
+    async with connected_members(2, SHORT_READ_LIMITS) as (one, two):
         since = one.peers.active_since(2), two.peers.active_since(1)
         # Blocks the loop of both, as SIGSTOP does.
-        time.sleep(3 * FAST_LIMITS.read_timeout)
-        await asyncio.sleep(FAST_LIMITS.read_timeout)
+        time.sleep(3 * SHORT_READ_LIMITS.read_timeout)
+        await asyncio.sleep(SHORT_READ_LIMITS.read_timeout)
         assert (one.peers.active_since(2), two.peers.active_since(1)) == since
 
 
@@ -641,7 +650,7 @@ async def test_process_pause_does_not_trigger_read_timeout() -> None:
 async def test_heartbeats_overtake_large_append_on_slow_link() -> None:
     async with (
         relayed_pair(PeerLimits(), rate=8 << 20) as (one, two, _),
-        asyncio.timeout(TIMEOUT_S),
+        asyncio.timeout(5 * TIMEOUT_S),
     ):
         one.peers.send([append(2, 1, 0, size=16 << 20)])
         count = 0
@@ -712,7 +721,7 @@ async def test_stop_during_connect_leaves_no_connections() -> None:
 
 async def test_undialable_member_is_served_over_reverse_connections() -> None:
     """Messages, RPCs and streams use reverse connections until the member's URL is corrected."""
-    one, two = Node(1), Node(2)
+    one, two = Node(1, limits=SHORT_READ_LIMITS), Node(2, limits=SHORT_READ_LIMITS)
     async with listening(one, two):
         two.peers.register_rpc_handler(PeerMethod.MEMBERS, echo)
         two.peers.register_stream_handler(

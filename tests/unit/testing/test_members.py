@@ -91,6 +91,7 @@ def test_failed_start_reports_the_members_log() -> None:
 
 def test_member_is_killed_when_its_start_times_out(tmp_path: Path) -> None:
     member = Member(tmp_path)
+    member.initial_cluster += ",absent=http://127.0.0.1:1"  # without a quorum it is never ready
     try:
         member.launch()
         pid = member.pid

@@ -281,6 +281,7 @@ async def test_acceptor_times_out_stalled_handshakes(
             with suppress(OSError):
                 assert await reader.read() == b""
         assert logs.entries("warn")[0]["error"] == "tls: handshake timed out"
+        listener.acceptor._limits = HandshakeLimits(timeout=TIMEOUT_S)  # the next must not expire
         assert not await is_rejected(listener, client_context(certs))
         for _, writer in silent:
             writer.close()

@@ -182,6 +182,19 @@ class RunningServer(NamedTuple):
 
         return asyncio.run_coroutine_threadsafe(call(), self.loop).result(TIMEOUT_S)
 
+    def dial_and_send(self, data: bytes) -> socket.socket:
+        """Connects and sends a little `data` before the server can accept the connection, so that
+        none of its timeouts can expire in between.
+        """
+
+        def connect() -> socket.socket:
+            raw = dial(self.port)
+            raw.sendall(data)
+            return raw
+
+        raw: socket.socket = self.run(connect)
+        return raw
+
     def start(self, coroutine: Any) -> Any:
         """Runs `coroutine` on the server's event loop, and returns its future."""
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
@@ -298,6 +311,19 @@ class RawClient:
 
     def data(self, stream_id: int, payload: bytes, *, end: bool = True) -> None:
         self.send(frames.encode_frame(0, int(end), stream_id, payload))
+
+    def start_call(
+        self, path: str, message: bytes, *more: tuple[str, str], end: bool = True
+    ) -> int:
+        """Starts a call, and returns its stream ID. The headers and the message are sent together,
+        so that a deadline cannot expire between them.
+        """
+        stream_id = self.new_stream_id()
+        self.send(
+            frames.encode_frame(1, 4, stream_id, self.header_block(path, *more)),
+            frames.encode_frame(0, int(end), stream_id, prefixed(message)),
+        )
+        return stream_id
 
     def call(self, path: str, message: bytes, *more: tuple[str, str]) -> GrpcResponse:
         stream_id = self.open(path, *more)

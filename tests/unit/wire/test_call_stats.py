@@ -22,13 +22,6 @@ def counts(running: RunningServer) -> CallCounts:
     return found
 
 
-def start_call(client: RawClient, path: str, message: bytes, *more: tuple[str, str]) -> int:
-    """Starts a unary call without waiting for the response, and returns its stream ID."""
-    stream = client.open(path, *more)
-    client.data(stream, prefixed(message))
-    return stream
-
-
 def wait_until(done: Callable[[], object]) -> None:
     wait_for(lambda: bool(done()), TIMEOUT_S, "the counts")
 
@@ -57,8 +50,8 @@ def test_call_stats_count_status_codes() -> None:
 def test_call_stats_count_reset_expired_and_disconnected_calls_as_failed() -> None:
     with serving() as running:
         with RawClient(running.port) as client:
-            held = [start_call(client, "/test.Test/Hold", b"") for _ in range(4)]
-            late = start_call(client, "/test.Test/Hold", b"", ("grpc-timeout", "20m"))
+            held = [client.start_call("/test.Test/Hold", b"") for _ in range(4)]
+            late = client.start_call("/test.Test/Hold", b"", ("grpc-timeout", "20m"))
             wait_until(lambda: counts(running).started[HOLD] == 5)
             client.send(frames.encode_rst_stream(held[0], ErrorCode.CANCEL))
             client.read_response(late)
@@ -103,7 +96,7 @@ def test_byte_counters_count_data_and_survive_disconnect() -> None:
 def test_latency_is_recorded_when_call_completes() -> None:
     with serving() as running, RawClient(running.port) as client:
         latency = running.server.dispatcher.latency = LatencyRecorder()
-        held = start_call(client, "/test.Test/Hold", b"")
+        held = client.start_call("/test.Test/Hold", b"")
         wait_until(
             lambda: bool(running.service.held)
         )  # so its interval contains that of the next call
@@ -129,7 +122,7 @@ def test_requeued_call_is_counted_once() -> None:
             return []
 
         dispatcher.set_gate(park)
-        stream = start_call(client, "/test.Test/Echo", b"x")
+        stream = client.start_call("/test.Test/Echo", b"x")
         wait_until(lambda: len(parked) == 1)
         assert counts(running).open[ECHO] == counts(running).started[ECHO] == 1
 

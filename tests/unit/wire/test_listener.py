@@ -117,14 +117,20 @@ async def test_listener_detects_tls_from_first_byte() -> None:
     def secure(_make: ProtocolFactory) -> ProtocolFactory:
         return lambda: Echo(b"tls ")
 
-    make = with_optional_tls(lambda: Echo(b"plain "), secure, True, 0.2)
-    listener = Listener("127.0.0.1", 0, make)
-    await listener.start()
+    async def listen(timeout: float) -> Listener:
+        make = with_optional_tls(lambda: Echo(b"plain "), secure, True, timeout)
+        listener = Listener("127.0.0.1", 0, make)
+        await listener.start()
+        return listener
+
+    listener = await listen(60.0)
     for first, response in ((b"\x16\x03\x01", b"tls \x16\x03\x01"), (b"GET", b"plain GET")):
         reader, writer = await asyncio.open_connection(*listener.address)
         writer.write(first)
         assert await reader.readexactly(len(response)) == response
         writer.close()
+    listener.close()
+    listener = await listen(0.2)
     reader, writer = await asyncio.open_connection(*listener.address)
     with suppress(ConnectionResetError):
         assert await reader.read(1) == b"", "a silent connection is closed in time"

@@ -1,6 +1,8 @@
 """The server's lifecycle: protocol detection, keepalive, timeouts, drain and close."""
 
 import time
+from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 
@@ -8,7 +10,7 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.server import ServerLimits
 
-from .harness import TIMEOUT_S, RawClient, dial, prefixed, read_until_closed, serving
+from .harness import TIMEOUT_S, RawClient, RunningServer, dial, prefixed, read_until_closed, serving
 
 SHORT_TIMEOUTS = ServerLimits(
     check_interval=0.02,
@@ -17,6 +19,24 @@ SHORT_TIMEOUTS = ServerLimits(
     keepalive_timeout=1.0,
     idle_http1_timeout=0.2,
 )
+FREQUENT_PINGS = replace(SHORT_TIMEOUTS, handshake_timeout=TIMEOUT_S, keepalive_timeout=TIMEOUT_S)
+"""Limits for the tests in which the connection must stay open."""
+
+
+def connect_and_send(running: RunningServer, send: Callable[[RawClient], object]) -> RawClient:
+    """Sends the handshake and calls `send` before the server can accept the connection, so that
+    none of its timeouts can expire in between.
+    """
+
+    def connect() -> RawClient:
+        client = RawClient(running.port, greet=False)
+        client.send(frames.PREFACE, frames.encode_settings({}), frames.encode_frame(4, 1, 0))
+        send(client)
+        return client
+
+    client: RawClient = running.run(connect)
+    client.read_until(lambda f: f.kind == frames.SETTINGS and f.flags == 1)
+    return client
 
 
 def test_server_detects_protocol_from_single_bytes() -> None:
@@ -44,13 +64,12 @@ def test_server_detects_protocol_from_single_bytes() -> None:
     ids=["nothing", "half a preface", "a preface", "half a request", "a request"],
 )
 def test_server_closes_stalled_connection(sent: bytes, response: bytes) -> None:
-    with serving(SHORT_TIMEOUTS) as running, dial(running.port) as raw:
-        raw.sendall(sent)
+    with serving(SHORT_TIMEOUTS) as running, running.dial_and_send(sent) as raw:
         assert read_until_closed(raw).startswith(response)
 
 
 def test_server_serves_client_that_never_acks_settings() -> None:
-    with serving(SHORT_TIMEOUTS) as running, RawClient(running.port, greet=False) as client:
+    with serving(FREQUENT_PINGS) as running, RawClient(running.port, greet=False) as client:
         client.send(frames.PREFACE, frames.encode_settings({}))
         client.read_until(
             lambda f: f.kind == frames.PING and not f.flags
@@ -83,22 +102,26 @@ def test_timeout_check_is_skipped_after_blocked_loop() -> None:
 
 
 def test_incomplete_header_block_times_out() -> None:
-    with serving(SHORT_TIMEOUTS) as running, RawClient(running.port) as client:
-        client.send(frames.encode_frame(1, 0, 1, b"\x82"))
+    incomplete = frames.encode_frame(1, 0, 1, b"\x82")
+    with (
+        serving(SHORT_TIMEOUTS) as running,
+        connect_and_send(running, lambda new: new.send(incomplete)) as client,
+    ):
         assert client.goaway() == (ErrorCode.ENHANCE_YOUR_CALM, "header block timed out")
 
 
 def test_keepalive_closes_connection_only_without_ping_ack() -> None:
-    with serving(SHORT_TIMEOUTS) as running:
-        with RawClient(running.port) as client:
-            for _ in range(3):
-                ping = client.read_until(lambda f: f.kind == frames.PING and not f.flags)
-                client.send(frames.encode_frame(frames.PING, 1, 0, ping.payload))
-            client.assert_echo_works()
-        with RawClient(running.port) as client:
-            client.open("/test.Test/Silent")
-            running.service.expect(("open", ""), ("closed", ""))
-            assert client.remaining_frame_types() == [frames.PING]
+    with serving(FREQUENT_PINGS) as running, RawClient(running.port) as client:
+        for _ in range(3):
+            ping = client.read_until(lambda f: f.kind == frames.PING and not f.flags)
+            client.send(frames.encode_frame(frames.PING, 1, 0, ping.payload))
+        client.assert_echo_works()
+    with (
+        serving(SHORT_TIMEOUTS) as running,
+        connect_and_send(running, lambda new: new.open("/test.Test/Silent")) as client,
+    ):
+        running.service.expect(("open", ""), ("closed", ""))
+        assert client.remaining_frame_types() == [frames.PING]
 
 
 def test_drain_finishes_open_calls_and_rejects_new_ones() -> None:

@@ -192,18 +192,19 @@ def test_stalled_request_closes_connection(case: str) -> None:
     with serving(ServerLimits(handshake_timeout=0.5, check_interval=0.05)) as running:
         with dial(running.port) as raw:
             assert round_trip(raw, STALLED_REQUESTS[case]) == b""
-        with dial(running.port) as raw:
-            kept = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n" + STALLED_REQUESTS[case]
-            response = round_trip(raw, kept) if case != "nothing" else b"GET /a  "
+        kept = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n" + STALLED_REQUESTS[case]
+        with running.dial_and_send(kept) as raw:
+            response = read_until_closed(raw) if case != "nothing" else b"GET /a  "
             assert response.endswith(b"GET /a  ")
 
 
 def test_large_body_extends_request_timeout() -> None:
+    head = POST + b"Content-Length: 100001\r\nConnection: close\r\n\r\n"
     with (
         serving(ServerLimits(handshake_timeout=0.3, check_interval=0.05)) as running,
-        dial(running.port) as raw,
+        running.dial_and_send(head + bytes(10_000)) as raw,
     ):
-        raw.sendall(POST + b"Content-Length: 100001\r\nConnection: close\r\n\r\n" + bytes(100_000))
+        raw.sendall(bytes(90_000))
         time.sleep(0.8)  # at 1 KiB a second, 100,000 bytes are allowed 98 s
         assert round_trip(raw, b"!").startswith(b"HTTP/1.1 200 ")
 

@@ -355,9 +355,9 @@ def test_bad_compression_fails_the_call(
 
 
 def test_deadline_applies_to_each_incomplete_call(client: RawClient) -> None:
-    late = client.open("/test.Test/Hold", ("grpc-timeout", "300m"))
     never = client.open("/test.Test/Hold", ("grpc-timeout", "1H"))
     soon = client.open("/test.Test/Hold", ("grpc-timeout", "30m"))
+    late = client.open("/test.Test/Hold", ("grpc-timeout", "300m"))
     for call in (soon, late):
         assert client.read_response(call).headers["grpc-status"] == "4"
         assert client.reset_code(call) == ErrorCode.NO_ERROR

@@ -164,8 +164,9 @@ def test_deadline_does_not_truncate_message(path: str, asked: bytes) -> None:
     """Go clients would report a truncated message as an internal error, "unexpected EOF"."""
     limits = ServerLimits(stream_high_water=100_000, stream_low_water=50_000)
     with serving(limits) as running, RawClient(running.port) as client:
-        stream_id = client.open(f"/test.Test/{path}", ("grpc-timeout", "100m"))
-        client.data(stream_id, prefixed(asked), end=path == "Large")
+        stream_id = client.start_call(
+            f"/test.Test/{path}", asked, ("grpc-timeout", "100m"), end=path == "Large"
+        )
         client.read_until(lambda frame: frame.stream_id == stream_id and frame.kind == frames.DATA)
         (calls,) = [each.calls for each in running.server.connections]
         wait_for(lambda: calls.next_deadline == NO_DEADLINE, TIMEOUT_S, "the call's end")
