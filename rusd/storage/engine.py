@@ -238,18 +238,24 @@ class Engine:
 
     def size(self) -> int:
         """Returns the total size of all SST files and memtables, in bytes."""
-        return self._sum_property("rocksdb.total-sst-files-size") + self._sum_property(
-            "rocksdb.cur-size-all-mem-tables"
-        )
+        return self._size_with_memtables("rocksdb.total-sst-files-size")
 
     def live_size(self) -> int:
         """Returns the size in bytes that counts against the quota.
 
         Unlike `size`, it excludes files that a defragmentation has replaced or is still writing.
         """
-        return self._sum_property("rocksdb.live-sst-files-size") + self._sum_property(
-            "rocksdb.cur-size-all-mem-tables"
-        )
+        return self._size_with_memtables("rocksdb.live-sst-files-size")
+
+    def _size_with_memtables(self, files_property: str) -> int:
+        """Returns the sum of an SST file size property and the memtables' size, in bytes."""
+        # A flush that ended between the two reads would be counted in neither.
+        file_bytes = self._sum_property(files_property)
+        memtable_bytes = self._sum_property("rocksdb.cur-size-all-mem-tables")
+        if self._sum_property(files_property) != file_bytes:
+            file_bytes = self._sum_property(files_property)
+            memtable_bytes = self._sum_property("rocksdb.cur-size-all-mem-tables")
+        return file_bytes + memtable_bytes
 
     def size_in_use(self) -> int:
         """Returns an estimate of the size after a defragmentation, in bytes."""

@@ -371,3 +371,22 @@ def test_live_size_excludes_files_replaced_by_defragmentation(engine: Engine) ->
     engine.compact()
     assert engine.live_size() < 0.7 * engine.size()
     assert next(reader)
+
+
+@pytest.mark.parametrize("size", [Engine.size, Engine.live_size])
+def test_size_includes_a_flush_that_ends_while_it_is_measured(
+    engine: Engine, monkeypatch: pytest.MonkeyPatch, size: Callable[[Engine], int]
+) -> None:
+    """An undercount could clear the NOSPACE alarm of a member that is over its quota."""
+    batch, value = new_batch(), os.urandom(1 << 20)
+    batch.put(b"incompressible", value)
+    engine.tables.write(batch)
+    read = engine._sum_property
+
+    def read_then_flush(name: str) -> int:
+        result = read(name)
+        engine.flush()
+        return result
+
+    monkeypatch.setattr(engine, "_sum_property", read_then_flush)
+    assert size(engine) >= len(value)
