@@ -199,7 +199,10 @@ def check_round_trip(etcd: Path, directory: Path, version: str) -> None:
         restore_backup((*rusd_command(),), extract_backup(version, directory), rusd_member)
         check_restored(start_without_health_check(rusd_member), expected_dump(version))
         endpoint = ("--endpoints", rusd_member.client_url, "--user", ":".join(ROOT_CREDENTIALS))
-        run_command(etcd / "etcdctl", *endpoint, "snapshot", "save", backup, env=_V3_API_ENV)
+        timeout = f"--dial-timeout={TIMEOUT_S:.0f}s"  # also limits the login, by default to 2 s
+        run_command(
+            etcd / "etcdctl", *endpoint, timeout, "snapshot", "save", backup, env=_V3_API_ENV
+        )
         restore_backup((tool,), backup, etcd_member)
         check_restored(start_without_health_check(etcd_member), expected_dump(version))
         etcd_member.stop()

@@ -85,6 +85,7 @@ class WatchRecorder:
         channel: grpc.Channel,
         seconds: float = RESPONSE_TIMEOUT_S,
         metadata: Metadata = (),
+        wait_for_ready: bool = False,
     ) -> None:
         """Opens the stream. `seconds` is the default timeout for waits."""
         self._timeout_s = seconds
@@ -96,7 +97,9 @@ class WatchRecorder:
         self._fragmented: set[int] = set()
         self._changed = threading.Condition()
         self._requests: queue.SimpleQueue[rpc.WatchRequest | None] = queue.SimpleQueue()
-        self._call = WATCH_METHOD.bind(channel)(self._request_iterator(), metadata=metadata)
+        self._call = WATCH_METHOD.bind(channel)(
+            self._request_iterator(), metadata=metadata, wait_for_ready=wait_for_ready
+        )
         self._reader = threading.Thread(target=self._read, daemon=True)
         self._reader.start()
 
@@ -192,14 +195,23 @@ class CompatClient:
         self._is_first_call = True
         self._unary = {method.name: method.bind(channel) for method in UNARY_METHODS.values()}
 
+    def _waits_for_ready(self) -> bool:
+        """Returns True for the client's first call, which must wait for the connection.
+
+        On a busy machine, connecting may outlast the channel's timeout for one attempt.
+        """
+        is_first, self._is_first_call = self._is_first_call, False
+        return is_first
+
     def start_call(
         self, method: str, request: Message, metadata: Metadata = ()
     ) -> Callable[[], CallResult]:
         """Starts a unary call. Returns a function that waits for its result."""
-        # On a busy machine, connecting may outlast the channel's timeout for one attempt.
-        is_first, self._is_first_call = self._is_first_call, False
         call = self._unary[method].future(
-            request, timeout=RESPONSE_TIMEOUT_S, metadata=metadata, wait_for_ready=is_first
+            request,
+            timeout=RESPONSE_TIMEOUT_S,
+            metadata=metadata,
+            wait_for_ready=self._waits_for_ready(),
         )
         return lambda: _call_result(call.result)
 
@@ -213,7 +225,9 @@ class CompatClient:
         def result() -> Message:
             nonlocal token
             response = self._unary["Authenticate"](
-                rpc.AuthenticateRequest(name=name, password=password), timeout=RESPONSE_TIMEOUT_S
+                rpc.AuthenticateRequest(name=name, password=password),
+                timeout=RESPONSE_TIMEOUT_S,
+                wait_for_ready=self._waits_for_ready(),
             )
             token = response.token
             message: Message = response
@@ -244,7 +258,7 @@ class CompatClient:
     def watch_stream(
         self, seconds: float = RESPONSE_TIMEOUT_S, metadata: Metadata = ()
     ) -> WatchRecorder:
-        return WatchRecorder(self._channel, seconds, metadata)
+        return WatchRecorder(self._channel, seconds, metadata, self._waits_for_ready())
 
     def close(self) -> None:
         self._channel.close()

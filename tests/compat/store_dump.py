@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from typing import Any
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import call_member
 from tests.compat.client import CompatClient, WatchRecorder
 from tests.members import Member
+from tests.methods import UNARY_METHODS
 
 TIMEOUT_S = 60.0
 ALL_KEYS = b"\0"
@@ -37,7 +37,7 @@ def read_content(member: Member) -> StoreContent:
         return response.response
 
     revision = call("Range", rpc.RangeRequest(key=b"a")).header.revision
-    compacted = compacted_revision(member)
+    compacted = latest_hash_kv(member).compact_revision
     ranges = [
         [
             kv.SerializeToString()
@@ -59,9 +59,14 @@ def read_content(member: Member) -> StoreContent:
     return result
 
 
-def compacted_revision(member: Member) -> int:
-    """Returns the compact revision that HashKV reports, or -1 if there is none."""
-    return int(call_member(member, rpc.HashKVRequest(), rpc.HashKVResponse).compact_revision)
+def latest_hash_kv(member: Member) -> rpc.HashKVResponse:
+    """Returns HashKV at the current revision. Its compact revision is -1 if there is none."""
+    with member.channel() as channel:
+        hash_kv = UNARY_METHODS[rpc.HashKVRequest].bind(channel)
+        response: rpc.HashKVResponse = hash_kv(
+            rpc.HashKVRequest(), timeout=TIMEOUT_S, wait_for_ready=True
+        )
+    return response
 
 
 def read_events(client: CompatClient, start: int, revision: int) -> list[bytes]:

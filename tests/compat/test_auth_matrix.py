@@ -21,8 +21,11 @@ from tests.members import Member, free_ports
 from tests.methods import METHODS
 
 _ETCD_SERVICE_PREFIXES = "/etcdserverpb.", "/v3lockpb.", "/v3electionpb."
-TOKEN_TTL_S = 3
-"""Token TTL. Each call uses a new token."""
+LONG_TOKEN_TTL_S = 300
+SHORT_TOKEN_TTL_S = 1
+"""The token TTL of the servers that only the caller with an expired token uses."""
+EXPIRY_MARGIN_S = 4
+"""Extra wait for a token to expire, because etcd removes expired tokens only once a second."""
 
 
 @dataclass
@@ -32,7 +35,8 @@ class AuthServer:
     member: Member
     plain_channel: grpc.Channel
     tls_channel: grpc.Channel
-    expired_token: str = ""
+    first_token: str = ""
+    """A token that `prepare` issues for `user`, and that is left to expire."""
 
     def prepare(self) -> None:
         """Creates the users, keys and leases, and enables authentication."""
@@ -55,7 +59,7 @@ class AuthServer:
             ("Put", rpc.PutRequest(key=b"k-leased", lease=11)),
             ("AuthEnable", rpc.AuthEnableRequest()),
         )
-        self.expired_token = self.token("user")
+        self.first_token = self.token("user")
 
     def call_all(self, *steps: SetupCall, metadata: Metadata = ()) -> None:
         """Makes calls, and asserts that they succeed."""
@@ -84,13 +88,15 @@ class AuthServer:
             case "bad_token":
                 return (("token", "x.y"),)
             case "expired_token":
-                return (("token", self.expired_token),)
+                return (("token", self.first_token),)
             case _:
                 token = self.token(caller)
                 return (("token", token),) if token else ()
 
     def outcome(self, row: AuthMatrixRow, caller: str) -> str:
         """Sends a row's request as `caller`, and returns the result in the matrix's format."""
+        if caller == "expired_token":  # needs no setup, for which root's token would be too brief
+            return _call_outcome(self.plain_channel, row.path, row.request, self.metadata(caller))
         self.call_as_root(row.before)
         channel = self.tls_channel if caller == "certificate" else self.plain_channel
         try:
@@ -127,16 +133,20 @@ def _watch_rejection(response: rpc.WatchResponse) -> str:
 
 
 def _start_auth_server(
-    command: Sequence[str], directory: Path, certificates: Certificates, stack: ExitStack
+    command: Sequence[str],
+    directory: Path,
+    token_ttl_s: int,
+    certificates: Certificates,
+    stack: ExitStack,
 ) -> AuthServer:
-    """Starts a server with both a TLS and a plaintext client URL."""
+    """Starts and prepares a server with both a TLS and a plaintext client URL."""
     member = Member(command, directory)
     port = free_ports(1)[0]
     member.flags = (
         *("--listen-client-urls", f"{member.client_url},https://127.0.0.1:{port}"),
         *certificates.key_pair_flags("server"),
         *("--trusted-ca-file", certificates["ca.crt"]),
-        *("--client-cert-auth", "--bcrypt-cost", "4", "--auth-token-ttl", str(TOKEN_TTL_S)),
+        *("--client-cert-auth", "--bcrypt-cost", "4", "--auth-token-ttl", str(token_ttl_s)),
     )
     stack.callback(member.close)
     member.start()
@@ -145,11 +155,16 @@ def _start_auth_server(
         certificates.grpc_credentials(),
         options=[("grpc.enable_http_proxy", 0)],
     )
-    return AuthServer(
+    server = AuthServer(
         member,
         stack.enter_context(member.channel()),
         stack.enter_context(secure),
     )
+    server.prepare()
+    return server
+
+
+ServerByCaller = dict[str, AuthServer]
 
 
 @pytest.fixture(scope="module")
@@ -157,21 +172,33 @@ def auth_servers(
     etcd_command: Sequence[str],
     subject_command: Sequence[str],
     tmp_path_factory: pytest.TempPathFactory,
-) -> Iterator[tuple[AuthServer, AuthServer]]:
-    """Etcd and the server under test, once their first tokens have expired."""
+) -> Iterator[list[ServerByCaller]]:
+    """The server that each caller uses: first for etcd, then for the program under test.
+
+    The expired token has servers of its own, so that no valid token races a short TTL.
+    """
     directory = tmp_path_factory.mktemp("matrix")
     write_certificates(directory / "certificates", users=("user",))
     certificates = Certificates(directory / "certificates", default_client="user-user")
     with ExitStack() as stack:
-        servers = (
-            _start_auth_server(etcd_command, directory / "etcd", certificates, stack),
-            _start_auth_server(subject_command, directory / "subject", certificates, stack),
-        )
-        for server in servers:
-            server.prepare()
+
+        def start_both(ttl_s: int) -> list[AuthServer]:
+            return [
+                _start_auth_server(
+                    command, directory / f"{name}-{ttl_s}", ttl_s, certificates, stack
+                )
+                for name, command in (("etcd", etcd_command), ("subject", subject_command))
+            ]
+
+        short_ttl_servers = start_both(SHORT_TOKEN_TTL_S)
+        expired_at = time.monotonic() + SHORT_TOKEN_TTL_S + EXPIRY_MARGIN_S
+        long_ttl_servers = start_both(LONG_TOKEN_TTL_S)
         # The sleep is unavoidable: using a token to check whether it has expired would renew it.
-        time.sleep(TOKEN_TTL_S + 2)
-        yield servers
+        time.sleep(max(0.0, expired_at - time.monotonic()))
+        yield [
+            dict.fromkeys(CALLERS, long_ttl) | {"expired_token": short_ttl}
+            for long_ttl, short_ttl in zip(long_ttl_servers, short_ttl_servers, strict=True)
+        ]
 
 
 def test_auth_matrix_covers_every_etcd_method() -> None:
@@ -182,11 +209,11 @@ def test_auth_matrix_covers_every_etcd_method() -> None:
 
 @pytest.mark.parametrize("row", AUTH_MATRIX, ids=str)
 def test_each_caller_gets_result_in_auth_matrix(
-    row: AuthMatrixRow, auth_servers: tuple[AuthServer, AuthServer]
+    row: AuthMatrixRow, auth_servers: list[ServerByCaller]
 ) -> None:
     reference, subject = auth_servers
-    actual = {caller: subject.outcome(row, caller) for caller in CALLERS}
+    actual = {caller: subject[caller].outcome(row, caller) for caller in CALLERS}
     assert actual == {caller: row.expected(caller) for caller in CALLERS}
     if row.in_etcd:
-        actual = {caller: reference.outcome(row, caller) for caller in CALLERS}
+        actual = {caller: reference[caller].outcome(row, caller) for caller in CALLERS}
         assert actual == {caller: row.expected_from_etcd(caller) for caller in CALLERS}

@@ -16,10 +16,9 @@ from typing import Any
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import call_member, hash_kv
-from tests.compat.backup_versions import restore_backup, start_without_health_check
+from tests.compat.backup_versions import call_ok, restore_backup, start_without_health_check
 from tests.compat.client import CompatClient
-from tests.compat.store_dump import read_content
+from tests.compat.store_dump import latest_hash_kv, read_content
 from tests.members import Member, rusd_command
 from tests.methods import UNARY_METHODS
 from tests.programs import run_command
@@ -165,12 +164,8 @@ def test_etcd_snapshot_survives_round_trip_through_rusd(
     """Rusd serves the same content, and etcd has the same HashKV after the round trip."""
     etcd = make_member("etcd").start()
     fill_randomly(etcd, seed=random.SystemRandom().randrange(1 << 32))
-    call_member(
-        etcd,
-        rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, alarm=rpc.NOSPACE),
-        rpc.AlarmResponse,
-    )
-    expected, expected_hash = read_content(etcd), hash_kv(etcd).hash
+    call_ok(etcd, "Alarm", rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, alarm=rpc.NOSPACE))
+    expected, expected_hash = read_content(etcd), latest_hash_kv(etcd).hash
     first, second = tmp_path / "first", tmp_path / "second"
     tools.etcdctl(etcd, "snapshot", "save", first)
     etcd.stop()
@@ -189,7 +184,7 @@ def test_etcd_snapshot_survives_round_trip_through_rusd(
     restore_backup((tools.etcd_dir / "etcdutl",), second, again)
     start_without_health_check(again)
     assert read_content(again) == expected
-    assert hash_kv(again).hash == expected_hash
+    assert latest_hash_kv(again).hash == expected_hash
 
 
 def test_restore_of_etcd_db_file_needs_skip_hash_check(

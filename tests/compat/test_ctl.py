@@ -21,6 +21,8 @@ from tests.members import Member, free_ports, rusd_command
 TIMEOUT_S = 30.0
 OUTPUT_FORMATS = ("simple", "fields", "json", "protobuf", "table")
 FAST_BCRYPT_FLAGS = ("--bcrypt-cost", "4")
+_TIMEOUT_FLAGS = ("--dial-timeout=20s", "--command-timeout=20s")
+"""Timeouts for a busy machine. etcdctl's dial timeout, 2 s by default, also limits its login."""
 _NON_JSON_FORMATS = ("simple", "fields", "protobuf", "table")
 
 
@@ -68,7 +70,9 @@ class CtlSession:
     def execute(self, command: CommandLine) -> CommandOutcome:
         """Runs a command line, and returns its outcome with server-specific values masked."""
         args = [each.replace("{lease}", self.lease) for each in command.args]
-        outcome = self.run(["--endpoints", self.member.endpoint, *args], command.stdin)
+        outcome = self.run(
+            ["--endpoints", self.member.endpoint, *_TIMEOUT_FLAGS, *args], command.stdin
+        )
         if granted := re.match(rb"lease (\w{16}) granted with TTL\(\d+s\)\n", outcome.stdout):
             self.lease = granted[1].decode()
         return CommandOutcome(outcome.code, *map(self._mask, outcome[1:]))

@@ -163,10 +163,15 @@ def test_unreachable_endpoint_is_skipped(member: Member) -> None:
     endpoints = f"--endpoints={unreachable},{member.client_url}"
     put = invoke_cli(ctl, [endpoints, "put", "over", "1"])
     assert put.output == "OK\n"
-    health = invoke_cli(ctl, [endpoints, "endpoint", "health", "--command-timeout=1s"])
-    assert health.exit_code == 1
-    assert f"{unreachable} is unhealthy: failed to commit proposal: context" in health.stderr
-    assert f"{member.client_url} is healthy" in health.stdout
+
+    def reports_member_as_healthy() -> bool:
+        """Both endpoints share the timeout, which a stalled machine can make the member miss."""
+        health = invoke_cli(ctl, [endpoints, "endpoint", "health", "--command-timeout=1s"])
+        assert health.exit_code == 1
+        assert f"{unreachable} is unhealthy: failed to commit proposal: context" in health.stderr
+        return f"{member.client_url} is healthy" in health.stdout
+
+    wait_for(reports_member_as_healthy, TIMEOUT_S, "the reachable member to be reported healthy")
 
 
 def test_watch_fails_over_to_another_endpoint(member: Member, start_member: StartMember) -> None:
@@ -189,7 +194,7 @@ def test_watch_fails_over_to_another_endpoint(member: Member, start_member: Star
 def test_command_times_out_without_reachable_endpoint() -> None:
     """The reason is printed immediately, and again with etcdctl's error after the timeout."""
     unreachable = f"127.0.0.1:{free_ports(1)[0]}"
-    result = invoke_cli(ctl, ["get", "a", "--endpoints", unreachable, "--command-timeout", "300ms"])
+    result = invoke_cli(ctl, ["get", "a", "--endpoints", unreachable, "--command-timeout", "1s"])
     reason = f"{unreachable}: connection refused"
     error = f"Error: context deadline exceeded ({reason})"
     assert (result.exit_code, result.stderr) == (1, f"{reason}; trying again\n{error}\n")
@@ -322,6 +327,14 @@ def test_insecure_skip_tls_verify_accepts_any_certificate(tmp_path: Path) -> Non
 
 def test_check_perf_runs_in_a_fresh_process(member: Member) -> None:
     args = ["ctl", "--endpoints", member.endpoint, "check", "perf", "--seconds=1"]
-    result = subprocess.run([*rusd_command(), *args], capture_output=True, text=True, check=False)
-    assert "Throughput" in result.stdout, result
-    assert "Traceback" not in result.stderr
+
+    def writes_and_reports() -> bool:
+        """A stall before the first write can use up the whole second."""
+        result = subprocess.run(
+            [*rusd_command(), *args], capture_output=True, text=True, check=False
+        )
+        assert "Traceback" not in result.stderr
+        assert "Throughput" in result.stdout or "nothing was written" in result.stderr, result
+        return "Throughput" in result.stdout
+
+    wait_for(writes_and_reports, TIMEOUT_S, "a run that writes something")

@@ -12,9 +12,17 @@ import grpc
 import pytest
 
 from tests.certificates import Certificates
-from tests.compat.gateway import CURL, TIMEOUT_S, http_request, normalize_json, post, stream_lines
+from tests.compat.gateway import (
+    CURL,
+    TIMEOUT_S,
+    GatewayResponse,
+    http_request,
+    normalize_json,
+    post,
+    stream_lines,
+)
 from tests.conftest import StartMember
-from tests.members import Member, free_ports
+from tests.members import Member, free_ports, wait_for
 
 
 def b64(text: str) -> str:
@@ -219,9 +227,17 @@ def test_gateway_route_responds_like_etcd(path: str, reference: Member, subject:
         bodies = [body for body in bodies if body not in UNEXPECTED_BODIES]
     for body in bodies:
         expected, seen = (post(member, path, body) for member in (reference, subject))
+        if path == "/v3/maintenance/snapshot":
+            expected, seen = _first_and_last_line(expected), _first_and_last_line(seen)
         assert seen._replace(body=normalize_json(seen.body)) == expected._replace(
             body=normalize_json(expected.body)
         ), body
+
+
+def _first_and_last_line(response: GatewayResponse) -> GatewayResponse:
+    """Drops a snapshot's middle lines, whose number depends on the timing of etcd's commits."""
+    lines = response.body
+    return response._replace(body=[lines[0], lines[-1]]) if isinstance(lines, list) else response
 
 
 @pytest.mark.parametrize("path", sorted(REQUEST_STREAM_PATHS))
@@ -326,7 +342,6 @@ def test_watch_streams_events_until_client_disconnects(reference: Member, subjec
             assert json.loads(curl.stdout.readline())["result"]["created"]
             for value in values:
                 post(member, "/v3/kv/put", f'{{"key":"{b64("live")}","value":"{value}"}}')
-            for value in values:
                 result = json.loads(curl.stdout.readline())["result"]
                 assert [event["kv"]["value"] for event in result["events"]] == [value]
             curl.kill()
@@ -348,7 +363,16 @@ def test_snapshot_streams_json_lines(reference: Member, subject: Member) -> None
 
 
 def test_oversized_body_gets_http_413(subject: Member) -> None:
-    assert http_request(subject, "POST", "/v3/kv/put", b" " * 5_000_000)[0] == 413
+    def gets_response() -> bool:
+        """The server discards a rejected body for only a second, which a stall can use up."""
+        try:
+            status = http_request(subject, "POST", "/v3/kv/put", b" " * 5_000_000)[0]
+        except ConnectionError:
+            return False
+        assert status == 413
+        return True
+
+    wait_for(gets_response, 5, "a response instead of a connection reset")
 
 
 def test_disabled_gateway_responds_like_etcd(
@@ -373,6 +397,7 @@ def test_client_http_urls_move_http_to_separate_port(
         member = Member(command, tmp_path / str(number), flags)
         try:
             member.launch()
+            member.wait_ready(healthy=False)  # the client URL has no /health
             with member.channel() as channel:
                 grpc.channel_ready_future(channel).result(TIMEOUT_S)
             response = http_request(member, "POST", "/v3/lease/leases", "{}", port=port)

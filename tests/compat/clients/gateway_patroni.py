@@ -5,19 +5,24 @@ Takes the port as its argument, and exits with 0 on success.
 
 import sys
 import time
+from collections.abc import Callable
 
-from patroni.dcs import Leader, get_dcs
+from patroni.dcs import Cluster, Leader, get_dcs
 
 
-def poll_once(description: str, done: bool) -> bool:
-    """Returns `done`, after a short sleep if it is false. Fails once the deadline has passed."""
-    if not done:
-        assert time.monotonic() < DEADLINE, description
+def wait_for_cluster(description: str, condition: Callable[[Cluster], object]) -> Cluster:
+    """Returns the first view of the cluster that satisfies `condition`.
+
+    A failed transaction makes Patroni rebuild its cache in the background, so a view may lack
+    earlier writes until the watch has delivered them.
+    """
+    deadline = time.monotonic() + 30
+    while not condition(view := store.get_cluster()):
+        assert time.monotonic() < deadline, description
         time.sleep(0.05)
-    return done
+    return view
 
 
-DEADLINE = time.monotonic() + 20
 store = get_dcs(
     {
         "etcd3": {"hosts": [f"127.0.0.1:{sys.argv[1]}"]},
@@ -34,9 +39,9 @@ assert not store.initialize(create_new=True, sysid="7001")
 assert store.set_config_value('{"ttl":30}')
 assert store.touch_member({"conn_url": "postgres://one:5432", "role": "primary"})
 assert store.attempt_to_acquire_leader()
-cluster = store.get_cluster()
-while not poll_once("the leader is seen", cluster.leader is not None):
-    cluster = store.get_cluster()
+cluster = wait_for_cluster(
+    "the leader is seen", lambda view: view.leader and view.members and view.initialize
+)
 assert isinstance(cluster.leader, Leader)
 assert cluster.leader.name == "one"
 assert cluster.initialize == "7000"
@@ -44,12 +49,12 @@ assert [member.name for member in cluster.members] == ["one"]
 assert store.update_leader(cluster, 123, None, None)
 store.refresh_lease()
 assert store.manual_failover("one", "two")
-while not poll_once("the failover is seen", store.get_cluster().failover is not None):
-    pass
-failover = store.get_cluster().failover
+cluster = wait_for_cluster(
+    "the failover is seen", lambda view: view.failover is not None and view.leader
+)
+failover = cluster.failover
 assert failover is not None
 assert failover.candidate == "two"
-assert store.delete_leader(store.get_cluster().leader)
-while not poll_once("the leader is gone", store.get_cluster().leader is None):
-    pass
+assert store.delete_leader(cluster.leader)
+wait_for_cluster("the leader is gone", lambda view: view.leader is None)
 assert store.delete_cluster()

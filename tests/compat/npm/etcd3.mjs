@@ -1,6 +1,7 @@
 // Exercises npm's etcd3 client. `node etcd3.mjs PORT` exits with 0 on success. Run it in the
 // directory where `npm ci` installed etcd3.
 import assert from 'node:assert/strict';
+import { once } from 'node:events';
 import { createRequire } from 'node:module';
 import { join } from 'node:path';
 
@@ -32,7 +33,8 @@ async function transactions() {
 
 async function watches() {
   const first = await client.put('npm/w').value('0');
-  const watcher = await client.watch().key('npm/w').startRevision(first.header.revision).create();
+  // Add the listeners before the watcher connects, since the past event may follow immediately.
+  const watcher = client.watch().key('npm/w').startRevision(first.header.revision).watcher();
   const seen = [];
   const done = new Promise((resolve) => {
     const see = (kind) => (kv) => {
@@ -41,6 +43,7 @@ async function watches() {
     };
     watcher.on('put', see('put')).on('delete', see('delete'));
   });
+  await once(watcher, 'connected');
   await client.put('npm/w').value('1');
   await client.delete().key('npm/w');
   await done;
