@@ -119,6 +119,20 @@ def has_no_leader(member: Member) -> bool:
     return not calls.status(member).leader
 
 
+def request_health_under_one_leader(member: Member, path: str) -> HealthResponse:
+    """Requests a path, and again if there was an election or no leader during the request."""
+    responses = []
+
+    def had_one_leader() -> bool:
+        before = calls.status(member)
+        responses.append(request_health(member.port, path))
+        after = calls.status(member)
+        return before.leader == after.leader != 0 and before.raftTerm == after.raftTerm
+
+    wait_for(had_one_leader, TIMEOUT_S, "a stable leader")
+    return responses[-1]
+
+
 @pytest.fixture(scope="module")
 def pair(
     etcd_command: Sequence[str],
@@ -265,13 +279,15 @@ def test_health_of_learner_and_leaderless_member_matches_etcd(
             for member in (first, second):
                 member.wait_ready()
             add_learner(first, learner.peer_url)
+            # The learner may ask either voter for the members. /health does a linearizable read.
+            second.wait_ready()
             learner.initial_cluster_state = "existing"
             learner.start()
             clusters.append(cluster)
         paths = ("/health", "/readyz", "/readyz/non_learner", "/readyz?exclude=non_learner")
-        ports = [cluster.members[2].port for cluster in clusters]
+        learners = [cluster.members[2] for cluster in clusters]
         for path in paths:
-            expected, actual = (request_health(port, path) for port in ports)
+            expected, actual = (request_health_under_one_leader(each, path) for each in learners)
             assert actual == expected, path
         for cluster in clusters:
             for member in cluster.members[1:]:

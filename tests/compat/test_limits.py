@@ -60,7 +60,12 @@ def both(etcd: CompatClient, ours: CompatClient) -> ClientPair:
 def test_lease_ttl_limits_match_etcd(both: ClientPair, ttl: int) -> None:
     """Short TTLs are raised to the minimum, and very long ones are rejected."""
     both.assert_same("LeaseGrant", rpc.LeaseGrantRequest(TTL=ttl, ID=5))
-    both.assert_same("LeaseRevoke", rpc.LeaseRevokeRequest(ID=5))
+    revoke = rpc.LeaseRevokeRequest(ID=5)
+    if ttl > 2:
+        both.assert_same("LeaseRevoke", revoke)
+    else:  # the lease may have expired already
+        for client in (both.etcd, both.subject):
+            assert client.call("LeaseRevoke", revoke).code in ("OK", "NOT_FOUND")
 
 
 def open_watch(client: CompatClient, create: rpc.WatchCreateRequest) -> WatchRecorder:
@@ -199,9 +204,10 @@ def test_no_progress_notification_before_start_revision(
         stream = open_watch(client, rpc.WatchCreateRequest(key=b"b", start_revision=start))
         progress_request = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
         for _ in range(2):
+            known = len(stream.controls)
             stream.send(progress_request)
             stream.send(rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"c")))
-            stream.await_controls(len(stream.controls), 1)
+            assert stream.await_controls(known, 1)
             client.call("Put", put)
         deadline = time.monotonic() + RESPONSE_TIMEOUT_S
         while not stream.progress and time.monotonic() < deadline:

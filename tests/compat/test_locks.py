@@ -143,14 +143,17 @@ def test_disconnect_removes_waiter_from_queue(server: Member, client: CompatClie
 def test_deadline_removes_waiter_from_queue(
     client: CompatClient, server: Member, request: pytest.FixtureRequest
 ) -> None:
-    expected = {grpc.StatusCode.DEADLINE_EXCEEDED}
+    expected, timeout_s = {grpc.StatusCode.DEADLINE_EXCEEDED}, 0.5
     if request.node.callspec.params["server"] == "reference":
         # etcd may reset the stream at the deadline, with the HTTP/2 error code CANCEL.
         expected.add(grpc.StatusCode.CANCELLED)
+        timeout_s = 3  # etcd leaves the key behind if the deadline passes while it is being written
     name = b"deadline"
     assert client.call("Lock", lock.LockRequest(name=name)).code == "OK"
     with server.channel() as channel, pytest.raises(grpc.RpcError) as caught:
-        UNARY_METHODS[lock.LockRequest].bind(channel)(lock.LockRequest(name=name), timeout=0.5)
+        UNARY_METHODS[lock.LockRequest].bind(channel)(
+            lock.LockRequest(name=name), timeout=timeout_s
+        )
     assert caught.value.code() in expected
     wait_for(partial(has_keys, client, name, 1), TIMEOUT_S, "deletion of the waiter's key")
 

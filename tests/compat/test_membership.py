@@ -143,6 +143,7 @@ def run_scenario(recorder: EtcdctlRecorder, command: Sequence[str], directory: P
     recorder.record_members(m3)
     recorder.run(m3, "member", "add", "m5", "--learner", "--peer-urls", "http://127.0.0.1:1")
     for member in (m1, m2, m3):
+        list_members(recorder, member)  # linearizable, so the member knows of m4 afterwards
         recorder.run(member, "member", "promote", recorder.member_id("m4"))
     m4.initial_cluster = initial_cluster((m1, m2, m4))
     m4.launch()
@@ -192,6 +193,7 @@ def run_scenario(recorder: EtcdctlRecorder, command: Sequence[str], directory: P
     recorder.run_with_retry(m1, "member", "remove", recorder.member_id("m3"))
     old_id = recorder.member_id("m3")
     recorder.run_with_retry(m2, "member", "add", "m3", "--peer-urls", m3.peer_url)
+    list_members(recorder, m1)  # m3 may ask m1 for the members, so m1 must know of the addition
     cluster.members.remove(m4)
     cluster.set_initial_cluster()
     shutil.rmtree(m3.data_dir, ignore_errors=True)

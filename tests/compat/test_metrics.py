@@ -295,13 +295,22 @@ def test_maintenance_operations_are_measured(member: Member) -> None:
 
 
 def test_peer_metrics_in_three_member_cluster(tmp_path: Path, etcd_command: Sequence[str]) -> None:
-    with running_cluster(rusd_command(), tmp_path / "rusd") as cluster:
+    def wait_for_metric(member: Member, name: str, value: float) -> None:
+        wait_for(lambda: scrape_member(member)(name) == value, TIMEOUT_S, f"{name} to be {value}")
+
+    # A stalled member starts no election. The loss of the leader's connections still does.
+    flags = ("--election-timeout=10000",)
+    with running_cluster(rusd_command(), tmp_path / "rusd", flags=flags) as cluster:
+        for member in cluster.members:
+            wait_for_metric(member, "etcd_network_active_peers", 2)
         leader = cluster.leader()
         others = [member for member in cluster.members if member is not leader]
         with others[0].channel() as channel:
             for _ in range(20):
                 raw_call(channel, "KV/Put", rpc.PutRequest(key=b"k", value=b"v" * 1000))
                 raw_call(channel, "KV/Range", rpc.RangeRequest(key=b"k"))
+        with others[1].channel() as channel:  # returns once this follower has all entries too
+            raw_call(channel, "KV/Range", rpc.RangeRequest(key=b"k"))
         scrapes = {member: scrape_member(member) for member in cluster.members}
         assert [each("etcd_server_is_leader") for each in scrapes.values()].count(1) == 1
         sent = scrapes[leader].samples["etcd_network_peer_sent_bytes_total"]
@@ -317,16 +326,15 @@ def test_peer_metrics_in_three_member_cluster(tmp_path: Path, etcd_command: Sequ
             "ping responses",
         )
         assert 0 < scrape_member(leader)("etcd_network_peer_round_trip_time_seconds_sum") < 60
-        changes = {m: each("etcd_server_leader_changes_seen_total") for m, each in scrapes.items()}
         leader.kill()
         cluster.leader()
         for member in others:
-            assert (
-                scrape_member(member)("etcd_server_leader_changes_seen_total")
-                == changes[member] + 1
-            )
-            assert scrape_member(member)("etcd_network_active_peers") == 1
-            assert scrape_member(member)("etcd_network_disconnected_peers_total") == 1
+            for name, increase in (
+                ("etcd_server_leader_changes_seen_total", 1),
+                ("etcd_network_active_peers", -1),
+                ("etcd_network_disconnected_peers_total", 1),
+            ):
+                wait_for_metric(member, name, scrapes[member](name) + increase)
         ours = scrape_member(others[0])
     with running_cluster(etcd_command, tmp_path / "etcd", size=2) as reference:
         etcd = scrape_member(reference.members[0])

@@ -116,7 +116,8 @@ def test_leader_shutdown_loses_no_acknowledged_put(
     tmp_path: Path, subject_command: Sequence[str]
 ) -> None:
     """Every put gets a response despite the leader transfer, and no acknowledged put is lost."""
-    with running_cluster(subject_command, tmp_path) as cluster:
+    # An election during the load would fail puts, and stop their writers before the shutdown.
+    with running_cluster(subject_command, tmp_path, flags=("--election-timeout=5000",)) as cluster:
         keys_by_code = stop_under_load(cluster.leader())
         assert all_keys(cluster.leader()) >= keys_by_code["OK"]
 

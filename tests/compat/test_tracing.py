@@ -1,6 +1,7 @@
 """Compares the spans that an OpenTelemetry collector receives from etcd and from rusd."""
 
 import os
+import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
@@ -28,6 +29,13 @@ TRACE_ID = "0af7651916cd43dd8448eb211c80319c"
 PARENT_SPAN_ID = "b7ad6b7169203331"
 SAMPLED = (("traceparent", f"00-{TRACE_ID}-{PARENT_SPAN_ID}-01"),)
 NOT_SAMPLED = (("traceparent", f"00-{TRACE_ID}-{PARENT_SPAN_ID}-00"),)
+LONG_FINAL_EXPORT_COMMAND = (
+    sys.executable,
+    "-c",
+    "from rusd.cli import main; from rusd.server import tracing; "
+    "assert tracing._SHUTDOWN_TIMEOUT_S; tracing._SHUTDOWN_TIMEOUT_S = 20; main()",
+)
+"""Starts rusd with more than two seconds to export the remaining spans at shutdown."""
 
 
 @dataclass
@@ -147,18 +155,19 @@ def test_spans_match_etcd(
 
 
 def test_zero_sampling_rate_traces_only_sampled_parents(
-    collectors: list[SpanCollector], start_member: StartMember, subject_command: Sequence[str]
+    collectors: list[SpanCollector], start_member: StartMember
 ) -> None:
     """This suits kube-apiserver, which samples itself. A server error sets the span's status."""
     span_collector = collectors[0]
-    member = start_member(subject_command, *tracing_flags(span_collector, 0))
+    flags = (*tracing_flags(span_collector, 0), "--initial-cluster-bootstrap=quorum")
+    member = start_member(LONG_FINAL_EXPORT_COMMAND, *flags)
     make_traced_calls(member)
     client = CompatClient(member.channel())
     stream = client.watch_stream(metadata=SAMPLED)
     stream.send(rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k")))
     assert stream.await_controls(0, 1)
     span_collector.wait(5)
-    member.stop()  # it has two seconds to export the remaining spans
+    member.stop()  # exports the remaining span
     spans = span_collector.wait(6)
     stream.close()
     client.close()

@@ -8,7 +8,7 @@ import sys
 import threading
 from collections.abc import Iterator
 from functools import partial
-from http.server import BaseHTTPRequestHandler, HTTPServer
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 import pytest
@@ -148,7 +148,8 @@ def test_editor_preserves_line_endings_and_bom(
     expect(page.locator("pre.value")).to_contain_text('"c": 4')
     edited = '\ufeff{"a": 1,\r\n"new": 0,\r\n"b": 2,\n"c": 4}\r\n'
     assert get_value(populated_member, "config/ends") == edited
-    expect(page.get_by_role("dialog")).to_have_count(0)
+    # Shortcuts are ignored until the closed dialog, which has no role, is removed.
+    expect(page.locator("dialog")).to_have_count(0)
 
     page.keyboard.press("e")
     field.fill('{"a": 1')
@@ -242,7 +243,8 @@ def test_cross_origin_page_cannot_write_or_inject_login(
         def log_message(self, *_: object) -> None:
             pass
 
-    with HTTPServer(("127.0.0.1", 0), Elsewhere) as site:
+    # Threads, because Chromium may open a spare connection and send nothing on it.
+    with ThreadingHTTPServer(("127.0.0.1", 0), Elsewhere) as site:
         threading.Thread(target=site.serve_forever, daemon=True).start()
         page = open_page(f"http://127.0.0.1:{site.server_port}/")
         for mode in ("no-cors", "cors"):
@@ -310,7 +312,7 @@ def test_cluster_page_compacts_disarms_and_saves_snapshot(
 
 
 def log_in(page: Page, name: str, password: str) -> None:
-    dialog = page.get_by_role("dialog")
+    dialog = page.get_by_role("dialog", name="Log in")
     dialog.get_by_label("Username").fill(name)
     dialog.get_by_label("Password").fill(password)
     dialog.get_by_role("button", name="Log in").click()
@@ -399,7 +401,8 @@ def test_login_shows_only_permitted_keys_and_actions(open_page: OpenPage) -> Non
 
 @pytest.fixture
 def three_members() -> Iterator[Cluster]:
-    with rusd.testing.cluster(3) as members:
+    # A stalled member starts no election. The loss of the leader's connections still does.
+    with rusd.testing.cluster(3, "--election-timeout=5000") as members:
         yield members
 
 

@@ -57,7 +57,9 @@ def test_fuzzer_detects_and_shrinks_exception_during_apply(monkeypatch: pytest.M
     original_delete_range = txn.delete_range
 
     def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult:
-        if request.key == b"j":
+        # Only DeleteRange sets prev_kv. Unlock deletes a key too, but the fuzzer does not wait for
+        # its response, so a failure in it shows only if other calls follow.
+        if request.prev_kv:
             raise ValueError("injected failure")
         return original_delete_range(keyspace, request)
 
@@ -66,10 +68,11 @@ def test_fuzzer_detects_and_shrinks_exception_during_apply(monkeypatch: pytest.M
         fuzz_seed(1, 5000)
     steps, reason = shrink_failure(failed.value.steps)
     assert "injected failure" in reason
-    # The calls of a seed depend on timing, and the one with the delete may need earlier ones.
-    assert len(steps) <= 5
-    assert isinstance(steps[-1], FuzzCall)
-    assert '"j"' in str(steps[-1].messages[0])
+    (step,) = steps
+    assert isinstance(step, FuzzCall)
+    (request,) = step.messages
+    assert isinstance(request, DeleteRangeRequest)
+    assert request.prev_kv
 
 
 def test_fuzzer_detects_nondeterministic_apply(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -80,4 +83,5 @@ def test_fuzzer_detects_nondeterministic_apply(monkeypatch: pytest.MonkeyPatch) 
 
     monkeypatch.setattr(Lessor, "grant", grant)
     with pytest.raises(RunFailedError, match="a follower differs in leases"):
-        fuzz_seed(1, 200)
+        # The first batch grants leases. Later batches depend on timing, and may revoke them all.
+        fuzz_seed(1, 8)
