@@ -157,7 +157,8 @@ class Member(MemberProcess):
             ("grpc.use_local_subchannel_pool", 1),
             ("grpc.max_receive_message_length", -1),
             ("grpc.max_send_message_length", -1),
-            ("grpc.min_reconnect_backoff_ms", 1000),  # also the connect timeout
+            # The timeout for connecting, including the HTTP/2 handshake with a stalled member.
+            ("grpc.min_reconnect_backoff_ms", 5000),
             ("grpc.initial_reconnect_backoff_ms", 50),
             ("grpc.max_reconnect_backoff_ms", 200),
         ]

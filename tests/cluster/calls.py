@@ -9,8 +9,10 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.members import Cluster, Member, wait_for
 from tests.methods import UNARY_METHODS
 
-REQUEST_TIMEOUT_S = 3.0
-"""The default timeout of a request."""
+REQUEST_TIMEOUT_S = 30.0
+"""The timeout of a request that must succeed."""
+ATTEMPT_TIMEOUT_S = 3.0
+"""The timeout of a request that may get no response."""
 CONVERGENCE_TIMEOUT_S = 60.0
 
 M = TypeVar("M", bound=Message)
@@ -60,7 +62,7 @@ def call_any_member(
     def has_response() -> bool:
         for member in cluster.running:
             try:
-                found.append(call_member(member, request, response_type))
+                found.append(call_member(member, request, response_type, ATTEMPT_TIMEOUT_S))
             except grpc.RpcError as error:
                 errors.append(f"{member.name}: {error.code().name} {error.details()}")
             else:
@@ -76,6 +78,11 @@ def call_any_member(
 
 def status(member: Member) -> rpc.StatusResponse:
     return call_member(member, rpc.StatusRequest(), rpc.StatusResponse)
+
+
+def wait_promoted(member: Member) -> None:
+    """Waits until a member has applied its own promotion. Until then it rejects most requests."""
+    wait_for(lambda: not status(member).isLearner, CONVERGENCE_TIMEOUT_S, "the promotion")
 
 
 def enable_auth(member: Member) -> None:

@@ -148,11 +148,11 @@ def assert_not_bootstrapped(*members: Member) -> None:
 
 def assert_not_serving(*members: Member) -> None:
     """Asserts that each member rejects even a serializable read."""
+    request = rpc.RangeRequest(key=_KEY, serializable=True)
     for member in members:
         with suppress(grpc.RpcError):
-            response = call_member(
-                member, rpc.RangeRequest(key=_KEY, serializable=True), rpc.RangeResponse
-            )
+            # A member that waits to start accepts the connection, but never responds.
+            response = call_member(member, request, rpc.RangeResponse, seconds=1)
             raise AssertionError(f"{member.name} serves clients: {response}")
 
 

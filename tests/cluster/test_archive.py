@@ -1,5 +1,6 @@
 """Restores a cluster from its archive after all members and their disks are lost."""
 
+import math
 import os
 import random
 import shutil
@@ -38,6 +39,8 @@ class RecordedLoad:
     def __init__(self, cluster: Cluster, rng: random.Random, retention_s: float) -> None:
         """Starts the load. Compactions retain `retention_s` seconds of history."""
         self._retention_s = retention_s
+        self.retention_frozen_at = math.inf
+        """A Unix time after which no more history expires."""
         self.writes: list[AcknowledgedPut] = []
         self.keyspace_at: dict[int, dict[bytes, bytes]] = {}
         """The recorded keys and values, by revision."""
@@ -64,11 +67,8 @@ class RecordedLoad:
             found = connection.call(_ALL, rpc.RangeResponse, 2)
             self.keyspace_at[found.header.revision] = {kv.key: kv.value for kv in found.kvs}
         if number % 400 == 0:
-            old = [
-                write.revision
-                for write in self.writes
-                if write.time < time.time() - self._retention_s
-            ]
+            cutoff = min(time.time(), self.retention_frozen_at) - self._retention_s
+            old = [write.revision for write in self.writes if write.time < cutoff]
             if old:
                 compaction = rpc.CompactionRequest(revision=old[-1])
                 connection.call(compaction, rpc.CompactionResponse, 2)
@@ -97,9 +97,7 @@ def restore_member(variables: dict[str, str], directory: Path, *flags: str) -> M
 def test_archive_restores_the_cluster_after_all_disks_are_lost(
     program: str, tmp_path: Path
 ) -> None:
-    """The history retention exceeds the store's outage and startup time, so the gap can be
-    backfilled.
-    """
+    """The history is retained throughout the store's outage, so the gap can be backfilled."""
     outage_s, retention_s, restore_count = (
         (4.0, 15.0, 3) if program == "minio" else (60.0, 240.0, 10)
     )
@@ -113,7 +111,12 @@ def test_archive_restores_the_cluster_after_all_disks_are_lost(
             member.environment = store.variables
         with closing(cluster.start()):
             load = RecordedLoad(cluster, rng, retention_s)
-            wait_for(lambda: "the archive has a new base" in cluster.leader().log, 60, "a base")
+            wait_for(
+                lambda: any("the archive has a new base" in each.log for each in cluster.members),
+                60,
+                "a base",
+            )
+            load.retention_frozen_at = time.time()
             load.keyspace_at.clear()  # nothing before the base snapshot can be restored
             cluster.leader().kill()
             cluster.start()
@@ -123,9 +126,11 @@ def test_archive_restores_the_cluster_after_all_disks_are_lost(
             cluster.leader().kill()
             killed = time.time()
             wait_for(lambda: archived_until(cluster.endpoints) > killed, 60, "the end of the gap")
-            time.sleep(8)
+            load.retention_frozen_at = math.inf
+            time.sleep(3)
+            restorable = time.time()
+            wait_for(lambda: archived_until(cluster.endpoints) > restorable, 60, "later writes")
             load.stop()
-            stopped_at = time.time()
             hashed = call_any_member(cluster, rpc.HashKVRequest(), rpc.HashKVResponse, 30)
             for member in cluster.members:
                 member.close()
@@ -135,7 +140,7 @@ def test_archive_restores_the_cluster_after_all_disks_are_lost(
             found = call_member(member, _ALL, rpc.RangeResponse)
             keys = {kv.key: kv for kv in found.kvs}
             for write in load.writes:
-                if write.time < stopped_at - 5:
+                if write.time < restorable:
                     assert keys[write.key].mod_revision >= write.revision
             if found.header.revision == hashed.header.revision:
                 assert (

@@ -72,11 +72,15 @@ def test_member_without_flags_inherits_the_archive_and_yields_without_the_key(
         wait_for(
             lambda: metric(keyless, "rusd_archive_member_unable") == 1, _TIMEOUT_S, "its alarm"
         )
-        found = archive_status(cluster.endpoints)
-        assert not found["healthy"]
-        assert any(
-            each.startswith(f"{keyless.name}: it cannot write") for each in found["findings"]
-        )
+
+        def is_reported() -> bool:
+            """The status omits a member that takes more than a second to respond."""
+            found = archive_status(cluster.endpoints)
+            finding = f"{keyless.name}: it cannot write"
+            has_finding = any(each.startswith(finding) for each in found.get("findings", ()))
+            return has_finding and not found["healthy"]
+
+        wait_for(is_reported, _TIMEOUT_S, "an unhealthy status that names the member")
 
         transfer_leadership(cluster, keyless)
         await_archived(cluster, put(cluster, b"second"))

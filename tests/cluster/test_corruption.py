@@ -4,6 +4,7 @@ import os
 import urllib.error
 import urllib.request
 from collections import Counter
+from contextlib import closing
 from pathlib import Path
 from random import Random
 
@@ -13,7 +14,7 @@ import pytest
 from rusd.mvcc.backend import EVENTS_TABLE, LATEST_TABLE
 from rusd.pb import rpc_pb2 as rpc
 from rusd.storage.engine import Engine
-from tests.cluster.calls import call_member
+from tests.cluster.calls import MemberChannel, call_member, wait_promoted
 from tests.members import Member, running_cluster, running_member, rusd_command, wait_for
 from tests.methods import WATCH_METHOD
 
@@ -90,17 +91,19 @@ def _error_of(member: Member, request: rpc.RangeRequest | rpc.HashKVRequest) -> 
 def _readable(member: Member) -> list[bool]:
     """Returns whether each key can be read, and asserts that the values read are correct."""
     readable = []
-    for number in range(KEYS):
-        request = rpc.RangeRequest(key=_key(number), serializable=True)
-        try:
-            (found,) = call_member(member, request, rpc.RangeResponse, 30).kvs
-        except grpc.RpcError as error:
-            if error.code() is not grpc.StatusCode.DATA_LOSS:
-                raise
-            readable.append(False)
-        else:
-            assert found.value == _value(number)
-            readable.append(True)
+    # One channel is fast enough: a corrupt member is replaced 5 s after its first failed read.
+    with closing(MemberChannel(member)) as connection:
+        for number in range(KEYS):
+            request = rpc.RangeRequest(key=_key(number), serializable=True)
+            try:
+                (found,) = connection.call(request, rpc.RangeResponse).kvs
+            except grpc.RpcError as error:
+                if error.code() is not grpc.StatusCode.DATA_LOSS:
+                    raise
+                readable.append(False)
+            else:
+                assert found.value == _value(number)
+                readable.append(True)
     return readable
 
 
@@ -154,7 +157,9 @@ def test_corrupt_values_fail_reads_and_the_member_is_replaced(
         readable = _readable(corrupted)
         assert 0 < readable.count(False) < KEYS / 2
         assert "data_corruption failed" in _readiness(corrupted)
-        lines = [line for line in corrupted.log.splitlines() if "a read failed" in line]
+        lines = [
+            line for line in corrupted.log.splitlines() if "failed to read corrupt data" in line
+        ]
         assert len(lines) == 1, "logged once, not for every read"
         assert str(file) in lines[0]
         assert "replace this member" in lines[0]
@@ -167,6 +172,7 @@ def test_corrupt_values_fail_reads_and_the_member_is_replaced(
             60,
             "the rejoin",
         )
+        wait_promoted(corrupted)
         assert all(all(_readable(member)) for member in cluster.members)
         hashes = {
             call_member(

@@ -1,5 +1,6 @@
 """The long-running commands of `rusd ctl` survive the failure of their member."""
 
+import select
 import signal
 from collections.abc import Callable
 from contextlib import ExitStack, closing
@@ -10,6 +11,7 @@ import pytest
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import call_any_member, call_member
+from tests.compat.scrape import scrape_member
 from tests.compat.test_ctl_commands import TIMEOUT_S, CtlProcess, ctl_process, run_ctl
 from tests.conftest import StartMember
 from tests.members import Member, running_cluster, rusd_command, wait_for
@@ -41,14 +43,18 @@ def test_watch_and_keep_alive_log_in_again_when_their_token_is_invalid(
     start_member: StartMember,
 ) -> None:
     member = start_member(rusd_command(), "--bcrypt-cost=4")
-    lease = call_member(member, rpc.LeaseGrantRequest(TTL=6), rpc.LeaseGrantResponse).ID
     for words in ("user add root:password", "user grant-role root root", "auth enable"):
         assert run_ctl(member, *words.split()).exit_code == 0
     user = "--user=root:password"
+    lease = run_ctl(member, user, "lease", "grant", "6").output.split()[1]
     with (
         ctl_process(member, user, "watch", "key", "--rev=1") as watch,
-        ctl_process(member, user, "lease", "keep-alive", f"{lease:x}") as keep_alive,
+        ctl_process(member, user, "lease", "keep-alive", lease) as keep_alive,
     ):
+        assert keep_alive.process.stdout is not None
+        # The process may take longer to start than the lease lasts.
+        while not select.select([keep_alive.process.stdout], [], [], 1)[0]:
+            run_ctl(member, user, "lease", "keep-alive", "--once", lease)
         run_ctl(member, user, "put", "key", "before")
         assert watch.read(3) == ["PUT", "key", "before"]
         keep_alive.read()
@@ -58,7 +64,7 @@ def test_watch_and_keep_alive_log_in_again_when_their_token_is_invalid(
         member.start()
         run_ctl(member, user, "put", "key", "after")
         assert watch.read(3) == ["PUT", "key", "after"]
-        run_ctl(member, user, "lease", "revoke", f"{lease:x}")
+        run_ctl(member, user, "lease", "revoke", lease)
         while "expired or revoked" not in keep_alive.read()[0]:
             pass
 
@@ -124,7 +130,13 @@ def test_watch_leaves_a_member_that_has_no_leader(
         isolated, peer = cluster.members
         endpoints = f"--endpoints={isolated.endpoint},{other.endpoint}"
         with ctl_process(isolated, endpoints, "watch", "key") as watch:
-            wait_for(lambda: _watchers(isolated) == 1, TIMEOUT_S, "the watcher")
+
+            def has_watched() -> bool:
+                """On a busy machine the member may lose its leader, and the watch, early."""
+                started = scrape_member(isolated)("grpc_server_started_total", grpc_method="Watch")
+                return started > 0 and _watchers(isolated) + _watchers(other) > 0
+
+            wait_for(has_watched, TIMEOUT_S, "the watcher")
             peer.kill()
             wait_for(lambda: _watchers(other) == 1, TIMEOUT_S, "the failover")
             run_ctl(other, "put", "key", "value")

@@ -27,6 +27,24 @@ def doctor(*members: Member, user: str = "") -> tuple[dict[str, str], list[dict[
     return {each["id"]: each["status"] for each in report["checks"]}, findings
 
 
+def doctor_when_responsive(*members: Member) -> tuple[dict[str, str], list[dict[str, Any]]]:
+    """Like `doctor`, but waits for a report with a leader and a timely response from every member.
+
+    A member that stalls for a second is reported as unresponsive, or as having a wrong clock.
+    """
+    reports = []
+
+    def is_responsive() -> bool:
+        reports.append(doctor(*members))
+        checks, _ = reports[-1]
+        return checks["hashes"] != "not checked" and all(
+            checks[each] != "problem" for each in ("members", "quorum", "clocks")
+        )
+
+    wait_for(is_responsive, 60, "a report on all members")
+    return reports[-1]
+
+
 def test_doctor_warns_until_there_is_a_backup_and_compaction(tmp_path: Path) -> None:
     with running_member(rusd_command(), tmp_path) as member:
         _, findings = doctor(member)
@@ -55,7 +73,7 @@ def test_doctor_reports_through_failed_diverged_and_leaderless_members(tmp_path:
         leader = cluster.leader()
         first, second = (each for each in cluster.members if each is not leader)
         revision = call_member(leader, rpc.PutRequest(key=b"k"), rpc.PutResponse).header.revision
-        assert doctor(first)[0]["hashes"] == "ok"
+        assert doctor_when_responsive(first)[0]["hashes"] == "ok"
         ids = [status(each).header.member_id for each in (first, leader)]
 
         first.stop()
@@ -108,7 +126,7 @@ def test_doctor_detects_members_with_different_data(tmp_path: Path) -> None:
             engine.flush()
         del engine  # RocksDB keeps its lock until the last handle is gone
         gc.collect()
-        _, findings = doctor(cluster.start().members[0])
+        _, findings = doctor_when_responsive(cluster.start().members[0])
         assert (findings[0]["check"], findings[0]["member"]) == ("hashes", "m3")
 
 
@@ -117,5 +135,5 @@ def test_doctor_at_a_learner_reports_the_first_members_bootstrap_flags(tmp_path:
         flags = [f"--join={first.client_url}"]
         with closing(Member(rusd_command(), tmp_path / "new", flags, name="new")) as learner:
             learner.launch()
-            _, findings = doctor(learner.wait_ready(healthy=False))
+            _, findings = doctor_when_responsive(learner.wait_ready(healthy=False))
         assert (findings[0]["check"], findings[0]["member"]) == ("bootstrap-flags", first.name)

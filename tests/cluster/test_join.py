@@ -10,7 +10,7 @@ from pathlib import Path
 from rusd.cli.ctl.upgrade import MEMBERS_METHOD
 from rusd.pb import rpc_pb2 as rpc
 from tests.certificates import Certificates
-from tests.cluster.calls import call_member, status
+from tests.cluster.calls import call_member, status, wait_promoted
 from tests.members import Member, free_ports, running_cluster, rusd_command, wait_for
 
 
@@ -51,6 +51,7 @@ def test_members_join_and_rejoin_after_data_loss_with_the_same_command(tmp_path:
         third.launch()
         wait_for(lambda: voters().get("third", before) != before, 30, "the rejoin")
         for each in (second, third):
+            wait_promoted(each)
             assert (
                 call_member(each, rpc.RangeRequest(key=b"k"), rpc.RangeResponse).kvs[0].value
                 == b"v"

@@ -10,6 +10,7 @@ import pytest
 
 from tests.cluster.calls import hash_kv
 from tests.cluster.checked_run import CheckedRun
+from tests.cluster.workload import CLIENTS
 from tests.members import running_cluster
 
 KILLS_PER_MEMBER = 8
@@ -34,6 +35,8 @@ def test_no_acknowledged_write_is_lost_when_the_member_is_killed(
                 time.sleep(run.random.uniform(0, 0.5))  # kill at a random time
                 if run.random.random() < 0.3:
                     run.compact()
+                    # Watchers can be ahead of the writers: get a revision that is not compacted.
+                    run.workload.await_writes(CLIENTS + 1)
                 revision = max(run.workload.ledger.acknowledged)
                 before = hash_kv(member, revision).hash
                 member.kill()

@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import call_any_member, call_member, wait_hashes_agree
+from tests.cluster.calls import ATTEMPT_TIMEOUT_S, call_any_member, call_member, wait_hashes_agree
 from tests.cluster.guards import (
     NO_AUTO_REJOIN,
     SEPARATE_WAL,
@@ -100,7 +100,7 @@ def test_wiped_member_does_not_vote_or_rejoin_until_the_others_have_a_quorum(
         shutil.rmtree(wiped.data_dir)
         launch_and_settle(wiped)
         with pytest.raises(grpc.RpcError):
-            call_member(survivor, PUT, rpc.PutResponse)
+            call_member(survivor, PUT, rpc.PutResponse, ATTEMPT_TIMEOUT_S)
         assert_not_serving(wiped)
         assert voter_ids(survivor) == voters
         down.launch()

@@ -17,7 +17,7 @@ from google.protobuf.message import Message
 
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.calls import MemberChannel
+from tests.cluster.calls import ATTEMPT_TIMEOUT_S, MemberChannel
 from tests.cluster.write_ledger import KeyWrite, WriteLedger
 from tests.members import Cluster, wait_for
 from tests.methods import UNARY_METHODS
@@ -136,7 +136,9 @@ class RandomWorkload:
         self.ledger.attempt(changes_of(request))
         started_at = time.monotonic()
         try:
-            response: Any = connection.call(request, UNARY_METHODS[type(request)].response)
+            response: Any = connection.call(
+                request, UNARY_METHODS[type(request)].response, ATTEMPT_TIMEOUT_S
+            )
         except grpc.RpcError as error:
             text = error.details() or ""
             self._errors[f"{error.code().name} {text.split(';')[0]}"] += 1

@@ -2,7 +2,7 @@
 
 from pathlib import Path
 
-from tests.cluster.test_doctor import doctor
+from tests.cluster.test_doctor import doctor_when_responsive
 from tests.members import running_cluster, rusd_command
 from tests.upgrade.releases import Release
 from tests.upgrade.test_finalization import restart_with
@@ -15,6 +15,6 @@ def test_doctor_does_not_pass_checks_that_an_older_member_lacks(
         upgraded, older, _ = cluster.members
         restart_with(upgraded, rusd_command())
         for endpoints in [older], [upgraded, older]:
-            checks, _ = doctor(*endpoints)
+            checks, _ = doctor_when_responsive(*endpoints)
             assert checks["endpoints"] == checks["hashes"] == "ok"
             assert checks["quarantine"] == checks["backup"] == "not checked"

@@ -80,7 +80,11 @@ def test_finalization_requires_all_members_to_be_upgraded(release: Release, tmp_
             TIMEOUT_S,
             "the finalization",
         )
-        assert "is finalized" in run_upgrade_command(second, "status")
+        wait_for(
+            lambda: "is finalized" in run_upgrade_command(second, "status"),
+            TIMEOUT_S,
+            "the finalization on a follower",
+        )
         wait_for(lambda: has_base_backup(cluster), TIMEOUT_S, "the archive")
         assert {format_of(member) for member in cluster.members} == {
             f"format {MAX_FEATURE_LEVEL + 1}"

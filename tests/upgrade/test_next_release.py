@@ -8,16 +8,18 @@ upgrade is finalized. Without the entry, a test names what is missing.
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, NamedTuple
 
+import grpc
 import pytest
 
 import rusd
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from tests.cluster.calls import call_member, status, wait_hashes_agree
-from tests.members import Cluster, Member, running_cluster, rusd_command
+from tests.members import Cluster, Member, running_cluster, rusd_command, wait_for
 
 ROOT: Final = Path(__file__).parents[2]
 _PUT_PATH: Final = "/etcdserverpb.KV/Put"
@@ -146,10 +148,16 @@ def put_everywhere(cluster: Cluster) -> None:
 
 def transfer_leadership(cluster: Cluster, member: Member) -> None:
     """Transfers leadership to a member, so that its version drives the cluster."""
-    leader = cluster.leader()
-    if leader is not member:
-        target = status(member).header.member_id
-        call_member(leader, rpc.MoveLeaderRequest(targetID=target), rpc.MoveLeaderResponse, 10)
+    request = rpc.MoveLeaderRequest(targetID=status(member).header.member_id)
+
+    def is_leader() -> bool:
+        leader = cluster.leader()
+        if leader is not member:
+            with suppress(grpc.RpcError):  # a transfer is abandoned after an election timeout
+                call_member(leader, request, rpc.MoveLeaderResponse)
+        return leader is member
+
+    wait_for(is_leader, 60, "the leader transfer")
 
 
 def read_value(member: Member) -> bytes:

@@ -72,7 +72,8 @@ class UpgradeWorkload:
 
     def etcdctl_command(self, *arguments: str) -> list[str]:
         """Returns an etcdctl command line with all endpoints."""
-        return [str(self.etcdctl), "--endpoints", self.cluster.endpoints, *arguments]
+        timeouts = f"--dial-timeout={_TIMEOUT_S}s", f"--command-timeout={_TIMEOUT_S}s"
+        return [str(self.etcdctl), "--endpoints", self.cluster.endpoints, *timeouts, *arguments]
 
     @property
     def environment(self) -> dict[str, str]:
