@@ -85,8 +85,10 @@ GROUPS = +@$(MAKE) --no-print-directory $(if $(findstring jobserver,$(MAKEFLAGS)
 test: $(if $(PYTEST_ARGS),lint) $(READY)  ## lint, type-check, test and simulate, in five minutes (PYTEST_ARGS=: only these tests)
 	$(if $(PYTEST_ARGS),$(BIN)/pytest $(PYTEST_ARGS),$(GROUPS) units-1 units-2 units-3 linted compared)
 
+# Longest first.
+SLOW_GROUPS := clusters servers compiled pages
 slow: $(READY)  ## run the remaining tests: the compiled build, clusters with faults, clients and the console
-	$(GROUPS) compiled clusters servers pages
+	$(GROUPS) $(SLOW_GROUPS)
 
 # Mutation tests, which check that the simulator detects planted bugs. `make soak` runs them.
 MUTATION_TESTS := tests/sim/test_mutations.py

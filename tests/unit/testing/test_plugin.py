@@ -154,7 +154,7 @@ def test_session_without_members_starts_no_fork_server(pytester: pytest.Pytester
     def test_it():
         import sys
         from rusd.testing import processes
-        assert processes._current is None
+        assert processes._current_fork_server is None
         assert "rusd.server.run" not in sys.modules
         assert "http.client" not in sys.modules
     """
@@ -165,7 +165,7 @@ def test_fork_server_starts_after_collection(pytester: pytest.Pytester) -> None:
     tests = """
     def test_first():
         from rusd.testing import processes
-        assert processes._current is not None
+        assert processes._current_fork_server is not None
 
     def test_second(rusd_shared_server):
         pass
