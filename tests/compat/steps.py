@@ -184,7 +184,9 @@ def request_skip_reason(request: Message) -> str:
 
 def _txn_skip_reason(request: rpc.TxnRequest) -> str:
     parts = [part.ListFields()[0][1] for part in txn_operations(request) if part.ListFields()]
-    if reason := next(filter(None, map(request_skip_reason, parts)), ""):
+    # `parts` includes the nested operations, so recursing again would take exponential time.
+    leaves = (part for part in parts if not isinstance(part, rpc.TxnRequest))
+    if reason := next(filter(None, map(request_skip_reason, leaves)), ""):
         return reason
     puts = any(isinstance(part, rpc.PutRequest) for part in parts)
     deletes = [part for part in parts if isinstance(part, rpc.DeleteRangeRequest)]
