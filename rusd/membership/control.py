@@ -3,7 +3,7 @@ is running on a data directory.
 
 The client port cannot be used for this. A member that has stopped serving cannot authenticate
 users, because a login is a log entry, and the two sides of a conflict may have different users. So
-whoever may write to a member's data directory may resolve a conflict in its favour.
+any user with write access to a member's data directory may resolve a conflict in its favour.
 """
 
 import json

@@ -144,7 +144,7 @@ class MembershipChanger:
             raise errors.NotEnoughStartedError from None
 
     async def add_joining_learner(self, peer_urls: Sequence[str]) -> tuple[Member, list[Member]]:
-        """Adds a learner for a process that joins by itself (`--join`), to be promoted
+        """Adds a learner for a process that was started with `--join`, to be promoted
         automatically. Returns the new member and the new member list.
         """
         urls, membership = _normalize_urls(peer_urls), self._membership

@@ -90,7 +90,7 @@ def get_many(table: Rdict, keys: list[bytes]) -> list[bytes | None]:
         found: Any = table.get(keys)  # type: ignore[arg-type]  # the stubs want a list of any keys
     except Exception as error:
         raise translate_error(error) from error
-    return found  # type: ignore[no-any-return]
+    return found  # type: ignore[no-any-return]  # a list of keys gives a list of values
 
 
 def require_from_snapshot(snapshot: Snapshot, key: bytes) -> bytes:

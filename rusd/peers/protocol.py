@@ -156,7 +156,7 @@ class RejectReason(IntEnum):
     """The protocol versions differ, or the cluster requires a newer rusd version."""
     CLUSTER_MISMATCH = 2
     WRONG_MEMBER = 3
-    """The member that answered at the peer URL has a different member ID than the dialing member
+    """The member that responded at the peer URL has a different member ID than the dialing member
     expected.
     """
     REMOVED = 4

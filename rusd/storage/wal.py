@@ -484,7 +484,7 @@ class Wal:
     def _bad_frame_handler(self, position: int) -> "Callable[[bytes, int], None]":
         """Returns the callback for an invalid frame in the segment at list index `position`. The
         callback records a torn write at the end of the WAL in `torn_tail`, and raises
-        CorruptWalError for any other damage.
+        CorruptWalError for any other corruption.
         """
         segment = self._segments[position]
         is_last = position == len(self._segments) - 1

@@ -133,6 +133,7 @@ class MemberProcess:
         ]
 
     def _start_process(self) -> ForkedProcess | ExternalProcess:
+        """Starts the member's process. Subclasses choose between forking and executing it."""
         raise NotImplementedError
 
     def _require_process(self) -> ForkedProcess | ExternalProcess:

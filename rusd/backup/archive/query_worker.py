@@ -170,8 +170,8 @@ class ArchivedKeyRange:
         self._scratch.cleanup()
 
     def starts_before(self, target: RecoveryTarget) -> bool:
-        """Returns whether the loaded history reaches back to the revision or time `target`, or at
-        least as far back as the archive does.
+        """Returns whether the loaded history includes the revision or time `target`, or already
+        starts where the archive's recovery window starts.
         """
         return self.starts_at_oldest_base or bool(
             target.usable_bases([self._histories[0].chain.base])

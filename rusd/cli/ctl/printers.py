@@ -117,6 +117,7 @@ class ProtobufPrinter(Printer):
         """
         del simple
         if type(response) in _LEASE_CONVERTERS:
+            # Every lease response has a header, which `Message` does not declare.
             response = response.header  # type: ignore[attr-defined]
         click.echo(response.SerializeToString(deterministic=True), nl=False)
 

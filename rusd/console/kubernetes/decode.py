@@ -152,7 +152,7 @@ class _ObjectDecoder:
 def _decode_bytes(field: Any) -> bytes:
     if field.wire_type != _WIRE_TYPE_BYTES:
         raise ValueError("expected a length-delimited field")
-    return field.data  # type: ignore[no-any-return]
+    return field.data  # type: ignore[no-any-return]  # bytes for this wire type
 
 
 def _decode_int(field: Any) -> int:

@@ -43,7 +43,7 @@ _AUTO_CREATED_OBJECTS: Final = {
 
 def to_manifest(stored: dict[str, Any]) -> dict[str, Any] | None:
     """Converts a stored Kubernetes object to a manifest for `kubectl apply`, by removing its status
-    and server-assigned fields. Returns None for an object that Kubernetes recreates by itself.
+    and server-assigned fields. Returns None for an object that Kubernetes recreates automatically.
     """
     kind, metadata = stored.get("kind"), dict(stored.get("metadata") or {})
     if (

@@ -14,7 +14,7 @@ _AMBIGUOUS_SCALAR: Final = re.compile(
 """Matches scalars that PyYAML reads as strings, but kubectl as numbers or booleans."""
 
 
-class KubectlDumper(_BaseDumper):  # type: ignore[misc, valid-type]
+class KubectlDumper(_BaseDumper):  # type: ignore[misc, valid-type]  # chosen at run time
     """Writes multi-line strings as block scalars, and quotes strings that would parse as another
     type.
     """

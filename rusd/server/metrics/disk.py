@@ -165,7 +165,7 @@ def free_space_family(directories: Mapping[str, str]) -> MetricFamily:
         "rusd_disk_free_bytes",
         "Free bytes on the file system of the data or WAL directory.",
         read,
-        ("folder",),
+        ("folder",),  # dashboards and alerts select on this label
     )
 
 
