@@ -6,7 +6,11 @@ from typing import Any, Final, Protocol, TypeVar
 
 from rusd.api import errors
 from rusd.api.decode import parse_calls
-from rusd.membership.reconfiguration import JOIN_METADATA_KEY, MembershipChanger
+from rusd.membership.reconfiguration import (
+    ADD_READ_REPLICA_METHOD,
+    JOIN_METADATA_KEY,
+    MembershipChanger,
+)
 from rusd.node.linearizable_read import ReadCallback
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
@@ -38,7 +42,7 @@ class ReadBarrier(Protocol):
 
 
 class ClusterService:
-    """Implements `etcdserverpb.Cluster`."""
+    """Implements `etcdserverpb.Cluster`, and the rusd method that adds a read replica."""
 
     def __init__(
         self, reconfiguration: MembershipChanger, reads: ReadBarrier, headers: ResponseHeaderCache
@@ -63,6 +67,10 @@ class ClusterService:
             UnaryMethod(
                 _SERVICE + "MemberPromote",
                 self._change_handler(rpc.MemberPromoteRequest.FromString, self._promote_member),
+            ),
+            UnaryMethod(
+                ADD_READ_REPLICA_METHOD,
+                self._change_handler(rpc.MemberAddRequest.FromString, self._add_read_replica),
             ),
         ]
 
@@ -122,6 +130,10 @@ class ClusterService:
 
     async def _add_joining_learner(self, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
         member, members = await self._reconfiguration.add_joining_learner(request.peerURLs)
+        return rpc.MemberAddResponse(member=member, members=members)
+
+    async def _add_read_replica(self, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
+        member, members = await self._reconfiguration.add_read_replica(request.peerURLs)
         return rpc.MemberAddResponse(member=member, members=members)
 
     async def _remove_member(self, request: rpc.MemberRemoveRequest) -> rpc.MemberRemoveResponse:

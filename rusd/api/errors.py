@@ -180,6 +180,16 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
     membership.TooManyLearnersError: Status(
         Code.FAILED_PRECONDITION, "etcdserver: too many learner members in cluster"
     ),
+    membership.TooManyReadReplicasError: Status(
+        Code.FAILED_PRECONDITION,
+        "rusd: the cluster has the maximum number of read replicas; remove one with"
+        " `etcdctl member remove`",
+    ),
+    membership.ReadReplicaPromotionError: Status(
+        Code.FAILED_PRECONDITION,
+        "rusd: a read replica cannot be promoted; remove it, and let it join with an empty data"
+        " directory and without --read-replica",
+    ),
     node.BadPeerUrlsError: Status(
         Code.INVALID_ARGUMENT, "etcdserver: given member URLs are invalid"
     ),

@@ -1,7 +1,7 @@
 """Admission control: rejects calls before they reach their services.
 
-It rejects calls that require a leader while there is none, most calls to a learner, nearly all
-calls to a diverged member, and calls with an invalid token.
+It rejects calls that require a leader while there is none, most calls to a learner that is
+not a read replica, nearly all calls to a diverged member, and calls with an invalid token.
 """
 
 import asyncio
@@ -155,7 +155,7 @@ class AdmissionInterceptor:
         """
         if self._replica.divergence is not None and method.path not in _DIVERGED_MEMBER_METHODS:
             return _reject(stream, errors.DIVERGED)
-        if self._membership.is_learner and method.path not in _LEARNER_METHODS:
+        if self._membership.awaits_promotion and method.path not in _LEARNER_METHODS:
             return _reject(stream, errors.NOT_SUPPORTED_FOR_LEARNER)
         requires_leader = _requires_leader(stream.head)
         if requires_leader and self._leader_grace_timer is not None:
@@ -208,7 +208,11 @@ class AdmissionInterceptor:
 
     def _on_state_change(self) -> None:
         leader = self._replica.leader
-        idle = leader and not self._membership.is_learner and not self._authenticator.store.enabled
+        idle = (
+            leader
+            and not self._membership.awaits_promotion
+            and not self._authenticator.store.enabled
+        )
         self._dispatcher.set_gate(None if idle else self._admit_calls)
         if leader and self._no_leader_timer is not None:
             self._no_leader_timer.cancel()
@@ -240,7 +244,7 @@ class AdmissionInterceptor:
             for connection, stream, _, _ in calls:
                 connection.fail(stream, errors.DIVERGED)
             return []
-        if self._membership.is_learner or not self._replica.leader:
+        if self._membership.awaits_promotion or not self._replica.leader:
             calls = self._filter_for_learner_or_no_leader(path, calls)
         if self._authenticator.store.enabled:
             calls = self._authenticator.authenticate_calls(path, calls)
@@ -252,7 +256,7 @@ class AdmissionInterceptor:
         admitted = []
         for call in calls:
             connection, stream, head, message = call
-            if self._membership.is_learner and not _is_allowed_on_learner(path, message):
+            if self._membership.awaits_promotion and not _is_allowed_on_learner(path, message):
                 connection.fail(stream, errors.NOT_SUPPORTED_FOR_LEARNER)
             elif not self._replica.leader and _requires_leader(head):
                 connection.fail(stream, errors.NO_LEADER)

@@ -61,6 +61,7 @@ ACCESS_LEVELS: Final = {
     "/etcdserverpb.Maintenance/Downgrade": AccessLevel.ROOT,
     "/rusd.Overview/Members": AccessLevel.ANY_USER,  # as Status and MemberList
     "/rusd.Overview/Finalize": AccessLevel.ROOT,
+    "/rusd.Overview/AddReadReplica": AccessLevel.ROOT,
     "/etcdserverpb.Auth/Authenticate": AccessLevel.PUBLIC,
     "/etcdserverpb.Auth/AuthEnable": AccessLevel.PER_REQUEST,
     "/etcdserverpb.Auth/AuthDisable": AccessLevel.PER_REQUEST,

@@ -253,6 +253,12 @@ class Config(NamedTuple):
         "URLs of running members whose cluster to join, instead of --initial-cluster; this "
         "member is added and promoted automatically, and its name and URLs have defaults",
     )
+    read_replica: bool = _cluster_flag(
+        BOOL,
+        "false",
+        "with --join, become a read replica: a learner that is never promoted and serves the "
+        "whole client API",
+    )
     join_credentials_file: str = _cluster_flag(
         TEXT,
         "",
@@ -510,7 +516,9 @@ class Config(NamedTuple):
     bootstrap_defrag_threshold_megabytes: str = _tuning_flag(
         UINT, "0", "RocksDB reclaims space automatically", IGNORED
     )
-    max_learners: int = _tuning_flag(UINT32, "1", "maximum number of learners in the cluster")
+    max_learners: int = _tuning_flag(
+        UINT32, "1", "maximum number of learners in the cluster, without read replicas"
+    )
     compaction_batch_limit: int = _tuning_flag(
         UINT32, "1000", "maximum number of revisions removed in each compaction batch"
     )

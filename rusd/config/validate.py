@@ -23,6 +23,7 @@ def validate_config(config: Config) -> None:
     """
     _check_logging(config)
     _check_discovery(config)
+    _check_read_replica(config)
     for flag in FLAGS.values():
         if flag.value_type is URLS:
             _check_urls(flag, getattr(config, flag.field))
@@ -56,6 +57,16 @@ def _check_discovery(config: Config) -> None:
         raise ConfigError(
             "multiple discovery or bootstrap flags are set. "
             'Choose one of "initial-cluster", "discovery-endpoints" or "discovery-srv"'
+        )
+
+
+def _check_read_replica(config: Config) -> None:
+    if config.read_replica and not config.join:
+        raise ConfigError("--read-replica needs --join with the URL of a running member")
+    if config.read_replica and config.force_new_cluster:
+        raise ConfigError(
+            "--force-new-cluster would make this read replica the only voter; to allow that, "
+            "remove --read-replica"
         )
 
 

@@ -132,6 +132,12 @@ def decide_startup_action(
     or that has contacted this process. `elapsed_s` is the time in seconds for which the process had
     been listening when it sent the probes.
     """
+    if config.read_replica and (member_id := _id_in_other_role(local, replies)):
+        return Refuse(
+            f"--read-replica: this is member {member_id:x}, a voter or an ordinary learner, and a "
+            "member's role cannot change. Start it without --read-replica; or run `etcdctl member "
+            f"remove {member_id:x}`, move {config.data_dir} away, and start it again"
+        )
     if local.data_state is DataDirState.ACTIVE:
         return _decide_with_intact_data(local, config, replies)
     for reply in replies:
@@ -146,6 +152,17 @@ def decide_startup_action(
             return _decide_join(local, config, replies)
         case _:
             return _decide_without_data(local, config, replies, elapsed_s)
+
+
+def _id_in_other_role(local: LocalState, replies: Sequence[ProbeResult]) -> int:
+    """Returns the ID of the member that this process would resume or replace, if that member is not
+    a read replica; otherwise 0.
+    """
+    summary = local.summary
+    if local.data_state in (DataDirState.ACTIVE, DataDirState.RESTORED):
+        return summary.member_id if summary.own_urls and not summary.is_read_replica else 0
+    slots = [reply.listed_local_member for reply in replies]
+    return next((slot.ID for slot in slots if slot is not None and not slot.isReadReplica), 0)
 
 
 def own_peer_urls(local: LocalState, config: Config) -> PeerUrls:
@@ -447,7 +464,7 @@ def _decide_with_running_peers(
     ):
         return action
     # One of two voters is no quorum, so it cannot confirm a rejoin. But it has all committed data.
-    if is_awaited and len(best.state.members) == 2:
+    if is_awaited and sum(not each.isReadReplica for each in best.state.members) == 2:
         return _join_as_listed_member(best)
     if config.auto_rejoin:
         action = _next_rejoin_action(local, config, replies, running)

@@ -28,7 +28,7 @@ from rusd.membership.probe import (
     result_from_member_list,
     sorted_peer_urls,
 )
-from rusd.membership.reconfiguration import JOIN_METADATA_KEY
+from rusd.membership.reconfiguration import ADD_READ_REPLICA_METHOD, JOIN_METADATA_KEY
 from rusd.node.environment import Environment
 from rusd.pb import rpc_pb2 as rpc
 from rusd.tls.trust import client_ssl_context
@@ -42,6 +42,8 @@ T = TypeVar("T")
 
 _CALL_TIMEOUT_S: Final = 10.0
 _AUTH_ERROR_CODES: Final = ("UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT")
+_MEMBER_LIST_METHOD: Final = "/etcdserverpb.Cluster/MemberList"
+_MEMBER_ADD_METHOD: Final = "/etcdserverpb.Cluster/MemberAdd"
 _RUSD_ONLY_METHOD: Final = "/rusd.Insight/RevisionAt"
 """The gRPC method that is called to tell a rusd server from etcd: a cheap read that every rusd
 release implements and etcd does not.
@@ -67,7 +69,8 @@ class JoinClient:
         url = parse_url(client_url)
         try:
             try:
-                body = await self._call(url, "MemberList", rpc.MemberListRequest(linearizable=True))
+                request = rpc.MemberListRequest(linearizable=True)
+                body = await self._call(url, _MEMBER_LIST_METHOD, request)
                 return result_from_member_list(
                     (client_url,), rpc.MemberListResponse.FromString(body)
                 )
@@ -83,7 +86,7 @@ class JoinClient:
     async def add_member(
         self, via: ProbeResult, replies: Sequence[ProbeResult], peer_urls: PeerUrls
     ) -> Join | Wait | Refuse:
-        """Calls MemberAdd to add this process as a learner, with `peer_urls`, to the cluster of the
+        """Adds this process as a learner or a read replica, with `peer_urls`, to the cluster of the
         probed peer `via`.
 
         Returns the next startup action: `Join` on success, `Wait` if a retry may succeed, and
@@ -94,11 +97,12 @@ class JoinClient:
         urls = [url for url in urls if url in given]
         urls += [url for each in via.state.members if not each.isLearner for url in each.clientURLs]
         request = rpc.MemberAddRequest(peerURLs=peer_urls, isLearner=True)
+        method = ADD_READ_REPLICA_METHOD if self._config.read_replica else _MEMBER_ADD_METHOD
         reason = "no member has client URLs"
         for url in dict.fromkeys(urls):
             try:
                 added = rpc.MemberAddResponse.FromString(
-                    await self._call(parse_url(url), "MemberAdd", request)
+                    await self._call(parse_url(url), method, request)
                 )
             except _JoinRejectedError as error:
                 return Refuse(str(error))
@@ -106,6 +110,11 @@ class JoinClient:
                 reason = f"{url}: {_describe_error(error)}"
                 continue
             except StatusError as error:
+                if error.code == "UNIMPLEMENTED":
+                    return Refuse(
+                        f"--read-replica: {url} runs a version of rusd without read replicas. "
+                        "Upgrade the cluster and finalize the upgrade first (docs/upgrades.md)"
+                    )
                 reason = "; ".join((error.details, *_unreachable_member_advice(via, replies)))
                 break
             members = rpc.MemberListResponse(header=added.header, members=added.members)
@@ -121,9 +130,7 @@ class JoinClient:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     async def _call(self, url: Url, method: str, request: Message) -> bytes:
-        """Calls a method of the Cluster service. Raises OSError, StatusError and
-        _JoinRejectedError.
-        """
+        """Calls a gRPC method, by path. Raises OSError, StatusError and _JoinRejectedError."""
         try:
             return await self._run_blocking(partial(self._call_blocking, url, method, request))
         except StatusError as error:
@@ -135,12 +142,12 @@ class JoinClient:
             ) from None
 
     def _call_blocking(self, url: Url, method: str, request: Message) -> bytes:
-        """Connects to `url`, authenticates, calls a method of the Cluster service, and returns the
-        serialized response.
+        """Connects to `url`, authenticates, calls a gRPC method, and returns the serialized
+        response.
 
         Raises _JoinRejectedError, without sending the request, if the server is not rusd.
         """
-        path, message = f"/etcdserverpb.Cluster/{method}", request.SerializeToString()
+        message = request.SerializeToString()
         connection: SingleConnection = self._environment.connect_client(self._client_options(url))
         with closing(connection):
             token = self._authenticate(connection)
@@ -154,7 +161,7 @@ class JoinClient:
                     raise _not_rusd_error(url) from None
                 raise
             metadata = (*token, (JOIN_METADATA_KEY.decode(), "true"))
-            return connection.call(path, message, _CALL_TIMEOUT_S, metadata)
+            return connection.call(method, message, _CALL_TIMEOUT_S, metadata)
 
     def _authenticate(self, connection: "SingleConnection") -> tuple[tuple[str, str], ...]:
         """Logs in if there are credentials. Returns the metadata that carries the token."""

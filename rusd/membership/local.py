@@ -71,6 +71,7 @@ class DataSummary:
     """The client URLs of the other members."""
     ever_had_peers: bool = False
     revision: int = 0
+    is_read_replica: bool = False
 
     @property
     def has_comparable_log(self) -> bool:
@@ -160,6 +161,7 @@ def summarize_data(membership: Membership, position: Position, revision: int) ->
         tuple(url for each in others for url in each.clientURLs),
         bool(others or membership.removed),
         revision,
+        membership.is_read_replica,
     )
 
 
@@ -338,6 +340,7 @@ def _read_identity(path: Path) -> DataSummary | None:
             _parse_urls(stored["own_urls"]),
             tuple(map(_parse_urls, stored["peers"])),
             revision=int(stored["revision"]),
+            is_read_replica=bool(stored.get("is_read_replica")),
         )
     except (OSError, ValueError, KeyError, TypeError):
         return None

@@ -363,6 +363,11 @@ class HistoryMonitor:
         if request is None:
             return
         plan = conflicts.plan_resolution(view)
+        if plan.force_new_cluster and self._config.read_replica:
+            plan = conflicts.ResolutionPlan(
+                "this read replica would become the only voter. To allow that, restart it without "
+                "--read-replica, and run the command again"
+            )
         scrubber = self._health.scrubber
         is_verifying = not plan.obstacle and not scrubber.has_verified(0, MAX_VERIFICATION_AGE_S)
         if is_verifying:

@@ -20,6 +20,7 @@ from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.ids import LearnerOrigin, generate_learner_id, member_id
 from rusd.statemachine.membership import (
     LastVoterError,
@@ -29,6 +30,7 @@ from rusd.statemachine.membership import (
     Membership,
     MembershipError,
     NotLearnerError,
+    ReadReplicaPromotionError,
     TooManyLearnersError,
 )
 
@@ -42,10 +44,15 @@ JOIN_METADATA_KEY: Final = b"rusd-joins"
 """The gRPC metadata key that marks a MemberAdd call of `--join`, whose learner is promoted
 automatically.
 """
+ADD_READ_REPLICA_METHOD: Final = "/rusd.Overview/AddReadReplica"
+"""The gRPC method that `--join --read-replica` calls instead of MemberAdd."""
 _MAX_JOINING_LEARNERS: Final = 2
 """Maximum number of learners added by `--join` that may wait for promotion at a time. They are
 promoted in pairs, to keep the number of voters odd.
 """
+
+MAX_READ_REPLICAS: Final = 8
+"""Maximum number of read replicas in a cluster. The leader sends every entry to each of them."""
 
 _DEAD_LEARNER_TIMEOUT_S: Final = 15.0
 """Seconds for which a learner added by `--join` must be unreachable before it is removed to make
@@ -68,6 +75,7 @@ _PROMOTE_ERRORS_BY_NAME: Final[dict[str, type[Exception]]] = {
         MemberNotFoundError,
         errors.NotEnoughStartedError,
         NotLearnerError,
+        ReadReplicaPromotionError,
         errors.TimedOutError,
     )
 }
@@ -88,6 +96,7 @@ class MembershipChanger:
         proposer: Proposer,
         replica: Replica,
         membership: Membership,
+        level: FeatureLevel,
         peers: PeerTransport,
         timeout: float,
         strict: bool,
@@ -102,6 +111,7 @@ class MembershipChanger:
         """
         self._proposer, self._replica, self._peers = proposer, replica, peers
         self._membership, self._loop = membership, asyncio.get_running_loop()
+        self._feature_level = level
         self._timeout_s, self._time, self._random = timeout, time, random
         self._strict_reconfig_check, self._max_learners = strict, max_learners
         # Raft accepts one configuration change at a time, and would drop a second one.
@@ -146,8 +156,15 @@ class MembershipChanger:
     async def add_joining_learner(self, peer_urls: Sequence[str]) -> tuple[Member, list[Member]]:
         """Adds a learner for a process that was started with `--join`, to be promoted
         automatically. Returns the new member and the new member list.
+
+        A process that continues the interrupted replacement of a read replica stays a read replica.
         """
         urls, membership = _normalize_urls(peer_urls), self._membership
+        if any(
+            lost.isReadReplica and sorted(lost.peerURLs) == urls
+            for lost in membership.awaiting_replacement.values()
+        ):
+            return await self.add_read_replica(urls)
         if self._strict_reconfig_check:
             self._check_addition()
         joining = [
@@ -162,6 +179,20 @@ class MembershipChanger:
         )
         learner_limit = len(membership.learners) + 1
         return member, await self._propose_change(MemberAction.ADD_LEARNER, member, learner_limit)
+
+    async def add_read_replica(self, peer_urls: Sequence[str]) -> tuple[Member, list[Member]]:
+        """Adds a learner that is never promoted. Returns the new member and the new member list.
+
+        The quorum does not change, so `--strict-reconfig-check` has nothing to check. Also raises
+        FeatureNotEnabledError while a member may run a version that would promote the learner.
+        """
+        if not self._feature_level.has("field etcdserverpb.Member.isReadReplica"):
+            raise errors.FeatureNotEnabledError
+        urls = _normalize_urls(peer_urls)
+        id_ = self._generate_id(urls, LearnerOrigin.JOINS)
+        member = Member(ID=id_, peerURLs=urls, isLearner=True, isReadReplica=True)
+        members = await self._propose_change(MemberAction.ADD_LEARNER, member, MAX_READ_REPLICAS)
+        return member, members
 
     async def _evict_dead_learner(self, joining: Sequence[Member]) -> None:
         """Makes room for a new learner by removing one of the learners in `joining` that has been
@@ -199,6 +230,7 @@ class MembershipChanger:
 
     async def replace(self, lost: Member) -> list[Member]:
         """Removes a member that has lost its data, and adds a learner with the same peer URLs.
+        The replacement of a read replica is a read replica.
 
         If it fails between the two steps, `lost` is in `Membership.awaiting_replacement`, and a
         retry continues from there.
@@ -206,8 +238,15 @@ class MembershipChanger:
         membership, urls = self._membership, list(lost.peerURLs)
         origin = membership.learner_origin(lost) if lost.isLearner else LearnerOrigin.REPLACES
         if lost.ID in membership.members:
-            row = Member(ID=lost.ID, peerURLs=urls, isLearner=lost.isLearner)
+            row = Member(
+                ID=lost.ID,
+                peerURLs=urls,
+                isLearner=lost.isLearner,
+                isReadReplica=lost.isReadReplica,
+            )
             await self._propose_change(MemberAction.REMOVE, row)
+        if lost.isReadReplica:
+            return (await self.add_read_replica(urls))[1]
         id_ = self._unused_member_id(urls) if origin is None else self._generate_id(urls, origin)
         # It was a member before, so --max-learners does not count it.
         learner_limit = len(membership.learners) + 1
@@ -242,6 +281,8 @@ class MembershipChanger:
         progress = self._replica.raw.progress()
         if self._replica.id not in progress:
             raise _NotLeaderError
+        if any(id_ == each.ID for each in self._membership.read_replicas):
+            raise ReadReplicaPromotionError  # before the errors that suggest a retry
         if id_ in progress and not self._has_caught_up(id_):
             raise errors.LearnerNotReadyError
         if self._strict_reconfig_check and not _has_started_quorum(

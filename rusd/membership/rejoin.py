@@ -12,7 +12,13 @@ from google.protobuf.message import DecodeError
 
 from rusd.membership.probe import BootstrapRpc, PeerUrls, sorted_peer_urls
 from rusd.membership.reconfiguration import MembershipChanger
-from rusd.node.errors import DivergedError, ReconfigurationError, StoppedError, TimedOutError
+from rusd.node.errors import (
+    DivergedError,
+    FeatureNotEnabledError,
+    ReconfigurationError,
+    StoppedError,
+    TimedOutError,
+)
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
@@ -36,6 +42,7 @@ RETRYABLE_CHANGE_ERRORS: Final = (
     TimedOutError,
     StoppedError,
     DivergedError,
+    FeatureNotEnabledError,
 )
 """Errors of a membership change that may succeed later, or at another member."""
 
@@ -107,10 +114,12 @@ class RejoinServer:
         if (mismatch := await self._check_token(request.token, urls)) is not None:
             return pb.RejoinResponse(code=pb.TOKEN_MISMATCH, detail=mismatch)
         try:
-            if lost is None:
-                await self._membership_changer.add_joining_learner(urls)
-            else:
+            if lost is not None:
                 await self._membership_changer.replace(lost)
+            elif request.is_read_replica:
+                await self._membership_changer.add_read_replica(urls)
+            else:
+                await self._membership_changer.add_joining_learner(urls)
         except RETRYABLE_CHANGE_ERRORS as error:
             detail = f"the membership cannot be changed now ({type(error).__name__})"
             return pb.RejoinResponse(code=pb.TRY_AGAIN, detail=detail)

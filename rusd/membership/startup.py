@@ -306,6 +306,7 @@ class StartupProcedure:
             incarnation=target.state.position.incarnation
             if self._local_state.summary.cluster_id
             else b"",
+            is_read_replica=self._config.read_replica or self._local_state.summary.is_read_replica,
         )
         try:
             body = await self._environment.call_peer(
@@ -330,8 +331,10 @@ class StartupProcedure:
         action = await self._join_client.add_member(via, replies, self._own_urls)
         if isinstance(action, Join):
             self._log.info(
-                "added to the cluster as a learner; it is promoted when it has caught up and the "
-                "number of voters becomes odd"
+                "added to the cluster as a read replica"
+                if action.identity.member.isReadReplica
+                else "added to the cluster as a learner; it is promoted when it has caught up and "
+                "the number of voters becomes odd"
             )
         return action
 

@@ -239,7 +239,9 @@ def _force_new_cluster(wal: Wal, applier: Applier, incarnation: bytes, log: Logg
     if local not in final_membership.members:
         raise BootstrapError("the member has been permanently removed from the cluster")
     changes = [LEAVE_JOINT] if is_joint(final_membership.conf_state) else []
-    if final_membership.members[local].isLearner:
+    if final_membership.is_read_replica:
+        changes.append(_forced_change(MemberAction.PROMOTE_READ_REPLICA, local))
+    elif final_membership.is_learner:
         changes.append(_forced_change(MemberAction.PROMOTE, local))
     changes += [
         _forced_change(MemberAction.REMOVE, other)

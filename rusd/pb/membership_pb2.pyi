@@ -100,14 +100,16 @@ class Superseded(_message.Message):
     def __init__(self, peer_urls: _Optional[_Iterable[str]] = ..., member_id: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ...) -> None: ...
 
 class RejoinRequest(_message.Message):
-    __slots__ = ("token", "peer_urls", "incarnation")
+    __slots__ = ("token", "peer_urls", "incarnation", "is_read_replica")
     TOKEN_FIELD_NUMBER: _ClassVar[int]
     PEER_URLS_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    IS_READ_REPLICA_FIELD_NUMBER: _ClassVar[int]
     token: bytes
     peer_urls: _containers.RepeatedScalarFieldContainer[str]
     incarnation: bytes
-    def __init__(self, token: _Optional[bytes] = ..., peer_urls: _Optional[_Iterable[str]] = ..., incarnation: _Optional[bytes] = ...) -> None: ...
+    is_read_replica: bool
+    def __init__(self, token: _Optional[bytes] = ..., peer_urls: _Optional[_Iterable[str]] = ..., incarnation: _Optional[bytes] = ..., is_read_replica: _Optional[bool] = ...) -> None: ...
 
 class RejoinResponse(_message.Message):
     __slots__ = ("code", "detail", "members")

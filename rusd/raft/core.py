@@ -145,6 +145,11 @@ class RaftCore:
         """
         return self.is_voter and not self.log.is_installing and self.divergence is None
 
+    @property
+    def is_leader_silent(self) -> bool:
+        """Whether this follower has not heard from a leader for two election timeouts."""
+        return self.role is Role.FOLLOWER and self.elapsed_ticks >= 2 * self.config.election_ticks
+
     # Time.
 
     def tick(self) -> None:
@@ -154,6 +159,8 @@ class RaftCore:
             self.leader_state.tick()
         elif self.elapsed_ticks >= self.election_timeout_ticks and self.can_lead:
             self._start_election()
+        elif self.config.forgets_silent_leader and self.is_leader_silent:
+            self._set_role(Role.FOLLOWER, NO_MEMBER)
 
     def _start_election(self) -> None:
         if self.log.has_unapplied_conf_change():

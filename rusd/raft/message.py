@@ -246,6 +246,10 @@ class RaftConfig:
     """Whether the member may lose acknowledged entries (`--unsafe-no-fsync`). It then fetches them
     again instead of reporting a divergence.
     """
+    forgets_silent_leader: bool = False
+    """Whether a follower that does not campaign reports no leader after two election timeouts of
+    silence. A read replica needs this to send its clients elsewhere when it is partitioned.
+    """
     max_inflight_messages: int = 8192
     max_inflight_bytes: int = 64 << 20
     max_uncommitted_bytes: int = 512 << 20

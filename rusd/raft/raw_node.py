@@ -335,10 +335,10 @@ class RawNode:
     def is_leader_silent(self) -> bool:
         """Whether this follower has not heard from its leader for two election timeouts.
 
-        A voter has campaigned by then, but a learner still reports the old leader.
+        A voter has campaigned by then, but a learner still reports the old leader, unless
+        `RaftConfig.forgets_silent_leader` is set.
         """
-        core = self._core
-        return core.role == Role.FOLLOWER and core.elapsed_ticks >= 2 * core.config.election_ticks
+        return self._core.is_leader_silent
 
     def commit_position(self) -> Position:
         """Returns the commit index, with the IDs that let another member check that its log is the

@@ -56,6 +56,8 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "purpose LENT": 2,  # for a member that has sent that frame
     "field rusdpeer.Hello.level": _ANY_LEVEL,
     "field rusdpeer.Welcome.level": _ANY_LEVEL,
+    "field etcdserverpb.Member.isReadReplica": 2,  # an older member would promote the learner
+    "change PROMOTE_READ_REPLICA": 2,  # written only by a read replica
 }
 """The cluster feature level that is required to use each log entry kind, database row, peer RPC or
 message field added since rusd 0.1.0. A key is a category and a name, as in "entry ARCHIVE".

@@ -317,6 +317,7 @@ class Member:
             proposer,
             replica,
             membership,
+            self.feature_level,
             peers,
             timeout,
             config.strict_reconfig_check,
@@ -725,6 +726,7 @@ class Member:
             election_ticks=self._election_ticks,
             pre_vote=self._config.pre_vote,
             may_lose_entries=self._config.unsafe_no_fsync,
+            forgets_silent_leader=self.membership.is_read_replica,
             random_ticks=self._environment.random.randrange,
         )
 
@@ -807,9 +809,13 @@ class Member:
         the rest of this member's cluster continues, now or later.
         """
         self._peers_reporting_removal.add(member)
-        if self.membership.is_removed:
+        membership = self.membership
+        # A read replica may be down for long, so its report is not waited for.
+        others = {each.ID for each in (*membership.voters, *membership.learners)}
+        others.discard(membership.local_id)
+        if membership.is_removed:
             self._start_removal_task()
-        elif len(self._peers_reporting_removal) >= min(2, len(self.membership.members) - 1):
+        elif len(self._peers_reporting_removal) >= min(2, len(others)):
             self._loop.call_later(2 * self._config.election_timeout, self._exit_if_leaderless)
 
     def _exit_if_leaderless(self) -> None:

@@ -9,8 +9,9 @@ class LearnerOrigin(StrEnum):
     """Why a learner was added automatically: to replace a voter that lost its data, or through
     `--join`.
 
-    Such a learner is also promoted automatically. The origin is encoded in its ID (see
-    `generate_learner_id`), so it reaches all members, even through those of older versions.
+    Such a learner is also promoted automatically, unless it is a read replica. The origin is
+    encoded in its ID (see `generate_learner_id`), so it reaches all members, even through those of
+    older versions.
     """
 
     REPLACES = "replaces"

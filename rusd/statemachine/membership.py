@@ -56,6 +56,14 @@ class TooManyLearnersError(MembershipError):
     """The cluster already has the maximum number of learners."""
 
 
+class TooManyReadReplicasError(MembershipError):
+    """The cluster already has the maximum number of read replicas."""
+
+
+class ReadReplicaPromotionError(MembershipError):
+    """The member to promote is a read replica."""
+
+
 class LastVoterError(MembershipError):
     """Removing the member would leave the cluster without a voter."""
 
@@ -71,12 +79,15 @@ class MemberAction(IntEnum):
     UPDATE = 4
     """Changes the member's peer URLs. The Raft configuration stays the same."""
     REMOVE = 5
+    PROMOTE_READ_REPLICA = 6
+    """Makes a read replica a voter. Only `--force-new-cluster` writes it."""
 
 
 _CONF_CHANGE_KINDS: Final = {
     MemberAction.ADD: ConfChangeKind.ADD_VOTER,
     MemberAction.ADD_LEARNER: ConfChangeKind.ADD_LEARNER,
     MemberAction.PROMOTE: ConfChangeKind.ADD_VOTER,
+    MemberAction.PROMOTE_READ_REPLICA: ConfChangeKind.ADD_VOTER,
     MemberAction.REMOVE: ConfChangeKind.REMOVE,
 }
 
@@ -87,7 +98,8 @@ class MemberChange(NamedTuple):
     action: MemberAction
     member: Member
     max_learners: int = 1
-    """The learner limit to enforce, from the proposing member's `--max-learners`.
+    """The learner limit to enforce, from the proposing member's `--max-learners`. For the addition
+    of a read replica, it is the limit on read replicas instead.
 
     It travels in the log entry so that all members accept or reject the change alike.
     """
@@ -212,11 +224,22 @@ class Membership:
 
     @property
     def is_learner(self) -> bool:
-        """Whether the local member is a learner. It is False until it has applied its own
-        addition.
+        """Whether the local member is a learner, which includes a read replica. It is False until
+        it has applied its own addition.
         """
         local = self.members.get(self.local_id)
         return local is not None and local.isLearner
+
+    @property
+    def is_read_replica(self) -> bool:
+        """Whether the local member is a read replica: a learner that is never promoted."""
+        local = self.members.get(self.local_id)
+        return local is not None and local.isReadReplica
+
+    @property
+    def awaits_promotion(self) -> bool:
+        """Whether the local member is an ordinary learner, which rejects most client calls."""
+        return self.is_learner and not self.is_read_replica
 
     @property
     def voters(self) -> list[Member]:
@@ -224,7 +247,12 @@ class Membership:
 
     @property
     def learners(self) -> list[Member]:
-        return [member for member in self.members.values() if member.isLearner]
+        """The learners that can be promoted, so without the read replicas."""
+        return [each for each in self.members.values() if each.isLearner and not each.isReadReplica]
+
+    @property
+    def read_replicas(self) -> list[Member]:
+        return [member for member in self.members.values() if member.isReadReplica]
 
     def learner_origin(self, learner: Member) -> LearnerOrigin | None:
         """Returns whether `learner` was added to replace a voter or through `--join`; None if an
@@ -242,13 +270,18 @@ class Membership:
             if existing is not None:
                 raise MemberExistsError
             self._check_peer_urls(member)
-            if action == MemberAction.ADD_LEARNER and len(self.learners) >= change.max_learners:
+            if member.isReadReplica:
+                if len(self.read_replicas) >= change.max_learners:
+                    raise TooManyReadReplicasError
+            elif action == MemberAction.ADD_LEARNER and len(self.learners) >= change.max_learners:
                 raise TooManyLearnersError
             return
         if existing is None:
             raise MemberNotFoundError
         if action == MemberAction.PROMOTE and not existing.isLearner:
             raise NotLearnerError
+        if action == MemberAction.PROMOTE and existing.isReadReplica:
+            raise ReadReplicaPromotionError
         if action == MemberAction.UPDATE:
             self._check_peer_urls(member)
         if action == MemberAction.REMOVE and [voter.ID for voter in self.voters] == [member.ID]:
@@ -283,6 +316,7 @@ class Membership:
             member.peerURLs[:] = change.member.peerURLs
         else:
             member.isLearner = action == MemberAction.ADD_LEARNER
+            member.isReadReplica &= member.isLearner
         return [*self._store_member(member), *self._record_replacement(member)]
 
     def _record_replacement(self, member: Member) -> RowChanges:

@@ -292,7 +292,7 @@ MUTATIONS: Final = {
     ),
     "one-peer-removes": SourceMutation(
         "server/member.py",
-        "len(self._peers_reporting_removal) >= min(2, len(self.membership.members) - 1)",
+        "len(self._peers_reporting_removal) >= min(2, len(others))",
         "True",
         (f"{_STARTUP_SLOW}::test_member_forced_into_its_own_cluster_does_not_stop_the_others",),
     ),

@@ -171,7 +171,7 @@ class HealthChecks:
             done("alarm activated: CORRUPT" if corrupt else "")
 
     def _check_non_learner(self, done: CheckCallback) -> None:
-        done("not supported for learner" if self._membership.is_learner else "")
+        done("not supported for learner" if self._membership.awaits_promotion else "")
 
     def _check_disk_space(self, done: CheckCallback) -> None:
         done("" if self._replica.disk_full_error is None else errors.DISK_FULL.message)

@@ -87,7 +87,11 @@ _PATHS_BY_METHOD: Final = {
         "RevisionAt": ["insight/revisionat"],
         "Yaml": ["insight/yaml"],
     },
-    "rusd.Overview": {"Members": ["overview/members"], "Finalize": ["overview/finalize"]},
+    "rusd.Overview": {
+        "Members": ["overview/members"],
+        "Finalize": ["overview/finalize"],
+        "AddReadReplica": ["overview/add-read-replica"],
+    },
 }
 
 

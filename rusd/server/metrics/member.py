@@ -62,6 +62,11 @@ def member_families(
             "Whether this member is a learner (1) or not (0).",
             lambda: membership.is_learner,
         ),
+        gauge(
+            "rusd_is_read_replica",
+            "Whether this member is a read replica (1) or not (0).",
+            lambda: membership.is_read_replica,
+        ),
         counter(
             "etcd_server_leader_changes_seen_total",
             "Total number of leader changes seen.",

@@ -89,6 +89,7 @@ COVERAGE: Final = {
     "/rusd.Insight/Yaml": Coverage(),
     "/rusd.Overview/Members": Coverage(),
     "/rusd.Overview/Finalize": Coverage(),
+    "/rusd.Overview/AddReadReplica": Coverage(),
 }
 
 
@@ -161,6 +162,8 @@ def _field_values(message: Any) -> st.SearchStrategy[dict[str, Any]]:
             values = _field_values(field.message_type)
         elif field.type == field.TYPE_BYTES:
             values = st.sampled_from((b"", b"\0")) | st.sampled_from(KEYS)
+        elif field.type == field.TYPE_STRING:
+            values = st.sampled_from(KEYS).map(bytes.hex)
         elif field.type == field.TYPE_BOOL:
             values = st.booleans()
         else:

@@ -26,6 +26,7 @@ from rusd.pb.rpc_pb2 import Member
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
+from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import MemberChange, Membership, TooManyLearnersError
 
 URL = ["http://new:2380"]
@@ -67,6 +68,7 @@ class ChangerHarness:
             cast(Proposer, SimpleNamespace(propose_member_change=self._change)),
             cast(Replica, self.replica),
             self.membership,
+            FeatureLevel(b"\x02"),
             cast(PeerTransport, self),
             timeout,
             strict,
@@ -218,5 +220,7 @@ async def test_membership_changes_are_serialized_and_time_out() -> None:
 
 def test_promotion_errors_keep_the_names_that_peers_send() -> None:
     """The PROMOTE RPC identifies an error by its class name, also between different versions."""
-    names = "LearnerNotReady MemberNotFound NotEnoughStarted NotLearner TimedOut"
+    names = (
+        "LearnerNotReady MemberNotFound NotEnoughStarted NotLearner ReadReplicaPromotion TimedOut"
+    )
     assert set(_PROMOTE_ERRORS_BY_NAME) == {f"{name}Error" for name in names.split()}
