@@ -14,6 +14,7 @@ from rusd.membership.reconfiguration import (
 from rusd.node.linearizable_read import ReadCallback
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.overview_pb2 import AddReadReplicaRequest
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.wire.service import Responder, UnaryCall, UnaryMethod
 
@@ -70,7 +71,7 @@ class ClusterService:
             ),
             UnaryMethod(
                 ADD_READ_REPLICA_METHOD,
-                self._change_handler(rpc.MemberAddRequest.FromString, self._add_read_replica),
+                self._change_handler(AddReadReplicaRequest.FromString, self._add_read_replica),
             ),
         ]
 
@@ -132,7 +133,7 @@ class ClusterService:
         member, members = await self._reconfiguration.add_joining_learner(request.peerURLs)
         return rpc.MemberAddResponse(member=member, members=members)
 
-    async def _add_read_replica(self, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
+    async def _add_read_replica(self, request: AddReadReplicaRequest) -> rpc.MemberAddResponse:
         member, members = await self._reconfiguration.add_read_replica(request.peerURLs)
         return rpc.MemberAddResponse(member=member, members=members)
 

@@ -31,6 +31,7 @@ from rusd.membership.probe import (
 from rusd.membership.reconfiguration import ADD_READ_REPLICA_METHOD, JOIN_METADATA_KEY
 from rusd.node.environment import Environment
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.overview_pb2 import AddReadReplicaRequest
 from rusd.tls.trust import client_ssl_context
 
 if TYPE_CHECKING:
@@ -96,8 +97,11 @@ class JoinClient:
         urls = [each.urls[0] for each in replies if each.outcome is ProbeOutcome.LISTED]
         urls = [url for url in urls if url in given]
         urls += [url for each in via.state.members if not each.isLearner for url in each.clientURLs]
-        request = rpc.MemberAddRequest(peerURLs=peer_urls, isLearner=True)
-        method = ADD_READ_REPLICA_METHOD if self._config.read_replica else _MEMBER_ADD_METHOD
+        method, request = (
+            (ADD_READ_REPLICA_METHOD, AddReadReplicaRequest(peerURLs=peer_urls))
+            if self._config.read_replica
+            else (_MEMBER_ADD_METHOD, rpc.MemberAddRequest(peerURLs=peer_urls, isLearner=True))
+        )
         reason = "no member has client URLs"
         for url in dict.fromkeys(urls):
             try:

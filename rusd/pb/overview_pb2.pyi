@@ -25,6 +25,12 @@ class MembersResponse(_message.Message):
     next_step: str
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., members: _Optional[_Iterable[_Union[MemberState, _Mapping]]] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping]]] = ..., level: _Optional[int] = ..., next_step: _Optional[str] = ...) -> None: ...
 
+class AddReadReplicaRequest(_message.Message):
+    __slots__ = ("peerURLs",)
+    PEERURLS_FIELD_NUMBER: _ClassVar[int]
+    peerURLs: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, peerURLs: _Optional[_Iterable[str]] = ...) -> None: ...
+
 class FinalizeRequest(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
