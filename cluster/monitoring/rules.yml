@@ -16,12 +16,15 @@ groups:
           summary: '{{ $labels.job }}: {{ $value }} member(s) cannot be scraped'
           runbook: docs/runbooks.md#membersdown
 
+      # Read replicas are no part of the quorum.
       - alert: InsufficientMembers
         expr: >-
           sum by (job, namespace, cluster)
-          (up and on (job, instance) last_over_time(etcd_server_has_leader[1w]))
+          (up and on (job, instance) last_over_time(etcd_server_has_leader[1w])
+          unless on (job, instance) last_over_time(rusd_is_read_replica[1w]) == 1)
           < (count by (job, namespace, cluster)
-          (up and on (job, instance) last_over_time(etcd_server_has_leader[1w])) + 1) / 2
+          (up and on (job, instance) last_over_time(etcd_server_has_leader[1w])
+          unless on (job, instance) last_over_time(rusd_is_read_replica[1w]) == 1) + 1) / 2
         for: 3m
         labels:
           severity: critical

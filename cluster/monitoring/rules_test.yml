@@ -90,6 +90,33 @@ tests:
               summary: 'pods: only 1 member(s) are up, too few for a quorum'
               runbook: docs/runbooks.md#insufficientmembers
 
+  - name: read replicas neither lose a quorum nor make up for a lost one
+    interval: 1m
+    input_series:
+      - {series: 'up{job="serving",instance="a"}', values: '1x20'}
+      - {series: 'etcd_server_has_leader{job="serving",instance="a"}', values: '1x20'}
+      - {series: 'up{job="serving",instance="b"}', values: '1 0x19'}
+      - {series: 'etcd_server_has_leader{job="serving",instance="b"}', values: '1 stale'}
+      - {series: 'rusd_is_read_replica{job="serving",instance="b"}', values: '1 stale'}
+      - {series: 'up{job="serving",instance="c"}', values: '1 0x19'}
+      - {series: 'etcd_server_has_leader{job="serving",instance="c"}', values: '1 stale'}
+      - {series: 'rusd_is_read_replica{job="serving",instance="c"}', values: '1 stale'}
+      - {series: 'up{job="lost",instance="a"}', values: '1x20'}
+      - {series: 'etcd_server_has_leader{job="lost",instance="a"}', values: '1x20'}
+      - {series: 'up{job="lost",instance="b"}', values: '1 0x19'}
+      - {series: 'etcd_server_has_leader{job="lost",instance="b"}', values: '1 stale'}
+      - {series: 'up{job="lost",instance="c"}', values: '1x20'}
+      - {series: 'etcd_server_has_leader{job="lost",instance="c"}', values: '1x20'}
+      - {series: 'rusd_is_read_replica{job="lost",instance="c"}', values: '1x20'}
+    alert_rule_test:
+      - eval_time: 10m
+        alertname: InsufficientMembers
+        exp_alerts:
+          - exp_labels: {severity: critical, job: lost}
+            exp_annotations:
+              summary: 'lost: only 1 member(s) are up, too few for a quorum'
+              runbook: docs/runbooks.md#insufficientmembers
+
   - name: a member without a leader, and frequent leader changes
     interval: 1m
     input_series:

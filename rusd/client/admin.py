@@ -202,7 +202,9 @@ class AsyncCluster:
 
 def _member_from_proto(member: rpc.Member) -> Member:
     peer_urls, client_urls = tuple(member.peerURLs), tuple(member.clientURLs)
-    return Member(member.ID, member.name, peer_urls, client_urls, member.isLearner)
+    return Member(
+        member.ID, member.name, peer_urls, client_urls, member.isLearner, member.isReadReplica
+    )
 
 
 class AsyncMaintenance:

@@ -149,6 +149,8 @@ class Member:
     peer_urls: tuple[str, ...]
     client_urls: tuple[str, ...]
     is_learner: bool
+    is_read_replica: bool = False
+    """Whether it is a learner that is never promoted and serves all calls. etcd has none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,7 +72,8 @@ def upgrade_steps(
     responding = [member for member in members if member.HasField("status")]
     for member in members:
         if not member.HasField("status"):
-            yield f"Start {_name_of(member)}, which does not respond ({member.error})."
+            alternative = ", or remove this read replica" if member.member.isReadReplica else ""
+            yield f"Start {_name_of(member)}, which does not respond ({member.error}){alternative}."
     outdated = [member for member in responding if _version_of(member) != release]
     # Restart the leader last, so that leadership is transferred only once.
     for member in sorted(outdated, key=lambda member: member.status.leader == member.member.ID):

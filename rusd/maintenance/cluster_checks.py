@@ -75,8 +75,8 @@ def diagnose(
 
     Args:
         responses: by endpoint, its view of the cluster or the error with which it failed.
-        hashes: by ID of each voter in the `most_complete_view`, its hash at a common revision or an
-        error.
+        hashes: by ID of each voter and responding read replica in the `most_complete_view`, its
+        hash at a common revision or an error.
     """
     findings = [
         Finding(
@@ -258,6 +258,8 @@ def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Fin
         if not each.HasField("status"):
             remedy = "Start it and check its log, or remove it with `etcdctl member remove`"
             message = f"does not respond ({each.error})"
+            if each.member.isReadReplica:
+                message += "; it is a read replica, so the quorum is not affected"
             yield Finding(DoctorCheck.MEMBERS, Severity.WARNING, message, remedy, name)
         elif name in conflicting:
             remedy = "Resolve the history conflict"
@@ -295,7 +297,7 @@ def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Fin
 def _why_hashes_are_incomplete(
     view: MembersResponse, hashes: Mapping[int, HashKVResponse | str]
 ) -> str:
-    """Returns why the key-value hashes (HashKV) of some voters could not be compared; empty if all
+    """Returns why the key-value hashes (HashKV) of some members could not be compared; empty if all
     were.
     """
     errors = [
@@ -311,15 +313,18 @@ def _why_hashes_are_incomplete(
 def _check_hashes(
     view: MembersResponse, hashes: Mapping[int, HashKVResponse | str]
 ) -> Iterator[Finding]:
-    """Reports voters whose hash differs. Only hashes of the same revision range are comparable."""
+    """Reports members whose hash differs. Only hashes of the same revision range are comparable."""
     names = {each.member.ID: display_name(each.member) for each in view.members}
+    replicas = hashes.keys() & {
+        each.member.ID for each in view.members if each.member.isReadReplica
+    }
     by_range: dict[int, dict[int, int]] = {}
     for member, each in hashes.items():
         if not isinstance(each, str):
             by_range.setdefault(each.compact_revision, {})[member] = each.hash
     for comparable in by_range.values():
         listed = ", ".join(f"{names[member]} {value}" for member, value in comparable.items())
-        for member in find_corrupt_members(comparable, len(hashes)):
+        for member in find_corrupt_members(comparable, len(hashes), replicas):
             yield Finding(
                 DoctorCheck.HASHES,
                 Severity.CRITICAL,

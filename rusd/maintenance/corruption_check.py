@@ -8,7 +8,7 @@ feature gate InitialCorruptCheck, a member also compares before it serves client
 import asyncio
 import struct
 from collections import Counter
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from functools import partial
 from typing import Final
 
@@ -98,10 +98,11 @@ class CorruptionChecker:
         """Runs the initial corruption check.
 
         Raises HashMismatchWithPeersError if more peers differ from this member than agree with it.
+        Read replicas are not compared with, so they can neither delay nor prevent a start.
         """
         for _ in range(_INITIAL_CHECK_ATTEMPTS):
             own = await self._local_hash(0)
-            peer_hashes = await self._peer_hashes(own)
+            peer_hashes = await self._peer_hashes(own, skipped=self._read_replica_ids())
             if peer_hashes:
                 differing = sum(each != own.hash for each in peer_hashes.values())
                 if differing > len(peer_hashes) - differing:
@@ -149,7 +150,8 @@ class CorruptionChecker:
         if not hashes:
             return False
         hashes[self._membership.local_id] = own.hash
-        for member in find_corrupt_members(hashes, len(self._membership.members)):
+        member_count = len(self._membership.members)
+        for member in find_corrupt_members(hashes, member_count, self._read_replica_ids()):
             self._log.error(
                 "found a hash mismatch between members; raising the CORRUPT alarm",
                 **{
@@ -161,12 +163,19 @@ class CorruptionChecker:
             self._proposer.raise_alarm(CORRUPT, member)
         return True
 
-    async def _peer_hashes(self, own: HashResult) -> dict[int, int]:
+    def _read_replica_ids(self) -> set[int]:
+        return {each.ID for each in self._membership.read_replicas}
+
+    async def _peer_hashes(self, own: HashResult, skipped: Collection[int] = ()) -> dict[int, int]:
         """Requests each peer's key-value hash at the revision of the local hash `own`, and returns
-        the hashes by member ID. Peers that do not respond or have another compaction revision are
-        left out.
+        the hashes by member ID. Peers that are `skipped`, do not respond or have another compaction
+        revision are left out.
         """
-        others = [member for member in self._membership.members if not self._is_local(member)]
+        others = [
+            member
+            for member in self._membership.members
+            if not self._is_local(member) and member not in skipped
+        ]
         responses = await asyncio.gather(
             *[self._request_hash(member, own.revision) for member in others]
         )
@@ -225,16 +234,22 @@ class CorruptionChecker:
             await asyncio.sleep(0)
 
 
-def find_corrupt_members(hashes: Mapping[int, int], member_count: int) -> list[int]:
+def find_corrupt_members(
+    hashes: Mapping[int, int], member_count: int, read_replicas: Collection[int] = ()
+) -> list[int]:
     """Returns the IDs of the members whose hash differs from that of a quorum.
 
     `hashes` is keyed by member ID, and `member_count` is the size of the cluster. The result is
     `[UNKNOWN_MEMBER_ID]` if the hashes differ and no quorum agrees.
+
+    The members in `read_replicas` are checked, but do not count toward the quorum: they may be down
+    for long, and may all have copied one corrupt leader. One hash alone is no quorum.
     """
-    ((most_common, count), *others) = Counter(hashes.values()).most_common()
-    if not others:
+    if len(set(hashes.values())) == 1:
         return []
-    if 2 * count <= member_count:
+    counts = Counter(value for member, value in hashes.items() if member not in read_replicas)
+    most_common, count = max(counts.items(), key=lambda item: item[1], default=(0, 0))
+    if count < 2 or 2 * count <= member_count - len(read_replicas):
         return [UNKNOWN_MEMBER_ID]
     return sorted(member for member, value in hashes.items() if value != most_common)
 

@@ -148,7 +148,17 @@ def check_compaction(
 
 
 def check_bootstrap_flags(config: Config, membership: Membership) -> Iterator[Finding]:
-    """Reports flags with which the member would not find its cluster after a disk loss."""
+    """Reports flags with which the member would not find its cluster after a disk loss, or would
+    return in another role.
+    """
+    if membership.is_read_replica and not config.read_replica:
+        yield Finding(
+            DoctorCheck.BOOTSTRAP_FLAGS,
+            Severity.WARNING,
+            "it is a read replica, but its flags do not say so: if it were removed and joined "
+            "again, it could become a voter",
+            "Add --read-replica and --join to its flags",
+        )
     others = [each for each in membership.members.values() if membership.local_id != each.ID]
     # With discovery, --initial-cluster is empty.
     if not others or config.join or not config.initial_cluster:

@@ -148,7 +148,13 @@ class UpgradeFinalizer:
         """
         level = self._common_feature_level()
         if not level:
-            raise FinalizationError("not all members are reachable")
+            # This includes read replicas: one that missed PREPARE could still be rolled back.
+            unreachable = ", ".join(
+                self._membership.members[each].name or f"{each:x}"
+                for each in self._other_member_ids()
+                if not self._peers.supported_level(each)
+            )
+            raise FinalizationError(f"not all members are reachable: start or remove {unreachable}")
         if level <= self._feature_level.number:
             if level < self.supported_level:
                 members = self._membership.members

@@ -7,10 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from rusd.cli.ctl.upgrade import MEMBERS_METHOD
 from rusd.client import AuthError, Client, RejectedError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.lock_pb2 import LockRequest
 from tests.cluster.calls import CONVERGENCE_TIMEOUT_S, REQUEST_TIMEOUT_S, call_member, status
+from tests.cluster.guards import rusd
 from tests.members import Member, running_member, rusd_command
 
 
@@ -44,6 +46,9 @@ def test_read_replica_serves_the_whole_client_api(voter: Member, replica: Member
     assert replica.get("/readyz") == b"ok\n"
     assert b"\nrusd_is_read_replica 1" in replica.get("/metrics")
     assert b"\nrusd_is_read_replica 0" in voter.get("/metrics")
+    endpoint = f"--endpoints={replica.endpoint}"
+    assert "Note: read replicas: replica (" in rusd("doctor", endpoint).stdout
+    assert "IS READ REPLICA" in rusd("ctl", endpoint, "member", "list", "-w", "table").stdout
     with connect(voter) as direct, connect(replica) as client:
         with client.watch("k") as watch:
             direct.put("k", "1")
@@ -88,6 +93,9 @@ def test_read_replica_keeps_its_role_until_a_new_cluster_is_forced(
     row = own_row(replica)
     assert first_id != row.ID
     assert row.isReadReplica
+    with replica.channel() as channel:
+        members = MEMBERS_METHOD.path
+        assert b"Add --read-replica" in channel.unary_unary(members)(b"", REQUEST_TIMEOUT_S)
 
     voter.kill()
     replica.stop()

@@ -172,6 +172,7 @@ RUSD_ONLY_BODIES = {
 """A request body for each path that is specific to rusd."""
 ARCHIVE_PATHS = {"/v3/insight/keysat", "/v3/insight/archivedhistory"}
 """The rusd-specific paths that need a backup archive."""
+ADD_READ_REPLICA_PATH = "/v3/overview/addreadreplica"
 UNEXPECTED_BODIES = ["[]", "null", "{", "no JSON", '{"no_such_field":[{"a":null}]}']
 EMPTY_BODIES = ["", "{}"]
 
@@ -188,7 +189,10 @@ def test_every_gateway_route_is_covered() -> None:
     from rusd.api.http.routes import ROUTES
 
     assert (
-        BODIES_BY_PATH.keys() | RUSD_ONLY_BODIES.keys() | ARCHIVE_PATHS | {DOWNGRADE_PATH}
+        BODIES_BY_PATH.keys()
+        | RUSD_ONLY_BODIES.keys()
+        | ARCHIVE_PATHS
+        | {DOWNGRADE_PATH, ADD_READ_REPLICA_PATH}
         == ROUTES.keys()
     )
 
@@ -198,6 +202,12 @@ def test_gateway_rejects_downgrade(subject: Member) -> None:
     assert response.status == 400
     assert isinstance(response.body, dict)
     assert "nothing to downgrade" in str(response.body["message"])
+
+
+def test_gateway_rejects_a_read_replica_with_invalid_urls(subject: Member) -> None:
+    response = post(subject, ADD_READ_REPLICA_PATH, '{"peerURLs":["no URL"]}')
+    assert response.status == 400
+    assert "member URLs are invalid" in str(response.body)
 
 
 @pytest.mark.parametrize("path", sorted(RUSD_ONLY_BODIES))

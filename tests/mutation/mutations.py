@@ -296,6 +296,43 @@ MUTATIONS: Final = {
         "True",
         (f"{_STARTUP_SLOW}::test_member_forced_into_its_own_cluster_does_not_stop_the_others",),
     ),
+    # Read replicas.
+    "applies-promotion-of-read-replica": SourceMutation(
+        "statemachine/membership.py",
+        "action == MemberAction.PROMOTE and existing.isReadReplica",
+        "False",
+        ("tests/unit/membership/test_reconfiguration.py::test_read_replica_is_never_promoted",),
+    ),
+    "read-replica-rejoins-as-learner": SourceMutation(
+        "membership/reconfiguration.py",
+        "if lost.isReadReplica:",
+        "if False:",
+        ("tests/cluster/test_read_replica.py",),
+    ),
+    "read-replica-before-finalization": SourceMutation(
+        "membership/reconfiguration.py",
+        'not self._feature_level.has("field etcdserverpb.Member.isReadReplica")',
+        "False",
+        ("tests/upgrade/test_join.py",),
+    ),
+    "read-replica-replaces-voter": SourceMutation(
+        "membership/decision.py",
+        "slot is not None and not slot.isReadReplica",
+        "False",
+        (_DECISION,),
+    ),
+    "resolution-promotes-read-replica": SourceMutation(
+        "membership/monitor.py",
+        "plan.force_new_cluster and self._config.read_replica",
+        "False",
+        ("tests/sim/test_read_replicas.py",),
+    ),
+    "resolution-invites-read-replica-as-voter": SourceMutation(
+        "membership/rejoin.py",
+        "elif request.is_read_replica:",
+        "elif False:",
+        ("tests/sim/test_read_replicas.py",),
+    ),
     # History conflicts.
     "append-ignores-epoch": SourceMutation(
         "raft/log.py",

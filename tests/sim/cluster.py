@@ -57,6 +57,9 @@ RECOVERY_TIMEOUT_S: Final = 30.0
 _STARTUP_TIMEOUT_S: Final = 90
 """The time limit for starting a cluster, and for enabling auth. Each lost message costs 7 s."""
 _ELECTION_TIMEOUT_S: Final = 1.0
+_CLIENT_BASE_PORT: Final = 3000
+_MAX_STALE_LEADER_S: Final = 3 * _ELECTION_TIMEOUT_S
+"""The time within which a partitioned read replica must report that it has no leader."""
 _NOT_LISTED_MESSAGE: Final = "the cluster serves without this member, and does not list it"
 _UNDIALABLE_RUN_PERIOD: Final = 4
 """In one of this many runs, the first member accepts no inbound peer connections."""
@@ -132,6 +135,10 @@ class Schedule:
     """The fault kinds to draw from. A kind's weight is the number of times it is listed."""
     readers: int = 0
     """Clients that make only linearizable reads, at the writers' pace."""
+    read_replicas: int = 0
+    """Members that join with --read-replica, in addition to `members`. They cannot be combined with
+    an upgrade, or with the faults in which the operator changes the membership.
+    """
 
 
 def draw_schedule(rng: Random) -> Schedule:
@@ -229,6 +236,7 @@ class SimulatedCluster:
         self._checked_revisions: dict[str, int] = {}
         self._member_count = 0
         self.members: dict[str, SimulatedMember] = {}
+        self._read_replica_names: set[str] = set()
         self._retired: list[SimulatedMember] = []
         self._member_with_lost_disk: SimulatedMember | None = None
         """The member whose disk was last wiped or rolled back, until it is a voter again."""
@@ -326,6 +334,10 @@ class SimulatedCluster:
         initial_cluster = ",".join(f"{name}={self.peer_url(name)}" for name in names)
         for name in names:
             self.add_member(name, initial_cluster)
+        for _ in range(self.schedule.read_replicas):
+            name, join = self.new_name(), "--join=" + ",".join(map(self.peer_url, names))
+            self._read_replica_names.add(name)
+            self.add_member(name, f"{name}={self.peer_url(name)}", join, "--read-replica")
         require(
             self.world.run_until(
                 lambda: all(map(_is_serving, self.members.values())), _STARTUP_TIMEOUT_S
@@ -370,6 +382,10 @@ class SimulatedCluster:
             "--compaction-sleep-interval=100ms",
             "--upgrade-finalize=3s",
         ]
+        client_port = _CLIENT_BASE_PORT + int(name[1:])
+        if self.schedule.read_replicas:  # --join calls the client API
+            client_url = f"http://127.0.0.1:{client_port}"
+            flags += [f"--{flag}-client-urls={client_url}" for flag in ("listen", "advertise")]
         if self.schedule.has_archive:
             flags += [
                 f"--archive-url={ARCHIVE_URL}",
@@ -410,7 +426,7 @@ class SimulatedCluster:
         member.on_open.append(self._on_member_open)
         member.on_response.append(self.observe)
         member.on_exit.append(lambda: self.world.call_later(1, self._restart, member))
-        self.members[name] = member
+        self.members[name] = self.network.client_ports[client_port] = member
         member.start()
 
     def _is_removed(self, simulated: SimulatedMember) -> bool:
@@ -496,6 +512,11 @@ class SimulatedCluster:
             "has applied unsupported feature level",
             level,
         )
+        if simulated.name in self._read_replica_names:
+            own = member.membership.members.get(member.replica.id)
+            require(own is None or own.isReadReplica, simulated, "is no longer a read replica")
+            is_voter = member.replica.id in member.raw_node.conf_state.voters
+            require(not is_voter, simulated, "was promoted")
         before = history.revision
         seen = self._checked_revisions[simulated.name]
         self._checked_revisions[simulated.name] = history.observe(member, seen, self.world.now)
@@ -603,6 +624,26 @@ class SimulatedCluster:
     def _isolate(self, member: SimulatedMember, seconds: float) -> None:
         id_, others = self._own_and_peer_ids(member)
         self._cut_links({pair for each in others for pair in ((id_, each), (each, id_))}, seconds)
+
+    def _isolate_read_replica(self, _member: SimulatedMember, _seconds: float) -> None:
+        """Partitions a read replica, which must then stop reporting a leader. Otherwise the watches
+        that require one would stay there and miss all events.
+        """
+        simulated = self.members[self.world.rng.choice(sorted(self._read_replica_names))]
+        member, machine = simulated.member, simulated.machine
+        if member is None or self.network.partitions:
+            return
+        self.network.partitions |= {
+            frozenset((simulated.name, name)) for name in self.members if name != simulated.name
+        }
+
+        def check() -> None:
+            if machine.alive and simulated.member is member and not self.is_healed:
+                require(not member.replica.leader, simulated, "reports a leader while partitioned")
+                self.count("leaders forgotten")
+            self.network.partitions.clear()
+
+        self.world.call_later(_MAX_STALE_LEADER_S, check)
 
     def _drop_inbound(self, member: SimulatedMember, seconds: float) -> None:
         """Drops all messages to a member. Its outbound messages still arrive."""
@@ -800,17 +841,25 @@ class SimulatedCluster:
         lost = self._member_with_lost_disk
         if lost is not None and lost.is_serving and lost.member is not None:
             membership = lost.member.membership
-            if any(membership.local_id == row.ID for row in membership.voters):
+            if any(
+                membership.local_id == row.ID
+                for row in (*membership.voters, *membership.read_replicas)
+            ):
                 self._member_with_lost_disk = None
         return self._member_with_lost_disk is not None
 
     def are_all_voters(self) -> bool:
-        """Returns whether all members serve, and each lists all of them as started voters."""
+        """Returns whether all members serve, and each lists all of them as started voters or read
+        replicas.
+        """
         for each in self.members.values():
             if each.member is None or not each.is_serving:
                 return False
-            voters = [row for row in each.member.membership.voters if row.clientURLs]
-            if {url for row in voters for url in row.peerURLs} != set(
+            membership = each.member.membership
+            rows = [
+                row for row in (*membership.voters, *membership.read_replicas) if row.clientURLs
+            ]
+            if {url for row in rows for url in row.peerURLs} != set(
                 map(self.peer_url, self.members)
             ):
                 return False
@@ -851,6 +900,7 @@ class SimulatedCluster:
         self.trace("all faults heal")
         self.is_healed = True
         self.network.cut_links.clear()
+        self.network.partitions.clear()
         self.network.undialable_urls.clear()
         self.network.loss_rate = self.network.duplicate_rate = self.network.long_delay_rate = 0.0
         self.network.store.down_until = self.network.store.loss_rate = 0.0

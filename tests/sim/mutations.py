@@ -34,6 +34,9 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "self._network.send(ready.messages_after_sync); is_inline = (",
         "power-loss-during-fsync",
     ),
+    "partitioned-read-replica-keeps-its-leader": FunctionMutation(
+        RaftCore.tick, "self.config.forgets_silent_leader", "False", "read-replicas"
+    ),
     "read-before-the-snapshot-is-in-place": FunctionMutation(
         ReadIndexBatcher._release_applied,
         "self._replica.applied_index",

@@ -27,6 +27,7 @@ SEEDS: Final[Mapping[str, tuple[int, ...]]] = {
     "quota-exceeded": (0,),
     "full-disk": (0,),
     "outdated-disk": (0,),
+    "read-replicas": (0,),
 }
 """For each scenario, seeds that together expose all of its mutations."""
 
@@ -174,6 +175,18 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "faults": ("disk is full",),
         "writers": 2,
         "client_pause_s": 0.2,
+    },
+    "read-replicas": {
+        **_BASE_SCHEDULE,
+        "faults": ("isolate read replica", "isolate", "lag", "kill", "empty disk", "compact"),
+        "read_replicas": 2,
+        "fault_interval_s": 1.5,
+        "writers": 3,
+        "readers": 3,
+        "client_pause_s": 0.3,
+        "watchers": 5,
+        "lease_clients": 2,
+        "lease_ttls_s": (5,),
     },
     "outdated-disk": {
         **_BASE_SCHEDULE,

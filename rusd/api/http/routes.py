@@ -90,7 +90,7 @@ _PATHS_BY_METHOD: Final = {
     "rusd.Overview": {
         "Members": ["overview/members"],
         "Finalize": ["overview/finalize"],
-        "AddReadReplica": ["overview/add-read-replica"],
+        "AddReadReplica": ["overview/addreadreplica"],
     },
 }
 

@@ -23,7 +23,7 @@ from rusd.maintenance.archive_status import (
     recovery_point_age,
 )
 from rusd.maintenance.cluster_checks import CheckOutcome, Diagnosis, diagnose, most_complete_view
-from rusd.maintenance.diagnostics import DoctorCheck, Finding
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, display_name
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, StatusRequest
 
@@ -97,15 +97,19 @@ def _fetch_members(client: CtlClient, user: str, password: str) -> MembersRespon
 def _fetch_hashes(
     views: Mapping[str, MembersResponse], clients: Mapping[str, CtlClient]
 ) -> dict[int, HashKVResponse | str]:
-    """Fetches every voting member's HashKV at one common revision, for the consistency check.
+    """Fetches the HashKV of every voter and every responding read replica at one common revision.
     Returns a map from member ID to the response, or to an error text.
 
-    A voter that is not among the endpoints is called at its advertised client URL. A cluster with a
-    single voter yields an empty map.
+    A member that is not among the endpoints is called at its advertised client URL. The map is
+    empty if there is only one member to compare.
     """
     best = most_complete_view(list(views.values()))
-    voters = [each for each in best.members if not each.member.isLearner]
-    if len(voters) == 1:
+    compared = [
+        each
+        for each in best.members
+        if not each.member.isLearner or (each.member.isReadReplica and each.HasField("status"))
+    ]
+    if len(compared) == 1:
         return {}
     client_by_member = {
         view.header.member_id: clients[endpoint]
@@ -113,14 +117,14 @@ def _fetch_hashes(
         if view.header.cluster_id == best.header.cluster_id
     }
     logged_in = client_by_member[best.header.member_id]
-    hashes: dict[int, HashKVResponse | str] = {each.member.ID: "no response" for each in voters}
+    hashes: dict[int, HashKVResponse | str] = {each.member.ID: "no response" for each in compared}
     with ExitStack() as stack:
         targets = {
             each.member.ID: client_by_member.get(each.member.ID)
             or stack.enter_context(
                 closing(logged_in.for_endpoint(each.member.clientURLs[0], retry=False))
             )
-            for each in voters
+            for each in compared
             if each.HasField("status") and each.member.clientURLs
         }
         statuses = _call_each(targets, lambda client: client.call(STATUS, StatusRequest()))
@@ -156,10 +160,17 @@ def _fetch_hash(client: CtlClient, revision: int) -> HashKVResponse:
 
 def _informational_notes(view: MembersResponse) -> Iterator[str]:
     """Yields the informational notes of the doctor report, which do not count as problems: the age
-    of the newest backup, and the members that run uncompiled.
+    of the newest backup, the read replicas, and the members that run uncompiled.
     """
     if (archive := latest_archive_status(view)) is not None and not archive.failure:
         yield f"archive {archive.url}: {describe_recovery_point(recovery_point_age(archive))}"
+    commit = max((each.status.raftIndex for each in view.members), default=0)
+    if replicas := [
+        f"{display_name(each.member)} ({commit - each.status.raftAppliedIndex} entries behind)"
+        for each in view.members
+        if each.member.isReadReplica and each.HasField("status")
+    ]:
+        yield f"read replicas: {', '.join(replicas)}"
     if names := [each.member.name for each in view.members if each.report.interpreted]:
         yield (
             f"running interpreted, so writes take about twice the CPU: {', '.join(names)}. "

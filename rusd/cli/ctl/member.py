@@ -38,8 +38,12 @@ def list_members(session: CommandSession, args: tuple[str, ...], consistency: st
         raise CommandError(f'unknown consistency flag "{consistency}"', ExitCode.BAD_FEATURE)
     request = rpc.MemberListRequest(linearizable=consistency == "l")
     response = session.call(methods.MEMBER_LIST, request)
+    # Scripts parse etcdctl's columns, so only the table for people gets another one, when needed.
+    shows_replicas = session.printer.name == "table" and any(
+        each.isReadReplica for each in response.members
+    )
     table = TextTable(
-        _COLUMN_TITLES,
+        (*_COLUMN_TITLES, "Is Read Replica") if shows_replicas else _COLUMN_TITLES,
         [
             (
                 f"{each.ID:x}",
@@ -48,6 +52,7 @@ def list_members(session: CommandSession, args: tuple[str, ...], consistency: st
                 ",".join(each.peerURLs),
                 ",".join(each.clientURLs),
                 format_bool(each.isLearner),
+                *([format_bool(each.isReadReplica)] if shows_replicas else []),
             )
             for each in response.members
         ],

@@ -30,6 +30,7 @@ def _format_status(response: pb.MembersResponse, release: str) -> str:
     for each in response.members:
         is_leader = each.status.leader == each.member.ID
         role = "leader" if is_leader else "learner" if each.member.isLearner else "follower"
+        role = "read replica" if each.member.isReadReplica else role
         role = role if each.HasField("status") else "unreachable"
         table.rows.append((each.member.name, role, each.rusd_version))
     remaining = list(upgrade_steps(response.members, response.level or 1, release))

@@ -128,7 +128,7 @@ function renderMembers(members) {
 }
 
 function renderMember(member, commitIndex, maxLag) {
-	const { id, name, status, learner, urls } = member;
+	const { id, name, status, learner, readReplica, urls } = member;
 	const isLeader = id === cluster.leader && Boolean(status),
 		lag = status ? commitIndex - status.applied : 0;
 	return h(
@@ -147,7 +147,7 @@ function renderMember(member, commitIndex, maxLag) {
 			h(
 				'span',
 				{ class: `role ${isLeader ? 'leader' : ''}` },
-				!status ? 'unreachable' : isLeader ? 'leader' : learner ? 'learner' : 'follower',
+				!status ? 'unreachable' : isLeader ? 'leader' : readReplica ? 'read replica' : learner ? 'learner' : 'follower',
 			),
 		),
 		h(
@@ -187,6 +187,7 @@ function renderMember(member, commitIndex, maxLag) {
 				permissions.isAdmin &&
 					status &&
 					learner &&
+					!readReplica &&
 					h('button', { class: 'quiet', onclick: () => promoteMember(member) }, 'Promote'),
 				id !== cluster.localId && status && consoleLink(member, 'Console', 'quiet'),
 				permissions.isAdmin &&

@@ -46,6 +46,7 @@ export async function pollStatus() {
 				urls: member.clientURLs ?? [],
 				peers: member.peerURLs ?? [],
 				learner: Boolean(member.isLearner),
+				readReplica: Boolean(member.isReadReplica),
 				error: error ?? '',
 				version: version ?? '',
 				findings: report.findings ?? [],
@@ -138,7 +139,7 @@ export function listProblems() {
 		problems.push({
 			level: 'warn',
 			text: 'A new member has not started yet.',
-			advice: `Start it at ${member.peers.join(', ')} with --initial-cluster-state=existing.`,
+			advice: `Start it at ${member.peers.join(', ')} with ${member.readReplica ? '--join and --read-replica' : '--initial-cluster-state=existing'}.`,
 		});
 	}
 	if (cluster.upgradeStep && !down.length) {

@@ -136,3 +136,10 @@ def test_corrupt_members_are_those_that_differ_from_a_quorum(
 ) -> None:
     assert find_corrupt_members(hashes, 3) == expected
     assert find_corrupt_members({1: 7, 2: 7, 3: 7, 4: 8, 5: 9}, 5) == [4, 5]
+
+
+def test_read_replicas_are_checked_but_are_no_part_of_the_hash_quorum() -> None:
+    replicas = {4, 5, 6}
+    assert find_corrupt_members({1: 7, 2: 7, 3: 8}, 6, replicas) == [3]
+    assert find_corrupt_members({1: 7, 2: 7, 3: 8, 4: 8, 5: 8, 6: 8}, 6, replicas) == [3, 4, 5, 6]
+    assert find_corrupt_members({1: 7, 4: 8, 5: 8}, 4, replicas) == [UNKNOWN_MEMBER_ID]

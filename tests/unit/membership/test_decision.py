@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rusd.config import load
+from rusd.config import ConfigError, load
 from rusd.membership import decision
 from rusd.membership.decision import AddMember, Bootstrap, Join, Refuse, Rejoin, Resume, Wait
 from rusd.membership.local import DataDirState, DataSummary, LocalState
@@ -451,3 +451,29 @@ def test_member_id_does_not_depend_on_the_order_of_its_urls() -> None:
     )
     assert one == other
     assert list(one.member.peerURLs) == [url(1), url(2)]
+
+
+@pytest.mark.parametrize("local", [EMPTY, ACTIVE, RESTORED, STALE, CORRUPT])
+def test_read_replica_flag_is_rejected_in_place_of_a_voter(local: LocalState) -> None:
+    action = decide_case(DecisionCase(local, [running_peer(1)], Refuse, [JOIN, "--read-replica"]))
+    assert isinstance(action, Refuse)
+    assert f"etcdctl member remove {M3:x}" in action.reason
+
+
+@pytest.mark.parametrize(
+    ("flags", "text"),
+    [((), "needs --join"), ((JOIN, "--force-new-cluster"), "remove --read-replica")],
+)
+def test_read_replica_flag_is_rejected_where_it_could_start_a_cluster(
+    flags: Sequence[str], text: str
+) -> None:
+    with pytest.raises(ConfigError, match=text):
+        load(["--read-replica", *flags], {})
+
+
+def test_second_voter_joins_without_a_quorum_beside_a_read_replica() -> None:
+    replica = member(M2, 2, learner=True)
+    replica.isReadReplica = True
+    members = (STARTED[0], replica, member(M3, 3, started=False))
+    case = DecisionCase(EMPTY, [running_peer(1, members)], Join, [EXISTING_FLAG])
+    assert isinstance(decide_case(case), Join)

@@ -8,9 +8,11 @@ from typing import Any, cast
 
 import pytest
 
+from rusd.membership.promotion import next_promotions
 from rusd.membership.reconfiguration import (
     _PROMOTE_ERRORS_BY_NAME,
     HEALTH_INTERVAL_S,
+    MAX_READ_REPLICAS,
     MembershipChanger,
 )
 from rusd.node.errors import (
@@ -27,7 +29,14 @@ from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.statemachine.feature_level import FeatureLevel
-from rusd.statemachine.membership import MemberChange, Membership, TooManyLearnersError
+from rusd.statemachine.membership import (
+    MemberAction,
+    MemberChange,
+    Membership,
+    ReadReplicaPromotionError,
+    TooManyLearnersError,
+    TooManyReadReplicasError,
+)
 
 URL = ["http://new:2380"]
 
@@ -224,3 +233,36 @@ def test_promotion_errors_keep_the_names_that_peers_send() -> None:
         "LearnerNotReady MemberNotFound NotEnoughStarted NotLearner ReadReplicaPromotion TimedOut"
     )
     assert set(_PROMOTE_ERRORS_BY_NAME) == {f"{name}Error" for name in names.split()}
+
+
+async def test_read_replica_is_never_promoted() -> None:
+    """Two voters would take one joining learner at once."""
+    harness = ChangerHarness(member(1), member(2))
+    replica, _ = await harness.reconfiguration.add_read_replica(URL)
+    assert not next_promotions(harness.membership, lambda _: True)
+    await harness.reconfiguration.update(replica.ID, ["http://moved:2380"])
+    harness.match[replica.ID] = 0
+    with pytest.raises(ReadReplicaPromotionError):
+        await harness.reconfiguration.promote(replica.ID)
+    with pytest.raises(ReadReplicaPromotionError):
+        harness.membership.apply(MemberChange(MemberAction.PROMOTE, Member(ID=replica.ID)))
+
+
+async def test_read_replicas_and_learners_have_separate_limits() -> None:
+    harness = ChangerHarness(member(1))
+    for number in range(MAX_READ_REPLICAS):
+        await harness.reconfiguration.add_read_replica([f"http://replica{number}:2380"])
+    with pytest.raises(TooManyReadReplicasError):
+        await harness.reconfiguration.add_read_replica(URL)
+    await harness.reconfiguration.add(URL, True)
+
+
+async def test_interrupted_replacement_of_a_read_replica_keeps_the_role() -> None:
+    harness = ChangerHarness(member(1))
+    replica, _ = await harness.reconfiguration.add_read_replica(URL)
+    await harness.reconfiguration.replace(replica)
+    removal = harness.changes[1]
+    interrupted = ChangerHarness(member(1), replica)
+    interrupted.membership.apply(removal)
+    joined, _ = await interrupted.reconfiguration.add_joining_learner(URL)
+    assert joined.isReadReplica
