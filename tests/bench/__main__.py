@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from tests.bench import large, millions, three_members, workloads
+from tests.bench import large, millions, read_replicas, three_members, workloads
 from tests.bench.goals import LARGE_STORE, MILLIONS, ROWS, ROWS_BY_NAME
 from tests.bench.load import LoadGenerators
 from tests.bench.machine import InterferenceMeter, RequestCpuMeter, description, filesystem
@@ -29,7 +29,13 @@ from tests.bench.results import SECTIONS, BenchmarkResults, SectionRun, load_run
 from tests.bench.testbed import SHORT, BenchmarkTestbed, Sizes, Workload, WorkloadGroup, new_members
 from tests.members import rusd_command
 
-GROUPS = (*workloads.GROUPS, *three_members.GROUPS, *millions.GROUPS, *large.GROUPS)
+GROUPS = (
+    *workloads.GROUPS,
+    *three_members.GROUPS,
+    *read_replicas.GROUPS,
+    *millions.GROUPS,
+    *large.GROUPS,
+)
 
 _ROOT = Path(__file__).parents[2]
 _RESULTS_FILE = _ROOT / "docs" / "benchmarks.json"
@@ -225,7 +231,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         results = BenchmarkResults()
         day = datetime.datetime.now(datetime.UTC).date().isoformat()
         conditions = large.description(sizes) if section == "large" else []
-        if section == "members":
+        if section in ("members", "replicas"):
             conditions.append(("rounds", f"{sizes.rounds}; fewer for the rows that take longest"))
         try:
             with tempfile.TemporaryDirectory(dir=directory) as scratch:

@@ -252,6 +252,19 @@ MILLIONS: tuple[BenchmarkRow, ...] = (
 )
 """Rows measured with three million keys and 1,000 puts per second."""
 
+READ_REPLICAS: tuple[BenchmarkRow, ...] = tuple(
+    row
+    for count, setup in ((0, "no read replica"), (2, "two read replicas"))
+    for row in (
+        _throughput_row(f"replicas-{count}-watch", f"Watch events, 1,000 watchers, {setup}"),
+        _cost_row(
+            f"replicas-{count}-cpu-watched", f"Leader CPU per put, 1,000 watchers, {setup}", "µs"
+        ),
+        _cost_row(f"replicas-{count}-cpu", f"Leader CPU per put, no watchers, {setup}", "µs"),
+    )
+)
+"""Rows measured with three voters, without and with read replicas."""
+
 EVENT_LOOP_GOALS_US: Final = {
     "txn-update-64": 10.0,
     "put-64": 8.0,
@@ -351,5 +364,5 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
 }
 """Why a goal is missed and what was tried, by row. The page shows it only for missed goals."""
 
-ROWS = (*ONE_MEMBER, *THREE_MEMBERS, *MILLIONS, *LARGE_STORE)
+ROWS = (*ONE_MEMBER, *THREE_MEMBERS, *READ_REPLICAS, *MILLIONS, *LARGE_STORE)
 ROWS_BY_NAME = {row.name: row for row in ROWS}

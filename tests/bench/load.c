@@ -34,6 +34,7 @@
 enum { DATA = 0, HEADERS = 1, RST_STREAM = 3, SETTINGS = 4, PING = 6, GOAWAY = 7, WINDOW_UPDATE = 8 };
 enum { END_STREAM = 1, ACK = 1, END_HEADERS = 4, PADDED = 8 };
 enum { DIGITS = 10, SLOTS = 8192, READ_SIZE = 1 << 18, VARINT_MAX = 5, MARKS = 1024, FRAME_MAX = 16384, KINDS = 4 };
+enum { STREAM_PORTS = 8 };
 #define WINDOW 0x7fffffff
 #define REPLENISH (1 << 28)  /* received bytes after which the window is granted again */
 #define STALL_NS 60000000000LL
@@ -115,6 +116,7 @@ struct marks {
     int numbers, runnings;
 };
 
+static int stream_ports[STREAM_PORTS], stream_port_count; /* used in turn, instead of `port` */
 static int port, connections = 1, streams = 1, kinds, watchers, seen_by, stream_connections = 1;
 static const char *stream_path, *event_file;
 static char authority[32];
@@ -547,8 +549,8 @@ static void receive(struct connection *c) {
     memmove(c->in, p, c->in_size);
 }
 
-static void dial(struct connection *c, enum kind kind) {
-    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(port)};
+static void dial(struct connection *c, enum kind kind, int to_port) {
+    struct sockaddr_in address = {.sin_family = AF_INET, .sin_port = htons(to_port)};
     address.sin_addr.s_addr = htonl(INADDR_LOOPBACK);
     int on = 1;
     *c = (struct connection){.kind = kind, .fd = socket(AF_INET, SOCK_STREAM, 0), .next_stream = 1};
@@ -710,7 +712,8 @@ static const struct option options[] = {
     {"count", 1, 0, 'n'},       {"seconds", 1, 0, 's'},     {"warm-up", 1, 0, 'w'},
     {"until-stdin", 0, 0, 'u'}, {"rate", 1, 0, 'R'},        {"watch", 1, 0, 'W'},
     {"echo", 1, 0, 'E'},        {"stream-body", 1, 0, 'B'}, {"stream-connections", 1, 0, 'C'},
-    {"seen-by", 1, 0, 'S'},     {"events", 1, 0, 'e'},      {0},
+    {"seen-by", 1, 0, 'S'},     {"events", 1, 0, 'e'},      {"stream-port", 1, 0, 'T'},
+    {0},
 };
 
 int main(int argc, char **argv) {
@@ -741,6 +744,10 @@ int main(int argc, char **argv) {
         case 'B': held = read_messages(optarg); break;
         case 'S': seen_by = atoi(optarg); break;
         case 'C': stream_connections = atoi(optarg); break;
+        case 'T':
+            if (stream_port_count == STREAM_PORTS) die("more than %d stream ports", STREAM_PORTS);
+            stream_ports[stream_port_count++] = atoi(optarg);
+            break;
         default: return 2;
         }
     }
@@ -763,7 +770,9 @@ int main(int argc, char **argv) {
     if (until_stdin && epoll_ctl(epoll, EPOLL_CTL_ADD, STDIN_FILENO, &e)) die("stdin: %s", strerror(errno));
     all_size = connections + (stream_path ? stream_connections : 0);
     all = zeroed(all_size, sizeof *all);
-    for (int i = 0; i < all_size; i++) dial(&all[i], i < connections ? UNARY : kind);
+    for (int i = 0; i < connections; i++) dial(&all[i], UNARY, port);
+    for (int i = connections; i < all_size; i++)
+        dial(&all[i], kind, stream_port_count ? stream_ports[i % stream_port_count] : port);
     for (int i = connections, next = 0; i < all_size; i++) {
         /* Watcher w is on connection w modulo the connections; its id there is the quotient. */
         all[i].stream_count = kind == WATCH ? 1 : held.size / stream_connections;

@@ -14,6 +14,7 @@ from tests.bench.goals import (
     MILLIONS,
     MISSED_GOAL_NOTES,
     ONE_MEMBER,
+    READ_REPLICAS,
     THREE_MEMBERS,
     BenchmarkRow,
 )
@@ -91,6 +92,13 @@ fixed rates, watchers and streams. With the same Put to one key and 64 connectio
   revision. It is then removed, wiped and added again, and catches up during closed-loop puts to the
   leader. Their rate is given as a percentage of the rate in the seconds afterwards, when the new
   member also uses its share of the cores.
+"""
+
+_READ_REPLICA_METHODOLOGY = """\
+Three voters take closed-loop puts at the leader, on 8 connections. The watchers use 12 connections,
+spread over the three voters or over the two [read replicas](read-replicas.md). etcd has no read
+replicas. The leader's CPU time is that of all its threads. All processes share this machine's
+cores, so the rows show how much work leaves the leader, and not what further machines would add.
 """
 
 _LARGE_STORE_METHODOLOGY = """\
@@ -204,6 +212,14 @@ def page(runs: Mapping[str, SectionRun]) -> str:
             *_notes(run),
             *("### Machine", "", *_machine(run), ""),
             *("## Methodology", "", _METHODOLOGY),
+        ]
+    if run := runs.get("replicas"):
+        lines += [
+            *("## Read replicas", ""),
+            f"{_origin(run)}, by `make bench BENCH_ARGS=\"--only 'replicas-*'\"`.",
+            *(_READ_REPLICA_METHODOLOGY, table(run.figures, READ_REPLICAS), ""),
+            *_notes(run),
+            *("### Machine for read replicas", "", *_machine(run), ""),
         ]
     if run := runs.get("millions"):
         lines += [

@@ -6,10 +6,18 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from tests.bench.goals import LARGE_STORE, MILLIONS, ONE_MEMBER, THREE_MEMBERS, BenchmarkRow
+from tests.bench.goals import (
+    LARGE_STORE,
+    MILLIONS,
+    ONE_MEMBER,
+    READ_REPLICAS,
+    THREE_MEMBERS,
+    BenchmarkRow,
+)
 
 SECTIONS: Mapping[str, tuple[BenchmarkRow, ...]] = {
     "members": (*ONE_MEMBER, *THREE_MEMBERS),
+    "replicas": READ_REPLICAS,
     "millions": MILLIONS,
     "large": LARGE_STORE,
 }

@@ -66,7 +66,7 @@ def test_each_section_of_the_page_names_its_own_etcd_version() -> None:
         for number, section in enumerate(SECTIONS)
     }
     versions = re.findall(r"^## .*\n\nMeasured against etcd (\S+)", page(runs), re.MULTILINE)
-    assert versions == ["3.0.0", "3.0.0", "3.1.0", "3.2.0"]
+    assert versions == ["3.0.0", *(f"3.{number}.0" for number in range(len(SECTIONS)))]
 
 
 def test_published_page_and_chart_match_the_recorded_results(tmp_path: Path) -> None:

@@ -141,11 +141,15 @@ class BenchmarkTestbed:
         """The process IDs of the running members."""
         return [each.pid for each in self.running]
 
+    @property
+    def is_etcd(self) -> bool:
+        """Whether the members run etcd."""
+        return Path(self.member.command[0]).name == "etcd"
+
     def tool(self, name: str) -> tuple[str, ...]:
         """Returns the command for the named etcd tool, or `rusd ctl` if the members run rusd."""
         program = Path(self.member.command[0])
-        is_etcd = program.name == "etcd"
-        return (str(program.with_name(name)),) if is_etcd else (*self.member.command, "ctl")
+        return (str(program.with_name(name)),) if self.is_etcd else (*self.member.command, "ctl")
 
     def start(self) -> None:
         """Starts all members, and records the time until /health returns true."""
