@@ -10,6 +10,7 @@ from typing import Self
 from tests.containers.debian_root import ROOT
 
 _START_TIMEOUT_S = 30.0
+_READ_ONLY_KERNEL = ROOT / "tests" / "containers" / "read-only-kernel"
 
 
 class DockerEngine:
@@ -27,9 +28,11 @@ class DockerEngine:
         directory.mkdir(exist_ok=True)
         private_paths = ["--data-root", directory / "data", "--exec-root", directory / "run"]
         private_paths += ["--pidfile", directory / "pid", "--host", f"unix://{directory}/socket"]
-        flags = [] if networks else ["--bridge=none", "--iptables=false"]
+        flags = [] if networks else ["--bridge=none", "--iptables=false", "--ip-forward=false"]
         command = shlex.join(map(str, ["dockerd", *private_paths, *flags]))
-        isolated = ["unshare", "--mount", *(["--net"] if networks else [])]
+        isolated: list[str | Path] = [_READ_ONLY_KERNEL]
+        if networks:
+            isolated = ["unshare", "--net", _READ_ONLY_KERNEL, "--writable-net"]
         lines = ["ip link set lo up" if networks else ":", f"exec {command}"]
         with (directory / "log").open("ab") as log:
             self._process = subprocess.Popen(
