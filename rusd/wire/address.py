@@ -2,8 +2,15 @@
 
 import asyncio
 import ipaddress
+import socket
 from collections.abc import Callable
-from typing import Any
+from contextlib import suppress
+from typing import Any, Final
+
+_lookups: Final[
+    dict[tuple[asyncio.AbstractEventLoop, str], "asyncio.Task[list[str] | Exception]"]
+] = {}
+"""The DNS lookups in progress, by event loop and host name."""
 
 
 def is_unix_socket_path(host: str) -> bool:
@@ -21,9 +28,42 @@ async def connect(
     loop = asyncio.get_running_loop()
     if is_unix_socket_path(host):
         return await loop.create_unix_connection(protocol_factory, host)
-    return await loop.create_connection(
-        protocol_factory, host, port, local_addr=(source, 0) if source else None
-    )
+    local = (source, 0) if source else None
+    *others, last = await _resolve(host)
+    for address in others:
+        with suppress(OSError):
+            return await loop.create_connection(protocol_factory, address, port, local_addr=local)
+    return await loop.create_connection(protocol_factory, last, port, local_addr=local)
+
+
+async def _resolve(host: str) -> list[str]:
+    """Returns the IP addresses of a host, at least one. Raises OSError.
+
+    A lookup cannot be cancelled. If `create_connection` made it, uvloop would report a failure
+    after the caller's timeout as an unhandled exception, and each retry would queue another lookup
+    ahead of those for other hosts. Here, retries share the lookup that is in progress.
+    """
+    with suppress(ValueError):
+        ipaddress.ip_address(host)
+        return [host]
+    loop = asyncio.get_running_loop()
+    key = loop, host
+
+    async def look_up() -> list[str] | Exception:
+        try:
+            found = await loop.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+            return [str(address[0]) for *_, address in found]
+        except (OSError, UnicodeError) as error:
+            return error
+        finally:
+            del _lookups[key]
+
+    if key not in _lookups:
+        _lookups[key] = loop.create_task(look_up())
+    result = await asyncio.shield(_lookups[key])
+    if isinstance(result, Exception):
+        raise result
+    return result
 
 
 def join_host_port(host: str, port: int) -> str:
