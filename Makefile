@@ -14,6 +14,7 @@ LOCK = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generat
 DATA ?= default.etcd
 CLUSTER_DATA ?= cluster.etcd
 CERTS ?= certs
+IMAGE ?= rusd
 MINUTES ?= 10
 SEED ?= $(shell date +%s)
 SOAK_RUNS ?= 100
@@ -24,7 +25,7 @@ export PYTHONDONTWRITEBYTECODE :=
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rusd-tests
 
 .PHONY: help run cluster certs test units-1 units-2 units-3 linted compared slow compiled clusters servers pages
-.PHONY: native native-1 native-2 native-3 native-servers native-files lint protos docs bench kubernetes suites matrix soak dist lock clean
+.PHONY: native native-1 native-2 native-3 native-servers native-files lint protos docs bench kubernetes suites matrix soak dist image lock clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -229,6 +230,9 @@ soak: $(READY)  ## run simulations and fault injection (MINUTES=10 each), fuzzin
 
 dist: $(if $(wildcard $(READY)),$(READY),$(BUILDER))  ## build the wheel and the source distribution into dist/
 	$(BIN)/python -m build --no-isolation
+
+image:  ## build the container image for this machine's architecture, as rusd (IMAGE=..., IMAGE_ARGS=: options of docker build)
+	docker build $(IMAGE_ARGS) -f cluster/Dockerfile -t $(IMAGE) .
 
 lock: $(READY)  ## regenerate the lock files from pyproject.toml (LOCK_ARGS=--upgrade: with the newest versions)
 	$(LOCK) --group dev pyproject.toml -o requirements.lock

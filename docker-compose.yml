@@ -11,7 +11,6 @@ x-member: &member
     context: .
     dockerfile: cluster/Dockerfile
   image: rusd
-  entrypoint: [rusd]  # without the image's flags, which would conflict with the environment
   restart: unless-stopped
   stop_grace_period: 30s
   healthcheck:

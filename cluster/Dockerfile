@@ -1,10 +1,9 @@
-# The image of one member: docker build -f cluster/Dockerfile -t rusd . (from the checkout's root)
+# The image of one member: `make image`, or docker build -f cluster/Dockerfile -t rusd . (from the checkout's root)
 #
 #   docker run --name rusd -p 2379:2379 -v rusd:/var/lib/rusd rusd
-#   docker exec rusd rusd ctl put greeting hello
+#   docker exec rusd etcdctl put greeting hello
 #
-# Configure it with etcd's flags or ETCD_* variables. Flags that you pass replace the defaults in CMD below.
-# As in etcd, a flag conflicts with the variable of the same name: --entrypoint=rusd drops the default flags.
+# Configure it with etcd's flags or ETCD_* variables: see docs/container-image.md.
 ARG PYTHON=3.11-slim-bookworm
 
 FROM python:${PYTHON} AS build
@@ -21,17 +20,28 @@ RUN python -m venv --without-pip /opt/rusd \
         --require-hashes -r cluster/image.lock
 COPY pyproject.toml hatch_build.py README.md LICENSE ./
 COPY rusd rusd
-RUN RUSD_COMPILE=1 /tools/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir dist . \
+# 0 builds in seconds instead of minutes, and writes then take about twice the CPU time.
+ARG RUSD_COMPILE=1
+RUN /tools/bin/pip wheel --no-cache-dir --no-deps --no-build-isolation --wheel-dir dist . \
     && /tools/bin/pip --python /opt/rusd/bin/python install --no-cache-dir --no-index --no-deps \
         dist/rusd-*.whl
 
 FROM python:${PYTHON}
+LABEL org.opencontainers.image.title=rusd org.opencontainers.image.licenses=Apache-2.0
+# A new volume inherits the mode of its mount point, and any user ID must be able to use it. The member's own files are
+# private.
 RUN groupadd --system --gid 900 rusd \
     && useradd --system --uid 900 --gid rusd --home-dir /var/lib/rusd --shell /sbin/nologin rusd \
-    && install -d -o rusd -g rusd -m 0700 /var/lib/rusd
+    && install -d -o rusd -g rusd -m 1777 /var/lib/rusd /bitnami/etcd /bitnami/etcd/data \
+    && ln -s /opt/rusd/bin/rusd /usr/local/bin/etcd \
+    && ln -s /opt/rusd/bin/rusd /usr/local/bin/etcdctl
 COPY --from=build /opt/rusd /opt/rusd
+COPY cluster/image/rusd /opt/rusd/bin/rusd
 ENV PATH=/opt/rusd/bin:$PATH
-USER rusd
+# gRPC's own resolver times out on short Service names in a cluster whose upstream DNS server is unreachable.
+ENV GRPC_DNS_RESOLVER=native
+# There is no USER, because kubeadm and most Compose files for etcd provide directories that only root can use. The
+# member switches to the owner of its data directory, by default rusd (rusd/cli/container.py).
 WORKDIR /var/lib/rusd
 VOLUME /var/lib/rusd
 EXPOSE 2379 2380
@@ -39,5 +49,3 @@ HEALTHCHECK --interval=5s --timeout=6s --start-period=60s CMD ["rusd", "healthch
 # Exec form, so that rusd itself receives SIGTERM and shuts down gracefully.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["rusd"]
-CMD ["--data-dir=/var/lib/rusd", \
-    "--listen-client-urls=http://0.0.0.0:2379", "--advertise-client-urls=http://localhost:2379"]

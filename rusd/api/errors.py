@@ -86,6 +86,9 @@ TIMEOUT_WAIT_APPLIED_INDEX: Final = Status(
     Code.UNAVAILABLE, "etcdserver: request timed out, waiting for the applied index took too long"
 )
 CORRUPT: Final = Status(Code.DATA_LOSS, "etcdserver: corrupt cluster")
+AUTH_NOT_READY: Final = Status(
+    Code.UNAVAILABLE, "rusd: not serving: authentication is not enabled yet, which needs a quorum"
+)
 DIVERGED: Final = Status(
     Code.UNAVAILABLE,
     f"{CORRUPT.message}: this member's data has diverged from the cluster's; use another member, and"

@@ -1,7 +1,8 @@
 """Admission control: rejects calls before they reach their services.
 
-It rejects calls that require a leader while there is none, most calls to a learner that is
-not a read replica, nearly all calls to a diverged member, and calls with an invalid token.
+It rejects calls that require a leader while there is none, most calls to a learner that is not a
+read replica, nearly all calls to a member that is diverged or has yet to enable auth, and calls
+with an invalid token.
 """
 
 import asyncio
@@ -53,6 +54,8 @@ _DIVERGED_MEMBER_METHODS: Final = frozenset(
 """The gRPC methods that a member still serves after its data has diverged from the cluster's, so
 that it can report its state.
 """
+_METHODS_BEFORE_AUTH: Final = _DIVERGED_MEMBER_METHODS - {"/etcdserverpb.Maintenance/Alarm"}
+"""The gRPC methods that a member with a root password serves before auth is enabled."""
 _MAX_ELECTION_TIMEOUTS_WITHOUT_LEADER: Final = 3
 """A stream that requires a leader is ended after this many election timeouts without one."""
 _MAX_PENDING_STREAM_BYTES: Final = 16 << 10
@@ -102,6 +105,7 @@ class AdmissionInterceptor:
         Afterwards they move to `_pending_streams`, from which they are admitted.
         """
         self._dispatcher = dispatcher
+        self._requires_auth = False
         self._loop = asyncio.get_running_loop()
         self._no_leader_timeout_s, self._leader_grace_period_s = (
             _MAX_ELECTION_TIMEOUTS_WITHOUT_LEADER * election_timeout,
@@ -134,6 +138,14 @@ class AdmissionInterceptor:
             for method in methods
         ]
 
+    def require_auth(self, required: bool) -> None:
+        """Sets whether calls are rejected while auth is disabled."""
+        self._requires_auth = required
+        self._on_state_change()
+
+    def _must_wait_for_auth(self, path: str) -> bool:
+        return not self._authenticator.store.enabled and path not in _METHODS_BEFORE_AUTH
+
     def stop(self) -> None:
         """Ends the streams that still wait for admission at shutdown, so that their clients try
         another member.
@@ -155,6 +167,8 @@ class AdmissionInterceptor:
         """
         if self._replica.divergence is not None and method.path not in _DIVERGED_MEMBER_METHODS:
             return _reject(stream, errors.DIVERGED)
+        if self._requires_auth and self._must_wait_for_auth(method.path):
+            return _reject(stream, errors.AUTH_NOT_READY)
         if self._membership.awaits_promotion and method.path not in _LEARNER_METHODS:
             return _reject(stream, errors.NOT_SUPPORTED_FOR_LEARNER)
         requires_leader = _requires_leader(stream.head)
@@ -212,6 +226,7 @@ class AdmissionInterceptor:
             leader
             and not self._membership.awaits_promotion
             and not self._authenticator.store.enabled
+            and not self._requires_auth
         )
         self._dispatcher.set_gate(None if idle else self._admit_calls)
         if leader and self._no_leader_timer is not None:
@@ -243,6 +258,10 @@ class AdmissionInterceptor:
         if self._replica.divergence is not None and path not in _DIVERGED_MEMBER_METHODS:
             for connection, stream, _, _ in calls:
                 connection.fail(stream, errors.DIVERGED)
+            return []
+        if self._requires_auth and self._must_wait_for_auth(path):
+            for connection, stream, _, _ in calls:
+                connection.fail(stream, errors.AUTH_NOT_READY)
             return []
         if self._membership.awaits_promotion or not self._replica.leader:
             calls = self._filter_for_learner_or_no_leader(path, calls)

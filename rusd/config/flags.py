@@ -263,7 +263,7 @@ class Config(NamedTuple):
         TEXT,
         "",
         "file with user:password of a root user, for --join to a cluster with authentication; "
-        "defaults to ETCDCTL_USER and ETCDCTL_PASSWORD",
+        "defaults to ETCDCTL_USER and ETCDCTL_PASSWORD, or to the root password",
     )
     auto_rejoin: bool = _cluster_flag(
         BOOL,
@@ -412,6 +412,12 @@ class Config(NamedTuple):
     auth_token: str = _auth_flag(
         TEXT, "simple", "type of authentication tokens: simple, or jwt,sign-method=..."
     )
+    root_password_file: str = _auth_flag(
+        TEXT,
+        "",
+        "file with a password for the user root, with which authentication is enabled before "
+        "clients are served; ETCD_ROOT_PASSWORD can hold the password instead",
+    )
     bcrypt_cost: int = _auth_flag(
         UINT, "10", "bcrypt cost for password hashes; each increment doubles the CPU time"
     )
@@ -545,6 +551,8 @@ class Config(NamedTuple):
     """Seconds of history to keep; 0.0 when automatic compaction is off or by revision."""
     auto_compaction_revisions: int = 0
     """Revisions of history to keep; 0 when automatic compaction is off or periodic."""
+    root_password: str = ""
+    """The password from --root-password-file or ETCD_ROOT_PASSWORD; "" if there is none."""
     ignored: tuple[str, ...] = ()
     """The names of flags that rusd accepts but ignores, and that the user has set to a non-default
     value.

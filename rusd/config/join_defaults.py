@@ -1,9 +1,10 @@
 """Default flag values for a member started with `--join`.
 
 The member's name defaults to the host name, and its URLs to the local address through which it
-reaches the cluster.
+reaches the cluster. It also listens for clients on loopback.
 """
 
+import ipaddress
 import socket
 from collections.abc import Iterable
 from typing import Any, Final
@@ -37,6 +38,9 @@ def add_join_defaults(values: dict[str, Any]) -> None:
         local_urls = tuple(_make_url(each.scheme, address, each.port) for each in configured)
         has_wildcard = any(each.host in _WILDCARD_ADDRESSES for each in configured)
         values.setdefault(advertise, local_urls if has_wildcard else configured)
+        if listen == "listen-client-urls" and not ipaddress.ip_address(address).is_loopback:
+            # Health checks and etcdctl connect to 127.0.0.1 by default.
+            local_urls += tuple(_make_url(url.scheme, "127.0.0.1", url.port) for url in configured)
         values.setdefault(listen, local_urls)
 
 

@@ -9,6 +9,7 @@ from rusd.config.feature_gates import IMPLEMENTED_GATES
 from rusd.config.flag_types import InitialMember, bool_from_yaml
 from rusd.config.flags import DEFAULTS, FLAGS, Config, FlagSupport, ServerFlag
 from rusd.config.join_defaults import add_join_defaults
+from rusd.config.root_password import read_root_password
 from rusd.config.validate import parse_retention, validate_config
 
 # An empty value of these flags means the default.
@@ -23,7 +24,7 @@ _DISCOVERY_FIELDS: Final = ("discovery_srv", "discovery_token", "discovery_endpo
 # Flags that are not fields of `Config`, and whether each is boolean.
 _NON_CONFIG_FLAGS: Final = {"config-file": False, "version": True, "help": True, "h": True}
 # ETCD_* variables that do not correspond to a field of `Config`.
-_NON_FLAG_VARIABLES: Final = ("ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH")
+_NON_FLAG_VARIABLES: Final = ("ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH", "ETCD_ROOT_PASSWORD")
 
 _DEPRECATION_WARNINGS: Final = {
     "max-snapshots": "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
@@ -35,7 +36,7 @@ _DEPRECATION_WARNINGS: Final = {
 
 def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
     """Builds and validates a `Config` from the command line `args` and the ETCD_* variables in
-    `environ`. If they name a configuration file, only that file is used.
+    `environ`. If they name a configuration file, only that file and the root password are used.
 
     Raises ConfigError, also for a flag that is set both on the command line and in the environment.
     """
@@ -72,7 +73,11 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
     )
     for gate in sorted(fields.get("feature_gates", DEFAULTS.feature_gates) - IMPLEMENTED_GATES):
         notices.append(f"the feature gate {gate} has no effect in rusd")
-    config = Config(**fields, notices=tuple(notices))
+    root_password = read_root_password(fields.get("root_password_file", ""), environ)
+    if root_password and values.get("standby-of"):
+        notices.append("the root password has no effect: a standby has the users of its source")
+        root_password = ""
+    config = Config(**fields, root_password=root_password, notices=tuple(notices))
     validate_config(config)
     seconds, revisions = parse_retention(
         config.auto_compaction_mode, config.auto_compaction_retention

@@ -186,6 +186,8 @@ class JoinClient:
         path = self._config.join_credentials_file
         if not path:
             name, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
+            if not name and self._config.root_password:
+                return "root", self._config.root_password
             return name, os.environ.get("ETCDCTL_PASSWORD", password)
         try:
             text = Path(path).read_text(encoding="utf-8").rstrip("\r\n")

@@ -5,6 +5,7 @@ proposes.
 import asyncio
 from typing import Final
 
+from rusd.auth.store import AuthIdentity
 from rusd.statemachine.entry import MEMBER_IDENTITY
 
 
@@ -33,9 +34,9 @@ class ProposalWaiter:
     `Proposer.propose`.
     """
 
-    identity: Final = MEMBER_IDENTITY
-
-    def __init__(self) -> None:
+    def __init__(self, identity: AuthIdentity | None = MEMBER_IDENTITY) -> None:
+        """With the `identity` None, the request has the permissions of an anonymous client."""
+        self.identity: Final = identity
         self.failure: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         """Resolves to None once the request is applied, or to the gRPC status of its failure."""
 

@@ -177,6 +177,10 @@ class Listeners:
             )
             log.info("serving metrics", address=str(address))
 
+    async def wait_until_ready(self) -> None:
+        """Waits until clients can be served. See `Services.wait_until_ready`."""
+        await self._services.wait_until_ready()
+
     async def listen_for_clients(self, sockets: Mapping[ListenAddress, socket]) -> None:
         """Creates the auth token provider and opens the client listeners. Raises OSError.
 

@@ -32,7 +32,7 @@ from rusd.server.listeners import Listeners, StartupListeners, create_tracer, li
 from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.preload import preload, preload_for_flags
 from rusd.storage.errors import CorruptWalError
-from rusd.storage.format_version import is_etcd_data_dir
+from rusd.storage.format_version import is_etcd_data_dir, reject_overlooked_etcd_data
 from rusd.tls.errors import TlsError
 from rusd.tls.listeners import setup_tls
 from rusd.wire.fd_budget import raise_limit
@@ -65,6 +65,7 @@ def run(config: Config, on_ready: Callable[[], None] = lambda: None) -> int:
                 )
 
                 convert_etcd_data_dir(data_dir, config.wal_dir, log)
+            reject_overlooked_etcd_data(data_dir, data_dir)
             outcome: int | RestartRequest = RestartRequest()
             while isinstance(outcome, RestartRequest):
                 outcome = _run_once(config, log, on_ready, outcome)
@@ -201,7 +202,7 @@ async def _serve_clients(
     The listeners open earlier if the member needs an operator, so that health checks and `rusd
     doctor` get the reason.
     """
-    ready = asyncio.create_task(member.wait_until_ready())
+    ready = asyncio.create_task(listeners.wait_until_ready())
     blocked = asyncio.create_task(member.history_monitor.needs_operator.wait())
     try:
         await asyncio.wait((ready, blocked, stopped), return_when=asyncio.FIRST_COMPLETED)

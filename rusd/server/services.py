@@ -36,6 +36,7 @@ from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.server.member import GRPC_OVERHEAD_BYTES, Member
+from rusd.server.root_password import enable_auth
 from rusd.wire.dispatcher import BatchDispatcher, CallTracer
 from rusd.wire.inprocess import InProcessChannel
 from rusd.wire.latency import LatencyRecorder
@@ -53,7 +54,8 @@ class Services:
         """
         proposer, reads, replica = member.proposer, member.reads, member.replica
         keyspace, membership, headers = member.keyspace, member.membership, member.headers
-        self._replica = replica
+        self._replica, self._member, self._log = replica, member, log
+        self._root_password = config.root_password
         timer = LatencyRecorder() if config.metrics == "extensive" else None
         dispatcher = BatchDispatcher((), standard_logger(log, "rusd.wire"), tracer, timer)
         self.local_channel = InProcessChannel(dispatcher, {})
@@ -145,6 +147,8 @@ class Services:
         self._admission = AdmissionInterceptor(
             replica, reads, membership, authenticator, dispatcher, config.election_timeout
         )
+        # The client listeners open before `wait_until_ready` returns if an operator is needed.
+        self._admission.require_auth(bool(config.root_password))
         replica.on_divergence.append(self._on_divergence)
         self.methods: Sequence[UnaryMethod | StreamMethod] = [
             *self.kv.methods(),
@@ -182,6 +186,16 @@ class Services:
         `AdmissionInterceptor`, which can reject a stream before its service sees it.
         """
         return self._admission.intercept_streams(self.methods)
+
+    async def wait_until_ready(self) -> None:
+        """Waits until the member can serve and, with a root password, until auth is enabled.
+
+        Raises the errors of `Member.wait_until_ready`.
+        """
+        await self._member.wait_until_ready()
+        if self._root_password:
+            await enable_auth(self._member, self.password_hasher, self._root_password, self._log)
+            self._admission.require_auth(False)
 
     def _on_divergence(self, divergence: Divergence) -> None:
         if divergence.member == self._replica.id:

@@ -31,9 +31,10 @@ class EtcdDataError(OSError):
 
     def __init__(self, data_dir: Path, reason: str) -> None:
         super().__init__(
-            f"{data_dir} is the data directory of an etcd that has run ({reason}): save a backup "
-            "of the running member with `etcdctl snapshot save`, and restore it into a new "
-            "directory with `etcdutl snapshot restore` (see docs/migrate.md)"
+            f"{data_dir} is the data directory of an etcd that has run ({reason}): it was not "
+            "modified. To migrate, start etcd on it again, and either run rusd on a new volume "
+            "with --standby-of, or save a backup with `etcdctl snapshot save` and restore it into "
+            "a new directory with `etcdutl snapshot restore` (see docs/migrate.md)"
         )
 
 
@@ -85,6 +86,30 @@ def is_etcd_data_dir(data_dir: Path) -> bool:
     For a directory of rusd, the check costs one `stat` call.
     """
     return (data_dir / "member" / "snap" / "db").exists() and not (data_dir / _FORMAT_FILE).exists()
+
+
+def reject_overlooked_etcd_data(data_dir: Path, volume: Path) -> None:
+    """Raises EtcdDataError if `data_dir` has no data of rusd, while `volume` or a directory in it
+    has data of etcd. The member would otherwise serve an empty store in etcd's place.
+
+    Bitnami's image, for one, keeps its data in the directory `data` of its volume.
+    """
+    if (data_dir / _FORMAT_FILE).exists() or not volume.is_dir():
+        return
+    for directory in (volume, *sorted(volume.iterdir())):
+        try:
+            member = directory / "member"
+            has_files = (member / "snap" / "db").exists() or any(member.glob("wal/*.wal"))
+            if not has_files or (directory / _FORMAT_FILE).exists():
+                continue
+        except PermissionError:
+            if directory.name != "data":  # such as lost+found
+                continue
+            raise EtcdDataError(directory, "presumably: this user may not read it") from None
+        if directory != data_dir:
+            raise EtcdDataError(directory, f"rusd would start empty in {data_dir}")
+        if not is_etcd_data_dir(directory):
+            raise EtcdDataError(directory, "it has a WAL but no member/snap/db")
 
 
 def _format_of(level: int) -> int:

@@ -3,6 +3,7 @@ them.
 """
 
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 from rusd.pb import rpc_pb2 as rpc
@@ -40,3 +41,20 @@ def test_token_is_valid_on_every_member_until_the_password_changes(tmp_path: Pat
         wait_for(
             lambda: codes(ann_token) == {"UNAUTHENTICATED"}, 60, "all members reject the token"
         )
+
+
+def test_members_that_start_together_serve_only_with_the_root_password(tmp_path: Path) -> None:
+    (tmp_path / "password").write_text("secret")
+    flags = ("--bcrypt-cost=4", f"--root-password-file={tmp_path / 'password'}")
+    with running_cluster(rusd_command(), tmp_path, 3, flags) as cluster:
+        for member in cluster.members:
+            with member.channel() as channel:
+                client = CompatClient(channel)
+                read = rpc.RangeRequest(key=b"k", serializable=True)
+                assert client.call("Range", read).code == "INVALID_ARGUMENT"
+                wait_for(partial(_logs_in, client), 60, "root logs in")
+            assert "is not the cluster's" not in member.log
+
+
+def _logs_in(client: CompatClient) -> bool:
+    return bool(client.login("root", "secret")[1])

@@ -11,10 +11,9 @@ from typing import Final
 
 ROOT: Final = Path(__file__).parents[2]
 _ISOLATED: Final = ("unshare", "--mount", "--pid", "--fork", "--kill-child")
-_ENVIRONMENT: Final = (
-    "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-    "PIP_CERT=/etc/ssl/certs/ca-certificates.crt",  # otherwise pip trusts only its bundled CAs
-)
+PIP_CERT: Final = "PIP_CERT=/etc/ssl/certs/ca-certificates.crt"
+"""The environment setting without which pip trusts only its bundled CAs."""
+_ENVIRONMENT: Final = ("PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", PIP_CERT)
 
 
 def create_debian_root(root: Path, suite: str, packages: Iterable[str]) -> Path:

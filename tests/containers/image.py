@@ -2,21 +2,23 @@
 
 `python -m tests.containers.image [FILE]`, as root, with debootstrap, and Docker with its compose
 plugin: five minutes, most of them for compiling. The image is written to FILE, which is what
-`tests/containers/kubeadm` needs.
+`tests/containers/kubeadm` and `tests/containers/lab` need. With `--uncompiled --no-checks`, a
+second build takes seconds, because the layers are cached in ~/.cache/rusd-tests.
 """
 
+import argparse
+import fcntl
 import json
 import os
 import re
 import subprocess
-import sys
 import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tests.containers.debian_root import create_debian_root
+from tests.containers.debian_root import PIP_CERT, create_debian_root
 from tests.containers.dockerfile import stages
 from tests.containers.engine import DockerEngine
 from tests.suites.programs import path_from_script
@@ -29,20 +31,20 @@ _MEMBERS: Final = {
 _ETCDCTL: Final = ("etcdctl", f"--endpoints={','.join(_MEMBERS)}", "--command-timeout=5s")
 
 
-def build(engine: DockerEngine, directory: Path) -> None:
+def build(engine: DockerEngine, *, compiled: bool) -> None:
     """Builds the image `rusd`, using a locally bootstrapped Debian instead of Docker Hub's base
     image.
     """
     python = dict(stages()[0])["ARG"].removeprefix("PYTHON=")
-    root = create_debian_root(
-        directory / "bare", python.rpartition("-")[2], ("python3-dev", "python3-venv")
-    )
-    (root / "usr/local/bin/python").symlink_to("/usr/bin/python3")
-    subprocess.run(["tar", "-C", root, "-cf", directory / "bare.tar", "."], check=True)
-    engine.docker("import", directory / "bare.tar", f"python:{python}")
-    engine.docker(
-        "build", "--network=host", "-f", "cluster/Dockerfile", "-t", "rusd", ".", echo=True
-    )
+    if not engine.docker("images", "--quiet", f"python:{python}"):
+        with tempfile.TemporaryDirectory(prefix="rusd-containers-") as name:
+            root, archive = Path(name, "bare"), Path(name, "bare.tar")
+            create_debian_root(root, python.rpartition("-")[2], ("python3-dev", "python3-venv"))
+            (root / "usr/local/bin/python").symlink_to("/usr/bin/python3")
+            subprocess.run(["tar", "-C", root, "-cf", archive, "."], check=True)
+            engine.docker("import", f"--change=ENV {PIP_CERT}", archive, f"python:{python}")
+    options = ["--network=host", f"--build-arg=RUSD_COMPILE={int(compiled)}"]
+    engine.docker("build", *options, "-f", "cluster/Dockerfile", "-t", "rusd", ".", echo=True)
 
 
 def check_single_member(engine: DockerEngine) -> None:
@@ -131,16 +133,28 @@ def _retry_until(expected: str, output: Callable[[], str]) -> str:
 
 def main() -> None:
     """Builds the image and tests it."""
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("file", nargs="?", type=Path, help="where to write the image")
+    parser.add_argument("--uncompiled", action="store_true", help="do not compile the hot path")
+    parser.add_argument("--no-checks", action="store_true", help="only build the image")
+    options = parser.parse_args()
     os.environ["PATH"] = f"{path_from_script('fetch-etcd')}:{os.environ['PATH']}"
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rusd-tests")
+    cache.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="rusd-containers-") as name:
-        directory = Path(name)
-        with DockerEngine(directory / "docker", networks=False) as engine:
-            build(engine, directory)
-        with DockerEngine(directory / "docker", networks=True) as engine:
+        file = (options.file or Path(name, "image.tar")).resolve()
+        with (cache / "docker.lock").open("w") as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            with DockerEngine(cache / "docker", networks=False) as engine:
+                build(engine, compiled=not options.uncompiled)
+                engine.docker("save", "--output", file, "rusd")
+                engine.docker("image", "prune", "--force", "--filter=until=168h")
+        if options.no_checks:
+            return
+        with DockerEngine(Path(name, "docker"), networks=True) as engine:
+            engine.docker("load", "--input", file)
             check_single_member(engine)
             check_compose_cluster(engine)
-            for file in sys.argv[1:]:
-                engine.docker("save", "--output", Path(file).resolve(), "rusd")
     print("the image and docker-compose.yml serve")
 
 

@@ -15,6 +15,7 @@ from typing import Any
 import pytest
 import yaml
 
+from rusd.cli.container import Volumes, default_variables
 from rusd.cli.ctl.healthcheck import healthcheck
 from rusd.config import Config, load
 from tests.containers.debian_root import ROOT
@@ -92,31 +93,23 @@ def test_compose_gives_each_member_its_own_volume(compose: dict[str, Any]) -> No
     assert sorted(volumes) == sorted(compose["volumes"])
 
 
-def test_compose_drops_the_default_flags_of_the_image(compose: dict[str, Any]) -> None:
+def test_compose_environment_replaces_the_defaults_of_the_image(compose: dict[str, Any]) -> None:
     for service in compose["services"].values():
-        assert service["entrypoint"] == ["rusd"]  # with the image's, its flags would come too
+        assert default_variables({}, service["environment"], Volumes(frozenset())) == {}
         assert (ROOT / service["build"]["context"] / service["build"]["dockerfile"]).is_file()
 
 
-def test_image_runs_as_non_root_and_stops_on_sigterm() -> None:
+def test_image_runs_as_non_root_and_stops_on_sigterm(tmp_path: Path) -> None:
+    """The member becomes the owner of its data directory. `image.py` checks the process."""
     final = stages()[-1]
-    command = [
-        *json.loads(single_instruction(final, "ENTRYPOINT")),
-        *json.loads(single_instruction(final, "CMD")),
-    ]
-    assert command[0] == "rusd"
-    config = load(command[1:], {})
-    assert (
-        config.data_dir
-        == single_instruction(final, "VOLUME")
-        == single_instruction(final, "WORKDIR")
-    )
-    assert single_instruction(final, "USER") == "rusd"
-    assert f"install -d -o rusd -g rusd -m 0700 {config.data_dir}" in single_instruction(
-        final, "RUN"
-    )
+    assert json.loads(single_instruction(final, "ENTRYPOINT")) == ["rusd"]
+    assert ("COPY", "cluster/image/rusd /opt/rusd/bin/rusd") in final
+    config = load([], default_variables({}, {}, Volumes(frozenset(), tmp_path)))
+    data_dir = config.data_dir.removeprefix(str(tmp_path))
+    assert data_dir == single_instruction(final, "VOLUME") == single_instruction(final, "WORKDIR")
+    assert f"install -d -o rusd -g rusd -m 1777 {data_dir}" in single_instruction(final, "RUN")
     names = [name for name, _ in final]
-    assert names.index("RUN") < names.index("USER") < names.index("VOLUME")
+    assert names.index("RUN") < names.index("VOLUME")
     exposed = set(map(int, single_instruction(final, "EXPOSE").split()))
     assert exposed == {
         *(url.port for url in config.listen_client_urls),

@@ -195,3 +195,17 @@ def test_conversion_is_atomic_under_crashes(etcdutl_template: Path, tmp_path: Pa
     print(f"{seen.count(True)} steps before the conversion, {seen.count(False)} after it")
     assert seen == sorted(seen, reverse=True), "once it is converted it stays so"
     assert seen.count(True) > 1 < seen.count(False)
+
+
+def test_member_does_not_start_empty_above_etcd_data(tmp_path: Path) -> None:
+    """A volume of Bitnami's image has etcd's data in its directory `data`."""
+    member = Member(rusd_command(), tmp_path)
+    snap = member.data_dir / "data" / "member" / "snap"
+    snap.mkdir(parents=True)
+    (snap / "db").touch()
+    try:
+        with pytest.raises(NotReadyError, match=r"would start empty.*see docs/migrate\.md"):
+            member.start()
+    finally:
+        member.close()
+    assert os.listdir(member.data_dir) == ["data"]

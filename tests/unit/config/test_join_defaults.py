@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from rusd.config import ConfigError, load
+from rusd.config import ConfigError, join_defaults, load
 
 
 def test_join_defaults_the_name_and_urls() -> None:
@@ -40,3 +40,12 @@ def test_join_listens_on_the_advertised_port() -> None:
 def test_join_error_names_an_unknown_host() -> None:
     with pytest.raises(ConfigError, match=r"--join: http://nowhere\.invalid:2379: "):
         load(["--join=http://nowhere.invalid:2379"], {})
+
+
+def test_join_also_listens_for_clients_on_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(join_defaults, "_local_address", lambda _: "10.0.0.4")
+    config = load(["--join=http://10.0.0.1:2379"], {})
+    own, loopback = "http://10.0.0.4:2379", "http://127.0.0.1:2379"
+    assert [str(url) for url in config.listen_client_urls] == [own, loopback]
+    assert [str(url) for url in config.advertise_client_urls] == [own]
+    assert [str(url) for url in config.listen_peer_urls] == ["http://10.0.0.4:2380"]
