@@ -248,6 +248,8 @@ async def _wait_until_idle(member: RunningMember) -> None:
 
 
 def _is_unexpected_status(method: GrpcMethod, status: Status) -> bool:
+    if method.streams_requests and status == errors.LOGIN_EXPIRED:
+        return False  # the stream was open when auth was enabled, or its token was revoked
     if status.code not in _FAILURE_CODES or status.message in _ALLOWED_ERRORS:
         return False
     if status.message.startswith("grpc: a unary call must carry one message"):

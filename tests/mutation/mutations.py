@@ -313,7 +313,7 @@ MUTATIONS: Final = {
         "membership/reconfiguration.py",
         'not self._feature_level.has("field etcdserverpb.Member.isReadReplica")',
         "False",
-        ("tests/upgrade/test_join.py",),
+        ("tests/unit/membership/test_reconfiguration.py",),
     ),
     "read-replica-replaces-voter": SourceMutation(
         "membership/decision.py",

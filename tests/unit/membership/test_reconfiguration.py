@@ -16,6 +16,7 @@ from rusd.membership.reconfiguration import (
     MembershipChanger,
 )
 from rusd.node.errors import (
+    FeatureNotEnabledError,
     LearnerNotReadyError,
     NoLeaderError,
     NotEnoughStartedError,
@@ -73,11 +74,12 @@ class ChangerHarness:
         self.may_apply.set()
         self.change_lock = asyncio.Lock()
         self.handlers: dict[int, Callable[[int, bytes], Awaitable[bytes]]] = {}
+        self.feature_level = FeatureLevel(b"\x02")
         self.reconfiguration = MembershipChanger(
             cast(Proposer, SimpleNamespace(propose_member_change=self._change)),
             cast(Replica, self.replica),
             self.membership,
-            FeatureLevel(b"\x02"),
+            self.feature_level,
             cast(PeerTransport, self),
             timeout,
             strict,
@@ -246,6 +248,14 @@ async def test_read_replica_is_never_promoted() -> None:
         await harness.reconfiguration.promote(replica.ID)
     with pytest.raises(ReadReplicaPromotionError):
         harness.membership.apply(MemberChange(MemberAction.PROMOTE, Member(ID=replica.ID)))
+
+
+async def test_read_replica_needs_a_finalized_upgrade() -> None:
+    harness = ChangerHarness(member(1))
+    harness.feature_level.set(1)
+    with pytest.raises(FeatureNotEnabledError):
+        await harness.reconfiguration.add_read_replica(URL)
+    assert not harness.changes
 
 
 async def test_read_replicas_and_learners_have_separate_limits() -> None:
