@@ -15,6 +15,7 @@ SUBCOMMANDS: Final = {
     "upgrade": "rusd.cli.ctl.upgrade:upgrade",
     "doctor": "rusd.cli.ctl.doctor:doctor",
     "conflict": "rusd.cli.conflict:conflict",
+    "statefulset": "rusd.cli.ctl.statefulset:statefulset",
 }
 """Maps each subcommand to the `module:attribute` that defines it, in the order of `--help`."""
 COMPLETION_VARIABLE: Final = "_RUSD_COMPLETE"

@@ -154,7 +154,7 @@ class JoinClient:
         message = request.SerializeToString()
         connection: SingleConnection = self._environment.connect_client(self._client_options(url))
         with closing(connection):
-            token = self._authenticate(connection)
+            token = authenticate(connection, *self._credentials())
             # etcd would accept MemberAdd and keep a learner that can never start. The check uses
             # the request's own connection, because a load balancer may have both kinds behind it.
             # gRPC would replace the connection only if it closed between the two calls.
@@ -166,20 +166,6 @@ class JoinClient:
                 raise
             metadata = (*token, (JOIN_METADATA_KEY.decode(), "true"))
             return connection.call(method, message, _CALL_TIMEOUT_S, metadata)
-
-    def _authenticate(self, connection: "SingleConnection") -> tuple[tuple[str, str], ...]:
-        """Logs in if there are credentials. Returns the metadata that carries the token."""
-        name, password = self._credentials()
-        if not name:
-            return ()
-        request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
-        try:
-            body = connection.call("/etcdserverpb.Auth/Authenticate", request, _CALL_TIMEOUT_S)
-        except StatusError as error:
-            if error.code == "FAILED_PRECONDITION":  # authentication is not enabled
-                return ()
-            raise
-        return (("token", rpc.AuthenticateResponse.FromString(body).token),)
 
     def _credentials(self) -> tuple[str, str]:
         """Returns user name and password; both are empty if none is given. Raises ConfigError."""
@@ -238,6 +224,24 @@ class JoinClient:
             key=config.key_file if config.cert_file else config.peer_key_file,
             dial_timeout=_CALL_TIMEOUT_S,
         )
+
+
+def authenticate(
+    connection: "SingleConnection", name: str, password: str
+) -> tuple[tuple[str, str], ...]:
+    """Logs in, and returns the gRPC metadata that carries the token. It is empty if `name` is, or
+    if the cluster has no authentication. Raises StatusError.
+    """
+    if not name:
+        return ()
+    request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
+    try:
+        body = connection.call("/etcdserverpb.Auth/Authenticate", request, _CALL_TIMEOUT_S)
+    except StatusError as error:
+        if error.code == "FAILED_PRECONDITION":  # authentication is not enabled
+            return ()
+        raise
+    return (("token", rpc.AuthenticateResponse.FromString(body).token),)
 
 
 def _not_rusd_error(url: Url) -> _JoinRejectedError:

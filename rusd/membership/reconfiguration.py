@@ -46,7 +46,7 @@ automatically.
 """
 ADD_READ_REPLICA_METHOD: Final = "/rusd.Overview/AddReadReplica"
 """The gRPC method that `--join --read-replica` calls instead of MemberAdd."""
-_MAX_JOINING_LEARNERS: Final = 2
+MAX_JOINING_LEARNERS: Final = 2
 """Maximum number of learners added by `--join` that may wait for promotion at a time. They are
 promoted in pairs, to keep the number of voters odd.
 """
@@ -172,7 +172,7 @@ class MembershipChanger:
             for each in membership.learners
             if membership.learner_origin(each) == LearnerOrigin.JOINS
         ]
-        if len(joining) >= _MAX_JOINING_LEARNERS:
+        if len(joining) >= MAX_JOINING_LEARNERS:
             await self._evict_dead_learner(joining)
         member = Member(
             ID=self._generate_id(urls, LearnerOrigin.JOINS), peerURLs=urls, isLearner=True

@@ -1,0 +1,138 @@
+"""`rusd statefulset`: the steps that the Helm chart runs in its hook and its init container."""
+
+import time
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import click
+
+from rusd.cli.ctl.base import command, group
+from rusd.cli.ctl.errors import CommandError, bad_arguments_error
+from rusd.cli.ctl.flags import SECONDS, TEXT, UINT, flag
+from rusd.cli.ctl.session import CommandSession, resolve_credentials
+from rusd.cli.server import serve
+
+_UNCHANGED_TIMEOUT_S: Final = 10.0
+"""How long `scale` tries if the number of replicas stays the same, and a failure is no error."""
+_READY_TIMEOUT_S: Final = 5.0
+
+
+@command(
+    "scale",
+    "",
+    flag("peer-url", TEXT, "", "Peer URL of a pod, with {} in place of its ordinal."),
+    flag("replicas", UINT, 0, "Number of pods that the StatefulSet will have."),
+    flag("current-peer-url", TEXT, "", "The --peer-url in use, if known."),
+    flag("current-replicas", UINT, 0, "The --replicas in use, if known."),
+    flag("read-replica-peer-url", TEXT, "", "As --peer-url, for the read replicas' StatefulSet."),
+    flag("read-replicas", UINT, 0, "Number of read replicas that will remain."),
+    flag("timeout", SECONDS, 120.0, "How long to wait for the members."),
+)
+def scale(
+    session: CommandSession,
+    args: tuple[str, ...],  # noqa: ARG001 - every command is passed its positional arguments
+    peer_url: str,
+    replicas: int,
+    current_peer_url: str,
+    current_replicas: int,
+    read_replica_peer_url: str,
+    read_replicas: int,
+    timeout: float,
+) -> None:
+    """Add and remove members before a StatefulSet is scaled.
+
+    Voters are removed only while every remaining member serves. With --replicas equal to
+    --current-replicas, an unavailable cluster is no error, so that an upgrade can repair it.
+    """
+    from rusd.client.connection import SingleConnection
+    from rusd.membership import scaling
+
+    if scaling.ORDINAL_PLACEHOLDER not in peer_url:
+        raise bad_arguments_error("--peer-url must contain {} in place of the pod's ordinal")
+    if not replicas:
+        raise bad_arguments_error(
+            "--replicas must be at least 1: scaling to zero keeps all members"
+        )
+    if current_peer_url not in ("", peer_url):
+        raise CommandError(
+            f"the peer URLs would change from {current_peer_url} to {peer_url}, and the members "
+            "would lose contact. Keep the peer TLS setting and the cluster domain, or move the "
+            "data to a new release"
+        )
+    options = session.settings.client_options()
+    scaler = scaling.Scaler(
+        options.endpoints,
+        lambda url: SingleConnection(options._replace(endpoints=(url,))),
+        resolve_credentials(session.settings),
+        time.monotonic,
+        time.sleep,
+        click.echo,
+    )
+    is_resized = current_replicas not in (0, replicas)
+    try:
+        scaler.run(
+            scaling.PodSet(peer_url, replicas),
+            scaling.PodSet(read_replica_peer_url, read_replicas) if read_replica_peer_url else None,
+            timeout if is_resized else min(timeout, _UNCHANGED_TIMEOUT_S),
+        )
+    except scaling.ScalingRefusedError as error:
+        raise CommandError(str(error)) from None
+    except scaling.ScalingError as error:
+        is_unreachable = isinstance(error, scaling.ClusterUnreachableError)
+        if is_resized and is_unreachable:
+            raise CommandError(
+                f"cannot scale from {current_replicas} to {replicas} members without a quorum "
+                f"({error}). Run {current_replicas} replicas until they are ready, and then scale. "
+                "If the cluster has never started, pass --no-hooks to helm"
+            ) from None
+        if current_replicas != replicas and not is_unreachable:
+            raise CommandError(f"cannot scale to {replicas} members: {error}") from None
+        click.echo(f"Skipped the membership check: {error}")
+    else:
+        click.echo(f"The membership matches {replicas} replicas.")
+
+
+@command(
+    "init",
+    "-- COMMAND...",
+    flag("data-dir", TEXT, "", "Data directory of this pod's member."),
+    flag("ready-urls", TEXT, "", "Comma-separated http URLs of the members' readiness checks."),
+)
+def init(
+    session: CommandSession,  # noqa: ARG001 - every command is passed the session
+    args: tuple[str, ...],
+    data_dir: str,
+    ready_urls: str,
+) -> None:
+    """Run `rusd COMMAND`, such as a restore, only for a pod of a cluster that does not exist yet.
+
+    Nothing is done if the data directory has any file, or if a member is ready. An empty pod of a
+    running cluster gets the current data from the other members instead.
+    """
+    if not args or not data_dir:
+        raise bad_arguments_error("statefulset init requires --data-dir and a command")
+    if Path(data_dir).exists() and any(Path(data_dir).iterdir()):
+        click.echo(f"Nothing to do: {data_dir} is not empty.")
+    elif ready := next(filter(_is_ready, filter(None, ready_urls.split(","))), None):
+        click.echo(f"Nothing to do: the cluster is running ({ready}).")
+    else:
+        serve.main(args, prog_name="rusd")
+
+
+def _is_ready(url: str) -> bool:
+    parts = urlsplit(url)
+    with (
+        suppress(OSError, HTTPException),
+        closing(HTTPConnection(parts.netloc, timeout=_READY_TIMEOUT_S)) as connection,
+    ):
+        connection.request("GET", parts.path)
+        return connection.getresponse().status == 200
+    return False
+
+
+statefulset = group(
+    "statefulset", "Scale and initialize a Kubernetes StatefulSet, for the Helm chart.", scale, init
+)
