@@ -26,6 +26,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rusd-tests
 
 .PHONY: help run cluster certs test units-1 units-2 units-3 linted compared slow compiled clusters servers pages
 .PHONY: native native-1 native-2 native-3 native-servers native-files lint protos docs bench kubernetes suites matrix soak dist image lock clean
+.PHONY: chart-files helm-lab
 
 help:  ## list the targets
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -159,6 +160,9 @@ lint: $(READY)  ## ruff, mypy --strict, and that generated code is current
 
 protos: $(READY)  ## regenerate rusd/pb from protos/
 	$(BIN)/python protos/generate.py
+
+chart-files: $(READY)  ## regenerate the Helm chart's schema and monitoring files, and cluster/kubernetes/rusd.yaml
+	PATH="$$(tests/fetch-helm):$$PATH" $(BIN)/python -m cluster.helm.generate
 
 # Sphinx is only needed here, so it has a virtual environment of its own.
 $(SITE)/ready: docs/site/requirements.lock | $(BIN)/pip

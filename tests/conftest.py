@@ -66,7 +66,17 @@ def _empty_working_directory(_isolated_session: Path) -> Iterator[None]:
 @pytest.fixture(scope="session")
 def etcd_programs() -> Path:
     """The directory of etcd, etcdctl and etcdutl. If unavailable: fails in CI, else skips."""
-    script = Path(__file__).with_name("fetch-etcd")
+    return _fetch_programs("fetch-etcd")
+
+
+@pytest.fixture(scope="session")
+def helm() -> Path:
+    """The helm program. If unavailable: fails in CI, else skips."""
+    return _fetch_programs("fetch-helm") / "helm"
+
+
+def _fetch_programs(script_name: str) -> Path:
+    script = Path(__file__).with_name(script_name)
     result = subprocess.run([script], capture_output=True, text=True, check=False)
     if result.returncode == 0:
         return Path(result.stdout.strip())

@@ -213,13 +213,16 @@ class JoinClient:
 
     def _client_options(self, url: Url) -> Options:
         """Returns client options with this member's certificate and CAs: those of its client port,
-        or else those of its peer port.
+        or else those of its peer port. ETCDCTL_CACERT names the CA of a client port that does not
+        verify clients, and so has no --trusted-ca-file.
         """
         config = self._config
         host = f"[{url.host}]" if ":" in url.host else url.host
         return Options(
             endpoints=(f"{'https' if url.is_secure else 'http'}://{host}:{url.port}",),
-            cacert=config.trusted_ca_file or config.peer_trusted_ca_file,
+            cacert=config.trusted_ca_file
+            or os.environ.get("ETCDCTL_CACERT")
+            or config.peer_trusted_ca_file,
             cert=config.cert_file or config.peer_cert_file,
             key=config.key_file if config.cert_file else config.peer_key_file,
             dial_timeout=_CALL_TIMEOUT_S,

@@ -8,35 +8,30 @@ import urllib.request
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import pytest
-import yaml
 
-from rusd.config import Config, load
+from rusd.config import Config
 from rusd.config.validate import check_bootstrap
 from tests.containers.debian_root import ROOT
 from tests.containers.dockerfile import stages
+from tests.helm.rendered import NAMESPACE, Manifest, Resources
 from tests.members import Member, free_ports, rusd_command, wait_for
 
 _FILE = ROOT / "cluster" / "kubernetes" / "rusd.yaml"
-_NAMESPACE = "lab"
 _NAMES = ("rusd-0", "rusd-1", "rusd-2")
 _TIMEOUT_S = 30.0
 _proxyless_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
-Manifest = dict[str, Any]
-
 
 @pytest.fixture(scope="module")
-def manifests() -> dict[tuple[str, str], Manifest]:
+def manifests() -> Resources:
     """The parsed manifests, by kind and name."""
-    found = yaml.safe_load_all(_FILE.read_text())
-    return {(each["kind"], each["metadata"]["name"]): each for each in found}
+    return Resources(_FILE.read_text())
 
 
 @pytest.fixture(scope="module")
-def pod(manifests: dict[tuple[str, str], Manifest]) -> Manifest:
+def pod(manifests: Resources) -> Manifest:
     """The StatefulSet's pod template."""
     template = manifests["StatefulSet", "rusd"]["spec"]["template"]
     assert isinstance(template, dict)
@@ -51,34 +46,21 @@ def container(pod: Manifest) -> Manifest:
     return found
 
 
-def arguments(container: Manifest, name: str) -> list[str]:
-    """Returns the container's arguments as the kubelet expands them for the named pod."""
-    fields = {"metadata.name": name, "metadata.namespace": _NAMESPACE}
-    variables = {
-        each["name"]: fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
-        for each in container["env"]
-    }
-    return [
-        re.sub(r"\$\((\w+)\)", lambda found: variables[found[1]], each)
-        for each in container["args"]
-    ]
-
-
 @pytest.fixture(scope="module")
-def configs(container: Manifest) -> dict[str, Config]:
+def configs(manifests: Resources) -> dict[str, Config]:
     """Each member's configuration, by the name of its pod."""
-    return {name: load(arguments(container, name), {}) for name in _NAMES}
+    return {name: manifests.config(name) for name in _NAMES}
 
 
 def test_members_advertise_their_headless_service_dns_names(
-    manifests: dict[tuple[str, str], Manifest], configs: dict[str, Config]
+    manifests: Resources, configs: dict[str, Config]
 ) -> None:
     spec = manifests["StatefulSet", "rusd"]["spec"]
     headless = manifests["Service", spec["serviceName"]]
     assert headless["spec"]["clusterIP"] == "None"
     assert headless["spec"]["publishNotReadyAddresses"]
     assert spec["replicas"] == len(_NAMES)
-    domain = f"{spec['serviceName']}.{_NAMESPACE}.svc"
+    domain = f"{spec['serviceName']}.{NAMESPACE}.svc"
     for name, config in configs.items():
         check_bootstrap(config)
         assert (config.notices, config.ignored, config.name) == ((), (), name)
@@ -87,9 +69,7 @@ def test_members_advertise_their_headless_service_dns_names(
     assert [each.name for each in configs["rusd-0"].initial_cluster] == list(_NAMES)
 
 
-def test_services_and_budget_select_the_pods(
-    manifests: dict[tuple[str, str], Manifest], pod: Manifest
-) -> None:
+def test_services_and_budget_select_the_pods(manifests: Resources, pod: Manifest) -> None:
     labels = pod["metadata"]["labels"]
     for (kind, _), each in manifests.items():
         selector = each["spec"]["selector"]
@@ -99,7 +79,7 @@ def test_services_and_budget_select_the_pods(
 
 
 def test_declared_ports_match_the_listeners(
-    manifests: dict[tuple[str, str], Manifest], container: Manifest, configs: dict[str, Config]
+    manifests: Resources, container: Manifest, configs: dict[str, Config]
 ) -> None:
     config = configs["rusd-0"]
     listened = {
@@ -122,12 +102,12 @@ def test_pod_user_and_volume_match_the_image_and_data_directory(
     security = pod["spec"]["securityContext"]
     assert f"--uid {security['runAsUser']} " in made
     assert f"--gid {security['runAsGroup']} " in made
-    (mount,) = container["volumeMounts"]
+    (mount,) = (each for each in container["volumeMounts"] if each["name"] == "data")
     assert Path(configs["rusd-0"].data_dir).parent == Path(mount["mountPath"])
 
 
 class Pod(Member):
-    """A member that runs with the container's arguments, remapped to local addresses and
+    """A member that runs with the container's variables as flags, remapped to local addresses and
     directories.
     """
 
@@ -150,20 +130,24 @@ class Pod(Member):
 
 
 @pytest.fixture
-def pods(container: Manifest, tmp_path: Path) -> Iterator[list[Pod]]:
+def pods(manifests: Resources, container: Manifest, tmp_path: Path) -> Iterator[list[Pod]]:
     """One pod per member, not started. They use the same ports on different loopback addresses."""
     hosts = {name: f"127.78.0.{number}" for number, name in enumerate(_NAMES, 1)}
     inside = {each["name"]: each["containerPort"] for each in container["ports"]}
     ports = dict(zip(inside, free_ports(len(inside)), strict=True))
-    (mount,) = container["volumeMounts"]
+    (mount,) = (each for each in container["volumeMounts"] if each["name"] == "data")
     made = []
     for name, host in hosts.items():
         pod = Pod(rusd_command(), tmp_path / name, name=name)
         pod.host, pod.port, pod.ports = host, ports["client"], ports
-        text = "\n".join(arguments(container, name))
+        text = "\n".join(
+            f"--{variable.removeprefix('ETCD_').lower().replace('_', '-')}={value}"
+            for variable, value in manifests.environment(container, name).items()
+            if variable.startswith("ETCD_")
+        )
         text = text.replace("0.0.0.0", host).replace(mount["mountPath"], str(pod.directory))
         for each, address in hosts.items():
-            text = text.replace(f"//{each}.rusd-members.{_NAMESPACE}.svc:", f"//{address}:")
+            text = text.replace(f"//{each}.rusd-members.{NAMESPACE}.svc:", f"//{address}:")
         for port, number in inside.items():
             text = re.sub(rf":{number}\b", f":{ports[port]}", text)
         pod.container_arguments = text.split("\n")

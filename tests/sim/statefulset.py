@@ -105,7 +105,7 @@ class StatefulSetRun(ClusterTestbed):
     def restart_later(self, name: str) -> None:
         """Starts a pod's container after a delay, as the kubelet does, if the pod then exists."""
         delay_s = self.world.rng.uniform(0.1, _RESTART_DELAY_S)
-        self.world.call_later(delay_s, lambda: name in self.pods and self.start(name))
+        self.world.call_later(delay_s, lambda: self.start(name) if name in self.pods else None)
 
     def delete_volume(self, name: str) -> None:
         """Deletes a pod and its volume."""

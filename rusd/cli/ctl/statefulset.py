@@ -11,7 +11,7 @@ import click
 
 from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import CommandError, bad_arguments_error
-from rusd.cli.ctl.flags import SECONDS, TEXT, UINT, flag
+from rusd.cli.ctl.flags import SECONDS, TEXT, UINT, CtlFlag, flag
 from rusd.cli.ctl.session import CommandSession, resolve_credentials
 from rusd.cli.server import serve
 
@@ -20,13 +20,19 @@ _UNCHANGED_TIMEOUT_S: Final = 10.0
 _READY_TIMEOUT_S: Final = 5.0
 
 
+def _or_from_environment(option: CtlFlag) -> CtlFlag:
+    """Gives a flag the variable RUSD_NAME, which Kubernetes can omit if its source is missing."""
+    option.envvar, option.show_envvar = f"RUSD_{option.name.upper()}", True
+    return option
+
+
 @command(
     "scale",
     "",
     flag("peer-url", TEXT, "", "Peer URL of a pod, with {} in place of its ordinal."),
     flag("replicas", UINT, 0, "Number of pods that the StatefulSet will have."),
-    flag("current-peer-url", TEXT, "", "The --peer-url in use, if known."),
-    flag("current-replicas", UINT, 0, "The --replicas in use, if known."),
+    _or_from_environment(flag("current-peer-url", TEXT, "", "The --peer-url in use, if known.")),
+    _or_from_environment(flag("current-replicas", UINT, 0, "The --replicas in use, if known.")),
     flag("read-replica-peer-url", TEXT, "", "As --peer-url, for the read replicas' StatefulSet."),
     flag("read-replicas", UINT, 0, "Number of read replicas that will remain."),
     flag("timeout", SECONDS, 120.0, "How long to wait for the members."),

@@ -1,0 +1,110 @@
+{{/* Parent charts call this template of Bitnami's library on their etcd subchart, so it has that name and behaviour. */}}
+{{- define "common.names.fullname" -}}
+{{- $name := .Values.nameOverride | default .Chart.Name -}}
+{{- $release := .Release.Name | replace "." "-" -}}
+{{- $default := contains $name $release | ternary $release (printf "%s-%s" $release $name) -}}
+{{- .Values.fullnameOverride | default $default | trunc 63 | trimSuffix "-" -}}
+{{- end -}}
+
+{{- define "rusd.fullname" -}}
+{{- include "common.names.fullname" . -}}
+{{- end -}}
+
+{{- define "rusd.name" -}}
+{{- .Values.nameOverride | default .Chart.Name -}}
+{{- end -}}
+
+{{/* Selects the voters and the read replicas. */}}
+{{- define "rusd.selector" -}}
+app.kubernetes.io/name: {{ include "rusd.name" . | quote }}
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end -}}
+
+{{/* The metadata of a resource. Takes a dict with root, and optionally suffix, labels and annotations. */}}
+{{- define "rusd.metadata" -}}
+{{- $root := .root -}}
+{{- $standard := dict "app.kubernetes.io/managed-by" $root.Release.Service "app.kubernetes.io/version" $root.Chart.AppVersion -}}
+name: {{ include "rusd.fullname" $root }}{{ .suffix }}
+namespace: {{ $root.Release.Namespace | quote }}
+labels:
+  {{- merge (include "rusd.selector" $root | fromYaml) $standard (.labels | default dict) ($root.Values.commonLabels | default dict) | toYaml | nindent 2 }}
+{{- with merge dict (.annotations | default dict) ($root.Values.commonAnnotations | default dict) }}
+annotations:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{- define "rusd.image" -}}
+{{- $image := .Values.image -}}
+{{- $registry := (.Values.global).imageRegistry | default $image.registry -}}
+{{- list $registry $image.repository | compact | join "/" -}}
+{{- if $image.digest }}@{{ $image.digest }}{{ else }}:{{ $image.tag | default .Chart.AppVersion }}{{ end -}}
+{{- end -}}
+
+{{/* The DNS domain of the members' pods. */}}
+{{- define "rusd.podDomain" -}}
+{{ include "rusd.fullname" . }}-headless.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end -}}
+
+{{- define "rusd.clientScheme" -}}
+{{- if .Values.auth.client.secureTransport }}https{{ else }}http{{ end -}}
+{{- end -}}
+
+{{- define "rusd.peerScheme" -}}
+{{- if .Values.auth.peer.secureTransport }}https{{ else }}http{{ end -}}
+{{- end -}}
+
+{{/* service.port is the name in older versions of Bitnami's chart. */}}
+{{- define "rusd.servicePort" -}}
+{{- .Values.service.port | default .Values.service.ports.client | int -}}
+{{- end -}}
+
+{{- define "rusd.serviceUrl" -}}
+{{ include "rusd.clientScheme" . }}://{{ include "rusd.fullname" . }}.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}:{{ include "rusd.servicePort" . }}
+{{- end -}}
+
+{{/* A pod's peer URL. Takes a list of the root context and the pod's name. */}}
+{{- define "rusd.peerUrl" -}}
+{{ include "rusd.peerScheme" (first .) }}://{{ last . }}.{{ include "rusd.podDomain" (first .) }}:2380
+{{- end -}}
+
+{{/* A pod's client URL. Takes a list of the root context and the pod's name. */}}
+{{- define "rusd.clientUrl" -}}
+{{ include "rusd.clientScheme" (first .) }}://{{ last . }}.{{ include "rusd.podDomain" (first .) }}:2379
+{{- end -}}
+
+{{/* The root password's Secret as a secretKeyRef; empty without authentication. rbac.enabled is an older name. */}}
+{{- define "rusd.rootPasswordRef" -}}
+{{- $rbac := .Values.auth.rbac -}}
+{{- $isImplied := and (not (kindIs "bool" $rbac.create)) (not (kindIs "bool" $rbac.enabled)) (or $rbac.rootPassword $rbac.existingSecret) -}}
+{{- if or $rbac.create $rbac.enabled $isImplied -}}
+name: {{ tpl ($rbac.existingSecret | default "") . | default (include "rusd.fullname" .) }}
+key: {{ and $rbac.existingSecret $rbac.existingSecretPasswordKey | default "etcd-root-password" }}
+{{- end -}}
+{{- end -}}
+
+{{/*
+The Secret and the file paths of a port's certificate; empty without TLS. Takes a list of the root context and "client"
+or "peer".
+*/}}
+{{- define "rusd.tls" -}}
+{{- $root := first . -}}
+{{- $port := last . -}}
+{{- $values := get $root.Values.auth $port -}}
+{{- $directory := printf "/etc/rusd/%s" $port -}}
+{{- if and $values.secureTransport $values.existingSecret -}}
+secret: {{ tpl $values.existingSecret $root }}
+cert: {{ $directory }}/{{ $values.certFilename }}
+key: {{ $directory }}/{{ $values.certKeyFilename }}
+ca: {{ $directory }}/{{ $values.caFilename | default "ca.crt" }}
+{{- else if $values.secureTransport -}}
+secret: {{ include "rusd.fullname" $root }}-{{ eq $port "peer" | ternary "peer" "server" }}-tls
+cert: {{ $directory }}/tls.crt
+key: {{ $directory }}/tls.key
+ca: {{ $directory }}/ca.crt
+{{- end -}}
+{{- end -}}
+
+{{- define "rusd.peerCommonName" -}}
+{{- if .Values.auth.peer.existingSecret }}{{ .Values.auth.peer.allowedCommonName }}{{ else }}{{ include "rusd.fullname" . }} peer{{ end -}}
+{{- end -}}

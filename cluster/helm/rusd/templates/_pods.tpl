@@ -1,0 +1,273 @@
+{{/* The fields that all pods share. */}}
+{{- define "rusd.commonPodSpec" -}}
+automountServiceAccountToken: false
+{{- /* A Service named etcd would set variables that look like flags. */}}
+enableServiceLinks: false
+{{- with concat ((.Values.global).imagePullSecrets | default list) (.Values.image.pullSecrets | default list) }}
+imagePullSecrets:
+  {{- range . }}
+  - name: {{ if kindIs "map" . }}{{ .name }}{{ else }}{{ . }}{{ end }}
+  {{- end }}
+{{- end }}
+{{- if .Values.podSecurityContext.enabled }}
+securityContext:
+  {{- omit .Values.podSecurityContext "enabled" | toYaml | nindent 2 }}
+{{- end }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ . }}
+{{- end }}
+{{- end -}}
+
+{{/* The fields that all containers share. */}}
+{{- define "rusd.commonContainer" -}}
+image: {{ include "rusd.image" . | quote }}
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+command: [rusd]
+terminationMessagePolicy: FallbackToLogsOnError
+{{- if .Values.containerSecurityContext.enabled }}
+securityContext:
+  {{- omit .Values.containerSecurityContext "enabled" | toYaml | nindent 2 }}
+{{- end }}
+{{- end -}}
+
+{{/* The variables with which `rusd ctl` and etcdctl connect as root. Takes a dict with root and isOptional. */}}
+{{- define "rusd.ctlEnv" -}}
+{{- $root := .root -}}
+{{- with include "rusd.tls" (list $root "client") | fromYaml }}
+- {name: ETCDCTL_CACERT, value: {{ .ca }}}
+{{- if $root.Values.auth.client.enableAuthentication }}
+- {name: ETCDCTL_CERT, value: {{ .cert }}}
+- {name: ETCDCTL_KEY, value: {{ .key }}}
+{{- end }}
+{{- end }}
+{{- $isOptional := .isOptional }}
+{{- with include "rusd.rootPasswordRef" $root | fromYaml }}
+- name: ROOT_PASSWORD
+  valueFrom:
+    secretKeyRef: {name: {{ .name | quote }}, key: {{ .key | quote }}, optional: {{ $isOptional }}}
+- {name: ETCDCTL_USER, value: "root:$(ROOT_PASSWORD)"}
+{{- end }}
+{{- end -}}
+
+{{/*
+The pod template of a one-off client: the hook or the test. Takes a dict with root, args and env. Its Secrets are
+optional, because the hook runs before the upgrade that creates them.
+*/}}
+{{- define "rusd.clientPodSpec" -}}
+{{- $root := .root -}}
+{{- $tls := include "rusd.tls" (list $root "client") | fromYaml -}}
+restartPolicy: Never
+{{ include "rusd.commonPodSpec" $root }}
+{{- range $field := list "nodeSelector" "tolerations" }}
+{{- with get $root.Values $field }}
+{{ $field }}:
+  {{- toYaml . | nindent 2 }}
+{{- end }}
+{{- end }}
+containers:
+  - name: rusd
+    {{- include "rusd.commonContainer" $root | nindent 4 }}
+    args:
+      {{- toYaml .args | nindent 6 }}
+    {{- with concat .env (include "rusd.ctlEnv" (dict "root" $root "isOptional" true) | fromYamlArray) }}
+    env:
+      {{- toYaml . | nindent 6 }}
+    {{- end }}
+    resources:
+      {{- toYaml $root.Values.preUpgradeJob.resources | nindent 6 }}
+{{- if $tls }}
+    volumeMounts:
+      - {name: client, mountPath: /etc/rusd/client, readOnly: true}
+volumes:
+  - name: client
+    secret: {secretName: {{ $tls.secret }}, optional: true}
+{{- end }}
+{{- end -}}
+
+{{/* The labels of a one-off client. The NetworkPolicy admits them, and no Service selects them. */}}
+{{- define "rusd.clientPodLabels" -}}
+{{- $own := dict "app.kubernetes.io/name" (printf "%s-client" (include "rusd.name" .)) (printf "%s-client" (include "rusd.fullname" .)) "true" -}}
+{{- merge $own (.Values.preUpgradeJob.podLabels | default dict) (.Values.commonLabels | default dict) | toYaml -}}
+{{- end -}}
+
+{{/* The variables that identify a member. The chart manages these, and extraEnvVars must not set them. */}}
+{{- define "rusd.identityEnv" -}}
+{{- $root := .root -}}
+- name: ETCD_NAME
+  valueFrom: {fieldRef: {fieldPath: metadata.name}}
+{{- /* A subdirectory, because the volume's root may have a lost+found. Bitnami's chart uses the same one. */}}
+- {name: ETCD_DATA_DIR, value: /var/lib/rusd/data}
+- {name: ETCD_ADVERTISE_CLIENT_URLS, value: {{ include "rusd.clientUrl" (list $root "$(ETCD_NAME)") | quote }}}
+- {name: ETCD_INITIAL_ADVERTISE_PEER_URLS, value: {{ include "rusd.peerUrl" (list $root "$(ETCD_NAME)") | quote }}}
+{{- if .isReplica }}
+- {name: ETCD_JOIN, value: {{ include "rusd.serviceUrl" $root | quote }}}
+- {name: ETCD_READ_REPLICA, value: "true"}
+{{- else }}
+- name: ETCD_INITIAL_CLUSTER_TOKEN
+  value: {{ $root.Values.initialClusterToken | default (printf "%s.%s" (include "rusd.fullname" $root) $root.Release.Namespace) | quote }}
+{{- /* From the ConfigMap, so that scaling does not restart the pods. */}}
+- name: ETCD_INITIAL_CLUSTER
+  valueFrom: {configMapKeyRef: {name: {{ include "rusd.fullname" $root }}-members, key: initial-cluster}}
+{{- end }}
+{{- end -}}
+
+{{/* A member's other flags, as a map of environment variables. extraEnvVars may override them. */}}
+{{- define "rusd.settings" -}}
+{{- $values := .Values -}}
+ETCD_LISTEN_CLIENT_URLS: {{ include "rusd.clientScheme" . }}://0.0.0.0:2379
+ETCD_LISTEN_PEER_URLS: {{ include "rusd.peerScheme" . }}://0.0.0.0:2380
+ETCD_LISTEN_METRICS_URLS: http://0.0.0.0:2381
+ETCD_LOG_LEVEL: {{ $values.logLevel }}
+ETCD_AUTO_COMPACTION_MODE: {{ $values.autoCompactionMode | default "periodic" }}
+ETCD_AUTO_COMPACTION_RETENTION: {{ include "rusd.text" $values.autoCompactionRetention | default "0" | quote }}
+{{- with include "rusd.tls" (list . "client") | fromYaml }}
+ETCD_CERT_FILE: {{ .cert }}
+ETCD_KEY_FILE: {{ .key }}
+{{- if $values.auth.client.enableAuthentication }}
+ETCD_CLIENT_CERT_AUTH: "true"
+ETCD_TRUSTED_CA_FILE: {{ .ca }}
+{{- end }}
+{{- end }}
+{{- with include "rusd.tls" (list . "peer") | fromYaml }}
+ETCD_PEER_CERT_FILE: {{ .cert }}
+ETCD_PEER_KEY_FILE: {{ .key }}
+ETCD_PEER_TRUSTED_CA_FILE: {{ .ca }}
+ETCD_PEER_CLIENT_CERT_AUTH: "true"
+{{- with include "rusd.peerCommonName" $ }}
+{{- /* The name identifies a peer. Reverse DNS would reject a new pod until the caches have expired. */}}
+ETCD_PEER_CERT_ALLOWED_CN: {{ . | quote }}
+ETCD_PEER_SKIP_CLIENT_SAN_VERIFICATION: "true"
+{{- end }}
+{{- end }}
+{{- with $values.archive.url }}
+ETCD_ARCHIVE_URL: {{ . | quote }}
+ETCD_ARCHIVE_KEEP: {{ $values.archive.keep | quote }}
+{{- if $values.archive.keySecret }}
+ETCD_ARCHIVE_KEY_FILE: /etc/rusd/archive/archive.key
+{{- end }}
+{{- end }}
+{{- if $values.standby.enabled }}
+{{- with $values.standby }}
+ETCD_STANDBY_OF: {{ join "," .endpoints | quote }}
+ETCD_STANDBY_FORWARD_WRITES: {{ .forwardWrites | quote }}
+{{- if .passwordSecret }}
+ETCD_STANDBY_USER: {{ .user | quote }}
+ETCD_STANDBY_PASSWORD_FILE: /etc/rusd/standby-password/{{ .passwordSecretKey }}
+{{- end }}
+{{- if .tlsSecret }}
+ETCD_STANDBY_CACERT: /etc/rusd/standby-tls/{{ .caFilename }}
+{{- if .certFilename }}
+ETCD_STANDBY_CERT: /etc/rusd/standby-tls/{{ .certFilename }}
+ETCD_STANDBY_KEY: /etc/rusd/standby-tls/{{ .certKeyFilename }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- /* A standby copies the source's users. */}}
+{{- if and (include "rusd.rootPasswordRef" .) (not $values.standby.enabled) }}
+ETCD_ROOT_PASSWORD: $(ROOT_PASSWORD)
+{{- else }}
+ALLOW_NONE_AUTHENTICATION: "yes"
+{{- end }}
+{{- end -}}
+
+{{/* A string or a number as text. Helm would write 1000000 as 1e+06. */}}
+{{- define "rusd.text" -}}
+{{- if kindIs "float64" . }}{{ int64 . }}{{ else if not (kindIs "invalid" .) }}{{ . }}{{ end -}}
+{{- end -}}
+
+{{/* extraEnvVars, with templates expanded and values as strings. */}}
+{{- define "rusd.extraEnv" -}}
+{{- $variables := tpl (toYaml (.Values.extraEnvVars | default list)) . | fromYamlArray -}}
+{{- range $variables -}}
+{{- if hasKey . "value" }}{{ $_ := set . "value" (include "rusd.text" .value) }}{{ end -}}
+{{- end -}}
+{{- toYaml $variables -}}
+{{- end -}}
+
+{{/* The Secrets that a member mounts, as a map from the directory in /etc/rusd to the Secret's name. */}}
+{{- define "rusd.mountedSecrets" -}}
+{{- $secrets := dict -}}
+{{- range $port := list "client" "peer" -}}
+{{- $_ := set $secrets $port (include "rusd.tls" (list $ $port) | fromYaml).secret -}}
+{{- end -}}
+{{- $_ := set $secrets "archive" (and .Values.archive.url .Values.archive.keySecret) -}}
+{{- if .Values.standby.enabled -}}
+{{- $_ := set $secrets "standby-password" .Values.standby.passwordSecret -}}
+{{- $_ := set $secrets "standby-tls" .Values.standby.tlsSecret -}}
+{{- end -}}
+{{- range $directory, $name := $secrets }}
+{{- if $name }}
+{{ $directory }}: {{ $name | quote }}
+{{- end }}
+{{- end }}
+{{- end -}}
+
+{{/* The envFrom of a member and of its init container. */}}
+{{- define "rusd.envFrom" -}}
+{{- with .Values.extraEnvVarsCM }}
+- configMapRef: {name: {{ tpl . $ | quote }}}
+{{- end }}
+{{- range list .Values.extraEnvVarsSecret .Values.archive.credentialsSecret | compact }}
+- secretRef: {name: {{ tpl . $ | quote }}}
+{{- end }}
+{{- end -}}
+
+{{/* The init container that restores a new cluster's data. */}}
+{{- define "rusd.restoreContainer" -}}
+{{- $values := .Values -}}
+{{- $keySecret := $values.startFromArchive.keySecret | default $values.archive.keySecret -}}
+name: restore
+{{ include "rusd.commonContainer" . }}
+args:
+  - statefulset
+  - init
+  - --data-dir=$(ETCD_DATA_DIR)
+  - --ready-urls=$(READY_URLS)
+  - --
+  {{- if $values.startFromSnapshot.enabled }}
+  - snapshot
+  - restore
+  - {{ printf "/etc/rusd/restore/%s" $values.startFromSnapshot.snapshotFilename | quote }}
+  {{- else }}
+  - archive
+  - restore
+  - {{ $values.startFromArchive.url | quote }}
+  {{- with $values.startFromArchive.at }}
+  - {{ printf "--at=%s" (include "rusd.text" .) | quote }}
+  {{- end }}
+  {{- with $values.startFromArchive.timeline }}
+  - {{ printf "--timeline=%s" . | quote }}
+  {{- end }}
+  {{- if $keySecret }}
+  - --archive-key-file=/etc/rusd/restore/archive.key
+  {{- end }}
+  {{- end }}
+  - --name=$(ETCD_NAME)
+  - --data-dir=$(ETCD_DATA_DIR)
+  - --initial-cluster=$(ETCD_INITIAL_CLUSTER)
+  - --initial-cluster-token=$(ETCD_INITIAL_CLUSTER_TOKEN)
+  - --initial-advertise-peer-urls=$(ETCD_INITIAL_ADVERTISE_PEER_URLS)
+env:
+  {{- include "rusd.identityEnv" (dict "root" .) | nindent 2 }}
+  - name: READY_URLS
+    valueFrom: {configMapKeyRef: {name: {{ include "rusd.fullname" . }}-members, key: ready-urls}}
+  {{- with include "rusd.extraEnv" . | fromYamlArray }}
+  {{- toYaml . | nindent 2 }}
+  {{- end }}
+{{- with include "rusd.envFrom" . }}
+envFrom:
+  {{- trim . | nindent 2 }}
+{{- end }}
+resources:
+  {{- toYaml $values.resources | nindent 2 }}
+volumeMounts:
+  - {name: data, mountPath: /var/lib/rusd}
+  - {name: tmp, mountPath: /tmp}
+  {{- if or $values.startFromSnapshot.enabled $keySecret }}
+  - {name: restore, mountPath: /etc/rusd/restore, readOnly: true}
+  {{- end }}
+  {{- with $values.extraVolumeMounts }}
+  {{- tpl (toYaml .) $ | nindent 2 }}
+  {{- end }}
+{{- end -}}

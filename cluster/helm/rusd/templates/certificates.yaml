@@ -1,0 +1,67 @@
+{{- $fullname := include "rusd.fullname" . -}}
+{{- $podNames := list (printf "*.%s" (include "rusd.podDomain" .)) -}}
+{{- $serverNames := concat $podNames (list "localhost" (printf "*.%s-headless.%s.svc" $fullname .Release.Namespace)) (.Values.extraDnsNames | default list) -}}
+{{- range $service := list $fullname (printf "%s-headless" $fullname) (printf "%s-replica" $fullname) -}}
+{{- $inNamespace := printf "%s.%s" $service $.Release.Namespace -}}
+{{- $serverNames = concat $serverNames (list $service $inNamespace (printf "%s.svc" $inNamespace) (printf "%s.svc.%s" $inNamespace $.Values.clusterDomain)) -}}
+{{- end -}}
+{{- /* The certificates by port. Applications mount the one named client, for its CA or for mutual TLS. */ -}}
+{{- $certificates := dict
+  "client" (dict "server" (dict "names" $serverNames "addresses" (list "127.0.0.1")) "client" (dict "names" list "addresses" list))
+  "peer" (dict "peer" (dict "names" $podNames "addresses" list))
+-}}
+{{- range $port, $ofPort := $certificates }}
+{{- $auth := get $.Values.auth $port }}
+{{- if and $auth.secureTransport (not $auth.existingSecret) }}
+
+{{- if $.Values.certManager.enabled }}
+{{- range $role, $subject := $ofPort }}
+---
+apiVersion: cert-manager.io/v1
+kind: Certificate
+metadata:
+  {{- include "rusd.metadata" (dict "root" $ "suffix" (printf "-%s" $role)) | nindent 2 }}
+spec:
+  secretName: {{ $fullname }}-{{ $role }}-tls
+  commonName: {{ $fullname }} {{ $role }}
+  {{- with $subject.names }}
+  dnsNames: {{ toJson . }}
+  {{- end }}
+  {{- with $subject.addresses }}
+  ipAddresses: {{ toJson . }}
+  {{- end }}
+  usages: [digital signature, client auth{{ if ne $role "client" }}, server auth{{ end }}]
+  duration: {{ $.Values.certManager.duration }}
+  privateKey: {algorithm: ECDSA, size: 256, rotationPolicy: Always}
+  issuerRef: {{ toJson $.Values.certManager.issuerRef }}
+{{- end }}
+
+{{- else }}
+{{- /* Each port has its own CA, whose key is discarded. So a port's Secrets are kept together, or replaced together. */}}
+{{- $secrets := dict }}
+{{- range $role, $_ := $ofPort }}
+{{- with (lookup "v1" "Secret" $.Release.Namespace (printf "%s-%s-tls" $fullname $role)).data }}
+{{- $_ := set $secrets $role . }}
+{{- end }}
+{{- end }}
+{{- if ne (len $secrets) (len $ofPort) }}
+{{- $ca := genCAWithKey (printf "%s %s CA" $fullname $port) 3650 (genPrivateKey "ecdsa") }}
+{{- range $role, $subject := $ofPort }}
+{{- $issued := genSignedCertWithKey (printf "%s %s" $fullname $role) $subject.addresses $subject.names 3650 $ca (genPrivateKey "ecdsa") }}
+{{- $_ := set $secrets $role (dict "ca.crt" (b64enc $ca.Cert) "tls.crt" (b64enc $issued.Cert) "tls.key" (b64enc $issued.Key)) }}
+{{- end }}
+{{- end }}
+{{- range $role, $data := $secrets }}
+---
+apiVersion: v1
+kind: Secret
+metadata:
+  {{- include "rusd.metadata" (dict "root" $ "suffix" (printf "-%s-tls" $role)) | nindent 2 }}
+type: kubernetes.io/tls
+data:
+  {{- toYaml $data | nindent 2 }}
+{{- end }}
+{{- end }}
+
+{{- end }}
+{{- end }}

@@ -1,0 +1,10 @@
+{{- with .Values.serviceAccount -}}
+{{- if .create -}}
+{{- $metadata := include "rusd.metadata" (dict "root" $ "annotations" .annotations) | fromYaml -}}
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  {{- set $metadata "name" (.name | default $metadata.name) | toYaml | nindent 2 }}
+automountServiceAccountToken: false
+{{- end }}
+{{- end }}
