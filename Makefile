@@ -164,6 +164,10 @@ protos: $(READY)  ## regenerate rusd/pb from protos/
 chart-files: $(READY)  ## regenerate the Helm chart's schema and monitoring files, and cluster/kubernetes/rusd.yaml
 	PATH="$$(tests/fetch-helm):$$PATH" $(BIN)/python -m cluster.helm.generate
 
+helm-lab: $(READY)  ## run the Helm chart's day-two operations on a real Kubernetes node, as root (tests/containers/lab.sh lists what it needs)
+	$(BIN)/python -m tests.containers.image --no-checks $(IMAGE_ARGS) $(VENV)/image.tar
+	PATH="$$(tests/fetch-helm):$$PATH" tests/containers/lab $(VENV)/image.tar python -m tests.helm.lab
+
 # Sphinx is only needed here, so it has a virtual environment of its own.
 $(SITE)/ready: docs/site/requirements.lock | $(BIN)/pip
 	$(PYTHON) -m venv $(SITE)

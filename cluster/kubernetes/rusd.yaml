@@ -1,7 +1,8 @@
 # Three members in pods, without TLS: docs/kubernetes.md has the commands.
 # In-cluster clients reach them at http://rusd.NAMESPACE.svc:2379.
 #
-# Generated from cluster/helm/rusd by `make chart`. Use that chart for TLS, authentication or scaling.
+# Generated from cluster/helm/rusd by `make chart-files`. Use that chart for TLS, authentication or
+# scaling.
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
@@ -176,6 +177,11 @@ spec:
         volumeMounts:
         - name: data
           mountPath: /var/lib/rusd
+        - name: tmp
+          mountPath: /tmp
+      volumes:
+      - emptyDir: {}
+        name: tmp
   volumeClaimTemplates:
   - metadata:
       name: data

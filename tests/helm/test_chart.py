@@ -12,10 +12,10 @@ from typing import Any
 
 import pytest
 import yaml
-from cluster.helm.generate import CHART, generated_files
 from cryptography import x509
 
 import rusd
+from cluster.helm.generate import CHART, generated_files
 from rusd.cli.archive import restore as restore_archive
 from rusd.cli.ctl.snapshot import restore as restore_snapshot
 from rusd.cli.ctl.statefulset import init, scale
