@@ -86,7 +86,7 @@ volumes:
 
 {{/* The labels of a one-off client. The NetworkPolicy admits them, and no Service selects them. */}}
 {{- define "rusd.clientPodLabels" -}}
-{{- $own := dict "app.kubernetes.io/name" (printf "%s-client" (include "rusd.name" .)) (printf "%s-client" (include "rusd.fullname" .)) "true" -}}
+{{- $own := dict "app.kubernetes.io/name" (printf "%s-client" (include "rusd.name" .)) "app.kubernetes.io/instance" .Release.Name (printf "%s-client" (include "rusd.fullname" .)) "true" -}}
 {{- merge $own (.Values.preUpgradeJob.podLabels | default dict) (.Values.commonLabels | default dict) | toYaml -}}
 {{- end -}}
 
