@@ -8,7 +8,15 @@ from google.protobuf.descriptor import Descriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
-from rusd.pb import election_pb2, health_pb2, insight_pb2, lock_pb2, overview_pb2, rpc_pb2
+from rusd.pb import (
+    election_pb2,
+    health_pb2,
+    insight_pb2,
+    lock_pb2,
+    overview_pb2,
+    rpc_pb2,
+    standby_pb2,
+)
 
 if TYPE_CHECKING:
     import grpc
@@ -48,7 +56,15 @@ class GrpcMethod(NamedTuple):
 
 METHODS: Final = {
     method.path: method
-    for file in (rpc_pb2, lock_pb2, election_pb2, health_pb2, insight_pb2, overview_pb2)
+    for file in (
+        rpc_pb2,
+        lock_pb2,
+        election_pb2,
+        health_pb2,
+        insight_pb2,
+        overview_pb2,
+        standby_pb2,
+    )
     for service in file.DESCRIPTOR.services_by_name.values()
     for each in service.methods
     for method in (

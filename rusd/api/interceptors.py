@@ -2,7 +2,7 @@
 
 It rejects calls that require a leader while there is none, most calls to a learner that is not a
 read replica, nearly all calls to a member that is diverged or has yet to enable auth, and calls
-with an invalid token.
+with an invalid token. A standby holds calls while it lacks the data or the users that they need.
 """
 
 import asyncio
@@ -19,6 +19,8 @@ from rusd.api.authenticator import Authenticator
 from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import RangeRequest
+from rusd.standby.availability import Availability
+from rusd.standby.forwarding import HOLD_TIMEOUT_S
 from rusd.statemachine.membership import Membership
 from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.grpc import Status
@@ -62,6 +64,8 @@ _MAX_PENDING_STREAM_BYTES: Final = 16 << 10
 """The maximum bytes of client messages buffered for a stream that waits for admission. Each message
 counts five extra bytes of gRPC framing.
 """
+_MAX_HELD_CALLS: Final = 10_000
+"""The maximum number of calls and streams that wait for a standby's copy to become usable."""
 _MAX_CATCHING_UP_STREAMS: Final = 1000
 """The maximum number of streams that may wait for this member to apply the log entries that issued
 their auth tokens.
@@ -92,6 +96,7 @@ class AdmissionInterceptor:
         reads: ReadIndexBatcher,
         membership: Membership,
         authenticator: Authenticator,
+        standby: Availability,
         dispatcher: BatchDispatcher,
         election_timeout: float,
     ) -> None:
@@ -104,7 +109,12 @@ class AdmissionInterceptor:
         """Streams that wait for this member to apply the log entries that issued their auth tokens.
         Afterwards they move to `_pending_streams`, from which they are admitted.
         """
-        self._dispatcher = dispatcher
+        self._dispatcher, self._standby = dispatcher, standby
+        self._held: list[tuple[Callable[[], None], Callable[[], None]]] = []
+        """The calls and streams that wait until this standby can serve them. Each is a function
+        that admits it again, and one that rejects it.
+        """
+        self._hold_timer: asyncio.TimerHandle | None = None
         self._requires_auth = False
         self._loop = asyncio.get_running_loop()
         self._no_leader_timeout_s, self._leader_grace_period_s = (
@@ -127,6 +137,7 @@ class AdmissionInterceptor:
         replica.on_leader_change.append(self._on_state_change)
         replica.on_conf_change.append(self._on_state_change)
         authenticator.store.on_change.append(self._on_state_change)
+        standby.on_change.append(self._on_standby_change)
         self._on_state_change()
 
     def intercept_streams(self, methods: Sequence[Method]) -> list[Method]:
@@ -150,6 +161,7 @@ class AdmissionInterceptor:
         """Ends the streams that still wait for admission at shutdown, so that their clients try
         another member.
         """
+        self._end_hold(is_released=False)
         for streams in (self._pending_streams, self._catching_up_streams):
             while streams:
                 streams.pop().stream.finish(errors.STOPPED)
@@ -171,6 +183,11 @@ class AdmissionInterceptor:
             return _reject(stream, errors.AUTH_NOT_READY)
         if self._membership.awaits_promotion and method.path not in _LEARNER_METHODS:
             return _reject(stream, errors.NOT_SUPPORTED_FOR_LEARNER)
+        if (obstacle := self._standby.rejection(method.path)) is not None:
+            resume = partial(self._admit_stream, method, catch_up, stream)
+            held = _PendingStream(stream, resume, partial(_reject, stream, obstacle))
+            self._hold(held.release, held.abandon)
+            return held
         requires_leader = _requires_leader(stream.head)
         if requires_leader and self._leader_grace_timer is not None:
             resume = partial(self._admit_stream, method, catch_up, stream)
@@ -220,6 +237,26 @@ class AdmissionInterceptor:
         self._reads.wait(caught_up)
         return pending
 
+    def _hold(self, admit: Callable[[], None], reject: Callable[[], None]) -> None:
+        """Holds a call that a standby cannot serve yet. Go's client would not retry a write."""
+        if len(self._held) >= _MAX_HELD_CALLS:
+            self._loop.call_soon(reject)
+            return
+        self._held.append((admit, reject))
+        if self._hold_timer is None:
+            self._hold_timer = self._loop.call_later(HOLD_TIMEOUT_S, self._end_hold, False)
+
+    def _end_hold(self, is_released: bool) -> None:
+        if self._hold_timer is not None:
+            self._hold_timer.cancel()
+        held, self._held, self._hold_timer = self._held, [], None
+        for admit, reject in held:
+            self._loop.call_soon(admit if is_released else reject)
+
+    def _on_standby_change(self) -> None:
+        self._on_state_change()
+        self._end_hold(is_released=True)
+
     def _on_state_change(self) -> None:
         leader = self._replica.leader
         idle = (
@@ -227,6 +264,7 @@ class AdmissionInterceptor:
             and not self._membership.awaits_promotion
             and not self._authenticator.store.enabled
             and not self._requires_auth
+            and self._standby.obstacle is None
         )
         self._dispatcher.set_gate(None if idle else self._admit_calls)
         if leader and self._no_leader_timer is not None:
@@ -262,6 +300,11 @@ class AdmissionInterceptor:
         if self._requires_auth and self._must_wait_for_auth(path):
             for connection, stream, _, _ in calls:
                 connection.fail(stream, errors.AUTH_NOT_READY)
+            return []
+        if (obstacle := self._standby.rejection(path)) is not None:
+            for call in calls:
+                requeue = partial(self._dispatcher.requeue, path, call)
+                self._hold(requeue, partial(call[0].fail, call[1], obstacle))
             return []
         if self._membership.awaits_promotion or not self._replica.leader:
             calls = self._filter_for_learner_or_no_leader(path, calls)

@@ -35,7 +35,6 @@ from rusd.mvcc.incremental_txn import has_large_compares
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import ReadSteps, read_range, stream_range
 from rusd.mvcc.txn import PlainPut, TxnPlan, read_only_txn
-from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.node.response_header import ResponseHeaderCache
@@ -45,6 +44,7 @@ from rusd.pb.rpc_pb2 import (
     RangeRequest,
     TxnRequest,
 )
+from rusd.standby.reads import PrimaryReads
 from rusd.statemachine.apply import parse_put
 from rusd.statemachine.authorizer import READ
 from rusd.statemachine.entry import RequestKind
@@ -84,7 +84,7 @@ class KVService:
         proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,
-        reads: ReadIndexBatcher,
+        reads: PrimaryReads,
         compactor: Compactor,
         headers: ResponseHeaderCache,
         slow_log: SlowReadLog,
@@ -96,7 +96,7 @@ class KVService:
         self._auth_store = self._authorizer.store
         self._proposer, self._compactor, self._headers = proposer, compactor, headers
         self._slow_log, self._reads, self._replica = slow_log, reads, replica
-        self._keyspace = keyspace
+        self._keyspace, self._role = keyspace, reads.role
         self._max_request_bytes, self._max_txn_ops = max_request_bytes, max_txn_ops
 
     def methods(self) -> list[UnaryMethod | StreamMethod]:
@@ -129,10 +129,10 @@ class KVService:
         self._proposer.flush()
 
     def range(self, calls: list[UnaryCall]) -> None:
-        """Serves Range calls. Linearizable ones wait for ReadIndex, unless this is the
+        """Serves Range calls. Linearizable ones wait for ReadIndex, unless this is the primary's
         only voter.
         """
-        if not self._replica.is_only_voter:
+        if not (self._replica.is_only_voter and self._role.is_writable):
             calls = self._defer_linearizable(calls)
         self._serve_ranges(calls)
 
@@ -304,7 +304,7 @@ class KVService:
             elif isinstance(plan, TxnPlan) and plan.read_only:
                 if has_large_compares(self._keyspace, plan):
                     propose(RequestKind.TXN, message, plan, connection, stream)
-                elif plan.serializable or self._replica.is_only_voter:
+                elif plan.serializable or (self._replica.is_only_voter and self._role.is_writable):
                     self._read_only_txn(connection, stream, plan)
                 else:
                     self._reads.wait(partial(self._on_txn_read_index, connection, stream, plan))
@@ -393,7 +393,7 @@ class _RangeStream:
         keyspace: Keyspace,
         headers: ResponseHeaderCache,
         replica: Replica,
-        reads: ReadIndexBatcher,
+        reads: PrimaryReads,
         check: Callable[[ServerStream, RangeRequest], None],
     ) -> None:
         """`check` raises `AuthError` if the stream's user may not read the range."""
@@ -414,7 +414,7 @@ class _RangeStream:
         if error is not None:
             self._stream.finish(error)
             return
-        if request.serializable or self._replica.is_only_voter:
+        if request.serializable or (self._replica.is_only_voter and self._reads.role.is_writable):
             self._start_read(request, None)
         else:
             self._reads.wait(partial(self._start_read, request))

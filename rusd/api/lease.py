@@ -15,7 +15,7 @@ from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.lease_expiry import LeaseExpirer
-from rusd.node.lease_renewal import LeaseRenewer, time_to_live
+from rusd.node.lease_renewal import time_to_live
 from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
@@ -30,6 +30,8 @@ from rusd.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
+from rusd.standby.errors import READ_ONLY
+from rusd.standby.forwarding import LeaseRouter
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import MAX_TTL_S, Lessor, NoSuchLeaseError
 from rusd.wire.grpc import Status
@@ -56,7 +58,7 @@ class LeaseService:
         replica: Replica,
         keyspace: Keyspace,
         reads: ReadIndexBatcher,
-        renewer: LeaseRenewer,
+        renewer: LeaseRouter,
         lessor: Lessor,
         expirer: LeaseExpirer,
         headers: ResponseHeaderCache,
@@ -128,7 +130,7 @@ class LeaseService:
     def time_to_live(self, calls: list[UnaryCall]) -> None:
         """Serves LeaseTimeToLive calls with the remaining TTL according to the leader."""
         for connection, stream, _, request in parse_calls(calls, LeaseTimeToLiveRequest.FromString):
-            if self.replica.is_only_voter:
+            if self.replica.is_only_voter and not self.renewer.role.is_standby:
                 self._reply_time_to_live(connection, stream, time_to_live(self.lessor, request))
             else:
                 self.renewer.time_to_live(
@@ -166,7 +168,9 @@ class LeaseService:
     def list_leases(self, calls: list[UnaryCall]) -> None:
         """Serves LeaseLeases calls with a linearizable list of all lease IDs."""
         for connection, stream, _, _ in parse_calls(calls, LeaseLeasesRequest.FromString):
-            if self.replica.is_only_voter:
+            if self.renewer.role.is_standby:
+                self.renewer.list_source_leases(partial(self._reply_leases, connection, stream))
+            elif self.replica.is_only_voter:
                 self._reply_lease_list(connection, stream, None)
             else:
                 self._reads.wait(partial(self._reply_lease_list, connection, stream))
@@ -174,17 +178,26 @@ class LeaseService:
     def _reply_lease_list(
         self, connection: UnaryClient, stream: int, read_error: Exception | None
     ) -> None:
-        if read_error is not None:
-            connection.fail(stream, errors.status_of(read_error))
+        self._reply_leases(connection, stream, read_error or self.lessor.ids())
+
+    def _reply_leases(
+        self, connection: UnaryClient, stream: int, ids: list[int] | Exception
+    ) -> None:
+        if isinstance(ids, Exception):
+            connection.fail(stream, errors.status_of(ids))
             return
-        ids = self.lessor.ids()
+        listed = ids
 
         def reply(body: bytes) -> None:
             connection.reply(stream, self.header() + body)
 
         def respond(_: None) -> None:
             run_incremental_read(
-                _encode_lease_list(ids), connection, stream, reply, self._keyspace.report_corruption
+                _encode_lease_list(listed),
+                connection,
+                stream,
+                reply,
+                self._keyspace.report_corruption,
             )
 
         if self.auth_store.enabled:
@@ -239,6 +252,7 @@ class KeepAliveStream:
         self._stream, self._streams = stream, service.streams
         self._lessor, self._expirer = service.lessor, service.expirer
         self._replica, self._renewer = service.replica, service.renewer
+        self._role = service.renewer.role
         self._encode_header: Callable[[], bytes] = service.header
         self._user = StreamIdentity(service.authenticator, stream)
         self._authorizer, self._auth_store = service.authorizer, service.auth_store
@@ -315,7 +329,10 @@ class KeepAliveStream:
             return
         if self._auth_store.enabled and not self._may_renew(lease):
             return
-        if not self._replica.is_only_voter:
+        if not (self._replica.is_only_voter and self._role.is_writable):
+            if self._role.is_standby and self._renewer.is_read_only:
+                self.finish(READ_ONLY)
+                return
             self._pending_renewals += 1
             self._renewer.renew(lease, partial(self._on_renewed_by_leader, lease))
             return

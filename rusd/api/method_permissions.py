@@ -62,6 +62,11 @@ ACCESS_LEVELS: Final = {
     "/rusd.Overview/Members": AccessLevel.ANY_USER,  # as Status and MemberList
     "/rusd.Overview/Finalize": AccessLevel.ROOT,
     "/rusd.Overview/AddReadReplica": AccessLevel.ROOT,
+    "/rusdstandby.Standby/Status": AccessLevel.ANY_USER,
+    "/rusdstandby.Standby/Promote": AccessLevel.ROOT,
+    "/rusdstandby.Standby/Failback": AccessLevel.ROOT,
+    "/rusdstandby.Standby/Abort": AccessLevel.ROOT,
+    "/rusdstandby.Standby/Follow": AccessLevel.ROOT,
     "/etcdserverpb.Auth/Authenticate": AccessLevel.PUBLIC,
     "/etcdserverpb.Auth/AuthEnable": AccessLevel.PER_REQUEST,
     "/etcdserverpb.Auth/AuthDisable": AccessLevel.PER_REQUEST,

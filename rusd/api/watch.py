@@ -63,8 +63,12 @@ class WatchService:
 
     def stop(self) -> None:
         """Ends all streams at shutdown, so that their clients reconnect."""
+        self.end_streams(errors.STOPPED)
+
+    def end_streams(self, status: Status) -> None:
+        """Ends all streams with `status`."""
         for stream in list(self.streams):
-            stream.stop(errors.STOPPED)
+            stream.stop(status)
 
     def _open_stream(self, stream: ServerStream) -> "WatchStream":
         opened = WatchStream(self, stream)

@@ -118,12 +118,15 @@ class AuthStore:
             _FIRST_REVISION if revision is None else _REVISION_STRUCT.unpack(revision)[0]
         )
         users = (User.FromString(row) for _, row in scan_prefix(state, USER_PREFIX))
+        roles = (Role.FromString(row) for _, row in scan_prefix(state, ROLE_PREFIX))
+        self._set_users_and_roles(users, roles)
+
+    def _set_users_and_roles(self, users: Iterable[User], roles: Iterable[Role]) -> None:
         before, self._users = self._users, {user.name.decode(): user for user in users}
         for name, user in before.items():
             now = self._users.get(name)
             if now is None or now.password != user.password:
                 self._invalidated_users.append(name)
-        roles = (Role.FromString(row) for _, row in scan_prefix(state, ROLE_PREFIX))
         self._roles = {role.name.decode(): role for role in roles}
         self._mark_changed()
 
@@ -193,6 +196,26 @@ class AuthStore:
         return [_ROOT_PERMISSION] if role == ROOT else list(granted)
 
     # Changes.
+
+    def replace(
+        self, enabled: bool, revision: int, users: Iterable[User], roles: Iterable[Role]
+    ) -> RowWrites:
+        """Replaces the store's content with a copy of another cluster's, on a standby."""
+        before = self._rows()
+        self.enabled, self.revision = enabled, revision
+        self._set_users_and_roles(map(_copy, users), map(_copy, roles))
+        after = self._rows()
+        names = sorted(before.keys() | after.keys())
+        return [(name, after.get(name)) for name in names if after.get(name) != before.get(name)]
+
+    def _rows(self) -> dict[bytes, bytes]:
+        rows = {AUTH_REVISION_ROW: _REVISION_STRUCT.pack(self.revision)}
+        if self.enabled:
+            rows[AUTH_ENABLED_ROW] = _ENABLED_VALUE
+        for prefix, items in ((USER_PREFIX, self._users), (ROLE_PREFIX, self._roles)):
+            for item in items.values():
+                rows[prefix + item.name] = item.SerializeToString(deterministic=True)
+        return rows
 
     def enable(self) -> RowWrites:
         """Enables auth. The root user must exist and have the root role."""

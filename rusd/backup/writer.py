@@ -62,11 +62,15 @@ def _buckets(tables: Backend, membership: Membership) -> Buckets:
 
 def _key_bucket(tables: Backend, last_revision: int) -> Iterator[tuple[bytes, bytes]]:
     """Yields the `key` bucket: all events up to `last_revision`, in revision order."""
-    main_end = 8
     for row, value in scan_events(tables.events, b"", REVISION_STRUCT.pack(last_revision + 1, 0)):
-        revision = row[:main_end] + b"_\0\0\0\0" + row[main_end:]
-        is_tombstone, record = event_to_record(value)
-        yield (revision + schema.TOMBSTONE if is_tombstone else revision), record
+        yield event_to_item(row, value)
+
+
+def event_to_item(row: bytes, value: bytes) -> tuple[bytes, bytes]:
+    """Converts a row of rusd's `events` table to the key and value in etcd's `key` bucket."""
+    revision = row[:8] + b"_\0\0\0\0" + row[8:]
+    is_tombstone, record = event_to_record(value)
+    return (revision + schema.TOMBSTONE if is_tombstone else revision), record
 
 
 def event_to_record(value: bytes) -> tuple[bool, bytes]:

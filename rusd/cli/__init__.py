@@ -13,6 +13,7 @@ SUBCOMMANDS: Final = {
     "ctl": "rusd.cli.ctl:ctl",
     "check": "rusd.cli.ctl:check",
     "upgrade": "rusd.cli.ctl.upgrade:upgrade",
+    "standby": "rusd.cli.ctl.standby:standby",
     "doctor": "rusd.cli.ctl.doctor:doctor",
     "conflict": "rusd.cli.conflict:conflict",
     "statefulset": "rusd.cli.ctl.statefulset:statefulset",

@@ -111,6 +111,7 @@ _cluster_flag = partial(_declare_flag, "Clustering")
 _security_flag = partial(_declare_flag, SECURITY_GROUP)
 _auth_flag = partial(_declare_flag, "Auth")
 _archive_flag = partial(_declare_flag, "Archive")
+_standby_flag = partial(_declare_flag, "Standby")
 _monitoring_flag = partial(_declare_flag, "Profiling and Monitoring")
 _logging_flag = partial(_declare_flag, "Logging")
 _tracing_flag = partial(_declare_flag, "Distributed tracing")
@@ -425,6 +426,27 @@ class Config(NamedTuple):
         UINT, "300", "idle time, in seconds, after which a simple token expires"
     )
 
+    standby_of: tuple[Url, ...] = _standby_flag(
+        URLS,
+        "",
+        "client URLs of an etcd or rusd cluster that this new cluster copies and follows, with "
+        "identical revisions; ignored once the cluster has been promoted",
+    )
+    standby_forward_writes: bool = _standby_flag(
+        BOOL, "false", "forward writes and lease calls to the source, instead of rejecting them"
+    )
+    standby_cacert: str = _standby_flag(
+        TEXT, "", "CA that verifies the source, or the target of a failback"
+    )
+    standby_cert: str = _standby_flag(TEXT, "", "client certificate for the source")
+    standby_key: str = _standby_flag(TEXT, "", "private key of --standby-cert")
+    standby_user: str = _standby_flag(TEXT, "", "user on the source, who needs the root role")
+    standby_password_file: str = _standby_flag(TEXT, "", "file with the password of --standby-user")
+    standby_verify_interval: float = _standby_flag(
+        SECONDS,
+        "1m",
+        "minimum interval between comparisons of the standby's data with the source's",
+    )
     archive_url: str = _archive_flag(
         TEXT,
         "",

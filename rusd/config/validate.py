@@ -30,6 +30,7 @@ def validate_config(config: Config) -> None:
     for member in config.initial_cluster:
         _check_urls(FLAGS["initial-cluster"], member.peer_urls)
     _check_tls(config)
+    _check_standby(config)
     _check_timing(config)
     _check_tracing(config)
 
@@ -68,6 +69,15 @@ def _check_read_replica(config: Config) -> None:
             "--force-new-cluster would make this read replica the only voter; to allow that, "
             "remove --read-replica"
         )
+
+
+def _check_standby(config: Config) -> None:
+    if bool(config.standby_cert) != bool(config.standby_key):
+        raise ConfigError("--standby-cert and --standby-key must be set together")
+    if bool(config.standby_user) != bool(config.standby_password_file):
+        raise ConfigError("--standby-user and --standby-password-file must be set together")
+    if config.standby_verify_interval <= 0:
+        raise ConfigError("--standby-verify-interval must be positive")
 
 
 def _check_urls(flag: ServerFlag, urls: Iterable[Url]) -> None:

@@ -15,6 +15,7 @@ from rusd.pb.rpc_pb2 import CompactionRequest
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.standby import ClusterRole
 
 _HOUR_S: Final = 3600.0
 _REVISION_MODE_INTERVAL_S: Final = 300.0
@@ -108,10 +109,11 @@ class AutoCompactor:
         proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,
+        role: ClusterRole,
         log: Logger,
     ) -> None:
         self._policy, self._proposer, self._log = policy, proposer, log
-        self._replica, self._keyspace = replica, keyspace
+        self._replica, self._keyspace, self._role = replica, keyspace, role
         self._loop = asyncio.get_running_loop()
         self._is_proposal_in_flight = False
         self._periodic = PeriodicTask(
@@ -147,7 +149,7 @@ class AutoCompactor:
             self._propose(now, target)
 
     def _propose(self, now: float, target: int) -> None:
-        if not self._replica.is_leader:
+        if not (self._replica.is_leader and self._role.is_writable):  # a standby follows its source
             return
         self._is_proposal_in_flight = True
         self._log.info("starting auto compaction", revision=target)

@@ -28,6 +28,7 @@ from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.membership import Membership
+from rusd.statemachine.standby import ClusterRole
 
 UNKNOWN_MEMBER_ID: Final = 0
 """The member ID in a CORRUPT alarm when no quorum agrees on a hash, as in etcd."""
@@ -58,6 +59,7 @@ class CorruptionChecker:
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,
+        role: ClusterRole,
         reads: ReadIndexBatcher,
         peers: PeerTransport,
         compactor: Compactor,
@@ -69,7 +71,7 @@ class CorruptionChecker:
         compaction every `compaction_interval_s`. An interval of 0 disables that check.
         """
         self._proposer, self._replica = proposer, replica
-        self._keyspace, self._membership = keyspace, membership
+        self._keyspace, self._membership, self._role = keyspace, membership, role
         self._reads, self._peers, self._compactor, self._log = reads, peers, compactor, log
         self._last_checked_compact_revision = 0
         """The latest compaction revision at which the members' hashes were compared; 0 if none."""
@@ -100,7 +102,7 @@ class CorruptionChecker:
         Raises HashMismatchWithPeersError if more peers differ from this member than agree with it.
         Read replicas are not compared with, so they can neither delay nor prevent a start.
         """
-        for _ in range(_INITIAL_CHECK_ATTEMPTS):
+        for _ in range(_INITIAL_CHECK_ATTEMPTS if self._role.has_complete_copy else 0):
             own = await self._local_hash(0)
             peer_hashes = await self._peer_hashes(own, skipped=self._read_replica_ids())
             if peer_hashes:
@@ -145,6 +147,8 @@ class CorruptionChecker:
         """
         if not self._replica.is_ready_leader or self._membership.is_single_member:
             return False
+        if not self._role.has_complete_copy:
+            return False  # members may have different parts of the current revision
         own = await self._local_hash(revision)
         hashes = await self._peer_hashes(own)
         if not hashes:

@@ -36,6 +36,7 @@ class DoctorCheck(StrEnum):
     QUOTA = "quota"
     CLOCKS = "clocks"
     BACKUP = "backup"
+    STANDBY = "standby"
     COMPACTION = "compaction"
     UPGRADE = "upgrade"
 

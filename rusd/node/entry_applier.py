@@ -25,6 +25,7 @@ from rusd.statemachine.apply import Applier, ApplyContext, InternalError
 from rusd.statemachine.entry import EntryRequest, RequestKind
 from rusd.statemachine.epochs import epoch_row
 from rusd.statemachine.membership import MemberChange
+from rusd.statemachine.standby import NotPrimaryError
 from rusd.wire.grpc import Status
 
 _APPLY_DURATION_BUCKETS_S: Final = exponential_buckets(0.0001, 2, 16)
@@ -42,6 +43,7 @@ class EntryApplier:
         raw: RawNode,
         pending: PendingProposals,
         on_conf_change: Callable[[], None],
+        divert: Callable[[EntryRequest], None],
         headers: ResponseHeaderCache,
         status_of: Callable[[Exception], Status],
         log: Logger,
@@ -49,8 +51,11 @@ class EntryApplier:
         now: Callable[[], float],
     ) -> None:
         """`on_conf_change` is called after each configuration change entry, before `after_entry`.
-        `status_of` maps an error to the gRPC status that its caller receives.
+        `status_of` maps an error to the gRPC status that its caller receives. `divert` takes over
+        each write that was rejected because the cluster stopped being the primary while it was in
+        flight.
         """
+        self._divert = divert
         self._applier, self._raw, self._pending = applier, raw, pending
         self._on_conf_change, self._headers, self._status_of = on_conf_change, headers, status_of
         self._log, self._limits, self._now = log, limits, now
@@ -137,7 +142,10 @@ class EntryApplier:
                 self._report_response_error(caller, tag, error)
         for caller, tag, rejection in context.failures:
             try:
-                caller.fail(tag, self._status_of(rejection))
+                if isinstance(rejection, NotPrimaryError):
+                    self._divert(_find_request(context, caller, tag))
+                else:
+                    caller.fail(tag, self._status_of(rejection))
             except Exception as error:
                 self._report_response_error(caller, tag, error)
 
@@ -195,6 +203,13 @@ class EntryApplier:
                 request=_describe_request(request),
                 requests_in_batch=len(batch),
             )
+
+
+def _find_request(context: ApplyContext, caller: Any, tag: int) -> EntryRequest:
+    for request in context.requests:
+        if request.caller is caller and request.tag == tag:
+            return request
+    raise AssertionError("a failure belongs to no request of its entry")
 
 
 def _describe_request(request: EntryRequest) -> str:

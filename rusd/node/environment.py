@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from queue import SimpleQueue
 from random import Random, SystemRandom
-from typing import Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from rusd.client.options import Options
 from rusd.peers.bootstrap_client import call_as_non_member
@@ -21,6 +21,9 @@ from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.objectstore.connect import open_store
 from rusd.storage.objectstore.interface import ObjectStore
+
+if TYPE_CHECKING:
+    from rusd.client.runtime import GrpcChannel
 
 _RANDOM: Final = SystemRandom()
 _THREAD_WAKEUP_S: Final = 0.0002
@@ -47,6 +50,15 @@ def _connect_client(options: Options) -> Any:
     from rusd.client.connection import SingleConnection
 
     return SingleConnection(options)
+
+
+def _open_channel(endpoint: str, options: Options) -> "GrpcChannel":
+    # Imported here, because only a standby or a failback needs grpcio.
+    silence_grpc()
+    from rusd.client.asyncio_runtime import AsyncioRuntime
+    from rusd.client.dialing import channel_arguments
+
+    return AsyncioRuntime().channel(*channel_arguments(endpoint, options))
 
 
 class JoinableThread(Protocol):
@@ -89,6 +101,8 @@ class Environment:
     """Makes a one-off call to a peer, for use before this member belongs to the cluster."""
     connect_client: Callable[[Options], Any] = _connect_client
     """Opens a blocking gRPC connection to a member's client port, for `--join`."""
+    open_channel: "Callable[[str, Options], GrpcChannel]" = _open_channel
+    """Opens an asyncio gRPC channel to a client URL of another cluster, for a standby."""
     create_queue: Callable[[], SimpleQueue[Any]] = SimpleQueue
     put_and_yield: Callable[[SimpleQueue[Any], Any], None] = _put_and_yield
     """Puts an item into a queue and yields the CPU, so that the waiting thread takes it

@@ -19,9 +19,11 @@ from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest
+from rusd.pb.standby_pb2 import PRIMARY
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import Lease, Lessor
 from rusd.statemachine.membership import Membership
+from rusd.statemachine.standby import ClusterRole
 
 EXPIRY_CHECK_INTERVAL_S: Final = 0.2
 """The interval between expiry checks. A lease may be revoked up to this much late."""
@@ -60,6 +62,7 @@ class LeaseExpirer:
         replica: Replica,
         membership: Membership,
         lessor: Lessor,
+        role: ClusterRole,
         failover_grace_s: float,
         now: Callable[[], float],
     ) -> None:
@@ -71,6 +74,8 @@ class LeaseExpirer:
         """
         self._proposer, self._replica, self._failover_grace_s = proposer, replica, failover_grace_s
         self._membership, self._lessor = membership, lessor
+        self._role, self._was_writable = role, role.is_writable
+        role.on_change.append(self._on_role_change)
         self._loop, self._now = asyncio.get_running_loop(), now
         self._timer: asyncio.TimerHandle | None = None
         self._next_tick_at = inf
@@ -112,7 +117,7 @@ class LeaseExpirer:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
-        if self._replica.is_ready_leader:
+        if self._is_expiring:
             self._checkpoint(self._lessor)
 
     def restore_full_ttl(self, lease: Lease, caller: Any) -> None:
@@ -131,13 +136,24 @@ class LeaseExpirer:
             0 if self._membership.is_single_member else self._failover_grace_s
         )
 
+    @property
+    def _is_expiring(self) -> bool:
+        """Whether this member's clock decides about leases. A standby never expires a lease."""
+        return self._replica.is_ready_leader and self._role.is_writable
+
+    def _on_role_change(self) -> None:
+        # Renewals were served by the other cluster, or were held.
+        if self._role.is_writable and not self._was_writable:
+            self._restart_leases()
+        self._was_writable = self._role.is_writable
+
     def _schedule(self, delay: float) -> None:
         self._next_tick_at = self._now() + delay
         self._timer = self._loop.call_later(delay, self._tick)
 
     def _tick(self) -> None:
         is_blocked = self._is_raft_blocked()
-        if self._replica.is_ready_leader:
+        if self._is_expiring:
             outage_s = self._now() - min(self._next_tick_at, self._blocked_since)
             if outage_s > EXPIRY_CHECK_INTERVAL_S:
                 self._lessor.defer_expiry(outage_s)
@@ -149,7 +165,7 @@ class LeaseExpirer:
             if not is_blocked:
                 self._scan_for_checkpoints()
         self._blocked_since = min(self._next_tick_at, self._blocked_since) if is_blocked else inf
-        is_behind = self._replica.is_ready_leader and self._lessor.has_due_leases()
+        is_behind = self._is_expiring and self._lessor.has_due_leases()
         self._schedule(_BACKLOG_CHECK_INTERVAL_S if is_behind else EXPIRY_CHECK_INTERVAL_S)
 
     def _is_raft_blocked(self) -> bool:
@@ -185,6 +201,8 @@ class LeaseExpirer:
             )
 
     def _checkpoint(self, leases: Iterable[Lease]) -> None:
+        if self._role.state.phase != PRIMARY:
+            return  # the state machine would ignore them
         reduced = (
             (lease, remaining_ttl)
             for lease in leases

@@ -22,10 +22,14 @@ from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.lessor import Lessor, NoSuchLeaseError
+from rusd.statemachine.standby import ClusterRole
 
 _INT64_STRUCT: Final = struct.Struct(">q")
 _MAX_RENEWALS_PER_CALL: Final = 10_000
 """The maximum number of leases renewed in one call to the leader."""
+
+NOT_PRIMARY_TTL: Final = -1
+"""The result of a renewal that was not served, because the cluster does not accept writes."""
 
 _UNKNOWN_LEASE_TTL: Final = -1
 """The TTL that LeaseTimeToLive returns for a lease that does not exist. LeaseKeepAlive
@@ -49,11 +53,13 @@ class LeaseRenewer:
         peers: PeerTransport,
         lessor: Lessor,
         expirer: LeaseExpirer,
+        role: ClusterRole,
         timeout: float,
     ) -> None:
         """`timeout` is how long to keep trying to reach a leader, in seconds."""
         self._replica, self._reads, self._peers = replica, reads, peers
         self._lessor, self._expirer, self._timeout = lessor, expirer, timeout
+        self._role = role
         self._queued_renewals: list[tuple[int, Callable[[int | Exception], None]]] = []
         self._tasks = BackgroundTasks()
         peers.register_rpc_handler(
@@ -64,8 +70,8 @@ class LeaseRenewer:
         )
 
     def renew(self, lease: int, done: Callable[[int | Exception], None]) -> None:
-        """Renews a lease. `done` gets its TTL in seconds, 0 if it does not exist, or a
-        TimedOutError.
+        """Renews a lease. `done` gets its TTL in seconds, 0 if it does not exist,
+        `NOT_PRIMARY_TTL`, or a TimedOutError.
         """
         self._queued_renewals.append((lease, done))
         if len(self._queued_renewals) == 1:
@@ -160,6 +166,9 @@ class LeaseRenewer:
         renewed: dict[int, int] = {}
         while remaining := [lease for lease in leases if lease not in renewed]:
             await self._confirm_leadership()
+            if not self._role.is_writable:
+                # The next primary may already count this lease's TTL, and would not know of this.
+                return _INT64_STRUCT.pack(NOT_PRIMARY_TTL) * len(leases)
             self._expirer.run_overdue_tick()
             waiters = []
             for lease in remaining:

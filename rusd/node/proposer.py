@@ -33,7 +33,7 @@ from rusd.raft.confchange import ConfChangeError
 from rusd.raft.message import Entry, EntryKind, ProposalDroppedError
 from rusd.runtime.histogram import BATCH_SIZE_BUCKETS, Histogram
 from rusd.runtime.log import Logger
-from rusd.statemachine.apply import strip_traceback
+from rusd.statemachine.apply import PRIMARY_ONLY_KINDS, strip_traceback
 from rusd.statemachine.entry import (
     MEMBER_IDENTITY,
     EntryRequest,
@@ -44,6 +44,7 @@ from rusd.statemachine.entry import (
 )
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import MemberChange, Membership
+from rusd.statemachine.standby import ClusterRole
 from rusd.wire.grpc import Status
 
 
@@ -90,6 +91,8 @@ class Proposer:
         connections: RaftTransport,
         auth: AuthStore,
         level: FeatureLevel,
+        role: ClusterRole,
+        divert: Callable[[EntryRequest], None],
         membership: Membership,
         applied_term: int,
         status_of: Callable[[Exception], Status],
@@ -98,8 +101,10 @@ class Proposer:
         random: Random,
     ) -> None:
         """`applied_term` is the term of the last applied entry. `status_of` maps an error to the
-        gRPC status that its caller receives.
+        gRPC status that its caller receives. `divert` takes over each write that the cluster's
+        `role` does not let it apply.
         """
+        self._role, self._divert = role, divert
         self._replica, self._pending, self._connections = replica, pending, connections
         self._auth, self._feature_level, self._membership = auth, level, membership
         self._status_of, self._log, self.limits = status_of, log, limits
@@ -312,6 +317,8 @@ class Proposer:
         """Passes a batch to the Raft core if one is due, and returns whether it did."""
         if self._feature_level.disabled_kinds:
             self._reject_disabled_kinds()
+        if not self._role.is_writable:
+            self._divert_writes()
         if not self._queue:
             return False
         replica, in_flight = self._replica, len(self._pending.batches)
@@ -387,6 +394,14 @@ class Proposer:
         disabled = self._feature_level.disabled_kinds
         for request in self._filter_queue([each.kind not in disabled for each in self._queue]):
             self._reject(request.caller, request.tag, FeatureNotEnabledError())
+
+    def _divert_writes(self) -> None:
+        """Takes the writes out of the queue while the cluster is not the primary."""
+        kept = [each.kind not in PRIMARY_ONLY_KINDS for each in self._queue]
+        if not all(kept):
+            for request in self._filter_queue(kept):
+                self._divert(request)
+            self._check_idle()
 
     def _take_batch(self) -> list[EntryRequest]:
         """Removes and returns as many queued requests as fit into one entry."""

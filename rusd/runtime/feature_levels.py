@@ -32,6 +32,9 @@ FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "row level": _ANY_LEVEL,  # a cluster of an older release has none
     "entry ARCHIVE": 2,
     "row archive/": 2,
+    "entry STANDBY": 2,
+    "row standby/state": 2,
+    "row standby/seed/": 2,
     "row journal/": 2,  # written while the row archive/settings exists
     "call ARCHIVE_FLAGS": _ANY_LEVEL,
     "call ARCHIVE_STATUS": _ANY_LEVEL,

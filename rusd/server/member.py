@@ -91,6 +91,10 @@ from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundJob
+from rusd.standby.context import StandbyContext
+from rusd.standby.controller import StandbyController, refuse_existing_data
+from rusd.standby.monitor import check_source_before_bootstrap
+from rusd.statemachine.entry import EntryRequest
 from rusd.statemachine.lessor import Lessor
 from rusd.storage import quarantine
 from rusd.storage.datadir import lock_directory, replace_file, restrict_permissions
@@ -179,6 +183,8 @@ class Member:
                 local, discovered_config, peer_environment, hooks or StartupHooks(), log
             ).run()
             force = force and identity is None
+            if config.standby_of and identity is not None and not identity.is_joining:
+                await check_source_before_bootstrap(config, environment)
             if force or restart.resume or identity is not None:
                 quarantine.clear_divergence(data_dir)
             if identity is not None and identity.is_joining:
@@ -212,6 +218,8 @@ class Member:
                 random=environment.random,
             )
             pair_wal_with_database(data_dir, config.wal_dir)
+            if config.standby_of:
+                refuse_existing_data(recovered.applier.role)
             if config.force_new_cluster:
                 replace_file(forced_marker, "")
             limits = limits or _proposal_limits(config)
@@ -266,6 +274,7 @@ class Member:
         self.keyspace, self.lessor = keyspace, lessor = applier.keyspace, applier.lessor
         self.membership = membership = applier.membership
         self.alarms, self.feature_level = applier.alarms, applier.feature_level
+        self.role = applier.role
         self.auth_applier, self.authorizer = applier.auth_applier, applier.authorizer
         self.corruption_reporter = CorruptionReporter(log, environment.now)
         keyspace.subscribe_to_corruption(self.corruption_reporter.report)
@@ -333,10 +342,22 @@ class Member:
         # Components that work on their own.
         self.remediation_log = RemediationLog(log, environment.time)
         self.lease_expirer = LeaseExpirer(
-            proposer, replica, membership, lessor, config.election_timeout, environment.now
+            proposer,
+            replica,
+            membership,
+            lessor,
+            self.role,
+            config.election_timeout,
+            environment.now,
         )
         self.lease_renewer = LeaseRenewer(
-            replica, reads, peers, lessor, self.lease_expirer, timeout
+            replica, reads, peers, lessor, self.lease_expirer, self.role, timeout
+        )
+        self.standby = StandbyController(
+            StandbyContext(config, applier, engine, proposer, replica, reads, environment, log),
+            self.lease_renewer,
+            headers,
+            status_of,
         )
         self._jobs: list[BackgroundJob] = [
             *self._create_maintenance_jobs(),
@@ -375,6 +396,8 @@ class Member:
             self.raft_transport,
             self.authorizer.store,
             self.feature_level,
+            self.role,
+            self._divert_write,
             self.membership,
             self.keyspace.consistent_index.term,
             status_of,
@@ -387,6 +410,7 @@ class Member:
             self.raw_node,
             pending,
             replica.notify_conf_change,
+            self._divert_write,
             self.headers,
             status_of,
             self._log,
@@ -394,6 +418,9 @@ class Member:
             self._environment.now,
         )
         return self.proposer, self.entry_applier, self.raft_transport
+
+    def _divert_write(self, request: EntryRequest) -> None:
+        self.standby.writes.route(request)
 
     def _create_maintenance_jobs(self) -> list[BackgroundJob]:
         """Creates the components that maintain the log, the database and the disk.
@@ -426,7 +453,9 @@ class Member:
         )
         policy = _compaction_policy(config, self._loop.time())
         auto_compactor = (
-            None if policy is None else AutoCompactor(policy, proposer, replica, keyspace, log)
+            None
+            if policy is None
+            else AutoCompactor(policy, proposer, replica, keyspace, self.role, log)
         )
         self._create_quota_components(auto_compactor)
         checks_compactions = COMPACT_HASH_CHECK in config.feature_gates
@@ -435,6 +464,7 @@ class Member:
             replica,
             keyspace,
             self.membership,
+            self.role,
             self.reads,
             self.peers,
             self.compactor,
@@ -571,6 +601,7 @@ class Member:
             partial(member_checks.check_peer_urls, config, self.peers, membership),
             partial(member_checks.check_peer_auth, config, self.auth_applier.store),
             self.archiver.findings,
+            self.standby.findings,
         ]
 
     def _create_archiver(self, data_dir: Path, keyring: "Keyring | None") -> Archiver:
@@ -581,6 +612,7 @@ class Member:
             self.membership,
             self.auth_applier.store,
             self.feature_level,
+            self.role,
             self.applier.archive,
             self.engine,
             self.proposer,
@@ -614,6 +646,7 @@ class Member:
         for job in self._jobs:
             job.start()
         self.archiver.start()
+        self.standby.start()
 
     async def wait_until_ready(self) -> None:
         """Waits until the member can serve: it has a leader, has applied the committed log, and has
@@ -633,6 +666,7 @@ class Member:
         urls = [url.text for url in config.advertise_client_urls]
         await publish_member_attributes(self.proposer, replica, self.membership, config.name, urls)
         await self.reads.barrier()
+        await self.standby.become_standby()
         if self._quota_recovery is not None:
             self._start_and_register_job(self._quota_recovery)
         if INITIAL_CORRUPT_CHECK in config.feature_gates:
@@ -686,15 +720,18 @@ class Member:
         self._disk_full_handler.stop()
 
     async def drain(self, timeout_s: float) -> None:
-        """Stops lease expiry, waits up to `timeout_s` for pending proposals, and stops the
-        archiver. If this member is still the leader, it first checkpoints the remaining lease TTLs.
+        """Stops lease expiry and following, waits up to `timeout_s` for pending proposals, and
+        stops the archiver. If this member is still the leader, it first checkpoints the remaining
+        lease TTLs.
         """
         self.lease_expirer.stop()
+        self.standby.stop()
         await self.proposer.stop(timeout_s)
         await self.archiver.stop()
 
     async def disconnect(self) -> None:
         """Cancels archiving and snapshot transfers, and closes all peer connections."""
+        self.standby.stop()
         await self.archiver.cancel()
         await asyncio.gather(self.snapshot_sender.stop(), self.snapshot_receiver.stop())
         await self.peers.stop()

@@ -35,13 +35,17 @@ def preload() -> None:
 
 def preload_for_flags(config: Config) -> None:
     """Imports at startup the lazily loaded modules that the configured features (`--join`,
-    discovery, JWT, continuous backup) may need later, when an in-place upgrade may have replaced
-    their files.
+    discovery, standby, JWT, continuous backup) may need later, when an in-place upgrade may have
+    replaced their files.
     """
     if config.join or config.uses_discovery:  # used again if the member loses its data
         silence_grpc()
         import_module("rusd.client.api")
         import_module("rusd.client.connection")
+    if config.standby_of:
+        silence_grpc()
+        import_module("rusd.client.asyncio_runtime")
+        import_module("rusd.client.dialing")
     if config.auth_token.startswith("jwt"):
         with suppress(ImportError):  # cryptography imports it for its first ECDSA signature
             import_module("cryptography.hazmat.backends.openssl.backend")

@@ -60,6 +60,11 @@ def run(config: Config, on_ready: Callable[[], None] = lambda: None) -> int:
         with private_files():  # not the log, which monitoring may read as another user
             data_dir = Path(config.data_dir)
             if is_etcd_data_dir(data_dir):
+                if config.standby_of:
+                    raise BootstrapError(
+                        f"--standby-of: {data_dir} holds etcd's data, which was left unchanged; a"
+                        " standby needs an empty data directory of its own"
+                    )
                 from rusd.backup.etcd_import import (
                     convert_etcd_data_dir,  # here, because few starts need it
                 )
@@ -218,6 +223,11 @@ async def _serve_clients(
             return
         with suppress(DivergedError):  # its clients get the reason
             ready.result()
+        if member.role.is_standby:  # its listeners are open, to report the progress
+            ready = asyncio.create_task(member.standby.wait_for_first_copy())
+            await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)
+            if stopped.done():
+                return
         if member.replica.divergence is None:
             log.info("ready to serve client requests")
             on_ready()

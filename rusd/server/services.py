@@ -16,6 +16,7 @@ from rusd.api.lock import LockService
 from rusd.api.maintenance import MaintenanceService
 from rusd.api.slow_log import SlowReadLog
 from rusd.api.snapshot import SnapshotService
+from rusd.api.standby import StandbyService
 from rusd.api.watch import WatchService
 from rusd.auth.password_hasher import (
     DEFAULT_BCRYPT_COST,
@@ -37,6 +38,7 @@ from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.server.member import GRPC_OVERHEAD_BYTES, Member
 from rusd.server.root_password import enable_auth
+from rusd.standby.commands import StandbyCommands
 from rusd.wire.dispatcher import BatchDispatcher, CallTracer
 from rusd.wire.inprocess import InProcessChannel
 from rusd.wire.latency import LatencyRecorder
@@ -56,6 +58,7 @@ class Services:
         keyspace, membership, headers = member.keyspace, member.membership, member.headers
         self._replica, self._member, self._log = replica, member, log
         self._root_password = config.root_password
+        standby = member.standby
         timer = LatencyRecorder() if config.metrics == "extensive" else None
         dispatcher = BatchDispatcher((), standard_logger(log, "rusd.wire"), tracer, timer)
         self.local_channel = InProcessChannel(dispatcher, {})
@@ -71,7 +74,7 @@ class Services:
             proposer,
             replica,
             keyspace,
-            reads,
+            standby.reads,
             member.compactor,
             headers,
             SlowReadLog(config.warning_unary_request_duration, log),
@@ -92,7 +95,7 @@ class Services:
             replica,
             keyspace,
             reads,
-            member.lease_renewer,
+            standby.leases,
             member.lessor,
             member.lease_expirer,
             headers,
@@ -143,12 +146,21 @@ class Services:
             reads,
             member.corruption_reporter,
             lambda: member.history_monitor.blocking_problem,
+            standby.availability,
         )
         self._admission = AdmissionInterceptor(
-            replica, reads, membership, authenticator, dispatcher, config.election_timeout
+            replica,
+            reads,
+            membership,
+            authenticator,
+            standby.availability,
+            dispatcher,
+            config.election_timeout,
         )
         # The client listeners open before `wait_until_ready` returns if an operator is needed.
         self._admission.require_auth(bool(config.root_password))
+        standby.availability.on_watches_invalid.append(self.watch.end_streams)
+        self._standby_service = StandbyService(StandbyCommands(standby), keyspace, headers)
         replica.on_divergence.append(self._on_divergence)
         self.methods: Sequence[UnaryMethod | StreamMethod] = [
             *self.kv.methods(),
@@ -175,6 +187,7 @@ class Services:
             *AuthService(
                 proposer, keyspace, reads, member.auth_applier, self.password_hasher, headers, log
             ).methods(),
+            *self._standby_service.methods(),
             *self._locks.methods(),
             *self._elections.methods(),
             *self._health.methods(),
@@ -193,9 +206,13 @@ class Services:
         Raises the errors of `Member.wait_until_ready`.
         """
         await self._member.wait_until_ready()
-        if self._root_password:
+        if not self._root_password:
+            return
+        if self._member.role.is_writable:
             await enable_auth(self._member, self.password_hasher, self._root_password, self._log)
-            self._admission.require_auth(False)
+        else:
+            self._log.warn("the root password has no effect: a standby has its source's users")
+        self._admission.require_auth(False)
 
     def _on_divergence(self, divergence: Divergence) -> None:
         if divergence.member == self._replica.id:
@@ -212,6 +229,7 @@ class Services:
         """Ends all streams, so that their clients reconnect to another member or retry later."""
         self._health.stop()
         self._admission.stop()
+        self._standby_service.stop()
         self._end_streams()
         await self.snapshot.stop()
 

@@ -38,7 +38,7 @@ from rusd.mvcc.fast_path import ParsedTxn, parse_fast_path_txn, parse_plain_put
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import ConsistentIndex
 from rusd.mvcc.txn import PlainPut, TxnPlan, WriteResult
-from rusd.pb import rpc_pb2
+from rusd.pb import rpc_pb2, standby_pb2
 from rusd.pb.rpc_pb2 import (
     AlarmRequest,
     CompactionRequest,
@@ -69,6 +69,7 @@ from rusd.statemachine.feature_level import FeatureLevel, feature_level_row
 from rusd.statemachine.lessor import Lease, LeaseError, LeaseExpireRequest, Lessor
 from rusd.statemachine.membership import MemberChange, Membership, MembershipError, RowChanges
 from rusd.statemachine.revision_authors import RevisionAuthors
+from rusd.statemachine.standby import ClusterRole, NotPrimaryError
 
 REQUEST_ERRORS: Final = (KeyspaceError, LeaseError, AlarmError, AuthError)
 """The errors that a request may normally raise when it is applied. They are returned to the client,
@@ -163,6 +164,7 @@ REQUEST_PARSERS: Final[dict[int, Callable[[bytes], Any]]] = {
     RequestKind.IDENTITY: decode_identity,
     RequestKind.LEVEL: ord,
     RequestKind.ARCHIVE: ArchiveUpdate.decode,
+    RequestKind.STANDBY: standby_pb2.Update.FromString,
     **apply_auth.AUTH_PARSERS,
 }
 """The parser for the message of each request kind."""
@@ -197,6 +199,15 @@ class Applier:
         self.authorizer: Final = Authorizer(store, lessor)
         self.revision_authors = RevisionAuthors(keyspace)
         self.archive: Final = ArchiveRows(keyspace)
+        self.role: Final = ClusterRole(
+            keyspace,
+            lessor,
+            self.alarms,
+            self.auth_applier,
+            membership,
+            self.feature_level,
+            self._compact_at,
+        )
         self.commit_durations = Histogram(DISK_LATENCY_BUCKETS_S)
         """Seconds taken to write each entry's changes to the backend."""
         self.current_identity: AuthIdentity | None = None
@@ -222,6 +233,7 @@ class Applier:
             RequestKind.DOWNGRADE: self._downgrade,
             RequestKind.LEVEL: self._raise_feature_level,
             RequestKind.ARCHIVE: self._update_archive,
+            RequestKind.STANDBY: self._update_standby,
             **self.auth_applier.handlers,
             RequestKind.AUTH_ENABLE: partial(self._enable_or_disable_auth, RequestKind.AUTH_ENABLE),
             RequestKind.AUTH_DISABLE: partial(
@@ -229,6 +241,10 @@ class Applier:
             ),
         }
         self._unchecked_handlers = self.handlers.copy()
+        self.permission_checks: Final = self._build_permission_checks()
+        """For each request kind, the function that raises AuthError unless a user may make the
+        parsed request. They apply only while auth is enabled.
+        """
         self._auth_handlers = self._build_auth_handlers()
         self._select_handlers()
 
@@ -242,7 +258,7 @@ class Applier:
         self.auth_applier.tokens.clear()
         self.revision_authors.reload()
         self._reload()
-        self._notify_auth_change()
+        self._notify_listeners()
 
     def _reload(self) -> None:
         """Reloads everything except keys and leases from the state table."""
@@ -253,6 +269,7 @@ class Applier:
         self.alarms.reload(state.get(AlarmStore.ROW))
         self.feature_level.reload(state.get(FeatureLevel.ROW))
         self.archive.reload()
+        self.role.reload()
         self._select_handlers()
 
     def replay(self, term: int, position: int, data: bytes) -> None:
@@ -401,15 +418,19 @@ class Applier:
         self.keyspace.write()
         self.commit_durations.observe(monotonic() - started_at)
         self.current_identity = None
-        if self.authorizer.store.has_unnotified_changes:
-            self._notify_auth_change()
+        if self.authorizer.store.has_unnotified_changes or self.role.has_unnotified_changes:
+            self._notify_listeners()
 
-    def _notify_auth_change(self) -> None:
-        """Notifies this member's services that users or permissions have changed."""
-        try:
-            self.authorizer.store.notify_listeners()
-        except Exception as error:
-            self.on_internal_error(error, RequestKind.BATCH, b"")
+    def _notify_listeners(self) -> None:
+        """Notifies this member's services if users, permissions or the cluster's role have
+        changed.
+        """
+        for changed in (self.authorizer.store, self.role):
+            try:
+                if changed.has_unnotified_changes:
+                    changed.notify_listeners()
+            except Exception as error:
+                self.on_internal_error(error, RequestKind.BATCH, b"")
 
     def _set_identity(self, identity: AuthIdentity | None) -> WriteResult:
         self.current_identity = identity
@@ -430,11 +451,14 @@ class Applier:
             raise CompactedError
         if request.revision > keyspace.revision:
             raise FutureRevisionError
-        keyspace.compact(request.revision)
+        self._compact_at(request.revision)
+        return keyspace.revision, b""
+
+    def _compact_at(self, revision: int) -> None:
+        self.keyspace.compact(revision)
         self.revision_authors.prune()
         for callback in self.on_compact:
             callback()
-        return keyspace.revision, b""
 
     def _lease_grant(self, request: LeaseGrantRequest) -> WriteResult:
         self.lessor.grant(request.ID, request.TTL, self.keyspace.consistent_index.position + 1)
@@ -473,8 +497,10 @@ class Applier:
         return self.keyspace.end_txn(), b""
 
     def _lease_checkpoint(self, request: LeaseCheckpointRequest) -> WriteResult:
+        # etcd would restore a checkpoint in a failback's snapshot as the lease's TTL.
+        is_shortened = self.role.state.phase == standby_pb2.PRIMARY
         for checkpoint in request.checkpoints:
-            self.lessor.checkpoint(checkpoint.ID, checkpoint.remaining_TTL)
+            self.lessor.checkpoint(checkpoint.ID, checkpoint.remaining_TTL if is_shortened else 0)
             self._store_lease(checkpoint.ID)
         return self.keyspace.revision, b""
 
@@ -482,6 +508,7 @@ class Applier:
         self.keyspace.set_state_row(self.lessor.row_name(lease), self.lessor.row(lease))
 
     def _alarm(self, request: AlarmRequest) -> WriteResult:
+        self.role.check_alarm(request)
         response = self.alarms.apply(request)
         self.keyspace.set_state_row(AlarmStore.ROW, self.alarms.row())
         self._select_handlers()
@@ -498,11 +525,17 @@ class Applier:
         if level > self.feature_level.number:
             self.keyspace.set_state_row(*feature_level_row(level))
             self.feature_level.set(level)
+            self._select_handlers()
         return self.keyspace.revision, b""
 
     def _update_archive(self, update: ArchiveUpdate) -> WriteResult:
         self.archive.apply(update)
         return self.keyspace.revision, b""
+
+    def _update_standby(self, update: standby_pb2.Update) -> WriteResult:
+        result = self.role.apply(update)
+        self._select_handlers()
+        return result
 
     def _enable_or_disable_auth(self, kind: int, request: Any) -> WriteResult:
         result = self.auth_applier.handlers[kind](request)
@@ -514,6 +547,15 @@ class Applier:
     def _build_auth_handlers(self) -> dict[int, RequestHandler]:
         """Returns the request handlers for use while auth is enabled. They check permissions, and
         record which user wrote each revision.
+        """
+        checked = {
+            kind: self._with_permission_check(check, self._unchecked_handlers[kind])
+            for kind, check in self.permission_checks.items()
+        }
+        return {RequestKind.IDENTITY: self._set_identity_and_author, **checked}
+
+    def _build_permission_checks(self) -> dict[int, Callable[[AuthIdentity | None, Any], None]]:
+        """Returns the permission check of each request kind that has one.
 
         Compactions and alarms that a member itself proposes are always allowed. Logins, and
         requests that only members propose, need no permission.
@@ -530,7 +572,7 @@ class Applier:
             if caller is not MEMBER_IDENTITY:
                 authorizer.check_admin(caller)
 
-        checks: dict[int, Callable[[AuthIdentity | None, Any], None]] = {
+        return {
             RequestKind.PUT: authorizer.check_put,
             RequestKind.DELETE_RANGE: authorizer.check_delete_range,
             RequestKind.TXN: authorizer.check_txn,
@@ -541,11 +583,6 @@ class Applier:
             RequestKind.DOWNGRADE: admin,
             **dict.fromkeys(ADMIN_KINDS, admin),
         }
-        checked = {
-            kind: self._with_permission_check(check, self._unchecked_handlers[kind])
-            for kind, check in checks.items()
-        }
-        return {RequestKind.IDENTITY: self._set_identity_and_author, **checked}
 
     def _with_permission_check(
         self, check: Callable[[AuthIdentity | None, Any], None], handle: RequestHandler
@@ -559,7 +596,7 @@ class Applier:
         return checked
 
     def _select_handlers(self) -> None:
-        """Selects the request handlers for the current auth and alarm state.
+        """Selects the request handlers for the current auth state, role and alarms.
 
         While auth is enabled they check permissions, and while an alarm is active they reject the
         requests that it forbids. Otherwise no request pays for a check. All members reject the same
@@ -571,6 +608,10 @@ class Applier:
         self.handlers.update(self._unchecked_handlers)
         if self.authorizer.store.enabled:
             self.handlers.update(self._auth_handlers)
+        self.role.refresh()
+        if not self.role.is_writable:
+            self.handlers.update(dict.fromkeys(PRIMARY_ONLY_KINDS, _refuse_as_not_primary))
+            return
         rejection = self.alarms.rejection_error
         if rejection is None:
             return
@@ -620,6 +661,10 @@ class Applier:
         return self.keyspace.revision, b""
 
 
+def _refuse_as_not_primary(_: Any) -> WriteResult:
+    raise NotPrimaryError
+
+
 def _is_local_error(error: Exception) -> bool:
     """Returns whether an error may be specific to this member, such as a disk failure or lack of
     memory, rather than a bug that every member hits.
@@ -641,6 +686,9 @@ _MUTATING_KINDS: Final = (
     RequestKind.LEASE_EXPIRE,
 )
 """The requests that change keys or leases, which the CORRUPT alarm forbids."""
+
+PRIMARY_ONLY_KINDS: Final = frozenset((*_MUTATING_KINDS, *ADMIN_KINDS))
+"""The requests that a cluster rejects with NotPrimaryError unless `ClusterRole.is_writable`."""
 
 _KEYSPACE_ONLY_KINDS: Final = frozenset(
     (*_MUTATING_KINDS, RequestKind.LEASE_CHECKPOINT, RequestKind.IDENTITY)

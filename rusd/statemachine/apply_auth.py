@@ -2,7 +2,7 @@
 permissions.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from hashlib import sha256
 from typing import Any, Final
 
@@ -13,6 +13,7 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.txn import WriteResult
 from rusd.pb import rpc_pb2
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.auth_pb2 import Role, User
 from rusd.statemachine.entry import RequestKind
 
 AUTH_PARSERS: Final[dict[int, Callable[[bytes], Any]]] = {
@@ -65,6 +66,20 @@ class AuthApplier:
         replayed before that must not be recorded, or an expired token would become valid again.
         """
         self.tokens = tokens
+
+    def replace(
+        self, enabled: bool, revision: int, users: Iterable[User], roles: Iterable[Role]
+    ) -> None:
+        """Replaces all users and roles with a copy of another cluster's, on a standby. Revokes the
+        tokens of users who were deleted or have another password.
+        """
+        store = self.store
+        before = [store.find_user(name) for name in store.users()]
+        self._store_rows(store.replace(enabled, revision, users, roles))
+        for user in filter(None, before):
+            now = store.find_user(user.name.decode())
+            if not enabled or now is None or now.password != user.password:
+                self.tokens.revoke_user(user.name.decode())
 
     def _enable(self, _: Any) -> WriteResult:
         return self._store_rows(self.store.enable())

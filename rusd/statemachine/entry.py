@@ -65,6 +65,10 @@ class RequestKind(IntEnum):
     """Changes the backup archive's replicated settings or state
     (`rusd.statemachine.archive.ArchiveUpdate`).
     """
+    STANDBY = 27
+    """Changes the cluster's role, or copies changes from a standby's source (`Update` in
+    `standby.proto`).
+    """
 
 
 class EntryRequest:

@@ -205,6 +205,12 @@ class Lessor:
             if remaining and found.pending_checkpoints:
                 found.pending_checkpoints -= 1
 
+    def set_ttl(self, lease: int, ttl: int) -> None:
+        """Corrects a standby's copy of a lease to `ttl` seconds. Raises NoSuchLeaseError."""
+        found = self.get(lease)
+        self._undo_log.append((self._undo_set_ttl, (found, found.ttl, found.remaining_ttl)))
+        found.ttl = found.remaining_ttl = ttl
+
     def attach(self, lease: int, key: bytes) -> None:
         """Attaches a key to a lease, which must exist."""
         found = self._leases[lease]
@@ -240,6 +246,10 @@ class Lessor:
     def _undo_revoke(self, lease: Lease) -> None:
         self._leases[lease.id] = lease
         self._schedule_expiry_check(lease, lease.expires_at)
+
+    @staticmethod
+    def _undo_set_ttl(lease: Lease, ttl: int, remaining: int) -> None:
+        lease.ttl, lease.remaining_ttl = ttl, remaining
 
     @staticmethod
     def _undo_checkpoint(lease: Lease, remaining: int, pending_checkpoints: int) -> None:

@@ -16,7 +16,7 @@ LAYERS: Final = """
     server
     console
     api
-    membership
+    membership standby
     backup
     maintenance
     node
@@ -34,7 +34,14 @@ LAYERS: Final = """
 LAYER_BY_PACKAGE: Final = {
     name: layer for layer, line in enumerate(LAYERS.strip().splitlines()) for name in line.split()
 }
-SIMULATED_PACKAGES: Final = {"membership", "node", "maintenance", "statemachine.lessor", "mvcc"}
+SIMULATED_PACKAGES: Final = {
+    "membership",
+    "standby",
+    "node",
+    "maintenance",
+    "statemachine.lessor",
+    "mvcc",
+}
 """The packages that get clocks, randomness and threads from their caller, so that the simulator can
 replace them.
 """

@@ -39,7 +39,7 @@ class ProtocolChange(NamedTuple):
 CHANGES: Final = {
     "entry": ProtocolChange(
         (
-            ("rusd/statemachine/entry.py", "    LEVEL = 25\n", "    LEVEL = 25\n    TAG = 27\n"),
+            ("rusd/statemachine/entry.py", "    LEVEL = 25\n", "    LEVEL = 25\n    TAG = 99\n"),
             (
                 "rusd/statemachine/apply.py",
                 "    RequestKind.LEVEL: ord,\n",

@@ -22,6 +22,7 @@ from rusd.node.snapshot.protocol import RefusalCode, SnapshotFrame
 from rusd.pb import auth_pb2, kv_pb2, peer_pb2, rpc_pb2
 from rusd.peers.protocol import ConnectionType, FrameKind, PeerMethod, RejectReason
 from rusd.raft.message import EntryKind, MessageKind
+from rusd.statemachine import standby
 from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.epochs import EPOCH_PREFIX
@@ -66,6 +67,8 @@ STORED_MESSAGES: Final = (
 
 
 STATE_ROWS: Final = (
+    standby.STATE_ROW,
+    standby.CHUNK_ROW_PREFIX,
     *(
         CONSISTENT_INDEX_ROW,
         REVISION_ROW,

@@ -14,6 +14,7 @@ from rusd.node.error_reporter import CorruptionReporter
 from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
+from rusd.standby.availability import Availability
 from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.membership import Membership
 from rusd.wire.grpc import Code
@@ -31,6 +32,10 @@ _DISK_SPACE_CHECK: Final = "disk_space"
 """The name of the /readyz check that fails while the WAL's disk is full. etcd has no such check, so
 to match its output, `?verbose` lists this one only when it fails.
 """
+_STANDBY_CHECK: Final = "standby"
+"""The name of the /readyz check that fails while a standby has no complete copy, or has stopped
+following. It too is listed only when it fails.
+"""
 
 
 class HealthChecks:
@@ -45,11 +50,12 @@ class HealthChecks:
         reads: ReadIndexBatcher,
         corruption_reporter: CorruptionReporter,
         describe_conflict: Callable[[], str],
+        standby: Availability,
     ) -> None:
         """`describe_conflict` returns text for /health that explains why this member cannot serve:
         its Raft log conflicts with its peers', or quorum is lost. It returns "" otherwise.
         """
-        self._describe_conflict = describe_conflict
+        self._describe_conflict, self._standby = describe_conflict, standby
         self._keyspace, self._membership = keyspace, membership
         self._alarms, self._replica = alarms, replica
         self._reads, self._corruption_reporter = reads, corruption_reporter
@@ -73,6 +79,7 @@ class HealthChecks:
                 ("linearizable_read", self._check_linearizable_read),
                 ("non_learner", self._check_non_learner),
                 (_DISK_SPACE_CHECK, self._check_disk_space),
+                (_STANDBY_CHECK, lambda done: done(self._standby.unready_reason)),
             ),
         }
         routes: dict[str, HttpHandler] = {"/health": self._handle_health}
@@ -108,6 +115,8 @@ class HealthChecks:
             done("NO ROOM FOR THE LOG")
         elif serializable:
             self._check_serializable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
+        elif self._standby.unready_reason:
+            done(f"STANDBY: {self._standby.unready_reason}")
         elif not self._replica.leader:
             done(": ".join(filter(None, ("RAFT NO LEADER", self._describe_conflict()))))
         else:
@@ -211,7 +220,7 @@ def _format_check_results(reasons: dict[str, str], request: HttpRequest) -> Http
     lines = [
         f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n"
         for name, reason in reasons.items()
-        if reason or name != _DISK_SPACE_CHECK
+        if reason or name not in (_DISK_SPACE_CHECK, _STANDBY_CHECK)
     ]
     if failed:
         return HttpResponse(503, "".join((*lines, "\n")).encode())

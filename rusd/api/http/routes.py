@@ -87,6 +87,10 @@ _PATHS_BY_METHOD: Final = {
         "RevisionAt": ["insight/revisionat"],
         "Yaml": ["insight/yaml"],
     },
+    "rusdstandby.Standby": {
+        name: [f"standby/{name.lower()}"]
+        for name in ("Status", "Promote", "Failback", "Abort", "Follow")
+    },
     "rusd.Overview": {
         "Members": ["overview/members"],
         "Finalize": ["overview/finalize"],

@@ -169,6 +169,7 @@ class Archiver:
         peers.register_rpc_handler(PeerMethod.ARCHIVE_STATUS, self._serve_status)
         context.replicated_state.on_change.append(self._on_change)
         self._replica.on_leader_change.append(self._leader_or_settings_changed.set)
+        context.role.on_change.append(self._leader_or_settings_changed.set)
         self._replica.on_ready_leader.append(self._on_became_leader)
 
     @property
@@ -384,7 +385,8 @@ class Archiver:
                 self._status, self._local_failure = ArchiveStatus(), ""
 
     def _role(self) -> tuple[pb.Settings, bool, int]:
-        is_leading = self._replica.is_ready_leader
+        # A standby's partly seeded keyspace is not a state that anyone should restore.
+        is_leading = self._replica.is_ready_leader and self._context.role.has_complete_copy
         return self.settings, is_leading, self._replica.raw.term if is_leading else 0
 
     async def _connect(self, settings: pb.Settings) -> "tuple[StoreClient, Keyring]":

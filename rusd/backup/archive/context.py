@@ -24,6 +24,7 @@ from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import Membership
+from rusd.statemachine.standby import ClusterRole
 from rusd.storage.engine import Engine
 from rusd.storage.objectstore.interface import ObjectStore, StoreError
 
@@ -54,6 +55,7 @@ class ArchiveContext:
     membership: Membership
     auth_store: AuthStore
     feature_level: FeatureLevel
+    role: ClusterRole
     replicated_state: ArchiveRows
     """The archive's Raft-replicated state: the cluster's archive settings and the current
     timeline.

@@ -48,6 +48,7 @@ class InterceptorHarness:
             member.reads,
             member.membership,
             self.authenticator,
+            member.standby.availability,
             self.dispatcher,
             ELECTION_TIMEOUT_S,
         )

@@ -1,0 +1,23 @@
+"""Standby clusters: copies a live etcd or rusd through its client API, and switches roles with it.
+
+The cluster's role is replicated state (`rusd.statemachine.standby`). `controller.py` runs the jobs
+that each phase needs:
+
+================= ==============================================================================
+module            job
+================= ==============================================================================
+`monitor`         every member polls the source, and checks that its history is still the same
+`seed`            the leader copies a snapshot, at first and after falling behind a compaction
+`follower`        the leader watches all keys, and proposes the events
+`metadata`        the leader copies what a watch lacks: leases, users, roles and compactions
+`verify`          the leader compares the two clusters' hashes
+`promotion`       the leader fences the source, drains it, and makes this cluster the primary
+`failback`        the leader replays revisions into a restored etcd, and makes that the primary
+================= ==============================================================================
+
+`reads`, `forwarding` and `availability` serve clients meanwhile. `commands` implements `rusd
+standby`.
+
+Invariant: the two clusters never both accept writes as the primary, unless an operator forces it.
+One side stops accepting writes, durably, before the other commits that it starts (decision 0068).
+"""

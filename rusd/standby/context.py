@@ -1,0 +1,181 @@
+"""The parts of a member that the standby's jobs use, and how they change the replicated state."""
+
+import asyncio
+from collections.abc import Callable, Generator
+from concurrent.futures import Executor
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any, Final, TypeVar
+
+from rusd.config import Config
+from rusd.mvcc.keyspace import Keyspace
+from rusd.node.environment import Environment
+from rusd.node.errors import DivergedError
+from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
+from rusd.node.proposer import Proposer
+from rusd.node.replica import Replica
+from rusd.pb import standby_pb2 as pb
+from rusd.runtime.log import Logger
+from rusd.standby.errors import HistoryConflictError, NoQuorumError, StaleStateError, StandbyError
+from rusd.statemachine.apply import Applier
+from rusd.statemachine.entry import MEMBER_IDENTITY, RequestKind
+from rusd.statemachine.standby import ClusterRole
+from rusd.storage.engine import Engine
+from rusd.wire.grpc import Status
+
+T = TypeVar("T")
+
+AuthVersion = tuple[int, bool]
+"""An auth revision, and whether auth is enabled. Every auth change makes the pair greater."""
+
+
+class _UpdateWaiter:
+    """The `caller` of a proposed update, which keeps the response."""
+
+    identity: Final = MEMBER_IDENTITY
+
+    def __init__(self) -> None:
+        self.outcome: asyncio.Future[bytes | Status] = asyncio.get_running_loop().create_future()
+
+    def reply(self, _tag: int, outcome: bytes | Status, /) -> None:
+        if not self.outcome.done():
+            self.outcome.set_result(outcome)
+
+    fail = reply
+
+
+@dataclass
+class StandbyContext:
+    """A member's components, and the state that the standby's jobs share."""
+
+    config: Config
+    applier: Applier
+    engine: Engine
+    proposer: Proposer
+    replica: Replica
+    reads: ReadIndexBatcher
+    environment: Environment
+    log: Logger
+    activity: str = ""
+    """The long-running work that this member is doing, for `rusd standby status`."""
+    _waiters: dict["asyncio.Future[None]", Callable[[], object]] = field(default_factory=dict)
+
+    @property
+    def role(self) -> ClusterRole:
+        return self.applier.role
+
+    @property
+    def keyspace(self) -> Keyspace:
+        return self.applier.keyspace
+
+    @property
+    def auth_version(self) -> AuthVersion:
+        """The version of this cluster's users and roles."""
+        store = self.applier.authorizer.store
+        return store.revision, store.enabled
+
+    @property
+    def incarnation(self) -> bytes:
+        """The random ID of this cluster's history; empty until an upgrade from 0.1.0 is final."""
+        return self.replica.raw.position_at(self.replica.raw.commit).incarnation
+
+    @cached_property
+    def threads(self) -> Executor:
+        """The thread for blocking work on snapshot files, which runs in order."""
+        return self.environment.create_executor(1, "standby")
+
+    def run_in_thread(self, work: Callable[[], T]) -> "asyncio.Future[T]":
+        """Runs blocking work off the event loop."""
+        return asyncio.get_running_loop().run_in_executor(self.threads, work)
+
+    def state(self) -> pb.State:
+        """Returns a copy of the replicated state, on which updates can be made conditional."""
+        return pb.State.FromString(self.role.state.SerializeToString())
+
+    async def current_state(self) -> pb.State:
+        """Like `state`, but first confirms with a quorum that it is current. Raises
+        StandbyError.
+        """
+        try:
+            await self.reads.confirm()
+        except (*UNCONFIRMED_READ_ERRORS, DivergedError):
+            raise NoQuorumError("this member has no quorum; run `rusd doctor`") from None
+        return self.state()
+
+    async def update(self, state: pb.State, **operation: Any) -> None:
+        """Commits and applies one operation of `pb.Update`, if the cluster is still in `state`.
+
+        Raises StaleStateError if it is not, HistoryConflictError for events that do not continue
+        the keyspace, and StandbyError if the outcome is unknown.
+        """
+        update = pb.Update(version=state.version, session=state.session, **operation)
+        waiter = _UpdateWaiter()
+        self.proposer.propose(RequestKind.STANDBY, update.SerializeToString(), update, waiter, 0)
+        outcome = await waiter.outcome
+        if isinstance(outcome, Status):
+            raise NoQuorumError(f"this cluster could not commit a change: {outcome.message}")
+        result = pb.UpdateResult.FromString(outcome)
+        if result.is_stale:
+            raise StaleStateError
+        if result.conflict:
+            raise HistoryConflictError(f"the source's history differs: {result.conflict}")
+
+    async def transition(
+        self, state: pb.State, phase: pb.Phase, *, revision: int = 0, bump: int = 0, **fields: Any
+    ) -> None:
+        """Moves the cluster from `state` to `phase`, and replaces the state's `fields`.
+
+        See `pb.Transition` for `revision` and `bump`, and `update` for the errors.
+        """
+        new = pb.State()
+        new.CopyFrom(state)
+        for name in ("reason", "phase", *fields):
+            new.ClearField(name)
+        new.MergeFrom(pb.State(phase=phase, **fields))
+        await self.update(state, transition=pb.Transition(state=new, revision=revision, bump=bump))
+
+    async def wait_until(self, predicate: Callable[[], object], timeout_s: float) -> bool:
+        """Waits up to `timeout_s` for `predicate` to be true, and returns its last value.
+
+        It is evaluated after entries are applied, and at each `wake`.
+        """
+        if predicate():
+            return True
+        # Subscribed only now, so that a cluster without a standby role pays nothing per entry.
+        if self.wake not in self.replica.on_applied_index:
+            self.replica.on_applied_index.append(self.wake)
+        woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._waiters[woken] = predicate
+        try:
+            await asyncio.wait((woken,), timeout=timeout_s)
+        finally:
+            del self._waiters[woken]
+        return bool(predicate())
+
+    def wake(self) -> None:
+        """Evaluates the predicates of `wait_until`."""
+        for woken, predicate in self._waiters.items():
+            if not woken.done() and predicate():
+                woken.set_result(None)
+
+    async def wait_for_revision(self, revision: int, timeout_s: float) -> None:
+        """Waits until this member has copied the source's `revision`. Raises StandbyError."""
+        role, keyspace = self.role, self.keyspace
+        if not await self.wait_until(
+            lambda: keyspace.revision >= revision and role.has_complete_copy, timeout_s
+        ):
+            raise StandbyError(
+                f"this cluster is at revision {keyspace.revision}, and has not reached the source's"
+                f" revision {revision} within {timeout_s:g} s"
+            )
+
+
+async def run_steps(steps: Generator[None, None, T]) -> T:
+    """Runs an incremental computation, with one event loop iteration between its steps."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as finished:
+            result: T = finished.value
+            return result
+        await asyncio.sleep(0)

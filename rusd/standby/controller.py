@@ -1,0 +1,355 @@
+"""Runs the jobs that the cluster's role requires of this member, and reports their problems."""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.mvcc.backend import CorruptBackendError
+from rusd.node.errors import BootstrapError
+from rusd.node.lease_renewal import LeaseRenewer
+from rusd.node.response_header import ResponseHeaderCache
+from rusd.pb import standby_pb2 as pb
+from rusd.standby.availability import Availability
+from rusd.standby.context import StandbyContext
+from rusd.standby.errors import (
+    EXPECTED_ERRORS,
+    HistoryConflictError,
+    StaleStateError,
+    StandbyError,
+    SwitchoverError,
+)
+from rusd.standby.failback import Failback
+from rusd.standby.follower import EventFollower
+from rusd.standby.forwarding import LeaseRouter, WriteRouter
+from rusd.standby.metadata import copy_auth, copy_compaction, copy_leases
+from rusd.standby.monitor import RemoteMonitor, why_not_primary
+from rusd.standby.promotion import disarm_aborted_fences, promote, reverse_roles
+from rusd.standby.reads import PrimaryReads
+from rusd.standby.remote import explain
+from rusd.standby.seed import install_snapshot, stage_snapshot
+from rusd.standby.snapshots import remove_downloads
+from rusd.standby.verify import verify
+from rusd.statemachine.standby import ClusterRole
+from rusd.wire.grpc import Status
+
+_POLL_INTERVAL_S: Final = 1.0
+_MIN_RETRY_DELAY_S: Final = 0.05
+_MAX_RETRY_DELAY_S: Final = 1.0
+_MAX_SOURCE_BUSY_FRACTION: Final = 0.02
+"""The share of the time for which one periodic job may keep the source busy. A job that takes the
+source longer runs less often.
+"""
+_MAX_SNAPSHOT_BUSY_FRACTION: Final = 0.5
+"""The same for failed jobs, which may download a snapshot at each attempt."""
+_MAX_SNAPSHOT_RETRY_DELAY_S: Final = 300.0
+_RECHECKED_LEASES_PER_POLL: Final = 16
+_MAX_REPLAY_S: Final = 3600.0
+"""How long a failback may wait for its target, and replay into it, before it is aborted."""
+_PROBLEM_TTL_S: Final = 5.0
+"""How long the error of a job that runs until it fails is reported after that job has restarted."""
+_MAX_HEALTHY_LAG_S: Final = 30.0
+
+STOPPED_REMEDY: Final = (
+    "if this copy is the right one, run `rusd standby promote --force`; otherwise stop all members,"
+    " move their data directories away, and start them again"
+)
+
+_Job = Callable[[], Awaitable[None]]
+
+
+class _JobKey(NamedTuple):
+    """Identifies a run of a job. The job restarts when its key changes."""
+
+    name: str
+    generation: int
+    """The state's session or version."""
+    term: int
+    """The Raft term for a leader's job; 0 for a job of every member."""
+
+
+def refuse_existing_data(role: ClusterRole) -> None:
+    """Raises BootstrapError if --standby-of was given to a cluster that has data of its own."""
+    if not role.state.version and not role.is_pristine:
+        raise BootstrapError(
+            "--standby-of: this cluster already has data, which was left unchanged. A standby must"
+            " start with empty data directories; to keep this data, remove the flag"
+        )
+
+
+class StandbyController:
+    """A member's standby components. It starts no job in a cluster that is simply the primary."""
+
+    def __init__(
+        self,
+        context: StandbyContext,
+        renewer: LeaseRenewer,
+        headers: ResponseHeaderCache,
+        status_of: Callable[[Exception], Status],
+    ) -> None:
+        self.context, self._role, self._now = context, context.role, context.environment.now
+        self.monitor = monitor = RemoteMonitor(context)
+        self.reads = PrimaryReads(context, monitor)
+        self.writes = WriteRouter(context, monitor, self.reads, headers, status_of)
+        self.leases = LeaseRouter(context, monitor, self.reads, renewer)
+        self.availability = Availability(context, monitor)
+        self._tasks: dict[_JobKey, asyncio.Task[None]] = {}
+        self._problems: dict[str, tuple[str, float]] = {}
+        """The last error of each job that is failing, and the time until which it is reported."""
+        self._is_running = False
+        self._logged_phase = pb.PRIMARY
+        self._role.on_change.append(self._reconcile)
+        context.replica.on_leader_change.append(self._reconcile)
+        context.replica.on_ready_leader.append(self._reconcile)
+
+    def start(self) -> None:
+        """Starts the jobs of the current role."""
+        remove_downloads(self.context)
+        self._is_running = True
+        self._reconcile()
+
+    def stop(self) -> None:
+        """Cancels all jobs and pending calls, and closes the connection to the other cluster."""
+        self._is_running = False
+        self._reconcile()
+        for component in (self.reads, self.writes, self.leases):
+            component.stop()
+        self.monitor.close()
+
+    async def become_standby(self) -> None:
+        """Makes a new cluster a standby if --standby-of is set, before this member serves clients.
+
+        Raises BootstrapError if the cluster already has data.
+        """
+        context = self.context
+        endpoints = [url.text for url in context.config.standby_of]
+        while endpoints and not self._role.state.version:
+            refuse_existing_data(self._role)
+            if not context.applier.feature_level.has("entry STANDBY"):
+                raise BootstrapError("--standby-of: this cluster has members of an older version")
+            remote = pb.Remote(endpoints=endpoints, is_from_flag=True)
+            with suppress(StandbyError):
+                await context.transition(context.state(), pb.SEEDING, remote=remote)
+        if endpoints and not self._role.is_standby:
+            context.log.warn("--standby-of is ignored, because this cluster has been promoted")
+
+    async def wait_for_first_copy(self) -> None:
+        """Waits until a standby has been seeded. Returns at once on a primary."""
+        role = self._role
+        while role.is_standby and not role.state.has_copy:
+            await self.context.wait_until(lambda: role.state.has_copy, _MAX_HEALTHY_LAG_S)
+
+    # Scheduling.
+
+    def _wanted_jobs(self) -> dict[_JobKey, _Job]:
+        context, monitor, state = self.context, self.monitor, self._role.state
+        wanted: dict[_JobKey, _Job] = {}
+        if state.phase != pb.PRIMARY:
+            wanted[_JobKey("poll", state.session, 0)] = self._poll
+        if not context.replica.is_ready_leader:
+            return wanted
+
+        def add(name: str, job: _Job, generation: int = state.session) -> None:
+            wanted[_JobKey(name, generation, context.replica.raw.term)] = job
+
+        if state.phase == pb.SEEDING:
+            add("seed", partial(stage_snapshot, context, monitor))
+        if state.phase == pb.INSTALLING:
+            add("install", partial(install_snapshot, context))
+        if state.phase in (pb.FOLLOWING, pb.PROMOTING):
+            add("watch", lambda: EventFollower(context, monitor).run())
+            add("auth", self._copy_auth)
+        if state.phase == pb.FOLLOWING:
+            add("leases and compactions", self._copy_metadata)
+            add("verification", self._verify)
+        if state.phase == pb.PROMOTING:
+            add("promotion", partial(promote, context, monitor), state.version)
+        if state.phase in (pb.REPLAYING, pb.HANDING_OVER):
+            add("failback", lambda: Failback(context, monitor).run())
+        if state.phase in (pb.PROMOTING, pb.REPLAYING, pb.HANDING_OVER):
+            add("timeout", self._abort_after_timeout, state.version)
+        if state.phase == pb.PRIMARY and state.must_reverse:
+            add("role reversal", partial(reverse_roles, context, monitor))
+        return wanted
+
+    def _reconcile(self) -> None:
+        """Starts and cancels jobs to match the cluster's role and this member's leadership."""
+        context, state = self.context, self._role.state
+        if not state.version:
+            return
+        if state.phase != self._logged_phase:
+            self._logged_phase = state.phase
+            write = context.log.error if state.phase == pb.STOPPED else context.log.info
+            write(
+                "the cluster's standby phase has changed",
+                phase=pb.Phase.Name(state.phase),
+                revision=context.keyspace.revision,
+                reason=state.reason,
+            )
+        wanted = self._wanted_jobs() if self._is_running else {}
+        for key in [key for key in self._tasks if key not in wanted]:
+            self._tasks.pop(key).cancel()
+            self._problems.pop(key.name, None)
+        for key, job in wanted.items():
+            if key not in self._tasks:
+                self._tasks[key] = asyncio.create_task(self._repeat(key.name, job))
+        if not wanted:
+            self.monitor.close()
+        context.wake()
+
+    async def _repeat(self, name: str, job: _Job) -> None:
+        """Runs a job again and again until it is cancelled, with a backoff after failures."""
+        context, delay_s = self.context, _MIN_RETRY_DELAY_S
+        while True:
+            started_at, failure = self._now(), ""
+            try:
+                await self._run_once(job)
+            except StaleStateError:
+                pass
+            except EXPECTED_ERRORS as error:
+                failure = explain(error)
+            except CorruptBackendError as error:
+                context.keyspace.report_corruption(error)
+                failure = str(error)
+            except Exception as error:
+                message = f"the standby's {name} job has failed"
+                asyncio.get_running_loop().call_exception_handler(
+                    {"message": message, "exception": error}
+                )
+                failure = f"internal error: {error!r}"
+            elapsed_s = self._now() - started_at
+            if not failure:
+                self._problems.pop(name, None)
+            if not failure or elapsed_s > _PROBLEM_TTL_S:
+                delay_s = _MIN_RETRY_DELAY_S
+            wait_s = delay_s
+            if failure:
+                if self._problems.get(name, ("",))[0] != failure:
+                    context.log.warn("a standby job has failed; retrying", job=name, error=failure)
+                if name == "seed":
+                    wait_s += min(
+                        elapsed_s / _MAX_SNAPSHOT_BUSY_FRACTION, _MAX_SNAPSHOT_RETRY_DELAY_S
+                    )
+                is_endless = name in ("watch", "failback")
+                until = self._now() + wait_s + _PROBLEM_TTL_S if is_endless else float("inf")
+                self._problems[name] = failure, until
+                # A failback's target must be found before its shortest lease expires.
+                if self._role.state.phase not in (pb.PROMOTING, pb.REPLAYING, pb.HANDING_OVER):
+                    delay_s = min(2 * delay_s, _MAX_RETRY_DELAY_S)
+            await asyncio.sleep(wait_s)
+
+    async def _run_once(self, job: _Job) -> None:
+        """Runs a job, and commits the transition that a conflict or a failed switchover
+        requires.
+        """
+        context, session = self.context, self._role.state.session
+        try:
+            await job()
+        except (HistoryConflictError, SwitchoverError) as error:
+            state = context.state()
+            if state.session != session or not context.replica.is_leader:
+                raise
+            if isinstance(error, SwitchoverError):
+                await self.abort(state, str(error))
+            elif state.phase in (pb.SEEDING, pb.FOLLOWING, pb.PROMOTING):
+                await context.transition(state, pb.STOPPED, reason=str(error))
+            elif state.must_reverse:
+                await context.transition(state, pb.PRIMARY, must_reverse=False, reason=str(error))
+            else:
+                raise
+
+    async def abort(self, state: pb.State, reason: str) -> None:
+        """Commits the end of the switchover that `state` is in, if any. Raises StandbyError."""
+        if state.phase == pb.PROMOTING:
+            reason = f"the promotion was aborted: {reason}"
+            await self.context.transition(state, pb.FOLLOWING, reason=reason)
+        elif state.phase in (pb.REPLAYING, pb.HANDING_OVER):
+            reason = f"the failback was aborted: {reason}"
+            await self.context.transition(state, pb.PRIMARY, reason=reason)
+
+    # The periodic jobs. Each call runs once, and then waits for its interval.
+
+    async def _poll(self) -> None:
+        context = self.context
+        source = await self.monitor.observe()
+        if context.role.is_standby:
+            await disarm_aborted_fences(context, source)
+        self._problems.pop("poll", None)
+        version = context.role.state.version
+        await context.wait_until(
+            lambda: context.role.state.version != version or self.monitor.member is None,
+            _POLL_INTERVAL_S,
+        )
+
+    async def _copy_auth(self) -> None:
+        if await self.context.wait_until(lambda: self.monitor.is_auth_outdated, _POLL_INTERVAL_S):
+            try:
+                await copy_auth(self.context, self.monitor)
+            except EXPECTED_ERRORS:
+                await asyncio.sleep(_MAX_RETRY_DELAY_S)
+                raise
+
+    async def _copy_metadata(self) -> None:
+        context, state = self.context, self.context.state()
+        member = (await self.monitor.observe(with_auth=False)).member
+        started_at = self._now()
+        if state.phase == pb.FOLLOWING:
+            await copy_leases(context, state, member, _RECHECKED_LEASES_PER_POLL)
+            await copy_compaction(context, member)
+        # Much of that time is this cluster's own, so the source is busy for less than a tenth.
+        await asyncio.sleep(max(_POLL_INTERVAL_S, 5 * (self._now() - started_at)))
+
+    async def _verify(self) -> None:
+        context, state = self.context, self.context.state()
+        verification, busy_s = await verify(context, await self.monitor.observe(with_auth=False))
+        await context.update(state, verification=verification)
+        self._problems.pop("verification", None)
+        interval_s = context.config.standby_verify_interval
+        await asyncio.sleep(max(interval_s, busy_s / _MAX_SOURCE_BUSY_FRACTION))
+
+    async def _abort_after_timeout(self) -> None:
+        state = self.context.state()
+        timeout_s = _MAX_REPLAY_S if state.phase == pb.REPLAYING else state.timeout_ms / 1000
+        await asyncio.sleep(timeout_s)
+        cause = f" ({self.problem})" if self.problem else ""
+        await self.abort(state, f"it did not finish within {timeout_s:g} s{cause}")
+
+    # Reporting.
+
+    @property
+    def problem(self) -> str:
+        """What currently keeps this member's jobs from making progress; "" if nothing does."""
+        state, source, now = self._role.state, self.monitor.latest, self._now()
+        if state.phase == pb.STOPPED:
+            return state.reason
+        current = {name: text for name, (text, until) in self._problems.items() if until > now}
+        if "poll" in current:
+            return current["poll"]
+        if self._role.is_standby and source and (reason := why_not_primary(state, source)):
+            return reason
+        return "; ".join(f"{name}: {text}" for name, text in current.items())
+
+    def findings(self) -> Iterator[Finding]:
+        """Yields this member's standby problems, for `rusd doctor`."""
+        role, state = self._role, self._role.state
+        finding = partial(Finding, DoctorCheck.STANDBY)
+        status = "run `rusd standby status` against this member"
+        if state.phase == pb.STOPPED:
+            message = f"the standby has stopped following: {state.reason}"
+            yield finding(Severity.CRITICAL, message, STOPPED_REMEDY)
+        elif role.fences():
+            yield finding(
+                Severity.CRITICAL,
+                "a standby has fenced this cluster, which serves no writes or linearizable reads",
+                "run `rusd standby status` on that standby; if it is the primary, use it and do not"
+                " disarm the alarm",
+            )
+        elif self.problem:
+            yield finding(Severity.WARNING, self.problem, status)
+        elif not role.has_complete_copy:
+            yield finding(Severity.WARNING, "the standby is still copying its source", status)
+        elif self.monitor.lag_s > _MAX_HEALTHY_LAG_S:
+            message = f"the standby is {self.monitor.lag_s:.0f} s behind its source"
+            yield finding(Severity.WARNING, message, "check the network, and this member's CPU use")

@@ -1,0 +1,191 @@
+"""Each member's view of the other cluster: its connection, the lag, and the checks of its
+history.
+"""
+
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from rusd.client import methods
+from rusd.config import Config
+from rusd.maintenance.quota import DEFAULT_QUOTA_BYTES
+from rusd.node.environment import Environment
+from rusd.node.errors import BootstrapError
+from rusd.pb import rpc_pb2 as rpc
+from rusd.pb import standby_pb2 as pb
+from rusd.standby.context import AuthVersion, StandbyContext
+from rusd.standby.errors import EXPECTED_ERRORS, HistoryConflictError, StandbyError
+from rusd.standby.remote import Observation, RemoteCluster, RemoteMember, explain
+from rusd.statemachine.standby import is_fence
+
+_MAX_LAG_SAMPLES: Final = 1000
+"""The most unreached source revisions whose times are kept. Later ones are dropped."""
+
+
+def check_history(state: pb.State, revision: int, source: Observation) -> None:
+    """Raises HistoryConflictError if the source was replaced or restored.
+
+    `state` and this cluster's `revision` must be from before the observation began.
+    """
+    remote, difference = state.remote, ""
+    if remote.cluster_id and remote.cluster_id != source.cluster_id:
+        difference = f"its cluster ID is {source.cluster_id:x}, and was {remote.cluster_id:x}"
+    elif remote.incarnation and remote.incarnation != source.incarnation:
+        difference = "it has been restored, forced or bootstrapped again"
+    elif source.revision < revision:
+        difference = f"it is at revision {source.revision}, and this copy at {revision}"
+    elif source.raft_index < state.verification.raft_index:
+        difference = (
+            f"its Raft index is {source.raft_index}, and was {state.verification.raft_index}"
+        )
+    if difference:
+        raise HistoryConflictError(
+            f"the source at {source.member.endpoint} was restored or replaced: {difference}"
+        )
+
+
+def why_not_primary(state: pb.State, source: Observation) -> str:
+    """Returns why the source's data may be outdated or corrupt, or "" if it is the primary.
+
+    A fence of this cluster's own, according to `state`, is no such reason.
+    """
+    if source.is_standby:
+        assert source.state is not None
+        return (
+            "the source is itself a standby; to follow the primary, run `rusd standby follow"
+            f" {','.join(source.state.remote.endpoints)}`"
+        )
+    own = {state.fence if state.phase == pb.PROMOTING else None, *state.aborted_fences}
+    for member in source.corrupt_alarms:
+        if member not in own and is_fence(member):
+            return (
+                f"the source is fenced (CORRUPT alarm {member:x}): another standby has been"
+                " promoted, or is being promoted; follow that cluster instead"
+            )
+        if member not in own:
+            return f"the source has a CORRUPT alarm for member {member:x}; repair it first"
+    return ""
+
+
+def check_seedable(config: Config, state: pb.State, source: Observation) -> None:
+    """Raises StandbyError if a snapshot of the source must not, or cannot, be copied."""
+    if reason := why_not_primary(state, source):
+        raise StandbyError(reason)
+    quota = config.quota_backend_bytes or DEFAULT_QUOTA_BYTES
+    if 0 < quota < source.size:
+        raise StandbyError(
+            f"the source has {source.size} bytes of data, more than this cluster's"
+            f" --quota-backend-bytes of {quota}"
+        )
+
+
+async def check_source_before_bootstrap(config: Config, environment: Environment) -> None:
+    """Raises BootstrapError unless the cluster in --standby-of can be followed. Only reads."""
+    cluster = RemoteCluster([url.text for url in config.standby_of], config, environment)
+    try:
+        source = await cluster.observe()
+        check_seedable(config, pb.State(), source)
+        await source.member.call(methods.USER_LIST, rpc.AuthUserListRequest())  # needs root
+    except EXPECTED_ERRORS as error:
+        raise BootstrapError(f"--standby-of: {explain(error)}") from None
+    finally:
+        cluster.close()
+
+
+class RemoteMonitor:
+    """Observes the cluster that the replicated state names, and remembers the results."""
+
+    def __init__(self, context: StandbyContext) -> None:
+        self._context, self._now = context, context.environment.now
+        self.on_observed: list[Callable[[], None]] = []
+        """Callbacks that run after each successful observation."""
+        self._remote = pb.Remote()
+        self._cluster = RemoteCluster((), context.config, context.environment)
+        self._reset()
+
+    def _reset(self) -> None:
+        self.latest: Observation | None = None
+        """The latest successful observation."""
+        self.auth_version: AuthVersion = (0, False)
+        """The newest version of the source's users and roles that this member has seen."""
+        self._responded_at, self._is_failing = self._now(), False
+        self._unreached: deque[tuple[int, float]] = deque()
+        """Observed revisions that this member lacks, each with the time when it was first seen."""
+
+    def close(self) -> None:
+        """Closes the connection, and forgets the observations."""
+        self._cluster.close()
+        self._reset()
+
+    @property
+    def member(self) -> RemoteMember | None:
+        """The connection that passed the latest observation; None if that failed."""
+        return self._current_cluster().member
+
+    def _current_cluster(self) -> RemoteCluster:
+        context = self._context
+        remote = context.role.state.remote
+        if remote != self._remote:
+            self.close()
+            self._remote.CopyFrom(remote)
+            flag = [url.text for url in context.config.standby_of if remote.is_from_flag]
+            self._cluster = RemoteCluster(
+                flag or remote.endpoints, context.config, context.environment
+            )
+        return self._cluster
+
+    async def observe(self, with_auth: bool = True) -> Observation:
+        """Reads the other cluster's state. Raises StandbyError if it is unreachable, and
+        HistoryConflictError if it is a source that was restored or replaced.
+        """
+        context, cluster = self._context, self._current_cluster()
+        copied = context.keyspace.revision if context.role.is_standby else 0
+        try:
+            source = await cluster.observe(
+                with_auth, partial(check_history, context.state(), copied)
+            )
+        except StandbyError:
+            self._is_failing = True
+            raise
+        if cluster is not self._current_cluster():
+            cluster.close()
+            raise StandbyError("the source's endpoints have changed")
+        self.latest, self._responded_at, self._is_failing = source, self._now(), False
+        self.auth_version = max(self.auth_version, source.auth_version or self.auth_version)
+        self._drop_reached()
+        unreached = self._unreached
+        newest = unreached[-1][0] if unreached else context.keyspace.revision
+        if source.revision > newest and len(unreached) < _MAX_LAG_SAMPLES:
+            unreached.append((source.revision, self._responded_at))
+        for callback in self.on_observed:
+            callback()
+        context.wake()
+        return source
+
+    def _drop_reached(self) -> None:
+        while self._unreached and self._unreached[0][0] <= self._context.keyspace.revision:
+            self._unreached.popleft()
+
+    @property
+    def is_auth_outdated(self) -> bool:
+        """Whether this is a standby whose source has users or roles that it has not copied yet."""
+        return self._context.role.is_standby and self.auth_version > self._context.auth_version
+
+    @property
+    def lag_revisions(self) -> int:
+        """How many revisions the standby or the failback target lacks, as far as is known."""
+        if self.latest is None:
+            return 0
+        ahead = self.latest.revision - self._context.keyspace.revision
+        return max(0, ahead if self._context.role.is_standby else -ahead)
+
+    @property
+    def lag_s(self) -> float:
+        """The seconds since a standby was last known to have all revisions of its source."""
+        if not self._context.role.is_standby:
+            return 0.0
+        self._drop_reached()
+        if self._unreached:
+            return self._now() - self._unreached[0][1]
+        return self._now() - self._responded_at if self._is_failing else 0.0

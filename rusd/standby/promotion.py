@@ -1,0 +1,113 @@
+"""The planned switchover from the source to this standby, and the clean-up after it.
+
+`rusd standby promote` commits the PROMOTING phase, with a fence ID that is unique to the attempt.
+Every member then holds writes, and the leader runs `promote`. The attempt ends with one more
+transition, to PRIMARY or back to FOLLOWING, of which only the first to commit has an effect. A
+fence is disarmed only after its attempt's abort has been applied.
+"""
+
+from typing import Final
+
+from rusd.client import standby_methods
+from rusd.client.errors import StatusError
+from rusd.pb import standby_pb2 as pb
+from rusd.standby.context import StandbyContext
+from rusd.standby.errors import StandbyError, SwitchoverError
+from rusd.standby.metadata import copy_leases
+from rusd.standby.monitor import RemoteMonitor, why_not_primary
+from rusd.standby.remote import Observation
+
+_RECHECKED_LEASES: Final = 256
+"""How many known leases have their TTL read again while writes are held. The pre-flight checks have
+just read all of them.
+"""
+
+
+async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
+    """Fences the source, copies the rest of its state, and makes this cluster the primary.
+
+    It can be repeated after any failure. Raises SwitchoverError if the attempt must be aborted, and
+    the other `EXPECTED_ERRORS`.
+    """
+    state, keyspace = context.state(), context.keyspace
+    timeout_s = state.timeout_ms / 1000
+    # 1. Fence. A later leader only finishes what has begun: the operator may have disarmed the
+    # fence while this cluster had no quorum.
+    if state.term == context.replica.raw.term:
+        member = monitor.member or (await monitor.observe(with_auth=False)).member
+        await member.set_fence(state.fence, is_raised=True)
+    # 2. Of two standbys that raise their fences and then look, at least one sees the other's.
+    source = await monitor.observe()
+    _require_fence(state, source)
+    if reason := why_not_primary(state, source):
+        raise SwitchoverError(reason)
+    # 3. Drain.
+    await context.wait_for_revision(source.revision, timeout_s)
+    listed = await copy_leases(context, state, source.member, _RECHECKED_LEASES)
+    if listed != set(context.applier.lessor.ids()):
+        raise StandbyError("this cluster's leases differ from the source's")
+    if not await context.wait_until(lambda: not monitor.is_auth_outdated, timeout_s):
+        raise StandbyError("the source's changed users or roles have not been copied yet")
+    # 4. etcd's fence does not stop auth changes, and an operator can disarm it.
+    final = await monitor.observe()
+    _require_fence(state, final)
+    if not final.revision == source.revision == keyspace.revision:
+        raise SwitchoverError(
+            f"the source has moved from revision {source.revision} to {final.revision} despite the"
+            " fence"
+        )
+    if final.auth_version != context.auth_version:
+        raise StandbyError("the source's users or roles have changed during the switchover")
+    # 5. Commit. This restarts every lease at its full TTL, and releases the held calls.
+    await context.transition(
+        state,
+        pb.PRIMARY,
+        revision=final.revision,
+        switch_revision=final.revision,
+        must_reverse=final.state is not None,
+    )
+
+
+def _require_fence(state: pb.State, source: Observation) -> None:
+    if state.fence not in source.corrupt_alarms:
+        raise SwitchoverError(
+            "the source does not have this attempt's fence: it was disarmed, or this cluster's"
+            " leader failed before raising it"
+        )
+
+
+async def disarm_aborted_fences(context: StandbyContext, source: Observation) -> None:
+    """Disarms the fences of aborted attempts that the source has. Raises StatusError.
+
+    This runs at every poll, because a delayed call may raise a fence after its attempt has ended.
+    """
+    for fence in source.corrupt_alarms:
+        if fence in context.role.state.aborted_fences:
+            await source.member.set_fence(fence, is_raised=False)
+            context.log.info("disarmed the fence of an aborted promotion", fence=f"{fence:x}")
+
+
+async def reverse_roles(context: StandbyContext, monitor: RemoteMonitor) -> None:
+    """Tells the fenced former source, a rusd cluster, to become this cluster's standby.
+
+    Raises `EXPECTED_ERRORS` while it is unreachable.
+    """
+    state, membership = context.state(), context.applier.membership
+    voters = [each for each in membership.members.values() if not each.isLearner]
+    request = pb.FollowRequest(
+        remote=pb.Remote(
+            endpoints=sorted(url for each in voters for url in each.clientURLs),
+            cluster_id=membership.cluster_id,
+            incarnation=context.incarnation,
+        ),
+        fence=state.fence,
+        revision=state.switch_revision,
+    )
+    reason = ""
+    try:
+        await (await monitor.observe()).member.call(standby_methods.FOLLOW, request)
+    except StatusError as error:
+        if error.code != "FAILED_PRECONDITION":
+            raise
+        reason = f"the former source has not become a standby: {error.details}"
+    await context.transition(state, pb.PRIMARY, must_reverse=False, reason=reason)

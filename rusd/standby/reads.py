@@ -1,0 +1,100 @@
+"""Linearizable reads in any role: on a standby, a read first confirms the source's revision."""
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from rusd.node.errors import ReadTimeoutError
+from rusd.node.linearizable_read import ReadCallback
+from rusd.pb import standby_pb2 as pb
+from rusd.runtime.tasks import BackgroundTasks
+from rusd.standby.context import StandbyContext
+from rusd.standby.errors import StandbyError
+from rusd.standby.monitor import RemoteMonitor, why_not_primary
+from rusd.statemachine.alarms import CorruptError
+
+RETRY_INTERVAL_S: Final = 0.05
+
+
+class PrimaryReads:
+    """Releases a read once this member has every write that the primary, whichever cluster that
+    is, acknowledged before the read arrived.
+
+    A read first takes this cluster's own ReadIndex, which shows its current role. On a standby,
+    the reads that are waiting then share one round of calls to the source.
+    """
+
+    def __init__(self, context: StandbyContext, monitor: RemoteMonitor) -> None:
+        self._context, self._monitor = context, monitor
+        self.role = context.role
+        self._queued: list[ReadCallback] = []
+        self._rounds = BackgroundTasks()
+        self._is_round_running = False
+
+    def stop(self) -> None:
+        """Abandons the waiting reads, at shutdown."""
+        for task in self._rounds:
+            task.cancel()
+
+    def wait(self, done: ReadCallback) -> None:
+        """Queues a read, like `ReadIndexBatcher.wait`."""
+        self._context.reads.wait(partial(self._on_read_index, done))
+
+    async def confirm(self) -> None:
+        """Waits like a read. Raises the errors that `wait` reports."""
+        confirmed: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
+        self.wait(lambda error: None if confirmed.done() else confirmed.set_result(error))
+        if (error := await confirmed) is not None:
+            raise error
+
+    def _on_read_index(self, done: ReadCallback, error: Exception | None) -> None:
+        if error is not None or self.role.is_writable:
+            done(error)
+            return
+        self._queued.append(done)
+        if not self._is_round_running:
+            self._is_round_running = True
+            self._rounds.start(self._run_rounds())
+
+    async def _run_rounds(self) -> None:
+        loop = asyncio.get_running_loop()
+        try:
+            while self._queued:
+                reads, self._queued = self._queued, []
+                error = await self._run_round()
+                for done in reads:
+                    try:
+                        done(error)
+                    except Exception as bug:
+                        loop.call_exception_handler({"message": "a read failed", "exception": bug})
+        finally:
+            self._is_round_running = False
+
+    async def _run_round(self) -> Exception | None:
+        context, role = self._context, self.role
+        now = context.environment.now
+        deadline = now() + context.proposer.limits.request_timeout_s
+        while role.state.phase != pb.STOPPED and now() < deadline:
+            if role.is_writable or role.state.phase == pb.HANDING_OVER:
+                return None
+            # A fenced primary waits: it cannot know whether the standby has taken over.
+            with suppress(StandbyError):
+                if role.is_standby and await self._confirm_source(deadline - now()):
+                    return None
+            await context.wait_until(lambda: role.is_writable, RETRY_INTERVAL_S)
+        return CorruptError() if role.fences() else ReadTimeoutError()
+
+    async def _confirm_source(self, timeout_s: float) -> bool:
+        """Returns whether this member now has the revision, users and roles that the source has."""
+        context, monitor, role = self._context, self._monitor, self.role
+        source = await monitor.observe(with_auth=context.auth_version[1])
+        if why_not_primary(role.state, source):
+            return False
+
+        def is_copied() -> bool:
+            has_revision = context.keyspace.revision >= source.revision
+            return has_revision and role.has_complete_copy and not monitor.is_auth_outdated
+
+        await context.wait_until(lambda: is_copied() or role.is_writable, timeout_s)
+        return is_copied() and role.state.phase != pb.STOPPED

@@ -1,0 +1,349 @@
+"""The client of the other cluster: a standby's source, or a failback's target.
+
+It differs from `rusd.client` in that a sequence of calls stays on one member. A linearizable read
+then proves that the member's local responses, such as its alarms and leases, are current.
+"""
+
+import asyncio
+from collections.abc import Callable, Collection, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+from weakref import WeakSet
+
+from rusd.client import errors, methods, standby_methods
+from rusd.client.errors import StatusError
+from rusd.client.methods import Method, Request, Response
+from rusd.client.options import Options
+from rusd.config import Config
+from rusd.node.environment import Environment
+from rusd.pb import rpc_pb2 as rpc
+from rusd.pb import standby_pb2 as pb
+from rusd.standby.context import AuthVersion
+from rusd.standby.errors import EXPECTED_ERRORS, HistoryConflictError, StandbyError, describe
+
+if TYPE_CHECKING:
+    from rusd.client.runtime import Metadata, StreamingCall
+
+CALL_TIMEOUT_S: Final = 10.0
+NOT_SENT: Final = "the connection was closed before the request was sent"
+_PROBE_TIMEOUT_S: Final = 3.0
+"""How long a member may take to report its state before the next endpoint is tried."""
+_MAX_CONCURRENT_CALLS: Final = 64
+_REQUIRE_LEADER: Final = (("hasleader", "true"),)
+_LINEARIZABLE_READ: Final = rpc.RangeRequest(key=b"\0", count_only=True)
+_CREDENTIAL_ERRORS: Final = (
+    errors.PERMISSION_DENIED,
+    errors.AUTH_FAILED,
+    *errors.STALE_TOKEN_ERRORS,
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Observation:
+    """The other cluster's state, read linearizably."""
+
+    member: "RemoteMember"
+    """The member that reported it, and has applied it."""
+    cluster_id: int
+    revision: int
+    raft_index: int
+    size: int
+    """The bytes in use in its database."""
+    alarms: Sequence[rpc.AlarmMember]
+    auth_version: AuthVersion | None
+    """None if it was not requested."""
+    incarnation: bytes = b""
+    state: pb.State | None = None
+    """The role of a rusd cluster; None for etcd and rusd 0.1.0."""
+
+    @property
+    def is_standby(self) -> bool:
+        """Whether the other cluster is itself a standby."""
+        primary_phases = (pb.PRIMARY, pb.REPLAYING, pb.HANDING_OVER)
+        return self.state is not None and self.state.phase not in primary_phases
+
+    @property
+    def corrupt_alarms(self) -> list[int]:
+        """The member IDs of its CORRUPT alarms, which include fences."""
+        return [alarm.memberID for alarm in self.alarms if alarm.alarm == rpc.CORRUPT]
+
+    def identify(self, remote: pb.Remote) -> pb.Remote:
+        """Returns `remote` with the IDs of the observed cluster."""
+        return pb.Remote(
+            endpoints=remote.endpoints,
+            is_from_flag=remote.is_from_flag,
+            cluster_id=self.cluster_id,
+            incarnation=self.incarnation,
+        )
+
+
+class RemoteMember:
+    """A connection to one member, with the credentials of the --standby-* flags.
+
+    Its methods raise StatusError.
+    """
+
+    def __init__(self, endpoint: str, config: Config, environment: Environment) -> None:
+        """Raises OSError if a TLS file is unreadable."""
+        self.endpoint, self._config = endpoint, config
+        options = Options(
+            cacert=config.standby_cacert, cert=config.standby_cert, key=config.standby_key
+        )
+        self._channel = environment.open_channel(endpoint, options)
+        self._token: str | None = None if config.standby_user else ""
+        """None if the next call must log in first, and "" if it needs no token."""
+        self._login_lock = asyncio.Lock()
+        self._may_be_rusd = True
+        self._streams: WeakSet[StreamingCall] = WeakSet()
+        self._open_calls = 0
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Cancels the streams, and closes the connection once the unary calls have finished. A
+        forwarded write would otherwise have an unknown outcome.
+        """
+        self._is_closed = True
+        for stream in list(self._streams):
+            stream.cancel()
+        if not self._open_calls:
+            self._channel.close()
+
+    def _require_open(self) -> None:
+        if self._is_closed:
+            raise StatusError("UNAVAILABLE", NOT_SENT)
+
+    async def metadata(self) -> "Metadata":
+        """Returns the metadata for a call, after logging in if necessary. Also raises OSError."""
+        if self._token is None:
+            async with self._login_lock:
+                if self._token is None:
+                    self._token = await self._log_in()
+        return (*_REQUIRE_LEADER, ("token", self._token)) if self._token else _REQUIRE_LEADER
+
+    async def _log_in(self) -> str:
+        config = self._config
+        password = Path(config.standby_password_file).read_text("utf-8").rstrip("\r\n")
+        request = rpc.AuthenticateRequest(name=config.standby_user, password=password)
+        try:
+            response = await self.send(
+                methods.AUTHENTICATE.path, request.SerializeToString(), CALL_TIMEOUT_S, ()
+            )
+        except StatusError as error:
+            if error.details == errors.AUTH_NOT_ENABLED:
+                return ""
+            raise
+        return rpc.AuthenticateResponse.FromString(response).token
+
+    def discard_token(self) -> None:
+        """Makes the next call log in again."""
+        if self._config.standby_user:
+            self._token = None
+
+    async def send(
+        self, path: str, message: bytes, timeout_s: float, metadata: "Metadata"
+    ) -> bytes:
+        """Makes exactly one attempt at a unary call, with serialized messages."""
+        self._require_open()
+        self._open_calls += 1
+        try:
+            return await self._channel.call(path, message, timeout_s, metadata)
+        except StatusError as error:
+            used_token = dict(metadata).get("token", "")
+            if error.details in errors.STALE_TOKEN_ERRORS and used_token == self._token:
+                self.discard_token()
+            raise
+        finally:
+            self._open_calls -= 1
+            if self._is_closed and not self._open_calls:
+                self._channel.close()
+
+    async def call(
+        self, method: Method[Request, Response], request: Request, timeout_s: float = CALL_TIMEOUT_S
+    ) -> Response:
+        """Makes a unary call. It is repeated only if its token was rejected."""
+        message = request.SerializeToString()
+        try:
+            response = await self.send(method.path, message, timeout_s, await self.metadata())
+        except StatusError as error:
+            if error.details not in errors.STALE_TOKEN_ERRORS or not self._config.standby_user:
+                raise
+            response = await self.send(method.path, message, timeout_s, await self.metadata())
+        return method.response.FromString(response)
+
+    async def open(self, path: str) -> "StreamingCall":
+        """Starts a streaming call without a deadline. The caller must cancel it."""
+        metadata = await self.metadata()
+        self._require_open()
+        stream = self._channel.open(path, None, metadata)
+        self._streams.add(stream)
+        return stream
+
+    async def observe(self, with_auth: bool) -> Observation:
+        """Reads the cluster's state. `with_auth` costs etcd one entry in its Raft log."""
+        if self._may_be_rusd:
+            try:
+                return await self._observe_rusd()
+            except StatusError as error:
+                if error.code != "UNIMPLEMENTED":
+                    raise
+                self._may_be_rusd = False
+        auth_version = None
+        if with_auth:
+            auth = await self.call(methods.AUTH_STATUS, rpc.AuthStatusRequest(), _PROBE_TIMEOUT_S)
+            auth_version = auth.authRevision, auth.enabled
+        header = (await self.call(methods.RANGE, _LINEARIZABLE_READ, _PROBE_TIMEOUT_S)).header
+        # Only after the read, so that the status includes every fence that was raised before it.
+        status = await self.call(methods.STATUS, rpc.StatusRequest(), _PROBE_TIMEOUT_S)
+        alarms: Sequence[rpc.AlarmMember] = ()
+        if status.errors:
+            alarms = (await self.call(methods.ALARM, rpc.AlarmRequest(), _PROBE_TIMEOUT_S)).alarms
+        return Observation(
+            self,
+            header.cluster_id,
+            header.revision,
+            status.raftIndex,
+            status.dbSizeInUse,
+            alarms,
+            auth_version,
+        )
+
+    async def _observe_rusd(self) -> Observation:
+        status = await self.call(
+            standby_methods.STATUS, pb.StatusRequest(linearizable=True), _PROBE_TIMEOUT_S
+        )
+        return Observation(
+            self,
+            status.header.cluster_id,
+            status.header.revision,
+            status.raft_index,
+            status.size,
+            status.alarms,
+            (status.auth_revision, status.auth_enabled),
+            status.incarnation,
+            status.state,
+        )
+
+    async def set_fence(self, fence: int, *, is_raised: bool) -> None:
+        """Raises or disarms the CORRUPT alarm with the member ID `fence`."""
+        action = rpc.AlarmRequest.ACTIVATE if is_raised else rpc.AlarmRequest.DEACTIVATE
+        await self.call(
+            methods.ALARM, rpc.AlarmRequest(action=action, memberID=fence, alarm=rpc.CORRUPT)
+        )
+
+    async def lease_ids(self) -> set[int]:
+        """Returns the IDs of the leases that this member has applied."""
+        response = await self.call(methods.LEASES, rpc.LeaseLeasesRequest())
+        return {lease.ID for lease in response.leases}
+
+    async def describe_leases(
+        self, leases: Collection[int]
+    ) -> dict[int, rpc.LeaseTimeToLiveResponse]:
+        """Returns the granted and remaining TTL of those `leases` that exist, by ID."""
+        found: dict[int, rpc.LeaseTimeToLiveResponse] = {}
+        ordered = sorted(leases)
+        for first in range(0, len(ordered), _MAX_CONCURRENT_CALLS):
+            calls = (
+                self.call(methods.TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=lease))
+                for lease in ordered[first : first + _MAX_CONCURRENT_CALLS]
+            )
+            # The remaining TTL says nothing: it is negative for a lease that a fence keeps alive.
+            found |= {each.ID: each for each in await asyncio.gather(*calls) if each.grantedTTL}
+        return found
+
+    async def renew_leases(self, leases: Collection[int]) -> dict[int, int]:
+        """Renews `leases`, and returns each one's TTL in seconds: 0 if it does not exist.
+
+        Also raises TimeoutError.
+        """
+        renewed: dict[int, int] = {}
+        if not leases:
+            return renewed
+        stream = await self.open(methods.KEEP_ALIVE.path)
+        try:
+            for lease in leases:
+                stream.send(rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString())
+            for _ in leases:
+                async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                    message = await stream.receive()
+                if message is None:
+                    raise StatusError("UNAVAILABLE", "the keep-alive stream has closed")
+                response = rpc.LeaseKeepAliveResponse.FromString(message)
+                renewed[response.ID] = max(0, response.TTL)
+        except StatusError as error:
+            if error.details in errors.STALE_TOKEN_ERRORS:
+                self.discard_token()
+            raise
+        finally:
+            stream.cancel()
+        return renewed
+
+
+class RemoteCluster:
+    """The other cluster's endpoints, with a connection to one member that works."""
+
+    def __init__(self, endpoints: Sequence[str], config: Config, environment: Environment) -> None:
+        self.endpoints, self._config, self._environment = tuple(endpoints), config, environment
+        self.member: RemoteMember | None = None
+        """The member that passed the latest observation; None if it failed."""
+        self._next_endpoint = 0
+        self._connect_lock = asyncio.Lock()
+
+    def close(self) -> None:
+        """Closes the connection. The next observation tries the next endpoint first."""
+        if self.member is not None:
+            self.member.close()
+            self.member = None
+
+    async def observe(
+        self, with_auth: bool = True, check: Callable[[Observation], None] = lambda _: None
+    ) -> Observation:
+        """Reads the cluster's state from the current member, or from the first other that works.
+
+        `check` raises HistoryConflictError to reject a member. That error is raised if no member is
+        accepted, and StandbyError if none responds.
+        """
+        if (member := self.member) is not None:
+            try:
+                observation = await member.observe(with_auth)
+                check(observation)
+                return observation
+            except EXPECTED_ERRORS:
+                if self.member is member:
+                    self.close()
+        async with self._connect_lock:
+            if self.member is None:
+                return await self._connect(check)
+        return await self.observe(with_auth, check)
+
+    async def _connect(self, check: Callable[[Observation], None]) -> Observation:
+        failures: list[str] = []
+        conflict: HistoryConflictError | None = None
+        for _ in self.endpoints:
+            endpoint = self.endpoints[self._next_endpoint % len(self.endpoints)]
+            self._next_endpoint += 1
+            member = None
+            try:
+                member = RemoteMember(endpoint, self._config, self._environment)
+                observation = await member.observe(with_auth=True)
+                check(observation)
+                self.member = member
+                return observation
+            except HistoryConflictError as error:
+                conflict = error
+            except EXPECTED_ERRORS as error:
+                failures.append(f"{endpoint}: {explain(error)}")
+            finally:
+                if member is not None and member is not self.member:
+                    member.close()
+        raise conflict or StandbyError(f"cannot use {'; '.join(failures)}")
+
+
+def explain(error: BaseException) -> str:
+    """Returns the text of one of `EXPECTED_ERRORS`, with the remedy if it concerns credentials."""
+    if isinstance(error, StatusError) and error.details in _CREDENTIAL_ERRORS:
+        return (
+            f"{error.details} (a user with the root role is required: set --standby-user and"
+            " --standby-password-file, or --standby-cert and --standby-key)"
+        )
+    return describe(error)

@@ -1,0 +1,385 @@
+"""The cluster's replicated role, primary or standby, and the log requests that copy a source.
+
+Every change is conditional on the state's version or session. So a request from a deposed leader,
+or from an earlier attempt, has no effect. `rusd.standby` proposes these requests.
+"""
+
+from collections.abc import Callable
+from itertools import groupby
+from operator import attrgetter
+from typing import Final
+
+from rusd.mvcc import bulk_delete
+from rusd.mvcc.backend import CorruptBackendError, get
+from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError, Steps, stage_tombstones
+from rusd.mvcc.encoding import u32
+from rusd.mvcc.journal import delete_journal
+from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.replication import find_conflict, import_record, jump_to_revision
+from rusd.mvcc.txn import WriteResult
+from rusd.pb import standby_pb2 as pb
+from rusd.pb.kv_pb2 import Event
+from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest
+from rusd.statemachine.alarms import AlarmError, AlarmStore
+from rusd.statemachine.apply_auth import AuthApplier
+from rusd.statemachine.feature_level import FeatureLevel
+from rusd.statemachine.lessor import Lessor
+from rusd.statemachine.membership import Membership
+
+STATE_ROW: Final = b"standby/state"
+CHUNK_ROW_PREFIX: Final = b"standby/seed/"
+_CHUNK_ROWS_END: Final = b"standby/seed0"
+
+FENCE_RANDOM_BITS: Final = 44
+FENCE_PREFIX: Final = 0xFE4CE << FENCE_RANDOM_BITS
+"""The high bits of the member ID of a fence, the CORRUPT alarm with which a standby stops the
+writes on its source. They tell it from an alarm that reports corruption.
+"""
+
+_TRANSITIONS: Final[dict[int, tuple[int, ...]]] = {
+    pb.PRIMARY: (pb.PRIMARY, pb.SEEDING, pb.FOLLOWING, pb.REPLAYING),
+    pb.SEEDING: (pb.SEEDING, pb.INSTALLING, pb.FOLLOWING, pb.STOPPED, pb.PRIMARY),
+    pb.INSTALLING: (pb.FOLLOWING,),
+    pb.FOLLOWING: (pb.FOLLOWING, pb.SEEDING, pb.PROMOTING, pb.STOPPED, pb.PRIMARY),
+    pb.PROMOTING: (pb.FOLLOWING, pb.SEEDING, pb.STOPPED, pb.PRIMARY),
+    pb.STOPPED: (pb.FOLLOWING, pb.SEEDING, pb.PRIMARY),
+    pb.REPLAYING: (pb.REPLAYING, pb.HANDING_OVER, pb.PRIMARY),
+    pb.HANDING_OVER: (pb.FOLLOWING, pb.PRIMARY),
+}
+"""The phases that may follow each phase. `ClusterRole._is_allowed` has the further conditions."""
+_TRANSITIONS_WITHIN_SESSION: Final = (
+    (pb.FOLLOWING, pb.PROMOTING),
+    (pb.PROMOTING, pb.FOLLOWING),
+    (pb.REPLAYING, pb.HANDING_OVER),
+)
+_PRIMARY_PHASES: Final = (pb.PRIMARY, pb.REPLAYING, pb.HANDING_OVER)
+_MAX_ABORTED_FENCES: Final = 8
+
+_REVISION_OF_EVENT: Final = attrgetter("kv.mod_revision")
+_STALE: Final = pb.UpdateResult(is_stale=True).SerializeToString()
+
+
+class NotPrimaryError(AlarmError):
+    """The cluster does not accept writes: it is a standby, or is handing its role over."""
+
+
+def is_fence(member: int) -> bool:
+    """Returns whether a CORRUPT alarm with this member ID was raised by a standby's promotion."""
+    return member >> FENCE_RANDOM_BITS << FENCE_RANDOM_BITS == FENCE_PREFIX
+
+
+class ClusterRole:
+    """The replicated standby state, with the handler of STANDBY requests."""
+
+    def __init__(
+        self,
+        keyspace: Keyspace,
+        lessor: Lessor,
+        alarms: AlarmStore,
+        auth: AuthApplier,
+        membership: Membership,
+        level: FeatureLevel,
+        compact: Callable[[int], None],
+    ) -> None:
+        """`compact` compacts the keyspace at a revision that is valid for it."""
+        self._keyspace, self._lessor, self._alarms, self._auth = keyspace, lessor, alarms, auth
+        self._membership, self._level, self._compact = membership, level, compact
+        self.state = pb.State()
+        """The replicated state. Only this class may change it."""
+        self.is_standby = False
+        self.is_writable = True
+        """Whether the cluster is the primary, is not handing that role over, and is not fenced."""
+        self.discontinuities = 0
+        """How often this process has seen the revision jump, which watches cannot follow."""
+        self.has_unnotified_changes = False
+        self.on_change: list[Callable[[], None]] = []
+        """Callbacks that run after an entry or a snapshot has changed the state's version or
+        `is_writable`. They must not raise, or call `Replica.run`.
+        """
+        self.reload()
+
+    @property
+    def has_complete_copy(self) -> bool:
+        """Whether the keyspace is a consistent state, as opposed to unseeded or partly seeded."""
+        return not self.is_standby or (self.state.has_copy and self.state.phase != pb.INSTALLING)
+
+    @property
+    def is_pristine(self) -> bool:
+        """Whether nothing was ever written to the cluster, so that it may become a standby."""
+        return (
+            not self.state.version
+            and self._keyspace.revision == 1
+            and not len(self._lessor)
+            and self._auth.store.revision == 1
+        )
+
+    def fences(self) -> list[int]:
+        """Returns the member IDs of the fences that standbys have raised on this cluster."""
+        if not self._level.has("entry STANDBY"):
+            return []  # an older member treats a fence as any other CORRUPT alarm
+        return [
+            member
+            for member, kind in self._alarms.active()
+            if kind == CORRUPT and is_fence(member) and member not in self._membership.members
+        ]
+
+    def reload(self) -> None:
+        """Reads the state from the backend, as after a snapshot. Raises CorruptBackendError."""
+        state = pb.State.FromString(get(self._keyspace.backend.state, STATE_ROW) or b"")
+        if state.version != self.state.version:
+            self.has_unnotified_changes = True
+        self.state = state
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Derives `is_standby` and `is_writable`. Call it after the alarms have changed."""
+        phase = self.state.phase
+        self.is_standby = phase not in _PRIMARY_PHASES
+        is_writable = phase in (pb.PRIMARY, pb.REPLAYING) and not self.fences()
+        self.has_unnotified_changes |= is_writable != self.is_writable
+        self.is_writable = is_writable
+
+    def notify_listeners(self) -> None:
+        """Runs the `on_change` callbacks. Call it between entries."""
+        self.has_unnotified_changes = False
+        for callback in self.on_change:
+            callback()
+
+    def check_alarm(self, request: AlarmRequest) -> None:
+        """Raises NotPrimaryError if the request would fence a cluster that is not the primary.
+
+        A standby's revision moves on despite a fence. The caller would take over from a copy,
+        beside the real primary.
+        """
+        if (
+            request.action == AlarmRequest.ACTIVATE
+            and is_fence(request.memberID)
+            and self.state.phase != pb.PRIMARY
+        ):
+            raise NotPrimaryError
+
+    def apply(self, update: pb.Update) -> WriteResult:
+        """Applies a STANDBY request. The response body is an `UpdateResult`."""
+        state, operation = self.state, update.WhichOneof("operation")
+        if operation in ("transition", "leases", "replay_attempt"):
+            is_current = update.version == state.version
+        else:
+            is_current = update.session == state.session
+        is_following = state.phase in (pb.FOLLOWING, pb.PROMOTING)
+        body = b""
+        if not is_current:
+            body = _STALE
+        elif operation == "transition" and self._is_allowed(update.transition):
+            self._transition(update.transition)
+        elif operation == "events" and is_following:
+            body = self._apply_events(update.events)
+        elif operation == "leases" and is_following:
+            self._apply_leases(update.leases)
+        elif operation == "auth" and is_following:
+            self._apply_auth(update.auth)
+        elif operation == "compact" and is_following:
+            if self._keyspace.compacted_revision < update.compact <= self._keyspace.revision:
+                self._compact(update.compact)
+        elif operation == "verification" and is_following:
+            state.verification.CopyFrom(update.verification)
+            self._store()
+        elif operation == "stage" and state.phase == pb.SEEDING:
+            self._stage_chunk(update.stage)
+        elif operation == "install" and state.phase == pb.INSTALLING:
+            self._install_chunk(update.install)
+        elif operation == "replay_attempt" and state.phase in (pb.REPLAYING, pb.HANDING_OVER):
+            state.replay_attempts += 1
+            self._store()
+        else:
+            body = _STALE
+        return self._keyspace.revision, body
+
+    def _store(self) -> None:
+        self._keyspace.set_state_row(STATE_ROW, self.state.SerializeToString(deterministic=True))
+
+    # Transitions.
+
+    def _is_allowed(self, transition: pb.Transition) -> bool:
+        """Returns whether a transition keeps the data and leaves a single primary."""
+        old, new = self.state, transition.state
+        if new.phase not in _TRANSITIONS[old.phase]:
+            return False
+        if transition.revision not in (0, self._keyspace.revision):
+            return False
+        if old.phase == pb.PRIMARY and new.phase == pb.SEEDING:
+            return self.is_pristine
+        if old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
+            return bool(transition.revision) and new.fence in self.fences()
+        if new.phase in (pb.REPLAYING, pb.HANDING_OVER):
+            return not self.fences()
+        if new.phase == pb.INSTALLING:
+            return new.seed.staged_chunks == old.seed.staged_chunks
+        if old.phase == pb.INSTALLING:
+            return old.seed.installed_chunks == old.seed.staged_chunks
+        if self.is_standby and new.phase == pb.PRIMARY:
+            is_planned = old.phase == pb.PROMOTING and bool(transition.revision)
+            return old.has_copy and (is_planned or transition.bump > 0)
+        if old.phase == pb.HANDING_OVER and new.phase == pb.FOLLOWING:
+            return bool(transition.revision)
+        return new.phase != pb.FOLLOWING or old.has_copy
+
+    def _transition(self, transition: pb.Transition) -> None:
+        old, new = self.state, pb.State()
+        new.CopyFrom(transition.state)
+        new.version = new.session = old.version + 1
+        if (old.phase, new.phase) in _TRANSITIONS_WITHIN_SESSION:
+            # These may have advanced since the transition was proposed.
+            new.session, new.replay_attempts = old.session, old.replay_attempts
+            if old.HasField("verification"):
+                new.verification.CopyFrom(old.verification)
+        if old.phase == pb.PROMOTING and new.phase != pb.PRIMARY:
+            new.aborted_fences[:] = [*old.aborted_fences, old.fence][-_MAX_ABORTED_FENCES:]
+        if old.phase == pb.INSTALLING:
+            self._jump(old.seed.revision, old.seed.compacted_revision)
+            new.has_copy = True
+        if old.phase in (pb.SEEDING, pb.INSTALLING) and new.phase != pb.INSTALLING:
+            self._keyspace.state.pending.batch.delete_range(CHUNK_ROW_PREFIX, _CHUNK_ROWS_END)
+            new.ClearField("seed")
+        if old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
+            self._disarm_fences()
+        if transition.bump:
+            bumped = self._keyspace.revision + transition.bump
+            self._jump(bumped, bumped)
+        if new.phase == pb.REPLAYING or (self.is_standby and new.phase == pb.PRIMARY):
+            self._restore_full_ttls()
+        self.state, self.has_unnotified_changes = new, True
+        self._store()
+        self.refresh()
+
+    def _jump(self, revision: int, compacted: int) -> None:
+        """Moves the keyspace to `revision` past events that it does not have."""
+        keyspace = self._keyspace
+        jump_to_revision(keyspace, max(revision, keyspace.revision))
+        if compacted > keyspace.compacted_revision:
+            self._compact(compacted)
+        # Without its journal, the archive records a gap and takes a new base backup.
+        delete_journal(keyspace.state.pending.batch)
+        self.discontinuities += 1
+
+    def _disarm_fences(self) -> None:
+        # All of them at once: a standby that lost the race must not see its own as the only one.
+        for member in self.fences():
+            request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=CORRUPT)
+            self._alarms.apply(request)
+        self._keyspace.set_state_row(AlarmStore.ROW, self._alarms.row())
+
+    def _restore_full_ttls(self) -> None:
+        """Discards the lease checkpoints, which miss the renewals that the other cluster serves."""
+        for lease in self._lessor:
+            if lease.remaining_ttl != lease.ttl:
+                self._lessor.checkpoint(lease.id, 0)
+                self._store_lease(lease.id)
+
+    # Following.
+
+    def _apply_events(self, batch: pb.Events) -> bytes:
+        """Applies the revisions that the keyspace lacks, up to the first that conflicts with it."""
+        keyspace = self._keyspace
+        for revision, group in groupby(batch.events, _REVISION_OF_EVENT):
+            if revision <= keyspace.revision:
+                continue
+            events = list(group)
+            if len(events) > bulk_delete.INCREMENTAL_THRESHOLD_KEYS and len(events) == len(
+                batch.events
+            ):
+                raise IncrementalApplyRequiredError(self._apply_large_revision(events, batch))
+            if conflict := self._apply_revision(events, batch):
+                return conflict
+        return b""
+
+    def _apply_revision(self, events: list[Event], batch: pb.Events) -> bytes:
+        keyspace = self._keyspace
+        if conflict := find_conflict(keyspace, events):
+            return pb.UpdateResult(conflict=conflict).SerializeToString()
+        for event in events:
+            kv = event.kv
+            if event.type == Event.DELETE:
+                keyspace.delete(kv.key)
+                continue
+            lease = kv.lease
+            if lease and lease not in self._lessor:
+                self._set_lease(lease, batch.lease_ttls[lease])
+            keyspace.put(kv.key, kv.value, lease)
+        keyspace.end_txn()
+        return b""
+
+    def _apply_large_revision(self, events: list[Event], batch: pb.Events) -> Steps[WriteResult]:
+        """Applies a revision as a bulk delete, if it only deletes live keys in order."""
+        keyspace = self._keyspace
+        keys: list[bytes] = []
+        is_next = events[0].kv.mod_revision == keyspace.revision + 1
+        for event in events:
+            key = event.kv.key
+            is_in_order = not keys or keys[-1] < key
+            if not (
+                is_next
+                and is_in_order
+                and event.type == Event.DELETE
+                and key in keyspace.state.index
+            ):
+                body = self._apply_revision(events, batch)
+                return keyspace.revision, body
+            keys.append(key)
+            if len(keys) % bulk_delete.INCREMENTAL_THRESHOLD_KEYS == 0:
+                yield
+        deletion = yield from stage_tombstones(keyspace.state, keys, 0)
+        keyspace.bulk_delete(deletion)
+        return keyspace.end_txn(), b""
+
+    def _apply_leases(self, leases: pb.Leases) -> None:
+        for lease in sorted(leases.ttls):
+            self._set_lease(lease, leases.ttls[lease])
+        for lease in leases.removed:
+            # Only the source's events delete keys.
+            if lease in self._lessor and not self._lessor.get(lease).keys:
+                self._lessor.revoke(lease)
+                self._store_lease(lease)
+
+    def _set_lease(self, lease: int, ttl: int) -> None:
+        if lease in self._lessor:
+            self._lessor.set_ttl(lease, ttl)
+        else:
+            self._lessor.grant(lease, ttl, self._keyspace.consistent_index.position + 1)
+        self._store_lease(lease)
+
+    def _store_lease(self, lease: int) -> None:
+        self._keyspace.set_state_row(self._lessor.row_name(lease), self._lessor.row(lease))
+
+    def _apply_auth(self, auth: pb.Auth) -> None:
+        # Enabling auth is the only change that does not raise its revision.
+        store = self._auth.store
+        if (auth.revision, auth.enabled) > (store.revision, store.enabled):
+            self._auth.replace(auth.enabled, auth.revision, auth.users, auth.roles)
+
+    # Seeding.
+
+    def _stage_chunk(self, chunk: pb.StagedChunk) -> None:
+        seed = self.state.seed
+        if chunk.number == seed.staged_chunks:
+            self._keyspace.set_state_row(CHUNK_ROW_PREFIX + u32(chunk.number), chunk.data)
+            seed.staged_chunks += 1
+            self._store()
+
+    def _install_chunk(self, number: int) -> None:
+        keyspace, seed = self._keyspace, self.state.seed
+        if not number == seed.installed_chunks < seed.staged_chunks:
+            return
+        row = get(keyspace.backend.state, CHUNK_ROW_PREFIX + u32(number))
+        if row is None:
+            raise CorruptBackendError(
+                f"the state table lacks chunk {number} of the staged snapshot"
+            )
+        chunk = pb.Chunk.FromString(row)
+        if chunk.HasField("auth"):
+            self._apply_auth(chunk.auth)
+        self._apply_leases(chunk.leases)
+        for record in chunk.records:
+            import_record(keyspace, record.revision, record.is_tombstone, record.kv)
+        keyspace.set_state_row(CHUNK_ROW_PREFIX + u32(number), None)
+        seed.installed_chunks += 1
+        self._store()
