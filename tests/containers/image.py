@@ -1,4 +1,4 @@
-"""Builds the container image with a Docker engine, and runs one member, then docker-compose.yml.
+"""Builds the container image with a Docker engine, and runs it as its documentation does.
 
 `python -m tests.containers.image [FILE]`, as root, with debootstrap, and Docker with its compose
 plugin: five minutes, most of them for compiling. The image is written to FILE, which is what
@@ -15,12 +15,14 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 from tests.containers.debian_root import PIP_CERT, create_debian_root
 from tests.containers.dockerfile import stages
 from tests.containers.engine import DockerEngine
+from tests.members import Member
 from tests.suites.programs import path_from_script
 
 _TIMEOUT_S: Final = 60.0
@@ -52,12 +54,91 @@ def check_single_member(engine: DockerEngine) -> None:
     engine.docker("run", "--detach", "--name=rusd", "-p=2379:2379", "-v=rusd:/var/lib/rusd", "rusd")
     state = "{{.State.Health.Status}} {{.State.ExitCode}}"
     _retry_until("healthy 0", lambda: engine.docker("inspect", "--format", state, "rusd"))
-    engine.docker("exec", "rusd", "rusd", "ctl", "put", "greeting", "hello")
+    engine.docker("exec", "rusd", "etcdctl", "put", "greeting", "hello")
+    assert _user_of(engine, "rusd") == "900"
     engine.docker("stop", "rusd")
     assert engine.docker("inspect", "--format", state, "rusd").split()[1] == "0"
     engine.docker("start", "rusd")
     _retry_until("hello", lambda: engine.run("etcdctl", "get", "greeting", "--print-value-only"))
     engine.docker("rm", "--force", "--volumes", "rusd")
+
+
+def check_bitnami_variables(engine: DockerEngine) -> None:
+    """Runs a container that is configured as Compose files for Bitnami's image are, under an
+    arbitrary user ID and with a read-only root file system.
+    """
+    variables = (
+        "ALLOW_NONE_AUTHENTICATION=yes",
+        "ETCD_NAME=etcd",
+        "ETCD_ADVERTISE_CLIENT_URLS=http://etcd:2379",
+        "ETCD_INITIAL_ADVERTISE_PEER_URLS=http://etcd:2380",
+        "ETCD_INITIAL_CLUSTER=etcd=http://etcd:2380",
+        "ETCD_INITIAL_CLUSTER_STATE=new",
+        "ETCD_INITIAL_CLUSTER_TOKEN=token",
+        "ETCD_AUTO_COMPACTION_MODE=revision",
+        "ETCD_AUTO_COMPACTION_RETENTION=1000",
+        "ETCD_QUOTA_BACKEND_BYTES=4294967296",
+    )
+    options = ["--name=etcd", "--network=apps", "--user=12345:54321", "--read-only"]
+    options += ["-v=bitnami:/bitnami/etcd", *(f"--env={each}" for each in variables)]
+    client = ("run", "--rm", "--network=apps", "rusd", "etcdctl", "--endpoints=etcd:2379")
+    _start_healthy(engine, *options, "rusd")
+    engine.docker(*client, "put", "greeting", "hello")
+    engine.docker("rm", "--force", "--volumes", "etcd")  # keeps the named volume
+    _start_healthy(engine, *options, "--env=ETCD_ROOT_PASSWORD=secret", "rusd")
+    assert "user name is empty" in _output(lambda: engine.docker(*client, "get", "greeting"))
+    assert "hello" in engine.docker(*client, "--user=root:secret", "get", "greeting")
+    assert "unrecognized" not in engine.docker("logs", "etcd")
+
+    joining = ("--name=joined", "--network=apps", "--env=ETCD_ROOT_PASSWORD=secret")
+    engine.docker("rm", "--force", "--volumes", "etcd")
+    peers = "--env=ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380"
+    _start_healthy(engine, *options, peers, "rusd")
+    engine.docker("run", "--detach", *joining[1:], "--name=pair", "rusd", "--join=http://etcd:2379")
+    _start_healthy(engine, *joining, "--env=ETCD_JOIN=http://etcd:2379", "rusd")
+    engine.docker("rm", "--force", "--volumes", "etcd", "joined", "pair")
+    closed = ("run", "--rm", "--env=ALLOW_NONE_AUTHENTICATION=no", "rusd")
+    assert "requires a root password" in _output(lambda: engine.docker(*closed))
+    print("Bitnami's variables, and --join", flush=True)
+
+
+def check_official_command(engine: DockerEngine, volume: Path) -> None:
+    """Runs the command and the health check of a Compose file for etcd's official image, on a
+    directory that only root can use.
+    """
+    volume.mkdir(0o700)
+    command = ["/usr/local/bin/etcd", "-advertise-client-urls=http://127.0.0.1:2379"]
+    command += ["-listen-client-urls", "http://0.0.0.0:2379", "--data-dir", "/etcd"]
+    options = ("--name=etcd", f"-v={volume}:/etcd", "--health-cmd=etcdctl endpoint health")
+    _start_healthy(engine, *options, "rusd", *command)
+    assert (volume / "FORMAT").exists()
+    assert _user_of(engine, "etcd") == "0"
+    engine.docker("rm", "--force", "--volumes", "etcd")
+    print("the official image's command", flush=True)
+
+
+def check_etcd_volume_is_rejected(engine: DockerEngine, volume: Path) -> None:
+    """Mounts a volume with real etcd's data, laid out and owned as Bitnami's image leaves it."""
+    etcd = Member(("etcd",), volume.parent)
+    try:
+        etcd.start().stop()
+    finally:
+        etcd.close()
+    volume.mkdir(0o777)
+    etcd.data_dir.rename(volume / "data")
+    subprocess.run(["chown", "-R", "1001:0", volume], check=True)
+    before = {path: path.read_bytes() for path in volume.rglob("member/*/*")}
+    for options in (
+        [f"-v={volume}:/bitnami/etcd"],
+        [f"-v={volume}:/bitnami/etcd", "--env=ETCD_DATA_DIR=/var/lib/rusd"],
+        [f"-v={volume}:/var/lib/rusd"],
+        [f"-v={volume}:/var/lib/rusd", "--user=12345"],
+        [f"-v={volume}:/bitnami/etcd", "--user=12345"],
+    ):
+        text = _output(partial(engine.docker, "run", "--rm", *options, "rusd"))
+        assert "docs/migrate.md" in text or "owner of the volume" in text, text
+    assert before == {path: path.read_bytes() for path in volume.rglob("member/*/*")}
+    print("etcd's data is rejected", flush=True)
 
 
 def check_compose_cluster(engine: DockerEngine) -> None:
@@ -85,7 +166,7 @@ def check_compose_cluster(engine: DockerEngine) -> None:
         "ETCD_ADVERTISE_CLIENT_URLS=http://rusd4:2379",
         "ETCD_LISTEN_PEER_URLS=http://0.0.0.0:2380",
     ]
-    options = ["--name=rusd4", "--network=rusd_default", "--entrypoint=rusd"]
+    options = ["--name=rusd4", "--network=rusd_default"]
     options += [f"--env={each}" for each in settings]
     engine.docker("run", "--detach", *options, "rusd")
     (new,) = re.findall(r"Member +(\w+) added", added)
@@ -97,6 +178,30 @@ def check_compose_cluster(engine: DockerEngine) -> None:
     _write(engine, "replaced")
     engine.docker("rm", "--force", "rusd4")
     engine.docker("compose", "down", "--volumes")
+
+
+def _start_healthy(engine: DockerEngine, *arguments: str) -> None:
+    """Starts a container with these arguments of `docker run`, and waits for its health check."""
+    name = engine.docker("run", "--detach", *arguments).split()[0]
+    try:
+        state = partial(engine.docker, "inspect", "--format=is {{.State.Health.Status}}", name)
+        _retry_until("is healthy", state)
+    except TimeoutError:
+        engine.docker("logs", name, echo=True)
+        raise
+
+
+def _user_of(engine: DockerEngine, container: str) -> str:
+    """Returns the user ID of a container's main process."""
+    return engine.docker("exec", container, "grep", "Uid", "/proc/1/status").split()[1]
+
+
+def _output(command: Callable[[], str]) -> str:
+    """Returns the output of a command, even if it fails."""
+    try:
+        return command()
+    except RuntimeError as error:
+        return str(error)
 
 
 def _write(engine: DockerEngine, value: str) -> None:
@@ -120,10 +225,7 @@ def _retry_until(expected: str, output: Callable[[], str]) -> str:
     """Retries a command until its output contains `expected`, and returns the output."""
     deadline = time.monotonic() + _TIMEOUT_S
     while True:
-        try:
-            text = output()
-        except RuntimeError as error:
-            text = str(error)
+        text = _output(output)
         if expected in text:
             return text
         if time.monotonic() > deadline:
@@ -154,6 +256,10 @@ def main() -> None:
         with DockerEngine(Path(name, "docker"), networks=True) as engine:
             engine.docker("load", "--input", file)
             check_single_member(engine)
+            engine.docker("network", "create", "apps")
+            check_bitnami_variables(engine)
+            check_official_command(engine, Path(name, "official"))
+            check_etcd_volume_is_rejected(engine, Path(name, "bitnami"))
             check_compose_cluster(engine)
     print("the image and docker-compose.yml serve")
 
