@@ -23,7 +23,7 @@ jobs:
       options: --privileged --init  # some tests create namespaces and mount file systems
     steps:
       - run: apt-get update -qq && apt-get install -y -qq python3-dev python3-venv iproute2
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
         with:
           fetch-depth: 0  # the upgrade tests install earlier releases from the history
       - run: git config --global --add safe.directory '*'

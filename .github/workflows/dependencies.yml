@@ -19,7 +19,7 @@ jobs:
       BRANCH: dependencies-${{ github.run_number }}
       GH_TOKEN: ${{ github.token }}
     steps:
-      - uses: actions/checkout@v5
+      - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
       - run: make lock LOCK_ARGS=--upgrade
       - name: Open a pull request
         run: |

@@ -149,3 +149,13 @@ def test_image_pins_the_tested_versions_of_all_dependencies() -> None:
     needed = {re.split(r"[^a-z0-9-]", each.lower())[0] for each in project["dependencies"]}
     assert needed <= set(image)
     assert "pytest" not in image
+
+
+def test_workflows_pin_actions_by_hash_and_call_existing_targets() -> None:
+    targets = set(re.findall(r"^([a-z-]+):", (ROOT / "Makefile").read_text(), re.M))
+    for workflow in (ROOT / ".github" / "workflows").iterdir():
+        text = workflow.read_text()
+        for action in re.findall(r"uses: (\S+)", text):
+            assert re.fullmatch(r"\./.*|.*@[0-9a-f]{40}", action), action
+        for called in re.findall(r"run: make ([a-z -]+)", text):
+            assert set(called.split()) <= targets
