@@ -41,8 +41,30 @@ _FINALIZATION: Final = "tests/unit/membership/test_finalization_guards.py"
 _ALARMS: Final = "tests/unit/maintenance/test_alarm_guards.py"
 _STORE: Final = "tests/cluster/test_object_store.py"
 _DIRECTORY: Final = "tests/unit/storage/objectstore/test_directory.py"
+_ROOT_PASSWORD: Final = "tests/unit/server/test_root_password.py"
 
 MUTATIONS: Final = {
+    # The root password, and volumes of etcd.
+    "root-password-with-member-permissions": SourceMutation(
+        "server/root_password.py",
+        "ProposalWaiter(identity=None)",
+        "ProposalWaiter()",
+        (f"{_ROOT_PASSWORD}::test_late_request_cannot_change_the_password_once_auth_is_enabled",),
+    ),
+    "root-password-serves-early": SourceMutation(
+        "server/services.py",
+        "require_auth(bool(config.root_password))",
+        "require_auth(False)",
+        (f"{_ROOT_PASSWORD}::test_calls_are_rejected_until_auth_is_enabled",),
+    ),
+    "starts-empty-above-etcd-data": SourceMutation(
+        "server/run.py",
+        "reject_overlooked_etcd_data(data_dir, data_dir)",
+        "pass",
+        (
+            "tests/unit/backup/test_etcd_import.py::test_member_does_not_start_empty_above_etcd_data",
+        ),
+    ),
     # Object stores.
     "store-overwrite": SourceMutation(
         "storage/objectstore/s3.py",
