@@ -264,6 +264,9 @@ registry-is-set:
 
 # Builds this machine's architecture, checks and pushes it, and attaches a signed SBOM.
 push-image: IMAGE = $(RELEASED):$(VERSION)-$(ARCH)
+# The SBOM lists packages without their files, because it is uploaded to the transparency log.
+push-image: export SYFT_FILE_METADATA_SELECTION = none
+push-image: export SYFT_RELATIONSHIPS_PACKAGE_FILE_OWNERSHIP = false
 push-image: registry-is-set image
 	docker run --rm $(IMAGE) etcd --version | grep -x 'Compiled: yes'
 	docker push $(IMAGE)
