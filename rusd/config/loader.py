@@ -74,9 +74,6 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
     for gate in sorted(fields.get("feature_gates", DEFAULTS.feature_gates) - IMPLEMENTED_GATES):
         notices.append(f"the feature gate {gate} has no effect in rusd")
     root_password = read_root_password(fields.get("root_password_file", ""), environ)
-    if root_password and values.get("standby-of"):
-        notices.append("the root password has no effect: a standby has the users of its source")
-        root_password = ""
     config = Config(**fields, root_password=root_password, notices=tuple(notices))
     validate_config(config)
     seconds, revisions = parse_retention(

@@ -2,13 +2,16 @@
 them.
 """
 
+import subprocess
 from contextlib import ExitStack
 from functools import partial
 from pathlib import Path
 
+import pytest
+
 from rusd.pb import rpc_pb2 as rpc
 from tests.compat.client import CompatClient, Metadata
-from tests.members import running_cluster, rusd_command, wait_for
+from tests.members import running_cluster, running_member, rusd_command, wait_for
 
 
 def test_token_is_valid_on_every_member_until_the_password_changes(tmp_path: Path) -> None:
@@ -58,3 +61,26 @@ def test_members_that_start_together_serve_only_with_the_root_password(tmp_path:
 
 def _logs_in(client: CompatClient) -> bool:
     return bool(client.login("root", "secret")[1])
+
+
+@pytest.mark.soak
+def test_root_password_takes_effect_on_a_standby_only_after_promotion(tmp_path: Path) -> None:
+    (tmp_path / "password").write_text("secret")
+    with running_member(rusd_command(), tmp_path / "source") as source:
+        flags = (
+            f"--root-password-file={tmp_path / 'password'}",
+            f"--standby-of={source.client_url}",
+        )
+        with running_member(rusd_command(), tmp_path, flags) as standby:
+
+            def read() -> str:
+                with standby.channel() as channel:
+                    return CompatClient(channel).call("Range", rpc.RangeRequest(key=b"k")).code
+
+            wait_for(lambda: read() == "OK", 60, "the standby serves, as its source does")
+            assert "the root password has no effect" in standby.log
+            promote = ("standby", "promote", "--yes", f"--endpoints={standby.client_url}")
+            subprocess.run((*rusd_command(), *promote), check=True, timeout=60)
+            standby.stop()
+            standby.start()
+            assert read() == "INVALID_ARGUMENT"
