@@ -19,7 +19,7 @@ from rusd.config.flag_types import InitialMember, parse_initial_cluster
 from rusd.config.go_literals import parse_int
 from rusd.config.srv import lookup_srv_urls
 from rusd.config.url import parse_url, same_address, sort_urls
-from rusd.node.environment import silence_grpc
+from rusd.node.environment import configure_grpc
 from rusd.node.errors import BootstrapError
 from rusd.runtime.log import Logger
 from rusd.statemachine.ids import member_id
@@ -190,7 +190,7 @@ class _DiscoveryRegistry:
 def _connect(config: Config) -> "Client":
     """Returns a client of the discovery service. Raises ConfigError."""
     # Imported here, because only a member that uses discovery needs grpcio.
-    silence_grpc()
+    configure_grpc()
     from rusd.client import Client
 
     cacert, cert, key = config.discovery_cacert, config.discovery_cert, config.discovery_key

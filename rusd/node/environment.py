@@ -39,14 +39,17 @@ def _put_and_yield(queue: SimpleQueue[Any], item: Any) -> None:
         clocks.sleep(0)
 
 
-def silence_grpc() -> None:
-    """Keeps grpcio's log lines out of the member's JSON log. Call it before importing grpcio."""
-    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+def configure_grpc() -> None:
+    """Sets grpcio's options for a member's process. Call it before importing grpcio."""
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # its lines would break the JSON log
+    # uvloop forks to start a worker. grpcio's fork handlers would start threads in the child, which
+    # abort it once their descriptors are closed (https://github.com/grpc/grpc/issues/43055).
+    os.environ["GRPC_ENABLE_FORK_SUPPORT"] = "0"
 
 
 def _connect_client(options: Options) -> Any:
     # Imported here, because only a member that joins needs grpcio.
-    silence_grpc()
+    configure_grpc()
     from rusd.client.connection import SingleConnection
 
     return SingleConnection(options)
@@ -54,7 +57,7 @@ def _connect_client(options: Options) -> Any:
 
 def _open_channel(endpoint: str, options: Options) -> "GrpcChannel":
     # Imported here, because only a standby or a failback needs grpcio.
-    silence_grpc()
+    configure_grpc()
     from rusd.client.asyncio_runtime import AsyncioRuntime
     from rusd.client.dialing import channel_arguments
 

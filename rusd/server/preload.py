@@ -11,7 +11,7 @@ from typing import Final
 
 from rusd.backup.archive.archiver import LEADER_MODULES
 from rusd.config import Config
-from rusd.node.environment import silence_grpc
+from rusd.node.environment import configure_grpc
 
 _ALWAYS_PRELOADED: Final = (
     "prometheus_client",
@@ -39,11 +39,11 @@ def preload_for_flags(config: Config) -> None:
     replaced their files.
     """
     if config.join or config.uses_discovery:  # used again if the member loses its data
-        silence_grpc()
+        configure_grpc()
         import_module("rusd.client.api")
         import_module("rusd.client.connection")
     if config.standby_of:
-        silence_grpc()
+        configure_grpc()
         import_module("rusd.client.asyncio_runtime")
         import_module("rusd.client.dialing")
     if config.auth_token.startswith("jwt"):
