@@ -8,12 +8,11 @@ from rusd.auth import errors as auth
 from rusd.auth.password_hasher import HasherBusyError
 from rusd.mvcc import errors as mvcc
 from rusd.node import errors as node
-from rusd.standby.errors import NOT_FORWARDED
 from rusd.statemachine import membership
 from rusd.statemachine.alarms import CorruptError, DiskFullError, NoSpaceError
 from rusd.statemachine.apply import InternalError
 from rusd.statemachine.lessor import LeaseExistsError, NoSuchLeaseError
-from rusd.statemachine.standby import NotPrimaryError
+from rusd.statemachine.standby import FenceRejectedError
 from rusd.wire.grpc import Code, Status
 
 EMPTY_KEY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
@@ -162,7 +161,10 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
     NoSpaceError: NO_SPACE,
     DiskFullError: DISK_FULL,
     CorruptError: CORRUPT,
-    NotPrimaryError: NOT_FORWARDED,
+    FenceRejectedError: Status(
+        Code.FAILED_PRECONDITION,
+        "rusd: this cluster cannot be fenced: it is not the primary, or is failing back",
+    ),
     node.OverloadedError: REQUEST_TOO_MANY_REQUESTS,
     node.TimedOutError: TIMEOUT,
     node.LeaderLostError: TIMEOUT_DUE_TO_LEADER_FAIL,

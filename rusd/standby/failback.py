@@ -77,6 +77,8 @@ class Failback:
         self._session = context.role.state.session
         self._renew_at: dict[int, float] = {}
         """The target's leases, each with the time of its next renewal."""
+        self._ttls: dict[int, int] = {}
+        """The TTLs in seconds with which the target has renewed its leases."""
         self._position = 0
         """The target's revision."""
 
@@ -198,7 +200,7 @@ class Failback:
             with suppress(*EXPECTED_ERRORS):
                 for lease, ttl in (await member.renew_leases(due)).items():
                     if ttl and lease in self._renew_at:
-                        self._renew_at[lease] = now + ttl / 4
+                        self._renew_at[lease], self._ttls[lease] = now + ttl / 4, ttl
                     else:
                         self._renew_at.pop(lease, None)
             await asyncio.sleep(_RENEWAL_POLL_INTERVAL_S)
@@ -213,6 +215,7 @@ class Failback:
         found = await member.describe_leases(leases)
         elapsed_s = self._now() - started_at
         for lease, each in found.items():
+            self._ttls[lease] = each.grantedTTL
             if each.TTL + 1 + elapsed_s < each.grantedTTL:
                 raise SwitchoverError(
                     f"the lease {lease:x} would expire early on the target, whose snapshot has only"
@@ -235,14 +238,21 @@ class Failback:
                 await self._grant(member, lease)
 
     async def _revoke_leases(self, member: RemoteMember) -> None:
-        """Revokes the target's leases that this cluster has revoked. They have no keys left."""
+        """Revokes the target's leases that this cluster has revoked, which have no keys left. One
+        that was granted again with another TTL is revoked too, if it has no keys.
+        """
         await member.observe(with_auth=False)
         listed = await member.lease_ids()
         self._renew_at = {lease: at for lease, at in self._renew_at.items() if lease in listed}
         # A deposed leader must not revoke the leases that clients have granted since the handover.
         if (await self._context.current_state()).session != self._session:
             raise StaleStateError
-        for lease in sorted(listed.difference(self._context.applier.lessor.ids())):
+        lessor = self._context.applier.lessor
+        for lease in sorted(listed):
+            if lease in lessor and (
+                lessor.get(lease).keys or self._ttls.get(lease) in (None, lessor.get(lease).ttl)
+            ):
+                continue
             self._renew_at.pop(lease, None)
             try:
                 await member.call(methods.REVOKE, rpc.LeaseRevokeRequest(ID=lease))

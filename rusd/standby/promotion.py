@@ -9,13 +9,13 @@ fence is disarmed only after its attempt's abort has been applied.
 from typing import Final
 
 from rusd.client import standby_methods
-from rusd.client.errors import StatusError
+from rusd.client.errors import StatusError, is_transient
 from rusd.pb import standby_pb2 as pb
 from rusd.standby.context import StandbyContext
 from rusd.standby.errors import StandbyError, SwitchoverError
 from rusd.standby.metadata import copy_leases
 from rusd.standby.monitor import RemoteMonitor, why_not_primary
-from rusd.standby.remote import Observation
+from rusd.standby.remote import Observation, explain
 
 _RECHECKED_LEASES: Final = 256
 """How many known leases have their TTL read again while writes are held. The pre-flight checks have
@@ -35,7 +35,12 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     # fence while this cluster had no quorum.
     if state.term == context.replica.raw.term:
         member = monitor.member or (await monitor.observe(with_auth=False)).member
-        await member.set_fence(state.fence, is_raised=True)
+        try:
+            await member.set_fence(state.fence, is_raised=True)
+        except StatusError as error:
+            if is_transient(error):
+                raise
+            raise SwitchoverError(f"the source rejected the fence: {explain(error)}") from None
     # 2. Of two standbys that raise their fences and then look, at least one sees the other's.
     source = await monitor.observe()
     _require_fence(state, source)

@@ -63,6 +63,10 @@ class NotPrimaryError(AlarmError):
     """The cluster does not accept writes: it is a standby, or is handing its role over."""
 
 
+class FenceRejectedError(AlarmError):
+    """A standby tried to fence a cluster that is not the primary, or is failing back."""
+
+
 def is_fence(member: int) -> bool:
     """Returns whether a CORRUPT alarm with this member ID was raised by a standby's promotion."""
     return member >> FENCE_RANDOM_BITS << FENCE_RANDOM_BITS == FENCE_PREFIX
@@ -146,7 +150,7 @@ class ClusterRole:
             callback()
 
     def check_alarm(self, request: AlarmRequest) -> None:
-        """Raises NotPrimaryError if the request would fence a cluster that is not the primary.
+        """Raises FenceRejectedError if the request would fence a cluster that is not the primary.
 
         A standby's revision moves on despite a fence. The caller would take over from a copy,
         beside the real primary.
@@ -156,7 +160,7 @@ class ClusterRole:
             and is_fence(request.memberID)
             and self.state.phase != pb.PRIMARY
         ):
-            raise NotPrimaryError
+            raise FenceRejectedError
 
     def apply(self, update: pb.Update) -> WriteResult:
         """Applies a STANDBY request. The response body is an `UpdateResult`."""

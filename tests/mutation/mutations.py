@@ -42,6 +42,10 @@ _ALARMS: Final = "tests/unit/maintenance/test_alarm_guards.py"
 _STORE: Final = "tests/cluster/test_object_store.py"
 _DIRECTORY: Final = "tests/unit/storage/objectstore/test_directory.py"
 _ROOT_PASSWORD: Final = "tests/unit/server/test_root_password.py"
+_ROLE: Final = "tests/unit/statemachine/test_standby.py"
+_FOLLOW: Final = "tests/standby/test_follow.py"
+_SERVE: Final = "tests/standby/test_serve.py"
+_SWITCHOVER: Final = "tests/standby/test_switchover.py"
 
 MUTATIONS: Final = {
     # The root password, and volumes of etcd.
@@ -64,6 +68,91 @@ MUTATIONS: Final = {
         (
             "tests/unit/backup/test_etcd_import.py::test_member_does_not_start_empty_above_etcd_data",
         ),
+    ),
+    # Standby clusters.
+    "standby-stale-version": SourceMutation(
+        "statemachine/standby.py",
+        "is_current = update.version == state.version",
+        "is_current = True",
+        (f"{_ROLE}::test_only_the_first_of_abort_and_promotion_has_an_effect",),
+    ),
+    "standby-seeds-over-data": SourceMutation(
+        "statemachine/standby.py",
+        "return self.is_pristine",
+        "return True",
+        (f"{_ROLE}::test_cluster_with_data_cannot_be_seeded",),
+    ),
+    "standby-promoted-undrained": SourceMutation(
+        "statemachine/standby.py",
+        "if transition.revision not in (0, self._keyspace.revision):",
+        "if False:",
+        (f"{_ROLE}::test_promotion_needs_its_phase_and_the_drained_revision",),
+    ),
+    "standby-promoted-without-copy": SourceMutation(
+        "statemachine/standby.py",
+        "return old.has_copy and (",
+        "return (",
+        (f"{_ROLE}::test_incomplete_copy_can_be_neither_followed_nor_promoted",),
+    ),
+    "standby-demoted-without-fence": SourceMutation(
+        "statemachine/standby.py",
+        " and new.fence in self.fences()",
+        "",
+        (f"{_ROLE}::test_primary_becomes_a_standby_only_under_its_fence",),
+    ),
+    "standby-copy-is-fenced": SourceMutation(
+        "statemachine/standby.py",
+        "            raise FenceRejectedError",
+        "            pass",
+        (f"{_ROLE}::test_cluster_that_is_failing_back_cannot_be_fenced",),
+    ),
+    "standby-conflicting-events": SourceMutation(
+        "statemachine/standby.py",
+        "if conflict := find_conflict(keyspace, events):",
+        'if conflict := "":',
+        (f"{_ROLE}::test_conflicting_revision_is_not_applied",),
+    ),
+    "standby-lease-with-keys-removed": SourceMutation(
+        "statemachine/standby.py",
+        " and not self._lessor.get(lease).keys",
+        "",
+        (f"{_ROLE}::test_standby_never_deletes_a_leases_keys_by_itself",),
+    ),
+    "standby-reseed-over-other-history": SourceMutation(
+        "standby/seed.py",
+        "    if differing:",
+        "    if False:",
+        (f"{_FOLLOW}::test_standby_stops_when_etcd_was_restored",),
+    ),
+    "standby-last-revision-unchecked": SourceMutation(
+        "standby/follower.py",
+        "if own != theirs:",
+        "if False:",
+        (f"{_FOLLOW}::test_standby_stops_when_etcd_was_restored",),
+    ),
+    "standby-incarnation-unchecked": SourceMutation(
+        "standby/monitor.py",
+        "remote.incarnation != source.incarnation",
+        "False",
+        (f"{_FOLLOW}::test_standby_stops_when_rusd_was_restored_to_the_same_data",),
+    ),
+    "standby-mismatch-ignored": SourceMutation(
+        "standby/verify.py",
+        "if None in pair or pair[0] != pair[1]:",
+        "if False:",
+        (f"{_FOLLOW}::test_mismatch_stops_the_standby_and_blocks_promotion",),
+    ),
+    "standby-forwarded-unauthorized": SourceMutation(
+        "standby/forwarding.py",
+        "context.applier.permission_checks[request.kind](identity, request.parsed)",
+        "pass",
+        (f"{_SERVE}::test_forwarding_enforces_the_callers_current_permissions",),
+    ),
+    "standby-failback-other-auth": SourceMutation(
+        "standby/failback.py",
+        "if target.auth_version != context.auth_version:",
+        "if False:",
+        (f"{_SWITCHOVER}::test_failback_that_cannot_be_exact_leaves_the_primary_writable",),
     ),
     # Object stores.
     "store-overwrite": SourceMutation(

@@ -1,0 +1,1 @@
+"""Standby clusters as real processes, beside real etcd and other rusd clusters."""

@@ -1,0 +1,208 @@
+"""The guards of the standby's state machine: stale requests, transitions and conflicting events."""
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rusd.node.proposal import MEMBER_CALLER
+from rusd.pb import rpc_pb2 as rpc
+from rusd.pb import standby_pb2 as pb
+from rusd.pb.kv_pb2 import Event, KeyValue
+from rusd.standby.context import StandbyContext
+from rusd.standby.errors import HistoryConflictError, StaleStateError
+from rusd.statemachine.entry import RequestKind
+from rusd.statemachine.standby import FENCE_PREFIX
+from tests.unit.running import RunningMember, running
+
+FENCE = FENCE_PREFIX | 1
+
+
+@asynccontextmanager
+async def primary(directory: Path) -> AsyncIterator[RunningMember]:
+    """Runs a member without the standby's jobs, so that only the test changes its role."""
+    async with running(directory) as member:
+        member.standby.stop()
+        yield member
+
+
+async def seed(member: RunningMember) -> StandbyContext:
+    """Makes the member a standby that was seeded with an empty snapshot."""
+    context = member.standby.context
+    for phase in (pb.SEEDING, pb.INSTALLING, pb.FOLLOWING):
+        await context.transition(context.state(), phase)
+    return context
+
+
+def put(
+    revision: int, key: bytes = b"k", create: int = 0, version: int = 1, lease: int = 0
+) -> Event:
+    return Event(
+        kv=KeyValue(
+            key=key,
+            mod_revision=revision,
+            create_revision=create or revision,
+            version=version,
+            lease=lease,
+        )
+    )
+
+
+async def apply_events(context: StandbyContext, *events: Event) -> None:
+    await context.update(context.state(), events=pb.Events(events=events, lease_ttls={7: 5}))
+
+
+async def assert_refused(context: StandbyContext, phase: pb.Phase, **fields: Any) -> None:
+    before = context.state()
+    with pytest.raises(StaleStateError):
+        await context.transition(before, phase, **fields)
+    assert context.state() == before
+
+
+async def raise_fence(member: RunningMember, fence: int = FENCE) -> None:
+    request = rpc.AlarmRequest(action="ACTIVATE", memberID=fence, alarm="CORRUPT")
+    assert isinstance(await member.propose(RequestKind.ALARM, request), bytes)
+
+
+@pytest.mark.parametrize(
+    "request_",
+    [rpc.PutRequest(key=b"k"), rpc.LeaseGrantRequest(TTL=60), rpc.AuthRoleAddRequest(name="r")],
+)
+async def test_cluster_with_data_cannot_be_seeded(tmp_path: Path, request_: Any) -> None:
+    async with primary(tmp_path) as member:
+        await member.request_all(request_)
+        await assert_refused(member.standby.context, pb.SEEDING)
+
+
+async def test_incomplete_copy_can_be_neither_followed_nor_promoted(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        context = member.standby.context
+        await context.transition(context.state(), pb.SEEDING)
+        await assert_refused(context, pb.PRIMARY, bump=10)
+        await assert_refused(context, pb.FOLLOWING, has_copy=True)
+        await context.update(context.state(), stage=pb.StagedChunk(number=0, data=b"\x12\x00"))
+        await assert_refused(context, pb.INSTALLING, seed=pb.Seed(staged_chunks=2))
+        await context.transition(context.state(), pb.INSTALLING)
+        await assert_refused(context, pb.FOLLOWING)
+        await assert_refused(context, pb.PRIMARY, bump=10)
+
+
+async def test_staging_leaves_the_old_copy_and_a_forced_promotion_discards_it(
+    tmp_path: Path,
+) -> None:
+    async with primary(tmp_path) as member:
+        standby = await seed(member)
+        await apply_events(standby, put(2))
+        await standby.transition(standby.state(), pb.SEEDING)
+        record = pb.Record(
+            revision=(3 << 32).to_bytes(12, "big"), is_tombstone=True, kv={"key": b"k"}
+        )
+        chunk = pb.Chunk(records=[record]).SerializeToString()
+        await standby.update(standby.state(), stage=pb.StagedChunk(number=0, data=chunk))
+        with pytest.raises(StaleStateError):
+            await standby.update(standby.state(), install=0)
+        await standby.transition(standby.state(), pb.PRIMARY, bump=10)
+        assert standby.keyspace.get(b"k") is not None
+        assert standby.keyspace.revision == standby.keyspace.compacted_revision == 12
+        assert standby.keyspace.backend.state.get(b"standby/seed/\0\0\0\0") is None
+
+
+async def test_promotion_needs_its_phase_and_the_drained_revision(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        standby = await seed(member)
+        await apply_events(standby, put(2))
+        await assert_refused(standby, pb.PRIMARY, revision=2)
+        await standby.transition(standby.state(), pb.PROMOTING, fence=FENCE)
+        await assert_refused(standby, pb.PRIMARY)
+        await assert_refused(standby, pb.PRIMARY, revision=3)
+
+
+async def test_only_the_first_of_abort_and_promotion_has_an_effect(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        standby = await seed(member)
+        await standby.transition(standby.state(), pb.PROMOTING, fence=FENCE)
+        first_attempt = standby.state()
+        await standby.transition(first_attempt, pb.FOLLOWING)
+        await standby.transition(standby.state(), pb.PROMOTING, fence=FENCE + 1)
+        with pytest.raises(StaleStateError):
+            await standby.transition(first_attempt, pb.PRIMARY, revision=1)
+        second_attempt = standby.state()
+        await standby.transition(second_attempt, pb.PRIMARY, revision=1)
+        with pytest.raises(StaleStateError):
+            await standby.transition(second_attempt, pb.FOLLOWING)
+        with pytest.raises(StaleStateError):
+            await standby.update(second_attempt, events=pb.Events(events=[put(2)]))
+        assert standby.role.is_writable
+        assert standby.state().aborted_fences == [FENCE]
+
+
+async def test_primary_becomes_a_standby_only_under_its_fence(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        context = member.standby.context
+        await assert_refused(context, pb.FOLLOWING, revision=1, fence=FENCE, has_copy=True)
+        await raise_fence(member)
+        await raise_fence(member, FENCE + 1)
+        await assert_refused(context, pb.REPLAYING)
+        await assert_refused(context, pb.FOLLOWING, revision=2, fence=FENCE, has_copy=True)
+        await context.transition(
+            context.state(), pb.FOLLOWING, revision=1, fence=FENCE, has_copy=True
+        )
+        assert not member.alarms.active()
+
+
+async def test_cluster_that_is_failing_back_cannot_be_fenced(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        context = member.standby.context
+        await context.transition(context.state(), pb.REPLAYING)
+        request = rpc.AlarmRequest(action="ACTIVATE", memberID=FENCE, alarm="CORRUPT")
+        assert "cannot be fenced" in str(await member.propose(RequestKind.ALARM, request))
+        await assert_refused(context, pb.FOLLOWING, revision=1, has_copy=True)
+
+
+@pytest.mark.parametrize(
+    ("event", "text"),
+    [
+        (put(4), "revision 4 follows revision 2"),
+        (put(3), "expects version 2"),
+        (put(3, create=2, version=3), "expects version 2"),
+        (put(3, b"other", create=2, version=2), "expects version 1"),
+        (
+            Event(type=Event.DELETE, kv={"key": b"other", "mod_revision": 3}),
+            "which this copy lacks",
+        ),
+    ],
+)
+async def test_conflicting_revision_is_not_applied(tmp_path: Path, event: Event, text: str) -> None:
+    async with primary(tmp_path) as member:
+        standby = await seed(member)
+        await apply_events(standby, put(2))
+        with pytest.raises(HistoryConflictError, match=text):
+            await apply_events(standby, put(2), put(event.kv.mod_revision, b"valid"), event)
+        assert standby.keyspace.revision == 2
+        assert list(standby.keyspace.live_keys(b"", None)) == [b"k"]
+
+
+async def test_standby_never_deletes_a_leases_keys_by_itself(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        standby = await seed(member)
+        await apply_events(standby, put(2, lease=7))
+        await standby.update(standby.state(), leases=pb.Leases(removed=[7]))
+        member.clock.now += 100
+        (expiry,) = member.lessor.collect_expired(1)
+        member.proposer.propose(RequestKind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
+        await member.proposer.wait_idle()
+        assert member.lessor.get(7).keys == {b"k"}
+        await standby.transition(standby.state(), pb.PRIMARY, bump=1)
+        assert member.lessor.seconds_left(member.lessor.get(7)) == 5
+
+
+async def test_older_copy_of_the_users_is_ignored(tmp_path: Path) -> None:
+    async with primary(tmp_path) as member:
+        standby = await seed(member)
+        users = [{"name": b"root"}]
+        await standby.update(standby.state(), auth=pb.Auth(revision=5, enabled=True, users=users))
+        await standby.update(standby.state(), auth=pb.Auth(revision=5, enabled=False))
+        assert standby.auth_version == (5, True)
+        assert standby.applier.authorizer.store.users() == ["root"]
