@@ -19,7 +19,7 @@ def find_conflict(keyspace: Keyspace, events: Sequence[Event]) -> str:
     """Checks that `events`, all events of one revision, can be the keyspace's next revision.
 
     Returns "" if applying them reproduces their create revisions and versions. Otherwise the two
-    histories differ, and it returns a description of the first difference.
+    histories differ, and it returns a description of the first difference, which names no key.
     """
     revision = events[0].kv.mod_revision
     if revision != keyspace.revision + 1:
@@ -35,13 +35,13 @@ def find_conflict(keyspace: Keyspace, events: Sequence[Event]) -> str:
         create, version = before
         if event.type == Event.DELETE:
             if not version:
-                return f"revision {revision} deletes the key {key!r}, which this copy lacks"
+                return f"revision {revision} deletes a key that this copy lacks"
             changed[key] = (0, 0)
             continue
         expected = changed[key] = (create or revision, version + 1)
         if expected != (kv.create_revision, kv.version):
             return (
-                f"revision {revision} writes version {kv.version} of the key {key!r}, created at"
+                f"revision {revision} writes version {kv.version} of a key created at"
                 f" {kv.create_revision}; this copy expects version {expected[1]}, created at"
                 f" {expected[0]}"
             )

@@ -11,7 +11,10 @@ class StandbyError(Exception):
 
 
 class HistoryConflictError(StandbyError):
-    """The other cluster's data does not continue this cluster's history."""
+    """The other cluster's data does not continue this cluster's history.
+
+    Every user can read the message, so it identifies a key by a revision and not by its name.
+    """
 
 
 class SwitchoverError(StandbyError):

@@ -164,8 +164,10 @@ async def _find_deleted_keys(
     keyspace = context.keyspace
     copied = keyspace.revision
     known: set[bytes] = set()
-    differing: set[bytes] = set()
-    """The keys whose last record up to this copy's revision is not their current version here."""
+    differing: dict[bytes, int] = {}
+    """The keys whose last record up to this copy's revision is not their current version here, each
+    with that record's revision.
+    """
     async for records in _read_records(context, snapshot):
         for record in records:
             key, revision = record.kv.key, _revision_of(record)
@@ -174,20 +176,22 @@ async def _find_deleted_keys(
                     raise _conflict(f"its revision was bumped to {revision}")
                 continue
             if revision <= copied:
-                (differing.discard if _is_current(keyspace, record) else differing.add)(key)
+                differing[key] = revision
+                if _is_current(keyspace, record):
+                    del differing[key]
             elif not _continues_copy(keyspace, record):
-                raise _conflict(f"the key {key!r} at revision {revision} has another origin")
+                raise _conflict(f"the key written at revision {revision} has another origin")
             if revision <= max(copied, compacted):
                 known.add(key)
     if differing:
-        raise _conflict(f"the key {min(differing)!r} differs at revision {copied}")
+        raise _conflict(f"the key written at revision {min(differing.values())} differs")
     deleted: list[bytes] = []
     live = keyspace.live_keys(b"", None)
     while keys := list(islice(live, 10 * _MAX_CHUNK_ITEMS)):
         deleted += [key for key in keys if key not in known]
         await asyncio.sleep(0)
     if deleted and compacted <= copied:
-        raise _conflict(f"it lacks the key {deleted[0]!r} at revision {copied}")
+        raise _conflict(f"it lacks {len(deleted)} of this copy's keys at revision {copied}")
     return deleted
 
 

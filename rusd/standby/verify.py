@@ -120,10 +120,10 @@ async def compare_keys(keyspace: Keyspace, member: RemoteMember, revision: int) 
         theirs = await member.call(methods.RANGE, request)
         for pair in zip_longest(own.kvs, theirs.kvs):
             if None in pair or pair[0] != pair[1]:
-                key = min(kv.key for kv in pair if kv is not None)
+                written = min(filter(None, pair), key=lambda kv: kv.key).mod_revision
                 raise HistoryConflictError(
-                    f"data mismatch: the key {key!r} differs between this cluster and"
-                    f" {member.endpoint} at revision {revision}"
+                    f"data mismatch: the key written at revision {written} differs between this"
+                    f" cluster and {member.endpoint} at revision {revision}"
                 )
         if not own.more:
             return

@@ -193,7 +193,11 @@ class CompatClient:
         """Takes ownership of `channel`, which `close` closes."""
         self._channel = channel
         self._is_first_call = True
-        self._unary = {method.name: method.bind(channel) for method in UNARY_METHODS.values()}
+        self._unary = {
+            method.name: method.bind(channel)
+            for method in UNARY_METHODS.values()
+            if not method.path.startswith("/rusdstandby.")
+        }
 
     def _waits_for_ready(self) -> bool:
         """Returns True for the client's first call, which must wait for the connection.

@@ -16,6 +16,7 @@ from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
 from rusd.pb.rpc_pb2 import AlarmRequest, AuthDisableRequest, Compare, MemberAddRequest
+from rusd.pb.standby_pb2 import FailbackRequest
 from tests.methods import METHODS as METHODS
 from tests.methods import GrpcMethod as GrpcMethod
 
@@ -232,6 +233,9 @@ class CallGenerator:
         if isinstance(messages[0], MemberAddRequest):
             # Adding a voter that never starts would cost the single member its quorum.
             messages[0].isLearner = True
+        if isinstance(messages[0], FailbackRequest):
+            # The member would connect to the URLs, or wait for them to come up.
+            messages[0].endpoints[:] = ["invalid://" for _ in messages[0].endpoints]
         return FuzzCall(method, messages, self._random_user())
 
     def _make_call(self, path: str, message: Message, user: str) -> FuzzCall:

@@ -13,16 +13,14 @@ import grpc
 from google.protobuf.message import Message
 
 from rusd.api.errors import MEMBER_EXIST, PEER_URL_EXIST
-from rusd.pb import insight_pb2 as insight
 from rusd.pb import lock_pb2 as lock
-from rusd.pb import overview_pb2 as overview
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.election_pb2 import CampaignRequest, ProclaimRequest, ResignRequest
 from tests.compat import steps
 from tests.compat.client import WatchRecorder, normalize_response
 from tests.compat.pair import DifferenceError, ReferenceCrashedError, assert_same
 from tests.compat.steps import KEYS, LONG_TTL_S, txn_operations
-from tests.fuzz.calls import CallGenerator, FuzzCall, ValuePool, abbreviate_message
+from tests.fuzz.calls import CallGenerator, FuzzCall, GrpcMethod, ValuePool, abbreviate_message
 from tests.methods import METHODS, UNARY_METHODS, WATCH_METHOD
 
 _BLOCKING_CALL_TIMEOUT_S: Final = 0.5
@@ -44,14 +42,15 @@ _EXCLUDED_METHODS: Final = {
     "AuthStatus": "open to all clients since 3.6",
     "AuthEnable": "later calls would need tokens; `tests.compat --kind auth` covers it",
     "Snapshot": "the files differ byte for byte; the backup tests read both",
-    **{
-        method.name: "specific to rusd"
-        for file in (insight.DESCRIPTOR, overview.DESCRIPTOR)
-        for service in file.services_by_name.values()
-        for method in service.methods
-    },
 }
 """Methods that are not compared, and why."""
+
+
+def _exclusion_reason(method: GrpcMethod) -> str:
+    """Returns why a method is not compared, or "" if it is."""
+    if method.path.startswith("/rusd"):
+        return "specific to rusd"
+    return _EXCLUDED_METHODS.get(method.name, "")
 
 
 class FuzzClient:
@@ -147,8 +146,8 @@ def _format_response(response: Message) -> str:
 def call_skip_reason(call: FuzzCall) -> str:
     """Returns why a call must be skipped, or "" if it can be compared with etcd 3.5."""
     request = call.messages[0]
-    if call.method.name in _EXCLUDED_METHODS:
-        return _EXCLUDED_METHODS[call.method.name]
+    if reason := _exclusion_reason(call.method):
+        return reason
     match request:
         case lock.LockRequest() | CampaignRequest():
             if not request.lease:
@@ -180,7 +179,7 @@ class FuzzPair:
 
     def call_generator(self, seed: int) -> Callable[[], FuzzCall]:
         """Returns a function that generates the next random call."""
-        methods = [each for each in METHODS.values() if each.name not in _EXCLUDED_METHODS]
+        methods = [each for each in METHODS.values() if not _exclusion_reason(each)]
         return CallGenerator(seed, self._pool, methods).next_call
 
     def settle(self) -> None:

@@ -82,6 +82,11 @@ def test_fuzzer_detects_nondeterministic_apply(monkeypatch: pytest.MonkeyPatch) 
         original_grant(lessor, lease, ttl + next(numbers), position)
 
     monkeypatch.setattr(Lessor, "grant", grant)
+
+    def fuzz_first_batches() -> None:
+        # Some first batch grants a lease. Later batches depend on timing, and may revoke them all.
+        for seed in range(1, 30):
+            fuzz_seed(seed, 8)
+
     with pytest.raises(RunFailedError, match="a follower differs in leases"):
-        # The first batch grants leases. Later batches depend on timing, and may revoke them all.
-        fuzz_seed(1, 8)
+        fuzz_first_batches()

@@ -161,7 +161,7 @@ def test_mismatch_stops_the_standby_and_blocks_promotion(lab: Lab, etcd: Member)
     database = etcd.data_dir / "member" / "snap" / "db"
     database.write_bytes(database.read_bytes().replace(b"the original", b"the 0riginal"))
     etcd.start()
-    assert "data mismatch: the key b'key'" in wait_phase(standby, pb.STOPPED).problem
+    assert "data mismatch: the key written at revision 2" in wait_phase(standby, pb.STOPPED).problem
     assert "data mismatch" in refusal(standby, pb.PromoteRequest())
     put(etcd, "still the primary")
 

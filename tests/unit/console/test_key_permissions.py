@@ -90,6 +90,10 @@ COVERAGE: Final = {
     "/rusd.Overview/Members": Coverage(),
     "/rusd.Overview/Finalize": Coverage(),
     "/rusd.Overview/AddReadReplica": Coverage(),
+    **{
+        f"/rusdstandby.Standby/{name}": Coverage()
+        for name in ("Status", "Promote", "Failback", "Abort", "Follow")
+    },
 }
 
 

@@ -170,7 +170,7 @@ async def test_cluster_that_is_failing_back_cannot_be_fenced(tmp_path: Path) -> 
         (put(3, b"other", create=2, version=2), "expects version 1"),
         (
             Event(type=Event.DELETE, kv={"key": b"other", "mod_revision": 3}),
-            "which this copy lacks",
+            "that this copy lacks",
         ),
     ],
 )
