@@ -162,13 +162,13 @@ class StandbyCommands:
                 f"Both clusters have the same data at revision {verification.revision}.",
                 f"Users, roles and {len(leases)} leases are copied.",
             ],
-            warnings=[] if source.state is not None else [_REMAINING_CLIENTS_WARNING],
+            warnings=[] if source.can_be_standby else [_REMAINING_CLIENTS_WARNING],
             steps=[
                 "Hold this cluster's incoming writes.",
                 "Fence the source with a CORRUPT alarm, so that it accepts no more writes.",
                 "Copy its last revisions, leases, users and roles.",
                 "Make this cluster the primary, restart every lease's TTL, and release the writes.",
-                *(["Make the source this cluster's standby."] if source.state is not None else []),
+                *(["Make the source this cluster's standby."] if source.can_be_standby else []),
             ],
         )
 

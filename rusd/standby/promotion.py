@@ -69,7 +69,7 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
         pb.PRIMARY,
         revision=final.revision,
         switch_revision=final.revision,
-        must_reverse=final.state is not None,
+        must_reverse=final.can_be_standby,
     )
 
 

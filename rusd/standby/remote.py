@@ -64,6 +64,11 @@ class Observation:
         return self.state is not None and self.state.phase not in primary_phases
 
     @property
+    def can_be_standby(self) -> bool:
+        """Whether the other cluster is a rusd whose feature level allows that role."""
+        return bool(self.incarnation)
+
+    @property
     def corrupt_alarms(self) -> list[int]:
         """The member IDs of its CORRUPT alarms, which include fences."""
         return [alarm.memberID for alarm in self.alarms if alarm.alarm == rpc.CORRUPT]

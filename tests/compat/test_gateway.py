@@ -168,11 +168,14 @@ RUSD_ONLY_BODIES = {
     "/v3/insight/yaml": f'{{"values":["{FOO}"]}}',
     "/v3/overview/finalize": "{}",
     "/v3/overview/members": "{}",
+    "/v3/standby/abort": "{}",
+    "/v3/standby/status": "{}",
 }
 """A request body for each path that is specific to rusd."""
 ARCHIVE_PATHS = {"/v3/insight/keysat", "/v3/insight/archivedhistory"}
 """The rusd-specific paths that need a backup archive."""
 ADD_READ_REPLICA_PATH = "/v3/overview/addreadreplica"
+SWITCHOVER_PATHS = {f"/v3/standby/{name}" for name in ("promote", "failback", "follow")}
 UNEXPECTED_BODIES = ["[]", "null", "{", "no JSON", '{"no_such_field":[{"a":null}]}']
 EMPTY_BODIES = ["", "{}"]
 
@@ -192,6 +195,7 @@ def test_every_gateway_route_is_covered() -> None:
         BODIES_BY_PATH.keys()
         | RUSD_ONLY_BODIES.keys()
         | ARCHIVE_PATHS
+        | SWITCHOVER_PATHS
         | {DOWNGRADE_PATH, ADD_READ_REPLICA_PATH}
         == ROUTES.keys()
     )
@@ -208,6 +212,13 @@ def test_gateway_rejects_a_read_replica_with_invalid_urls(subject: Member) -> No
     response = post(subject, ADD_READ_REPLICA_PATH, '{"peerURLs":["no URL"]}')
     assert response.status == 400
     assert "member URLs are invalid" in str(response.body)
+
+
+@pytest.mark.parametrize("path", sorted(SWITCHOVER_PATHS))
+def test_gateway_rejects_a_switchover_without_another_cluster(path: str, subject: Member) -> None:
+    response = post(subject, path, "{}")
+    assert response.status == 400
+    assert "rusd: " in str(response.body)
 
 
 @pytest.mark.parametrize("path", sorted(RUSD_ONLY_BODIES))

@@ -33,7 +33,7 @@ class Lab:
     def member(self, command: Sequence[str], *flags: str) -> Member:
         """Returns the only member of a new cluster, without starting it."""
         self._count += 1
-        speed = () if command == rusd_command() else _ETCD_FLAGS
+        speed = _ETCD_FLAGS if Path(command[0]).name == "etcd" else ()
         member = Member(
             command, self.directory / f"s{self._count}", ("--bcrypt-cost=4", *speed, *flags)
         )

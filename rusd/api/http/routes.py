@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from google.protobuf.descriptor import Descriptor, FileDescriptor
 
-from rusd.pb import election_pb2, insight_pb2, lock_pb2, overview_pb2, rpc_pb2
+from rusd.pb import election_pb2, insight_pb2, lock_pb2, overview_pb2, rpc_pb2, standby_pb2
 
 _PROTO_FILES: Final[tuple[FileDescriptor, ...]] = (
     rpc_pb2.DESCRIPTOR,
@@ -13,6 +13,7 @@ _PROTO_FILES: Final[tuple[FileDescriptor, ...]] = (
     election_pb2.DESCRIPTOR,
     insight_pb2.DESCRIPTOR,
     overview_pb2.DESCRIPTOR,
+    standby_pb2.DESCRIPTOR,
 )
 
 # etcd's paths, and rusd's own, below /v3/.
