@@ -213,6 +213,7 @@ soak: $(READY)  ## run simulations and fault injection (MINUTES=10 each), fuzzin
 	$(BIN)/python -m tests.sim.disasters --compiled --minutes $(MINUTES)
 	$(BIN)/python -m tests.sim.restores --minutes $(MINUTES)
 	$(BIN)/python -m tests.sim.statefulset --minutes $(MINUTES)
+	$(BIN)/python -m tests.sim.standby --minutes $(MINUTES)
 	$(BIN)/python -m tests.fuzz --calls $(CALLS) --seed $(SEED)
 	$(BIN)/python -m tests.cluster.chaos --minutes $(MINUTES) --seed $(SEED)
 	$(BIN)/python -m tests.client.faults --minutes $(MINUTES) --seed $(SEED)

@@ -34,10 +34,10 @@ _PIPE_BYTES: Final = 1 << 20
 default of 64 KiB, a backup takes 8% longer.
 """
 
-_MAX_OPEN_BACKUPS: Final = 4
+MAX_OPEN_BACKUPS: Final = 4
 """The maximum number of snapshots that a member produces and streams concurrently."""
 _MAX_WAITING_BACKUPS: Final = 500
-"""The maximum number of snapshot requests that may queue while `_MAX_OPEN_BACKUPS` are in progress.
+"""The maximum number of snapshot requests that may queue while `MAX_OPEN_BACKUPS` are in progress.
 A queued request holds only its gRPC stream.
 """
 
@@ -163,15 +163,13 @@ class BackupProducer:
         `threads`, or by default on a dedicated thread pool.
         """
         self._engine = engine
-        self._open_backup_semaphore = asyncio.Semaphore(_MAX_OPEN_BACKUPS)
+        self._open_backup_semaphore = asyncio.Semaphore(MAX_OPEN_BACKUPS)
         self._preparation_lock = asyncio.Semaphore(1)
         self.waiting_requests = 0
-        """The number of snapshot requests that are queued because `_MAX_OPEN_BACKUPS` are already
+        """The number of snapshot requests that are queued because `MAX_OPEN_BACKUPS` are already
         in progress.
         """
-        self._threads = threads or ThreadPoolExecutor(
-            _MAX_OPEN_BACKUPS, thread_name_prefix="backup"
-        )
+        self._threads = threads or ThreadPoolExecutor(MAX_OPEN_BACKUPS, thread_name_prefix="backup")
 
     def stop(self) -> None:
         """Shuts down the thread pool. Call it after all backups are closed."""
@@ -180,7 +178,7 @@ class BackupProducer:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[OpenBackup]:
         """Yields a new snapshot of the member, which is closed on exit. Waits first while
-        `_MAX_OPEN_BACKUPS` are in progress.
+        `MAX_OPEN_BACKUPS` are in progress.
 
         Raises BackupError and TooManyBackupsError.
         """

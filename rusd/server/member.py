@@ -260,7 +260,7 @@ class Member:
         database and the WAL.
         """
         self._config, self._log, self._shutdown_callbacks = config, log, shutdown_callbacks
-        self._environment = environment
+        self.environment = environment
         self._loop = asyncio.get_running_loop()
         self._removal_task: asyncio.Task[None] | None = None
         self._peers_reporting_removal: set[int] = set()
@@ -403,7 +403,7 @@ class Member:
             status_of,
             self._log,
             limits,
-            self._environment.random,
+            self.environment.random,
         )
         self.entry_applier = EntryApplier(
             self.applier,
@@ -415,7 +415,7 @@ class Member:
             status_of,
             self._log,
             limits,
-            self._environment.now,
+            self.environment.now,
         )
         return self.proposer, self.entry_applier, self.raft_transport
 
@@ -427,7 +427,7 @@ class Member:
 
         Returns those that `start` runs as background jobs.
         """
-        config, environment, log = self._config, self._environment, self._log
+        config, environment, log = self._config, self.environment, self._log
         proposer, replica, keyspace = self.proposer, self.replica, self.keyspace
         self.log_truncator = LogTruncator(
             replica,
@@ -518,7 +518,7 @@ class Member:
         """Creates the components that finalize upgrades, detect divergent Raft logs, and replace
         and promote members. Returns those that `start` runs as background jobs.
         """
-        config, environment, log = self._config, self._environment, self._log
+        config, environment, log = self._config, self.environment, self._log
         replica, peers, membership_changer = self.replica, self.peers, self.membership_changer
         self.upgrade_finalizer = UpgradeFinalizer(
             Path(config.data_dir),
@@ -586,7 +586,7 @@ class Member:
         return [self.upgrade_finalizer, monitor, promoter, repair]
 
     def _create_diagnostics(self) -> list[FindingSource]:
-        config, membership, now = self._config, self.membership, self._environment.time
+        config, membership, now = self._config, self.membership, self.environment.time
         return [
             self.history_monitor.findings,
             partial(member_checks.check_history, self.raw_node, membership),
@@ -605,7 +605,7 @@ class Member:
         ]
 
     def _create_archiver(self, data_dir: Path, keyring: "Keyring | None") -> Archiver:
-        config, environment = self._config, self._environment
+        config, environment = self._config, self.environment
         context = ArchiveContext(
             self.keyspace,
             self.lessor,
@@ -764,14 +764,14 @@ class Member:
             pre_vote=self._config.pre_vote,
             may_lose_entries=self._config.unsafe_no_fsync,
             forgets_silent_leader=self.membership.is_read_replica,
-            random_ticks=self._environment.random.randrange,
+            random_ticks=self.environment.random.randrange,
         )
 
     def _create_peer_transport(self, replica: Replica) -> tuple[PeerTransport, SnapshotSender]:
         """Creates the peer transport and the snapshot sender for a replica."""
         config, membership = self._config, self.membership
         history: CommittedHistory = replica.raw  # the factory's arguments are not type-checked
-        peers = self._environment.create_peer_transport(
+        peers = self.environment.create_peer_transport(
             membership.cluster_id,
             membership.local_id,
             replica.receive,
@@ -782,7 +782,7 @@ class Member:
             on_end=replica.report_member_exited,
             peer_urls=[url.text for url in config.initial_advertise_peer_urls],
             source=config.peer_source_address,
-            level=self._environment.max_feature_level,
+            level=self.environment.max_feature_level,
             history=history,
             limits=PeerLimits(
                 read_timeout=config.raft_read_timeout, write_timeout=config.raft_write_timeout
@@ -795,7 +795,7 @@ class Member:
             lambda message: not self.corruption_reporter.found and replica.wants_snapshot(message),
             replica.report_snapshot,
             self._log,
-            environment=self._environment,
+            environment=self.environment,
         )
         sender.on_corrupt.append(self.scrubber.request_urgent_pass)
         return peers, sender
@@ -830,7 +830,7 @@ class Member:
         if self.feature_level.has("row logged"):
             self.raw_node.allow_apply_before_fsync()
         if self.feature_level.has("raft entry EPOCH"):
-            self.raw_node.enable_epochs(partial(self._environment.random.randbytes, EPOCH_ID_BYTES))
+            self.raw_node.enable_epochs(partial(self.environment.random.randbytes, EPOCH_ID_BYTES))
 
     def _exit_later_if_removed(self) -> None:
         # Until the other members know of the removal, they may need this member's vote to elect a

@@ -25,7 +25,7 @@ from rusd.auth.password_hasher import (
     PasswordHasher,
 )
 from rusd.backup.archive.query_client import QueryClient
-from rusd.backup.producer import BackupProducer
+from rusd.backup.producer import MAX_OPEN_BACKUPS, BackupProducer
 from rusd.config import Config
 from rusd.console.archive_service import ArchiveQueryService
 from rusd.console.cluster_status import ClusterStatusService
@@ -126,8 +126,11 @@ class Services:
             headers,
             authenticator,
         )
+        backup_threads = member.environment.create_executor(MAX_OPEN_BACKUPS, "backup")
         self.snapshot = SnapshotService(
-            BackupProducer(member.engine), Path(config.data_dir, "member", "last-backup"), log
+            BackupProducer(member.engine, backup_threads),
+            Path(config.data_dir, "member", "last-backup"),
+            log,
         )
         self._yaml_service = YamlService()
         queries = QueryClient(member.archiver, config.archive_key_file)

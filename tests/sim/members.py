@@ -31,6 +31,7 @@ from rusd.wire.inprocess import InProcessPeer, InProcessStream, ResponseObserver
 from rusd.wire.service import RequestHeaders
 from tests.files import copy_consistently
 from tests.sim.archive import START_UNIX_TIME, StoreConnection
+from tests.sim.channels import SimulatedChannel
 from tests.sim.machines import Machine
 from tests.sim.network import SimulatedNetwork, SimulatedPeerTransport
 from tests.sim.violation import require
@@ -73,6 +74,7 @@ def environment_of(machine: Machine, network: SimulatedNetwork, level: int) -> S
         create_peer_transport=cast(Any, partial(SimulatedPeerTransport, network, machine)),
         call_peer=partial(network.call_as_non_member, machine),
         connect_client=lambda options: _ClientConnection(network, machine, options.endpoints[0]),
+        open_channel=lambda endpoint, _: SimulatedChannel(network, machine, endpoint),
         create_queue=machine.queue,
         put_and_yield=lambda queue, item: queue.put(item),
         open_object_store=lambda *_: StoreConnection(network.store, machine),

@@ -27,6 +27,7 @@ from rusd.raft.message import Message, MessageKind
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from tests.sim.archive import SimulatedObjectStore
+from tests.sim.channels import SimulatedCall
 from tests.sim.machines import Fiber, Machine, World
 
 Handler = Callable[[int, bytes], Awaitable[bytes]]
@@ -67,6 +68,10 @@ class SimulatedNetwork:
         """The latency of the byte streams that carry snapshots, in seconds."""
         self._last_arrival_times: defaultdict[tuple[int, int, bool], float] = defaultdict(float)
         self.sent_count = 0
+        self.call_count = 0
+        """The number of calls that were started on a `SimulatedChannel`."""
+        self.on_call: Callable[[SimulatedCall], None] = lambda _: None
+        """Runs when such a call starts, before its request is sent."""
 
     def can_deliver(self, sender: int, receiver: int) -> bool:
         if (sender, receiver) in self.cut_links or receiver not in self.members:

@@ -154,7 +154,12 @@ class SeedReport:
 
 
 def _format_counts(counts: Counter[str]) -> str:
-    return ", ".join(f"{what} {count}" for what, count in sorted(counts.items()))
+    """Formats counts as one line, and those named `<row> | <column>` as one more line per row."""
+    rows: dict[str, list[str]] = {"": []}
+    for what, count in sorted(counts.items()):
+        row, _, column = what.rpartition(" | ")
+        rows.setdefault(row and f"  {row}: ", []).append(f"{column} {count}")
+    return "\n".join(row + ", ".join(columns) for row, columns in rows.items())
 
 
 def run_seeds(

@@ -81,6 +81,10 @@ def peer_url(name: str) -> str:
     return f"http://127.0.0.1:{_PEER_BASE_PORT + int(name[1:])}"
 
 
+def client_url(name: str) -> str:
+    return f"http://127.0.0.1:{_CLIENT_BASE_PORT + int(name[1:])}"
+
+
 def initial_cluster(names: Sequence[str]) -> str:
     """Returns the flag with which these members bootstrap a cluster."""
     return "--initial-cluster=" + ",".join(f"{name}={peer_url(name)}" for name in names)
@@ -165,7 +169,7 @@ class ClusterTestbed:
         own = [
             f"--name={name}",
             *(f"--{flag}-peer-urls={peer_url(name)}" for flag in ("listen", "initial-advertise")),
-            *(f"--{flag}-client-urls=http://127.0.0.1:{port}" for flag in ("listen", "advertise")),
+            *(f"--{flag}-client-urls={client_url(name)}" for flag in ("listen", "advertise")),
             "--snapshot-count=20",
         ]
 
@@ -264,9 +268,13 @@ class ClusterTestbed:
                 Path(scratch, "backup").read_bytes(), self.checker.copies[name].applied
             )
 
-    def restored_disk(self, name: str, snapshot: SnapshotImage) -> DiskImage:
-        """Returns the disk that `rusd snapshot restore` creates for one member of this cluster."""
-        flags = [f"--name={name}", initial_cluster(list(self.members))]
+    def restored_disk(
+        self, name: str, snapshot: SnapshotImage, cluster: Sequence[str] = ()
+    ) -> DiskImage:
+        """Returns the disk that `rusd snapshot restore` creates for one member of `cluster`, which
+        is by default all machines.
+        """
+        flags = [f"--name={name}", initial_cluster(cluster or list(self.members))]
         with tempfile.TemporaryDirectory(dir=self._directory) as scratch:
             path, root = Path(scratch, "backup"), Path(scratch, "data")
             path.write_bytes(snapshot.content)

@@ -1,0 +1,172 @@
+"""Checks that several clusters behave as one database, whichever of them is the primary.
+
+All members of all clusters must apply one sequence of revisions. Each written value is unique, so
+two primaries, a lost write or a repeated one give some revision two contents. That check, and those
+of the clients in `standby_clients.py`, use only keys and responses. The role that a cluster reports
+is checked in addition, because it shows two primaries before either has been written to.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from math import inf
+
+from rusd.node.after_entry import AfterEntryPhase
+from rusd.pb import standby_pb2 as pb
+from rusd.pb.kv_pb2 import Event
+from rusd.server.member import Member
+from tests.sim.history import KeyspaceHistory
+from tests.sim.machines import World
+from tests.sim.members import SimulatedMember
+from tests.sim.state_oracle import state_of
+from tests.sim.violation import require
+
+
+@dataclass(eq=False)
+class ClusterRecord:
+    """A cluster, and its role after the latest log entry that any of its members has applied."""
+
+    name: str
+    endpoints: list[str]
+    members: list[SimulatedMember] = field(default_factory=list)
+    has_clients: bool = False
+    """False for a standby that is starting, and for a failback's target before the handover."""
+    is_retired: bool = False
+    """Whether the operator has stopped it for good."""
+    cluster_id: int = 0
+    applied_index: int = 0
+    state: pb.State = field(default_factory=pb.State)
+    is_writable: bool = False
+    alarm_count: int = 0
+    revision: int = 1
+    revision_times: dict[int, float] = field(default_factory=dict)
+    """The time at which each revision was first applied here."""
+
+    def __str__(self) -> str:
+        return self.name
+
+    def describe(self) -> str:
+        """Returns the cluster's role and its members' problems, for a violation's text."""
+        problems = {each.member.standby.problem for each in self.members if each.member}
+        return (
+            f"{self.name} is {pb.Phase.Name(self.state.phase)} at revision {self.revision} with"
+            f" {self.alarm_count} alarms ({self.state.reason}) {sorted(problems)}"
+        )
+
+
+class StandbyChecker:
+    """Observes every entry that a member of any cluster applies. It raises ViolationError."""
+
+    def __init__(self, world: World, on_step: Callable[[str, SimulatedMember], None]) -> None:
+        """`on_step` is called with each change of a cluster's role, and the first member that has
+        applied it.
+        """
+        self._world, self._on_step = world, on_step
+        self.clusters: list[ClusterRecord] = []
+        self.history = KeyspaceHistory()
+        self.unapplied_values: list[bytes] = []
+        """The values of writes whose error said that they were not applied."""
+        self.lease_deadlines: dict[bytes, float] = {}
+        """For each leased key, the time before which its lease must not expire."""
+        self._deletion_times: dict[bytes, float] = {}
+        self.is_forced = False
+        """Whether a forced promotion is ending the common history."""
+        self._checked_revisions: dict[str, int] = {}
+        """By member. It is absent while the member's keys have yet to be compared as a whole."""
+
+    def watch(self, cluster: ClusterRecord, simulated: SimulatedMember) -> None:
+        """Observes a member that has just opened its data."""
+        member = simulated.member
+        assert member is not None
+        cluster.cluster_id = member.membership.cluster_id
+        self._checked_revisions.pop(simulated.name, None)
+
+        def observe() -> None:
+            if simulated.member is member:
+                self._observe_role(cluster, simulated, member)
+                self._observe_keys(cluster, simulated)
+
+        member.entry_applier.after_entry.subscribe(AfterEntryPhase.OBSERVE, observe)
+        observe()
+
+    def _observe_role(
+        self, cluster: ClusterRecord, simulated: SimulatedMember, member: Member
+    ) -> None:
+        index = member.keyspace.consistent_index.position
+        if index <= cluster.applied_index:
+            return
+        if not cluster.has_clients:
+            for revision in range(cluster.revision + 1, member.keyspace.revision + 1):
+                cluster.revision_times[revision] = self._world.now
+        old, new, alarm_count = cluster.state, member.role.state, len(member.alarms.active())
+        cluster.applied_index, cluster.revision = index, member.keyspace.revision
+        cluster.is_writable = member.role.is_writable
+        step = ""
+        if new.version != old.version:
+            step = f"{pb.Phase.Name(old.phase)} to {pb.Phase.Name(new.phase)}"
+        elif new.seed != old.seed:
+            step = f"{pb.Phase.Name(new.phase)} chunk"
+        elif alarm_count != cluster.alarm_count:
+            step = "fence raised" if alarm_count > cluster.alarm_count else "fence disarmed"
+        if step:
+            cluster.state = pb.State.FromString(new.SerializeToString())
+            cluster.alarm_count = alarm_count
+            cluster.has_clients |= new.phase == pb.SEEDING
+            require(new.phase != pb.STOPPED, cluster, "stops following:", new.reason)
+            if (old.phase, new.phase) == (pb.HANDING_OVER, pb.FOLLOWING):
+                self._admit_target(cluster)
+            self._on_step(step, simulated)
+        primaries = [each.name for each in self.live_clusters() if each.is_writable]
+        require(len(primaries) <= 1, "there are two primaries:", primaries)
+
+    def _admit_target(self, former: ClusterRecord) -> None:
+        """Starts checking the target to which `former` has handed over."""
+        endpoints = set(former.state.remote.endpoints)
+        target = next(each for each in self.clusters if endpoints <= set(each.endpoints))
+        require(not target.is_retired, former, "hands over to the discarded", target)
+        require(target.revision >= former.revision, target, "takes over without the last writes")
+        target.has_clients = True
+        for member in target.members:
+            self._observe_keys(target, member)
+
+    def live_clusters(self) -> list[ClusterRecord]:
+        """Returns the clusters that clients may use."""
+        return [each for each in self.clusters if each.has_clients and not each.is_retired]
+
+    def _observe_keys(self, cluster: ClusterRecord, simulated: SimulatedMember) -> None:
+        member, history = simulated.member, self.history
+        if member is None or not cluster.has_clients or self.is_forced:
+            return
+        checked = self._checked_revisions.pop(simulated.name, None)
+        if member.role.state.phase == pb.INSTALLING:
+            return  # clients check that this partial state is not served
+        before = history.revision
+        revision = history.observe(member, checked or 1, self._world.now)
+        self._checked_revisions[simulated.name] = revision
+        if checked is None:
+            self.check_keys(simulated, revision)
+        for each in range(before + 1, history.revision + 1):
+            for change in history.changes[each]:
+                key = change.event.kv.key
+                if change.event.type == Event.DELETE and key in self.lease_deadlines:
+                    self._deletion_times[key] = cluster.revision_times.get(each, self._world.now)
+                    self.extend_lease(key, 0.0)
+
+    def check_keys(self, simulated: SimulatedMember, revision: int) -> None:
+        """Checks that a member's current keys are those of the history at `revision`."""
+        assert simulated.member is not None
+        found = list(state_of(simulated.member.applier).keys.values())
+        expected = self.history.range(b"", b"\xff", revision)
+        require(found == expected, simulated, "has", found, "at", revision, "instead of", expected)
+
+    def extend_lease(self, key: bytes, until: float) -> None:
+        """Records an acknowledged grant or renewal, and checks that `key` has not expired early."""
+        deadline = self.lease_deadlines[key] = max(until, self.lease_deadlines.get(key, 0.0))
+        deleted_at = self._deletion_times.get(key, inf)
+        require(deleted_at >= deadline, key, "expired at", deleted_at, "before", deadline)
+
+    def check_unapplied_writes(self) -> None:
+        """Checks that no write was applied whose client was told otherwise."""
+        for value in self.unapplied_values:
+            require(not self.history.revision_of_value(value), value, "is rejected, but applied")

@@ -1,0 +1,111 @@
+"""Bugs that are planted in `rusd.standby` one at a time, and the scenarios that expose them."""
+
+from typing import Any, Final
+
+from rusd.node.lease_expiry import LeaseExpirer
+from rusd.standby import promotion, replay, seed
+from rusd.standby.failback import Failback
+from rusd.standby.forwarding import WriteRouter
+from rusd.standby.reads import PrimaryReads
+from tests.sim.runner import FunctionMutation
+
+_SMALL: Final = {"sizes": (1,), "has_auth": False}
+
+SCENARIOS: Final[dict[str, dict[str, Any]]] = {
+    "promotion": {**_SMALL, "tasks": ("promote", "failback")},
+    "promotion-of-three": {"sizes": (3,), "has_auth": True, "tasks": ("promote",)},
+    "two-standbys": {**_SMALL, "tasks": ("race",)},
+    "replay": {**_SMALL, "tasks": ("replay",)},
+    "reseeding": {**_SMALL, "tasks": ("reseed", "force")},
+    "permissions": {**_SMALL, "has_auth": True, "tasks": ("promote", "failback")},
+    "slow-switchover": {
+        **_SMALL,
+        "tasks": ("promote", "failback"),
+        "faults": ("delay", "partition clusters"),
+        "fault_rate": 0.1,
+    },
+    "lost-responses": {
+        **_SMALL,
+        "tasks": ("promote", "failback"),
+        "faults": ("reset",),
+        "fault_rate": 0.1,
+    },
+    "late-fences": {
+        **_SMALL,
+        "tasks": ("promote", "failback"),
+        "faults": ("deliver late", "abort"),
+        "fault_rate": 0.15,
+    },
+    "late-replays": {
+        **_SMALL,
+        "tasks": ("replay",),
+        "faults": ("deliver late", "deliver late", "abort"),
+        "fault_rate": 0.15,
+    },
+}
+"""The arguments of `StandbyRun`, by scenario name."""
+
+MUTATIONS: Final[dict[str, FunctionMutation]] = {
+    "promote-beside-another-fence": FunctionMutation(
+        promotion.promote, "why_not_primary(state, source)", '""', "two-standbys"
+    ),
+    "promote-without-draining": FunctionMutation(
+        promotion.promote,
+        "await context.wait_for_revision(source.revision, timeout_s)",
+        "return await context.transition(state, pb.PRIMARY, revision=keyspace.revision,"
+        " switch_revision=keyspace.revision, must_reverse=True)",
+        "promotion",
+    ),
+    "read-from-a-fenced-source": FunctionMutation(
+        PrimaryReads._confirm_source, "why_not_primary(role.state, source)", "False", "two-standbys"
+    ),
+    "read-on-a-fenced-primary": FunctionMutation(
+        PrimaryReads._on_read_index,
+        "self.role.is_writable",
+        "not self.role.is_standby",
+        "slow-switchover",
+    ),
+    "read-before-the-standby-has-caught-up": FunctionMutation(
+        PrimaryReads._confirm_source,
+        "context.keyspace.revision >= source.revision",
+        "True",
+        "promotion",
+    ),
+    "leave-aborted-fences": FunctionMutation(
+        promotion.disarm_aborted_fences,
+        "fence in context.role.state.aborted_fences",
+        "False",
+        "late-fences",
+    ),
+    "forward-again-after-an-unknown-outcome": FunctionMutation(
+        WriteRouter._forward,
+        "return self._status_of(ConnectionLostError())",
+        "raise",
+        "lost-responses",
+    ),
+    "forward-without-checking-permissions": FunctionMutation(
+        WriteRouter._forward,
+        "context.applier.permission_checks[request.kind](identity, request.parsed)",
+        "pass",
+        "permissions",
+    ),
+    "promote-without-restarting-leases": FunctionMutation(
+        LeaseExpirer._on_role_change, "self._restart_leases()", "pass", "promotion"
+    ),
+    "hand-over-without-the-last-revisions": FunctionMutation(
+        Failback._hand_over,
+        "while self._position < final:",
+        "if self._position < final:\n        return await context.transition(state, pb.FOLLOWING,"
+        " revision=final, remote=target.identify(state.remote), has_copy=True)\n    if False:",
+        "replay",
+    ),
+    "replay-without-guards": FunctionMutation(
+        replay.replay_revision,
+        "rpc.TxnRequest(compare=[unchanged], success=operations)",
+        "rpc.TxnRequest(success=[x for x in operations if not x.HasField('request_range')])",
+        "late-replays",
+    ),
+    "reseed-without-compacted-deletes": FunctionMutation(
+        seed._find_deleted_keys, "return deleted", "return []", "reseeding"
+    ),
+}
