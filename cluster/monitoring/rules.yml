@@ -41,8 +41,11 @@ groups:
           summary: '{{ $labels.instance }} has no leader'
           runbook: docs/runbooks.md#noleader
 
+      # A standby's fence is a CORRUPT alarm too, but must not be repaired: see ClusterFenced.
       - alert: AlarmRaised
-        expr: max by (job, namespace, cluster, server_id, alarm_type) (etcd_debugging_server_alarms) > 0
+        expr: >-
+          max by (job, namespace, cluster, server_id, alarm_type)
+          (etcd_debugging_server_alarms{server_id!~"fe4ce[0-9a-f]{11}"}) > 0
         labels:
           severity: critical
         annotations:
@@ -208,8 +211,9 @@ groups:
           summary: '{{ $labels.instance }}: the certificate {{ $labels.file }} expires in {{ $value | humanizeDuration }}'
           runbook: docs/runbooks.md#certificateexpiressoon
 
+      # A standby archives nothing until its copy is complete.
       - alert: ArchiveBehind
-        expr: rusd_archive_behind_seconds > 300
+        expr: rusd_archive_behind_seconds > 300 unless on (job, instance) rusd_standby_copy_incomplete == 1
         for: 2m
         labels:
           severity: critical
@@ -218,7 +222,7 @@ groups:
           runbook: docs/runbooks.md#archivebehind
 
       - alert: ArchiveFailing
-        expr: rusd_archive_failing == 1
+        expr: rusd_archive_failing == 1 unless on (job, instance) rusd_standby_copy_incomplete == 1
         for: 5m
         labels:
           severity: warning
@@ -315,3 +319,84 @@ groups:
         annotations:
           summary: '{{ $labels.instance }}: a RocksDB flush or compaction failed'
           runbook: docs/runbooks.md#databasebackgrounderrors
+
+  - name: standby
+    rules:
+      - alert: StandbyStopped
+        expr: >-
+          max by (job, namespace, cluster) (rusd_standby_phase{phase="stopped"}) == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }}: the standby has stopped following, because its data or history differs from the source'
+          runbook: docs/runbooks.md#standbystopped
+
+      # A stopped standby may also fail its polls, but has an alert of its own.
+      - alert: StandbySourceUnreachable
+        expr: >-
+          rusd_standby_source_reachable == 0 and on (job, instance) rusd_is_standby == 1
+          unless on (job, instance) rusd_standby_phase{phase="stopped"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} cannot reach the source of its standby cluster'
+          runbook: docs/runbooks.md#standbysourceunreachable
+
+      - alert: StandbyFailing
+        expr: >-
+          rusd_standby_failing == 1 unless on (job, instance)
+          (rusd_standby_phase{phase="stopped"} == 1 or (rusd_standby_source_reachable == 0 and rusd_is_standby == 1))
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }}: a standby job keeps failing; run `rusd standby status`'
+          runbook: docs/runbooks.md#standbyfailing
+
+      # The first seeding takes as long as the database needs, and is not lag.
+      - alert: StandbyLagging
+        expr: >-
+          rusd_standby_lag_seconds > 30 and on (job, instance) rusd_standby_source_reachable == 1
+          unless on (job, instance) (rusd_standby_copy_incomplete == 1 or rusd_standby_phase{phase="stopped"} == 1)
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} is {{ $value | humanizeDuration }} behind the source of its standby cluster'
+          runbook: docs/runbooks.md#standbylagging
+
+      # The timestamp is 0 until the first verification. A large source is verified about once an hour.
+      - alert: StandbyNotVerified
+        expr: >-
+          max by (job, namespace, cluster) (time() - rusd_standby_verified_timestamp_seconds
+          and on (job, instance) rusd_standby_source_reachable == 1
+          unless on (job, instance) rusd_standby_phase{phase=~"primary|replaying|handing_over|stopped"} == 1) > 3 * 3600
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.job }}: the standby has no recent verification against its source'
+          runbook: docs/runbooks.md#standbynotverified
+
+      # A switchover is aborted after a minute at most, unless the cluster cannot commit that.
+      - alert: StandbySwitchoverStuck
+        expr: >-
+          max by (job, namespace, cluster) (rusd_standby_phase{phase=~"promoting|handing_over"}) == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }}: a switchover has neither finished nor been aborted, and writes may be blocked'
+          runbook: docs/runbooks.md#standbyswitchoverstuck
+
+      # This uses etcd's metric, because the fenced cluster may be etcd. Every switchover has a fence for a moment.
+      - alert: ClusterFenced
+        expr: >-
+          max by (job, namespace, cluster) (etcd_debugging_server_alarms{server_id=~"fe4ce[0-9a-f]{11}"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.job }} is fenced by a standby and rejects writes; do not disarm its CORRUPT alarm'
+          runbook: docs/runbooks.md#clusterfenced

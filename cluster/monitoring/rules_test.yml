@@ -251,3 +251,156 @@ tests:
             exp_annotations:
               summary: 'a: only 40% of the database is in use; defragment it'
               runbook: docs/runbooks.md#highfragmentation
+
+  - name: a primary raises no standby alert
+    interval: 1m
+    input_series:
+      - {series: 'rusd_standby_phase{job="dr",instance="a",phase="primary"}', values: '1x300'}
+      - {series: 'rusd_standby_phase{job="dr",instance="a",phase="stopped"}', values: '0x300'}
+      - {series: 'rusd_standby_phase{job="dr",instance="a",phase="promoting"}', values: '0x300'}
+      - {series: 'rusd_is_standby{job="dr",instance="a"}', values: '0x300'}
+      - {series: 'rusd_standby_source_reachable{job="dr",instance="a"}', values: '0x300'}
+      - {series: 'rusd_standby_failing{job="dr",instance="a"}', values: '0x300'}
+      - {series: 'rusd_standby_verified_timestamp_seconds{job="dr",instance="a"}', values: '0x300'}
+    alert_rule_test:
+      - {eval_time: 5h, alertname: StandbyStopped}
+      - {eval_time: 5h, alertname: StandbySourceUnreachable}
+      - {eval_time: 5h, alertname: StandbyFailing}
+      - {eval_time: 5h, alertname: StandbyLagging}
+      - {eval_time: 5h, alertname: StandbyNotVerified}
+      - {eval_time: 5h, alertname: StandbySwitchoverStuck}
+      - {eval_time: 5h, alertname: ClusterFenced}
+
+  - name: a standby seeds, follows, falls behind, and is no longer verified
+    interval: 1m
+    input_series:
+      - {series: 'rusd_standby_phase{job="dr",instance="a",phase="following"}', values: '0x19 1x300'}
+      - {series: 'rusd_is_standby{job="dr",instance="a"}', values: '1x320'}
+      - {series: 'rusd_standby_source_reachable{job="dr",instance="a"}', values: '1x320'}
+      - {series: 'rusd_standby_copy_incomplete{job="dr",instance="a"}', values: '1x19 0x300'}
+      - {series: 'rusd_archive_behind_seconds{job="dr",instance="a"}', values: '1000x19 1x300'}
+      - {series: 'rusd_archive_failing{job="dr",instance="a"}', values: '1x19 0x300'}
+      - {series: 'rusd_standby_lag_seconds{job="dr",instance="a"}', values: '0+60x19 0x19 120x280'}
+      - {series: 'rusd_standby_verified_timestamp_seconds{job="dr",instance="a"}', values: '0x20 1260x300'}
+    alert_rule_test:
+      - {eval_time: 15m, alertname: StandbyLagging}
+      - {eval_time: 15m, alertname: ArchiveBehind}
+      - {eval_time: 15m, alertname: ArchiveFailing}
+      - {eval_time: 30m, alertname: StandbyStopped}
+      - {eval_time: 30m, alertname: StandbySourceUnreachable}
+      - {eval_time: 30m, alertname: StandbyFailing}
+      - {eval_time: 30m, alertname: StandbyLagging}
+      - {eval_time: 30m, alertname: StandbyNotVerified}
+      - {eval_time: 30m, alertname: StandbySwitchoverStuck}
+      - {eval_time: 30m, alertname: ClusterFenced}
+      - eval_time: 50m
+        alertname: StandbyLagging
+        exp_alerts:
+          - exp_labels: {severity: warning, job: dr, instance: a}
+            exp_annotations:
+              summary: 'a is 2m 0s behind the source of its standby cluster'
+              runbook: docs/runbooks.md#standbylagging
+      - {eval_time: 4h, alertname: StandbyNotVerified}
+      - eval_time: 5h
+        alertname: StandbyNotVerified
+        exp_alerts:
+          - exp_labels: {severity: warning, job: dr}
+            exp_annotations:
+              summary: 'dr: the standby has no recent verification against its source'
+              runbook: docs/runbooks.md#standbynotverified
+
+  - name: an unreachable source raises one alert
+    interval: 1m
+    input_series:
+      - {series: 'rusd_standby_phase{job="dr",instance="a",phase="following"}', values: '1x300'}
+      - {series: 'rusd_is_standby{job="dr",instance="a"}', values: '1x300'}
+      - {series: 'rusd_standby_source_reachable{job="dr",instance="a"}', values: '0x300'}
+      - {series: 'rusd_standby_failing{job="dr",instance="a"}', values: '1x300'}
+      - {series: 'rusd_standby_lag_seconds{job="dr",instance="a"}', values: '0+60x300'}
+      - {series: 'rusd_standby_verified_timestamp_seconds{job="dr",instance="a"}', values: '0x300'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: StandbySourceUnreachable}
+      - {eval_time: 5h, alertname: StandbyStopped}
+      - eval_time: 5h
+        alertname: StandbySourceUnreachable
+        exp_alerts:
+          - exp_labels: {severity: warning, job: dr, instance: a}
+            exp_annotations:
+              summary: 'a cannot reach the source of its standby cluster'
+              runbook: docs/runbooks.md#standbysourceunreachable
+      - {eval_time: 5h, alertname: StandbyFailing}
+      - {eval_time: 5h, alertname: StandbyLagging}
+      - {eval_time: 5h, alertname: StandbyNotVerified}
+      - {eval_time: 5h, alertname: StandbySwitchoverStuck}
+      - {eval_time: 5h, alertname: ClusterFenced}
+
+  - name: a stopped standby raises one alert, whether its polls succeed or not
+    interval: 1m
+    input_series:
+      - {series: 'rusd_standby_phase{job="dr",instance="a",phase="stopped"}', values: '1x320'}
+      - {series: 'rusd_is_standby{job="dr",instance="a"}', values: '1x320'}
+      - {series: 'rusd_standby_source_reachable{job="dr",instance="a"}', values: '1x300 0x20'}
+      - {series: 'rusd_standby_failing{job="dr",instance="a"}', values: '1x320'}
+      - {series: 'rusd_standby_lag_seconds{job="dr",instance="a"}', values: '0+60x320'}
+      - {series: 'rusd_standby_verified_timestamp_seconds{job="dr",instance="a"}', values: '0x320'}
+    alert_rule_test:
+      - eval_time: 5h
+        alertname: StandbyStopped
+        exp_alerts:
+          - exp_labels: {severity: critical, job: dr}
+            exp_annotations:
+              summary: 'dr: the standby has stopped following, because its data or history differs from the source'
+              runbook: docs/runbooks.md#standbystopped
+      - {eval_time: 5h, alertname: StandbySourceUnreachable}
+      - {eval_time: 5h, alertname: StandbyFailing}
+      - {eval_time: 5h, alertname: StandbyLagging}
+      - {eval_time: 5h, alertname: StandbyNotVerified}
+      - {eval_time: 5h, alertname: StandbySwitchoverStuck}
+      - {eval_time: 5h, alertname: ClusterFenced}
+      - {eval_time: 315m, alertname: StandbySourceUnreachable}
+
+  - name: the leader's seeding fails
+    interval: 1m
+    input_series:
+      - {series: 'rusd_standby_phase{job="dr",instance="a",phase="seeding"}', values: '1x10'}
+      - {series: 'rusd_is_standby{job="dr",instance="a"}', values: '1x10'}
+      - {series: 'rusd_standby_source_reachable{job="dr",instance="a"}', values: '1x10'}
+      - {series: 'rusd_standby_failing{job="dr",instance="a"}', values: '1x10'}
+    alert_rule_test:
+      - {eval_time: 4m, alertname: StandbyFailing}
+      - eval_time: 6m
+        alertname: StandbyFailing
+        exp_alerts:
+          - exp_labels: {severity: warning, job: dr, instance: a}
+            exp_annotations:
+              summary: 'a: a standby job keeps failing; run `rusd standby status`'
+              runbook: docs/runbooks.md#standbyfailing
+
+  - name: a promotion does not finish
+    interval: 1m
+    input_series:
+      - {series: 'rusd_standby_phase{job="dr",instance="a",phase="promoting"}', values: '1x10'}
+    alert_rule_test:
+      - {eval_time: 1m, alertname: StandbySwitchoverStuck}
+      - eval_time: 3m
+        alertname: StandbySwitchoverStuck
+        exp_alerts:
+          - exp_labels: {severity: critical, job: dr}
+            exp_annotations:
+              summary: 'dr: a switchover has neither finished nor been aborted, and writes may be blocked'
+              runbook: docs/runbooks.md#standbyswitchoverstuck
+
+  - name: a fence is not reported as corruption
+    interval: 1m
+    input_series:
+      - {series: 'etcd_debugging_server_alarms{job="dr",instance="a",server_id="fe4ce0123456789a",alarm_type="CORRUPT"}', values: '1x10'}
+    alert_rule_test:
+      - {eval_time: 0m, alertname: ClusterFenced}
+      - {eval_time: 2m, alertname: AlarmRaised}
+      - eval_time: 2m
+        alertname: ClusterFenced
+        exp_alerts:
+          - exp_labels: {severity: critical, job: dr}
+            exp_annotations:
+              summary: 'dr is fenced by a standby and rejects writes; do not disarm its CORRUPT alarm'
+              runbook: docs/runbooks.md#clusterfenced

@@ -5,7 +5,7 @@ one member, or finalizes an upgrade.
 import asyncio
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final
 
 import rusd
@@ -19,6 +19,7 @@ from rusd.membership.upgrade_finalizer import FinalizationError, UpgradeFinalize
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import overview_pb2 as pb
+from rusd.pb import standby_pb2
 from rusd.pb.rpc_pb2 import AlarmResponse, Member, StatusResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
@@ -48,13 +49,14 @@ class ClusterStatusService:
         diagnostics: Sequence[FindingSource],
         snapshot_service: SnapshotService,
         archiver: Archiver,
+        standby_status: Callable[[], standby_pb2.StatusResponse],
     ) -> None:
         """Registers the handler through which peers request this member's status.
 
         `feature_level` is the cluster's feature level, which rises when an upgrade is finalized.
         `diagnostics` are functions that return the problems found on this member.
         """
-        self._archiver = archiver
+        self._archiver, self._standby_status = archiver, standby_status
         self._remediations, self._diagnostics, self._snapshot_service = (
             remediations,
             diagnostics,
@@ -130,7 +132,8 @@ class ClusterStatusService:
 
     def _encode_local_status(self) -> bytes:
         """Returns this member's status as two concatenated protobuf messages: etcd's
-        StatusResponse, and rusd's Report with its version, diagnostics and backup state.
+        StatusResponse, and rusd's Report with its version, diagnostics, backup and standby
+        state.
         """
         local_id = self._membership.local_id
         name = display_name(self._membership.members.get(local_id) or Member(ID=local_id))
@@ -147,4 +150,6 @@ class ClusterStatusService:
         )
         if (archive := self._archiver.report()) is not None:
             report.archive.CopyFrom(archive)
+        if (standby := self._standby_status()).state.version or standby.is_fenced:
+            report.standby.CopyFrom(standby)
         return self._maintenance.status_response().SerializeToString() + report.SerializeToString()

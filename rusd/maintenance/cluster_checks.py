@@ -23,13 +23,19 @@ from rusd.maintenance.diagnostics import (
     Severity,
     display_name,
 )
+from rusd.maintenance.standby_status import is_copy_incomplete, is_standby
 from rusd.pb.overview_pb2 import MembersResponse, MemberState
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, HashKVResponse
+from rusd.statemachine.standby import is_fence
 
 _MAX_CLOCK_SKEW_S: Final = 1.0
 _MAX_BACKUP_AGE_S: Final = 24 * 3600
 _DO_NOT_DELETE_DATA_ADVICE: Final = (
     "Do not delete any data directory: it may hold the only copy of some writes"
+)
+_FENCE_ADVICE: Final = (
+    "Run `rusd standby status` on that standby, and use it if it is the primary. Do not disarm the "
+    "alarm, which could leave two primaries: see docs/runbooks.md#clusterfenced"
 )
 
 
@@ -188,6 +194,9 @@ def _incomplete_checks(
         # Only a leader detects conflicting logs and writes the archive.
         for check in (DoctorCheck.HISTORY, DoctorCheck.BACKUP):
             missing.setdefault(check, "there is no leader")
+    if is_copy_incomplete(view):
+        for check in (DoctorCheck.HASHES, DoctorCheck.BACKUP):
+            missing.setdefault(check, "the standby is still copying its source")
     if not _responder_state(view).report.time:
         for check in (DoctorCheck.CLOCKS, DoctorCheck.BACKUP, DoctorCheck.UPGRADE):
             missing.setdefault(check, "the endpoint does not report its own state")
@@ -222,14 +231,28 @@ def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Ite
     """
     for view in views:
         names = {each.member.ID: display_name(each.member) for each in view.members}
+        fences = [
+            each
+            for each in view.alarms
+            if each.alarm == CORRUPT and is_fence(each.memberID) and each.memberID not in names
+        ]
         for alarm in view.alarms:
             name = names.get(alarm.memberID, f"{alarm.memberID:x}" if alarm.memberID else "")
-            if alarm.alarm == NOSPACE:
-                message = "writes are rejected (alarm NOSPACE)"
-                remedy = (
-                    "Delete keys and compact, raise --quota-backend-bytes, or free disk space. If "
-                    "the alarm remains, run `etcdctl alarm disarm`"
+            if alarm in fences:
+                message = (
+                    "a standby has fenced this cluster, which serves no writes or linearizable "
+                    f"reads (alarm CORRUPT {name}); no data is corrupt"
                 )
+                name, remedy = "", _FENCE_ADVICE
+            elif alarm.alarm == NOSPACE:
+                message = "writes are rejected (alarm NOSPACE)"
+                where = " on the source" if is_standby(view) else ""
+                remedy = (
+                    f"Delete keys and compact{where}, raise --quota-backend-bytes, or free disk "
+                    "space"
+                )
+                if not fences:  # that command disarms all alarms
+                    remedy += ". If the alarm remains, run `etcdctl alarm disarm`"
             elif alarm.alarm == CORRUPT:
                 message = "writes are rejected because the members' data differs (alarm CORRUPT)"
                 # A diverged member raises this alarm too. Replacing its data is safe only if a

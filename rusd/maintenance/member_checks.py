@@ -25,6 +25,7 @@ from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.histogram import Histogram
 from rusd.statemachine.membership import Membership
+from rusd.statemachine.standby import ClusterRole
 
 _SLOW_FSYNC_S: Final = 0.016
 _MAX_SLOW_FSYNC_FRACTION: Final = 0.01
@@ -103,13 +104,14 @@ def check_disk(config: Config, fsyncs: Histogram) -> Iterator[Finding]:
         )
 
 
-def check_quota(quota: QuotaMonitor) -> Iterator[Finding]:
+def check_quota(quota: QuotaMonitor, role: ClusterRole) -> Iterator[Finding]:
     """Reports a database that is near or over its quota."""
     size = quota.db_size()
     if size <= NEAR_QUOTA_FRACTION * quota.quota_bytes:
         return
     usage = f"the database uses {size / quota.quota_bytes:.0%} of its quota"
-    remedy = "Delete keys and compact, or raise --quota-backend-bytes"
+    where = " on the source" if role.is_standby else ""
+    remedy = f"Delete keys and compact{where}, or raise --quota-backend-bytes"
     if excess := quota.excess_bytes():
         message = f"{usage}; {excess / (1 << 20):.1f} MiB must be freed before writes resume"
         yield Finding(DoctorCheck.QUOTA, Severity.CRITICAL, message, remedy)
@@ -118,7 +120,11 @@ def check_quota(quota: QuotaMonitor) -> Iterator[Finding]:
 
 
 def check_compaction(
-    config: Config, keyspace: Keyspace, times: RevisionTimeIndex, now: Callable[[], float]
+    config: Config,
+    keyspace: Keyspace,
+    times: RevisionTimeIndex,
+    role: ClusterRole,
+    now: Callable[[], float],
 ) -> Iterator[Finding]:
     """Yields a `rusd doctor` warning if auto-compaction is off and no client (such as
     kube-apiserver) has compacted the revisions older than a day, or ever.
@@ -127,6 +133,8 @@ def check_compaction(
     """
     if config.auto_compaction_period or config.auto_compaction_revisions:
         return
+    if not role.is_writable:
+        return  # a standby copies its source's compactions, and a fenced cluster does not grow
     if keyspace.compacted_revision <= 0:
         evidence = "no client has ever compacted"
     else:

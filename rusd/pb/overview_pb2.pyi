@@ -1,4 +1,5 @@
 from rusd.pb import rpc_pb2 as _rpc_pb2
+from rusd.pb import standby_pb2 as _standby_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
@@ -80,7 +81,7 @@ class Finding(_message.Message):
     def __init__(self, check: _Optional[str] = ..., severity: _Optional[str] = ..., member: _Optional[str] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("rusd_version", "level", "finalizes_in", "acts", "findings", "checks", "time", "last_backup", "archive", "interpreted")
+    __slots__ = ("rusd_version", "level", "finalizes_in", "acts", "findings", "checks", "time", "last_backup", "archive", "interpreted", "standby")
     RUSD_VERSION_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     FINALIZES_IN_FIELD_NUMBER: _ClassVar[int]
@@ -91,6 +92,7 @@ class Report(_message.Message):
     LAST_BACKUP_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     INTERPRETED_FIELD_NUMBER: _ClassVar[int]
+    STANDBY_FIELD_NUMBER: _ClassVar[int]
     rusd_version: str
     level: int
     finalizes_in: int
@@ -101,7 +103,8 @@ class Report(_message.Message):
     last_backup: int
     archive: Archive
     interpreted: bool
-    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., acts: _Optional[_Iterable[_Union[Act, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ...) -> None: ...
+    standby: _standby_pb2.StatusResponse
+    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., acts: _Optional[_Iterable[_Union[Act, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ..., standby: _Optional[_Union[_standby_pb2.StatusResponse, _Mapping]] = ...) -> None: ...
 
 class Archive(_message.Message):
     __slots__ = ("url", "complete_until", "since", "size", "recovery_point_age_ms", "failure", "member_failure", "timeline", "index", "revision", "check_age_ms", "last_base", "encrypted", "unrestorable", "needs_base")

@@ -224,7 +224,7 @@ class StatusRequest(_message.Message):
     def __init__(self, linearizable: _Optional[bool] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("header", "state", "incarnation", "raft_index", "alarms", "auth_enabled", "auth_revision", "size", "endpoint", "remote_revision", "lag_revisions", "lag_seconds", "problem", "forwards_writes", "activity")
+    __slots__ = ("header", "state", "incarnation", "raft_index", "alarms", "auth_enabled", "auth_revision", "size", "is_fenced", "endpoint", "remote_revision", "lag_revisions", "lag_seconds", "problem", "forwards_writes", "activity")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -233,6 +233,7 @@ class StatusResponse(_message.Message):
     AUTH_ENABLED_FIELD_NUMBER: _ClassVar[int]
     AUTH_REVISION_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
+    IS_FENCED_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REMOTE_REVISION_FIELD_NUMBER: _ClassVar[int]
     LAG_REVISIONS_FIELD_NUMBER: _ClassVar[int]
@@ -248,6 +249,7 @@ class StatusResponse(_message.Message):
     auth_enabled: bool
     auth_revision: int
     size: int
+    is_fenced: bool
     endpoint: str
     remote_revision: int
     lag_revisions: int
@@ -255,7 +257,7 @@ class StatusResponse(_message.Message):
     problem: str
     forwards_writes: bool
     activity: str
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., state: _Optional[_Union[State, _Mapping]] = ..., incarnation: _Optional[bytes] = ..., raft_index: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping]]] = ..., auth_enabled: _Optional[bool] = ..., auth_revision: _Optional[int] = ..., size: _Optional[int] = ..., endpoint: _Optional[str] = ..., remote_revision: _Optional[int] = ..., lag_revisions: _Optional[int] = ..., lag_seconds: _Optional[float] = ..., problem: _Optional[str] = ..., forwards_writes: _Optional[bool] = ..., activity: _Optional[str] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., state: _Optional[_Union[State, _Mapping]] = ..., incarnation: _Optional[bytes] = ..., raft_index: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping]]] = ..., auth_enabled: _Optional[bool] = ..., auth_revision: _Optional[int] = ..., size: _Optional[int] = ..., is_fenced: _Optional[bool] = ..., endpoint: _Optional[str] = ..., remote_revision: _Optional[int] = ..., lag_revisions: _Optional[int] = ..., lag_seconds: _Optional[float] = ..., problem: _Optional[str] = ..., forwards_writes: _Optional[bool] = ..., activity: _Optional[str] = ...) -> None: ...
 
 class PromoteRequest(_message.Message):
     __slots__ = ("dry_run", "force", "timeout_ms", "bump_revision")

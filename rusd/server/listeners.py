@@ -35,6 +35,7 @@ from rusd.server.metrics.listeners import listener_families
 from rusd.server.metrics.member import member_families, membership_families
 from rusd.server.metrics.peers import peer_families, snapshot_families
 from rusd.server.metrics.process import process_families
+from rusd.server.metrics.standby import standby_families
 from rusd.server.services import Services
 from rusd.tls.listeners import TlsEndpoints
 from rusd.wire.address import is_unix_socket_path
@@ -157,6 +158,7 @@ class Listeners:
             *corruption_families(member.corruption_reporter, member.scrubber),
             *membership_families(member.history_monitor, member.replica),
             *archive_families(member.archiver),
+            *standby_families(member.standby),
             *peer_families(member.peers, member.membership.local_id),
             *snapshot_families(
                 member.snapshot_sender.transfers, member.snapshot_receiver.transfers

@@ -375,6 +375,8 @@ class Member:
             lambda _: self.revision_times.reset(),
             self.watchers.on_snapshot_installed,
         ]
+        self._had_complete_copy = self.role.has_complete_copy
+        self.role.on_change.append(self._forget_seeding_times)
         after_entry = self.entry_applier.after_entry
         after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.log_truncator.truncate_if_due)
         after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.quota_monitor.check)
@@ -421,6 +423,12 @@ class Member:
 
     def _divert_write(self, request: EntryRequest) -> None:
         self.standby.writes.route(request)
+
+    def _forget_seeding_times(self) -> None:
+        """Keeps the time of a standby's seeding from being shown as that of the seeded writes."""
+        if self.role.has_complete_copy and not self._had_complete_copy:
+            self.revision_times.reset()
+        self._had_complete_copy = self.role.has_complete_copy
 
     def _create_maintenance_jobs(self) -> list[BackgroundJob]:
         """Creates the components that maintain the log, the database and the disk.
@@ -593,9 +601,14 @@ class Member:
             partial(member_checks.check_checksums, self.corruption_reporter),
             partial(member_checks.check_quarantine, config),
             partial(member_checks.check_disk, config, self.wal.fsync_seconds),
-            partial(member_checks.check_quota, self.quota_monitor),
+            partial(member_checks.check_quota, self.quota_monitor, self.role),
             partial(
-                member_checks.check_compaction, config, self.keyspace, self.revision_times, now
+                member_checks.check_compaction,
+                config,
+                self.keyspace,
+                self.revision_times,
+                self.role,
+                now,
             ),
             partial(member_checks.check_bootstrap_flags, config, membership),
             partial(member_checks.check_peer_urls, config, self.peers, membership),

@@ -108,6 +108,7 @@ class Services:
             keyspace,
             membership,
             member.alarms,
+            member.role,
             member.engine,
             member.compactor,
             member.defragmenter,
@@ -163,7 +164,8 @@ class Services:
         # The client listeners open before `wait_until_ready` returns if an operator is needed.
         self._admission.require_auth(bool(config.root_password))
         standby.availability.on_watches_invalid.append(self.watch.end_streams)
-        self._standby_service = StandbyService(StandbyCommands(standby), keyspace, headers)
+        standby_commands = StandbyCommands(standby)
+        self._standby_service = StandbyService(standby_commands, keyspace, headers)
         replica.on_divergence.append(self._on_divergence)
         self.methods: Sequence[UnaryMethod | StreamMethod] = [
             *self.kv.methods(),
@@ -185,6 +187,7 @@ class Services:
                 member.diagnostics,
                 self.snapshot,
                 member.archiver,
+                standby_commands.local_status,
             ).methods(),
             *ClusterService(member.membership_changer, reads, headers).methods(),
             *AuthService(

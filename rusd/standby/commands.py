@@ -50,9 +50,13 @@ class StandbyCommands:
 
     async def status(self, request: pb.StatusRequest) -> pb.StatusResponse:
         """Returns the cluster's role, and this member's view of the other cluster."""
-        context, monitor = self._context, self._monitor
         if request.linearizable:
-            await context.current_state()
+            await self._context.current_state()
+        return self.local_status()
+
+    def local_status(self) -> pb.StatusResponse:
+        """Like `status`, but from this member's state, which may be outdated."""
+        context, monitor = self._context, self._monitor
         auth_revision, auth_enabled = context.auth_version
         member = monitor.member
         return pb.StatusResponse(
@@ -66,6 +70,7 @@ class StandbyCommands:
             auth_enabled=auth_enabled,
             auth_revision=auth_revision,
             size=context.engine.size_in_use(),
+            is_fenced=bool(self._role.fences()),
             endpoint=member.endpoint if member else "",
             remote_revision=monitor.latest.revision if monitor.latest else 0,
             lag_revisions=monitor.lag_revisions,

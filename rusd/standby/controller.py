@@ -332,24 +332,27 @@ class StandbyController:
         return "; ".join(f"{name}: {text}" for name, text in current.items())
 
     def findings(self) -> Iterator[Finding]:
-        """Yields this member's standby problems, for `rusd doctor`."""
+        """Yields this member's standby problems, for `rusd doctor`. Its `alarms` check reports a
+        fence.
+        """
         role, state = self._role, self._role.state
         finding = partial(Finding, DoctorCheck.STANDBY)
-        status = "run `rusd standby status` against this member"
         if state.phase == pb.STOPPED:
             message = f"the standby has stopped following: {state.reason}"
-            yield finding(Severity.CRITICAL, message, STOPPED_REMEDY)
-        elif role.fences():
             yield finding(
-                Severity.CRITICAL,
-                "a standby has fenced this cluster, which serves no writes or linearizable reads",
-                "run `rusd standby status` on that standby; if it is the primary, use it and do not"
-                " disarm the alarm",
+                Severity.CRITICAL, message, STOPPED_REMEDY[0].upper() + STOPPED_REMEDY[1:]
             )
-        elif self.problem:
-            yield finding(Severity.WARNING, self.problem, status)
+        elif problem := self.problem:
+            remedy = "Fix that cause; the member keeps retrying"
+            if role.is_standby and role.has_complete_copy and self.monitor.member is None:
+                remedy = (
+                    "Check the source, the network and the --standby-* flags; the member keeps"
+                    " retrying. If the source is lost, see docs/standby-disaster-recovery.md"
+                )
+            yield finding(Severity.WARNING, problem, remedy)
         elif not role.has_complete_copy:
-            yield finding(Severity.WARNING, "the standby is still copying its source", status)
+            remedy = "Wait; `rusd standby status` shows the progress"
+            yield finding(Severity.WARNING, "the standby is still copying its source", remedy)
         elif self.monitor.lag_s > _MAX_HEALTHY_LAG_S:
             message = f"the standby is {self.monitor.lag_s:.0f} s behind its source"
-            yield finding(Severity.WARNING, message, "check the network, and this member's CPU use")
+            yield finding(Severity.WARNING, message, "Check the network, and this member's CPU use")

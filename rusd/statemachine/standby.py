@@ -52,7 +52,8 @@ _TRANSITIONS_WITHIN_SESSION: Final = (
     (pb.PROMOTING, pb.FOLLOWING),
     (pb.REPLAYING, pb.HANDING_OVER),
 )
-_PRIMARY_PHASES: Final = (pb.PRIMARY, pb.REPLAYING, pb.HANDING_OVER)
+PRIMARY_PHASES: Final = (pb.PRIMARY, pb.REPLAYING, pb.HANDING_OVER)
+"""The phases in which the cluster is not a standby."""
 _MAX_ABORTED_FENCES: Final = 8
 
 _REVISION_OF_EVENT: Final = attrgetter("kv.mod_revision")
@@ -138,7 +139,7 @@ class ClusterRole:
     def refresh(self) -> None:
         """Derives `is_standby` and `is_writable`. Call it after the alarms have changed."""
         phase = self.state.phase
-        self.is_standby = phase not in _PRIMARY_PHASES
+        self.is_standby = phase not in PRIMARY_PHASES
         is_writable = phase in (pb.PRIMARY, pb.REPLAYING) and not self.fences()
         self.has_unnotified_changes |= is_writable != self.is_writable
         self.is_writable = is_writable

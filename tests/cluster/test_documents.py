@@ -45,6 +45,10 @@ _POSTCONDITIONS: Final = {
     "backup": "rusd ctl --endpoints 10.0.0.13:2379 get greeting | grep -x hello",
     "ctl": "rusd ctl get /shop/price | grep -x 4",
     "migrate": "rusd ctl --endpoints https://10.0.0.13:2379 get greeting | grep -x hello",
+    "standby-disaster-recovery": """
+        grep -c 'phase has changed.*STOPPED' b.log
+        rusd ctl --endpoints $a get greeting | grep -x recovered
+    """,
     "tls": """
         fails_with 'curl: ' curl --cacert certs/ca.crt https://10.0.0.11:2379/health
         openssl s_client -connect 10.0.0.11:2379 -cert certs/client.crt -key certs/client.key |

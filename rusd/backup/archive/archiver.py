@@ -250,6 +250,8 @@ class Archiver:
         report = self._status.encode(self._now(), self._time(), self.counters.written_bytes)
         if not report.failure and self._now() - self._status_updated_at > _MAX_STATUS_AGE_S:
             report.failure = "this member has no contact with a leader that writes the archive"
+        if not self._context.role.has_complete_copy:
+            report.failure = "archiving starts when the standby has copied its source"
         report.url, report.encrypted = settings.url, bool(settings.key_id)
         report.member_failure = self._local_failure
         return report

@@ -15,6 +15,7 @@ from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, unsupported_format_error
 from rusd.cli.ctl.printers import encode_go_json
 from rusd.cli.ctl.session import CommandSession, connect_client, resolve_credentials
+from rusd.cli.ctl.standby import describe_status
 from rusd.cli.ctl.upgrade import MEMBERS_METHOD
 from rusd.client.methods import HASH_KV, STATUS
 from rusd.maintenance.archive_status import (
@@ -24,6 +25,7 @@ from rusd.maintenance.archive_status import (
 )
 from rusd.maintenance.cluster_checks import CheckOutcome, Diagnosis, diagnose, most_complete_view
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, display_name
+from rusd.maintenance.standby_status import is_copy_incomplete, latest_standby_status
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, StatusRequest
 
@@ -101,7 +103,7 @@ def _fetch_hashes(
     Returns a map from member ID to the response, or to an error text.
 
     A member that is not among the endpoints is called at its advertised client URL. The map is
-    empty if there is only one member to compare.
+    empty if there is only one member to compare, or if a standby has no complete copy.
     """
     best = most_complete_view(list(views.values()))
     compared = [
@@ -109,7 +111,7 @@ def _fetch_hashes(
         for each in best.members
         if not each.member.isLearner or (each.member.isReadReplica and each.HasField("status"))
     ]
-    if len(compared) == 1:
+    if len(compared) == 1 or is_copy_incomplete(best):
         return {}
     client_by_member = {
         view.header.member_id: clients[endpoint]
@@ -159,9 +161,12 @@ def _fetch_hash(client: CtlClient, revision: int) -> HashKVResponse:
 
 
 def _informational_notes(view: MembersResponse) -> Iterator[str]:
-    """Yields the informational notes of the doctor report, which do not count as problems: the age
-    of the newest backup, the read replicas, and the members that run uncompiled.
+    """Yields the informational notes of the doctor report, which do not count as problems: the
+    standby status, the age of the newest backup, the read replicas, and the members that run
+    uncompiled.
     """
+    if (standby := latest_standby_status(view)).state.version:
+        yield "; ".join(f"{name.lower()}: {text}" for name, text in describe_status(standby))
     if (archive := latest_archive_status(view)) is not None and not archive.failure:
         yield f"archive {archive.url}: {describe_recovery_point(recovery_point_age(archive))}"
     commit = max((each.status.raftIndex for each in view.members), default=0)

@@ -13,10 +13,12 @@ from rusd.cli.ctl.errors import CommandError, CtlRequestError, bad_arguments_err
 from rusd.cli.ctl.flags import SECONDS, TEXT, UINT, flag, switch
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.ctl.snapshot import download_snapshot
+from rusd.cli.ctl.upgrade import MEMBERS_METHOD
 from rusd.client.methods import Method, Request
 from rusd.client.standby_methods import ABORT, FAILBACK, FOLLOW, PROMOTE, STATUS
+from rusd.maintenance.standby_status import add_other_members
 from rusd.pb import standby_pb2 as pb
-from rusd.pb.rpc_pb2 import CORRUPT
+from rusd.pb.overview_pb2 import MembersRequest
 
 _CHECKS_TIMEOUT_S: Final = 900.0
 """The default deadline of a command whose checks hash both databases."""
@@ -44,12 +46,11 @@ _SWITCHOVER_FLAGS: Final = (
 )
 
 
-def format_status(status: pb.StatusResponse) -> str:
-    """Formats a member's standby status as aligned lines."""
+def describe_status(status: pb.StatusResponse) -> list[tuple[str, str]]:
+    """Returns the role, the source, the lag and the verification as pairs of title and text."""
     state, verification = status.state, status.state.verification
-    rows = [("Role", _ROLES[state.phase]), ("Revision", str(status.header.revision))]
-    if state.phase == pb.PRIMARY and any(alarm.alarm == CORRUPT for alarm in status.alarms):
-        rows[0] = ("Role", "fenced by a CORRUPT alarm; accepts no writes")
+    fenced = "fenced by a CORRUPT alarm; accepts no writes"
+    rows = [("Role", fenced if status.is_fenced else _ROLES[state.phase])]
     if state.phase != pb.PRIMARY:
         name = "Target" if state.phase in _FAILBACK_PHASES else "Source"
         rows.append((name, ",".join(state.remote.endpoints)))
@@ -65,7 +66,13 @@ def format_status(status: pb.StatusResponse) -> str:
             verified = f"up to revision {verification.revision} ({scope}), at {at}"
         rows.append(("Verified", verified))
         rows.append(("Writes", "forwarded" if status.forwards_writes else "rejected"))
-    seed = state.seed
+    return rows
+
+
+def format_status(status: pb.StatusResponse) -> str:
+    """Formats a member's standby status as aligned lines."""
+    state, seed, rows = status.state, status.state.seed, describe_status(status)
+    rows.insert(1, ("Revision", str(status.header.revision)))
     if state.phase == pb.INSTALLING:
         rows.append(("Progress", f"{seed.installed_chunks} of {seed.staged_chunks} chunks"))
     elif status.activity or seed.staged_chunks:
@@ -83,9 +90,11 @@ def format_status(status: pb.StatusResponse) -> str:
 def status(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """Show the cluster's role, its source, the lag, and up to which revision it is verified.
 
-    Exits with status 1 if the member reports a problem.
+    Exits with status 1 if any member reports a problem.
     """
     response = session.call(STATUS, pb.StatusRequest())
+    if response.state.version:
+        add_other_members(response, session.call(MEMBERS_METHOD, MembersRequest()))
     session.printer.print_response(response, lambda: format_status(response))
     if response.problem:
         sys.exit(1)

@@ -4,8 +4,11 @@ import pytest
 
 from rusd.maintenance.cluster_checks import CheckOutcome, Diagnosis, diagnose
 from rusd.maintenance.diagnostics import CLUSTER_CHECKS, DoctorCheck, Finding, Severity
+from rusd.maintenance.standby_status import add_other_members
 from rusd.pb import overview_pb2 as pb
+from rusd.pb import standby_pb2
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmMember, HashKVResponse, Member
+from rusd.statemachine.standby import FENCE_PREFIX
 
 NOW = 1_800_000_000
 
@@ -161,3 +164,33 @@ def test_hash_check_compares_only_equal_revision_ranges() -> None:
     assert with_third("timeout").outcome(DoctorCheck.HASHES) is CheckOutcome.NOT_CHECKED
     compacted = HashKVResponse(hash=2, compact_revision=5)
     assert with_third(compacted).outcome(DoctorCheck.HASHES) is CheckOutcome.NOT_CHECKED
+
+
+def test_no_remedy_disarms_a_fence_or_repairs_a_member_for_it() -> None:
+    response = cluster_view()
+    response.alarms.add(memberID=FENCE_PREFIX | 7, alarm=CORRUPT)
+    response.alarms.add(memberID=1, alarm=NOSPACE)
+    fence, no_space = diagnose_views(response).findings
+    assert "fenced" in fence.message
+    assert "empty data directory" not in fence.remedy
+    assert "alarm disarm" not in fence.remedy + no_space.remedy
+
+
+def test_standby_is_not_told_to_back_up_an_incomplete_copy() -> None:
+    response = cluster_view()
+    for each in response.members:
+        each.report.last_backup = 0
+        each.report.standby.state.phase = standby_pb2.SEEDING
+    diagnosis = diagnose_views(response)
+    assert not diagnosis.findings
+    assert diagnosis.incomplete.keys() == {DoctorCheck.BACKUP, DoctorCheck.HASHES}
+
+
+def test_standby_status_through_a_follower_has_the_leaders_current_problem() -> None:
+    response = cluster_view(own=2)
+    leader = response.members[0].report.standby
+    leader.state.version, leader.problem = 1, "seed: no space"
+    for version, problem in ((1, "m1: seed: no space"), (2, "")):
+        status = standby_pb2.StatusResponse(state=standby_pb2.State(version=version))
+        add_other_members(status, response)
+        assert status.problem == problem
