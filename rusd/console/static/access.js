@@ -4,6 +4,7 @@ import { call, isTransient, login, logOut } from './api.js';
 import { showDialog, showToast } from './dialogs.js';
 import { h, render } from './dom.js';
 import { formatKey, prefixEnd, toBytes } from './format.js';
+import { role as clusterRole } from './standby.js';
 import { subscribe, hasNoLeader } from './status.js';
 
 const PERMISSION_LABELS = { READ: 'read', WRITE: 'write', READWRITE: 'read and write' };
@@ -217,7 +218,8 @@ export function mount(page, signal) {
 			);
 			return;
 		}
-		const { enabled, rolesByUser, permissionsByRole, isAdmin } = state;
+		const { enabled, rolesByUser, permissionsByRole } = state,
+			isAdmin = state.isAdmin && !clusterRole.isStandby && !clusterRole.isFenced;
 		render(
 			page,
 			h('h1', { class: 'headline' }, enabled ? 'Authentication is enabled' : 'Authentication is disabled'),
@@ -227,6 +229,7 @@ export function mount(page, signal) {
 				enabled
 					? 'Clients authenticate as users, whose roles determine their permissions. '
 					: 'Any client that can connect can read and write all keys. ',
+				clusterRole.isStandby && 'Users and roles are copied from the source: change them there. ',
 				isAdmin && h('button', { onclick: toggleAuth }, enabled ? 'Disable authentication' : 'Enable authentication'),
 				login.name && h('button', { class: 'narrow', onclick: logOut }, 'Log out'), // shown on phones only
 			),

@@ -174,8 +174,11 @@ const encodeFields = (fields) =>
 		]),
 	);
 
+// The fields that `range` and `countRanges` add to each request.
+export const readOptions = { serializable: false };
+
 export async function range(fields, signal) {
-	const { kvs, more, count, header } = await call('kv/range', encodeFields(fields), signal);
+	const { kvs, more, count, header } = await call('kv/range', encodeFields({ ...fields, ...readOptions }), signal);
 	return {
 		kvs: decodeEntries(kvs),
 		more: Boolean(more),
@@ -190,7 +193,7 @@ export async function countRanges(ranges) {
 	for (let offset = 0; offset < ranges.length; offset += 100) {
 		const success = ranges
 			.slice(offset, offset + 100)
-			.map(([key, end]) => ({ request_range: { ...encodeFields({ key, range_end: end }), count_only: true } }));
+			.map(([key, end]) => ({ request_range: encodeFields({ key, range_end: end, count_only: true, ...readOptions }) }));
 		const { header, responses } = await call('kv/txn', { success });
 		results.push(...responses.map(({ response_range: { count = 0 } }) => [Number(count), Number(header.revision)]));
 	}

@@ -1,4 +1,4 @@
-// The application shell: the navigation bar, the quorum banner, routing, the theme and keyboard shortcuts.
+// The application shell: the navigation bar, the banners, routing, the theme and keyboard shortcuts.
 
 import { login, logOut } from './api.js';
 import { receiveLogin } from './login-handoff.js';
@@ -79,12 +79,15 @@ function drawBar() {
 }
 
 // Explains on every page why requests fail while there is no leader. The Cluster page lists this among its problems.
+// A standby or a fenced cluster says so on every page, so that it is not mistaken for the primary.
 function drawBanner() {
-	const problem = hasNoLeader() && currentPageName() !== 'cluster' && leaderProblem();
+	const problem = hasNoLeader() && currentPageName() !== 'cluster' && leaderProblem(),
+		notice = cluster.standbyText?.roleNotice();
 	render(
 		document.getElementById('banner'),
 		problem &&
 			h('p', {}, h('strong', {}, problem.text), ` ${problem.advice} `, h('a', { href: '#/cluster' }, 'Show members')),
+		notice && h('p', { class: notice.level }, h('strong', {}, notice.text), ` ${notice.advice}`),
 	);
 }
 

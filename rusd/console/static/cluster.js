@@ -1,13 +1,12 @@
 // The Cluster page: problems, members, and maintenance actions.
 
-import { call, PERMISSION_DENIED, ApiError, logIn, stream } from './api.js';
-import { consoleLink, openConsole } from './login-handoff.js';
-import { showDialog, showToast } from './dialogs.js';
+import { logIn } from './api.js';
+import { consoleLink } from './login-handoff.js';
+import { showToast } from './dialogs.js';
 import { h, render } from './dom.js';
-import { formatAge, formatCount, formatId, pluralize, now, formatBytes } from './format.js';
+import { formatAge, formatCount, formatId, pluralize, formatBytes } from './format.js';
 import {
 	pollStatus,
-	consoleUrl,
 	hasNoLeader,
 	subscribe,
 	memberName,
@@ -18,6 +17,7 @@ import {
 	listProblems,
 } from './status.js';
 import { loadPermissions, permissions } from './permissions.js';
+import { isFence, role } from './standby.js';
 
 export function mount(page, signal) {
 	const draw = () =>
@@ -40,6 +40,14 @@ function renderPage() {
 				h('div', { class: 'scroll', role: 'region', 'aria-label': 'Members', tabindex: 0 }, renderMembers(members)),
 			),
 		members.length > 0 && h('section', { class: failure ? 'stale' : '' }, renderStats()),
+		(role.phase !== 'PRIMARY' || role.isFenced) &&
+			cluster.standbyText &&
+			h(
+				'section',
+				{ class: `replication ${failure ? 'stale' : ''}` },
+				h('h2', {}, 'Replication'),
+				renderValues(cluster.standbyText.describeReplication(members)),
+			),
 		members.some(({ acts }) => acts.length) && renderRemediations(members),
 		members.length > 0 &&
 			!failure &&
@@ -90,12 +98,12 @@ const renderProblem = ({ level, text, advice, action }) =>
 		action === 'login' && h('button', { onclick: () => logIn().then(pollStatus) }, 'Log in'),
 		permissions.isAdmin &&
 			action === 'reclaim-space' && [
-				h('button', { onclick: compact }, 'Compact'),
-				h('button', { onclick: defragment }, 'Defragment'),
+				canCompact() && h('button', { onclick: runAction('compact') }, 'Compact'),
+				h('button', { onclick: runAction('defragment') }, 'Defragment'),
 			],
 		permissions.isAdmin &&
-			(action === 'disarm' || (action === 'reclaim-space' && cluster.alarms.length > 0)) &&
-			h('button', { onclick: disarmAlarms }, 'Disarm alarm'),
+			(action === 'disarm' || (action === 'reclaim-space' && !cluster.alarms.every(isFence))) &&
+			h('button', { onclick: runAction('disarmAlarms') }, 'Disarm alarm'),
 	);
 
 function renderMembers(members) {
@@ -183,18 +191,18 @@ function renderMember(member, commitIndex, maxLag) {
 					!isLeader &&
 					!learner &&
 					!hasNoLeader() &&
-					h('button', { class: 'quiet', onclick: () => requestLeaderTransfer(member) }, 'Transfer leadership'),
+					h('button', { class: 'quiet', onclick: runAction('requestLeaderTransfer', member) }, 'Transfer leadership'),
 				permissions.isAdmin &&
 					status &&
 					learner &&
 					!readReplica &&
-					h('button', { class: 'quiet', onclick: () => promoteMember(member) }, 'Promote'),
+					h('button', { class: 'quiet', onclick: runAction('promoteMember', member) }, 'Promote'),
 				id !== cluster.localId && status && consoleLink(member, 'Console', 'quiet'),
 				permissions.isAdmin &&
 					allMembers().length > 1 &&
 					!hasNoLeader() &&
 					!status &&
-					h('button', { class: 'quiet destructive', onclick: () => removeMember(member) }, 'Remove'),
+					h('button', { class: 'quiet destructive', onclick: runAction('removeMember', member) }, 'Remove'),
 			),
 	);
 }
@@ -228,193 +236,46 @@ function renderGauge(value, max) {
 	);
 }
 
-function renderStats() {
-	const localStatus = allMembers().find(({ id }) => id === cluster.localId)?.status ?? {};
-	return h(
+const renderValues = (pairs) =>
+	h(
 		'dl',
 		{ class: 'stats' },
-		[
-			['Revision', formatCount(cluster.revision)],
-			['Raft term', formatCount(localStatus.term)],
-			['Commit index', formatCount(localStatus.commit)],
-			['DB size', formatBytes(localStatus.size)],
-			['DB size in use', formatBytes(localStatus.used)],
-			['Failure tolerance', failureTolerance() < 0 ? 'no quorum' : pluralize(failureTolerance(), 'member')],
-			...(cluster.archive ? [['Backup recovery point', formatRecoveryPoint(cluster.archive)]] : []),
-		].map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))),
+		pairs.filter(Boolean).map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))),
 	);
+
+function renderStats() {
+	const localStatus = allMembers().find(({ id }) => id === cluster.localId)?.status ?? {};
+	return renderValues([
+		['Revision', formatCount(cluster.revision)],
+		['Raft term', formatCount(localStatus.term)],
+		['Commit index', formatCount(localStatus.commit)],
+		['DB size', formatBytes(localStatus.size)],
+		['DB size in use', formatBytes(localStatus.used)],
+		['Failure tolerance', failureTolerance() < 0 ? 'no quorum' : pluralize(failureTolerance(), 'member')],
+		cluster.archive && ['Backup recovery point', formatRecoveryPoint(cluster.archive)],
+	]);
 }
+
+// A standby copies its source's compactions. If it forwarded one, it would compact the source.
+const canCompact = () => !role.isStandby && !role.isFenced;
 
 const renderMaintenance = () =>
 	h(
 		'ul',
 		{ class: 'maintenance' },
 		[
-			['Save snapshot', 'Downloads a backup in etcd’s format, for rusd snapshot restore or etcdutl.', saveSnapshot],
-			['Compact history', 'Discards old revisions. Current values are not affected.', compact],
-			['Defragment', 'Rewrites this member’s database to release unused disk space.', defragment],
-			['Add member', 'Adds a learner, which you promote once it has caught up.', addMember],
-		].map(([title, text, onClick]) => h('li', {}, h('button', { onclick: onClick }, title), h('span', {}, text))),
+			['Save snapshot', 'Downloads a backup in etcd’s format, for rusd snapshot restore or etcdutl.', runAction('saveSnapshot')],
+			canCompact() && ['Compact history', 'Discards old revisions. Current values are not affected.', runAction('compact')],
+			['Defragment', 'Rewrites this member’s database to release unused disk space.', runAction('defragment')],
+			['Add member', 'Adds a learner, which you promote once it has caught up.', runAction('addMember')],
+		]
+			.filter(Boolean)
+			.map(([title, text, onClick]) => h('li', {}, h('button', { onclick: onClick }, title), h('span', {}, text))),
 	);
 
-async function finishAction(dialogResult, text) {
-	if (await dialogResult) showToast(text);
-	pollStatus();
-}
-
-const requestLeaderTransfer = (member) =>
-	cluster.localId === cluster.leader
-		? transferLeadership(member)
-		: showDialog({
-				title: `Transfer leadership to ${member.name}?`,
-				text: `Only the leader can transfer leadership. Use the console of ${memberName(cluster.leader)}.`,
-				submitLabel: `Open the console of ${memberName(cluster.leader)}`,
-				onSubmit: async () => openConsole(consoleUrl(allMembers().find(({ id }) => id === cluster.leader))),
-			});
-
-const transferLeadership = (member) =>
-	finishAction(
-		showDialog({
-			title: `Transfer leadership to ${member.name}?`,
-			text: `${memberName(cluster.leader)} steps down. Requests are delayed by a few milliseconds; none is lost.`,
-			submitLabel: 'Transfer',
-			onSubmit: () => call('maintenance/transfer-leadership', { targetID: member.id }),
-		}),
-		`${member.name} is now the leader.`,
+// Returns a click handler for a function of cluster-actions.js, which most visits do not need to load.
+const runAction = (name, member) => () =>
+	import('./cluster-actions.js').then(
+		(actions) => actions[name](member),
+		() => showToast('This member is unreachable. Reload the page when it is back.'),
 	);
-
-const promoteMember = (member) =>
-	finishAction(
-		showDialog({
-			title: `Promote ${member.name} to a voting member?`,
-			text: 'It will count toward quorum. Promotion is rejected until the learner has caught up.',
-			submitLabel: 'Promote',
-			onSubmit: () => call('cluster/member/promote', { ID: member.id }),
-		}),
-		`${member.name} is now a voting member.`,
-	);
-
-const removeMember = (member) =>
-	finishAction(
-		showDialog({
-			title: `Remove ${member.name} from the cluster?`,
-			danger: true,
-			text: `A removed member cannot rejoin with its data. To use it again, delete its data directory and add it as a new member. ${pluralize(allMembers().length - 1, 'member')} ${allMembers().length === 2 ? 'remains' : 'remain'}.`,
-			submitLabel: `Remove ${member.name}`,
-			onSubmit: () => call('cluster/member/remove', { ID: member.id }),
-		}),
-		`Removed ${member.name}.`,
-	);
-
-const addMember = () =>
-	finishAction(
-		showDialog({
-			title: 'Add a member',
-			text: 'After adding the member, start it with --initial-cluster-state=existing. Promote it once it has caught up.',
-			fields: [{ name: 'url', label: 'Peer URL', type: 'url', required: true, placeholder: 'http://10.0.0.14:2380' }],
-			submitLabel: 'Add as learner',
-			onSubmit: ({ url }) => call('cluster/member/add', { peerURLs: [url], isLearner: true }),
-		}),
-		'Member added. You can start it now.',
-	);
-
-const disarmAlarms = () =>
-	finishAction(
-		showDialog({
-			title: 'Disarm all alarms?',
-			submitLabel: 'Disarm',
-			text: 'The cluster accepts writes again. If the cause persists, the alarm is raised again.',
-			onSubmit: async () => {
-				for (const { memberID, alarm } of cluster.alarms)
-					await call('maintenance/alarm', { action: 'DEACTIVATE', memberID, alarm });
-			},
-		}),
-		'Alarms disarmed.',
-	);
-
-const DAY_S = 86400,
-	RETENTION_OPTIONS = [
-		[DAY_S, 'the last day'],
-		[3600, 'the last hour'],
-		[600, 'the last ten minutes'],
-		[0, 'the current revision only'],
-	];
-
-// Returns the latest revision that is at least `seconds` old, or null if the member knows of none.
-async function revisionBefore(seconds) {
-	if (!seconds) return cluster.revision;
-	const time = String(Math.floor(now()) - seconds);
-	return call('insight/revisionat', { time }).then(
-		({ revision }) => Number(revision),
-		() => null,
-	);
-}
-
-// Prompts for a compaction. It preselects the longest retention that discards anything, but never the last option.
-async function compact() {
-	const [{ compact_revision: compactRevision = 1 }, ...revisions] = await Promise.all([
-		call('insight/history', { key: btoa('\0'), limit: 1 }).catch(() => ({})),
-		...RETENTION_OPTIONS.map(([seconds]) => revisionBefore(seconds)),
-	]);
-	const discardsHistory = revisions.map((revision) => revision > Number(compactRevision));
-	const options = RETENTION_OPTIONS.map(([, text], index) => [
-		String(index),
-		discardsHistory[index]
-			? `${text}: compact up to revision ${formatCount(revisions[index])}`
-			: `${text}: nothing to compact`,
-	]);
-	const defaultOption =
-		discardsHistory.indexOf(true) < RETENTION_OPTIONS.length - 1 ? discardsHistory.indexOf(true) : -1;
-	return finishAction(
-		showDialog({
-			title: 'Compact the history?',
-			danger: true,
-			text: 'Current values are not affected. Older revisions and deleted keys are permanently removed from the database. Watches that are behind the compaction revision are canceled.',
-			fields: [
-				{ name: 'kept', label: 'History to keep', options, value: String(defaultOption < 0 ? 1 : defaultOption) },
-			],
-			submitLabel: 'Compact',
-			onSubmit: ({ kept }) => {
-				if (!discardsHistory[kept]) throw new Error('There is nothing to compact. Choose a shorter period.');
-				return call('kv/compaction', { revision: revisions[kept] });
-			},
-		}),
-		'History compacted.',
-	);
-}
-
-const defragment = () =>
-	finishAction(
-		showDialog({
-			title: `Defragment ${memberName(cluster.localId)}?`,
-			text: 'This takes seconds to minutes. The member keeps serving requests, with slightly higher latency.',
-			submitLabel: 'Defragment',
-			onSubmit: () => call('maintenance/defragment', {}, AbortSignal.timeout(600000)),
-		}),
-		'Defragmentation finished.',
-	);
-
-function saveSnapshot() {
-	const localStatus = allMembers().find(({ id }) => id === cluster.localId)?.status;
-	return finishAction(
-		showDialog({
-			title: 'Save a snapshot?',
-			text: `Downloads all keys, leases, users and roles from ${memberName(cluster.localId)}: up to ${formatBytes(localStatus?.used)}. The file contains every value, so store it securely.`,
-			submitLabel: 'Save',
-			onSubmit: async (_, setProgress) => {
-				const chunks = [];
-				let receivedBytes = 0;
-				for await (const { blob, remaining_bytes: remainingBytes } of stream('maintenance/snapshot', {})) {
-					chunks.push(Uint8Array.from(atob(blob ?? ''), (character) => character.charCodeAt(0)));
-					receivedBytes += chunks.at(-1).length;
-					setProgress(`${Math.floor((100 * receivedBytes) / (receivedBytes + Number(remainingBytes ?? 0)))}%`);
-				}
-				if (!receivedBytes) throw new ApiError('the member sent an empty snapshot', PERMISSION_DENIED);
-				const url = URL.createObjectURL(new Blob(chunks));
-				h('a', { href: url, download: `rusd-${new Date().toISOString().slice(0, 16).replace(':', '')}.db` }).click();
-				setTimeout(() => URL.revokeObjectURL(url), 60000);
-			},
-		}),
-		'Snapshot downloaded.',
-	);
-}

@@ -31,6 +31,7 @@ import {
 } from './format.js';
 import { pollStatus, subscribe, hasNoLeader } from './status.js';
 import { loadPermissions, canEdit, canCreate } from './permissions.js';
+import { role } from './standby.js';
 import { Tree } from './tree.js';
 import { formatValue, prepareEdit, formatsOf, jsonErrorOf, renderText, renderDiff, loadYaml } from './values.js';
 
@@ -178,7 +179,11 @@ export function mount(page, signal, currentPath) {
 	}
 
 	load();
-	subscribe(() => (shouldRetry && !hasNoLeader() ? load() : drawHint()), signal);
+	subscribe(() => {
+		newKeyButton.hidden = !canCreate(); // a switchover changes this
+		if (shouldRetry && !hasNoLeader() && !role.isCopying) load();
+		else drawHint();
+	}, signal);
 	return {
 		navigate,
 		onKeyDown: (event) => {
@@ -200,8 +205,12 @@ const renderEmpty = (text) =>
 		: h(
 				'div',
 				{ class: 'empty' },
-				h('p', {}, 'There are no keys yet. Create one with New key, or in a terminal:'),
-				h('pre', {}, `rusd ctl ${endpointsFlag}put greeting hello`),
+				role.isReadOnly
+					? h('p', {}, 'There are no keys.')
+					: [
+							h('p', {}, 'There are no keys yet. Create one with New key, or in a terminal:'),
+							h('pre', {}, `rusd ctl ${endpointsFlag}put greeting hello`),
+						],
 			);
 
 const createKey = (prefix) =>
@@ -445,7 +454,7 @@ function showKey(detailPane, key, signal) {
 
 	async function loadLease() {
 		lease = null;
-		if (!current || current.lease === '0') return;
+		if (!current || current.lease === '0' || role.lacksLeases) return;
 		const { TTL, grantedTTL } = await call('lease/timetolive', { ID: current.lease }).catch(() => ({}));
 		lease = { expiresAt: Date.now() + 1000 * Number(TTL ?? 0), granted: Number(grantedTTL ?? 0) };
 		drawMetadata();

@@ -5,6 +5,7 @@ import { showDialog, showToast } from './dialogs.js';
 import { h, render } from './dom.js';
 import { formatCount, formatId, formatKey, pluralize, formatDuration, encodePath } from './format.js';
 import { loadPermissions, canWrite } from './permissions.js';
+import { role } from './standby.js';
 import { hasNoLeader } from './status.js';
 
 const PAGE_SIZE = 50;
@@ -27,7 +28,8 @@ export function mount(page, signal, path) {
 		);
 
 	async function load() {
-		if (hasNoLeader()) return; // the request would only time out, and occupy a connection until then
+		// The request would only time out, and occupy a connection until then.
+		if (hasNoLeader() || role.lacksLeases) return;
 		try {
 			const { leases = [] } = await call('lease/leases');
 			ids = leases.map(({ ID }) => ID);
@@ -69,7 +71,11 @@ export function mount(page, signal, path) {
 				h(
 					'p',
 					{ class: 'loading' },
-					hasNoLeader() ? 'Leases cannot be listed until the cluster has a leader.' : 'Loading…',
+					hasNoLeader()
+						? 'Leases cannot be listed until the cluster has a leader.'
+						: role.lacksLeases
+							? 'Leases cannot be listed until this standby follows its source.'
+							: 'Loading…',
 				),
 			isDenied &&
 				h(
@@ -113,7 +119,8 @@ export function mount(page, signal, path) {
 							lease.keys.length > 5 && h('span', { class: 'muted' }, `and ${formatCount(lease.keys.length - 5)} more`),
 							!lease.keys.length && h('span', { class: 'muted' }, 'no keys'),
 						),
-						lease.keys.every(canWrite) &&
+						!role.isReadOnly &&
+							lease.keys.every(canWrite) &&
 							h('button', { class: 'quiet destructive', onclick: () => revoke(id, lease) }, 'Revoke'),
 					);
 				}),

@@ -1,6 +1,7 @@
 // Tracks the user's permissions, so that the console offers no action that the member would reject.
 
 import { call, login } from './api.js';
+import { role as clusterRole, updateRole } from './standby.js';
 
 // `reads` and `writes` are key ranges, [key, end]. They apply unless `isAdmin` is set: for root, or with auth disabled.
 export const permissions = { isAdmin: !login.name, reads: [], writes: [] };
@@ -9,6 +10,8 @@ export const permissions = { isAdmin: !login.name, reads: [], writes: [] };
 export async function loadPermissions() {
 	const { enabled = false } = await call('auth/status');
 	if (enabled && !login.name) await call('maintenance/status'); // open to any user; triggers the login dialog
+	// The first status poll may still be waiting for another member. A learner rejects this call.
+	await call('standby/status').then(updateRole, () => {});
 	const { roles = [] } = enabled ? await call('auth/user/get', { name: login.name }) : {};
 	const loaded = { isAdmin: !enabled || roles.includes('root'), reads: [], writes: [] };
 	for (const role of loaded.isAdmin ? [] : roles) {
@@ -39,9 +42,10 @@ function dropNested(ranges) {
 		});
 }
 
-export const canWrite = (key) => permissions.isAdmin || anyContains(permissions.writes, key);
+export const canWrite = (key) => !clusterRole.isReadOnly && (permissions.isAdmin || anyContains(permissions.writes, key));
 // The console writes with compare-and-swap, which also needs read permission.
 export const canEdit = (key) => canWrite(key) && (permissions.isAdmin || anyContains(permissions.reads, key));
 // If a readable and a writable range overlap, the overlap starts at the first key of one of them.
 export const canCreate = () =>
-	permissions.isAdmin || [...permissions.reads, ...permissions.writes].some(([first]) => canEdit(first));
+	!clusterRole.isReadOnly &&
+	(permissions.isAdmin || [...permissions.reads, ...permissions.writes].some(([first]) => canEdit(first)));

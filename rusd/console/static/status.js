@@ -2,10 +2,12 @@
 
 import { call, ApiError, UNREACHABLE, needsLogin } from './api.js';
 import { formatCount, pluralize, formatBytes, formatDuration } from './format.js';
+import { isFence, role, updateRole } from './standby.js';
 
 // The latest status. `updatedAt` and `lastSuccessAt` are in milliseconds, and 0 until then. IDs are decimal strings.
 export const cluster = {
 	archive: null,
+	standbyText: null, // the module standby-text.js, once it is needed
 	members: [],
 	alarms: [],
 	upgradeStep: '',
@@ -51,12 +53,15 @@ export async function pollStatus() {
 				version: version ?? '',
 				findings: report.findings ?? [],
 				archive: report.archive,
+				standby: report.standby,
 				acts: (report.acts ?? []).map(({ time, text }) => ({ time: Number(time), text })),
 				status: status && parseStatus(status),
 			}))
 			.sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
 		const localId = response.header.member_id;
-		const localStatus = members.find(({ id }) => id === localId)?.status;
+		const { status: localStatus, standby } = members.find(({ id }) => id === localId) ?? {};
+		if (standby) cluster.standbyText ??= await import('./standby-text.js');
+		updateRole(standby);
 		Object.assign(cluster, {
 			archive: archiveStatus(members, localStatus?.leader),
 			members,
@@ -149,7 +154,7 @@ export function listProblems() {
 			advice: cluster.upgradeStep.replaceAll('`', ''),
 		});
 	}
-	if (cluster.archive?.failure) {
+	if (cluster.archive?.failure && !role.isCopying) {
 		problems.push({
 			level: 'bad',
 			text: `Continuous backup is failing: ${cluster.archive.failure.replaceAll('`', '')}.`,
@@ -160,11 +165,18 @@ export function listProblems() {
 	const hasConflict = findings.some(({ check }) => check === 'history');
 	for (const alarm of alarms) {
 		const name = memberName(alarm.memberID);
-		if (alarm.alarm === 'NOSPACE') {
+		if (isFence(alarm)) {
+			problems.push({
+				level: 'bad',
+				text: 'Fenced by a standby: this cluster accepts no writes.',
+				advice:
+					'No data is corrupt. Run rusd standby status on that standby, and use it if it is the primary. Do not disarm the CORRUPT alarm, which could leave two primaries.',
+			});
+		} else if (alarm.alarm === 'NOSPACE') {
 			problems.push({
 				level: 'bad',
 				text: `The database of ${name} has reached its quota (NOSPACE alarm): all members reject puts.`,
-				advice: 'Delete unneeded keys and compact the history. Then defragment, and disarm the alarm.',
+				advice: `Delete unneeded keys and compact the history${role.isStandby ? ' on the source' : ''}. Then defragment, and disarm the alarm.`,
 				action: 'reclaim-space',
 			});
 		} else if (alarm.alarm === 'CORRUPT' && !hasConflict) {
@@ -184,7 +196,7 @@ export function listProblems() {
 		const affected = new Set(listed.filter((each) => each.message === message).map(({ member }) => member));
 		problems.push({
 			level: severity === 'warning' ? 'warn' : 'bad',
-			text: `${[...affected].join(', ')}: ${message}.`,
+			text: `${[...affected].join(', ')}: ${message.replaceAll('`', '')}.`,
 			advice: `${remedy.replaceAll('`', '')}.`,
 		});
 	}
@@ -205,7 +217,7 @@ export function listProblems() {
 				advice: 'If the lag does not shrink, check its disk and network.',
 			});
 		}
-		for (const error of status.errors.filter((text) => !/no leader|alarm:/.test(text))) {
+		for (const error of status.errors.filter((text) => !/no leader|alarm:|standby has stopped/.test(text))) {
 			problems.push({
 				level: 'bad',
 				text: `${name} reports: ${error.replace(/^etcdserver: /, '')}.`,
