@@ -176,6 +176,7 @@ def test_history_and_archive_of_a_standby_span_a_reseeding_and_a_forced_promotio
 
     source.kill()
     assert len(_history(standby, "k")) == 2
+    assert "reseeded" in run(standby, "ctl", "get", "k", f"--at={max(points)}", "--consistency=s")
     bases = standby.log.count("has a new base")
     run(standby, "standby", "promote", "--force", "--yes")
     wait_for_base(bases + 1)

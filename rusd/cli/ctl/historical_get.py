@@ -51,15 +51,20 @@ def call_archive(
         raise
 
 
-def keys_at(client: CtlClient, key: bytes, end: bytes, at: pb.Moment) -> rpc.RangeResponse:
+def keys_at(
+    client: CtlClient, key: bytes, end: bytes, at: pb.Moment, serializable: bool = False
+) -> rpc.RangeResponse:
     """Returns the keys in [`key`, `end`) as of the revision or time `at`.
 
     If that revision is compacted, reads them from the backup archive, and raises `CommandError` if
-    there is none.
+    there is none. With `serializable`, a standby does not need its source.
     """
     try:
         revision = client.call(REVISION_AT_METHOD, at).revision
-        return client.call(RANGE, rpc.RangeRequest(key=key, range_end=end, revision=revision))
+        return client.call(
+            RANGE,
+            rpc.RangeRequest(key=key, range_end=end, revision=revision, serializable=serializable),
+        )
     except CtlRequestError as error:
         if not is_history_unavailable(error):
             raise

@@ -163,12 +163,19 @@ def get(
         )
 
         unfiltered = rpc.RangeRequest(key=request.key, range_end=request.range_end)
-        unfiltered.keys_only = request.keys_only
+        unfiltered.keys_only, unfiltered.serializable = request.keys_only, request.serializable
         if request != unfiltered:
             raise bad_arguments_error(
-                "`--at` can only be combined with `--prefix`, `--from-key` and `--keys-only`"
+                "`--at` can only be combined with `--prefix`, `--from-key`, `--keys-only` and "
+                "`--consistency`"
             )
-        response = keys_at(session.client, request.key, request.range_end, parse_time_spec(at))
+        response = keys_at(
+            session.client,
+            request.key,
+            request.range_end,
+            parse_time_spec(at),
+            request.serializable,
+        )
         for kv in response.kvs if request.keys_only else ():
             kv.ClearField("value")
         printer.as_manifests = not request.keys_only
