@@ -13,7 +13,7 @@ import grpc
 from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import call_any_member, call_member, wait_hashes_agree
 from tests.cluster.watch_log import WatchLog, check_logs
-from tests.cluster.workload import PREFIX, RandomWorkload
+from tests.cluster.workload import CLIENTS, PREFIX, RandomWorkload
 from tests.cluster.write_ledger import check_history
 from tests.members import Cluster, Member
 
@@ -59,6 +59,18 @@ class CheckedRun:
             call_member(
                 self.random.choice(self.cluster.running), request, rpc.CompactionResponse, 10
             )
+
+    def move_to(self, cluster: Cluster, members: list[Member]) -> None:
+        """Moves the clients and watchers, one at a time, to a cluster with the same history.
+
+        `members` are that cluster's, with the certificate that the clients and watchers use.
+        """
+        self.cluster = cluster
+        for number in range(CLIENTS):
+            self.workload.move_client(number, members)
+            self.workload.await_writes(20)
+        for log, member in zip(self._watch_logs, members, strict=True):
+            log.move_to(member)
 
     def close(self) -> None:
         """Stops all threads. Safe to call in any state."""

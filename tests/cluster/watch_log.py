@@ -16,13 +16,14 @@ from tests.members import Member, wait_for
 from tests.methods import WATCH_METHOD
 
 _RETRY_DELAY_S = 0.1
+_MOVE_TIMEOUT_S = 30.0
 
 
 class WatchLog:
     """Records one watch on one member. `violations` lists the broken watch guarantees."""
 
     def __init__(self, member: Member, key: bytes, range_end: bytes, start: int = 1) -> None:
-        self.member = member
+        self.member = self._connected_to = member
         self.events: list[kv.Event] = []
         self.revisions: dict[int, frozenset[KeyWrite]] = {}
         self.violations: list[str] = []
@@ -57,6 +58,20 @@ class WatchLog:
             if first <= revision <= last
         }
 
+    def move_to(self, member: Member) -> None:
+        """Resumes the watch on another member, and waits until it has left the previous one."""
+        self.member = member
+
+        def has_moved() -> bool:
+            call = self._call
+            if self._connected_to is member:
+                return True
+            if call is not None:
+                call.cancel()
+            return False
+
+        wait_for(has_moved, _MOVE_TIMEOUT_S, "a moved watcher")
+
     def stop(self) -> None:
         self._stopped.set()
         while self._thread.is_alive():
@@ -66,7 +81,8 @@ class WatchLog:
 
     def _run(self) -> None:
         while not self._stopped.is_set():
-            channel = self.member.channel()
+            self._connected_to = self.member
+            channel = self._connected_to.channel()
             finished = threading.Event()
             try:
                 self._read(channel, finished)

@@ -19,7 +19,7 @@ from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import ATTEMPT_TIMEOUT_S, MemberChannel
 from tests.cluster.write_ledger import KeyWrite, WriteLedger
-from tests.members import Cluster, wait_for
+from tests.members import Cluster, Member, wait_for
 from tests.methods import UNARY_METHODS
 from tests.sim.history import KeyspaceHistory
 
@@ -27,7 +27,7 @@ PREFIX = b"w/"
 """The prefix of all keys that the workload writes."""
 CLIENTS = 6
 THREAD_JOIN_TIMEOUT_S = 30.0
-_MAX_PAUSE_S = 0.02
+MAX_PAUSE_S = 0.02
 
 
 class RandomWorkload:
@@ -39,8 +39,13 @@ class RandomWorkload:
         self._completed: list[tuple[float, float, Message, Any]] = []
         """The end time, start time, request and response of each successful call."""
         self._indeterminate: list[tuple[float, Message]] = []
-        self._errors = Counter[str]()
-        self._cluster = cluster
+        self.errors = Counter[str]()
+        """The number of failed calls, by status code and message."""
+        self.max_pause_s = MAX_PAUSE_S
+        """The longest pause between a client's operations."""
+        self._targets = [cluster.members] * CLIENTS
+        """The members that each client should use."""
+        self._in_use: list[list[Member] | None] = [None] * CLIENTS
         self._stopped = threading.Event()
         self._threads = [
             threading.Thread(
@@ -59,8 +64,13 @@ class RandomWorkload:
         wait_for(
             lambda: len(acknowledged) >= known + count,
             seconds,
-            f"{count} writes; errors: {self._errors}",
+            f"{count} writes; errors: {self.errors}",
         )
+
+    def move_client(self, number: int, members: list[Member]) -> None:
+        """Points a client at other members, and waits until it has left the previous ones."""
+        self._targets[number] = members
+        wait_for(lambda: self._in_use[number] is members, THREAD_JOIN_TIMEOUT_S, "a moved client")
 
     def stop(self) -> None:
         """Stops the clients and waits for their last responses."""
@@ -73,7 +83,7 @@ class RandomWorkload:
         """Checks all responses against the watch events of all keys. Call it after `stop`."""
         print(
             f"{len(self._completed)} responses, {len(self.ledger.acknowledged)} acknowledged "
-            f"writes, {len(self._indeterminate)} of unknown outcome; errors: {self._errors}"
+            f"writes, {len(self._indeterminate)} of unknown outcome; errors: {self.errors}"
         )
         history = KeyspaceHistory()
         for revision, changes in itertools.groupby(events, lambda event: event.kv.mod_revision):
@@ -90,11 +100,15 @@ class RandomWorkload:
                 )
 
     def _run(self, number: int, random: Random) -> None:
-        connections = [MemberChannel(member) for member in self._cluster.members]
+        connections: list[MemberChannel] = []
         member_index = number
         for count in itertools.count():
-            if self._stopped.wait(random.uniform(0, _MAX_PAUSE_S)):
+            if self._stopped.wait(random.uniform(0, self.max_pause_s)):
                 break
+            if (members := self._targets[number]) is not self._in_use[number]:
+                for connection in connections:
+                    connection.close()
+                connections, self._in_use[number] = list(map(MemberChannel, members)), members
             value = f"{number}/{count} ".encode() + bytes(random.randrange(200))
             if not self._execute(connections[member_index % len(connections)], random, value):
                 member_index += 1
@@ -141,7 +155,7 @@ class RandomWorkload:
             )
         except grpc.RpcError as error:
             text = error.details() or ""
-            self._errors[f"{error.code().name} {text.split(';')[0]}"] += 1
+            self.errors[f"{error.code().name} {text.split(';')[0]}"] += 1
             if not (error.code() is grpc.StatusCode.UNAVAILABLE and "failed to connect" in text):
                 self._indeterminate.append((started_at, request))
             return None
