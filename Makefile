@@ -197,6 +197,7 @@ bench: $(NATIVE)/ready  ## benchmark rusd against etcd 3.7 (needs Go); writes do
 kubernetes: $(NATIVE)/ready  ## run Kubernetes' control plane on rusd and on real etcd; writes a table into docs/kubernetes.md
 	$(BIN)/python -m tests.kubernetes $(KUBERNETES_ARGS)
 	$(if $(KUBERNETES_ARGS),,$(BIN)/python -m tests.kubernetes.archive)
+	$(if $(KUBERNETES_ARGS),,$(BIN)/python -m tests.kubernetes.standby)
 
 suites: $(NATIVE)/ready  ## run etcd's own command-line and common tests on rusd and on real etcd: an hour (SUITES_ARGS="--only ...")
 	$(BIN)/python -m tests.suites $(SUITES_ARGS)

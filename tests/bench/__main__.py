@@ -20,7 +20,7 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from tests.bench import large, millions, read_replicas, three_members, workloads
+from tests.bench import large, millions, read_replicas, standby, three_members, workloads
 from tests.bench.goals import LARGE_STORE, MILLIONS, ROWS, ROWS_BY_NAME
 from tests.bench.load import LoadGenerators
 from tests.bench.machine import InterferenceMeter, RequestCpuMeter, description, filesystem
@@ -33,6 +33,7 @@ GROUPS = (
     *workloads.GROUPS,
     *three_members.GROUPS,
     *read_replicas.GROUPS,
+    *standby.GROUPS,
     *millions.GROUPS,
     *large.GROUPS,
 )
@@ -231,7 +232,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         results = BenchmarkResults()
         day = datetime.datetime.now(datetime.UTC).date().isoformat()
         conditions = large.description(sizes) if section == "large" else []
-        if section in ("members", "replicas"):
+        if section in ("members", "replicas", "standby"):
             conditions.append(("rounds", f"{sizes.rounds}; fewer for the rows that take longest"))
         try:
             with tempfile.TemporaryDirectory(dir=directory) as scratch:

@@ -265,6 +265,17 @@ READ_REPLICAS: tuple[BenchmarkRow, ...] = tuple(
 )
 """Rows measured with three voters, without and with read replicas."""
 
+STANDBY: tuple[BenchmarkRow, ...] = (
+    _throughput_row("standby-0-put", "Put, no standby"),
+    _throughput_row("standby-1-put", "Put, with a standby"),
+    _cost_row("standby-0-source-cpu", "Source's CPU per put, no standby", "µs"),
+    _cost_row("standby-1-source-cpu", "Source's CPU per put, with a standby", "µs"),
+    _cost_row("standby-1-cpu", "Standby's CPU per put", "µs"),
+    _cost_row("standby-1-lag", "Standby's lag after the last put", "revisions"),
+    _cost_row("standby-1-drain", "Time until the standby has the last put", "s"),
+)
+"""Rows measured with one member as the source, without and with a rusd standby."""
+
 EVENT_LOOP_GOALS_US: Final = {
     "txn-update-64": 10.0,
     "put-64": 8.0,
@@ -364,5 +375,5 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
 }
 """Why a goal is missed and what was tried, by row. The page shows it only for missed goals."""
 
-ROWS = (*ONE_MEMBER, *THREE_MEMBERS, *READ_REPLICAS, *MILLIONS, *LARGE_STORE)
+ROWS = (*ONE_MEMBER, *THREE_MEMBERS, *READ_REPLICAS, *STANDBY, *MILLIONS, *LARGE_STORE)
 ROWS_BY_NAME = {row.name: row for row in ROWS}

@@ -15,6 +15,7 @@ from tests.bench.goals import (
     MISSED_GOAL_NOTES,
     ONE_MEMBER,
     READ_REPLICAS,
+    STANDBY,
     THREE_MEMBERS,
     BenchmarkRow,
 )
@@ -99,6 +100,13 @@ Three voters take closed-loop puts at the leader, on 8 connections. The watchers
 spread over the three voters or over the two [read replicas](read-replicas.md). etcd has no read
 replicas. The leader's CPU time is that of all its threads. All processes share this machine's
 cores, so the rows show how much work leaves the leader, and not what further machines would add.
+"""
+
+_STANDBY_METHODOLOGY = """\
+The columns name the source. The standby is always one rusd member. The source takes 100,000
+closed-loop puts on 8 connections, as fast as it can. CPU time is that of all threads, until the
+standby has the last put. All processes share this machine's cores, so the standby also takes
+throughput from the source that it would not take on a machine of its own.
 """
 
 _LARGE_STORE_METHODOLOGY = """\
@@ -220,6 +228,14 @@ def page(runs: Mapping[str, SectionRun]) -> str:
             *(_READ_REPLICA_METHODOLOGY, table(run.figures, READ_REPLICAS), ""),
             *_notes(run),
             *("### Machine for read replicas", "", *_machine(run), ""),
+        ]
+    if run := runs.get("standby"):
+        lines += [
+            *("## Standby", ""),
+            f"{_origin(run)}, by `make bench BENCH_ARGS=\"--only 'standby-*'\"`.",
+            *(_STANDBY_METHODOLOGY, table(run.figures, STANDBY), ""),
+            *_notes(run),
+            *("### Machine for the standby", "", *_machine(run), ""),
         ]
     if run := runs.get("millions"):
         lines += [

@@ -11,6 +11,7 @@ from tests.bench.goals import (
     MILLIONS,
     ONE_MEMBER,
     READ_REPLICAS,
+    STANDBY,
     THREE_MEMBERS,
     BenchmarkRow,
 )
@@ -18,6 +19,7 @@ from tests.bench.goals import (
 SECTIONS: Mapping[str, tuple[BenchmarkRow, ...]] = {
     "members": (*ONE_MEMBER, *THREE_MEMBERS),
     "replicas": READ_REPLICAS,
+    "standby": STANDBY,
     "millions": MILLIONS,
     "large": LARGE_STORE,
 }

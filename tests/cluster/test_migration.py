@@ -12,8 +12,9 @@ import pytest
 from cluster.tls.__main__ import write_certificates
 from rusd.pb import auth_pb2
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb import standby_pb2 as pb
 from tests.certificates import Certificates
-from tests.cluster.calls import REQUEST_TIMEOUT_S, call_any_member, enable_auth
+from tests.cluster.calls import REQUEST_TIMEOUT_S, MemberChannel, call_any_member, enable_auth
 from tests.cluster.checked_run import CheckedRun
 from tests.cluster.migration import (
     STEP_TIMEOUT_S,
@@ -138,7 +139,7 @@ def test_history_is_linearizable_across_promotion_and_failback(
     _retire_etcd(migration)
     _return_to_etcd(migration, tmp_path / "failback.db")
     migration.run.stop_and_verify()
-    # A stalled machine causes timeouts and elections, but nothing may be rejected.
+    # A stalled machine causes timeouts and elections, but no client may see the fence.
     assert all(error.startswith(("DEADLINE_EXCEEDED", "UNAVAILABLE")) for error in workload.errors)
 
 
@@ -147,8 +148,10 @@ def test_history_is_linearizable_if_the_leader_is_killed_during_each_switchover(
 ) -> None:
     rusd = migration.rusd
     leader = rusd.leader()
-    with subprocess.Popen(promote_command(rusd)):
-        wait_for(lambda: "PROMOTING" in leader.log, STEP_TIMEOUT_S, "the promotion")
+    with closing(MemberChannel(leader)) as channel, subprocess.Popen(promote_command(rusd)) as cli:
+        # Without a pause between the polls, because a promotion takes only milliseconds.
+        while channel.call(pb.StatusRequest(), pb.StatusResponse).state.phase == pb.FOLLOWING:
+            assert not cli.poll()
         leader.kill()
     rusd.start()
     # The attempt has succeeded or was aborted. Either way, the command can be repeated.

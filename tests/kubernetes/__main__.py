@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from tests.certificates import Certificates
-from tests.kubernetes.control_plane import ControlPlane, built_programs
+from tests.kubernetes.control_plane import ControlPlane, built_etcd, built_programs
 from tests.kubernetes.report import (
     KubeCheckOutcome,
     StoreSetup,
@@ -36,7 +36,7 @@ def main(stores: str, members: str, only: str) -> None:
     """Prints the results side by side. Fails if a check fails on rusd but not on etcd."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     programs = built_programs()
-    commands = {"etcd": (str(_etcd_directory() / "etcd"),), "rusd": rusd_command()}
+    commands = {"etcd": built_etcd(), "rusd": rusd_command()}
     directory = Path(tempfile.mkdtemp(prefix="rusd-kubernetes-"))
     print(f"data and logs: {directory}", flush=True)
     certificates = Certificates.generate(directory / "certificates")
@@ -63,11 +63,6 @@ def main(stores: str, members: str, only: str) -> None:
     if regressions := rusd_only_failures(outcomes):
         sys.exit("\n".join(["rusd fails where etcd does not:", *regressions]))
     shutil.rmtree(directory)
-
-
-def _etcd_directory() -> Path:
-    script = Path(__file__).parents[1] / "fetch-etcd"
-    return Path(subprocess.check_output([script, "3.7"], text=True).strip())
 
 
 def _versions(kubernetes: Path, *stores: tuple[str, ...]) -> list[str]:

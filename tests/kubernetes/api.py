@@ -53,6 +53,12 @@ class KubeApiClient:
         """Returns one object or a list."""
         return self.call("GET", path)
 
+    def metric_total(self, name: str) -> float:
+        """Returns the sum of all series of one of the API server's metrics."""
+        with self._request("GET", "/metrics", None, "") as response:
+            lines = response.read().decode().splitlines()
+        return sum(float(line.split()[-1]) for line in lines if line.startswith(f"{name}{{"))
+
     def pages(self, path: str, limit: int) -> Iterator[KubeObject]:
         """Yields the pages of a paginated list."""
         page = self.get(f"{path}?limit={limit}")

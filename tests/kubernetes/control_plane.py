@@ -56,6 +56,7 @@ class ControlPlane(KubeAccess):
     certificates: Certificates
     store: Sequence[str]
     """The URLs of the store's members."""
+    compaction_interval_s: int = COMPACTION_INTERVAL_S
     components: list[ControlPlaneProcess] = field(default_factory=list)
 
     def __post_init__(self) -> None:
@@ -107,6 +108,13 @@ class ControlPlane(KubeAccess):
         self.apiserver.start()
         self.wait_ready()
 
+    def change_store(self, store: Sequence[str]) -> None:
+        """Restarts the API server with other `--etcd-servers`."""
+        self.store = store
+        changed = self._program("kube-apiserver", self.port, *self._apiserver_flags())
+        self.apiserver.command = changed.command
+        self.restart_apiserver()
+
     def restart_exited(self) -> None:
         """Restarts components that exited. Controllers exit when they lose their lease in an
         outage.
@@ -132,7 +140,7 @@ class ControlPlane(KubeAccess):
         certificates = self.certificates
         flags = [
             f"--etcd-servers={','.join(self.store)}",
-            f"--etcd-compaction-interval={COMPACTION_INTERVAL_S}s",
+            f"--etcd-compaction-interval={self.compaction_interval_s}s",
             f"--event-ttl={EVENT_TTL_S}s",
             "--lease-reuse-duration-seconds=5",
             f"--tls-cert-file={certificates['server.crt']}",
@@ -172,3 +180,9 @@ def built_programs() -> Path:
     """Returns the directory of the Kubernetes binaries, building them first if needed."""
     script = Path(__file__).with_name("build-control-plane")
     return Path(subprocess.check_output([script], text=True).strip())
+
+
+def built_etcd() -> tuple[str, ...]:
+    """Returns the command that starts etcd 3.7, building it first if needed."""
+    script = Path(__file__).parents[1] / "fetch-etcd"
+    return (f"{subprocess.check_output([script, '3.7'], text=True).strip()}/etcd",)

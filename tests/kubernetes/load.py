@@ -1,11 +1,12 @@
 """Kubernetes clients that write continuously and record the acknowledged writes."""
 
+import random
 import threading
 import time
 from collections.abc import Callable
 from contextlib import closing, suppress
 from http.client import HTTPException
-from typing import Self
+from typing import Any, Self
 
 from tests.kubernetes.api import MERGE_PATCH, KubeApiClient, KubeApiError, KubeObject
 from tests.kubernetes.objects import config_map
@@ -19,14 +20,23 @@ _REQUEST_ERRORS = (OSError, HTTPException, KubeApiError, ValueError)
 class ConfigMapLoad:
     """Writers of ConfigMaps in a namespace, and a watcher that follows them as informers do."""
 
-    def __init__(self, connect: Callable[..., KubeApiClient], path: str) -> None:
-        """Prepares the threads. `path` is the namespace's API path."""
+    def __init__(
+        self, connect: Callable[..., KubeApiClient], path: str, timeout_s: float = _SOCKET_TIMEOUT_S
+    ) -> None:
+        """Prepares the threads. `path` is the namespace's API path, and `timeout_s` a write's."""
+        self._timeout_s = timeout_s
         self._connect, self._path = connect, f"{path}/configmaps"
         self._stop_writers, self._stop_watcher = threading.Event(), threading.Event()
         self.written: dict[str, int] = {}
         """The latest acknowledged counter value, by ConfigMap name."""
         self._seen: dict[str, int] = {}
         self.last_write_at, self.longest_gap = time.monotonic(), 0.0
+        self.pause_s = 0.0
+        """How long each writer waits between ConfigMaps, on average."""
+        self.failed_writes = 0
+        self.regressions: list[str] = []
+        """Descriptions of resource versions that were not above those seen before."""
+        self._newest_version = 0
         self._lock = threading.Lock()
         self._watcher = threading.Thread(target=self._watch, daemon=True)
         self._writers = [
@@ -68,8 +78,14 @@ class ConfigMapLoad:
             name: count for name, count in self.written.items() if observed.get(name, -1) < count
         }
 
-    def _acknowledged(self, name: str, count: int) -> None:
+    def _send(self, api: KubeApiClient, name: str, count: int, *request: Any) -> None:
+        """Sends a write that sets a ConfigMap's counter, and records its acknowledgement."""
+        before = self._newest_version
+        version = int(api.call(*request)["metadata"]["resourceVersion"])
         with self._lock:
+            if version <= before:
+                self.regressions.append(f"{name} was written at {version}, after {before}")
+            self._newest_version = max(self._newest_version, version)
             now = time.monotonic()
             self.longest_gap = max(self.longest_gap, now - self.last_write_at)
             self.last_write_at = now
@@ -77,16 +93,16 @@ class ConfigMapLoad:
 
     def _write(self, writer: int) -> None:
         """Creates ConfigMaps and updates each once. After an error, it moves on to a new one."""
-        api, number = self._connect(seconds=_SOCKET_TIMEOUT_S), 0
-        while not self._stop_writers.is_set():
+        api, number = self._connect(seconds=self._timeout_s), 0
+        while not self._stop_writers.wait(random.uniform(0, 2 * self.pause_s)):
             number += 1
             name = f"load-{writer}-{number}"
             try:
-                api.call("POST", self._path, config_map(name, n="0"))
-                self._acknowledged(name, 0)
-                api.call("PATCH", f"{self._path}/{name}", {"data": {"n": "1"}}, MERGE_PATCH)
-                self._acknowledged(name, 1)
+                self._send(api, name, 0, "POST", self._path, config_map(name, n="0"))
+                patch = {"data": {"n": "1"}}
+                self._send(api, name, 1, "PATCH", f"{self._path}/{name}", patch, MERGE_PATCH)
             except _REQUEST_ERRORS:
+                self.failed_writes += 1
                 self._stop_writers.wait(_RETRY_DELAY_S)
         api.close()
 
@@ -104,6 +120,8 @@ class ConfigMapLoad:
                         revision = ""
                         break
                     metadata = event["object"]["metadata"]
+                    if int(metadata["resourceVersion"]) < int(revision):
+                        self.regressions.append(f"an event after {revision}: {metadata}")
                     revision = metadata["resourceVersion"]
                     if event["type"] != "BOOKMARK":
                         self._seen[metadata["name"]] = _count(event["object"])

@@ -1,0 +1,72 @@
+"""Benchmarks whether a standby keeps up with its source, and what following costs the source."""
+
+import time
+from collections.abc import Mapping
+from contextlib import closing
+
+from rusd.pb import rpc_pb2 as rpc
+from tests.bench import requests
+from tests.bench.machine import threads
+from tests.bench.testbed import (
+    STREAMS,
+    BenchmarkTestbed,
+    Workload,
+    WorkloadGroup,
+    call,
+    no_data,
+    status_of,
+)
+from tests.members import Member, rusd_command, wait_for
+
+_PUT = "/etcdserverpb.KV/Put"
+_DRAIN_TIMEOUT_S = 300.0
+_ALONE_ROWS = ("standby-0-put", "standby-0-source-cpu")
+_ROWS = tuple(f"standby-1-{name}" for name in ("put", "lag", "drain", "source-cpu", "cpu"))
+
+
+def _cpu_seconds(member: Member) -> float:
+    return sum(seconds for _, _, seconds in threads(member.pid))
+
+
+def _put(testbed: BenchmarkTestbed) -> float:
+    """Sends puts as fast as the source accepts them, and returns their rate."""
+    count = testbed.sizes.keys
+    body = requests.put("source")
+    return testbed.generators.closed_loop(testbed.port, _PUT, body, 8, STREAMS, count=count).rate
+
+
+def _measure(testbed: BenchmarkTestbed) -> Mapping[str, float]:
+    source, to_us_per_put = testbed.member, 1e6 / testbed.sizes.keys
+    flags = (*source.flags, f"--standby-of={source.client_url}")
+    with closing(Member(rusd_command(), source.directory.with_name("standby"), flags)) as standby:
+        testbed.members.append(standby)
+        standby.start()
+        call(standby, rpc.RangeRequest(key=b"any"))
+        source_before, standby_before = _cpu_seconds(source), _cpu_seconds(standby)
+        rate = _put(testbed)
+        finished_at = time.monotonic()
+        copied, revision = (status_of(each).header.revision for each in (standby, source))
+        wait_for(
+            lambda: status_of(standby).header.revision >= revision, _DRAIN_TIMEOUT_S, "the standby"
+        )
+        drain_s = time.monotonic() - finished_at
+        source_s, standby_s = (
+            _cpu_seconds(source) - source_before,
+            _cpu_seconds(standby) - standby_before,
+        )
+    testbed.members.remove(standby)
+    values = rate, revision - copied, drain_s, source_s * to_us_per_put, standby_s * to_us_per_put
+    return dict(zip(_ROWS, values, strict=True))
+
+
+def _measure_alone(testbed: BenchmarkTestbed) -> Mapping[str, float]:
+    before = _cpu_seconds(testbed.member)
+    rate = _put(testbed)
+    used_us = 1e6 * (_cpu_seconds(testbed.member) - before) / testbed.sizes.keys
+    return dict(zip(_ALONE_ROWS, (rate, used_us), strict=True))
+
+
+GROUPS: tuple[WorkloadGroup, ...] = (
+    WorkloadGroup("standby-0", no_data, (Workload(_ALONE_ROWS, _measure_alone),)),
+    WorkloadGroup("standby-1", no_data, (Workload(_ROWS, _measure),)),
+)
