@@ -478,7 +478,12 @@ def main() -> None:
     names = sys.argv[1:] or ["install", *_STEPS]
     if unknown := set(names) - {"install", *_STEPS}:
         sys.exit(f"no step {', '.join(unknown)}; the steps are install, {', '.join(_STEPS)}")
+    # gRPC's default resolver waits for the node's DNS server, which is unreachable. The variable is
+    # read when grpcio is imported.
+    if os.environ.get("GRPC_DNS_RESOLVER") != "native":
+        os.execve(sys.executable, sys.orig_argv, {**os.environ, "GRPC_DNS_RESOLVER": "native"})
     if "install" in names:
+        print("install...", flush=True)
         install()
     wait_until("the Service", lambda: connect().get_prefix("none").revision)
     workload = Workload()
