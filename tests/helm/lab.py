@@ -464,11 +464,59 @@ def defaults(_: Workload) -> None:
     remove_release(release)
 
 
+def migrate_from_etcd(_: Workload) -> None:
+    """Follows the README: a standby release copies an etcd with a password, and takes over."""
+    release, user = "rusd-standby", f"--user=root:{_PASSWORD}"
+    urls = ("--listen-client-urls=http://0.0.0.0:2379", "--advertise-client-urls=http://app:2379")
+    security = {
+        "runAsUser": 1001,
+        "runAsNonRoot": True,
+        "allowPrivilegeEscalation": False,
+        "capabilities": {"drop": ["ALL"]},
+        "seccompProfile": {"type": "RuntimeDefault"},
+    }
+    container = {
+        "name": "etcd",
+        "image": "busybox:latest",  # the lab's stand-in, which has real etcd
+        "imagePullPolicy": "Never",
+        "command": ["etcd", "--data-dir=/tmp/etcd", *urls],
+        "securityContext": security,
+    }
+    apply("Pod", "app", spec={"containers": [container], "enableServiceLinks": False})
+    kubectl("label", "pod/app", "app=etcd")
+    apply("Service", "app", spec={"selector": {"app": "etcd"}, "ports": [{"port": 2379}]})
+    apply("Secret", "app", stringData={"etcd-root-password": _PASSWORD})
+    old = ("etcdctl", f"--endpoints={host_of('app')}:2379")
+    wait_until("etcd", lambda: run(*old, "put", "copied", "1"))
+    for command in (f"user add root:{_PASSWORD}", "user grant-role root root", "auth enable"):
+        run(*old, *command.split())
+
+    standby = {
+        "enabled": True,
+        "endpoints": ["http://app:2379"],
+        "forwardWrites": True,
+        "passwordSecret": "app",
+    }
+    install_release(release, {"standby": standby, "auth": {"rbac": {"rootPassword": _PASSWORD}}})
+    in_pod = ("exec", f"{release}-0", "--")
+    wait_until("the copy", lambda: "following" in kubectl(*in_pod, "rusd", "standby", "status"))
+    new = ("etcdctl", f"--endpoints={host_of(release)}:2379", user)
+    run(*new, "put", "forwarded", "2")
+    assert "forwarded" in run(*old, user, "get", "forwarded")
+    print(kubectl(*in_pod, "rusd", "standby", "promote", "--yes"))
+    upgrade("standby.enabled=false", release=release)
+    wait_for_voters(3, release)
+    kubectl("delete", "pod/app", "service/app", "secret/app")
+    run(*new, "put", "promoted", "3")
+    assert run(*new, "get", "", "--prefix", "--print-value-only").split() == ["1", "2", "3"]
+    remove_release(release)
+
+
 _STEPS: Final = {
     step.__name__: step
     for step in (
         *(scale, refuse, lose_one_volume, scale_to_zero, rolling_upgrade, renew_certificates),
-        *(restore, lose_two_volumes, defaults),
+        *(restore, lose_two_volumes, defaults, migrate_from_etcd),
     )
 }
 

@@ -203,7 +203,7 @@ def test_root_password_reaches_members_and_hook(render: Render, values: str, pat
     assert re.fullmatch(pattern, password)
     member = resources.environment(container_of(resources), "db-rusd-0")
     hook = resources.environment(container_of(resources, "Job", "db-rusd-scale"), "hook")
-    assert member["ETCD_ROOT_PASSWORD"] == password
+    assert resources.config("db-rusd-0").root_password == password
     assert "ALLOW_NONE_AUTHENTICATION" not in member
     assert member["ETCDCTL_USER"] == hook["ETCDCTL_USER"] == f"root:{password}"
 
@@ -258,16 +258,17 @@ def test_standby_uses_the_sources_credentials_and_sets_no_password(render: Rende
         "standby.tlsSecret=old-tls,standby.certFilename=c.pem,standby.certKeyFilename=k.pem",
     )
     pod = resources.pod("StatefulSet", "db-rusd")
-    variables = resources.environment(container_of(resources), "db-rusd-0")
-    assert variables["ETCD_STANDBY_OF"] == "https://a:2379,https://b:2379"
-    assert variables["ETCD_STANDBY_FORWARD_WRITES"] == "true"
-    assert "ETCD_ROOT_PASSWORD" not in variables
-    assert [
-        mounted_file(resources, pod, variables[f"ETCD_STANDBY_{name}"])
-        for name in ("PASSWORD_FILE", "CACERT", "CERT", "KEY")
-    ] == [
-        ("old", "etcd-root-password"),
-        *(("old-tls", key) for key in ("ca.crt", "c.pem", "k.pem")),
+    config = resources.config("db-rusd-0")
+    assert list(map(str, config.standby_of)) == ["https://a:2379", "https://b:2379"]
+    assert config.standby_forward_writes
+    assert (config.standby_user, config.root_password) == ("root", "")
+    assert mounted_file(resources, pod, config.standby_password_file) == (
+        "old",
+        "etcd-root-password",
+    )
+    files = (config.standby_cacert, config.standby_cert, config.standby_key)
+    assert [mounted_file(resources, pod, each) for each in files] == [
+        ("old-tls", key) for key in ("ca.crt", "c.pem", "k.pem")
     ]
 
 
