@@ -447,8 +447,29 @@ def restore(workload: Workload) -> None:
     remove_release(release)
 
 
+def restore_snapshot(_: Workload) -> None:
+    """Restores a snapshot into a new release, and follows the README to change its password."""
+    release, acknowledged = "rusd-snapshot", acknowledged_keys()
+    pod = f"{release}-0"
+    kubectl("exec", f"{_RELEASE}-0", "--", "etcdctl", "get", "linearizable")
+    kubectl("exec", f"{_RELEASE}-0", "--", "etcdctl", "snapshot", "save", "/archive/etcd.db")
+    source = {"enabled": True, "existingClaim": "archive", "snapshotFilename": "etcd.db"}
+    auth = {"rbac": {"rootPassword": _PASSWORD}}
+    install_release(release, {"replicaCount": 1, "startFromSnapshot": source, "auth": auth})
+    assert acknowledged <= stored_keys(pod)
+
+    passwd = ("etcdctl", "user", "passwd", "root", "--interactive=false")
+    kubectl("exec", "-i", pod, "--", *passwd, stdin="changed\n")
+    upgrade("auth.rbac.rootPassword=changed", release=release)
+    kubectl("rollout", "restart", f"statefulset/{release}")
+    wait_until("the new password", lambda: acknowledged <= stored_keys(pod))
+    remove_release(release)
+
+
 def defaults(_: Workload) -> None:
-    """Installs the default values, and then turns on authentication with a generated password."""
+    """Installs the default values, turns on authentication with a generated password, and
+    reinstalls the release on its retained volume.
+    """
     release = "rusd-default"
     install_release(release, {})
     helm("test", release)
@@ -457,6 +478,9 @@ def defaults(_: Workload) -> None:
     wait_for_voters(3, release)
     password = b64decode(get(f"secret/{release}")["data"]["etcd-root-password"]).decode()
     upgrade("replicaCount=1", release=release)
+    wait_for_voters(1, release)
+    helm("uninstall", release, "--wait", "--cascade=foreground")
+    install_release(release, {"replicaCount": 1, "auth": {"rbac": {"create": True}}})
     wait_for_voters(1, release)
     etcdctl = ("etcdctl", f"--endpoints={host_of(release)}:2379", "get", "greeting")
     assert "hello" in run(*etcdctl, f"--user=root:{password}")
@@ -516,7 +540,7 @@ _STEPS: Final = {
     step.__name__: step
     for step in (
         *(scale, refuse, lose_one_volume, scale_to_zero, rolling_upgrade, renew_certificates),
-        *(restore, lose_two_volumes, defaults, migrate_from_etcd),
+        *(restore, restore_snapshot, lose_two_volumes, defaults, migrate_from_etcd),
     )
 }
 
