@@ -2,10 +2,11 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import AsyncGenerator, Sequence
+from contextlib import aclosing
 from itertools import groupby, islice
 from operator import attrgetter
-from typing import TYPE_CHECKING, Final
+from typing import Final, NamedTuple
 
 from rusd.client import methods
 from rusd.mvcc.encoding import REVISION_STRUCT
@@ -17,9 +18,6 @@ from rusd.standby.context import StandbyContext
 from rusd.standby.errors import HistoryConflictError, StandbyError
 from rusd.standby.monitor import RemoteMonitor
 from rusd.standby.remote import RemoteMember
-
-if TYPE_CHECKING:
-    from rusd.client.runtime import StreamingCall
 
 REVOKED_LEASE_TTL_S: Final = 60
 """The TTL for the copy of a lease that is already revoked, but that older events still name."""
@@ -38,6 +36,14 @@ reopened.
 _COMPARED_EVENTS: Final = 100
 """How many events of the last copied revision are compared when a watch opens."""
 
+_SEGMENT_REVISIONS: Final = 999
+"""etcd sends a watch that is behind 1,000 revisions every 100 ms, and blocks its own writes while
+it reads the whole backlog for that. A single watch would never catch up with a busier etcd. So a
+backlog is read in segments, with one watch each. One of the 1,000 is the overlap with the previous.
+"""
+_MAX_SEGMENTS: Final = 8
+_MAX_SEGMENT_BYTES: Final = 8 << 20
+
 _REVISION_OF_EVENT: Final = attrgetter("kv.mod_revision")
 
 
@@ -45,33 +51,96 @@ class _SeedRequiredError(Exception):
     """The watch cannot deliver the next revision."""
 
 
+class _Revision(NamedTuple):
+    number: int
+    events: list[Event]
+    size: int
+    """The bytes in `events`."""
+
+
+async def _watch(member: RemoteMember, after: int) -> AsyncGenerator[_Revision, None]:
+    """Yields the source's revision `after`, of which events may be missing, and all later ones.
+
+    That first revision shows whether the history is the same, and etcd before 3.5.16 drops the
+    deletes of a first revision that is the compacted one. Raises _SeedRequiredError and
+    `EXPECTED_ERRORS`.
+    """
+    stream = await member.open(methods.WATCH.path)
+    create = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=after, fragment=True)
+    events: list[Event] = []
+    number = size = 0
+    try:
+        stream.send(rpc.WatchRequest(create_request=create).SerializeToString())
+        while (message := await stream.receive()) is not None:
+            response = rpc.WatchResponse.FromString(message)
+            if response.compact_revision:
+                raise _SeedRequiredError(
+                    f"the source has compacted revision {response.compact_revision}, and this copy"
+                    f" is at {max(number, after)}"
+                )
+            if response.canceled:
+                member.discard_token()
+                raise StandbyError(f"the source canceled the watch: {response.cancel_reason}")
+            for revision, group in groupby(response.events, _REVISION_OF_EVENT):
+                if events and revision != number:
+                    yield _Revision(number, events, size)
+                    events, size = [], 0
+                number, received = revision, list(group)
+                events += received
+                size += sum(map(Event.ByteSize, received))
+                if size > _MAX_REVISION_BYTES:
+                    if number > after:
+                        raise _SeedRequiredError(f"revision {number} is too large for a log entry")
+                    del events[_COMPARED_EVENTS:]
+            # Only a fragment may end within a revision.
+            if events and not response.fragment:
+                yield _Revision(number, events, size)
+                events, size = [], 0
+    finally:
+        stream.cancel()
+    raise StandbyError("the source closed the watch")
+
+
+async def _read_segment(member: RemoteMember, after: int, last: int) -> list[_Revision]:
+    """Returns what `_watch` yields up to revision `last`, or up to `_MAX_SEGMENT_BYTES`."""
+    segment: list[_Revision] = []
+    size = 0
+    async with aclosing(_watch(member, after)) as revisions:
+        async for revision in revisions:
+            segment.append(revision)
+            size += revision.size
+            if revision.number >= last or size > _MAX_SEGMENT_BYTES:
+                break
+    return segment
+
+
 class EventFollower:
-    """One watch on the source, from this cluster's revision on."""
+    """Copies the source's events from this cluster's revision on, until the first failure."""
 
     def __init__(self, context: StandbyContext, monitor: RemoteMonitor) -> None:
         self._context, self._monitor, self._state = context, monitor, context.state()
-        self._start = context.keyspace.revision
-        self._buffer: deque[tuple[list[Event], int]] = deque()
-        """The complete revisions that wait for their proposal, each with its size in bytes."""
+        self._position = context.keyspace.revision
+        """The last revision that was received."""
+        bounds = (REVISION_STRUCT.pack(each, 0) for each in (self._position, self._position + 1))
+        rows = islice(scan_events(context.keyspace.backend.events, *bounds), _COMPARED_EVENTS)
+        self._last_events = [Event.FromString(value[REVISION_STRUCT.size :]) for _, value in rows]
+        """The events of that revision; at least the first `_COMPARED_EVENTS`."""
+        self._uses_segments = False
+        self._buffer: deque[_Revision] = deque()
+        """The revisions that wait for their proposal."""
         self._buffered_bytes = 0
         self._has_events, self._has_room = asyncio.Event(), asyncio.Event()
 
     async def run(self) -> None:
-        """Follows until the watch fails, or starts a seeding if it has fallen behind a compaction.
+        """Follows until a watch fails, or starts a seeding if it has fallen behind a compaction.
 
         Raises HistoryConflictError and the other `EXPECTED_ERRORS`.
         """
-        member = (await self._monitor.observe(with_auth=False)).member
-        stream = await member.open(methods.WATCH.path)
-        # The watch starts one revision early. That revision shows whether the history is the same,
-        # and etcd before 3.5.16 drops the deletes of a first revision that is the compacted one.
-        create = rpc.WatchCreateRequest(
-            key=b"\0", range_end=b"\0", start_revision=self._start, fragment=True
-        )
-        stream.send(rpc.WatchRequest(create_request=create).SerializeToString())
+        source = await self._monitor.observe(with_auth=False)
+        self._uses_segments = source.state is None  # rusd does not pace a watch
         tasks = [
             asyncio.create_task(each)
-            for each in (self._receive(member, stream), self._propose(member))
+            for each in (self._receive(source.member), self._propose(source.member))
         ]
         try:
             await asyncio.gather(*tasks)
@@ -82,67 +151,67 @@ class EventFollower:
         finally:
             for task in tasks:
                 task.cancel()
-            stream.cancel()
 
-    async def _receive(self, member: RemoteMember, stream: "StreamingCall") -> None:
-        incomplete: list[Event] = []
-        incomplete_bytes = 0
-        while (message := await stream.receive()) is not None:
-            response = rpc.WatchResponse.FromString(message)
-            if response.compact_revision:
-                raise _SeedRequiredError(
-                    f"the source has compacted revision {response.compact_revision}, and this copy"
-                    f" is at {self._context.keyspace.revision}"
-                )
-            if response.canceled:
-                member.discard_token()
-                raise StandbyError(f"the source canceled the watch: {response.cancel_reason}")
-            for revision, group in groupby(response.events, _REVISION_OF_EVENT):
-                if incomplete and revision != incomplete[0].kv.mod_revision:
-                    self._add_revision(incomplete, incomplete_bytes)
-                    incomplete, incomplete_bytes = [], 0
-                events = list(group)
-                incomplete += events
-                incomplete_bytes += sum(map(Event.ByteSize, events))
-                if incomplete_bytes > _MAX_REVISION_BYTES:
-                    if revision > self._start:
-                        raise _SeedRequiredError(
-                            f"revision {revision} is too large for a log entry"
-                        )
-                    del incomplete[_COMPARED_EVENTS:]
-            # Only a fragment may end within a revision.
-            if incomplete and not response.fragment:
-                self._add_revision(incomplete, incomplete_bytes)
-                incomplete, incomplete_bytes = [], 0
-            while self._buffered_bytes > _MAX_BUFFERED_BYTES:
-                self._has_room.clear()
-                await self._has_room.wait()
-        raise StandbyError("the source closed the watch")
+    async def _receive(self, member: RemoteMember) -> None:
+        while True:
+            while backlog := self._backlog():
+                await self._receive_segments(member, backlog)
+                await self._monitor.observe(with_auth=False)
+            async with aclosing(_watch(member, self._position)) as revisions:
+                async for revision in revisions:
+                    await self._add(revision)
+                    if self._backlog():
+                        break
 
-    def _add_revision(self, events: list[Event], size: int) -> None:
-        if events[0].kv.mod_revision == self._start:
-            self._check_last_revision(events)
+    def _backlog(self) -> int:
+        """Returns the number of revisions to read in segments; 0 if one watch will do."""
+        source = self._monitor.latest
+        backlog = source.revision - self._position if source and self._uses_segments else 0
+        return backlog if backlog > _SEGMENT_REVISIONS else 0
+
+    async def _receive_segments(self, member: RemoteMember, backlog: int) -> None:
+        end = self._position + backlog
+        starts = range(self._position, end, _SEGMENT_REVISIONS)[:_MAX_SEGMENTS]
+        reads = [
+            asyncio.create_task(_read_segment(member, after, min(after + _SEGMENT_REVISIONS, end)))
+            for after in starts
+        ]
+        try:
+            for after, read in zip(starts, reads, strict=True):
+                if self._position < after:
+                    self._uses_segments = False  # such large values are limited by the network
+                    return
+                for revision in await read:
+                    await self._add(revision)
+        finally:
+            for read in reads:
+                if not read.cancel() and not read.cancelled():
+                    read.exception()  # marks it as handled
+
+    async def _add(self, revision: _Revision) -> None:
+        if revision.number == self._position:
+            self._check_last_revision(revision.events)
             return
-        self._buffer.append((events, size))
-        self._buffered_bytes += size
+        self._position, self._last_events = revision.number, revision.events
+        self._buffer.append(revision)
+        self._buffered_bytes += revision.size
         self._has_events.set()
+        while self._buffered_bytes > _MAX_BUFFERED_BYTES:
+            self._has_room.clear()
+            await self._has_room.wait()
 
     def _check_last_revision(self, events: Sequence[Event]) -> None:
-        """Raises HistoryConflictError unless the source's `events` at the last copied revision are
-        the same as this cluster's.
+        """Raises HistoryConflictError unless the source's `events` at the last received revision
+        are the same as before.
         """
-        bounds = (REVISION_STRUCT.pack(each, 0) for each in (self._start, self._start + 1))
-        stored = scan_events(self._context.keyspace.backend.events, *bounds)
-        rows = list(islice(stored, _COMPARED_EVENTS))
-        own = _puts([Event.FromString(value[REVISION_STRUCT.size :]) for _, value in rows])
-        theirs = _puts(events[:_COMPARED_EVENTS])
+        own, theirs = _puts(self._last_events[:_COMPARED_EVENTS]), _puts(events[:_COMPARED_EVENTS])
         # Only puts are compared, because a compaction at this revision may have removed deletes.
         # It may also have changed how many puts are among the first events.
-        if len(events) >= _COMPARED_EVENTS or len(rows) == _COMPARED_EVENTS:
+        if max(len(events), len(self._last_events)) >= _COMPARED_EVENTS:
             own, theirs = own[: len(theirs)], theirs[: len(own)]
         if own != theirs:
             raise HistoryConflictError(
-                f"the source was restored or replaced: its revision {self._start} differs from"
+                f"the source was restored or replaced: its revision {self._position} differs from"
                 " this copy's"
             )
 
@@ -175,7 +244,7 @@ class EventFollower:
         events: list[Event] = []
         size = 0
         while self._buffer:
-            following, following_size = self._buffer[0]
+            _, following, following_size = self._buffer[0]
             if events and (
                 len(events) + len(following) > _MAX_BATCH_EVENTS
                 or size + following_size > _MAX_BATCH_BYTES

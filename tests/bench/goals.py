@@ -273,6 +273,7 @@ STANDBY: tuple[BenchmarkRow, ...] = (
     _cost_row("standby-1-cpu", "Standby's CPU per put", "µs"),
     _cost_row("standby-1-lag", "Standby's lag after the last put", "revisions"),
     _cost_row("standby-1-drain", "Time until the standby has the last put", "s"),
+    _throughput_row("standby-1-catch-up", "Revisions that a restarted standby copies"),
 )
 """Rows measured with one member as the source, without and with a rusd standby."""
 

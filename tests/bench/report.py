@@ -106,7 +106,8 @@ _STANDBY_METHODOLOGY = """\
 The columns name the source. The standby is always one rusd member. The source takes 100,000
 closed-loop puts on 8 connections, as fast as it can. CPU time is that of all threads, until the
 standby has the last put. All processes share this machine's cores, so the standby also takes
-throughput from the source that it would not take on a machine of its own.
+throughput from the source that it would not take on a machine of its own. The last row is the
+rate at which it copies a backlog of 100,000 revisions from an idle source.
 """
 
 _LARGE_STORE_METHODOLOGY = """\

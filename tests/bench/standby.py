@@ -21,7 +21,9 @@ from tests.members import Member, rusd_command, wait_for
 _PUT = "/etcdserverpb.KV/Put"
 _DRAIN_TIMEOUT_S = 300.0
 _ALONE_ROWS = ("standby-0-put", "standby-0-source-cpu")
-_ROWS = tuple(f"standby-1-{name}" for name in ("put", "lag", "drain", "source-cpu", "cpu"))
+_ROWS = tuple(
+    f"standby-1-{name}" for name in ("put", "lag", "drain", "source-cpu", "cpu", "catch-up")
+)
 
 
 def _cpu_seconds(member: Member) -> float:
@@ -35,6 +37,12 @@ def _put(testbed: BenchmarkTestbed) -> float:
     return testbed.generators.closed_loop(testbed.port, _PUT, body, 8, STREAMS, count=count).rate
 
 
+def _time_to_catch_up(source: Member, standby: Member) -> float:
+    started_at, revision = time.monotonic(), status_of(source).header.revision
+    wait_for(lambda: status_of(standby).header.revision >= revision, _DRAIN_TIMEOUT_S, "the copy")
+    return time.monotonic() - started_at
+
+
 def _measure(testbed: BenchmarkTestbed) -> Mapping[str, float]:
     source, to_us_per_put = testbed.member, 1e6 / testbed.sizes.keys
     flags = (*source.flags, f"--standby-of={source.client_url}")
@@ -44,18 +52,15 @@ def _measure(testbed: BenchmarkTestbed) -> Mapping[str, float]:
         call(standby, rpc.RangeRequest(key=b"any"))
         source_before, standby_before = _cpu_seconds(source), _cpu_seconds(standby)
         rate = _put(testbed)
-        finished_at = time.monotonic()
         copied, revision = (status_of(each).header.revision for each in (standby, source))
-        wait_for(
-            lambda: status_of(standby).header.revision >= revision, _DRAIN_TIMEOUT_S, "the standby"
-        )
-        drain_s = time.monotonic() - finished_at
-        source_s, standby_s = (
-            _cpu_seconds(source) - source_before,
-            _cpu_seconds(standby) - standby_before,
-        )
+        drain_s = _time_to_catch_up(source, standby)
+        source_us = (_cpu_seconds(source) - source_before) * to_us_per_put
+        standby_us = (_cpu_seconds(standby) - standby_before) * to_us_per_put
+        standby.stop()
+        _put(testbed)
+        catch_up_rate = testbed.sizes.keys / _time_to_catch_up(source, standby.start())
     testbed.members.remove(standby)
-    values = rate, revision - copied, drain_s, source_s * to_us_per_put, standby_s * to_us_per_put
+    values = rate, revision - copied, drain_s, source_us, standby_us, catch_up_rate
     return dict(zip(_ROWS, values, strict=True))
 
 

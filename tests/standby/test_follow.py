@@ -1,5 +1,6 @@
 """A standby copies its source revision for revision, and stops if the source's history changes."""
 
+import re
 import shutil
 
 import pytest
@@ -9,6 +10,7 @@ from rusd.pb import standby_pb2 as pb
 from rusd.statemachine.standby import FENCE_PREFIX
 from tests.cluster.calls import CONVERGENCE_TIMEOUT_S, call_any_member
 from tests.members import Member, rusd_command, wait_for
+from tests.methods import UNARY_METHODS
 from tests.standby.harness import (
     ALL_KEYS,
     Lab,
@@ -237,3 +239,26 @@ def test_revision_larger_than_a_log_entry_is_copied_by_seeding(lab: Lab, etcd: M
     assert "too large for a log entry" in standby.log
     put(etcd, "next")
     assert_same_history(etcd, standby, since=last)
+
+
+@pytest.mark.parametrize("value_bytes", [2200, pytest.param(10_000, marks=pytest.mark.soak)])
+def test_standby_reads_a_backlog_from_etcd_with_several_watches(
+    lab: Lab, etcd: Member, value_bytes: int
+) -> None:
+    """A segment arrives in fragments. With the larger values, it also exceeds its size limit."""
+    standby = lab.standby(etcd)
+    standby.kill()
+    with etcd.channel() as channel:
+        send = UNARY_METHODS[rpc.PutRequest].bind(channel)
+        for _ in range(25):
+            puts = [rpc.PutRequest(key=b"%d" % n, value=bytes(value_bytes)) for n in range(100)]
+            for each in [send.future(x, timeout=CONVERGENCE_TIMEOUT_S) for x in puts]:
+                each.result()
+    assert_same_history(etcd, standby.start(), since=put(etcd, "last"))
+    call(standby, pb.PromoteRequest(dry_run=True))
+    assert call(standby, pb.StatusRequest()).state.verification.covers_history
+    started = re.search(
+        rb'grpc_server_started_total{grpc_method="Watch".* (\d+)', etcd.get("/metrics")
+    )
+    assert started
+    assert int(started[1]) > 2, "only one watch for each start of the standby"
