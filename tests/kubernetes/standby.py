@@ -161,12 +161,14 @@ def _held_lease(migration: _Migration) -> Iterator[None]:
         stopped.set()
 
 
-def _start_control_plane(stack: ExitStack, etcd: Cluster, directory: Path) -> _Migration:
+def _start_control_plane(
+    stack: ExitStack, etcd: Cluster, programs: Path, directory: Path
+) -> _Migration:
     """Starts two API servers, one controller manager and scheduler, fake nodes and the load."""
     assert etcd.certificates is not None
     planes = [
         ControlPlane(
-            built_programs(),
+            programs,
             directory / name,
             etcd.certificates,
             client_urls(etcd),
@@ -214,7 +216,12 @@ def _migrate(migration: _Migration, rusd: Cluster, snapshot: Path) -> None:
     show_default=True,
     help="mean seconds that each of four writers waits after two writes",
 )
-def main(pause: float) -> None:
+@click.option(
+    "--programs",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="a directory with Kubernetes' programs; by default they are built from source",
+)
+def main(pause: float, programs: Path | None) -> None:
     """Fails if a write is lost, a resource version goes back, a lease is lost, or an API server
     relists at a switchover. Prints how long writes paused.
     """
@@ -227,7 +234,7 @@ def main(pause: float) -> None:
             running_cluster(built_etcd(), directory / "etcd", 3, (), certificates)
         )
         rusd = stack.enter_context(closing(new_standby(etcd, directory / "rusd")))
-        migration = _start_control_plane(stack, etcd, directory)
+        migration = _start_control_plane(stack, etcd, programs or built_programs(), directory)
         migration.load.pause_s = pause
         with migration.load, _held_lease(migration):
             _migrate(migration, rusd, directory / "failback.db")
