@@ -93,10 +93,11 @@ AUTH_NOT_ENABLED: Final = "etcdserver: authentication is not enabled"
 PERMISSION_DENIED: Final = "etcdserver: permission denied"
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 LEASE_NOT_FOUND: Final = "etcdserver: requested lease not found"
+USER_EMPTY: Final = "etcdserver: user name is empty"
 STALE_TOKEN_ERRORS: Final = (
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
-    "etcdserver: user name is empty",
+    USER_EMPTY,
     "etcdserver: the login has ended, log in again",
 )
 """Server error messages after which the client should authenticate again. Retrying is safe, because

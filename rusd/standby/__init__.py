@@ -16,7 +16,7 @@ module            job
 ================= ==============================================================================
 
 `reads`, `forwarding` and `availability` serve clients meanwhile. `commands` implements `rusd
-standby`.
+standby`, with the pre-flight check in `fence`.
 
 Invariant: the two clusters never both accept writes as the primary, unless an operator forces it.
 One side stops accepting writes, durably, before the other commits that it starts (decision 0068).

@@ -9,17 +9,23 @@ from rusd.standby.context import StandbyContext
 from rusd.standby.monitor import RemoteMonitor
 from rusd.wire.grpc import Status
 
-_ALWAYS_SERVED: Final = (
-    "/rusdstandby.Standby/",
-    "/rusd.Overview/",
+_STATUS_METHODS: Final = (
+    "/rusdstandby.Standby/Status",
+    "/rusd.Overview/Members",
     "/grpc.health.v1.Health/",
     "/etcdserverpb.Cluster/MemberList",
     "/etcdserverpb.Maintenance/Status",
-    "/etcdserverpb.Maintenance/Alarm",
     "/etcdserverpb.Auth/Authenticate",
 )
-"""The starts of the paths of the methods that an operator needs, and that reveal no keys."""
-_MEMBERSHIP_SERVICE: Final = "/etcdserverpb.Cluster/"
+"""The starts of the paths of the methods that change nothing and reveal no keys."""
+_ADMIN_METHODS: Final = (
+    "/rusdstandby.Standby/",
+    "/rusd.Overview/",
+    "/etcdserverpb.Cluster/",
+    "/etcdserverpb.Maintenance/Alarm",
+)
+"""The same for the methods with which an operator repairs a standby."""
+_MAX_READY_WITH_OUTDATED_AUTH_S: Final = 60.0
 _WATCH_PATH: Final = "/etcdserverpb.Watch/Watch"
 
 
@@ -27,7 +33,8 @@ class Availability:
     """Tracks whether this member has the data and the permissions that a call needs."""
 
     def __init__(self, context: StandbyContext, monitor: RemoteMonitor) -> None:
-        self._role, self._monitor = context.role, monitor
+        self._role, self._monitor, self._now = context.role, monitor, context.environment.now
+        self._changed_at = self._now()
         self.obstacle: Status | None = None
         """Why some calls cannot be served now; None if all can."""
         self.on_change: list[Callable[[], None]] = []
@@ -47,15 +54,19 @@ class Availability:
         An unreachable source is no such reason, because the standby is needed most then.
         """
         obstacle = self.obstacle
-        return "" if obstacle is None or obstacle is errors.AUTH_OUTDATED else obstacle.message
+        is_recent = self._now() - self._changed_at < _MAX_READY_WITH_OUTDATED_AUTH_S
+        if obstacle is None or (obstacle is errors.AUTH_OUTDATED and is_recent):
+            return ""
+        return obstacle.message
 
     def rejection(self, path: str) -> Status | None:
         """Returns why the method at `path` cannot be served now, or None if it can."""
         obstacle = self.obstacle
-        if obstacle is None or path.startswith(_ALWAYS_SERVED):
+        if obstacle is None or path.startswith(_STATUS_METHODS):
             return None
-        if path.startswith(_MEMBERSHIP_SERVICE):
-            # Until the first copy, anyone could add a member and so read the data later.
+        if path.startswith(_ADMIN_METHODS):
+            # Until the first copy there are no users. Anyone could add a member that gets the data
+            # later, or make this member send its password to another URL.
             return None if self._role.state.has_copy else obstacle
         if obstacle is errors.STOPPED_FOLLOWING:
             # The copy can still be inspected and saved, but a watch would silently miss events.
@@ -78,5 +89,6 @@ class Availability:
             for end_watches in self.on_watches_invalid:
                 end_watches(ending)
         if self.obstacle is not before:
+            self._changed_at = self._now()
             for callback in self.on_change:
                 callback()

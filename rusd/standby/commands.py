@@ -23,12 +23,13 @@ from rusd.standby.errors import (
     StandbyError,
 )
 from rusd.standby.failback import check_target
+from rusd.standby.fence import check_fence
 from rusd.standby.forwarding import MAX_SWITCHOVER_S, forwards_writes
 from rusd.standby.metadata import copy_leases
 from rusd.standby.monitor import check_history, why_not_primary
 from rusd.standby.reads import RETRY_INTERVAL_S
 from rusd.standby.remote import CALL_TIMEOUT_S, Observation, RemoteCluster, explain
-from rusd.standby.verify import compare_keys, verify
+from rusd.standby.verify import compare_keys, has_same_auth, verify
 from rusd.statemachine.standby import FENCE_PREFIX, FENCE_RANDOM_BITS
 
 DEFAULT_TIMEOUT_S: Final = 10.0
@@ -105,12 +106,18 @@ class StandbyCommands:
             raise StandbyError("the standby is still copying its source; see `rusd standby status`")
         if request.force:
             return await self._force(state, request)
+        checked_revision = context.keyspace.revision
         plan = await self._check_promotion(state)
         if request.dry_run:
             return plan
         fence = FENCE_PREFIX | context.environment.random.getrandbits(FENCE_RANDOM_BITS)
         await context.transition(
-            state, pb.PROMOTING, fence=fence, term=context.replica.raw.term, timeout_ms=timeout_ms
+            state,
+            pb.PROMOTING,
+            fence=fence,
+            term=context.replica.raw.term,
+            timeout_ms=timeout_ms,
+            leases_checked_revision=checked_revision,
         )
         state.version, state.timeout_ms = state.version + 1, timeout_ms
         outcome = await self._wait_for_outcome(state)
@@ -150,15 +157,15 @@ class StandbyCommands:
             source = await monitor.observe()
             if reason := why_not_primary(state, source):
                 raise StandbyError(reason)
-            # On etcd 3.5, raising or clearing a NOSPACE alarm lifts the fence.
             if source.alarms:
                 raise StandbyError("the source has an alarm; see `etcdctl alarm list`")
+            warnings = await check_fence(context, source)
             verification, _ = await verify(context, source)
         except HistoryConflictError as error:
             await context.transition(state, pb.STOPPED, reason=str(error))
             raise
         await context.update(state, verification=verification)
-        leases = await copy_leases(context, state, source.member, len(context.applier.lessor))
+        leases = await copy_leases(context, state, source.member, context.applier.lessor.ids())
         if not await context.wait_until(lambda: not monitor.is_auth_outdated, CALL_TIMEOUT_S):
             raise StandbyError("the source's changed users or roles have not been copied yet")
         return pb.PlanResponse(
@@ -167,7 +174,7 @@ class StandbyCommands:
                 f"Both clusters have the same data at revision {verification.revision}.",
                 f"Users, roles and {len(leases)} leases are copied.",
             ],
-            warnings=[] if source.can_be_standby else [_REMAINING_CLIENTS_WARNING],
+            warnings=warnings,
             steps=[
                 "Hold this cluster's incoming writes.",
                 "Fence the source with a CORRUPT alarm, so that it accepts no more writes.",
@@ -292,7 +299,8 @@ class StandbyCommands:
                 pb.REPLAYING,
                 remote=pb.Remote(endpoints=endpoints),
                 timeout_ms=timeout_ms,
-                replay_attempts=0,
+                # An aborted attempt may still have a request in flight to the same target.
+                replay_attempts=0 if request.prepare else state.replay_attempts,
                 must_reverse=False,
                 verification=None,
             )
@@ -378,6 +386,14 @@ class StandbyCommands:
             source = await cluster.observe(check=partial(check_history, pb.State(), revision))
             if reason := why_not_primary(state, source):
                 raise StandbyError(reason)
+            if state.phase != pb.STOPPED and not _is_same_cluster(state.remote, source):
+                await self._require_source_is_not_primary(state)
+            if source.auth_version is None or source.auth_version < context.auth_version:
+                raise StandbyError("that cluster has older users and roles than this one")
+            if source.auth_version == context.auth_version and not await has_same_auth(
+                context.applier.authorizer.store, source.member
+            ):
+                raise StandbyError("that cluster has other users or roles than this one")
             try:
                 await compare_keys(context.keyspace, source.member, revision)
             except (StatusError, KeyspaceError) as error:
@@ -390,8 +406,6 @@ class StandbyCommands:
                         f" {STOPPED_REMEDY}"
                     ) from None
                 check_history(state, revision, source)
-        if source.auth_version is None or source.auth_version < context.auth_version:
-            raise StandbyError("that cluster has older users and roles than this one")
         await context.transition(
             state,
             pb.FOLLOWING,
@@ -399,13 +413,23 @@ class StandbyCommands:
             verification=pb.Verification(raft_index=source.raft_index),
         )
 
+    async def _require_source_is_not_primary(self, state: pb.State) -> None:
+        """Raises StandbyError if the current source accepts writes. A promotion would not fence it
+        after a change of source.
+        """
+        try:
+            current = await self._monitor.observe()
+        except StandbyError:
+            return
+        if not why_not_primary(state, current):
+            raise StandbyError(
+                f"the current source at {current.member.endpoint} is still a primary, and that"
+                " cluster is another one; stop one of them first"
+            )
 
-_REMAINING_CLIENTS_WARNING: Final = (
-    "Clients that still use the source directly will get errors for writes, and stale data for"
-    " reads. Move them to this cluster first."
-)
+
 _FAILBACK_WARNINGS: Final = (
-    "No client may use the target until the failback has finished.",
+    "No client and no standby may use the target until the failback has finished.",
     "The replay is serial, at a few hundred revisions per second. It is aborted if clients write"
     " faster, if a transaction exceeds the target's --max-txn-ops or --max-request-bytes, or if"
     " users or roles change.",

@@ -30,7 +30,7 @@ from rusd.standby.promotion import disarm_aborted_fences, promote, reverse_roles
 from rusd.standby.reads import PrimaryReads
 from rusd.standby.remote import explain
 from rusd.standby.seed import install_snapshot, stage_snapshot
-from rusd.standby.snapshots import remove_downloads
+from rusd.standby.snapshots import previous_copies, remove_downloads
 from rusd.standby.verify import verify
 from rusd.statemachine.standby import ClusterRole
 from rusd.wire.grpc import Status
@@ -296,7 +296,10 @@ class StandbyController:
         member = (await self.monitor.observe(with_auth=False)).member
         started_at = self._now()
         if state.phase == pb.FOLLOWING:
-            await copy_leases(context, state, member, _RECHECKED_LEASES_PER_POLL)
+            known = context.applier.lessor.ids()
+            count = min(len(known), _RECHECKED_LEASES_PER_POLL)
+            rechecked = context.environment.random.sample(known, count)
+            await copy_leases(context, state, member, rechecked)
             await copy_compaction(context, member)
         # Much of that time is this cluster's own, so the source is busy for less than a tenth.
         await asyncio.sleep(max(_POLL_INTERVAL_S, 5 * (self._now() - started_at)))
@@ -337,6 +340,13 @@ class StandbyController:
         """
         role, state = self._role, self._role.state
         finding = partial(Finding, DoctorCheck.STANDBY)
+        for path in previous_copies(self.context) if state.version else ():
+            yield finding(
+                Severity.WARNING,
+                f"the standby has been reseeded, and its previous copy is in {path}",
+                "Delete that file, unless the source was restored or rolled back: then it may have"
+                " the only copy of the lost writes",
+            )
         if state.phase == pb.STOPPED:
             message = f"the standby has stopped following: {state.reason}"
             yield finding(

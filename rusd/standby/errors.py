@@ -21,6 +21,10 @@ class SwitchoverError(StandbyError):
     """A promotion or failback cannot succeed, and must be aborted."""
 
 
+class CredentialsRejectedError(StandbyError):
+    """The other cluster does not accept the --standby-* credentials as those of a root user."""
+
+
 class NoQuorumError(StandbyError):
     """This cluster could not confirm or commit something. Another member may be able to."""
 

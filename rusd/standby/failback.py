@@ -25,13 +25,17 @@ from rusd.standby.follower import REVOKED_LEASE_TTL_S
 from rusd.standby.monitor import RemoteMonitor
 from rusd.standby.remote import Observation, RemoteMember
 from rusd.standby.replay import read_revision, replay_revision
-from rusd.standby.verify import verify
+from rusd.standby.verify import has_same_auth, verify
 
 _RENEWAL_POLL_INTERVAL_S: Final = 0.2
 _MAX_REMAINING_REPLAY_S: Final = 0.3
 """Writes are held only once the target can catch up within this time."""
 _MAX_TIME_WITHOUT_GAIN_S: Final = 60.0
 """How long the replay may fail to reduce the target's lag before it is given up."""
+_RESTORE_ADVICE: Final = (
+    "stop it, delete its data, and restore the snapshot of `failback --save-snapshot` with a new"
+    " --initial-cluster-token"
+)
 
 
 async def check_target(context: StandbyContext, target: Observation) -> int:
@@ -39,26 +43,38 @@ async def check_target(context: StandbyContext, target: Observation) -> int:
 
     Raises SwitchoverError if it is not, and the other `EXPECTED_ERRORS`.
     """
-    advice = "stop it, delete its data, and restore the snapshot of `failback --save-snapshot`"
-    if target.incarnation and target.incarnation == context.incarnation:
-        raise SwitchoverError("the target is this cluster itself")
-    if target.is_standby:
-        raise SwitchoverError("the target is a standby of another cluster")
-    if target.alarms:
-        raise SwitchoverError(f"the target is fenced, or has another alarm; {advice}")
+    _check_identity(context, target)
     if target.revision < context.keyspace.compacted_revision:
         raise SwitchoverError(
             f"the target is at revision {target.revision}, which this cluster has compacted;"
-            f" {advice}"
+            f" {_RESTORE_ADVICE}"
         )
     _require_same_auth(context, target)
+    if not await has_same_auth(context.applier.authorizer.store, target.member):
+        raise SwitchoverError(f"the target has other users or roles; {_RESTORE_ADVICE}")
     try:
         verification, _ = await verify(context, target)
     except HistoryConflictError as error:
         raise SwitchoverError(
-            f"the target is not a copy of this cluster: {error}; {advice}"
+            f"the target is not a copy of this cluster: {error}; {_RESTORE_ADVICE}"
         ) from None
     return verification.revision
+
+
+def _check_identity(context: StandbyContext, target: Observation) -> None:
+    if target.cluster_id == context.applier.membership.cluster_id:
+        raise SwitchoverError(
+            f"the target is this cluster itself, or has its ID; in that case, {_RESTORE_ADVICE}"
+        )
+    if target.is_standby:
+        raise SwitchoverError("the target is a standby of another cluster")
+    if target.alarms:
+        raise SwitchoverError(f"the target is fenced, or has another alarm; {_RESTORE_ADVICE}")
+    if target.cluster_id in context.role.state.former_source_ids:
+        raise SwitchoverError(
+            "the target has the cluster ID of a former source, whose other standbys would take it"
+            f" for the primary; {_RESTORE_ADVICE}"
+        )
 
 
 def _require_same_auth(context: StandbyContext, target: Observation) -> None:
@@ -97,8 +113,7 @@ class Failback:
         """
         context, target = self._context, await self._monitor.observe()
         member = target.member
-        if target.alarms or target.is_standby:
-            await check_target(context, target)  # before anything is written there
+        _check_identity(context, target)  # before anything is written there
         # The target expires leases on its own, which would create a revision.
         self._renew_at = dict.fromkeys(await member.lease_ids(), 0.0)
         renewing = asyncio.create_task(self._keep_leases_alive(member))

@@ -200,12 +200,15 @@ class EventFollower:
             self._has_room.clear()
             await self._has_room.wait()
 
-    def _check_last_revision(self, events: Sequence[Event]) -> None:
+    def _check_last_revision(self, events: list[Event]) -> None:
         """Raises HistoryConflictError unless the source's `events` at the last received revision
         are the same as before.
         """
-        own, theirs = _puts(self._last_events[:_COMPARED_EVENTS]), _puts(events[:_COMPARED_EVENTS])
-        # Only puts are compared, because a compaction at this revision may have removed deletes.
+        own, theirs = self._last_events[:_COMPARED_EVENTS], events[:_COMPARED_EVENTS]
+        # A compaction at this revision may have removed the deletes on one side.
+        is_own_complete = self._context.keyspace.compacted_revision < self._position
+        if not (is_own_complete and any(event.type == Event.DELETE for event in theirs)):
+            own, theirs = _puts(own), _puts(theirs)
         # It may also have changed how many puts are among the first events.
         if max(len(events), len(self._last_events)) >= _COMPARED_EVENTS:
             own, theirs = own[: len(theirs)], theirs[: len(own)]

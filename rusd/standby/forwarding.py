@@ -188,6 +188,9 @@ class WriteRouter:
         metadata = await member.metadata()
         if monitor.is_auth_outdated or context.role.state.phase == pb.PROMOTING:
             return None
+        if member.is_logged_in and not context.auth_version[1]:
+            await monitor.observe()  # the source has just enabled auth
+            return None
         if context.auth_version[1]:
             identity = getattr(request.caller, "identity", None)
             context.applier.permission_checks[request.kind](identity, request.parsed)

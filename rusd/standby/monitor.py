@@ -15,7 +15,12 @@ from rusd.node.errors import BootstrapError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.standby.context import AuthVersion, StandbyContext
-from rusd.standby.errors import EXPECTED_ERRORS, HistoryConflictError, StandbyError
+from rusd.standby.errors import (
+    EXPECTED_ERRORS,
+    CredentialsRejectedError,
+    HistoryConflictError,
+    StandbyError,
+)
 from rusd.standby.remote import Observation, RemoteCluster, RemoteMember, explain
 from rusd.statemachine.standby import is_fence
 
@@ -99,7 +104,7 @@ class RemoteMonitor:
     def __init__(self, context: StandbyContext) -> None:
         self._context, self._now = context, context.environment.now
         self.on_observed: list[Callable[[], None]] = []
-        """Callbacks that run after each successful observation."""
+        """Callbacks that run after each observation that may have changed `is_auth_outdated`."""
         self._remote = pb.Remote()
         self._cluster = RemoteCluster((), context.config, context.environment)
         self._reset()
@@ -109,6 +114,8 @@ class RemoteMonitor:
         """The latest successful observation."""
         self.auth_version: AuthVersion = (0, False)
         """The newest version of the source's users and roles that this member has seen."""
+        self._is_rejected = False
+        """Whether the source has rejected this member's credentials since it last accepted them."""
         self._responded_at, self._is_failing = self._now(), False
         self._unreached: deque[tuple[int, float]] = deque()
         """Observed revisions that this member lacks, each with the time when it was first seen."""
@@ -145,23 +152,30 @@ class RemoteMonitor:
             source = await cluster.observe(
                 with_auth, partial(check_history, context.state(), copied)
             )
-        except StandbyError:
+        except StandbyError as error:
             self._is_failing = True
+            if isinstance(error, CredentialsRejectedError) and cluster is self._current_cluster():
+                self._is_rejected = True
+                self._notify()
             raise
         if cluster is not self._current_cluster():
             cluster.close()
             raise StandbyError("the source's endpoints have changed")
         self.latest, self._responded_at, self._is_failing = source, self._now(), False
+        self._is_rejected = False
         self.auth_version = max(self.auth_version, source.auth_version or self.auth_version)
         self._drop_reached()
         unreached = self._unreached
         newest = unreached[-1][0] if unreached else context.keyspace.revision
         if source.revision > newest and len(unreached) < _MAX_LAG_SAMPLES:
             unreached.append((source.revision, self._responded_at))
+        self._notify()
+        return source
+
+    def _notify(self) -> None:
         for callback in self.on_observed:
             callback()
-        context.wake()
-        return source
+        self._context.wake()
 
     def _drop_reached(self) -> None:
         while self._unreached and self._unreached[0][0] <= self._context.keyspace.revision:
@@ -169,8 +183,20 @@ class RemoteMonitor:
 
     @property
     def is_auth_outdated(self) -> bool:
-        """Whether this is a standby whose source has users or roles that it has not copied yet."""
-        return self._context.role.is_standby and self.auth_version > self._context.auth_version
+        """Whether this is a standby whose source has users or roles that it has not copied yet.
+
+        That is also assumed if the source rejects this member's credentials, unless the copy has
+        auth enabled: then it stays readable by its users, as it does while the source is down.
+        """
+        own = self._context.auth_version
+        is_newer = self.auth_version > own or (self._is_rejected and not own[1])
+        return self._context.role.is_standby and is_newer
+
+    @property
+    def has_unobserved_login(self) -> bool:
+        """Whether this member has logged in to a source that it has not yet seen enable auth."""
+        member = self.member
+        return member is not None and member.is_logged_in and not self.auth_version[1]
 
     @property
     def lag_revisions(self) -> int:

@@ -6,21 +6,15 @@ transition, to PRIMARY or back to FOLLOWING, of which only the first to commit h
 fence is disarmed only after its attempt's abort has been applied.
 """
 
-from typing import Final
-
 from rusd.client import standby_methods
 from rusd.client.errors import StatusError, is_transient
+from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.standby.context import StandbyContext
 from rusd.standby.errors import StandbyError, SwitchoverError
 from rusd.standby.metadata import copy_leases
 from rusd.standby.monitor import RemoteMonitor, why_not_primary
 from rusd.standby.remote import Observation, explain
-
-_RECHECKED_LEASES: Final = 256
-"""How many known leases have their TTL read again while writes are held. The pre-flight checks have
-just read all of them.
-"""
 
 
 async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
@@ -48,7 +42,8 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
         raise SwitchoverError(reason)
     # 3. Drain.
     await context.wait_for_revision(source.revision, timeout_s)
-    listed = await copy_leases(context, state, source.member, _RECHECKED_LEASES)
+    rechecked = _possibly_regranted_leases(context, state.leases_checked_revision)
+    listed = await copy_leases(context, state, source.member, rechecked)
     if listed != set(context.applier.lessor.ids()):
         raise StandbyError("this cluster's leases differ from the source's")
     if not await context.wait_until(lambda: not monitor.is_auth_outdated, timeout_s):
@@ -56,6 +51,8 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     # 4. etcd's fence does not stop auth changes, and an operator can disarm it.
     final = await monitor.observe()
     _require_fence(state, final)
+    if final.has_fragile_fence and any(alarm.alarm == rpc.NOSPACE for alarm in final.alarms):
+        raise SwitchoverError("the source has raised a NOSPACE alarm, which lifts the fence")
     if not final.revision == source.revision == keyspace.revision:
         raise SwitchoverError(
             f"the source has moved from revision {source.revision} to {final.revision} despite the"
@@ -71,6 +68,18 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
         switch_revision=final.revision,
         must_reverse=final.can_be_standby,
     )
+
+
+def _possibly_regranted_leases(context: StandbyContext, since: int) -> list[int]:
+    """Returns the leases that may have been revoked and granted again after revision `since`. A
+    revocation would have deleted an older key.
+    """
+    state, leases = context.keyspace.state, []
+    for lease in context.applier.lessor:
+        meta = state.meta(next(iter(lease.keys))) if lease.keys else None
+        if meta is None or meta.mod_revision > since:
+            leases.append(lease.id)
+    return leases
 
 
 def _require_fence(state: pb.State, source: Observation) -> None:

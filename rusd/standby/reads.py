@@ -89,6 +89,8 @@ class PrimaryReads:
         """Returns whether this member now has the revision, users and roles that the source has."""
         context, monitor, role = self._context, self._monitor, self.role
         source = await monitor.observe(with_auth=context.auth_version[1])
+        if monitor.has_unobserved_login:
+            source = await monitor.observe()
         if why_not_primary(role.state, source):
             return False
 

@@ -20,7 +20,13 @@ from rusd.node.environment import Environment
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.standby.context import AuthVersion
-from rusd.standby.errors import EXPECTED_ERRORS, HistoryConflictError, StandbyError, describe
+from rusd.standby.errors import (
+    EXPECTED_ERRORS,
+    CredentialsRejectedError,
+    HistoryConflictError,
+    StandbyError,
+    describe,
+)
 
 if TYPE_CHECKING:
     from rusd.client.runtime import Metadata, StreamingCall
@@ -32,11 +38,7 @@ _PROBE_TIMEOUT_S: Final = 3.0
 _MAX_CONCURRENT_CALLS: Final = 64
 _REQUIRE_LEADER: Final = (("hasleader", "true"),)
 _LINEARIZABLE_READ: Final = rpc.RangeRequest(key=b"\0", count_only=True)
-_CREDENTIAL_ERRORS: Final = (
-    errors.PERMISSION_DENIED,
-    errors.AUTH_FAILED,
-    *errors.STALE_TOKEN_ERRORS,
-)
+_CREDENTIAL_ERRORS: Final = (errors.PERMISSION_DENIED, errors.AUTH_FAILED, errors.USER_EMPTY)
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +58,10 @@ class Observation:
     incarnation: bytes = b""
     state: pb.State | None = None
     """The role of a rusd cluster; None for etcd and rusd 0.1.0."""
+    has_fragile_fence: bool = False
+    """Whether it is etcd before 3.6, where a new alarm replaces the checks that were in place. So a
+    fence turns off the permission checks for auth changes, and a NOSPACE alarm lifts a fence.
+    """
 
     @property
     def is_standby(self) -> bool:
@@ -100,6 +106,8 @@ class RemoteMember:
         """None if the next call must log in first, and "" if it needs no token."""
         self._login_lock = asyncio.Lock()
         self._may_be_rusd = True
+        self._member_id = 0
+        """The member that served the last linearizable read."""
         self._streams: WeakSet[StreamingCall] = WeakSet()
         self._open_calls = 0
         self._is_closed = False
@@ -139,6 +147,11 @@ class RemoteMember:
                 return ""
             raise
         return rpc.AuthenticateResponse.FromString(response).token
+
+    @property
+    def is_logged_in(self) -> bool:
+        """Whether calls carry a token, which shows that the cluster has enabled auth."""
+        return bool(self._token)
 
     def discard_token(self) -> None:
         """Makes the next call log in again."""
@@ -197,9 +210,12 @@ class RemoteMember:
         if with_auth:
             auth = await self.call(methods.AUTH_STATUS, rpc.AuthStatusRequest(), _PROBE_TIMEOUT_S)
             auth_version = auth.authRevision, auth.enabled
+            self._drop_unneeded_token(auth.enabled)
         header = (await self.call(methods.RANGE, _LINEARIZABLE_READ, _PROBE_TIMEOUT_S)).header
+        self._member_id = header.member_id
         # Only after the read, so that the status includes every fence that was raised before it.
         status = await self.call(methods.STATUS, rpc.StatusRequest(), _PROBE_TIMEOUT_S)
+        self._require_same_member(status.header)
         alarms: Sequence[rpc.AlarmMember] = ()
         if status.errors:
             alarms = (await self.call(methods.ALARM, rpc.AlarmRequest(), _PROBE_TIMEOUT_S)).alarms
@@ -211,12 +227,25 @@ class RemoteMember:
             status.dbSizeInUse,
             alarms,
             auth_version,
+            has_fragile_fence=status.version.startswith(("3.4.", "3.5.")),
         )
+
+    def _drop_unneeded_token(self, is_auth_enabled: bool) -> None:
+        if self._token and not is_auth_enabled:
+            self._token = ""
+
+    def _require_same_member(self, header: rpc.ResponseHeader) -> None:
+        if header.member_id != self._member_id:
+            raise StatusError(
+                "UNAVAILABLE", "different members respond; use their own URLs, not a proxy's"
+            )
 
     async def _observe_rusd(self) -> Observation:
         status = await self.call(
             standby_methods.STATUS, pb.StatusRequest(linearizable=True), _PROBE_TIMEOUT_S
         )
+        self._member_id = status.header.member_id
+        self._drop_unneeded_token(status.auth_enabled)
         return Observation(
             self,
             status.header.cluster_id,
@@ -239,6 +268,7 @@ class RemoteMember:
     async def lease_ids(self) -> set[int]:
         """Returns the IDs of the leases that this member has applied."""
         response = await self.call(methods.LEASES, rpc.LeaseLeasesRequest())
+        self._require_same_member(response.header)
         return {lease.ID for lease in response.leases}
 
     async def describe_leases(
@@ -306,7 +336,7 @@ class RemoteCluster:
         """Reads the cluster's state from the current member, or from the first other that works.
 
         `check` raises HistoryConflictError to reject a member. That error is raised if no member is
-        accepted, and StandbyError if none responds.
+        accepted, and StandbyError or its subclass CredentialsRejectedError if none responds.
         """
         if (member := self.member) is not None:
             try:
@@ -324,6 +354,7 @@ class RemoteCluster:
     async def _connect(self, check: Callable[[Observation], None]) -> Observation:
         failures: list[str] = []
         conflict: HistoryConflictError | None = None
+        error_type = StandbyError
         for _ in self.endpoints:
             endpoint = self.endpoints[self._next_endpoint % len(self.endpoints)]
             self._next_endpoint += 1
@@ -338,15 +369,21 @@ class RemoteCluster:
                 conflict = error
             except EXPECTED_ERRORS as error:
                 failures.append(f"{endpoint}: {explain(error)}")
+                if _is_credential_error(error):
+                    error_type = CredentialsRejectedError
             finally:
                 if member is not None and member is not self.member:
                     member.close()
-        raise conflict or StandbyError(f"cannot use {'; '.join(failures)}")
+        raise conflict or error_type(f"cannot use {'; '.join(failures)}")
+
+
+def _is_credential_error(error: BaseException) -> bool:
+    return isinstance(error, StatusError) and error.details in _CREDENTIAL_ERRORS
 
 
 def explain(error: BaseException) -> str:
     """Returns the text of one of `EXPECTED_ERRORS`, with the remedy if it concerns credentials."""
-    if isinstance(error, StatusError) and error.details in _CREDENTIAL_ERRORS:
+    if isinstance(error, StatusError) and _is_credential_error(error):
         return (
             f"{error.details} (a user with the root role is required: set --standby-user and"
             " --standby-password-file, or --standby-cert and --standby-key)"

@@ -20,7 +20,12 @@ from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.standby.context import StandbyContext
 from rusd.standby.errors import HistoryConflictError
 from rusd.standby.monitor import RemoteMonitor, check_seedable
-from rusd.standby.snapshots import read_auth, save_previous_copy, source_snapshot
+from rusd.standby.snapshots import (
+    previous_copy_path,
+    read_auth,
+    save_previous_copy,
+    source_snapshot,
+)
 
 _MAX_CHUNK_ITEMS: Final = 1000
 """The most records or leases in a chunk. Merging that many blocks the event loop for
@@ -43,6 +48,7 @@ async def stage_snapshot(context: StandbyContext, monitor: RemoteMonitor) -> Non
         return
     source = await monitor.observe()
     check_seedable(context.config, state, source)
+    path = previous_copy_path(context)
     context.log.info("downloading a snapshot of the source", endpoint=source.member.endpoint)
     async with source_snapshot(context, source.member) as snapshot:
         compacted = await context.run_in_thread(partial(_compacted_revision, snapshot))
@@ -50,7 +56,7 @@ async def stage_snapshot(context: StandbyContext, monitor: RemoteMonitor) -> Non
         if state.has_copy:
             context.activity = "comparing the snapshot with the previous copy"
             deleted = await _find_deleted_keys(context, snapshot, compacted)
-            path = await save_previous_copy(context)
+            await save_previous_copy(context, path)
             context.log.info("saved the previous copy", path=str(path), revision=keyspace.revision)
         stager = _Stager(context, state)
         await stager.stage(pb.Chunk(auth=await context.run_in_thread(partial(read_auth, snapshot))))

@@ -28,7 +28,8 @@ from rusd.standby.remote import RemoteMember
 from rusd.storage.datadir import make_directory, sync_directory
 
 _DOWNLOAD_PATTERN: Final = "source-*.db"
-_PREVIOUS_COPY_FILE: Final = "before-reseed.db"
+_PREVIOUS_COPY_PATTERN: Final = "before-reseed-*.db"
+_MAX_PREVIOUS_COPIES: Final = 4
 _IO_BYTES: Final = 1 << 20
 _STALL_TIMEOUT_S: Final = 120.0
 """How long the source may send nothing of its snapshot. rusd prepares one before it sends it."""
@@ -123,11 +124,30 @@ def read_auth(snapshot: BackupReader) -> pb.Auth:
     )
 
 
-async def save_previous_copy(context: StandbyContext) -> Path:
-    """Durably saves this member's data as a snapshot file for `rusd snapshot restore`, in place of
-    the one from the last reseeding. Returns its path. Raises StandbyError and OSError.
+def previous_copies(context: StandbyContext) -> list[Path]:
+    """Returns the files of `save_previous_copy` on this member."""
+    return sorted(_directory(context).glob(_PREVIOUS_COPY_PATTERN))
+
+
+def previous_copy_path(context: StandbyContext) -> Path:
+    """Returns where to save the current data. Raises StandbyError if there are too many copies.
+
+    Only the operator deletes them: a compacted source cannot prove that it extends any of them.
     """
-    path, run = _directory(context) / _PREVIOUS_COPY_FILE, context.run_in_thread
+    path = _directory(context) / _PREVIOUS_COPY_PATTERN.replace("*", str(context.keyspace.revision))
+    if len(set(previous_copies(context)) - {path}) >= _MAX_PREVIOUS_COPIES:
+        raise StandbyError(
+            f"{path.parent} has the copies from {_MAX_PREVIOUS_COPIES} earlier reseedings; move or"
+            " delete them, and make the source keep more history"
+        )
+    return path
+
+
+async def save_previous_copy(context: StandbyContext, path: Path) -> None:
+    """Durably saves this member's data as a snapshot file for `rusd snapshot restore`.
+
+    Raises StandbyError and OSError.
+    """
     context.activity = "saving the previous copy"
     try:
         async with BackupProducer(context.engine, context.threads).open() as backup:
@@ -143,7 +163,6 @@ async def save_previous_copy(context: StandbyContext) -> Path:
                     file.write(digest.digest())
                 sync_directory(path.parent)
 
-            await run(save)
+            await context.run_in_thread(save)
     except BackupError as error:
         raise StandbyError(f"cannot save the previous copy: {error}") from None
-    return path

@@ -5,12 +5,13 @@ data is transferred. Only if the hashes differ are the keys compared. That names
 keeps a detail of one etcd version's hash from stopping a correct copy.
 """
 
-from collections.abc import Generator
+from collections.abc import Generator, Iterable
 from itertools import zip_longest
 from typing import Final
 
 import google_crc32c
 
+from rusd.auth.store import ROOT, AuthStore
 from rusd.backup import schema
 from rusd.backup.writer import event_to_item
 from rusd.client import methods
@@ -22,6 +23,7 @@ from rusd.mvcc.ranges import read_range
 from rusd.mvcc.tombstone_blocks import scan_events
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
+from rusd.pb.auth_pb2 import Permission
 from rusd.standby.context import StandbyContext, run_steps
 from rusd.standby.errors import HistoryConflictError, StandbyError
 from rusd.standby.remote import Observation, RemoteMember
@@ -128,3 +130,28 @@ async def compare_keys(keyspace: Keyspace, member: RemoteMember, revision: int) 
         if not own.more:
             return
         request.key = request.range_end
+
+
+async def has_same_auth(store: AuthStore, member: RemoteMember) -> bool:
+    """Returns whether both clusters have the same users, roles and permissions. Passwords cannot be
+    read. Raises StatusError.
+    """
+    users = {name: sorted(store.roles_of(name)) for name in store.users()}
+    roles = {name: _describe(store.permissions(name)) for name in store.roles()}
+    their_users = (await member.call(methods.USER_LIST, rpc.AuthUserListRequest())).users
+    their_roles = (await member.call(methods.ROLE_LIST, rpc.AuthRoleListRequest())).roles
+    if (set(their_users), set(their_roles)) != (set(users), set(roles)):
+        return False
+    for name, granted in users.items():
+        user = await member.call(methods.USER_GET, rpc.AuthUserGetRequest(name=name))
+        if sorted(user.roles) != granted:
+            return False
+    for name, permissions in roles.items():
+        role = await member.call(methods.ROLE_GET, rpc.AuthRoleGetRequest(role=name))
+        if name != ROOT and _describe(role.perm) != permissions:
+            return False
+    return True
+
+
+def _describe(permissions: Iterable[Permission]) -> list[tuple[bytes, bytes, int]]:
+    return sorted((each.key, each.range_end, each.permType) for each in permissions)

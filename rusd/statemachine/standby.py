@@ -55,6 +55,7 @@ _TRANSITIONS_WITHIN_SESSION: Final = (
 PRIMARY_PHASES: Final = (pb.PRIMARY, pb.REPLAYING, pb.HANDING_OVER)
 """The phases in which the cluster is not a standby."""
 _MAX_ABORTED_FENCES: Final = 8
+_MAX_FORMER_SOURCES: Final = 8
 
 _REVISION_OF_EVENT: Final = attrgetter("kv.mod_revision")
 _STALE: Final = pb.UpdateResult(is_stale=True).SerializeToString()
@@ -239,6 +240,10 @@ class ClusterRole:
                 new.verification.CopyFrom(old.verification)
         if old.phase == pb.PROMOTING and new.phase != pb.PRIMARY:
             new.aborted_fences[:] = [*old.aborted_fences, old.fence][-_MAX_ABORTED_FENCES:]
+        if self.is_standby and new.phase == pb.PRIMARY:
+            former = [each for each in old.former_source_ids if each != old.remote.cluster_id]
+            new.former_source_ids[:] = [*former, old.remote.cluster_id][-_MAX_FORMER_SOURCES:]
+            new.replay_attempts = 0
         if old.phase == pb.INSTALLING:
             self._jump(old.seed.revision, old.seed.compacted_revision)
             new.has_copy = True

@@ -4,6 +4,7 @@ endpoints.
 
 import socket
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from queue import SimpleQueue
 
@@ -18,6 +19,7 @@ class FaultProxy:
         self._sockets: list[socket.socket] = []
         self._lock = threading.Lock()
         self._is_down = False
+        self._triggers: dict[bytes, Callable[[], None]] = {}
         self._request_gate, self._response_gate = threading.Event(), threading.Event()
         self.restore()
         self.sent = bytearray()
@@ -27,6 +29,10 @@ class FaultProxy:
     def hold_responses(self) -> None:
         """Lets requests through, and delays everything in the other direction."""
         self._response_gate.clear()
+
+    def fail_at(self, text: bytes, failure: Callable[[], None]) -> None:
+        """Calls `failure` once, just before a request that contains `text` is forwarded."""
+        self._triggers[text] = failure
 
     def freeze(self) -> None:
         """Delays everything, as a frozen member does."""
@@ -79,6 +85,8 @@ class FaultProxy:
                 while data := source.recv(1 << 16):
                     if gate is self._request_gate:
                         self.sent += data
+                        for text in [each for each in list(self._triggers) if each in data]:
+                            self._triggers.pop(text)()
                     chunks.put(data)
             chunks.put(b"")
 

@@ -46,6 +46,7 @@ _ROLE: Final = "tests/unit/statemachine/test_standby.py"
 _FOLLOW: Final = "tests/standby/test_follow.py"
 _SERVE: Final = "tests/standby/test_serve.py"
 _SWITCHOVER: Final = "tests/standby/test_switchover.py"
+_STANDBY_AUTH: Final = "tests/standby/test_permissions.py"
 
 MUTATIONS: Final = {
     # The root password, and volumes of etcd.
@@ -153,6 +154,60 @@ MUTATIONS: Final = {
         "if target.auth_version != context.auth_version:",
         "if False:",
         (f"{_SWITCHOVER}::test_failback_that_cannot_be_exact_leaves_the_primary_writable",),
+    ),
+    "standby-administered-without-users": SourceMutation(
+        "standby/availability.py",
+        "None if self._role.state.has_copy else obstacle",
+        "None",
+        (f"{_STANDBY_AUTH}::test_standby_without_users_yet_rejects_every_change",),
+    ),
+    "standby-copies-auth-under-fence": SourceMutation(
+        "standby/metadata.py",
+        "if source.has_fragile_fence and",
+        "if False and",
+        (f"{_STANDBY_AUTH}::test_change_of_users_under_the_fence_of_etcd35_is_not_copied",),
+    ),
+    "standby-ignores-rejected-credentials": SourceMutation(
+        "standby/monitor.py",
+        " or (self._is_rejected and not own[1])",
+        "",
+        (f"{_STANDBY_AUTH}::test_standby_without_credentials_closes_when_auth_is_enabled",),
+    ),
+    "standby-unlimited-previous-copies": SourceMutation(
+        "standby/snapshots.py",
+        ">= _MAX_PREVIOUS_COPIES:",
+        "> 99:",
+        (f"{_FOLLOW}::test_reseeding_never_deletes_a_previous_copy",),
+    ),
+    "standby-last-deletes-unchecked": SourceMutation(
+        "standby/follower.py",
+        "if not (is_own_complete and",
+        "if not (False and",
+        (f"{_FOLLOW}::test_standby_compares_a_last_revision_that_only_deletes",),
+    ),
+    "standby-leaves-a-primary": SourceMutation(
+        "standby/commands.py",
+        "if not why_not_primary(state, current):",
+        "if False:",
+        (f"{_FOLLOW}::test_standby_does_not_leave_a_primary_for_a_copy_of_it",),
+    ),
+    "standby-fence-near-quota": SourceMutation(
+        "standby/fence.py",
+        "headroom < _MIN_QUOTA_HEADROOM_BYTES",
+        "False",
+        (f"{_SWITCHOVER}::test_promotion_is_refused_if_a_put_could_lift_the_fence",),
+    ),
+    "standby-regranted-lease": SourceMutation(
+        "standby/promotion.py",
+        " or meta.mod_revision > since",
+        "",
+        (f"{_SWITCHOVER}::test_lease_that_is_granted_again_before_the_fence_has_its_new_ttl",),
+    ),
+    "standby-target-with-former-id": SourceMutation(
+        "standby/failback.py",
+        "if target.cluster_id in context.role.state.former_source_ids:",
+        "if False:",
+        (f"{_SWITCHOVER}::test_failback_refuses_a_target_with_the_former_sources_id",),
     ),
     # Object stores.
     "store-overwrite": SourceMutation(

@@ -1,5 +1,6 @@
 """Starts sources and standbys, calls them, and compares their data."""
 
+import shutil
 import subprocess
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, closing, suppress
@@ -72,6 +73,15 @@ def refusal(member: Member, request: Message, user: str = "") -> str:
     with pytest.raises(grpc.RpcError) as failure:
         call(member, request, user)
     return str(failure.value.details())
+
+
+def is_accepted(member: Member, request: Message, user: str = "", password: str = "") -> bool:
+    """Sends a request, and returns whether it succeeded."""
+    try:
+        call(member, request, user, password)
+    except grpc.RpcError:
+        return False
+    return True
 
 
 def put(member: Member, key: str, value: str = "v", lease: int = 0, user: str = "") -> int:
@@ -207,6 +217,21 @@ def save_snapshot(member: Member, path: Path) -> Path:
         responses = method(rpc.SnapshotRequest(), timeout=REQUEST_TIMEOUT_S)
         path.write_bytes(b"".join(response.blob for response in responses))
     return path
+
+
+def checkpoint(member: Member) -> Callable[[], None]:
+    """Returns a function that rolls the member's disk back to its current state."""
+    member.stop()
+    saved = shutil.copytree(member.data_dir, member.directory / "saved")
+    member.start()
+
+    def roll_back() -> None:
+        member.kill()
+        shutil.rmtree(member.data_dir)
+        saved.rename(member.data_dir)
+        member.start()
+
+    return roll_back
 
 
 def restore(member: Member, snapshot: Path, *flags: str) -> Member:

@@ -9,6 +9,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.statemachine.standby import FENCE_PREFIX
 from tests.cluster.calls import CONVERGENCE_TIMEOUT_S, call_any_member
+from tests.cluster.guards import rusd
 from tests.members import Member, rusd_command, wait_for
 from tests.methods import UNARY_METHODS
 from tests.standby.harness import (
@@ -16,6 +17,7 @@ from tests.standby.harness import (
     Lab,
     assert_same_history,
     call,
+    checkpoint,
     enable_auth,
     grant,
     keys_at,
@@ -98,8 +100,71 @@ def test_standby_reseeds_after_a_compaction_and_keeps_the_old_copy(
     leases = lease_ttls(source)
     promote(standby)
     assert lease_ttls(standby) == leases
-    saved = restore(lab.member(rusd_command()), standby.data_dir / "standby" / "before-reseed.db")
+    (path,) = standby.data_dir.glob("standby/before-reseed-*.db")
+    saved = restore(lab.member(rusd_command()), path)
     assert keys_at(saved.start()) == old_copy
+
+
+def _fall_behind_a_compaction(source: Member) -> int:
+    """Writes past the Raft index that a stopped standby has seen, and returns the revision."""
+    last = [put(source, "a") for _ in range(40)][-1]
+    call(source, rpc.CompactionRequest(revision=last, physical=True))
+    return last
+
+
+@pytest.mark.soak
+def test_reseeding_never_deletes_a_previous_copy(lab: Lab, etcd: Member) -> None:
+    """A rollback that is followed by a compaction looks like a delete."""
+    put(etcd, "a")
+    roll_back = checkpoint(etcd)
+    put(etcd, "only the standby has this")
+    standby = lab.standby(etcd)
+    standby.kill()
+    roll_back()
+    for _ in range(4):
+        last = _fall_behind_a_compaction(etcd)
+        assert_same_history(etcd, standby.start(), since=last)
+        wait_phase(standby, pb.FOLLOWING)
+        standby.kill()
+    last = _fall_behind_a_compaction(etcd)
+    wait_status(standby.start(), lambda status: "4 earlier reseedings" in status.problem)
+    oldest = standby.data_dir / "standby" / "before-reseed-3.db"
+    assert oldest.name in rusd("doctor", f"--endpoints={standby.endpoint}").stdout
+    restored = restore(lab.member(rusd_command()), oldest).start()
+    assert keys_at(restored)[-1].key == b"only the standby has this"
+    oldest.unlink()
+    assert_same_history(etcd, standby, since=last)
+
+
+def test_standby_compares_a_last_revision_that_only_deletes(lab: Lab, etcd: Member) -> None:
+    put_many(etcd, ["x", "y", "z"])
+    roll_back = checkpoint(etcd)
+    call(etcd, rpc.DeleteRangeRequest(key=b"x"))
+    standby = lab.standby(etcd)
+    copy = keys_at(standby)
+    standby.kill()
+    roll_back()
+    for key in (b"y", b"z", *[b"none"] * 40):  # past the Raft index that the standby has seen
+        call(etcd, rpc.DeleteRangeRequest(key=key))
+    standby.launch()
+    assert "its revision 3 differs" in wait_phase(standby, pb.STOPPED).problem
+    assert keys_at(standby) == copy
+
+
+def test_standby_does_not_leave_a_primary_for_a_copy_of_it(lab: Lab, etcd: Member) -> None:
+    """A promotion would then fence only the copy."""
+    put(etcd, "a")
+    call(etcd, rpc.AuthRoleAddRequest(name="role"))
+    snapshot = save_snapshot(etcd, lab.directory / "backup.db")
+    standby, copy = lab.standby(etcd), restore(lab.member(etcd.command), snapshot).start()
+    follow = pb.FollowRequest(remote={"endpoints": [copy.client_url]})
+    assert "still a primary" in refusal(standby, follow)
+    call(etcd, rpc.AuthRoleAddRequest(name="one"))
+    call(copy, rpc.AuthRoleAddRequest(name="other"))
+    revision = call(etcd, rpc.AuthStatusRequest()).authRevision
+    wait_status(standby, lambda status: status.auth_revision == revision)
+    etcd.kill()
+    assert "other users or roles" in refusal(standby, follow)
 
 
 def _replace_source(source: Member, change: str) -> None:

@@ -1,6 +1,6 @@
 """A standby serves reads and watches, and forwards writes with the caller's permissions."""
 
-from contextlib import suppress
+from functools import partial
 
 import grpc
 import pytest
@@ -17,6 +17,7 @@ from tests.standby.harness import (
     call,
     enable_auth,
     grant,
+    is_accepted,
     keys_at,
     lease_ttls,
     put,
@@ -112,12 +113,7 @@ def test_forwarding_enforces_the_callers_current_permissions(lab: Lab, source: M
     assert [kv.version for kv in keys_at(source, user="root")] == [1, 1]
 
     call(source, rpc.AuthUserChangePasswordRequest(name="app", password="new"), "root")
-
-    def accepts_new_password() -> bool:
-        with suppress(grpc.RpcError):
-            return bool(call(standby, rpc.StatusRequest(), "app", "new"))
-        return False
-
+    accepts_new_password = partial(is_accepted, standby, rpc.StatusRequest(), "app", "new")
     wait_for(accepts_new_password, CONVERGENCE_TIMEOUT_S, "the new password")
 
 

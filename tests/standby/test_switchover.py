@@ -1,9 +1,10 @@
 """Promotion and failback lose no write, and never leave two primaries."""
 
+import shutil
 import subprocess
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from itertools import count
 from threading import Event
 
@@ -14,6 +15,7 @@ from rusd.client import Client, CompactedError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.statemachine.standby import FENCE_PREFIX, is_fence
+from tests.client.proxy import FaultProxy
 from tests.cluster.calls import CONVERGENCE_TIMEOUT_S, REQUEST_TIMEOUT_S
 from tests.cluster.guards import rusd
 from tests.members import Member, rusd_command, wait_for
@@ -157,6 +159,44 @@ def test_promotion_is_refused_unless_the_source_is_a_healthy_primary(
     assert "read-only" in refusal(standby, rpc.PutRequest(key=b"k"))
 
 
+def test_promotion_is_refused_if_a_put_could_lift_the_fence(
+    lab: Lab, etcd_command: tuple[str, ...]
+) -> None:
+    etcd = lab.member(etcd_command, "--quota-backend-bytes=1000000").start()
+    assert "of its quota" in refusal(lab.standby(etcd), pb.PromoteRequest())
+    assert not corrupt_alarms(etcd)
+
+
+def test_lease_that_is_granted_again_before_the_fence_has_its_new_ttl(
+    lab: Lab, etcd: Member
+) -> None:
+    keyless, attached = grant(etcd, 300), grant(etcd, 300)
+    put(etcd, "k", lease=attached)
+    with closing(FaultProxy("127.0.0.1", etcd.port)) as link, ThreadPoolExecutor() as threads:
+        standby = lab.member(rusd_command(), f"--standby-of=http://{link.endpoint}").start()
+        link.fail_at(b"Maintenance/Alarm", link.freeze)
+        promotion = threads.submit(promote, standby)
+        wait_phase(standby, pb.PROMOTING)
+        for lease in (keyless, attached):
+            call(etcd, rpc.LeaseRevokeRequest(ID=lease))
+            grant(etcd, 900, lease)
+        put(etcd, "k", lease=attached)
+        link.restore()
+        promotion.result()
+    assert lease_ttls(standby) == {keyless: 900, attached: 900}
+
+
+def test_failback_refuses_a_target_with_the_former_sources_id(lab: Lab, etcd: Member) -> None:
+    """The source's other standbys would follow it during the replay, and could be promoted."""
+    standby = lab.standby(etcd)
+    promote(standby)
+    etcd.kill()
+    shutil.rmtree(etcd.data_dir)
+    snapshot = save_snapshot(standby, lab.directory / "snapshot.db")
+    restore(etcd, snapshot).start()
+    assert "cluster ID of a former source" in refusal(standby, failback_request(etcd))
+
+
 def test_forced_promotion_invalidates_caches_and_keeps_leases(lab: Lab, etcd: Member) -> None:
     put(etcd, "kept")
     standby = lab.standby(etcd)
@@ -208,6 +248,7 @@ def test_failback_replays_large_deletes_and_reused_leases(
     [
         ("other data", "not a copy"),
         ("auth change", "users or roles have changed"),
+        ("other role", "other users or roles"),
         ("large transaction", "--max-txn-ops"),
         pytest.param("compaction", "has compacted", marks=pytest.mark.soak),
     ],
@@ -226,6 +267,9 @@ def test_failback_that_cannot_be_exact_leaves_the_primary_writable(
         put(target, "stray")
     elif obstacle == "auth change":
         call(primary, rpc.AuthRoleAddRequest(name="role"))
+    elif obstacle == "other role":
+        call(primary, rpc.AuthRoleAddRequest(name="role"))
+        call(target, rpc.AuthRoleAddRequest(name="other"))
     elif obstacle == "compaction":
         call(primary, rpc.CompactionRequest(revision=last))
     if obstacle == "large transaction":

@@ -226,7 +226,7 @@ def _save_target_snapshot(session: CommandSession, path: Path) -> None:
         else:
             click.echo(
                 f"Restore {path} on every member of the target with `etcdutl snapshot restore`,"
-                " without --bump-revision, and start them."
+                " with a new --initial-cluster-token and without --bump-revision, and start them."
             )
             return
         finally:
