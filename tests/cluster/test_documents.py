@@ -33,6 +33,7 @@ _SETUP: Final = {
             --cert-file certs/server.crt --key-file certs/server.key
         etcdctl --endpoints $url --cacert certs/ca.crt put greeting hello
     """,
+    "migrate-from-etcd": "serve_alone 0 true",
 }
 """Commands that create the state that a page assumes."""
 _POSTCONDITIONS: Final = {
@@ -45,6 +46,7 @@ _POSTCONDITIONS: Final = {
     "backup": "rusd ctl --endpoints 10.0.0.13:2379 get greeting | grep -x hello",
     "ctl": "rusd ctl get /shop/price | grep -x 4",
     "migrate": "rusd ctl --endpoints https://10.0.0.13:2379 get greeting | grep -x hello",
+    "migrate-from-etcd": "etcdctl --endpoints $etcd get greeting | grep -x migrated",
     "standby-disaster-recovery": """
         grep -c 'phase has changed.*STOPPED' b.log
         rusd ctl --endpoints $a get greeting | grep -x recovered
