@@ -65,9 +65,9 @@ def _write_source(path: Path, text: str) -> None:
 
 
 def _pytest(copy: Path, tests: Iterable[str]) -> "subprocess.CompletedProcess[str]":
-    """Runs tests until the first failure. PYTHONPATH makes their servers import the copy, too."""
+    """Runs tests, also soak tests, until the first failure. Their servers import the copy too."""
     return subprocess.run(
-        [sys.executable, "-m", "pytest", "-xq", f"--timeout={_TEST_TIMEOUT_S}", *tests],
+        [sys.executable, "-m", "pytest", "-xq", "-m", "", f"--timeout={_TEST_TIMEOUT_S}", *tests],
         cwd=copy,
         env={**os.environ, "PYTHONPATH": str(copy)},
         stdout=subprocess.PIPE,
