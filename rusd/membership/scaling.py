@@ -223,7 +223,7 @@ class Scaler:
 
     def _observe(self) -> ClusterState:
         listing = self._call(self._endpoints, methods.MEMBER_LIST, _LINEARIZABLE_LIST)
-        serving = []
+        cluster_id, serving = listing.header.cluster_id, []
         for member in listing.members:
             if not member.isLearner:
                 with suppress(ScalingError):
@@ -231,10 +231,7 @@ class Scaler:
                         member.clientURLs, methods.MEMBER_LIST, _LINEARIZABLE_LIST
                     ).header
                     # Another process may listen at the URL, such as the member's replacement.
-                    if (header.cluster_id, header.member_id) == (
-                        listing.header.cluster_id,
-                        member.ID,
-                    ):
+                    if (header.cluster_id, header.member_id) == (cluster_id, member.ID):
                         serving.append(member)
         urls = [url for member in serving for url in member.clientURLs] or self._endpoints
         alarms = self._call(urls, methods.ALARM, rpc.AlarmRequest()).alarms

@@ -291,6 +291,16 @@ def test_read_replicas_join_and_have_a_service_of_their_own(render: Render) -> N
     assert flags["read_replica_peer_url"].format(1) == config.initial_advertise_peer_urls[0].text
 
 
+@pytest.mark.parametrize(
+    "feature", ["archive.url=s3://a/b", "standby.enabled=true,standby.endpoints={http://a:2379}"]
+)
+def test_read_replicas_have_the_voters_quota(render: Render, feature: str) -> None:
+    quota = '--set-json=extraEnvVars=[{"name": "ETCD_QUOTA_BACKEND_BYTES", "value": 8589934592}]'
+    resources = render("readReplicas.replicaCount=1", quota, feature)
+    for pod in ("db-rusd-0", "db-rusd-replica-0"):
+        assert resources.config(pod).quota_backend_bytes == 8 << 30
+
+
 def test_monitoring_resources_carry_the_projects_rules_and_dashboard(render: Render) -> None:
     features = ("serviceMonitor", "prometheusRule", "dashboard")
     resources = render(*(f"metrics.{each}.enabled=true" for each in features))

@@ -46,6 +46,13 @@ def test_scale_adds_learners_and_a_rollback_removes_them(member: Member) -> None
         assert len(run_ctl(member, "member", "list").splitlines()) == replicas
 
 
+def test_scale_fails_if_the_membership_was_not_changed(member: Member) -> None:
+    flags = ("--current-replicas=1", "--replicas=3", "--timeout=0s")
+    result = run_scale(member.endpoint, member, *flags)
+    assert result.exit_code == 1, result.output
+    assert "cannot scale to 3 members" in result.output
+
+
 @pytest.mark.parametrize(
     ("flags", "code", "text"),
     [

@@ -42,6 +42,9 @@ _ALARMS: Final = "tests/unit/maintenance/test_alarm_guards.py"
 _STORE: Final = "tests/cluster/test_object_store.py"
 _DIRECTORY: Final = "tests/unit/storage/objectstore/test_directory.py"
 _ROOT_PASSWORD: Final = "tests/unit/server/test_root_password.py"
+_SCALING: Final = "tests/unit/membership/test_scaling.py"
+_STATEFULSET: Final = "tests/sim/test_statefulset.py"
+_HOOK: Final = "tests/helm/test_commands.py"
 _ROLE: Final = "tests/unit/statemachine/test_standby.py"
 _FOLLOW: Final = "tests/standby/test_follow.py"
 _SERVE: Final = "tests/standby/test_serve.py"
@@ -69,6 +72,83 @@ MUTATIONS: Final = {
         (
             "tests/unit/backup/test_etcd_import.py::test_member_does_not_start_empty_above_etcd_data",
         ),
+    ),
+    # The Helm chart's hook and init container.
+    "scales-to-zero": SourceMutation(
+        "membership/scaling.py",
+        "if voters.count < 1:",
+        "if False:",
+        (f"{_SCALING}::test_unsafe_scaling_is_refused",),
+    ),
+    "scales-another-cluster": SourceMutation(
+        "membership/scaling.py",
+        "if not staying:",
+        "if False:",
+        (f"{_SCALING}::test_unsafe_scaling_is_refused",),
+    ),
+    "scales-down-to-a-missing-member": SourceMutation(
+        "membership/scaling.py",
+        "    if missing:\n",
+        "    if False:\n",
+        (f"{_SCALING}::test_unsafe_scaling_is_refused",),
+    ),
+    "scales-down-to-unfit-members": SourceMutation(
+        "membership/scaling.py",
+        "    _check_remaining_voters(state, staying)\n",
+        "",
+        (f"{_SCALING}::test_no_voter_is_removed_while_a_remaining_member_is_unfit",),
+    ),
+    "scaling-removes-a-working-voter-first": SourceMutation(
+        "membership/scaling.py",
+        "each.ID in state.serving_ids)",
+        "0)",
+        (f"{_STATEFULSET}::test_scale_down_removes_a_failed_member_first",),
+    ),
+    "scaling-removes-other-members": SourceMutation(
+        "membership/scaling.py",
+        "pattern.fullmatch(",
+        "pattern.match(",
+        (f"{_SCALING}::test_members_outside_the_statefulset_are_never_removed",),
+    ),
+    "scaling-trusts-a-client-url": SourceMutation(
+        "membership/scaling.py",
+        "if (header.cluster_id, header.member_id) == (cluster_id, member.ID):",
+        "if True:",
+        (
+            f"{_STATEFULSET}::test_scale_down_is_refused_if_another_member_responds_for_a_remaining_one",
+        ),
+    ),
+    "scaling-overlooks-corruption": SourceMutation(
+        "membership/scaling.py",
+        "if each.alarm == rpc.CORRUPT",
+        "if False",
+        (
+            f"{_STATEFULSET}::test_scale_down_is_refused_while_a_remaining_member_has_a_corrupt_alarm",
+        ),
+    ),
+    "scales-without-a-quorum": SourceMutation(
+        "cli/ctl/statefulset.py",
+        "if is_resized and is_unreachable:",
+        "if False:",
+        (f"{_HOOK}::test_scale_needs_the_cluster_only_to_change_its_size",),
+    ),
+    "hook-hides-a-failure": SourceMutation(
+        "cli/ctl/statefulset.py",
+        "if current_replicas != replicas and not is_unreachable:",
+        "if False:",
+        (f"{_HOOK}::test_scale_fails_if_the_membership_was_not_changed",),
+    ),
+    "restores-over-data": SourceMutation(
+        "cli/ctl/statefulset.py",
+        "any(Path(data_dir).iterdir())",
+        "False",
+        (f"{_HOOK}::test_init_restores_only_an_empty_pod_of_a_cluster_that_is_not_running",),
+    ),
+    "restores-into-a-running-cluster": SourceMutation(
+        "cli/ctl/statefulset.py",
+        "status == 200",
+        "status == 0",
+        (f"{_HOOK}::test_init_restores_only_an_empty_pod_of_a_cluster_that_is_not_running",),
     ),
     # Standby clusters.
     "standby-stale-version": SourceMutation(

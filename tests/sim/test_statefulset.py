@@ -6,7 +6,9 @@ import pytest
 
 from rusd import is_compiled
 from rusd.membership.conflicts import ConflictVerdict
+from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest
 from tests.sim.statefulset import StatefulSetRun
+from tests.sim.testbed import client_url
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
@@ -42,6 +44,37 @@ def test_scale_down_is_refused_while_a_remaining_member_is_down(release: Statefu
     before = release.member_ids()
     release.crash("m1")
     assert "m1 would remain, but does not serve" in release.upgrade(3)
+    assert release.member_ids() == before
+
+
+def test_scale_down_is_refused_if_another_member_responds_for_a_remaining_one(
+    release: StatefulSetRun,
+) -> None:
+    release.install(5)
+    before = release.member_ids()
+    release.crash("m1")
+    release.members["m1"].flags.insert(-1, f"--advertise-client-urls={client_url('m4')}")
+    release.start("m1")
+    release.settle()
+    release.run_with_writes(2.0)
+    release.crash("m1")
+    assert "m1 would remain, but does not serve" in release.upgrade(3)
+    assert release.member_ids() == before
+
+
+def test_scale_down_is_refused_while_a_remaining_member_has_a_corrupt_alarm(
+    release: StatefulSetRun,
+) -> None:
+    release.install(3)
+    before, member = release.member_ids(), release.members["m0"].member
+    assert member is not None
+    alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, alarm=CORRUPT, memberID=member.replica.id)
+    responses: list[object] = []
+    release.members["m0"].call(
+        "/etcdserverpb.Maintenance/Alarm", alarm.SerializeToString(), responses.append
+    )
+    assert release.world.run_until(lambda: bool(responses), 10)
+    assert "m0 would remain, but has a CORRUPT alarm" in release.upgrade(1)
     assert release.member_ids() == before
 
 

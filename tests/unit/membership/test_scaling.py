@@ -55,7 +55,8 @@ def test_scale_down_moves_leadership_to_a_remaining_member_first() -> None:
 
 
 def test_members_outside_the_statefulset_are_never_removed() -> None:
-    others = (member(7, "http://db-{}.db-headless.other:2380"), member(8, "http://xdb-{}:2380"))
+    urls = ("http://db-{}.db-headless.other:2380", "http://xdb-{}:2380", f"{_URL}0")
+    others = (member(ordinal, url) for ordinal, url in enumerate(urls, 7))
     replica = member(3, _REPLICA_URL, is_learner=True)
     assert next_scaling_step(cluster(range(3), *others, replica), PodSet(_URL, 3)) is None
 
@@ -67,6 +68,15 @@ def test_surplus_read_replicas_are_removed_but_a_voter_in_their_pod_is_not() -> 
     assert step == RemoveMember(replica)
     voter = member(1, _REPLICA_URL)
     assert next_scaling_step(cluster([0], voter), pods, PodSet(_REPLICA_URL, 0)) is None
+
+
+def test_read_replicas_do_not_delay_the_scaling_of_voters() -> None:
+    unstarted = [member(each, _REPLICA_URL, is_learner=True) for each in range(3)]
+    for each in unstarted:
+        each.name, each.isReadReplica = "", True
+    state, replicas = cluster(range(3), *unstarted), PodSet(_REPLICA_URL, 3)
+    assert next_scaling_step(state, PodSet(_URL, 5), replicas) == AddLearner(_URL.format(3))
+    assert next_scaling_step(state, PodSet(_URL, 1), replicas) == RemoveMember(member(2))
 
 
 @pytest.mark.parametrize(
