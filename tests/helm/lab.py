@@ -415,7 +415,7 @@ def stored_keys(pod: str) -> set[str]:
 
 def restore(workload: Workload) -> None:
     """Restores the archive into a new release with generated certificates, then loses a volume of
-    that release, and adds and removes a read replica.
+    that release, and adds, replaces and removes a read replica.
     """
     release, acknowledged = "rusd-restored", acknowledged_keys()
     revision = workload.client.get_prefix("none").revision
@@ -441,6 +441,9 @@ def restore(workload: Workload) -> None:
     upgrade("readReplicas.replicaCount=1", "--wait", release=release)
     assert get(f"secret/{release}-server-tls")["data"] == certificate
     assert acknowledged <= stored_keys(f"{release}-replica-0")
+    kubectl("delete", f"pod/{release}-replica-0")
+    wait_until("the new replica", lambda: acknowledged <= stored_keys(f"{release}-replica-0"))
+    assert len(members(f"{release}-0")) == 4
     helm("test", release)
     upgrade("readReplicas.replicaCount=0", release=release)
     wait_for_voters(3, release)
@@ -572,6 +575,7 @@ def main() -> None:
                 f"at most {gap_s:.1f} s apart",
                 flush=True,
             )
+        print(f"all steps passed, with {len(workload.write_times)} acknowledged writes")
     except BaseException:
         print(kubectl("get", "pods,pvc"), kubectl("logs", "--prefix", "-l=app.kubernetes.io/name"))
         raise
