@@ -195,13 +195,14 @@ conntrack: {maxPerCore: 0}
 END
 }
 
-start_addons() {  # lets pods run on the node, and waits for cluster DNS and the StorageClass local-path
+start_addons() {  # lets pods run on the node, and waits for cluster DNS and the default StorageClass, local-path
     kubectl taint nodes --all node-role.kubernetes.io/control-plane- > /dev/null
     # conda-forge's CoreDNS is older than the options that kubeadm gives it.
     kubectl -n kube-system get configmap coredns -o yaml | sed '/disable/d; /loop/d' | kubectl replace -f - > /dev/null
     kubectl -n kube-system scale deployment/coredns --replicas=1 > /dev/null
     kubectl -n kube-system rollout restart deployment/coredns > /dev/null
     sed "s|/opt/local-path-provisioner|$LAB/volumes|" "$NODE_IMAGES/local-path-storage.yaml" | kubectl apply -f - > /dev/null
+    kubectl annotate storageclass local-path storageclass.kubernetes.io/is-default-class=true > /dev/null
     kubectl -n kube-system rollout status deployment/coredns --timeout=240s
     kubectl -n local-path-storage rollout status deployment/local-path-provisioner --timeout=240s
     kubectl get pods -A
