@@ -260,7 +260,7 @@ serviceAccount:
 
 # The hook that changes the membership before an upgrade or a rollback.
 preUpgradeJob:
-  # How long it waits for the members, if replicaCount has changed. Keep it below helm's --timeout.
+  # How long it waits for the members, if replicaCount has changed. Keep it below 5m and helm's --timeout.
   timeout: 2m
   # For its pod and that of `helm test`, for example to disable a service mesh's sidecar.
   podLabels: {}
