@@ -238,6 +238,7 @@ soak: $(READY)  ## run simulations and fault injection (MINUTES=10 each), fuzzin
 	! command -v systemd-nspawn >/dev/null || $(BIN)/python -m tests.containers.unit
 	! command -v dockerd >/dev/null || $(BIN)/python -m tests.containers.image $(VENV)/image.tar
 	! command -v kubelet >/dev/null || tests/containers/kubeadm $(VENV)/image.tar
+	! command -v kubelet >/dev/null || tests/containers/migrate
 
 dist: $(if $(wildcard $(READY)),$(READY),$(BUILDER))  ## build the wheel and the source distribution into dist/
 	$(BIN)/python -m build --no-isolation

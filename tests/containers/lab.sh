@@ -24,6 +24,11 @@ within() {  # SECONDS COMMAND...: repeats the command until it succeeds
     done
 }
 
+documented() {  # WORDS [PAGE]: prints the first shell block with these words, by default in docs/kubernetes.md
+    awk -v RS='```' -v words="$1" '/^sh\n/ && index($0, words) {sub(/^sh\n/, ""); print; exit}' \
+        "${2:-docs/kubernetes.md}"
+}
+
 # Outside the namespaces.
 
 PROGRAMS=(kube-apiserver kube-controller-manager kube-scheduler kube-proxy coredns)
