@@ -373,6 +373,30 @@ def test_values_that_cannot_be_honoured_are_all_reported(helm: Path) -> None:
     assert [text for text in problems.values() if text not in error] == []
 
 
+def test_misspelled_auth_values_are_rejected(helm: Path) -> None:
+    typos = ("auth.rbca", "auth.rbac.rootPasword", "auth.client.tls", "auth.peer.secureTransprt")
+    error = template(helm, CHART, *(f"{each}=x" for each in typos), code=1)
+    assert [each for each in typos if f"- {each} is unknown" not in error] == []
+
+
+def test_subchart_allows_the_parents_own_auth_values(helm: Path, parent: Path) -> None:
+    own = "etcd.auth.rbac.user=root,etcd.auth.realm=a,etcd.auth.peer.useAutoTLS=true"
+    error = template(helm, parent, _RUSD_IMAGE, own, "etcd.auth.client.tls=true", code=1)
+    assert re.findall(r"\n- (\S+)", error) == ["etcd.auth.client.tls"]
+
+
+def test_notes_warn_about_an_open_peer_port_with_authentication(helm: Path) -> None:
+    def warns(*values: str) -> bool:
+        options = [f"--set={each}" for each in values]
+        notes = run_command(helm, "install", "db", CHART, "--dry-run=client", *options).stdout
+        return "The peer port" in notes
+
+    assert warns("auth.rbac.create=true")
+    assert warns("auth.client.secureTransport=true,auth.client.enableAuthentication=true")
+    assert not warns("auth.rbac.create=true", _TLS)
+    assert not warns("auth.rbac.create=true,networkPolicy.enabled=true")
+
+
 def test_schema_rejects_a_wrong_type_and_a_misspelled_restore_point(helm: Path) -> None:
     error = template(helm, CHART, "replicaCount=three", "startFromArchive.time=14:32", code=1)
     assert "replicaCount" in error

@@ -32,9 +32,24 @@
 {{- end -}}
 
 {{- $auth := $values.auth -}}
+{{- /* A misspelled key would leave a port open. Parent charts keep keys of their own in auth and auth.rbac. */ -}}
+{{- $tlsKeys := list "secureTransport" "enableAuthentication" "existingSecret" "certFilename" "certKeyFilename" "caFilename" "useAutoTLS" -}}
+{{- $sections := dict "auth.client" (list $auth.client $tlsKeys) "auth.peer" (list $auth.peer (append $tlsKeys "allowedCommonName")) -}}
+{{- if not $prefix -}}
+  {{- $_ := set $sections "auth" (list $auth (list "rbac" "client" "peer" "token" "tls")) -}}
+  {{- $_ := set $sections "auth.rbac" (list $auth.rbac (list "create" "enabled" "allowNoneAuthentication" "rootPassword" "existingSecret" "existingSecretPasswordKey")) -}}
+{{- end -}}
+{{- range $path, $section := $sections -}}
+  {{- range $key, $_ := first $section -}}
+    {{- if not (has $key (last $section)) -}}
+      {{- $problems = append $problems (printf "%s%s.%s is unknown: check its spelling against values.yaml" $prefix $path $key) -}}
+    {{- end -}}
+  {{- end -}}
+{{- end -}}
+
 {{- $sources := list $values.startFromArchive.enabled $values.startFromSnapshot.enabled $values.standby.enabled | compact -}}
 {{- $rules := dict
-  "replicaCount must be 0, 1, 3, 5 or 7: an even number of members tolerates no more failures than one less"
+  "replicaCount must be 0, 1, 3, 5 or 7: an even number tolerates no more failures than one less, and for more than 7 there is readReplicas.replicaCount"
     (not (has (int $values.replicaCount) (list 0 1 3 5 7)))
   "fullnameOverride must be set to a shorter name: the limit is 52 characters, or 44 with read replicas"
     (gt (len (include "rusd.fullname" .)) (empty $values.readReplicas.replicaCount | ternary 52 44))
