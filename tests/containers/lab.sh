@@ -104,8 +104,9 @@ END
 kubeadm_images() { kubeadm config images list --kubernetes-version "$(kubeadm version -o short)"; }
 
 kernel_settings() {  # prints the host's settings, except for counters
-    find /proc/sys /sys/module/nf_conntrack/parameters -type f -perm -0600 ! -name ns_last_pid -print0 2> /dev/null \
-        | sort -z | xargs -0 grep -s '' || true
+    # The kernel generates tcp_fastopen_key when any program on the host first uses TCP Fast Open.
+    find /proc/sys /sys/module/nf_conntrack/parameters -type f -perm -0600 ! -name ns_last_pid ! -name tcp_fastopen_key \
+        -print0 2> /dev/null | sort -z | xargs -0 grep -s '' || true
 }
 
 run_isolated() {  # NAME COMMAND...: runs the command in new namespaces, with LAB=$LABS/NAME
