@@ -2,8 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncGenerator, Sequence
-from contextlib import aclosing
+from collections.abc import Awaitable, Callable, Sequence
 from itertools import groupby, islice
 from operator import attrgetter
 from typing import Final, NamedTuple
@@ -58,8 +57,11 @@ class _Revision(NamedTuple):
     """The bytes in `events`."""
 
 
-async def _watch(member: RemoteMember, after: int) -> AsyncGenerator[_Revision, None]:
-    """Yields the source's revision `after`, of which events may be missing, and all later ones.
+async def _watch(
+    member: RemoteMember, after: int, consume: Callable[[_Revision], Awaitable[bool]]
+) -> None:
+    """Passes the source's revision `after`, of which events may be missing, and the later ones to
+    `consume`, for as long as that returns True.
 
     That first revision shows whether the history is the same, and etcd before 3.5.16 drops the
     deletes of a first revision that is the compacted one. Raises _SeedRequiredError and
@@ -83,7 +85,8 @@ async def _watch(member: RemoteMember, after: int) -> AsyncGenerator[_Revision, 
                 raise StandbyError(f"the source canceled the watch: {response.cancel_reason}")
             for revision, group in groupby(response.events, _REVISION_OF_EVENT):
                 if events and revision != number:
-                    yield _Revision(number, events, size)
+                    if not await consume(_Revision(number, events, size)):
+                        return
                     events, size = [], 0
                 number, received = revision, list(group)
                 events += received
@@ -94,7 +97,8 @@ async def _watch(member: RemoteMember, after: int) -> AsyncGenerator[_Revision, 
                     del events[_COMPARED_EVENTS:]
             # Only a fragment may end within a revision.
             if events and not response.fragment:
-                yield _Revision(number, events, size)
+                if not await consume(_Revision(number, events, size)):
+                    return
                 events, size = [], 0
     finally:
         stream.cancel()
@@ -102,15 +106,17 @@ async def _watch(member: RemoteMember, after: int) -> AsyncGenerator[_Revision, 
 
 
 async def _read_segment(member: RemoteMember, after: int, last: int) -> list[_Revision]:
-    """Returns what `_watch` yields up to revision `last`, or up to `_MAX_SEGMENT_BYTES`."""
+    """Returns the revisions of `_watch` up to revision `last`, or up to `_MAX_SEGMENT_BYTES`."""
     segment: list[_Revision] = []
     size = 0
-    async with aclosing(_watch(member, after)) as revisions:
-        async for revision in revisions:
-            segment.append(revision)
-            size += revision.size
-            if revision.number >= last or size > _MAX_SEGMENT_BYTES:
-                break
+
+    async def collect(revision: _Revision) -> bool:
+        nonlocal size
+        segment.append(revision)
+        size += revision.size
+        return revision.number < last and size <= _MAX_SEGMENT_BYTES
+
+    await _watch(member, after, collect)
     return segment
 
 
@@ -153,15 +159,15 @@ class EventFollower:
                 task.cancel()
 
     async def _receive(self, member: RemoteMember) -> None:
+        async def add_until_behind(revision: _Revision) -> bool:
+            await self._add(revision)
+            return not self._backlog()
+
         while True:
             while backlog := self._backlog():
                 await self._receive_segments(member, backlog)
                 await self._monitor.observe(with_auth=False)
-            async with aclosing(_watch(member, self._position)) as revisions:
-                async for revision in revisions:
-                    await self._add(revision)
-                    if self._backlog():
-                        break
+            await _watch(member, self._position, add_until_behind)
 
     def _backlog(self) -> int:
         """Returns the number of revisions to read in segments; 0 if one watch will do."""
