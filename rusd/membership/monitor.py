@@ -67,8 +67,8 @@ _REMEDIES: Final = {
     ConflictVerdict.UNLISTED: "stop it, move its data directory away, and start it with --join",
     ConflictVerdict.PEER_BLOCKED: "the logs of the other members say what they need",
     ConflictVerdict.MISPLACED: (
-        "attach each disk to its own machine; if the member has moved on purpose, "
-        "change its peer URLs with `etcdctl member update`"
+        "attach each disk to its own machine, and keep the peer URLs' scheme and port; if the "
+        "member has moved on purpose, change its peer URLs with `etcdctl member update`"
     ),
 }
 _BLOCKING_VERDICTS: Final = frozenset(ConflictVerdict) - {

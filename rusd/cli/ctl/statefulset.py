@@ -63,8 +63,9 @@ def scale(
             "--replicas must be at least 1: scaling to zero keeps all members"
         )
     if current_peer_url not in ("", peer_url):
+        old, new = (url.replace("{}", "N") for url in (current_peer_url, peer_url))
         raise CommandError(
-            f"the peer URLs would change from {current_peer_url} to {peer_url}, and the members "
+            f"the peer URLs would change from {old} to {new}, and the members "
             "would lose contact. Keep the peer TLS setting and the cluster domain, or move the "
             "data to a new release"
         )
