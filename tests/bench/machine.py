@@ -18,6 +18,7 @@ from urllib.request import urlopen
 
 import rusd
 from rusd.runtime import syscalls
+from tests.members import rusd_command
 
 _MIN_INTERVAL_S = 0.2  # the kernel counts CPU time in 10 ms ticks
 
@@ -153,7 +154,7 @@ def description(directory: Path, etcd: Sequence[str] | None) -> list[tuple[str, 
             f"{platform.python_implementation()} {platform.python_version()}, "
             f"{describe_python_build()}",
         ),
-        ("rusd", f"{rusd.__version__}, {'compiled' if rusd.is_compiled() else 'interpreted'}"),
+        ("rusd", f"{rusd.__version__}, {'compiled' if _runs_compiled() else 'interpreted'}"),
     ]
     for package in ("uvloop", "rocksdict", "protobuf"):
         lines.append((package, importlib.metadata.version(package)))
@@ -197,6 +198,11 @@ def _linkage() -> str:
     except (FileNotFoundError, subprocess.CalledProcessError):
         return "linkage unknown"
     return "shared" if "libpython" in done.stdout else "static"
+
+
+def _runs_compiled() -> bool:
+    """Returns whether members run compiled. This process imports the checkout's source instead."""
+    return "Compiled: yes" in subprocess.check_output([*rusd_command(), "--version"], text=True)
 
 
 def _first_line(command: Sequence[str]) -> str:
