@@ -149,7 +149,10 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "outdated-disk",
     ),
     "rights-from-before-the-snapshot": FunctionMutation(
-        AuthStore.reload, "self._mark_changed()", "pass", "permissions-across-snapshots"
+        AuthStore._set_users_and_roles,
+        "self._mark_changed()",
+        "pass",
+        "permissions-across-snapshots",
     ),
     "defer-lease-expiry-without-bound": FunctionMutation(
         Lessor.defer_expiry,

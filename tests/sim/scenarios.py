@@ -23,7 +23,7 @@ SEEDS: Final[Mapping[str, tuple[int, ...]]] = {
     "starved-leader": (0,),
     "clock-jumps": (0,),
     "upgrade-and-rollback": (1,),
-    "member-replaced-during-upgrade": (0,),
+    "member-replaced-during-upgrade": (3,),
     "quota-exceeded": (0,),
     "full-disk": (0,),
     "outdated-disk": (0,),
