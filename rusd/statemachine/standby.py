@@ -55,6 +55,7 @@ _TRANSITIONS_WITHIN_SESSION: Final = (
 PRIMARY_PHASES: Final = (pb.PRIMARY, pb.REPLAYING, pb.HANDING_OVER)
 """The phases in which the cluster is not a standby."""
 _MAX_ABORTED_FENCES: Final = 8
+_MAX_SPENT_FENCES: Final = 8
 _MAX_FORMER_SOURCES: Final = 8
 
 _REVISION_OF_EVENT: Final = attrgetter("kv.mod_revision")
@@ -155,12 +156,13 @@ class ClusterRole:
         """Raises FenceRejectedError if the request would fence a cluster that is not the primary.
 
         A standby's revision moves on despite a fence. The caller would take over from a copy,
-        beside the real primary.
+        beside the real primary. The fence of a finished promotion is rejected too: if this cluster
+        is the primary again, no standby would disarm it.
         """
         if (
             request.action == AlarmRequest.ACTIVATE
             and is_fence(request.memberID)
-            and self.state.phase != pb.PRIMARY
+            and (self.state.phase != pb.PRIMARY or request.memberID in self.state.spent_fences)
         ):
             raise FenceRejectedError
 
@@ -251,6 +253,7 @@ class ClusterRole:
             self._keyspace.state.pending.batch.delete_range(CHUNK_ROW_PREFIX, _CHUNK_ROWS_END)
             new.ClearField("seed")
         if old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
+            new.spent_fences[:] = [*old.spent_fences, *self.fences()][-_MAX_SPENT_FENCES:]
             self._disarm_fences()
         if transition.bump:
             bumped = self._keyspace.revision + transition.bump

@@ -122,7 +122,7 @@ def test_roles_reverse_between_rusd_clusters(lab: Lab) -> None:
     second, third = lab.standby(first), lab.standby(first)
     with writing(first):
         promote(second)
-        wait_phase(first, pb.FOLLOWING)
+        spent_fence = wait_phase(first, pb.FOLLOWING).state.fence
         assert renew(first, lease) == 500
         # The other standby's source is now a copy. Taking over from it would make two primaries.
         assert "itself a standby" in refusal(third, pb.PromoteRequest())
@@ -131,6 +131,8 @@ def test_roles_reverse_between_rusd_clusters(lab: Lab) -> None:
         call(third, pb.FollowRequest(remote={"endpoints": [second.client_url]}))
         assert "The target is the primary" in call(second, failback_request(first)).result
     wait_phase(second, pb.FOLLOWING)
+    fence.memberID = spent_fence  # as if the first promotion's call had been delayed
+    assert refusal(first, fence)
     assert wait_phase(first, pb.PRIMARY).alarms == []
     put(second, "forwarded")
     assert_same_history(first, second, since=revision_of(first) - 10)
