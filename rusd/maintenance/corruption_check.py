@@ -26,7 +26,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
-from rusd.runtime.tasks import PeriodicTask
+from rusd.runtime.tasks import PeriodicTask, run_steps
 from rusd.statemachine.membership import Membership
 from rusd.statemachine.standby import ClusterRole
 
@@ -228,14 +228,7 @@ class CorruptionChecker:
             lambda error: None if swept.done() else swept.set_exception(error),
         )
         await swept
-        hashing = hash_history(self._keyspace, revision)
-        while True:
-            try:
-                next(hashing)
-            except StopIteration as finished:
-                result: HashResult = finished.value
-                return result
-            await asyncio.sleep(0)
+        return await run_steps(hash_history(self._keyspace, revision))
 
 
 def find_corrupt_members(

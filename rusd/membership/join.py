@@ -32,7 +32,7 @@ from rusd.membership.reconfiguration import ADD_READ_REPLICA_METHOD, JOIN_METADA
 from rusd.node.environment import Environment
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.overview_pb2 import AddReadReplicaRequest
-from rusd.tls.trust import client_ssl_context
+from rusd.tls.trust import http_connection
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor
@@ -189,21 +189,14 @@ class JoinClient:
         blocking I/O.
         """
         # Imported here, because it slows every start down.
-        from http.client import HTTPConnection, HTTPException, HTTPSConnection
+        from http.client import HTTPException
 
         config = self._config
         try:
-            if url.is_secure:
-                # Unverified, as with --peer-auto-tls: the response only selects an error message.
-                context = client_ssl_context(
-                    "", config.peer_cert_file, config.peer_key_file, verify=False
-                )
-                context.set_alpn_protocols(["http/1.1"])
-                connection: HTTPConnection = HTTPSConnection(
-                    url.host, url.port, timeout=PROBE_TIMEOUT_S, context=context
-                )
-            else:
-                connection = HTTPConnection(url.host, url.port, timeout=PROBE_TIMEOUT_S)
+            # Unverified, as with --peer-auto-tls: the response only selects an error message.
+            connection = http_connection(
+                url, PROBE_TIMEOUT_S, "", config.peer_cert_file, config.peer_key_file, verify=False
+            )
             with closing(connection):
                 connection.request("GET", "/members")
                 with connection.getresponse() as response:

@@ -2,8 +2,10 @@
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine
-from typing import Any, Protocol
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from typing import Any, Protocol, TypeVar
+
+T = TypeVar("T")
 
 
 class BackgroundTasks(set[asyncio.Task[None]]):
@@ -92,3 +94,14 @@ class PeriodicTask:
                     {"message": message, "exception": error}
                 )
             await asyncio.sleep(self._interval_s)
+
+
+async def run_steps(steps: Generator[None, None, T]) -> T:
+    """Runs an incremental computation, with one event loop iteration between its steps."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as finished:
+            result: T = finished.value
+            return result
+        await asyncio.sleep(0)

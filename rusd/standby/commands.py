@@ -30,7 +30,7 @@ from rusd.standby.monitor import check_history, why_not_primary
 from rusd.standby.reads import RETRY_INTERVAL_S
 from rusd.standby.remote import CALL_TIMEOUT_S, Observation, RemoteCluster, explain
 from rusd.standby.verify import compare_keys, has_same_auth, verify
-from rusd.statemachine.standby import FENCE_PREFIX, FENCE_RANDOM_BITS
+from rusd.statemachine.standby import FAILBACK_PHASES, FENCE_PREFIX, FENCE_RANDOM_BITS
 
 DEFAULT_TIMEOUT_S: Final = 10.0
 """How long a switchover may hold writes, unless the operator says otherwise."""
@@ -230,7 +230,7 @@ class StandbyCommands:
             with suppress(StaleStateError):
                 await self._controller.abort(state, "the operator requested it")
                 break
-        if state.phase in (pb.REPLAYING, pb.HANDING_OVER):
+        if state.phase in FAILBACK_PHASES:
             return pb.PlanResponse(
                 result="The failback is aborted, and this cluster stays the primary. Stop the"
                 " target, and delete its data."
@@ -258,7 +258,7 @@ class StandbyCommands:
         """Makes the target the primary. For etcd, it returns once the replay has begun."""
         context, timeout_ms = self._context, _timeout_ms(request.timeout_ms)
         state, endpoints = await self._current_state(), _validate_endpoints(request.endpoints)
-        if state.phase in (pb.REPLAYING, pb.HANDING_OVER):
+        if state.phase in FAILBACK_PHASES:
             if set(endpoints) != set(state.remote.endpoints):
                 raise StandbyError("a failback to another target is running: `rusd standby abort`")
             return pb.PlanResponse(result="The failback is in progress.", is_in_progress=True)

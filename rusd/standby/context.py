@@ -1,7 +1,7 @@
 """The parts of a member that the standby's jobs use, and how they change the replicated state."""
 
 import asyncio
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from functools import cached_property
@@ -168,14 +168,3 @@ class StandbyContext:
                 f"this cluster is at revision {keyspace.revision}, and has not reached the source's"
                 f" revision {revision} within {timeout_s:g} s"
             )
-
-
-async def run_steps(steps: Generator[None, None, T]) -> T:
-    """Runs an incremental computation, with one event loop iteration between its steps."""
-    while True:
-        try:
-            next(steps)
-        except StopIteration as finished:
-            result: T = finished.value
-            return result
-        await asyncio.sleep(0)

@@ -32,7 +32,7 @@ from rusd.standby.remote import explain
 from rusd.standby.seed import install_snapshot, stage_snapshot
 from rusd.standby.snapshots import previous_copies, remove_downloads
 from rusd.standby.verify import verify
-from rusd.statemachine.standby import ClusterRole
+from rusd.statemachine.standby import FAILBACK_PHASES, ClusterRole
 from rusd.wire.grpc import Status
 
 _POLL_INTERVAL_S: Final = 1.0
@@ -166,9 +166,9 @@ class StandbyController:
             add("verification", self._verify)
         if state.phase == pb.PROMOTING:
             add("promotion", partial(promote, context, monitor), state.version)
-        if state.phase in (pb.REPLAYING, pb.HANDING_OVER):
+        if state.phase in FAILBACK_PHASES:
             add("failback", lambda: Failback(context, monitor).run())
-        if state.phase in (pb.PROMOTING, pb.REPLAYING, pb.HANDING_OVER):
+        if state.phase in (pb.PROMOTING, *FAILBACK_PHASES):
             add("timeout", self._abort_after_timeout, state.version)
         if state.phase == pb.PRIMARY and state.must_reverse:
             add("role reversal", partial(reverse_roles, context, monitor))
@@ -236,7 +236,7 @@ class StandbyController:
                 until = self._now() + wait_s + _PROBLEM_TTL_S if is_endless else float("inf")
                 self._problems[name] = failure, until
                 # A failback's target must be found before its shortest lease expires.
-                if self._role.state.phase not in (pb.PROMOTING, pb.REPLAYING, pb.HANDING_OVER):
+                if self._role.state.phase not in (pb.PROMOTING, *FAILBACK_PHASES):
                     delay_s = min(2 * delay_s, _MAX_RETRY_DELAY_S)
             await asyncio.sleep(wait_s)
 
@@ -265,7 +265,7 @@ class StandbyController:
         if state.phase == pb.PROMOTING:
             reason = f"the promotion was aborted: {reason}"
             await self.context.transition(state, pb.FOLLOWING, reason=reason)
-        elif state.phase in (pb.REPLAYING, pb.HANDING_OVER):
+        elif state.phase in FAILBACK_PHASES:
             reason = f"the failback was aborted: {reason}"
             await self.context.transition(state, pb.PRIMARY, reason=reason)
 

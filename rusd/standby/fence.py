@@ -10,7 +10,7 @@ from rusd.config.url import parse_url
 from rusd.standby.context import StandbyContext
 from rusd.standby.errors import StandbyError
 from rusd.standby.remote import CALL_TIMEOUT_S, Observation
-from rusd.tls.trust import client_ssl_context
+from rusd.tls.trust import http_connection
 
 _MIN_QUOTA_HEADROOM_BYTES: Final = 32 << 20
 """More than the largest request, and the database's growth until it is fenced."""
@@ -55,15 +55,11 @@ def _read_quota_headroom(endpoint: str, config: Config) -> float | None:
     unknown. Only its metrics have the quota. Blocks.
     """
     # Imported here, because it slows every start down.
-    from http.client import HTTPConnection, HTTPException, HTTPSConnection
+    from http.client import HTTPException
 
     try:
-        url = parse_url(endpoint)
-        connection = HTTPConnection(url.host, url.port, timeout=CALL_TIMEOUT_S)
-        if url.is_secure:
-            tls = client_ssl_context(config.standby_cacert, config.standby_cert, config.standby_key)
-            tls.set_alpn_protocols(["http/1.1"])
-            connection = HTTPSConnection(url.host, url.port, timeout=CALL_TIMEOUT_S, context=tls)
+        tls = config.standby_cacert, config.standby_cert, config.standby_key
+        connection = http_connection(parse_url(endpoint), CALL_TIMEOUT_S, *tls)
         with closing(connection):
             connection.request("GET", "/metrics")
             with connection.getresponse() as response:

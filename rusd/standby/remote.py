@@ -27,6 +27,7 @@ from rusd.standby.errors import (
     StandbyError,
     describe,
 )
+from rusd.statemachine.standby import PRIMARY_PHASES
 
 if TYPE_CHECKING:
     from rusd.client.runtime import Metadata, StreamingCall
@@ -66,8 +67,7 @@ class Observation:
     @property
     def is_standby(self) -> bool:
         """Whether the other cluster is itself a standby."""
-        primary_phases = (pb.PRIMARY, pb.REPLAYING, pb.HANDING_OVER)
-        return self.state is not None and self.state.phase not in primary_phases
+        return self.state is not None and self.state.phase not in PRIMARY_PHASES
 
     @property
     def can_be_standby(self) -> bool:

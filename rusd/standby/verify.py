@@ -24,7 +24,8 @@ from rusd.mvcc.tombstone_blocks import scan_events
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.auth_pb2 import Permission
-from rusd.standby.context import StandbyContext, run_steps
+from rusd.runtime.tasks import run_steps
+from rusd.standby.context import StandbyContext
 from rusd.standby.errors import HistoryConflictError, StandbyError
 from rusd.standby.remote import Observation, RemoteMember
 

@@ -52,7 +52,8 @@ _TRANSITIONS_WITHIN_SESSION: Final = (
     (pb.PROMOTING, pb.FOLLOWING),
     (pb.REPLAYING, pb.HANDING_OVER),
 )
-PRIMARY_PHASES: Final = (pb.PRIMARY, pb.REPLAYING, pb.HANDING_OVER)
+FAILBACK_PHASES: Final = (pb.REPLAYING, pb.HANDING_OVER)
+PRIMARY_PHASES: Final = (pb.PRIMARY, *FAILBACK_PHASES)
 """The phases in which the cluster is not a standby."""
 _MAX_ABORTED_FENCES: Final = 8
 _MAX_SPENT_FENCES: Final = 8
@@ -195,7 +196,7 @@ class ClusterRole:
             self._stage_chunk(update.stage)
         elif operation == "install" and state.phase == pb.INSTALLING:
             self._install_chunk(update.install)
-        elif operation == "replay_attempt" and state.phase in (pb.REPLAYING, pb.HANDING_OVER):
+        elif operation == "replay_attempt" and state.phase in FAILBACK_PHASES:
             state.replay_attempts += 1
             self._store()
         else:
@@ -218,7 +219,7 @@ class ClusterRole:
             return self.is_pristine
         if old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
             return bool(transition.revision) and new.fence in self.fences()
-        if new.phase in (pb.REPLAYING, pb.HANDING_OVER):
+        if new.phase in FAILBACK_PHASES:
             return not self.fences()
         if new.phase == pb.INSTALLING:
             return new.seed.staged_chunks == old.seed.staged_chunks

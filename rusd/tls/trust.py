@@ -1,11 +1,14 @@
-"""Builds the client-side SSL context that rusd's CLI commands and `--join` use for HTTP requests
-and connection checks.
+"""Builds the client-side SSL contexts and connections that rusd's CLI commands, `--join` and a
+standby use for HTTP requests and connection checks.
 """
 
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:
+    from http.client import HTTPConnection
     from ssl import SSLContext
+
+    from rusd.config.url import Url
 
 
 def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True) -> "SSLContext":
@@ -25,3 +28,20 @@ def client_ssl_context(ca_file: str, cert: str, key: str, *, verify: bool = True
         # Without a password callback, OpenSSL would prompt at the terminal.
         context.load_cert_chain(cert, key or None, password=lambda: "")
     return context
+
+
+def http_connection(
+    url: "Url", timeout_s: float, ca_file: str, cert: str, key: str, *, verify: bool = True
+) -> "HTTPConnection":
+    """Returns a blocking HTTP/1.1 connection to `url`, which opens at its first request.
+
+    The arguments of `client_ssl_context` apply only to a secure URL. Raises OSError.
+    """
+    # Imported here, because it slows every start down.
+    from http.client import HTTPConnection, HTTPSConnection
+
+    if not url.is_secure:
+        return HTTPConnection(url.host, url.port, timeout=timeout_s)
+    context = client_ssl_context(ca_file, cert, key, verify=verify)
+    context.set_alpn_protocols(["http/1.1"])
+    return HTTPSConnection(url.host, url.port, timeout=timeout_s, context=context)

@@ -19,6 +19,7 @@ from rusd.client.standby_methods import ABORT, FAILBACK, FOLLOW, PROMOTE, STATUS
 from rusd.maintenance.standby_status import add_other_members
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.overview_pb2 import MembersRequest
+from rusd.statemachine.standby import FAILBACK_PHASES, PRIMARY_PHASES
 
 _CHECKS_TIMEOUT_S: Final = 900.0
 """The default deadline of a command whose checks hash both databases."""
@@ -37,7 +38,6 @@ _ROLES: Final = {
     pb.REPLAYING: "primary, replaying into the failback target",
     pb.HANDING_OVER: "primary, handing over to the failback target",
 }
-_FAILBACK_PHASES: Final = (pb.REPLAYING, pb.HANDING_OVER)
 
 _SWITCHOVER_FLAGS: Final = (
     switch("dry-run", "Run the checks and show the plan, but change nothing."),
@@ -52,12 +52,12 @@ def describe_status(status: pb.StatusResponse) -> list[tuple[str, str]]:
     fenced = "fenced by a CORRUPT alarm; accepts no writes"
     rows = [("Role", fenced if status.is_fenced else _ROLES[state.phase])]
     if state.phase != pb.PRIMARY:
-        name = "Target" if state.phase in _FAILBACK_PHASES else "Source"
+        name = "Target" if state.phase in FAILBACK_PHASES else "Source"
         rows.append((name, ",".join(state.remote.endpoints)))
         rows.append(("Connected to", status.endpoint or "none"))
-    if state.phase in _FAILBACK_PHASES and status.remote_revision:
+    if state.phase in FAILBACK_PHASES and status.remote_revision:
         rows.append(("Target's lag", f"{status.lag_revisions} revisions"))
-    if state.phase not in (pb.PRIMARY, *_FAILBACK_PHASES):
+    if state.phase not in PRIMARY_PHASES:
         rows.append(("Lag", f"{status.lag_revisions} revisions, {status.lag_seconds:.1f} s"))
         verified = "not yet"
         if verification.time:
@@ -245,7 +245,7 @@ def _report_failback(session: CommandSession) -> None:
             responded_at, state = time.monotonic(), current.state
             if state.phase == pb.PRIMARY:
                 raise CommandError(f"{state.reason}. This cluster is still the primary")
-            if state.phase not in _FAILBACK_PHASES:
+            if state.phase not in FAILBACK_PHASES:
                 click.echo(
                     f"The target is the primary since revision {state.switch_revision}. This"
                     " cluster is its standby, and forwards writes to it."
