@@ -277,6 +277,12 @@ MUTATIONS: Final = {
         "False",
         (f"{_SWITCHOVER}::test_promotion_is_refused_if_a_put_could_lift_the_fence",),
     ),
+    "standby-lifted-fence": SourceMutation(
+        "standby/promotion.py",
+        "if final.has_fragile_fence and",
+        "if False and",
+        (f"{_SWITCHOVER}::test_promotion_is_aborted_if_an_alarm_lifts_the_fence",),
+    ),
     "standby-regranted-lease": SourceMutation(
         "standby/promotion.py",
         " or meta.mod_revision > since",

@@ -169,6 +169,24 @@ def test_promotion_is_refused_if_a_put_could_lift_the_fence(
     assert not corrupt_alarms(etcd)
 
 
+@pytest.mark.soak
+def test_promotion_is_aborted_if_an_alarm_lifts_the_fence(
+    lab: Lab, etcd_command: tuple[str, ...]
+) -> None:
+    etcd = lab.member(etcd_command).start()
+    with closing(FaultProxy("127.0.0.1", etcd.port)) as link, ThreadPoolExecutor() as threads:
+        standby = lab.member(rusd_command(), f"--standby-of=http://{link.endpoint}").start()
+        link.fail_at(b"Maintenance/Alarm", link.hold_responses)
+        error = threads.submit(
+            refusal, standby, pb.PromoteRequest(timeout_ms=SWITCHOVER_TIMEOUT_MS)
+        )
+        wait_for(lambda: bool(corrupt_alarms(etcd)), CONVERGENCE_TIMEOUT_S, "the fence")
+        call(etcd, rpc.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"))
+        link.restore()
+        assert "lifts the fence" in error.result()
+        assert call(standby, pb.StatusRequest()).state.phase == pb.FOLLOWING
+
+
 def test_lease_that_is_granted_again_before_the_fence_has_its_new_ttl(
     lab: Lab, etcd: Member
 ) -> None:
