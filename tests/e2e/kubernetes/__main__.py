@@ -66,8 +66,8 @@ def main(stores: str, members: str, only: str) -> None:
 
 
 def _versions(kubernetes: Path, *stores: tuple[str, ...]) -> list[str]:
-    outputs = (subprocess.check_output((*store, "--version"), text=True) for store in stores)
-    return [kubernetes.name.replace("-", " ").capitalize(), *outputs]
+    commands = ((str(kubernetes / "kube-apiserver"),), *stores)
+    return [subprocess.check_output((*command, "--version"), text=True) for command in commands]
 
 
 if __name__ == "__main__":

@@ -1,6 +1,7 @@
 """Runs the Kubernetes control plane as processes on loopback, backed by a given store."""
 
 import json
+import os
 import subprocess
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -177,7 +178,12 @@ class ControlPlane(KubeAccess):
 
 
 def built_programs() -> Path:
-    """Returns the directory of the Kubernetes binaries, building them first if needed."""
+    """Returns the directory of the Kubernetes binaries, building them first if needed.
+
+    The environment variable KUBERNETES_BIN names a directory to use instead.
+    """
+    if installed := os.environ.get("KUBERNETES_BIN"):
+        return Path(installed).resolve()
     script = Path(__file__).with_name("build-control-plane")
     return Path(subprocess.check_output([script], text=True).strip())
 
