@@ -65,7 +65,7 @@ helm-lab: $(READY)  ## run the Helm chart's day-two operations on a real Kuberne
 docs: $(INSTALLED) $(SITE)/ready  ## build the documentation website into site/
 	rm -rf site $(SITE)/source
 	mkdir -p $(SITE)/source/reference
-	cp -r CHANGELOG.md CONTRIBUTING.md SECURITY.md docs $(SITE)/source
+	cp -r CHANGELOG.md CONTRIBUTING.md SECURITY.md docs tests benchmarks $(SITE)/source
 	cat README.md docs/site/navigation.md > $(SITE)/source/README.md
 	ln -s $(CURDIR)/rusd $(SITE)/source  # a decision links to it
 	$(BIN)/python docs/site/reference.py $(SITE)/source/reference
@@ -94,7 +94,7 @@ suites: $(NATIVE)/ready  ## run etcd's own command-line and common tests on rusd
 matrix: $(READY)  ## simulate every combination of intact, lost, old, foreign, restored and corrupt disks, in every start order
 	$(BIN)/python -m tests.sim.matrix
 
-soak: $(READY)  ## run the long checks, and list what ran and what did not (MINUTES=10 for each simulation; ONLY=: these jobs)
+soak: $(READY)  ## run the long checks, and record their results in docs/long-checks.md (MINUTES=10 for each simulation; ONLY=: these jobs)
 	VENV=$(VENV) MINUTES=$(MINUTES) SEED=$(SEED) CALLS=$(CALLS) KILLS=$(KILLS) SOAK_RUNS=$(SOAK_RUNS) \
 		$(BIN)/python -m tests.support.jobs soak $(ONLY)
 

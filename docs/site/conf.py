@@ -7,7 +7,8 @@ html_favicon = "../../rusd/console/static/icon.svg"
 html_copy_source = False
 html_show_copyright = False
 root_doc = "README"
-exclude_patterns = ["docs/site/navigation.md"]  # `make docs` adds it to README.md
+# `make docs` adds the navigation to README.md. The tests are there only because pages link to them.
+exclude_patterns = ["docs/site/navigation.md", "tests", "benchmarks"]
 extensions = ["myst_parser"]
 smartquotes = False  # they would turn the `--` of flags into a dash
 myst_heading_anchors = 4  # so that links to headings work as on GitHub

@@ -2,9 +2,14 @@
 
 Jobs run one after the other, from the repository root. The output ends with one line for each job:
 passed, failed, or not run and why. The Makefile sets the variables that the commands use.
+
+Each job of `make soak` also records its result in docs/long-checks.md. After changing the list of
+jobs, regenerate that page with `python -m tests.support.jobs page`.
 """
 
 import os
+import platform
+import re
 import shutil
 import subprocess
 import sys
@@ -16,6 +21,14 @@ from typing import Final
 
 import click
 
+from tests.support.long_checks import JobResult, ResultsPage
+
+_IMPLICIT_PARAMETERS: Final = {
+    "CI", "IMAGE_ARGS", "KUBERNETES_ARGS", "MYPYC_OPT_LEVEL", "PYTEST_ADDOPTS", "RUSD_COMPILE",
+    "STORES", "SUITES_ARGS",
+}  # fmt: skip
+"""The variables that change what a job checks, although its command does not name them."""
+
 
 @dataclass(frozen=True, slots=True)
 class Job:
@@ -25,6 +38,14 @@ class Job:
     programs: tuple[str, ...] = ()
     """Names on PATH, or absolute paths."""
     needs_root: bool = False
+    checks: str = ""
+    """The job's description in docs/long-checks.md."""
+
+    def parameters(self) -> list[str]:
+        """Returns the environment variables that determine what the job checks, as NAME=value."""
+        named = set(re.findall(r"\$\{?(\w+)", self.command)) - {"PATH", "VENV"}
+        names = sorted(named | _IMPLICIT_PARAMETERS)
+        return [f"{name}={value}" for name in names if (value := os.environ.get(name))]
 
     def missing_requirements(self) -> list[str]:
         """Returns what this machine lacks to run the job."""
@@ -34,6 +55,13 @@ class Job:
             if not (os.path.exists(name) if os.path.isabs(name) else shutil.which(name))
         ]
         return [*missing, "root"] if self.needs_root and os.getuid() != 0 else missing
+
+
+def _find_python(version: str) -> str:
+    """Returns the interpreter that .ci/run has installed, or else the name to find on PATH."""
+    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
+    installed = cache / f"rusd-tests/python-{version}/bin/python"
+    return str(installed) if installed.exists() else f"python{version}"
 
 
 _MACOS: Final = "PYTHONPATH=tests/support/macos"
@@ -48,72 +76,202 @@ SLOW: Final = {
 }
 
 SOAK: Final = {
-    "sim": Job("python -m tests.sim --compiled --minutes $MINUTES", ("cc",)),
-    "sim-core": Job("python -m tests.sim.core --compiled --minutes $MINUTES", ("cc",)),
-    "sim-resolutions": Job(
-        "python -m tests.sim.resolutions --compiled --minutes $MINUTES", ("cc",)
+    "sim": Job(
+        "python -m tests.sim --compiled --minutes $MINUTES",
+        ("cc",),
+        checks="simulated clusters of whole members under faults",
     ),
-    "sim-disasters": Job("python -m tests.sim.disasters --compiled --minutes $MINUTES", ("cc",)),
-    "sim-restores": Job("python -m tests.sim.restores --minutes $MINUTES"),
-    "sim-statefulset": Job("python -m tests.sim.statefulset --minutes $MINUTES"),
-    "sim-standby": Job("python -m tests.sim.standby --minutes $MINUTES"),
-    "fuzz": Job("python -m tests.fuzz --calls $CALLS --seed $SEED"),
-    "fuzz-memory": Job("pytest -n0 tests/fuzz/test_memory_bound.py --seed $SEED"),
+    "sim-core": Job(
+        "python -m tests.sim.core --compiled --minutes $MINUTES",
+        ("cc",),
+        checks="simulated Raft cores under faults",
+    ),
+    "sim-resolutions": Job(
+        "python -m tests.sim.resolutions --compiled --minutes $MINUTES",
+        ("cc",),
+        checks="`rusd conflict resolve` under crashes and partitions",
+    ),
+    "sim-disasters": Job(
+        "python -m tests.sim.disasters --compiled --minutes $MINUTES",
+        ("cc",),
+        checks="the safety invariants, with faults beyond Raft's model",
+    ),
+    "sim-restores": Job(
+        "python -m tests.sim.restores --minutes $MINUTES", checks="simulated point-in-time restores"
+    ),
+    "sim-statefulset": Job(
+        "python -m tests.sim.statefulset --minutes $MINUTES",
+        checks="a simulated StatefulSet under faults",
+    ),
+    "sim-standby": Job(
+        "python -m tests.sim.standby --minutes $MINUTES",
+        checks="simulated standbys, with faults during promotion and failback",
+    ),
+    "matrix": Job(
+        "make matrix",
+        checks="the safety invariants, for each combination of disk states and start order",
+    ),
+    "fuzz": Job(
+        "python -m tests.fuzz --calls $CALLS --seed $SEED",
+        checks="the whole API with arbitrary input",
+    ),
+    "fuzz-memory": Job(
+        "pytest -n0 tests/fuzz/test_memory_bound.py --seed $SEED",
+        checks="the memory that applying a write takes",
+    ),
     "cluster-faults": Job(
         "python -m tests.support.cluster.chaos --minutes $MINUTES --seed $SEED",
         ("ip",),
         needs_root=True,
+        checks="the unattended fault test, on real processes",
     ),
-    "client-faults": Job("python -m tests.support.client.faults --minutes $MINUTES --seed $SEED"),
-    "tests": Job(f"{_WITH_ETCD} pytest -n0 -m soak"),
-    "mutations": Job("python -m tests.mutation"),
-    "kills": Job(f"pytest {_KILL_TESTS} --kills $KILLS"),
-    "kills-macos": Job(f"{_MACOS} pytest {_KILL_TESTS}"),
-    "busy-client": Job("pytest tests/compat/test_busy_client.py --busy 300", ("go",)),
+    "client-faults": Job(
+        "python -m tests.support.client.faults --minutes $MINUTES --seed $SEED",
+        checks="`rusd.client` while members fail",
+    ),
+    "tests": Job(
+        f"{_WITH_ETCD} pytest -n0 -m soak",
+        checks="the tests marked `soak`, including the commands in the documentation",
+    ),
+    "mutations": Job(
+        "python -m tests.mutation", checks="that a test fails when a safety guard is disabled"
+    ),
+    "kills": Job(
+        f"pytest {_KILL_TESTS} --kills $KILLS", checks="acknowledged writes after `kill -9`"
+    ),
+    "kills-macos": Job(
+        f"{_MACOS} pytest {_KILL_TESTS}", checks="the same, with macOS's system calls emulated"
+    ),
+    "busy-client": Job(
+        "pytest tests/compat/test_busy_client.py --busy 300",
+        ("go",),
+        checks="five minutes of load from etcd's Go client",
+    ),
     # Only this job enforces the limits on elapsed or CPU time (tests/support/timing.py).
     "timing": Job(
         "RUSD_TEST_TIMING=1 pytest -n0 tests/compat/test_tracing.py tests/fuzz/test_loop_latency.py"
-        " tests/unit/auth/test_token_fuzz.py tests/integration/upgrade"
+        " tests/unit/auth/test_token_fuzz.py tests/integration/upgrade",
+        checks="the tests' limits on elapsed and CPU time",
     ),
-    "benchmarks": Job("python -m benchmarks --short", ("cc",)),
-    "client-benchmark": Job("python -m benchmarks.client"),
-    "client-versions": Job("tests/integration/client/versions $VENV/bin/python"),
+    "benchmarks": Job(
+        "python -m benchmarks --short", ("cc",), checks="a short run of the benchmarks"
+    ),
+    "client-benchmark": Job("python -m benchmarks.client", checks="the benchmark of `rusd.client`"),
+    "client-versions": Job(
+        "tests/integration/client/versions $VENV/bin/python",
+        checks="the oldest and newest grpcio and protobuf",
+    ),
     **{
         f"compat-{kind}": Job(
-            f"python -m tests.compat --kind {kind} --steps 5000 --runs $SOAK_RUNS"
+            f"python -m tests.compat --kind {kind} --steps 5000 --runs $SOAK_RUNS",
+            checks=f"the same random requests to etcd and to rusd: {requests}",
         )
-        for kind in ("kv", "auth", "jwt", "any", "newer")
+        for kind, requests in (
+            ("kv", "keys, leases and watches"),
+            ("auth", "users and roles"),
+            ("jwt", "users and roles, with JWT"),
+            ("any", "arbitrary field values"),
+            ("newer", "against etcd 3.7"),
+        )
     },
-    "patroni": Job("python -m tests.e2e.patroni", ("/usr/lib/postgresql",)),
-    "programs": Job(
-        "tests/e2e/programs", ("jq", "curl", "traefik", "coredns", "vault", "weed"), needs_root=True
+    "patroni": Job(
+        "python -m tests.e2e.patroni",
+        ("/usr/lib/postgresql",),
+        checks="PostgreSQL failover with Patroni",
     ),
-    "robustness": Job("python -m tests.e2e.robustness --minutes $MINUTES", ("go",)),
-    "kubernetes": Job("make kubernetes", ("go", "cc")),
-    "debian": Job("make debian ONLY=", ("debootstrap",), needs_root=True),
+    "programs": Job(
+        "tests/e2e/programs",
+        ("jq", "curl", "traefik", "coredns", "vault", "weed"),
+        needs_root=True,
+        checks="Traefik, CoreDNS, Vault and SeaweedFS",
+    ),
+    "robustness": Job(
+        "python -m tests.e2e.robustness --minutes $MINUTES",
+        ("go",),
+        checks="etcd's robustness tests, which check linearizability",
+    ),
+    "suites": Job("make suites", ("go", "cc"), checks="etcd's command-line and common tests"),
+    "kubernetes": Job(
+        "make kubernetes",
+        ("go", "cc"),
+        checks="Kubernetes' control plane, with a restore, a migration and a runaway controller",
+    ),
+    **{
+        f"wheel-{version}": Job(
+            f"python -m tests.e2e.wheel {_find_python(version)}",
+            (_find_python(version), "cc", "git", "ip"),
+            checks=f"the tutorial, on the wheel from `make dist` with Python {version}",
+        )
+        for version in ("3.11", "3.14")
+    },
+    "debian": Job(
+        "make debian ONLY=",
+        ("debootstrap",),
+        needs_root=True,
+        checks="`make run` and `make test` in a minimal Debian 12 and 13",
+    ),
     "systemd": Job(
-        "python -m tests.e2e.containers.unit", ("debootstrap", "systemd-nspawn"), needs_root=True
+        "python -m tests.e2e.containers.unit",
+        ("debootstrap", "systemd-nspawn"),
+        needs_root=True,
+        checks="the systemd unit",
     ),
     "image": Job(
         "python -m tests.e2e.containers.image $VENV/image.tar",
         ("debootstrap", "dockerd"),
         needs_root=True,
+        checks="the image, the Compose cluster, and member add and remove with etcdctl",
     ),
     "kubeadm": Job(
         "tests/e2e/containers/kubeadm $VENV/image.tar",
         (*_KUBERNETES_NODE, "dockerd"),
         needs_root=True,
+        checks="kubeadm with rusd as its external and as its stacked etcd",
     ),
-    "kubeadm-migration": Job("tests/e2e/containers/migrate", _KUBERNETES_NODE, needs_root=True),
+    "kubeadm-migration": Job(
+        "tests/e2e/containers/migrate",
+        _KUBERNETES_NODE,
+        needs_root=True,
+        checks="migrating kubeadm's stacked etcd without downtime",
+    ),
+    "helm-lab": Job(
+        "make helm-lab",
+        (*_KUBERNETES_NODE, "dockerd"),
+        needs_root=True,
+        checks="the Helm chart's day-two operations on a Kubernetes node",
+    ),
 }
+SOAK_RESULTS: Final = ResultsPage(
+    Path(__file__).parents[2], {name: job.checks for name, job in SOAK.items()}
+)
 
 
-def run_jobs(jobs: Mapping[str, Job], *, require_all: bool) -> bool:
+def _run_job(job: Job, page: ResultsPage | None) -> JobResult:
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    commit = page.current_commit() if page else ""
+    modified = page.files_modified_since(commit) if page else set()
+    started_at = time.monotonic()
+    status = subprocess.call(job.command, shell=True, env={**os.environ, "PATH": path})
+    return JobResult(
+        passed=status == 0,
+        elapsed_s=round(time.monotonic() - started_at),
+        date=time.strftime("%Y-%m-%d", time.gmtime()),
+        commit=commit,
+        modified_files=sorted(modified | page.files_modified_since(commit)) if page else [],
+        parameters=job.parameters(),
+        machine=f"{platform.system()} {platform.machine()}, {os.cpu_count()} cores, "
+        f"Python {platform.python_version()}",
+    )
+
+
+def run_jobs(
+    jobs: Mapping[str, Job], *, require_all: bool, page: ResultsPage | None = None
+) -> bool:
     """Runs every job that can run, prints the summary, and returns whether none failed.
 
-    With `require_all`, a job that cannot run counts as a failure.
+    With `require_all`, a job that cannot run counts as a failure. Each job that runs replaces its
+    result in `page`.
     """
-    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
     outcomes, succeeded = [], True
     for name, job in jobs.items():
         if missing := job.missing_requirements():
@@ -121,24 +279,28 @@ def run_jobs(jobs: Mapping[str, Job], *, require_all: bool) -> bool:
             succeeded &= not require_all
             continue
         print(f"\n{name}: {os.path.expandvars(job.command)}", flush=True)
-        started_at = time.monotonic()
-        status = subprocess.call(job.command, shell=True, env={**os.environ, "PATH": path})
-        elapsed_s = time.monotonic() - started_at
-        outcomes.append(f"{'FAILED' if status else 'passed'}   {name}: {elapsed_s:.0f} s")
-        succeeded &= status == 0
+        result = _run_job(job, page)
+        if page:
+            page.update({name: result})
+        outcomes.append(f"{'passed' if result.passed else 'FAILED'}   {name}: {result.elapsed_s} s")
+        succeeded &= result.passed
     print("", *outcomes, sep="\n")
     return succeeded
 
 
 @click.command(help=__doc__)
-@click.argument("target", type=click.Choice(["slow", "soak"]))
+@click.argument("target", type=click.Choice(["slow", "soak", "page"]))
 @click.argument("names", nargs=-1)
 def main(target: str, names: tuple[str, ...]) -> None:
-    jobs = SLOW if target == "slow" else SOAK
+    if target == "page":
+        SOAK_RESULTS.update({})
+        return
+    jobs, page = (SLOW, None) if target == "slow" else (SOAK, SOAK_RESULTS)
     if unknown := [name for name in names if name not in jobs]:
         raise click.UsageError(f"there is no job {unknown[0]}; choose from {', '.join(jobs)}")
     require_all = bool(names) or (target == "slow" and os.environ.get("CI") == "true")
-    sys.exit(not run_jobs({name: jobs[name] for name in names or jobs}, require_all=require_all))
+    selected = {name: jobs[name] for name in names or jobs}
+    sys.exit(not run_jobs(selected, require_all=require_all, page=page))
 
 
 if __name__ == "__main__":

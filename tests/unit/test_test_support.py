@@ -3,11 +3,13 @@
 import os
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 
-from tests.support.jobs import Job, run_jobs
+from tests.support.jobs import SOAK_RESULTS, Job, run_jobs
+from tests.support.long_checks import ResultsPage
 from tests.support.requirements import require_program
 
 
@@ -33,6 +35,61 @@ def test_job_summary_says_what_ran_and_what_did_not(capfd: pytest.CaptureFixture
     del jobs["a"]
     assert run_jobs(jobs, require_all=False)
     assert not run_jobs(jobs, require_all=True)
+
+
+def test_long_checks_page_shows_the_recorded_results_of_all_jobs() -> None:
+    assert all(SOAK_RESULTS.descriptions.values())
+    page = (SOAK_RESULTS.root / "docs/long-checks.md").read_text()
+    assert page == SOAK_RESULTS.render(), "run python -m tests.support.jobs page"
+
+
+def test_only_jobs_that_ran_change_their_results(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "docs").mkdir()
+    monkeypatch.setenv("MINUTES", "7")
+    page, impossible = (
+        ResultsPage(tmp_path, dict.fromkeys("abc", "x")),
+        Job("true", ("no-such-program",)),
+    )
+    run_jobs({"a": Job("true"), "b": Job("true $MINUTES")}, require_all=False, page=page)
+    run_jobs({"a": Job("false"), "b": impossible, "c": impossible}, require_all=False, page=page)
+    failed, passed, omitted = (row for row in page.render().splitlines() if "| x |" in row)
+    assert "FAILED" in failed
+    assert "passed" in passed
+    assert "MINUTES=7" in passed
+    assert "no recorded run" in omitted
+
+
+def test_concurrent_job_runners_lose_no_result(tmp_path: Path) -> None:
+    (tmp_path / "docs").mkdir()
+    page = ResultsPage(tmp_path, {str(number): "" for number in range(40)})
+
+    def run(name: str) -> bool:
+        return run_jobs({name: Job("true")}, require_all=True, page=page)
+
+    with ThreadPoolExecutor(8) as runners:
+        assert all(runners.map(run, page.descriptions))
+    assert (tmp_path / "docs/long-checks.md").read_text().count("| passed") == 40
+
+
+@pytest.mark.slow
+def test_job_result_names_the_files_that_differ_from_its_commit() -> None:
+    git = f"{require_program('git')} -c user.name=test -c user.email= -c commit.gpgsign=false"
+    commit_all = f"{git} add . && {git} commit --quiet --message=test"
+    subprocess.run(
+        f"{git} init && mkdir docs && touch code && {commit_all}", shell=True, check=True
+    )
+    page = ResultsPage(Path.cwd(), {"a": ""})
+    commit = page.current_commit()
+    for command, suffix in (
+        ("true", ""),
+        ("touch new", ", with changes to `new`"),
+        ("rm new", ", with changes to `new`"),
+        (f"echo changed > code && {commit_all}", ", with changes to `code`"),
+    ):
+        assert run_jobs({"a": Job(command)}, require_all=True, page=page)
+        assert f"| {commit}{suffix} |" in page.render()
 
 
 def test_macos_emulation_leaves_the_standard_library_working() -> None:

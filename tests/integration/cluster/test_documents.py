@@ -3,17 +3,16 @@
 A code block that cannot run there is preceded by `<!-- not run: REASON -->`.
 """
 
-import os
 import re
 import subprocess
 import sys
-import textwrap
 from pathlib import Path
 from typing import Final
 
 import pytest
 import yaml
 
+from tests.support.cluster.documents import extract_commands, run_isolated
 from tests.support.members import UNSHARE_COMMAND
 
 _ROOT: Final = Path(__file__).parents[3]
@@ -24,9 +23,6 @@ _GUIDES: Final = sorted(
 _PAGES: Final = [_ROOT / "README.md", *_GUIDES]
 _ALWAYS_RUN: Final = ("README", "tutorial", "authentication")
 """The pages that a new user follows first. `make soak` runs all pages."""
-_CODE_BLOCK: Final = re.compile(
-    r"(?:<!-- (not run: [^\n]+) -->\n)? *```(sh|python)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE
-)
 _SETUP: Final = {
     "backup": "rusd ctl put greeting hello",
     "with-snapshot": """
@@ -72,45 +68,10 @@ _POSTCONDITIONS: Final = {
 """Commands that check that following a page had the promised effect."""
 
 
-def _extract_commands(markdown: str) -> str:
-    """Returns a shell script of the runnable code blocks, in order."""
-    blocks = []
-    for skip_reason, language, indented in _CODE_BLOCK.findall(markdown):
-        code = textwrap.dedent(indented)
-        if not skip_reason:
-            is_python = language == "python"
-            blocks.append(
-                f"python - <<'END'\n{code}END\n" if is_python else re.sub(r"\bID\b", "$(ID)", code)
-            )
-    return "\n".join(blocks)
-
-
 def _run_isolated(script: str, etcd_programs: Path, directory: Path) -> None:
-    """Runs `script` in its own network, mount and PID namespaces, and asserts that it succeeds."""
     if subprocess.run([*UNSHARE_COMMAND, "true"], capture_output=True, check=False).returncode:
         pytest.skip("cannot create namespaces")
-    for name in ("Makefile", "cluster", "pyproject.toml", "requirements", "tests"):
-        (directory / name).symlink_to(_ROOT / name)
-    (directory / ".venv").symlink_to(sys.prefix)
-    (directory / "machine").mkdir()
-    environment = {name: text for name, text in os.environ.items() if not name.startswith("ETCD")}
-    environment["PATH"] = f"{sys.prefix}/bin:{etcd_programs}:{os.environ['PATH']}"
-    # The default timeouts are too short for a busy machine.
-    environment["ETCDCTL_DIAL_TIMEOUT"] = "1m"
-    if "--command-timeout" not in script:
-        environment["ETCDCTL_COMMAND_TIMEOUT"] = "1m"
-    result = subprocess.run(
-        [*UNSHARE_COMMAND, "bash", "-c", f"source tests/support/cluster/documents.sh\n{script}"],
-        cwd=directory,
-        env=environment,
-        stdin=subprocess.DEVNULL,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.STDOUT,
-        text=True,
-        timeout=280,
-        check=False,
-    )
-    assert result.returncode == 0, result.stdout[-5000:]
+    run_isolated(script, directory, Path(sys.prefix), etcd_programs)
 
 
 @pytest.mark.parametrize(
@@ -118,11 +79,11 @@ def _run_isolated(script: str, etcd_programs: Path, directory: Path) -> None:
     [
         pytest.param(page, id=page.stem, marks=[] if page.stem in _ALWAYS_RUN else pytest.mark.soak)
         for page in _PAGES
-        if _extract_commands(page.read_text())
+        if extract_commands(page.read_text())
     ],
 )
 def test_documented_commands_succeed(page: Path, etcd_programs: Path, tmp_path: Path) -> None:
-    commands = _extract_commands(page.read_text())
+    commands = extract_commands(page.read_text())
     script = [_SETUP.get(page.stem, ""), commands, _POSTCONDITIONS.get(page.stem, "")]
     _run_isolated("\n".join(script), etcd_programs, tmp_path)
 
@@ -135,8 +96,8 @@ def test_authentication_steps_work_on_the_cluster_from_the_tls_page(
         (_DOCS / "security/authentication.md").read_text().partition("## Enable authentication")[2]
     )
     (issue_certificate,) = re.findall(r"`(issue user-bob .+?)`", steps)
-    tls = _extract_commands((_DOCS / "security/tls.md").read_text())
-    _run_isolated(f"{tls}{issue_certificate}\n{_extract_commands(steps)}", etcd_programs, tmp_path)
+    tls = extract_commands((_DOCS / "security/tls.md").read_text())
+    _run_isolated(f"{tls}{issue_certificate}\n{extract_commands(steps)}", etcd_programs, tmp_path)
 
 
 def test_no_page_installs_rusd_from_an_index() -> None:

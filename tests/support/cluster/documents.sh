@@ -1,4 +1,4 @@
-# Shell prelude with which tests/integration/cluster/test_documents.py runs a page's commands. They run as written, except that
+# Shell prelude with which documents.py runs a page's commands. They run as written, except that
 # servers go to the background, and commands that would take a minute or never exit are cut short.
 set -eEm
 trap 'echo "failed: $BASH_COMMAND"' ERR
