@@ -1,6 +1,7 @@
 """The current version reads each release's recorded fixtures as that release did.
 
-`tests.support.upgrade.record_fixtures` records them.
+A failure here means that a format has changed. Undo that change, or, if the release is unpublished,
+run `python -m tests.support.upgrade.record_fixtures`.
 """
 
 import asyncio
@@ -26,7 +27,6 @@ from rusd.statemachine.membership import Membership
 from rusd.storage.datadir import current_database
 from rusd.storage.engine import open_read_only
 from tests.support.compat.backup_versions import (
-    check_restored,
     restore_backup,
     start_without_health_check,
 )
@@ -34,7 +34,7 @@ from tests.support.files import extract_fixture
 from tests.support.inprocess_member import running, until
 from tests.support.members import Member, rusd_command
 from tests.support.upgrade.frames import sample_frames
-from tests.support.upgrade.record_fixtures import RELEASE_FIXTURES
+from tests.support.upgrade.record_fixtures import RELEASE_FIXTURES, check_recorded_content
 
 pytestmark = pytest.mark.parametrize("release", LEVELS.values())
 
@@ -59,11 +59,11 @@ def test_released_data_directory_opens_with_all_data(release: str, tmp_path: Pat
     member = Member(rusd_command(), tmp_path, name="m1")
     extract_data_directory(release, tmp_path)
     try:
-        check_restored(
+        check_recorded_content(
             start_without_health_check(member), json.loads(read_fixture(release, "content.json"))
         )
         member.stop()
-        check_restored(
+        check_recorded_content(
             start_without_health_check(member), json.loads(read_fixture(release, "content.json"))
         )
     finally:
@@ -75,7 +75,7 @@ def test_released_backup_is_restored(release: str, tmp_path: Path) -> None:
     backup.write_bytes(read_fixture(release, "backup.db"))
     restore_backup(rusd_command(), backup, member)
     try:
-        check_restored(
+        check_recorded_content(
             start_without_health_check(member), json.loads(read_fixture(release, "content.json"))
         )
     finally:
@@ -144,6 +144,7 @@ DECODERS: Final[dict[int, Callable[[memoryview], Any]]] = {
 }
 
 
+@pytest.mark.quick
 def test_peer_frames_are_compatible_with_each_release(release: str) -> None:
     """Each frame is encoded to the same bytes, and decoded to the same value."""
     recorded = {

@@ -1,12 +1,15 @@
 """A sample of each kind of peer frame, for comparison with the frames that releases recorded."""
 
 from collections.abc import Iterator
+from dataclasses import replace
 from typing import Any
 
+from rusd.node.snapshot import protocol as transfer
 from rusd.peers.errors import HandshakeRejectedError
 from rusd.peers.protocol import (
     PING_FRAME,
     PONG_FRAME,
+    REVERSE_REQUEST_FRAME,
     ConnectionType,
     Hello,
     HelloResponse,
@@ -21,6 +24,7 @@ from rusd.peers.protocol import (
     encode_rpc_request,
     encode_rpc_response,
 )
+from rusd.raft.history import Position
 from rusd.raft.message import ConfState, Entry, EntryKind, Message, MessageKind, Snapshot
 
 
@@ -28,6 +32,7 @@ def sample_frames(level: int) -> Iterator[tuple[str, Any, bytes]]:
     """Yields the name, value and encoding of each sample, for a release with this feature level."""
     yield "PING", None, PING_FRAME
     yield "PONG", None, PONG_FRAME
+    yield "LEND", None, REVERSE_REQUEST_FRAME
     for purpose in ConnectionType:
         hello = Hello(
             purpose, 2**63 + 1, 2**63 + 2, 3, "0.0.9", ("http://a:1", "http://b:2"), level=level
@@ -35,6 +40,11 @@ def sample_frames(level: int) -> Iterator[tuple[str, Any, bytes]]:
         yield f"Hello {purpose.name}", hello, encode_hello(hello)
     welcome = HelloResponse(2**63 + 1, 2**63 + 2, "0.0.9", level=level)
     yield "Welcome", welcome, encode_hello_response(welcome)
+    position = Position(9, b"epoch", b"incarnation")
+    hello = Hello(ConnectionType.CONTROL, level=level, position=position, process=10)
+    yield "Hello with history", hello, encode_hello(hello)
+    welcome = replace(welcome, position=position, process=10)
+    yield "Welcome with history", welcome, encode_hello_response(welcome)
     for reason in RejectReason:
         yield (
             f"Refusal {reason.name}",
@@ -56,3 +66,18 @@ def sample_frames(level: int) -> Iterator[tuple[str, Any, bytes]]:
     for kind in MessageKind:
         message = Message(kind, 1, 2, 6, 5, 8, 7, True, 3, entries, b"context", snapshot, b"epoch")
         yield f"Message {kind.name}", message, b"".join(encode_message(message))
+    yield from _snapshot_transfer_frames(Message(MessageKind.SNAPSHOT, 1, 2, 6, snapshot=snapshot))
+
+
+def _snapshot_transfer_frames(message: Message) -> Iterator[tuple[str, None, bytes]]:
+    kinds = transfer.SnapshotFrame
+    manifest = transfer.SnapshotManifest(message, [transfer.FileInfo("000007.sst", 2**33)])
+    payloads = {
+        kinds.OFFER: transfer.encode_manifest(manifest),
+        kinds.HAVE: transfer.encode_checksums([(1, 2**31)]),
+        kinds.PIECE: transfer.encode_chunk_header(1, 2**32) + b"data",
+        kinds.CHECKSUMS: transfer.encode_checksums([(0, 3), (1, 2**31)]),
+        kinds.REFUSED: transfer.encode_refusal(transfer.CorruptSnapshotError("a reason")),
+    }
+    for kind in kinds:
+        yield f"Snapshot {kind.name}", None, transfer.encode_frame(kind, payloads.get(kind, b""))

@@ -6,21 +6,21 @@ Never run it for a published version. It writes these files to `releases/VERSION
 - `data.tar.xz`: a data directory whose log has the entries of all client requests;
 - `backup.db.xz`: a snapshot backup;
 - `content.json.xz`: everything that clients can read from those two;
-- `frames`: samples of the peer protocol.
+- `frames`: samples of the peer protocol and of the snapshot transfer;
+- `vocabulary`: the number of each entry kind, message and field.
 
-`archives/VERSION.tar.xz` holds the member's archive, with the same content. To record only that
-file, with the current version, run `python -m tests.support.upgrade.record_fixtures archive`.
+`archives/VERSION.tar.xz` and `archives/VERSION-encrypted.tar.xz` each hold an archive, with its
+content and its key.
 """
 
 import io
 import json
 import lzma
 import subprocess
-import sys
 import tarfile
 import tempfile
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
@@ -40,11 +40,13 @@ from rusd.statemachine.membership import MemberChange
 from rusd.storage.datadir import wal_directory
 from rusd.storage.wal import Wal
 from rusd.testing.member_process import initial_cluster
+from tests.support.archive.harness import write_key_file
 from tests.support.cluster.object_stores import archived_until
 from tests.support.compat.backup_versions import (
     ROOT_CREDENTIALS,
     add_users,
     call_ok,
+    check_restored,
     fill_store,
     login,
     start_without_health_check,
@@ -72,20 +74,34 @@ def main() -> None:
     """Records the fixtures of the current version."""
     fixtures = RELEASE_FIXTURES / rusd.__version__
     fixtures.mkdir(parents=True, exist_ok=True)
-    with _populated_member(rusd.__version__, rusd_command()) as (member, content):
+    with _populated_member(is_encrypted=True) as (member, content):
+        _record_archive(f"{rusd.__version__}-encrypted", member, content)
+    with _populated_member(is_encrypted=False) as (member, content):
+        _record_archive(rusd.__version__, member, content)
         _record_release(fixtures, member, content)
     for file in sorted(fixtures.iterdir()):
         print(f"{file.name}: {file.stat().st_size} bytes")
 
 
+def check_recorded_content(member: Member, content: dict[str, Any]) -> None:
+    """Asserts that a member serves a fixture's keys, history, leases, users and prefix quotas."""
+    check_restored(member, content)
+    call_ok(member, "AuthDisable", rpc.AuthDisableRequest(), login(member, *ROOT_CREDENTIALS))
+    assert _quotas(member) == content["quotas"]
+    call_ok(member, "AuthEnable", rpc.AuthEnableRequest())
+
+
+def _quotas(member: Member) -> dict[str, int]:
+    listed = call_by_type(member, QuotaListRequest()).quotas
+    return {each.quota.prefix.decode(): each.quota.max_keys for each in listed}
+
+
 @contextmanager
-def _populated_member(version: str, command: Sequence[str]) -> Iterator[tuple[Member, bytes]]:
-    """Yields a member that has applied every kind of change, and its content. Records its
-    archive.
-    """
+def _populated_member(*, is_encrypted: bool) -> Iterator[tuple[Member, bytes]]:
+    """Yields a member with an archive that has applied every kind of change, and its content."""
     with tempfile.TemporaryDirectory() as name:
         directory = Path(name)
-        member = Member(command, directory / "m1", ("--bcrypt-cost=4",), name="m1")
+        member = Member(rusd_command(), directory, ("--bcrypt-cost=4",), name="m1")
         try:
             member.start()
             _change_members(member, directory)
@@ -93,31 +109,34 @@ def _populated_member(version: str, command: Sequence[str]) -> Iterator[tuple[Me
             call_ok(member, "Put", rpc.PutRequest(key=b"old", value=b"as the archive"))
             member.stop()
             member.flags = (*member.flags, f"--archive-url=file://{directory / 'archive'}")
+            if is_encrypted:
+                member.flags = (*member.flags, write_key_file(directory / "archive.key"))
             member.start()
             wait_for(lambda: "the archive has a new base" in member.log, _TIMEOUT_S, "a base")
             fill_store(member)
             _change_users(member)
             _expire_lease(member)
             add_users(member)
-            content = json.dumps({"version": version, **dump_store(member)}).encode()
+            dump = {"version": rusd.__version__, "quotas": _quotas(member), **dump_store(member)}
+            content = json.dumps(dump).encode()
             call_ok(member, "AuthEnable", rpc.AuthEnableRequest())
-            _record_archive(version, member, directory, content)
             yield member, content
         finally:
             member.close()
 
 
-def _record_archive(version: str, member: Member, directory: Path, content: bytes) -> None:
+def _record_archive(name: str, member: Member, content: bytes) -> None:
+    directory = member.data_dir.parent
     finished_at, user = time.time(), ("--user", ":".join(ROOT_CREDENTIALS))
     wait_for(
         lambda: archived_until(member.endpoint, *user) > finished_at, _TIMEOUT_S, "the archive"
     )
     (directory / "content.json").write_bytes(content)
     ARCHIVE_FIXTURES.mkdir(exist_ok=True)
-    fixture_path = ARCHIVE_FIXTURES / f"{version}.tar.xz"
+    fixture_path = ARCHIVE_FIXTURES / f"{name}.tar.xz"
     with tarfile.open(fixture_path, "w:xz", preset=9) as packed:
-        for part in ("archive", "content.json"):
-            packed.add(directory / part, part)
+        for part in (*directory.glob("archive*"), directory / "content.json"):
+            packed.add(part, part.name)
     print(f"{fixture_path.name}: {fixture_path.stat().st_size} bytes")
 
 
@@ -134,6 +153,7 @@ def _record_release(fixtures: Path, member: Member, content: bytes) -> None:
     member.stop()
     frames = {name: encoded.hex() for name, _, encoded in sample_frames(MAX_FEATURE_LEVEL)}
     (fixtures / "frames").write_text(json.dumps(frames, indent=0) + "\n")
+    (fixtures / "vocabulary").write_text("\n".join(vocabulary()) + "\n")
     vocabulary_items = {line.split(" = ")[0] for line in vocabulary()}
     wanted = {
         each for each in vocabulary_items if each.startswith(("entry ", "raft entry ", "change "))
@@ -262,8 +282,4 @@ def logged_kinds(data: Path) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    if sys.argv[1:] == ["archive"]:
-        with _populated_member(rusd.__version__, rusd_command()):
-            pass
-    else:
-        main()
+    main()

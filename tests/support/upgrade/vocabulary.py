@@ -1,7 +1,6 @@
 """Lists a release's vocabulary: each entry kind, message, row and field that members store or send.
 
-Each item is one line, with its number. To record the current release's list, run `python -m
-tests.support.upgrade.vocabulary > tests/support/upgrade/releases/VERSION/vocabulary`.
+Each item is one line, with its number. `record_fixtures` records the list.
 """
 
 from collections.abc import Iterator
@@ -20,7 +19,16 @@ from rusd.mvcc.metadata import (
 )
 from rusd.mvcc.prefix_quotas import QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX
 from rusd.node.snapshot.protocol import RefusalCode, SnapshotFrame
-from rusd.pb import auth_pb2, kv_pb2, membership_pb2, peer_pb2, quota_pb2, rpc_pb2
+from rusd.pb import (
+    archive_pb2,
+    auth_pb2,
+    kv_pb2,
+    membership_pb2,
+    peer_pb2,
+    quota_pb2,
+    rpc_pb2,
+    standby_pb2,
+)
 from rusd.peers.protocol import ConnectionType, FrameKind, PeerMethod, RejectReason
 from rusd.raft.message import EntryKind, MessageKind
 from rusd.statemachine import standby
@@ -66,6 +74,9 @@ STORED_MESSAGES: Final = (
     auth_pb2.Role,
     quota_pb2.PrefixQuota,
     quota_pb2.QuotaDeleteRequest,
+    standby_pb2.State,
+    standby_pb2.Update,
+    standby_pb2.Chunk,
 )
 """The protobuf messages that are stored in the log or in the tables."""
 
@@ -106,7 +117,8 @@ def vocabulary() -> Iterator[str]:
     yield from (f"row {name.decode()}" for name in STATE_ROWS)
     visited: dict[str, None] = {}
     pending = [each.DESCRIPTOR for each in STORED_MESSAGES]
-    pending += peer_pb2.DESCRIPTOR.message_types_by_name.values()
+    for module in (peer_pb2, membership_pb2, archive_pb2):
+        pending += module.DESCRIPTOR.message_types_by_name.values()
     while pending:
         message = pending.pop(0)
         if message.full_name not in visited:
@@ -116,7 +128,6 @@ def vocabulary() -> Iterator[str]:
                 yield f"field {field.full_name} = {field.number} {repeated}{field.type}"
                 if field.message_type is not None:
                     pending.append(field.message_type)
-
-
-if __name__ == "__main__":
-    print(*vocabulary(), sep="\n")
+                if field.enum_type is not None:
+                    for each in field.enum_type.values:
+                        yield f"value {field.full_name}.{each.name} = {each.number}"
