@@ -1,6 +1,6 @@
 """Batches write requests and proposes each batch as one Raft log entry.
 
-Requests that arrive while an entry is in flight form the next batch. A batch costs one WAL fsync
+Requests that arrive during a WAL write, or at a high rate, form a batch. That costs one WAL fsync
 and one write to the backend; a follower forwards it to the leader. `EntryApplier` responds to a
 request once its entry is committed and applied on this member.
 
@@ -73,12 +73,12 @@ class ProposalLimits(NamedTuple):
     slow_request_s: float = 0.3
     """The time from arrival to response above which a request is logged."""
     batch_interval_s: float = 0.003
-    """The minimum interval between proposals while an earlier batch is in flight.
+    """The interval between proposals under heavy load, while an earlier batch is in flight.
 
     It is about one commit on a fast cluster. A shorter interval makes smaller batches, which cost
     more per request.
     """
-    max_inflight_batches: int = 64
+    max_inflight_batches: int = 256
     """The maximum number of batches in flight."""
     max_batch_cost_s: float = 0.01
     """The estimated time to apply a full batch."""
@@ -131,7 +131,8 @@ class Proposer:
         self._flush_scheduled = False
         # Start at random, because batches from before a restart may still be in the log.
         self._last_sequence = random.getrandbits(62)
-        self._last_proposed_at = 0.0
+        self._next_batch_at = 0.0
+        """The earliest time for another batch while one is in flight. See `_pace`."""
         self._applied_term = applied_term
         self._rejection_error: type[Exception] = OverloadedError
         """The error for a request that does not fit into the queue."""
@@ -380,15 +381,16 @@ class Proposer:
             self._move_to_backlog()
         replica, in_flight = self._replica, len(self._pending.batches)
         if in_flight:
-            if replica.is_writing or (
+            # A leader's next entry could not be fsynced yet anyway. A follower's has a way to go.
+            if (replica.is_leader and replica.is_writing) or (
                 in_flight >= self.limits.max_inflight_batches and self._is_at_inflight_limit()
             ):
                 return False
-            wait = self._last_proposed_at + self.limits.batch_interval_s - self._loop.time()
+            wait = self._next_batch_at - self._loop.time()
             if wait > 0:
                 if not self._flush_scheduled:
                     self._flush_scheduled = True
-                    self._loop.call_later(wait, self._scheduled_flush)
+                    self._loop.call_later(max(wait, _TIMER_RESOLUTION_S), self._scheduled_flush)
                 return False
         if (in_flight or self._pending.is_applying) and self._is_at_cost_limit():
             return False
@@ -454,9 +456,20 @@ class Proposer:
                 self._backlog.put_back(requests)
             return False
         self._queue, self._queued_bytes, self._queued_keys = [], 0, 0
-        self._last_proposed_at = now
+        self._pace(now, len(batch))
         self.batch_sizes.observe(len(batch))
         return True
+
+    def _pace(self, now: float, request_count: int) -> None:
+        """Charges a batch to a token bucket that limits the rate of overlapping batches.
+
+        Up to about 1,000 requests per second, none waits. Above that, the interval grows with the
+        size of the batches, and reaches `batch_interval_s` at 7,500 per second (decision 0091).
+        """
+        longest_s = self.limits.batch_interval_s
+        interval_s = min(_BATCH_INTERVAL_S + request_count * _REQUEST_INTERVAL_S, longest_s)
+        earliest = max(self._next_batch_at, now - _BURST_CREDIT_S)
+        self._next_batch_at = min(earliest, now) + interval_s
 
     def _reject_disabled_kinds(self) -> None:
         """Rejects the queued requests of types that the cluster enables only once its upgrade is
@@ -483,6 +496,10 @@ class Proposer:
             # In steps, because one garbage collection or one cheap batch proves little.
             highest = min(self._slowdown * (4 if is_slow else 0.95), _MAX_SLOWDOWN)
             self._slowdown = max(1.0, self._slowdown / 2, min(cpu_s / batch.cost_s, highest))
+        self.schedule_flush()
+
+    def schedule_flush(self) -> None:
+        """Calls `flush` in the next event loop iteration, if requests are waiting."""
         if (self._queue or self._backlog.count) and not self._flush_scheduled:
             self._flush_scheduled = True
             self._loop.call_soon(self._scheduled_flush)
@@ -600,6 +617,12 @@ class Proposer:
 
 _TIMEOUT_CHECK_INTERVAL_S: Final = 0.25
 """The interval between checks for timed-out requests and for proposals to retry."""
+
+_BATCH_INTERVAL_S: Final = 0.00075
+_REQUEST_INTERVAL_S: Final = 0.0001
+_BURST_CREDIT_S: Final = 0.005
+_TIMER_RESOLUTION_S: Final = 0.001
+"""uvloop rounds a shorter delay to none, which would make the proposer spin."""
 
 _MAX_SLOWDOWN: Final = 1000.0
 

@@ -80,6 +80,9 @@ class ProposalSource(Protocol):
     def before_apply(self, entry: Entry, /) -> bool:
         """Called before an entry is applied. Returns whether it proposed a new entry."""
 
+    def schedule_flush(self) -> None:
+        """Called when a WAL write has finished, for which requests may have waited."""
+
     def on_snapshot_installed(self) -> None:
         """Called when a snapshot replaces the state machine, possibly in the middle of an entry."""
 
@@ -498,12 +501,16 @@ class Replica:
 
     def _start_write(self, job: WalJob, ready: Ready, is_inline: bool = False) -> None:
         self._inflight_writes += 1
-        self._wal_writer.submit(job, partial(self._on_write_done, ready), is_inline)
+        is_urgent = self.is_only_voter or any(
+            len(entry.data) > _MAX_INLINE_SYNC_BYTES for entry in ready.entries
+        )
+        self._wal_writer.submit(job, lambda: self._on_write_done(ready), is_inline, is_urgent)
 
     def _on_write_done(self, ready: Ready) -> None:
         self._inflight_writes -= 1
         try:
             self._mark_durable(ready)
+            self._proposer.schedule_flush()
         except Exception as error:
             self.fail(error)
 

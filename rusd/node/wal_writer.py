@@ -52,17 +52,26 @@ class WalWriter:
         )
         self._worker = environment.start_thread(self._run_thread, "log-writer")
 
-    def submit(self, job: WalJob, done: Callable[[], None], is_inline: bool = False) -> None:
+    def submit(
+        self,
+        job: WalJob,
+        done: Callable[[], None],
+        is_inline: bool = False,
+        is_urgent: bool = False,
+    ) -> None:
         """Runs `job`, fsyncs the WAL, and then runs `done` on the event loop.
 
         With `is_inline`, all of this happens within the call if the thread is idle and recent
         fsyncs were fast. Passing a small job to the thread would double its latency.
+
+        With `is_urgent`, the call waits briefly for the thread to start the job. That costs two
+        context switches, and pays only if the event loop has much other work to do.
         """
         if is_inline and not self._inflight_jobs and self._now() >= self._inline_disabled_until:
             self._run_inline(job, done)
         else:
             self._inflight_jobs += 1
-            if self._inflight_jobs == 1:
+            if is_urgent and self._inflight_jobs == 1:
                 self._put_and_yield(self._jobs, (job, done))
             else:
                 self._jobs.put((job, done))
