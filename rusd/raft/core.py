@@ -13,6 +13,7 @@ from rusd.raft.history import History, decode_epoch
 from rusd.raft.leader import Leader
 from rusd.raft.log import RaftLog
 from rusd.raft.message import (
+    COMMIT_ONLY,
     DIVERGENCE_CONFLICT,
     DIVERGENCE_LOSS,
     NO_MEMBER,
@@ -502,7 +503,8 @@ class RaftCore:
             last = previous + len(entries)
             log.commit_to(min(message.commit, last))
             self._received_index = max(self._received_index, last)
-            self._acknowledge(message, last)
+            if message.context != COMMIT_ONLY:
+                self._acknowledge(message, last)
         else:
             self._on_conflicting_leader(message)
 

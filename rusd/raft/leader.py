@@ -9,6 +9,7 @@ from rusd.raft import quorum
 from rusd.raft.confchange import LEAVE_JOINT, ConfChange, ConfChangeError, apply_change, is_joint
 from rusd.raft.history import Epoch
 from rusd.raft.message import (
+    COMMIT_ONLY,
     DIVERGENCE_LOSS,
     NO_MEMBER,
     Divergence,
@@ -335,10 +336,21 @@ class Leader:
                     previous,
                     commit,
                     entries=entries,
+                    context=b"" if entries or self._needs_reply(progress) else COMMIT_ONLY,
                     epoch=log.history.epoch_at(previous),
                 )
             )
             progress.record_sent(end, size, commit)
+
+    def _needs_reply(self, progress: Progress) -> bool:
+        """Returns whether the acknowledgement of an empty APPEND could tell the leader anything."""
+        return (
+            progress.needs_empty_append
+            or progress.state is ProgressState.PROBE
+            # A leader that removes itself must learn who knows that the change is committed.
+            or progress.commit < self.last_conf_index
+            or progress.commit < self._step_down_commit
+        )
 
     def _send_snapshot(self, member: int, progress: Progress) -> None:
         """Sends a snapshot to a follower that needs compacted entries, if it is responsive (thesis,

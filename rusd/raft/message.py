@@ -1,4 +1,8 @@
-"""The data types of the Raft core: entries, messages, `Ready` and the configuration."""
+"""The data types of the Raft core: entries, messages, `Ready` and the configuration.
+
+`Entry`, `Message` and `Ready` spell out `__init__`, because mypyc does not compile a generated one,
+which is five times slower.
+"""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -25,14 +29,17 @@ class EntryKind(IntEnum):
     """
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, init=False)
 class Entry:
     """A Raft log entry. Treat it as immutable; it is not frozen only because that is too slow."""
 
     term: int
     index: int
     data: bytes
-    kind: int = EntryKind.NORMAL
+    kind: int
+
+    def __init__(self, term: int, index: int, data: bytes, kind: int = EntryKind.NORMAL) -> None:
+        self.term, self.index, self.data, self.kind = term, index, data, kind
 
 
 class HardState(NamedTuple):
@@ -100,14 +107,14 @@ class MessageKind(IntEnum):
     TIMEOUT_NOW = 14
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, init=False)
 class Message:
     """A Raft message between two members. Treat it as immutable.
 
     The meaning of the fields depends on `kind`:
 
     * APPEND: `index` and `log_term` identify the entry before `entries`. `commit` is the leader's
-      commit index.
+      commit index. With the `context` `COMMIT_ONLY`, only a rejection is sent in reply.
     * APPEND_REPLY: `index` is the last matching entry. In a rejection it is the rejected index, and
       `hint` and `log_term` identify the last entry that may match (the conflict hint).
     * A rejecting APPEND_REPLY with a `context` reports that the sender has diverged. `context` is
@@ -127,16 +134,37 @@ class Message:
     kind: int
     to: int
     sender: int
-    term: int = 0
-    log_term: int = 0
-    index: int = 0
-    commit: int = 0
-    reject: bool = False
-    hint: int = 0
-    entries: tuple[Entry, ...] = ()
-    context: bytes = b""
-    snapshot: Snapshot | None = None
-    epoch: bytes = b""
+    term: int
+    log_term: int
+    index: int
+    commit: int
+    reject: bool
+    hint: int
+    entries: tuple[Entry, ...]
+    context: bytes
+    snapshot: Snapshot | None
+    epoch: bytes
+
+    def __init__(
+        self,
+        kind: int,
+        to: int,
+        sender: int,
+        term: int = 0,
+        log_term: int = 0,
+        index: int = 0,
+        commit: int = 0,
+        reject: bool = False,
+        hint: int = 0,
+        entries: tuple[Entry, ...] = (),
+        context: bytes = b"",
+        snapshot: Snapshot | None = None,
+        epoch: bytes = b"",
+    ) -> None:
+        self.kind, self.to, self.sender, self.term = kind, to, sender, term
+        self.log_term, self.index, self.commit = log_term, index, commit
+        self.reject, self.hint, self.entries = reject, hint, entries
+        self.context, self.snapshot, self.epoch = context, snapshot, epoch
 
 
 @dataclass(frozen=True, slots=True)
@@ -148,6 +176,9 @@ class ReadState:
     index: int
     context: bytes
 
+
+COMMIT_ONLY: Final = b"commit"
+"""The context of an empty APPEND that announces a commit index and needs no acknowledgement."""
 
 DIVERGENCE_LOSS: Final = b"loss"
 DIVERGENCE_CONFLICT: Final = b"conflict"
@@ -185,7 +216,8 @@ class Role(IntEnum):
     LEADER = 3
 
 
-class Ready(NamedTuple):
+@dataclass(slots=True, init=False)
+class Ready:
     """The output of the Raft core, which the node must process in this order (like etcd's `Ready`):
 
     1. Send `messages`. They need not wait for the disk.
@@ -202,13 +234,28 @@ class Ready(NamedTuple):
     """
 
     number: int
-    messages: tuple[Message, ...] = ()
-    messages_after_sync: tuple[Message, ...] = ()
-    hard_state: HardState | None = None
-    entries: tuple[Entry, ...] = ()
-    snapshot: Snapshot | None = None
-    committed: tuple[Entry, ...] = ()
-    reads: tuple[ReadState, ...] = ()
+    messages: tuple[Message, ...]
+    messages_after_sync: tuple[Message, ...]
+    hard_state: HardState | None
+    entries: tuple[Entry, ...]
+    snapshot: Snapshot | None
+    committed: tuple[Entry, ...]
+    reads: tuple[ReadState, ...]
+
+    def __init__(
+        self,
+        number: int,
+        messages: tuple[Message, ...],
+        messages_after_sync: tuple[Message, ...],
+        hard_state: HardState | None,
+        entries: tuple[Entry, ...],
+        snapshot: Snapshot | None,
+        committed: tuple[Entry, ...],
+        reads: tuple[ReadState, ...],
+    ) -> None:
+        self.number, self.messages, self.messages_after_sync = number, messages, messages_after_sync
+        self.hard_state, self.entries, self.snapshot = hard_state, entries, snapshot
+        self.committed, self.reads = committed, reads
 
 
 @dataclass(frozen=True, slots=True)

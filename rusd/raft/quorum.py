@@ -37,7 +37,7 @@ def quorum_index(config: ConfState, reached: Callable[[int], int]) -> int:
     """
     if not config.voters:
         return 0
-    incoming = majority_index(map(reached, config.voters))
+    incoming = majority_index([reached(voter) for voter in config.voters])
     if not config.outgoing:
         return incoming
     return min(incoming, majority_index(map(reached, config.outgoing)))

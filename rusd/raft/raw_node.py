@@ -2,7 +2,7 @@
 
 from collections import deque
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, TypeVar
+from typing import TypeVar
 
 from rusd.raft.confchange import ConfChange
 from rusd.raft.core import RaftCore
@@ -25,13 +25,6 @@ from rusd.raft.progress import Progress
 T = TypeVar("T")
 
 
-class _InflightWrite(NamedTuple):
-    """A `Ready` that is not yet durable, and the hard state that will be durable with it."""
-
-    number: int
-    hard_state: HardState
-
-
 class RawNode:
     """Raft without I/O, clocks or threads: method calls go in, and `Ready` values come out.
 
@@ -43,7 +36,8 @@ class RawNode:
         """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
         self._core = RaftCore(config, initial_state)
         self._ready_number = 0
-        self._inflight_writes: deque[_InflightWrite] = deque()
+        self._inflight_writes: deque[tuple[int, HardState]] = deque()
+        """The number of each `Ready` that is not yet durable, and the hard state as of then."""
         self._emitted_hard_state = self._durable_hard_state = self._core.hard_state
 
     # Input.
@@ -149,7 +143,7 @@ class RawNode:
         if entries or snapshot is not None or self._must_write_hard_state():
             hard_state = self._changed_hard_state()
             if hard_state is not None or entries or snapshot is not None:
-                self._inflight_writes.append(_InflightWrite(number, self._emitted_hard_state))
+                self._inflight_writes.append((number, self._emitted_hard_state))
         return Ready(
             number,
             _drain(core.messages),
@@ -186,8 +180,8 @@ class RawNode:
         durable.
         """
         writes = self._inflight_writes
-        while writes and writes[0].number <= ready.number:
-            self._durable_hard_state = writes.popleft().hard_state
+        while writes and writes[0][0] <= ready.number:
+            _, self._durable_hard_state = writes.popleft()
         self._core.mark_durable(ready.number, self._durable_hard_state)
 
     def applied_to(self, index: int) -> None:

@@ -273,3 +273,28 @@ def test_proposal_from_non_member_is_dropped() -> None:
     assert net[4].node.leader == 1
     with pytest.raises(ProposalDroppedError):
         net[4].propose(b"a")
+
+
+def _announce_commit(net: RaftTestNetwork) -> None:
+    """Commits the entries in flight through member 2, and delivers the new commit index."""
+    net.deliver(MessageKind.APPEND)
+    net.deliver(MessageKind.APPEND_REPLY)
+    assert [message.entries for message in net.in_flight] == [(), ()]
+    net.deliver(MessageKind.APPEND)
+
+
+def test_commit_announcement_is_not_acknowledged() -> None:
+    net = RaftTestNetwork()
+    net.elect(1).propose(b"a")
+    _announce_commit(net)
+    assert net[2].node.commit == net[3].node.commit == net[1].node.last_index
+    assert not net.in_flight
+
+
+def test_commit_announcement_reveals_lost_append() -> None:
+    net = RaftTestNetwork()
+    net.elect(1).propose(b"a")
+    net.drop(to=3)
+    _announce_commit(net)
+    net.settle()
+    assert net[3].node.commit == net[1].node.last_index
