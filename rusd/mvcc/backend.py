@@ -80,7 +80,7 @@ class Backend:
 
 def new_batch() -> WriteBatch:
     """Returns an empty write batch for raw byte keys and values."""
-    return WriteBatch(raw_mode=True)
+    return WriteBatch(True)  # raw mode; a keyword argument is slower
 
 
 def get(table: Rdict, key: bytes) -> bytes | None:

@@ -68,18 +68,6 @@ class Refusal(_message.Message):
     text: str
     def __init__(self, reason: _Optional[int] = ..., text: _Optional[str] = ...) -> None: ...
 
-class Entry(_message.Message):
-    __slots__ = ("term", "index", "kind", "size")
-    TERM_FIELD_NUMBER: _ClassVar[int]
-    INDEX_FIELD_NUMBER: _ClassVar[int]
-    KIND_FIELD_NUMBER: _ClassVar[int]
-    SIZE_FIELD_NUMBER: _ClassVar[int]
-    term: int
-    index: int
-    kind: int
-    size: int
-    def __init__(self, term: _Optional[int] = ..., index: _Optional[int] = ..., kind: _Optional[int] = ..., size: _Optional[int] = ...) -> None: ...
-
 class Snapshot(_message.Message):
     __slots__ = ("index", "term", "voters", "learners", "outgoing", "learners_next", "auto_leave")
     INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -97,36 +85,6 @@ class Snapshot(_message.Message):
     learners_next: _containers.RepeatedScalarFieldContainer[int]
     auto_leave: bool
     def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., outgoing: _Optional[_Iterable[int]] = ..., learners_next: _Optional[_Iterable[int]] = ..., auto_leave: _Optional[bool] = ...) -> None: ...
-
-class Message(_message.Message):
-    __slots__ = ("kind", "to", "sender", "term", "log_term", "index", "commit", "reject", "hint", "context", "snapshot", "entries", "epoch")
-    KIND_FIELD_NUMBER: _ClassVar[int]
-    TO_FIELD_NUMBER: _ClassVar[int]
-    SENDER_FIELD_NUMBER: _ClassVar[int]
-    TERM_FIELD_NUMBER: _ClassVar[int]
-    LOG_TERM_FIELD_NUMBER: _ClassVar[int]
-    INDEX_FIELD_NUMBER: _ClassVar[int]
-    COMMIT_FIELD_NUMBER: _ClassVar[int]
-    REJECT_FIELD_NUMBER: _ClassVar[int]
-    HINT_FIELD_NUMBER: _ClassVar[int]
-    CONTEXT_FIELD_NUMBER: _ClassVar[int]
-    SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
-    ENTRIES_FIELD_NUMBER: _ClassVar[int]
-    EPOCH_FIELD_NUMBER: _ClassVar[int]
-    kind: int
-    to: int
-    sender: int
-    term: int
-    log_term: int
-    index: int
-    commit: int
-    reject: bool
-    hint: int
-    context: bytes
-    snapshot: Snapshot
-    entries: _containers.RepeatedCompositeFieldContainer[Entry]
-    epoch: bytes
-    def __init__(self, kind: _Optional[int] = ..., to: _Optional[int] = ..., sender: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., commit: _Optional[int] = ..., reject: _Optional[bool] = ..., hint: _Optional[int] = ..., context: _Optional[bytes] = ..., snapshot: _Optional[_Union[Snapshot, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., epoch: _Optional[bytes] = ...) -> None: ...
 
 class Call(_message.Message):
     __slots__ = ("number", "method", "timeout_ms", "body")

@@ -18,6 +18,8 @@ from rusd.wire.address import remote_address
 from rusd.wire.round_robin import RoundRobinScheduler
 
 _IO_CHUNK_BYTES: Final = 256 << 10
+_MAX_RECORD_BYTES: Final = 16 << 10
+"""One read returns at most one record (RFC 8446, section 5.1), but allocates what it asks for."""
 
 
 class _TlsState(Enum):
@@ -170,7 +172,7 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
             with self._lock:
                 # A check before each read is cheaper than an exception after the last one.
                 while self._incoming_bio.pending or self.ssl.pending():
-                    chunk = self.ssl.read(_IO_CHUNK_BYTES)
+                    chunk = self.ssl.read(_MAX_RECORD_BYTES)
                     if not chunk:
                         saw_eof = True
                         break
@@ -208,7 +210,8 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
                 view = memoryview(data)
                 while sent < size:
                     sent += self.ssl.write(view[sent:])
-        self._flush()
+            encrypted = self._outgoing_bio.read()
+        self._tcp_transport.write(encrypted)
 
     def writelines(self, list_of_data: Any) -> None:
         self.write(b"".join(list_of_data))

@@ -48,12 +48,6 @@ def hello(purpose: int = ConnectionType.CONTROL) -> bytes:
     return encode_hello(Hello(purpose, CLUSTER_ID, 2, 1))
 
 
-def raft_message(encoded: pb.Message) -> bytes:
-    """Returns a MESSAGE frame for a message that the encoder would never produce."""
-    head = encoded.SerializeToString()
-    return encode_peer_frame(FrameKind.MESSAGE, len(head).to_bytes(4, "big") + head)
-
-
 INVALID_INPUTS: dict[str, list[bytes]] = {
     "HTTP from an etcd member": [b"GET /raft/stream/message/1 HTTP/1.1\r\nHost: x\r\n\r\n"],
     "TLS": [bytes.fromhex("16030100c8010000c40303") + bytes(200)],
@@ -68,11 +62,11 @@ INVALID_INPUTS: dict[str, list[bytes]] = {
     "a broken message": [hello(), encode_peer_frame(FrameKind.MESSAGE, b"\xff\xff")],
     "a message of an unknown kind": [
         hello(),
-        raft_message(pb.Message(kind=99, to=1, sender=2)),
+        *encode_message(Message(99, 1, 2)),
     ],
     "an index out of range": [
         hello(ConnectionType.BULK),
-        raft_message(pb.Message(kind=1, index=1 << 63)),
+        *encode_message(Message(1, 1, 2, index=1 << 63)),
     ],
     "an RPC on a BULK connection": [
         hello(ConnectionType.BULK),

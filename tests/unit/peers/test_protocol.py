@@ -55,6 +55,7 @@ messages = st.builds(
     entries=st.lists(entries, max_size=5).map(tuple),
     context=st.binary(max_size=20),
     snapshot=st.none() | snapshots,
+    epoch=st.binary(max_size=20),
 )
 TYPICAL_FRAME = b"".join(
     protocol.encode_message(
@@ -63,10 +64,9 @@ TYPICAL_FRAME = b"".join(
 )
 
 
-def message_bytes(encoded: pb.Message, data: bytes = b"") -> memoryview:
+def message_bytes(message: Message) -> memoryview:
     """Returns the payload of a MESSAGE frame."""
-    head = encoded.SerializeToString()
-    return memoryview(len(head).to_bytes(4, "big") + head + data)
+    return memoryview(b"".join(protocol.encode_message(message))[PEER_FRAME_HEADER_BYTES:])
 
 
 def single_frame(data: bytes) -> tuple[int, memoryview]:
@@ -224,60 +224,54 @@ def test_corrupt_message_is_decoded_or_rejected(data: st.DataObject) -> None:
 
 
 @pytest.mark.parametrize(
-    "encoded",
+    "message",
     [
-        pb.Message(kind=0),
-        pb.Message(kind=15),
-        pb.Message(kind=1, term=1 << 63),
-        pb.Message(kind=1, log_term=1 << 63),
-        pb.Message(kind=1, index=1 << 63),
-        pb.Message(kind=1, commit=1 << 63),
-        pb.Message(kind=1, hint=1 << 63),
-        pb.Message(kind=1, entries=[pb.Entry(term=1 << 63)]),
-        pb.Message(kind=1, entries=[pb.Entry(index=1 << 63)]),
-        pb.Message(kind=1, entries=[pb.Entry(kind=3)]),
-        pb.Message(kind=9, snapshot=pb.Snapshot(index=1 << 63)),
-        pb.Message(kind=9, snapshot=pb.Snapshot(term=1 << 63)),
+        Message(0, 1, 2),
+        Message(max(MessageKind) + 1, 1, 2),
+        Message(1, 1, 2, term=1 << 63),
+        Message(1, 1, 2, log_term=1 << 63),
+        Message(1, 1, 2, index=1 << 63),
+        Message(1, 1, 2, commit=1 << 63),
+        Message(1, 1, 2, hint=1 << 63),
+        Message(1, 1, 2, entries=(Entry(1 << 63, 1, b""),)),
+        Message(1, 1, 2, entries=(Entry(1, 1 << 63, b""),)),
+        Message(1, 1, 2, entries=(Entry(1, 1, b"", 3),)),
+        Message(9, 1, 2, snapshot=Snapshot(index=1 << 63)),
+        Message(9, 1, 2, snapshot=Snapshot(term=1 << 63)),
     ],
-    ids=repr,
 )
-def test_out_of_range_message_fields_are_rejected(encoded: pb.Message) -> None:
+def test_out_of_range_message_fields_are_rejected(message: Message) -> None:
     with pytest.raises(PeerProtocolError):
-        protocol.decode_message(message_bytes(encoded))
+        protocol.decode_message(message_bytes(message))
 
 
-ONE_ENTRY = pb.Message(kind=1, entries=[pb.Entry(size=3)])
+ONE_ENTRY = message_bytes(Message(1, 1, 2, entries=(Entry(1, 1, b"abc"),), context=b"context"))
 
 
 @pytest.mark.parametrize(
     "payload",
     [
-        message_bytes(ONE_ENTRY, b"ab"),
-        message_bytes(ONE_ENTRY, b"abcd"),
-        message_bytes(pb.Message(kind=1, entries=[pb.Entry(size=1 << 63)]), b"ab"),
-        message_bytes(pb.Message(kind=3), b"a"),
+        ONE_ENTRY[:-1],
+        ONE_ENTRY[:-4],
+        memoryview(bytes(ONE_ENTRY) + b"d"),
+        memoryview(bytes(ONE_ENTRY[:-7]) + b"\xff" * 4 + b"abc"),
+        memoryview(bytes(message_bytes(Message(3, 1, 2))) + b"a"),
         memoryview(b""),
-        memoryview(b"\0\0\0"),
-        message_bytes(pb.Message(kind=3))[:-1],
+        message_bytes(Message(3, 1, 2))[:-1],
+        message_bytes(Message(3, 1, 2, context=b"context"))[:-1],
     ],
-    ids=bytes,
 )
 def test_message_with_inconsistent_sizes_is_rejected(payload: memoryview) -> None:
-    assert protocol.decode_message(message_bytes(ONE_ENTRY, b"abc")).entries[0].data == b"abc"
+    assert protocol.decode_message(ONE_ENTRY).entries[0].data == b"abc"
     with pytest.raises(PeerProtocolError):
         protocol.decode_message(payload)
 
 
 def test_message_with_too_many_entries_is_rejected() -> None:
-    largest = pb.Entry(term=protocol.MAX_TERM_OR_INDEX, index=protocol.MAX_TERM_OR_INDEX, kind=1)
-    for count, error in (
-        (MAX_MESSAGE_ENTRIES, "unknown kind 0"),
-        (MAX_MESSAGE_ENTRIES + 1, "entries"),
-        (3 * MAX_MESSAGE_ENTRIES, "header length"),
-    ):
-        encoded = message_bytes(pb.Message(entries=[largest] * count))
-        with pytest.raises(PeerProtocolError, match=error):
-            protocol.decode_message(encoded)
+    entries = (Entry(1, 1, b""),) * (MAX_MESSAGE_ENTRIES + 1)
+    protocol.decode_message(message_bytes(Message(1, 1, 2, entries=entries[1:])))
+    with pytest.raises(PeerProtocolError, match="too many entries"):
+        protocol.decode_message(message_bytes(Message(1, 1, 2, entries=entries)))
 
 
 def test_invalid_hello_is_rejected() -> None:

@@ -332,7 +332,7 @@ async def serve_bytes(response: bytes) -> tuple[asyncio.Server, str]:
         (encode_hello_response(HelloResponse(CLUSTER_ID, 3)), "this is member 3, not 2"),
         (
             encode_hello_response(HelloResponse(CLUSTER_ID, 2, protocol=1)),
-            "peer protocol 1 instead of 2",
+            "peer protocol 1 instead of 3",
         ),
         (b"HTTP/1.1 400 Bad Request\r\n\r\n", "received an HTTP response"),
         (encode_peer_frame(FrameKind.PONG), "not a rusd peer handshake"),
@@ -355,7 +355,7 @@ async def test_handshake_rejects_other_protocol_version() -> None:
         response = await send_raw(
             one, encode_hello(Hello(ConnectionType.CONTROL, CLUSTER_ID, 2, 1, protocol=1))
         )
-        assert b"peer protocol 1 instead of 2" in response
+        assert b"peer protocol 1 instead of 3" in response
 
 
 async def test_handshake_rejects_low_feature_level_and_names_required_version() -> None:
