@@ -6,12 +6,14 @@ from pathlib import Path
 
 import pytest
 
+from rusd.client import Client
 from rusd.pb import rpc_pb2 as rpc
 from tests.sim.state_oracle import read_backup_state
 from tests.support.archive.harness import write_key_file
 from tests.support.cluster.calls import call_any_member, status
 from tests.support.cluster.object_stores import archive_status
 from tests.support.members import Cluster, Member, rusd_command, wait_for
+from tests.support.programs import run_command
 
 _TIMEOUT_S = 60.0
 
@@ -110,3 +112,20 @@ def test_sigterm_to_all_members_archives_the_last_write_or_logs_a_warning(
     if any("stopping before the archive" in member.log for member in cluster.members):
         pytest.skip("this machine was too busy for the deadline, and the member logged that")
     assert restored_keys(url, tmp_path / "backup") == {b"first", b"last"}
+
+
+def test_ctl_restores_a_deleted_key_from_the_archive_after_a_compaction(tmp_path: Path) -> None:
+    flags = (f"--archive-url=file://{tmp_path / 'archive'}",)
+    with closing(Cluster(rusd_command(), tmp_path, size=1, flags=flags).start()) as cluster:
+        await_archived(cluster, put(cluster, b"first"))
+        with Client(cluster.members[0].client_url, timeout=_TIMEOUT_S) as client:
+            before = client.put("shop/apple", "3").revision
+            client.delete("shop/apple")
+            after = client.put("shop/pear", "5").revision
+            await_archived(cluster, after)
+            client.compact(after)
+            run_command(
+                *(*rusd_command(), "ctl", "restore", f"--at={before}", "--deleted", "shop/"),
+                *("--yes", f"--endpoints={cluster.endpoints_argument}", "--command-timeout=1m"),
+            )
+            assert [each.value for each in client.get_prefix("shop/")] == [b"3", b"5"]

@@ -40,6 +40,10 @@ _SETUP: Final = {
 }
 """Commands that create the state that a page assumes."""
 _POSTCONDITIONS: Final = {
+    "README": """
+        rusd ctl get shop/apple | grep -x 3
+        rusd quota list | grep shop/
+    """,
     "authentication": """
         rusd ctl --user alice:alice-secret get /shop/apple | grep -x 3
         fails_with 'permission denied' rusd ctl --user alice:alice-secret put /other 1
