@@ -193,6 +193,8 @@ class Replica:
             wal, self.loop, self.fail, self.run, self._set_disk_full_error, environment
         )
         self._inflight_writes = 0
+        self._synced_messages: list[Message] = []
+        """Messages whose fsync has finished. Those of one group commit share a socket write."""
         self._entries_to_apply: deque[Entry] = deque()
         self._large_entry: Entry | None = None
         self._key_writes_index = 0
@@ -451,6 +453,9 @@ class Replica:
             return
         raw = self.raw
         try:
+            if self._synced_messages:
+                synced, self._synced_messages = self._synced_messages, []
+                self._network.send(synced)
             while raw.has_ready() and not self._is_installing_snapshot:
                 self._handle_ready(raw.ready())
         except Exception as error:
@@ -515,10 +520,10 @@ class Replica:
             self.fail(error)
 
     def _mark_durable(self, ready: Ready) -> None:
-        """Reports a `Ready` as durable, and sends the messages that had to wait for that."""
+        """Reports a `Ready` as durable, and releases the messages that had to wait for that."""
         self.raw.advance(ready)
-        if ready.messages_after_sync:
-            self._network.send(ready.messages_after_sync)
+        self._synced_messages += ready.messages_after_sync
+        self._run_requested = True
 
     def _delay_commits(self, ready: Ready) -> Sequence[Message]:
         """Returns the messages of `ready` to send now, and briefly holds back empty APPENDs that
