@@ -469,3 +469,11 @@ def test_usage_errors_of_long_running_commands_match_etcdctl(
 ) -> None:
     """Covers invocations of `watch`, `lock`, `elect`, `make-mirror` and `check` that exit early."""
     assert_same_outcomes(sessions, LONG_RUNNING_COMMANDS)
+
+
+@pytest.mark.parametrize("command", ["standby status", "quota list"])
+def test_rusd_only_command_says_that_its_endpoint_is_etcd(reference: Member, command: str) -> None:
+    arguments = (*command.split(), f"--endpoints={reference.endpoint}", *_TIMEOUT_FLAGS)
+    result = subprocess.run((*rusd_command(), *arguments), capture_output=True, check=False)
+    assert result.returncode == 1
+    assert b"set --endpoints to a rusd member" in result.stderr

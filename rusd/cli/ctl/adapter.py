@@ -116,7 +116,10 @@ class CtlClient:
         if not self._retry and (reason := self._diagnose_endpoint(self.settings.endpoints[0])):
             return reason
         name = error.code.title().replace("_", "")
-        return f"rpc error: code = {name} desc = {error.details}"
+        message = f"rpc error: code = {name} desc = {error.details}"
+        if error.code == "UNIMPLEMENTED":
+            message += "; if this server is etcd, set --endpoints to a rusd member"
+        return message
 
     def _diagnose_endpoint(self, endpoint: str) -> str:
         """Dials an endpoint to find out why it is unreachable, which gRPC does not report
