@@ -64,5 +64,5 @@ jobs:
       - run: git config --global --add safe.directory '*'
       - run: .ci/run
       - run: make docs
-      - run: npm install --global azurite && make soak MINUTES=5
+      - run: npm install --global azurite && make soak MINUTES=5 SOAK_RUNS=10 CALLS=200000  # a job gets six hours
         if: inputs.soak

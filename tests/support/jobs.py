@@ -67,7 +67,10 @@ def _find_python(version: str) -> str:
 _MACOS: Final = "PYTHONPATH=tests/support/macos"
 _WITH_ETCD: Final = 'PATH="$(tests/fetch-etcd):$PATH"'
 _KILL_TESTS: Final = "tests/integration/cluster/test_kill.py"
-_KUBERNETES_NODE: Final = ("kubeadm", "kubelet", "containerd", "debootstrap", "go")
+_KUBERNETES_NODE: Final = (
+    "kubeadm", "kubelet", "kubectl", "coredns", "containerd", "/usr/lib/cni", "conntrack",
+    "iptables", "debootstrap", "go",
+)  # fmt: skip
 
 SLOW: Final = {
     "tests": Job("pytest -m 'slow and not soak'"),
@@ -117,7 +120,7 @@ SOAK: Final = {
     ),
     "fuzz-memory": Job(
         "pytest -n0 tests/fuzz/test_memory_bound.py --seed $SEED",
-        checks="the memory that applying a write takes",
+        checks="a member's memory limit, under random floods of requests",
     ),
     "cluster-faults": Job(
         "python -m tests.support.cluster.chaos --minutes $MINUTES --seed $SEED",
@@ -127,6 +130,8 @@ SOAK: Final = {
     ),
     "client-faults": Job(
         "python -m tests.support.client.faults --minutes $MINUTES --seed $SEED",
+        ("ip",),
+        needs_root=True,
         checks="`rusd.client` while members fail",
     ),
     "tests": Job(
@@ -177,6 +182,7 @@ SOAK: Final = {
     "patroni": Job(
         "python -m tests.e2e.patroni",
         ("/usr/lib/postgresql",),
+        needs_root=True,
         checks="PostgreSQL failover with Patroni",
     ),
     "programs": Job(
@@ -217,13 +223,14 @@ SOAK: Final = {
         checks="the systemd unit",
     ),
     "image": Job(
-        "python -m tests.e2e.containers.image $VENV/image.tar",
+        "python -m tests.e2e.containers.image",
         ("debootstrap", "dockerd"),
         needs_root=True,
         checks="the image, the Compose cluster, and member add and remove with etcdctl",
     ),
     "kubeadm": Job(
-        "tests/e2e/containers/kubeadm $VENV/image.tar",
+        "python -m tests.e2e.containers.image --no-checks $VENV/kubeadm.tar"
+        " && tests/e2e/containers/kubeadm $VENV/kubeadm.tar",
         (*_KUBERNETES_NODE, "dockerd"),
         needs_root=True,
         checks="kubeadm with rusd as its external and as its stacked etcd",

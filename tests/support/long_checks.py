@@ -41,6 +41,7 @@ Machines: {machines}.
   [compatible servers and emulators](operations/object-stores.md).
 * **Kubernetes with several real nodes**, and the [Helm chart](kubernetes/helm.md) with
   cert-manager, the Prometheus Operator, an enforced NetworkPolicy, or APISIX's and Milvus's charts.
+* **`kubeadm join --control-plane` and `kubeadm upgrade`.**
 * **The [snapshot migration of kubeadm's stacked etcd](migration/kubeadm-with-snapshot.md)** as a
   whole.
 * **An upgrade between two published releases.** Tests upgrade to a synthetic next release.

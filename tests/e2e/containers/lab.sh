@@ -26,7 +26,7 @@ within() {  # SECONDS COMMAND...: repeats the command until it succeeds
 
 documented() {  # WORDS [PAGE]: prints the first shell block with these words, by default in docs/kubernetes/kubernetes.md
     awk -v RS='```' -v words="$1" '/^sh\n/ && index($0, words) {sub(/^sh\n/, ""); print; exit}' \
-        "${2:-docs/kubernetes/kubernetes.md}"
+        "${2:-docs/kubernetes/kubernetes.md}" | grep ''  # fails if there is none
 }
 
 # Outside the namespaces.
