@@ -139,6 +139,8 @@ class KVWorkload:
         cluster.trace(self.name, "receives revision", response.header.revision)
         cluster.history.check_response(request, response, sent_at, cluster.world.now)
         cluster.count("responses")
+        if cluster.audit_log is not None and isinstance(request, PutRequest):
+            cluster.audit_log.require_put(request.key, response.header.revision)
         if isinstance(request, TxnRequest):
             if response.succeeded:
                 self._seen_revisions[request.compare[0].key] = response.header.revision

@@ -29,6 +29,8 @@ from rusd.storage.engine import Engine
 from rusd.storage.format_version import ensure_format
 from rusd.wire.grpc import Status
 from tests.sim.archive import ARCHIVE_URL, FAST_ARCHIVE_PATCHES, check_archive
+from tests.sim.attached_standby import AttachedStandby
+from tests.sim.audit_log import SimulatedAuditLog
 from tests.sim.auth_clients import AuthWorkload
 from tests.sim.clients import KEYS, LEASED_KEY_PREFIX, KVWorkload, LeaseWorkload, WatchWorkload
 from tests.sim.history import KeyspaceHistory
@@ -36,6 +38,7 @@ from tests.sim.machines import Machine
 from tests.sim.members import SimulatedMember
 from tests.sim.operator import SimulatedOperator
 from tests.sim.quota_clients import QuotaWorkload, check_quota_usage
+from tests.sim.runner import FEATURE_PREFIX
 from tests.sim.testbed import ClusterTestbed, DiskImage, Patch, initial_cluster, join_flag, peer_url
 from tests.sim.violation import ViolationError, require
 from tests.support.mvcc.keyspace_harness import final_result
@@ -101,6 +104,9 @@ class Schedule:
     """The number of clients whose permissions change. 0 leaves auth disabled."""
     snapshot_count: int
     has_archive: bool
+    has_audit_log: bool
+    has_standby: bool
+    """Whether a standby follows the cluster, and is promoted after the final checks."""
     starts_on_previous_version: bool
     """Whether members start on the previous version, whose feature level is lower by one."""
     quota_bytes: int
@@ -118,13 +124,26 @@ class Schedule:
     readers: int = 0
     """Clients that make only linearizable reads, at the writers' pace."""
     read_replicas: int = 0
-    """Members that join with --read-replica, in addition to `members`. They cannot be combined with
-    an upgrade, or with the faults in which the operator changes the membership.
-    """
+    """Members that join with --read-replica, in addition to `members`."""
+
+    @property
+    def features(self) -> list[str]:
+        """The names of the features that are enabled."""
+        settings = {
+            "archive": self.has_archive,
+            "audit log": self.has_audit_log,
+            "auth": self.auth_clients,
+            "database quota": self.quota_bytes,
+            "prefix quotas": self.has_prefix_quotas,
+            "read replica": self.read_replicas,
+            "standby": self.has_standby,
+            "upgrade": self.starts_on_previous_version,
+        }
+        return [name for name, setting in settings.items() if setting]
 
 
 def draw_schedule(rng: Random) -> Schedule:
-    """Draws a schedule with a random subset of the fault kinds (swarm testing).
+    """Draws a schedule with random subsets of the features and the fault kinds (swarm testing).
 
     With all kinds enabled, one could mask another in every run.
     """
@@ -182,6 +201,9 @@ def draw_schedule(rng: Random) -> Schedule:
         auth_clients=rng.choice((0, 0, 1, 3)),
         has_archive=rng.random() < 0.3,
         has_prefix_quotas=rng.random() < 0.4,
+        has_audit_log=rng.random() < 0.4,
+        has_standby=rng.random() < 0.3,
+        read_replicas=int(rng.random() < 0.3),
     )
 
 
@@ -203,7 +225,9 @@ class SimulatedCluster(ClusterTestbed):
             self.schedule.duplicate_rate,
             self.schedule.long_delay_rate,
         )
+        self.counts.update(FEATURE_PREFIX + name for name in self.schedule.features)
         self.history = KeyspaceHistory()
+        self.audit_log = SimulatedAuditLog() if self.schedule.has_audit_log else None
         self.latencies_s: list[float] = []
         """The latency of each completed request, in seconds."""
         self.is_healed = False
@@ -249,7 +273,10 @@ class SimulatedCluster(ClusterTestbed):
         self.trace("schedule", self.schedule)
         with closing(self.operator):
             self._start_cluster()
+            standby = AttachedStandby(self) if self.schedule.has_standby else None
             self.run_faults()
+            if standby is not None:
+                standby.check_and_promote()
 
     def run_faults(self) -> None:
         """Runs the schedule's clients and faults, and then the final checks."""
@@ -286,6 +313,11 @@ class SimulatedCluster(ClusterTestbed):
             )
             require(is_enabled, "auth cannot be enabled")
 
+    @property
+    def voter_count(self) -> int:
+        """The number of machines whose member is a voter, or is to become one."""
+        return len(self.members.keys() - self._read_replica_names)
+
     def new_name(self) -> str:
         """Returns a member name that has not been used in this run."""
         self._member_count += 1
@@ -312,6 +344,7 @@ class SimulatedCluster(ClusterTestbed):
         member.loop_interval_s = 0.0 if self.is_healed else self.schedule.loop_interval_s
         if self.is_healed:
             member.feature_level = self._final_level
+        member.audit_writer = self.audit_log
         member.mean_fsync_s = self.schedule.fsync_s
         member.clock_rate = 1 + self.schedule.clock_drift * self.world.rng.uniform(-1, 1)
         member.on_response.append(self.observe)
@@ -654,7 +687,7 @@ class SimulatedCluster(ClusterTestbed):
         member.call(path, request.SerializeToString(), on_response)
 
     def _replace(self, member: SimulatedMember, _seconds: float) -> None:
-        if self.world.rng.random() < 0.5 and len(self.members) > 2:
+        if self.world.rng.random() < 0.5 and self.voter_count > 2:
             member.kill()  # its disk is gone
         self.operator.replace(member.name)
 
@@ -693,7 +726,7 @@ class SimulatedCluster(ClusterTestbed):
         Raft tolerates few lost disks, so the next one is lost only when all members are voters
         again.
         """
-        if len(self.members) < 3 or self.operator.pending_task_count or not self.are_all_voters():
+        if self.voter_count < 3 or self.operator.pending_task_count or not self.are_all_voters():
             return False
         if not any(
             peer_url(name) in " ".join(member.flags) for name in {*self.members} - {member.name}
@@ -879,6 +912,8 @@ class SimulatedCluster(ClusterTestbed):
             if each.member
         }
         require(len(hashes) == 1, "the members' data differ:", hashes)
+        if self.audit_log is not None:
+            self.count("audited puts", self.audit_log.check(self.history))
         if self.schedule.has_archive:
             # Archivers poll once a second, and only then use their current clocks.
             world.run(world.now + 3)

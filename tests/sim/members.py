@@ -13,6 +13,7 @@ from pathlib import Path
 from queue import Empty
 from typing import Any, Final, cast
 
+from rusd.api.audit.writer import AuditWriter
 from rusd.api.errors import status_of
 from rusd.client.errors import StatusError
 from rusd.config import load
@@ -167,6 +168,7 @@ class SimulatedMember:
         self.loop_interval_s, self.clock_rate, self.wall_clock_offset_s = 0.0, 1.0, 0.0
         """The `Machine` settings of the same names, which apply to every incarnation."""
         self.mean_fsync_s = DEFAULT_FSYNC_S
+        self.audit_writer: AuditWriter | None = None
         self.incarnation = 0
         self.machine: Machine
         self.member: Member | None = None
@@ -248,7 +250,7 @@ class SimulatedMember:
                 restart=restart,
             )
             self.startup_wait = None
-            services = Services(member, config, log)
+            services = Services(member, config, log, audit_writer=self.audit_writer)
             self.server = in_process_server(services, log)
             for callback in self.on_open:
                 callback(self)

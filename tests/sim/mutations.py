@@ -6,6 +6,7 @@ membership. Unit tests with a hand-written order of events miss such bugs.
 
 from typing import Final
 
+from rusd.api.audit.auditor import Auditor
 from rusd.auth.store import AuthStore
 from rusd.maintenance.disk_full import DiskFullHandler
 from rusd.maintenance.quota import QuotaMonitor
@@ -29,6 +30,12 @@ from tests.sim.runner import FunctionMutation, Simulation
 from tests.sim.scenarios import SCENARIOS
 
 MUTATIONS: Final[dict[str, FunctionMutation]] = {
+    "audit-the-wrong-revision": FunctionMutation(
+        Auditor.record_success,
+        "_success_fields(revision)",
+        "_success_fields(revision - 1)",
+        "all-features",
+    ),
     "promise-before-the-sync": FunctionMutation(
         Replica._handle_ready,
         "is_inline = (",

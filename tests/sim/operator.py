@@ -72,7 +72,7 @@ class SimulatedOperator:
         """Queues a task that removes a member and adds a new one."""
 
         async def work() -> None:
-            if len(self._cluster.members) > 2 and name in self._cluster.members:
+            if self._cluster.voter_count > 2 and name in self._cluster.members:
                 await self._remove(name)
                 await self._add()
 
@@ -80,14 +80,14 @@ class SimulatedOperator:
 
     def grow(self) -> None:
         async def work() -> None:
-            if len(self._cluster.members) < 5:
+            if self._cluster.voter_count < 5:
                 await self._add()
 
         self._enqueue(work)
 
     def shrink(self, name: str) -> None:
         async def work() -> None:
-            if len(self._cluster.members) > 3 and name in self._cluster.members:
+            if self._cluster.voter_count > 3 and name in self._cluster.members:
                 await self._remove(name)
 
         self._enqueue(work)

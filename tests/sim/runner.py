@@ -22,6 +22,8 @@ from typing import Any, NamedTuple
 from rusd import is_compiled
 from tests.sim.violation import ViolationError
 
+FEATURE_PREFIX = "features | "
+"""Starts the name under which a run counts each feature that its seed has enabled."""
 _SEEDS_PER_BATCH = 8
 
 
@@ -163,6 +165,14 @@ def _format_counts(counts: Counter[str]) -> str:
     return "\n".join(row + ", ".join(columns) for row, columns in rows.items())
 
 
+def _describe_failure(error: Exception, counts: Counter[str]) -> str:
+    """Returns a run's error, after the features that it had enabled."""
+    features = ", ".join(
+        name.removeprefix(FEATURE_PREFIX) for name in counts if name.startswith(FEATURE_PREFIX)
+    )
+    return f"{features and f'[{features}] '}{type(error).__name__}: {error}"
+
+
 def run_seeds(
     simulation: Simulation,
     first: int,
@@ -225,7 +235,7 @@ def _run_batch(
             try:
                 cluster.run()
             except Exception as error:
-                report.failures[seed] = f"{type(error).__name__}: {error}"[:2000]
+                report.failures[seed] = _describe_failure(error, cluster.counts)[:2000]
             cpu_seconds = time.process_time() - started
             part = SeedReport(
                 1, cluster.steps, 0.0, cpu_seconds, (cpu_seconds, seed), cluster.counts
@@ -309,7 +319,7 @@ def _run_one(
             print(*tail, sep="\n")
             if not isinstance(error, ViolationError):
                 traceback.print_exception(error, file=sys.stdout)
-            print(f"seed {seed}: {type(error).__name__}: {error}")
+            print(f"seed {seed}: {_describe_failure(error, cluster.counts)}")
             return 1
     counts_text = _format_counts(result.counts)
     print(f"seed {seed}: {result.steps} steps, digest {result.digest:016x}: {counts_text}")

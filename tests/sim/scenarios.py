@@ -25,6 +25,7 @@ REQUIRED_EVENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "full-disk": ("disk is full", "errors"),
     "outdated-disk": ("diverged",),
     "read-replicas": ("leaders forgotten",),
+    "all-features": ("archived revisions", "audited puts", "over a prefix quota", "promotions"),
 }
 """For each scenario, the counted events that one run must have for it to test anything."""
 
@@ -40,6 +41,9 @@ BASE_SCHEDULE: Final = {
     "auth_clients": 0,
     "quota_bytes": 0,
     "has_archive": False,
+    "has_audit_log": False,
+    "has_standby": False,
+    "read_replicas": 0,
     "has_prefix_quotas": False,
     "starts_on_previous_version": False,
     "has_small_limits": True,
@@ -193,6 +197,21 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "watchers": 5,
         "lease_clients": 2,
         "lease_ttls_s": (5,),
+    },
+    "all-features": {
+        **_UPGRADE_SCHEDULE,
+        "faults": ("kill", "isolate", "empty disk", "compact", "upgrade or roll back"),
+        "seconds": 15.0,
+        "watchers": 1,
+        "lease_clients": 1,
+        "lease_ttls_s": (5,),
+        "auth_clients": 1,
+        "quota_bytes": 50_000,
+        "has_archive": True,
+        "has_audit_log": True,
+        "has_prefix_quotas": True,
+        "has_standby": True,
+        "read_replicas": 1,
     },
     "outdated-disk": {
         **BASE_SCHEDULE,

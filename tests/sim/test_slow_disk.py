@@ -46,6 +46,8 @@ def test_one_stalled_disk_does_not_affect_clients(seed: int) -> None:
         snapshot_count=10_000,
         quota_bytes=0,
         auth_clients=0,
+        read_replicas=0,
+        has_standby=False,
     )
     counts = cluster.run().counts
     latencies = sorted(cluster.latencies_s)

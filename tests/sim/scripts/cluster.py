@@ -97,6 +97,10 @@ class ClusterScripts(SimulatedCluster):
             "a committed put waits for the range delete",
         )
 
+    @script("audit-the-wrong-revision", has_audit_log=True)
+    def audited_put_through_follower(self) -> None:
+        self._put(self._roles()[1])
+
     # Snapshots.
 
     @script("read-before-the-snapshot-is-in-place")
