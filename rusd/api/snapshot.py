@@ -12,6 +12,7 @@ from google.protobuf.message import DecodeError
 from rusd.api import errors
 from rusd.backup.producer import BackupError, BackupProducer, OpenBackup, TooManyBackupsError
 from rusd.backup.schema import SCHEMA_VERSION
+from rusd.mvcc.encoding import varint
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
@@ -27,6 +28,9 @@ _GATEWAY_BLOB_BYTES: Final = 32 << 10
 """Snapshot bytes per response message through the JSON gateway. This is etcd's size, because each
 message is one line and clients limit the line length.
 """
+_BLOB_TAG: Final = b"\x1a"
+"""The protobuf tag of `SnapshotResponse.blob`."""
+_VERSION_FIELD: Final = SnapshotResponse(version=SCHEMA_VERSION).SerializeToString()
 _READ_CHUNK_BYTES: Final = 1 << 20
 """Bytes read from the backup at a time. Sending them takes the event loop under a millisecond."""
 _IDLE_TIMEOUT_S: Final = 600.0
@@ -179,8 +183,9 @@ class SnapshotStream:
         self._send_block(digest.digest(), 0)
 
     def _send_block(self, block: bytes, remaining: int) -> None:
-        response = SnapshotResponse(remaining_bytes=remaining, blob=block, version=SCHEMA_VERSION)
-        self._stream.send(response.SerializeToString())
+        # Passing the block through protobuf would copy it three times.
+        head = SnapshotResponse(remaining_bytes=remaining).SerializeToString()
+        self._stream.send(head + _BLOB_TAG + varint(len(block)), block, _VERSION_FIELD)
 
     async def _drain(self) -> None:
         """Waits until the stream is writable. Raises `_ClientTooSlowError` if the client stays

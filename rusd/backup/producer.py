@@ -8,7 +8,7 @@ import asyncio
 from asyncio import Future
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import ExitStack, asynccontextmanager
+from contextlib import ExitStack, asynccontextmanager, suppress
 from io import BytesIO
 from pathlib import Path
 from threading import Lock
@@ -17,6 +17,7 @@ from typing import Final, TypeVar
 from rusd.runtime.worker_process import WorkerProcess
 from rusd.storage.datadir import temporary_checkpoint_dir
 from rusd.storage.engine import Engine
+from rusd.storage.paced_delete import release_table_files
 
 T = TypeVar("T")
 
@@ -116,6 +117,11 @@ class OpenBackup:
 
     def _start_worker(self, checkpoint: Path) -> None:
         from rusd.backup.export_worker import SIZE_PREFIX
+
+        @self._cleanup.callback
+        def release_files() -> None:
+            with suppress(OSError):  # what remains is deleted with the directory
+                release_table_files(checkpoint)
 
         self._worker = WorkerProcess("rusd.backup.export_worker", str(checkpoint))
         if self._stopped:

@@ -14,7 +14,7 @@ from rusd.backup.bbolt import BucketItems, Buckets, measure, write
 from rusd.backup.standby_marker import add_promotion_marker
 from rusd.mvcc.backend import Backend, scan_prefix
 from rusd.mvcc.encoding import U64
-from rusd.mvcc.events import read_records
+from rusd.mvcc.events import read_key_bucket
 from rusd.mvcc.metadata import StoreMetadata, read_store_metadata
 from rusd.mvcc.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb.lease_pb2 import Lease
@@ -48,7 +48,7 @@ def export(checkpoint: Path, target: BinaryIO, on_size: Callable[[int], object])
 
 def _buckets(tables: Backend, membership: Membership) -> Buckets:
     metadata = read_store_metadata(tables.state)
-    yield schema.KEY, _key_bucket(tables, metadata.revision)
+    yield schema.KEY, read_key_bucket(tables, metadata.revision)
     yield schema.META, _meta_bucket(tables.state, metadata, membership)
     yield schema.LEASE, _lease_bucket(tables.state)
     yield schema.ALARM, _alarm_bucket(tables.state)
@@ -62,18 +62,6 @@ def _buckets(tables: Backend, membership: Membership) -> Buckets:
     yield schema.MEMBERS_REMOVED, removed
     if quotas := list(scan_prefix(tables.state, QUOTA_ROW_PREFIX)):
         yield schema.QUOTAS, quotas
-
-
-def _key_bucket(tables: Backend, last_revision: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the `key` bucket: all events up to `last_revision`, in revision order."""
-    for revision, is_tombstone, kv in read_records(tables, 0, last_revision):
-        yield record_key(revision, is_tombstone), kv
-
-
-def record_key(packed_revision: bytes, is_tombstone: bool) -> bytes:
-    """Returns the key of a record in etcd's `key` bucket."""
-    key = packed_revision[:8] + b"_\0\0\0\0" + packed_revision[8:]
-    return key + schema.TOMBSTONE if is_tombstone else key
 
 
 def _meta_bucket(state: Rdict, metadata: StoreMetadata, membership: Membership) -> BucketItems:

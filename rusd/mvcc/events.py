@@ -4,12 +4,16 @@ Each iterator sees the backend as of the call that returns it, and raises `Corru
 """
 
 from collections.abc import Iterator
+from typing import Final
 
 from rocksdict import Snapshot
 
-from rusd.mvcc.backend import Backend, require_from_snapshot
+from rusd.mvcc.backend import Backend, require_from_snapshot, scan
 from rusd.mvcc.encoding import DELETE_EVENT_TAG, REVISION_STRUCT, encode_field, event_key
 from rusd.mvcc.tombstone_blocks import BlockHandle, expand_blocks, scan_events
+
+_PUT_EVENT_TAG: Final = 0x12
+"""The first byte of a serialized PUT event: the protobuf tag of its `kv` field."""
 
 LinkedEvent = tuple[bytes, bytes, bytes]
 """A put or delete: its packed revision, that of the version that it replaced (or `NO_REVISION`),
@@ -33,6 +37,27 @@ def read_events(backend: Backend, first: int, last: int) -> Iterator[LinkedEvent
 def read_records(backend: Backend, first: int, last: int) -> Iterator[Record]:
     """Like `read_events`, but yields records."""
     return map(_to_record, _scan_revisions(backend, first, last))
+
+
+def read_key_bucket(backend: Backend, last: int) -> Iterator[tuple[bytes, bytes]]:
+    """Like `read_records` from the first revision, but yields the items of etcd's `key` bucket."""
+    return _to_bucket_items(scan(backend.events, b"", REVISION_STRUCT.pack(last + 1, 0)))
+
+
+def _to_bucket_items(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
+    # A backup reads every row twice, and each further layer of iterators costs a row 0.05 us.
+    for revision, value in rows:
+        if value[12] == _PUT_EVENT_TAG:
+            yield record_key(revision, False), _kv_of_put(value)
+        else:
+            for row in expand_blocks([(revision, value)], b""):
+                yield record_key(row[0], True), _to_record(row)[2]
+
+
+def record_key(packed_revision: bytes, is_tombstone: bool) -> bytes:
+    """Returns the key of a record in etcd's `key` bucket."""
+    key = packed_revision[:8] + b"_\0\0\0\0" + packed_revision[8:]
+    return key + b"t" if is_tombstone else key
 
 
 def read_bulk_delete(events: Snapshot, blocks: list[BlockHandle]) -> Iterator[Record]:
@@ -61,7 +86,12 @@ def _to_record(row: tuple[bytes, bytes]) -> Record:
     revision, value = row
     if value[12] == DELETE_EVENT_TAG:
         return revision, True, encode_tombstone(event_key(value[12:]))
+    return revision, False, _kv_of_put(value)
+
+
+def _kv_of_put(value: bytes) -> bytes:
+    """Returns the serialized KeyValue in a put's row of the events table."""
     length_end = 13
     while value[length_end] > 127:
         length_end += 1
-    return revision, False, value[length_end + 1 :]
+    return value[length_end + 1 :]

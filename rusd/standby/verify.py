@@ -15,11 +15,10 @@ from typing import Final, NamedTuple
 import google_crc32c
 
 from rusd.backup import schema
-from rusd.backup.writer import record_key
 from rusd.client import methods
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT
 from rusd.mvcc.errors import KeyspaceError
-from rusd.mvcc.events import read_events, read_records
+from rusd.mvcc.events import read_events, read_records, record_key
 from rusd.mvcc.hashing import hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import read_range

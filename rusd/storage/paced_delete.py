@@ -16,9 +16,11 @@ _STEP_BYTES: Final = 2 << 20
 """The bytes by which a deleted file is truncated in each step. A step takes 1 ms, whereas freeing
 64 MiB at once takes 35 ms.
 """
+_CHECKPOINT_STEP_BYTES: Final = 16 << 20
+"""The bytes of a checkpoint's files that are freed in each step."""
 _MAX_PAUSE_S: Final = 0.01
-"""The longest pause between two truncation steps. A pause normally lasts as long as the step before
-it, but after a disk stall the space may be needed urgently.
+"""The longest pause between two steps. A pause normally lasts as long as the step before it, but
+after a disk stall the space may be needed urgently.
 """
 
 
@@ -41,6 +43,22 @@ def remove_in_steps(path: Path, is_urgent: Callable[[], bool]) -> None:
     finally:
         if descriptor is not None:
             os.close(descriptor)
+
+
+def release_table_files(checkpoint: Path) -> None:
+    """Unlinks the SST files of a checkpoint in steps. Raises OSError.
+
+    An old checkpoint has the last link to every file that RocksDB has replaced since.
+    """
+    freed_bytes, started_at = 0, monotonic()
+    for path in list(checkpoint.glob("*.sst")):
+        status = path.stat()
+        path.unlink()
+        freed_bytes += status.st_size if status.st_nlink == 1 else 0
+        if freed_bytes >= _CHECKPOINT_STEP_BYTES:
+            sync_directory(checkpoint)
+            sleep(min(monotonic() - started_at, _MAX_PAUSE_S))
+            freed_bytes, started_at = 0, monotonic()
 
 
 def _truncate_in_steps(descriptor: int, is_urgent: Callable[[], bool]) -> None:

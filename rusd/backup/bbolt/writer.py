@@ -4,8 +4,9 @@ The meta pages come first but refer to the root, which comes last. `measure` the
 layout first, so that `write` can stream the file without storing it.
 """
 
-from collections.abc import Iterable, Iterator
-from struct import pack
+from collections.abc import Iterable
+from functools import cache
+from struct import Struct
 from typing import BinaryIO, Final, NamedTuple
 
 from rusd.backup.bbolt.layout import (
@@ -27,6 +28,10 @@ from rusd.backup.bbolt.layout import (
 )
 
 _FREELIST_PAGE: Final = 2
+_PAGE_HEADER_BYTES: Final = PAGE_HEADER.size
+_LEAF_ELEMENT_BYTES: Final = LEAF_ELEMENT.size
+_BRANCH_ELEMENT_BYTES: Final = BRANCH_ELEMENT.size
+"""Compiled code reads these constants without the attribute lookup that `Struct.size` costs."""
 
 _LEAF_FREE_SPACE_DIVISOR: Final = 16
 """Limits the wasted space in a leaf to 1/16 of its data. If the next item does not fit and more
@@ -103,7 +108,7 @@ class _PageWriter:
         self._next_page_id = _FREELIST_PAGE
 
     def write(self, buckets: Buckets) -> FileLayout:
-        self._write_page(KIND_FREELIST, 0, PAGE_HEADER.size, ())
+        self._write_page(KIND_FREELIST, 0, _PAGE_HEADER_BYTES, [])
         headers: dict[bytes, bytes] = {}
         for name, items in buckets:
             if name in headers:
@@ -118,37 +123,31 @@ class _PageWriter:
         A bucket that fits in `inline_bytes` is not written, but appended to the header.
         """
         levels: list[_BranchBuilder] = []
-        keys: list[bytes] = []
-        values: list[bytes] = []
-        size, last, page_size = PAGE_HEADER.size, b"", self._page_size
+        leaf: list[bytes] = []  # each key is followed by its value
+        size, last, page_size = _PAGE_HEADER_BYTES, b"", self._page_size
         for key, value in items:
             if not last < key:
                 raise ValueError(f"key {key!r} does not come after {last!r}")
             if len(key) > MAX_KEY_BYTES:
                 raise ValueError(f"a key of {len(key)} bytes is too long")
             last = key
-            needed = LEAF_ELEMENT.size + len(key) + len(value)
+            needed = _LEAF_ELEMENT_BYTES + len(key) + len(value)
             free = -size % page_size
             if (
                 needed > free
-                and keys
+                and leaf
                 and (free * _LEAF_FREE_SPACE_DIVISOR <= size or size > _MAX_LEAF_BYTES)
             ):
-                page = self._write_page(
-                    KIND_LEAF, len(keys), size, _encode_leaf(keys, values, flags)
-                )
-                self._add_child(levels, 0, keys[0], page)
-                keys, values, size = [], [], PAGE_HEADER.size
-            keys.append(key)
-            values.append(value)
+                self._add_child(levels, 0, leaf[0], self._write_leaf(leaf, size, flags))
+                leaf, size = [], _PAGE_HEADER_BYTES
+            leaf.append(key)
+            leaf.append(value)
             size += needed
-        leaf = _encode_leaf(keys, values, flags)
         if not levels and size <= inline_bytes:
-            return b"".join(
-                (BUCKET_HEADER.pack(0, 0), PAGE_HEADER.pack(0, KIND_LEAF, len(keys), 0), *leaf)
-            )
-        root = self._write_page(KIND_LEAF, len(keys), size, leaf)
-        first = keys[0] if keys else b""
+            header = BUCKET_HEADER.pack(0, 0) + PAGE_HEADER.pack(0, KIND_LEAF, len(leaf) // 2, 0)
+            return b"".join((header, _leaf_elements(leaf, flags), *leaf))
+        root = self._write_leaf(leaf, size, flags)
+        first = leaf[0] if leaf else b""
         for level, branch in enumerate(levels):
             branch.add(first, root)
             if level + 1 < len(levels) or len(branch.children) > 1:
@@ -162,20 +161,25 @@ class _PageWriter:
             levels.append(_BranchBuilder())
         branch = levels[level]
         if (
-            branch.size + BRANCH_ELEMENT.size + len(key) > self._page_size
+            branch.size + _BRANCH_ELEMENT_BYTES + len(key) > self._page_size
             and len(branch.children) > 1
         ):
             first = branch.keys[0]
             self._add_child(levels, level + 1, first, self._write_page(KIND_BRANCH, *branch.take()))
         branch.add(key, page)
 
-    def _write_page(self, kind: int, count: int, size: int, body: Iterable[bytes]) -> int:
+    def _write_leaf(self, leaf: list[bytes], size: int, flags: int) -> int:
+        """Writes a leaf page of alternating keys and values. Returns its id."""
+        body = [] if self._file is None else [_leaf_elements(leaf, flags), *leaf]
+        return self._write_page(KIND_LEAF, len(leaf) // 2, size, body)
+
+    def _write_page(self, kind: int, count: int, size: int, body: list[bytes]) -> int:
         """Writes a page, with as many overflow pages as it needs. Returns its id."""
         number, page_size = self._next_page_id, self._page_size
         pages = -(-size // page_size)
         if self._file is not None:
             header = PAGE_HEADER.pack(number, kind, count, pages - 1)
-            self._file.write(b"".join((header, *body, bytes(pages * page_size - size))))
+            self._file.write(b"".join([header, *body, bytes(pages * page_size - size)]))
         self._next_page_id += pages
         return number
 
@@ -186,35 +190,39 @@ class _BranchBuilder:
     def __init__(self) -> None:
         self.keys: list[bytes] = []
         self.children: list[int] = []
-        self.size = PAGE_HEADER.size
+        self.size = _PAGE_HEADER_BYTES
 
     def add(self, key: bytes, page: int) -> None:
         self.keys.append(key)
         self.children.append(page)
-        self.size += BRANCH_ELEMENT.size + len(key)
+        self.size += _BRANCH_ELEMENT_BYTES + len(key)
 
     def take(self) -> tuple[int, int, list[bytes]]:
         """Returns the page's element count, size and body, and empties the branch."""
         keys, children, size = self.keys, self.children, self.size
         headers: list[bytes] = []
-        position = BRANCH_ELEMENT.size * len(keys)
+        position = _BRANCH_ELEMENT_BYTES * len(keys)
         for key, child in zip(keys, children, strict=True):
             headers.append(BRANCH_ELEMENT.pack(position, len(key), child))
-            position += len(key) - BRANCH_ELEMENT.size
-        self.keys, self.children, self.size = [], [], PAGE_HEADER.size
+            position += len(key) - _BRANCH_ELEMENT_BYTES
+        self.keys, self.children, self.size = [], [], _PAGE_HEADER_BYTES
         return len(keys), size, headers + keys
 
 
-def _encode_leaf(keys: list[bytes], values: list[bytes], flags: int) -> Iterator[bytes]:
-    """Yields the body of a leaf page. It is a generator, so that `measure` skips the encoding."""
-    headers: list[int] = []
-    data: list[bytes] = []
-    position = LEAF_ELEMENT.size * len(keys)
-    for key, value in zip(keys, values, strict=True):
-        key_size, value_size = len(key), len(value)
-        headers += (flags, position, key_size, value_size)
-        position += key_size + value_size - LEAF_ELEMENT.size
-        data += (key, value)
+def _leaf_elements(leaf: list[bytes], flags: int) -> bytes:
+    """Returns the element headers of a leaf page of alternating keys and values."""
+    count = len(leaf) // 2
+    fields, position = [flags] * (4 * count), _LEAF_ELEMENT_BYTES * count
+    for number in range(count):
+        key_size, value_size = len(leaf[2 * number]), len(leaf[2 * number + 1])
+        fields[4 * number + 1] = position
+        fields[4 * number + 2] = key_size
+        fields[4 * number + 3] = value_size
+        position += key_size + value_size - _LEAF_ELEMENT_BYTES
     # One call of `pack` for the page takes a third of the time of one for each item.
-    yield pack(f"<{len(headers)}I", *headers)
-    yield from data
+    return _elements_struct(count).pack(*fields)
+
+
+@cache
+def _elements_struct(count: int) -> Struct:
+    return Struct(f"<{4 * count}I")

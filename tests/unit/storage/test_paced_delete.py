@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from rusd.storage.paced_delete import remove_in_steps
+from rusd.storage import paced_delete
+from rusd.storage.paced_delete import release_table_files, remove_in_steps
 
 MIB = 1 << 20
 
@@ -39,3 +40,20 @@ def test_file_with_another_link_is_not_truncated(file: Path, link: str) -> None:
     remove_in_steps(other, lambda: False)
     assert list(file.parent.iterdir()) == [file]
     assert file.stat().st_size == 7 * MIB
+
+
+@pytest.mark.parametrize(("is_shared", "remaining_at_pauses"), [(False, [3, 1]), (True, [])])
+def test_checkpoint_release_pauses_only_for_files_that_it_frees(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_shared: bool, remaining_at_pauses: list[int]
+) -> None:
+    (checkpoint := tmp_path / "checkpoint").mkdir()
+    for number in range(5):
+        (path := checkpoint / f"{number}.sst").touch()
+        os.truncate(path, 8 * MIB)
+        if is_shared:
+            (tmp_path / path.name).hardlink_to(path)
+    seen: list[int] = []
+    monkeypatch.setattr(paced_delete, "sleep", lambda _: seen.append(len([*checkpoint.iterdir()])))
+    release_table_files(checkpoint)
+    assert seen == remaining_at_pauses
+    assert not any(checkpoint.iterdir())
