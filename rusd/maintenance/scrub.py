@@ -190,7 +190,9 @@ class Scrubber:
             try:
                 self._engine.checkpoint(checkpoint)
                 self._slice_started_at = self._environment.thread_time()
-                verify_database(checkpoint, lambda: self._throttle(database))
+                # A pass takes minutes, and each link keeps a file on disk that RocksDB may have
+                # replaced. So a link is removed as soon as its file is verified.
+                verify_database(checkpoint, lambda: self._throttle(database), Path.unlink)
             except CorruptBackendError as error:
                 # The checkpoint's files are links, which are gone when someone reads the message.
                 return CorruptBackendError(str(error).replace(str(checkpoint), str(database)))

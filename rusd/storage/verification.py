@@ -9,12 +9,17 @@ from rusd.storage.manifest import live_files
 from rusd.storage.sst import open_sst
 
 
-def verify_database(database: Path, pace: Callable[[], None] = lambda: None) -> None:
+def verify_database(
+    database: Path,
+    pace: Callable[[], None] = lambda: None,
+    on_verified: Callable[[Path], None] = lambda _: None,
+) -> None:
     """Reads the MANIFEST and all table files of a database. Blocks, and changes nothing.
 
     Args:
         database: The directory of a database that is not being written to, such as a checkpoint.
         pace: Called after each block. It may sleep to limit the rate, or raise to cancel.
+        on_verified: Called with each table file that is intact, and is not read again.
 
     Raises:
         CorruptBackendError: A file is corrupt, truncated, missing or has an unreadable sector.
@@ -30,3 +35,4 @@ def verify_database(database: Path, pace: Callable[[], None] = lambda: None) -> 
             for handle in chain(table.meta_blocks().values(), data_blocks):
                 table.read_verified(handle)
                 pace()
+        on_verified(table.path)

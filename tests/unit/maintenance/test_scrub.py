@@ -59,6 +59,25 @@ async def test_scrub_covers_only_recent_verified_entries_without_corruption(tmp_
         assert site.directory_names() == {"keyspace"}
 
 
+async def test_scrub_releases_each_file_once_it_is_verified(tmp_path: Path) -> None:
+    link_counts: list[int] = []
+
+    def count_links() -> float:
+        member_dir = site.engine.path.parent
+        link_counts.append(sum(x.parent != site.engine.path for x in member_dir.glob("*/*.sst")))
+        return 0.0
+
+    environment = replace(REAL_ENVIRONMENT, thread_time=count_links)
+    async with (
+        snapshot_pair(tmp_path) as (site, _),
+        running_scrubber(site, 0, environment) as (scrubber, _),
+    ):
+        site.fill(10)
+        scrubber.request_urgent_pass()
+        await until(lambda: scrubber.has_verified(site.applied_index, HOUR_S), "a pass")
+        assert len(list(site.engine.path.glob("*.sst"))) == link_counts[0] > link_counts[-1] == 1
+
+
 async def test_periodic_scrub_finds_corruption_behind_the_block_cache(tmp_path: Path) -> None:
     async with (
         snapshot_pair(tmp_path) as (site, _),
