@@ -8,7 +8,7 @@ from concurrent.futures import Executor
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.runtime.histogram import LONG_OPERATION_BUCKETS_S, Histogram
 from rusd.runtime.log import Logger
-from rusd.storage.engine import Engine
+from rusd.storage.engine import SMALL_DATABASE_BYTES, Engine
 
 
 class Defragmenter:
@@ -34,6 +34,11 @@ class Defragmenter:
     def is_running(self) -> bool:
         """Whether a defragmentation is in progress."""
         return self._running_defrag is not None
+
+    @property
+    def is_cheap(self) -> bool:
+        """Whether the database is small enough to be defragmented after every compaction."""
+        return self._engine.disk_size() < SMALL_DATABASE_BYTES
 
     def stop(self) -> None:
         """Aborts the defragmentation in progress. Call it only after all writes are flushed."""

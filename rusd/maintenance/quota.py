@@ -5,16 +5,20 @@ It follows what the keyspace writes, not the requests in the log. So client writ
 replicated events and imported keys count alike, however small their log entries are.
 """
 
+import asyncio
 import sys
 from collections.abc import Callable
+from concurrent.futures import Executor
 from typing import Final
 
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
+from rusd.node.role import ClusterRole
 from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import AlarmStore
+from rusd.storage.engine import Engine
 
 DEFAULT_QUOTA_BYTES: Final = 2 << 30
 """etcd's default for `--quota-backend-bytes`."""
@@ -36,6 +40,28 @@ _REMAINING_SPACE_DIVISOR` bytes have been written.
 def configured_quota(flag_bytes: int) -> int:
     """Returns the quota in bytes that `--quota-backend-bytes` selects; negative if unlimited."""
     return flag_bytes or DEFAULT_QUOTA_BYTES
+
+
+def exempt_staged_snapshots(engine: Engine, role: ClusterRole, executor: Executor) -> None:
+    """Keeps the quota from counting a standby's data twice while it is seeded.
+
+    The source's snapshot is staged in the state table. So that table does not count until the
+    snapshot is installed, and its deleted rows are dropped on `executor`.
+    """
+    loop = asyncio.get_running_loop()
+
+    def update_exemption(_: object = None) -> None:
+        engine.counts_state_table = role.has_complete_copy
+
+    def on_role_change() -> None:
+        if role.has_complete_copy and not engine.counts_state_table:
+            compacted = loop.run_in_executor(executor, engine.compact_state_table)
+            compacted.add_done_callback(update_exemption)
+        else:
+            update_exemption()
+
+    update_exemption()
+    role.on_change.append(on_role_change)
 
 
 class QuotaMonitor:
@@ -65,16 +91,11 @@ class QuotaMonitor:
         """
         self.on_near_quota: list[Callable[[], None]] = []
         """Called whenever a check finds the database near or over the quota."""
-        self.on_put_despite_alarm: list[Callable[[], None]] = []
-        """Called after an entry has put keys although the NOSPACE alarm is active. A standby does
-        that to finish installing a snapshot.
-        """
         self._next_check_bytes = 0
         """The value of `KeyspaceCounters.written_bytes` at which the database size is next checked;
         0 means after the next put.
         """
         self._last_put_count = self._counters.puts
-        self._last_reserve_put_count = self._counters.reserve_puts
 
     def check(self) -> None:
         """Checks the database size if that is due. Call it after each applied entry.
@@ -82,12 +103,6 @@ class QuotaMonitor:
         It usually costs one comparison. The alarm is at most a few puts late.
         """
         if NOSPACE in self._alarms:
-            # Puts from the reserve leave nothing that a defragmentation could free.
-            self._last_put_count += self._counters.reserve_puts - self._last_reserve_put_count
-            self._last_reserve_put_count = self._counters.reserve_puts
-            if not self._next_check_bytes and self._counters.puts != self._last_put_count:
-                for callback in self.on_put_despite_alarm:
-                    callback()
             # After the alarm is cleared, the next put can raise it again. A compaction, which frees
             # space, cannot.
             self._next_check_bytes, self._last_put_count = 0, self._counters.puts

@@ -24,7 +24,6 @@ from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.alarms import AlarmStore
-from rusd.storage.engine import SMALL_DATABASE_BYTES
 
 _POLL_INTERVAL_S: Final = 0.5
 """Interval between checks of the NOSPACE alarms."""
@@ -71,7 +70,6 @@ class QuotaRecovery:
         further alarm is cleared until it is done.
         """
         quota.on_near_quota.append(self._compact)
-        quota.on_put_despite_alarm.append(self._request_defrag)
 
     def start(self) -> None:
         """Starts polling for NOSPACE alarms, to reclaim space and clear them.
@@ -94,7 +92,7 @@ class QuotaRecovery:
         size, defragmenter = self._quota.db_size(), self._defragmenter
         self._needs_defrag = True
         if self._is_defrag_queued or not (
-            size < SMALL_DATABASE_BYTES or size > NEAR_QUOTA_FRACTION * self._quota.quota_bytes
+            defragmenter.is_cheap or size > NEAR_QUOTA_FRACTION * self._quota.quota_bytes
         ):
             return
         self._needs_defrag = False
@@ -106,12 +104,6 @@ class QuotaRecovery:
             else partial(self._log_defrag_result, size)
         )
         defragmenter.start().add_done_callback(on_done)
-
-    def _request_defrag(self) -> None:
-        """Makes the next poll defragment, which frees the staged chunks that a standby has
-        installed since the last defragmentation.
-        """
-        self._needs_defrag = True
 
     def _run_queued_defrag(self, _: "asyncio.Future[None]") -> None:
         self._is_defrag_queued = False

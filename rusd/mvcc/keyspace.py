@@ -125,8 +125,6 @@ class KeyspaceCounters:
     """Operation counts since the member started, for metrics and the space quota."""
 
     puts: int = 0
-    reserve_puts: int = 0
-    """The puts, among `puts`, that used the reserve under the NOSPACE alarm."""
     deletes: int = 0
     ranges: int = 0
     txns: int = 0

@@ -23,7 +23,7 @@ from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.disk_full import DiskFullHandler
 from rusd.maintenance.disk_stall import DiskStallMonitor
 from rusd.maintenance.periodic_flush import PeriodicFlusher
-from rusd.maintenance.quota import QuotaMonitor
+from rusd.maintenance.quota import QuotaMonitor, exempt_staged_snapshots
 from rusd.maintenance.quota_counter import create_quota_counter
 from rusd.maintenance.quota_recovery import QuotaRecovery
 from rusd.maintenance.revision_times import RevisionTimeIndex
@@ -141,6 +141,7 @@ class BackgroundJobs:
             config.quota_backend_bytes,
             log,
         )
+        exempt_staged_snapshots(storage.engine, storage.role, storage.executor)
         self._quota_recovery: QuotaRecovery | None = None
         if config.reclaim_space:
             self._quota_recovery = QuotaRecovery(

@@ -94,7 +94,6 @@ class SpaceReserve:
             txn.txn(keyspace, request) if isinstance(request, TxnPlan) else request.apply(keyspace)
         )
         if keyspace.revision > revision:
-            keyspace.counters.reserve_puts += 1
             history = share.newer_history + cost - growth
             self._store(number, _Share(share.growth + growth, share.older_history, history))
         return result

@@ -88,6 +88,10 @@ SMALL_DATABASE_BYTES: Final = 64 * _MIB
 With a quota below this, a few MiB matter, so the database size is measured more precisely. With a
 database below this, the member defragments after each compaction.
 """
+_SST_OVERHEAD_DIVISOR: Final = 128
+"""One byte in this many of the events table is taken to be block indexes and filters, which the
+quota leaves out. Values that fill etcd's pages exactly would otherwise count 0.3 % more than there.
+"""
 _KEY_AFTER_STATE_ROWS: Final = b"\xff" * 16
 """A key that sorts after all keys of the default column family. Compacting the empty range after it
 only triggers a flush.
@@ -111,6 +115,8 @@ class Engine:
             is_small: Makes `size` precise to a few KiB instead of a few MiB.
         """
         self.is_small = is_small
+        self.counts_state_table = True
+        """Whether `size`, `live_size` and `size_in_use` include the state table."""
         self.path = current_database(member_dir) if database_dir is None else database_dir
         make_directory(member_dir)
         make_directory(self.path)
@@ -214,7 +220,7 @@ class Engine:
         """
         # Where space matters, rows that a read has pinned must not stay for a day. A database that
         # is still small is defragmented automatically, and keeps the delay for when it has grown.
-        if self._bottommost_delay_s and (self.is_small or self.size() > SMALL_DATABASE_BYTES):
+        if self._bottommost_delay_s and (self.is_small or self.disk_size() > SMALL_DATABASE_BYTES):
             with suppress(Exception):  # a full disk must not prevent the defragmentation
                 self._set_bottommost_delay(0)
         db, path = self._db, self.path
@@ -228,6 +234,10 @@ class Engine:
                 f"the database in {path} could not be defragmented: check the free disk space, "
                 "and see the file LOG in that directory for the cause"
             )
+
+    def compact_state_table(self) -> None:
+        """Drops the state table's deleted rows, if it can. Blocks; call it on a worker thread."""
+        self._db.compact_range(None, None, self._non_exclusive_compaction)
 
     def _set_bottommost_delay(self, seconds: int) -> None:
         for table in self._value_tables():
@@ -267,8 +277,20 @@ class Engine:
             self._bottommost_delay_s,
         )
 
-    def size(self) -> int:
+    def disk_size(self) -> int:
         """Returns the total size of all SST files and memtables, in bytes."""
+        return sum(
+            table.property_int_value(name) or 0
+            for table in self._column_families()
+            for name in ("rocksdb.cur-size-all-mem-tables", "rocksdb.total-sst-files-size")
+        )
+
+    def size(self) -> int:
+        """Returns the database size in etcd's sense, in bytes: that of the events and the state.
+
+        The other tables are indexes of the events, which etcd keeps in memory and outside its quota
+        (decision 0090). `disk_size` includes them.
+        """
         return self._size_with_memtables("rocksdb.total-sst-files-size")
 
     def live_size(self) -> int:
@@ -286,15 +308,16 @@ class Engine:
         if self._sum_property(files_property) != file_bytes:
             file_bytes = self._sum_property(files_property)
             memtable_bytes = self._sum_property("rocksdb.cur-size-all-mem-tables")
-        return file_bytes + memtable_bytes
+        event_bytes = self.tables.by_name()[EVENTS_TABLE].property_int_value(files_property) or 0
+        return file_bytes - event_bytes // _SST_OVERHEAD_DIVISOR + memtable_bytes
 
     def size_in_use(self) -> int:
-        """Returns an estimate of the size after a defragmentation, in bytes."""
+        """Returns an estimate of `size` after a defragmentation, in bytes."""
         return min(
             self.size(),
             self._sum_property("rocksdb.estimate-live-data-size")
             # RocksDB's estimate omits level-0 files whose key range overlaps that of newer ones.
-            + sum(map(_level0_bytes, self._column_families()))
+            + sum(map(_level0_bytes, self._counted_tables()))
             + self._sum_property("rocksdb.cur-size-all-mem-tables"),
         )
 
@@ -315,7 +338,12 @@ class Engine:
                 table.close()
 
     def _sum_property(self, name: str) -> int:
-        return sum(table.property_int_value(name) or 0 for table in self._column_families())
+        return sum(table.property_int_value(name) or 0 for table in self._counted_tables())
+
+    def _counted_tables(self) -> list[Rdict]:
+        """Returns the column families that count against the quota."""
+        events = self.tables.by_name()[EVENTS_TABLE]
+        return [events, self.tables.state] if self.counts_state_table else [events]
 
     def _value_tables(self) -> list[Rdict]:
         """Returns the column families that hold values, and so most of the data."""

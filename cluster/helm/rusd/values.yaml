@@ -94,7 +94,7 @@ persistence:
   # The default is the cluster's default class. "-" selects volumes without a class.
   storageClass: ""
   accessModes: [ReadWriteOnce]
-  # Four times the quota (ETCD_QUOTA_BACKEND_BYTES, 2 GiB), plus the WAL. Kubernetes rejects a later change.
+  # At least five times the quota (ETCD_QUOTA_BACKEND_BYTES, 2 GiB). Kubernetes rejects a later change.
   size: 10Gi
   # Annotations, labels and a volume selector for the claims.
   annotations: {}

@@ -97,9 +97,9 @@ def _defragment_directory(data: Path) -> None:
             ensure_format(data)
             engine = Engine(data / "member")
             try:
-                before = engine.size()
+                before = engine.disk_size()
                 engine.compact()
-                after = engine.size()
+                after = engine.disk_size()
             finally:
                 engine.close()
     except OSError as error:

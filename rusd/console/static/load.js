@@ -55,7 +55,7 @@ const CHARTS = [
 	{
 		title: 'DB size',
 		lines: [
-			['size', 'on disk'],
+			['size', 'total'],
 			['used', 'in use'],
 		],
 		format: formatBytes,

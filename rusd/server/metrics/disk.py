@@ -114,7 +114,14 @@ def disk_families(
             lambda: backup.backup_durations,
         ),
         gauge(
-            "etcd_mvcc_db_total_size_in_bytes", "Total size of the database in bytes.", engine.size
+            "etcd_mvcc_db_total_size_in_bytes",
+            "Size of the database in bytes, without the indexes that the quota leaves out.",
+            engine.size,
+        ),
+        gauge(
+            "rusd_mvcc_db_disk_size_in_bytes",
+            "Size of the database in bytes with its indexes, but without the WAL.",
+            engine.disk_size,
         ),
         gauge(
             "etcd_mvcc_db_total_size_in_use_in_bytes",

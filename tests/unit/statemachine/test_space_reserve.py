@@ -50,8 +50,6 @@ async def compact(member: RunningMember, revision: int = 0) -> None:
 
 async def test_reserve_accepts_only_small_conditional_overwrites(tmp_path: Path) -> None:
     async with full_member(tmp_path) as member:
-        defrag_requests: list[None] = []
-        member.jobs.quota_monitor.on_put_despite_alarm.append(lambda: defrag_requests.append(None))
         largest = MAX_WRITE_BYTES - len(LEASE)
         for request in (
             put(LEASE),
@@ -70,7 +68,6 @@ async def test_reserve_accepts_only_small_conditional_overwrites(tmp_path: Path)
         assert not member.applier.reserve.used_bytes
         assert (await member.request(swap(put(LEASE, largest), 2))).succeeded
         assert (await member.request(if_exists(LEASE, put(LEASE)))).succeeded
-        assert not defrag_requests
 
 
 async def test_busy_prefix_gets_half_of_the_reserve(tmp_path: Path) -> None:

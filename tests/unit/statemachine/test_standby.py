@@ -228,28 +228,26 @@ async def test_replicated_events_count_against_the_quota(tmp_path: Path) -> None
         assert rpc.NOSPACE in member.applier.alarms
 
 
-async def test_installed_keys_count_against_the_quota_and_their_staged_copy_is_reclaimed(
-    tmp_path: Path,
+@pytest.mark.parametrize(("count", "is_too_large"), [(30, False), (48, True)])
+async def test_installed_keys_count_against_the_quota_but_their_staged_copy_does_not(
+    tmp_path: Path, count: int, is_too_large: bool
 ) -> None:
     async with primary(tmp_path, QUOTA_FLAG) as member:
-        standby, alarms = member.standby.context, member.applier.alarms
-        recovery = member.jobs._quota_recovery
-        assert recovery is not None
-        recovery.stop()
+        standby, quota = member.standby.context, member.jobs.quota_monitor
         await standby.transition(standby.state(), pb.SEEDING)
-        for number in range(30):
+        for number in range(count):
             kv = large_put(2 + number).kv
             record = pb.Record(revision=REVISION_STRUCT.pack(kv.mod_revision, 0), kv=kv)
             chunk = pb.Chunk(records=[record]).SerializeToString()
             await standby.update(standby.state(), stage=pb.StagedChunk(number=number, data=chunk))
         await standby.transition(standby.state(), pb.INSTALLING)
-        recovery.defragment_if_needed()  # too early to free anything
-        await until(lambda: not member.jobs.defragmenter.is_running, "it has defragmented")
-        for number in range(30):
+        member.engine.flush()
+        for number in range(count):
             await standby.update(standby.state(), install=number)
-        assert rpc.NOSPACE in alarms
-        recovery.start()
-        await until(lambda: rpc.NOSPACE not in alarms, "the alarm is cleared")
+        await standby.transition(standby.state(), pb.FOLLOWING, has_copy=True)
+        await until(lambda: member.engine.counts_state_table, "the staged copy is dropped")
+        assert (quota.db_size() > quota.quota_bytes) == is_too_large
+        assert (rpc.NOSPACE in member.applier.alarms) == quota.has_raised_alarm == is_too_large
 
 
 async def test_planned_promotion_is_refused_under_an_alarm(tmp_path: Path) -> None:
