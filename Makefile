@@ -78,9 +78,9 @@ docs: $(INSTALLED) $(SITE)/ready  ## build the documentation website into site/
 # Members run compiled, as users have them. For another Python: PYTHON=python3.12 VENV=.venv-3.12
 bench kubernetes suites: export PYTHONPATH := $(abspath $(NATIVE))
 bench: COST := $(filter cost,$(ONLY))
-bench: $(NATIVE)/ready  ## benchmark rusd against etcd 3.7; writes docs/benchmarks.md (LARGE=10: a store of 10 GB; ONLY=cost BASE=COMMIT: event loop time per request; ONLY=isolation: beside abusive clients)
-	$(BIN)/python -m benchmarks$(if $(filter isolation,$(ONLY)),.isolation)$(if $(COST),.versions $(BASE) $(NATIVE),$(if $(LARGE), --only 'large-*' --store-gb $(LARGE))) $(BENCH_ARGS)
-	$(if $(ONLY)$(LARGE)$(BENCH_ARGS),,PATH="$$(tests/fetch-etcd 3.7):$$PATH" $(BIN)/python -m benchmarks.archive)
+bench: $(NATIVE)/ready  ## benchmark rusd against etcd 3.7; writes docs/benchmarks.md (ONLY=production, tool, members, replicas, standby or sizing: one section; ONLY=cost BASE=COMMIT: event loop time per request; ONLY=isolation: beside abusive clients)
+	$(BIN)/python -m benchmarks$(if $(filter isolation,$(ONLY)),.isolation)$(if $(COST),.versions $(BASE) $(NATIVE),$(if $(filter-out isolation,$(ONLY)), --only '$(ONLY)')) $(BENCH_ARGS)
+	$(if $(ONLY)$(BENCH_ARGS),,PATH="$$(tests/fetch-etcd 3.7):$$PATH" $(BIN)/python -m benchmarks.archive)
 
 kubernetes: $(NATIVE)/ready  ## run Kubernetes' control plane on rusd and on real etcd; writes a table into docs/kubernetes/kubernetes.md
 	$(BIN)/python -m tests.e2e.kubernetes $(KUBERNETES_ARGS)

@@ -1,8 +1,8 @@
 """Benchmarks rusd against etcd 3.7, which is built with Go: `python -m benchmarks --help`.
 
 The two servers alternate in each round, each time as new members with empty data directories. A
-complete run writes docs/benchmarks.md. The slow large-store rows run only on request, and keep
-their previous results on the page otherwise.
+section that is selected as a whole is saved to docs/benchmarks.json as it proceeds, and the pages
+are generated from that file. The sizing section needs 60 GB of disk, and runs only on request.
 """
 
 import argparse
@@ -20,8 +20,18 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from benchmarks import large, millions, read_replicas, standby, three_members, workloads
-from benchmarks.goals import LARGE_STORE, MILLIONS, ROWS, ROWS_BY_NAME
+from benchmarks import (
+    apiserver,
+    etcd_tool,
+    network,
+    read_replicas,
+    sizing,
+    standby,
+    storage,
+    three_members,
+    workloads,
+)
+from benchmarks.goals import ROWS, ROWS_BY_NAME, SIZING
 from benchmarks.load import LoadGenerators
 from benchmarks.machine import InterferenceMeter, RequestCpuMeter, description, filesystem
 from benchmarks.report import format_value, notes, table, write_documentation
@@ -30,12 +40,15 @@ from benchmarks.testbed import SHORT, BenchmarkTestbed, Sizes, Workload, Workloa
 from tests.support.members import rusd_command
 
 GROUPS = (
+    *network.GROUPS,
+    *apiserver.GROUPS,
+    *storage.GROUPS,
+    *etcd_tool.GROUPS,
     *workloads.GROUPS,
     *three_members.GROUPS,
     *read_replicas.GROUPS,
     *standby.GROUPS,
-    *millions.GROUPS,
-    *large.GROUPS,
+    *sizing.GROUPS,
 )
 
 _ROOT = Path(__file__).parents[1]
@@ -49,14 +62,16 @@ def _parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m benchmarks", description=__doc__)
     parser.add_argument("--short", action="store_true", help="small sizes, one round: a smoke test")
     parser.add_argument(
-        "--only", metavar="ROW,...", help="these rows, or patterns such as 'three-*'; see --list"
+        "--only",
+        metavar="ROW,...",
+        help=f"sections ({', '.join(SECTIONS)}), rows (see --list) or patterns such as 'three-*'",
     )
     parser.add_argument("--list", action="store_true", help="print the rows and their goals")
     parser.add_argument(
         "--json", type=Path, metavar="FILE", help="write the results of every round"
     )
     parser.add_argument(
-        "--store-gb", type=float, metavar="GB", help="size of the large store (default: 10)"
+        "--update", action="store_true", help="replace the selected rows in their recorded section"
     )
     parser.add_argument("--seconds", type=float, help="duration of each throughput measurement")
     parser.add_argument("--rounds", type=int, help="rounds per row (default: 3)")
@@ -73,15 +88,20 @@ def _parse_arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     exclusive.add_argument("--rusd-only", action="store_true")
     exclusive.add_argument("--etcd-only", action="store_true")
     arguments = parser.parse_args(argv)
-    wanted = arguments.only.split(",") if arguments.only else ["*"]
+    wanted: list[str] = []
+    for each in (arguments.only or "*").split(","):
+        wanted += [row.name for row in SECTIONS[each]] if each in SECTIONS else [each]
     is_chosen = arguments.only or arguments.short
-    excluded = () if is_chosen else {row.name for row in (*MILLIONS, *LARGE_STORE)}
+    excluded = () if is_chosen else {row.name for row in SIZING}
     if unknown := [each for each in wanted if not fnmatch.filter(ROWS_BY_NAME, each)]:
         parser.error(f"no such row: {', '.join(unknown)}")
     arguments.names = [
         name
-        for name in ROWS_BY_NAME
-        if name not in excluded and any(fnmatch.fnmatch(name, each) for each in wanted)
+        for group in GROUPS
+        for workload in group.workloads
+        if any(fnmatch.filter(workload.rows, each) for each in wanted)
+        for name in workload.rows
+        if name not in excluded
     ]
     return arguments
 
@@ -113,13 +133,13 @@ def fresh_testbed(
             new_members(command, Path(scratch), flags, group.members), generators, sizes
         )
         stack.callback(testbed.close)
-        if group.tls:
-            testbed.serve_tls()
+        group.configure(testbed)
         testbed.start()
-        started_at, background = time.monotonic(), InterferenceMeter(testbed.pids)
+        started_at, background = time.monotonic(), InterferenceMeter()
         group.prepare(testbed)
         testbed.prepare_seconds = time.monotonic() - started_at
-        testbed.prepare_interference = background.share(testbed.pids)
+        testbed.prepare_interference = background.share()
+        print(f"{group.name}: loaded in {testbed.prepare_seconds:.0f} s", file=sys.stderr)
         yield testbed
 
 
@@ -161,23 +181,23 @@ def _measure_workload(
 ) -> None:
     label = ", ".join(workload.rows)
     testbed.generators.peak_cpu_fraction = 0.0
-    background = InterferenceMeter(testbed.pids)
+    background = InterferenceMeter()
     try:
         member = testbed.member if len(testbed.members) == 1 else testbed.leader()
-        cpu_meter = RequestCpuMeter(member.port, member.pid)
-        measured = workload.measure(testbed)
-        if member.pid == cpu_meter.pid and (times := cpu_meter.cpu_per_request()):
-            results.add_cpu_time(workload.rows[0], subject, times)
-        for name, value in measured.items():
+        cpu_meter = RequestCpuMeter(member.port, member.pid) if workload.meters_cpu else None
+        for name, value in workload.measure(testbed).items():
             results.add(name, subject, value)
             print(
                 f"{name} {subject} {format_value(value, ROWS_BY_NAME[name].unit)}", file=sys.stderr
             )
+        results.versions |= testbed.versions
+        if cpu_meter and member.pid == cpu_meter.pid and (times := cpu_meter.cpu_per_request()):
+            results.add_cpu_time(workload.rows[0], subject, times)
     except Exception as error:  # as above
         _record_failure(results, label, subject, error)
     if testbed.generators.peak_cpu_fraction > _GENERATOR_SATURATION:
         results.generator_bound.add(f"{label} of {subject}")
-    results.record_interference(f"{label} of {subject}", background.share(testbed.pids))
+    results.record_interference(f"{label} of {subject}", background.share())
 
 
 def _record_failure(
@@ -196,14 +216,23 @@ def measure(
     names: Sequence[str],
     sizes: Sizes,
     directory: Path,
+    save: Callable[[], None],
 ) -> None:
-    """Runs all rounds of the groups that have a selected row, alternating the servers."""
+    """Runs all rounds of the groups that have a selected row, alternating the servers.
+
+    Calls `save` whenever a server has finished a round.
+    """
     generators = LoadGenerators(directory)
     for group in GROUPS:
+        if not any(name in names for workload in group.workloads for name in workload.rows):
+            continue
         for _ in range(group.rounds(sizes)):
             for subject, command in subjects.items():
+                if group.rusd_only and subject == "etcd":
+                    continue
                 new_testbed = partial(fresh_testbed, group, command, generators, sizes)
                 measure_group(group, subject, new_testbed, names, results)
+                save()
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -218,44 +247,50 @@ def main(argv: Sequence[str] | None = None) -> int:
     publishable = _publishable_sections(arguments, sections)
     if publishable and filesystem(directory) == "tmpfs":
         raise SystemExit(f"{directory} is in memory, where fsync costs nothing: use --directory")
-    if publishable and shutil.which("h2load") is None:
+    if "members" in publishable and shutil.which("h2load") is None:
         raise SystemExit("h2load is missing: install nghttp2-client")
     started_at = time.monotonic()
     subjects = _server_commands(arguments)
-    machine = description(directory, subjects.get("etcd"))
     sizes = _selected_sizes(arguments)
     runs: dict[str, SectionRun] = {}
     interrupted = False
     for section, names in sections.items():
         if interrupted:
             break
-        results = BenchmarkResults()
         day = datetime.datetime.now(datetime.UTC).date().isoformat()
-        conditions = large.description(sizes) if section == "large" else []
-        if section in ("members", "replicas", "standby"):
-            conditions.append(("rounds", f"{sizes.rounds}; fewer for the rows that take longest"))
+        machine = description(directory, None if section == "sizing" else subjects.get("etcd"))
+        if section in ("production", "members", "replicas", "standby"):
+            machine.append(("rounds", f"{sizes.rounds}; fewer for the rows that take longest"))
+        run = SectionRun(day, machine, BenchmarkResults())
+        if arguments.update and (recorded := load_runs(_RESULTS_FILE).get(section)):
+            recorded.figures.discard(set(names))
+            recorded.updates.append(f"{run.origin}, in a later run: {', '.join(names)}.")
+            run = recorded
+        runs[section] = run
+        save: Callable[[], None] = (
+            partial(_record, section, run) if section in publishable else lambda: None
+        )
         try:
             with tempfile.TemporaryDirectory(dir=directory) as scratch:
-                measure(results, subjects, names, sizes, Path(scratch))
+                measure(run.figures, subjects, names, sizes, Path(scratch), save)
         except KeyboardInterrupt:
             interrupted = True
-            results.failures.append("the remaining rows: the run was interrupted")
-            if section != "large":  # that section is so slow that partial results are kept
-                publishable -= {section}
-        runs[section] = SectionRun(day, [*machine, *conditions], results)
-        print(table(results, [ROWS_BY_NAME[name] for name in names]))
-        for note in notes(results):
-            print(note)
-        if section in publishable:
-            all_runs = load_runs(_RESULTS_FILE) | {section: runs[section]}
-            save_runs(_RESULTS_FILE, all_runs)
-            write_documentation(_RESULTS_FILE.parent)
+            run.figures.failures.append("some rows or rounds: the run was interrupted")
+            save()
+        print(table(run.figures, [ROWS_BY_NAME[name] for name in names]))
+        print(*notes(run.figures), sep="\n", flush=True)
+    if publishable:
+        write_documentation(_ROOT)
     print(f"{time.monotonic() - started_at:.0f} s", file=sys.stderr)
     if arguments.short:
         print("Short run: the sizes are smaller than the row titles state.")
     if arguments.json:
         save_runs(arguments.json, runs)
     return 1 if any(run.figures.failures for run in runs.values()) else 0
+
+
+def _record(section: str, run: SectionRun) -> None:
+    save_runs(_RESULTS_FILE, load_runs(_RESULTS_FILE) | {section: run})
 
 
 def _selected_sections(arguments: argparse.Namespace) -> dict[str, list[str]]:
@@ -270,12 +305,16 @@ def _selected_sections(arguments: argparse.Namespace) -> dict[str, list[str]]:
 def _publishable_sections(
     arguments: argparse.Namespace, sections: Mapping[str, Sequence[str]]
 ) -> set[str]:
-    """Returns the sections that are measured completely and under the published conditions."""
+    """Returns the sections to record: complete or updated, under the published conditions."""
     if arguments.short or arguments.seconds or arguments.subject == "etcd":
         return set()
     if arguments.rusd_only or arguments.etcd_only:
         return set()
-    return {section for section, names in sections.items() if len(names) == len(SECTIONS[section])}
+    return {
+        section
+        for section, names in sections.items()
+        if arguments.update or len(names) == len(SECTIONS[section])
+    }
 
 
 def _selected_sizes(arguments: argparse.Namespace) -> Sizes:
@@ -284,8 +323,6 @@ def _selected_sizes(arguments: argparse.Namespace) -> Sizes:
         sizes = replace(sizes, seconds=arguments.seconds)
     if rounds := arguments.rounds:
         sizes = replace(sizes, rounds=rounds, many_rounds=min(rounds, sizes.many_rounds))
-    if arguments.store_gb:
-        sizes = replace(sizes, store_gb=arguments.store_gb)
     return sizes
 
 

@@ -50,7 +50,7 @@ _BOOTSTRAP_SAMPLES: Final = 1000
 
 def _cpu_seconds(testbed: BenchmarkTestbed) -> float:
     """Returns the member's CPU time, excluding RocksDB's threads, which run at arbitrary times."""
-    (pid,) = testbed.pids
+    pid = testbed.member.pid
     return sum(spent for _, name, spent in threads(pid) if not name.startswith("rocksdb"))
 
 

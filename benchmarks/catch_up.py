@@ -77,12 +77,6 @@ def _add_member(testbed: BenchmarkTestbed, learner: bool) -> Member:
     return new_member
 
 
-def promote(testbed: BenchmarkTestbed, member: Member) -> None:
-    """Promotes a learner, retrying until the leader considers it in sync."""
-    request = rpc.MemberPromoteRequest(ID=_member_id(testbed, member))
-    _retry_reconfig(lambda: call(testbed.leader(), request))
-
-
 def remove_member(testbed: BenchmarkTestbed, member: Member) -> None:
     """Removes a member from the cluster, stops it, and deletes its data."""
     request = rpc.MemberRemoveRequest(ID=_member_id(testbed, member))

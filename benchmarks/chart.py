@@ -3,66 +3,44 @@
 from collections.abc import Callable, Mapping
 from html import escape
 from math import log10
+from textwrap import wrap
 from typing import Final
 
-from benchmarks.goals import ROWS_BY_NAME
+from benchmarks.highlights import highlight_origins, highlights
 from benchmarks.results import SectionRun
 
-_GROUPS: Final = {
-    "Throughput, one member (longer is better)": {
-        "put-serial": "Put, one request at a time",
-        "put-64": "Put, 64 connections",
-        "put-32k": "Put of 32 KB values, 8 connections",
-        "range-64": "Linearizable get, 64 connections",
-        "txn-update-64": "Kubernetes update, 64 connections",
-        "mixed-rate": "Kubernetes mixed workload",
-    },
-    "Throughput, three members (longer is better)": {
-        "three-serial": "Put, one request at a time",
-        "three-64": "Put, 64 connections",
-    },
-    "Latency and memory (shorter is better)": {
-        "p99-quiet": "Put latency at 1,000 puts/s, p99",
-        "failover": "Failover, leader process killed",
-        "memory-idle": "Memory, idle",
-        "memory-1m": "Memory after 1,000,000 puts",
-    },
-}
-"""The charted benchmark rows and their labels, by heading."""
 _COLORS: Final = {"etcd": "#8c959f", "rusd": "#0969da"}
 _WIDTH_PX: Final = 760
 _BAR_LEFT_PX: Final = 280
 _MAX_BAR_PX: Final = 340
+_LABEL_CHARACTERS: Final = 38
 
 
-def render_chart(run: SectionRun, format_value: Callable[[float, str], str]) -> str:
+def render_chart(runs: Mapping[str, SectionRun], format_value: Callable[[float, str], str]) -> str:
     """Returns an SVG document with one pair of bars per row, scaled to the pair's larger value.
 
     `format_value` formats a result and its unit. Rows that lack a result are omitted.
     """
-    machine = dict(run.machine)
-    conditions = f"{machine['processor']}; fsync on; 256-byte values unless stated; {run.day}"
     elements = [
-        _text(16, 28, f"rusd compared with etcd {machine['etcd']}", 'font-size="18"'),
-        _text(16, 48, conditions),
-        _text(16, 66, "Each pair of bars has its own scale, starting at zero."),
+        _text(16, 28, "rusd compared with etcd", 'font-size="18"'),
+        _text(16, 48, "Each pair of bars has its own scale, starting at zero."),
+        _text(16, 66, "For rates and keys, longer is better. For times and sizes, shorter is."),
     ]
     y = 72
-    for heading, labels in _GROUPS.items():
+    for heading, rows in highlights(runs).items():
         elements.append(_text(16, y + 24, heading, 'font-weight="bold"'))
         y += 36
-        for name, label in labels.items():
-            row = ROWS_BY_NAME[name]
-            etcd, rusd = run.figures.combined(row, "etcd"), run.figures.combined(row, "rusd")
-            if not etcd or not rusd:
-                continue
-            elements.append(_text(16, y + 19, label))
-            for server, value in (("etcd", etcd), ("rusd", rusd)):
-                width = round(_MAX_BAR_PX * value / max(etcd, rusd))
-                caption = f"{server} {format_value(value, row.unit)}"
-                elements += _bar(y, server, width, caption)
-                y += 15
-            y += 8
+        for each in rows:
+            label = wrap(each.row.title.replace("`", ""), _LABEL_CHARACTERS)
+            elements += [_text(16, y + 11 + 15 * at, line) for at, line in enumerate(label)]
+            for offset, server, value in ((0, "etcd", each.etcd), (15, "rusd", each.rusd)):
+                width = round(_MAX_BAR_PX * value / max(each.etcd, each.rusd))
+                caption = f"{server} {format_value(value, each.row.unit)}"
+                elements += _bar(y + offset, server, width, caption)
+            y += 15 * max(2, len(label)) + 8
+    for origin in highlight_origins(runs):
+        y += 18
+        elements.append(_text(16, y, origin, 'font-size="12"'))
     return _document(elements, y)
 
 

@@ -87,13 +87,25 @@ ONE_MEMBER: tuple[BenchmarkRow, ...] = (
     _throughput_row("put-same-64", "Put to a single key (h2load), 64 connections", RatioGoal(3.0)),
     _throughput_row("put-4k", "Put of 4 KB values under periodic compaction, 8 connections"),
     _throughput_row("put-32k", "Put of 32 KB values under periodic compaction, 8 connections"),
-    _throughput_row("range-8", "Range of one key, linearizable, 8 connections", RatioGoal(1.5)),
-    _throughput_row("range-64", "Range of one key, linearizable, 64 connections", RatioGoal(8.0)),
-    _throughput_row("range-light-64", "Range of one key, linearizable, 64 connections (load.c)"),
-    _throughput_row("serial-8", "Range of one key, serializable, 8 connections", RatioGoal(1.5)),
-    _throughput_row("serial-64", "Range of one key, serializable, 64 connections", RatioGoal(1.5)),
+    _throughput_row(
+        "range-8", "Range of one cached key, linearizable, 8 connections", RatioGoal(1.5)
+    ),
+    _throughput_row(
+        "range-64", "Range of one cached key, linearizable, 64 connections", RatioGoal(8.0)
+    ),
+    _throughput_row(
+        "range-light-64", "Range of one cached key, linearizable, 64 connections (load.c)"
+    ),
+    _throughput_row(
+        "serial-8", "Range of one cached key, serializable, 8 connections", RatioGoal(1.5)
+    ),
+    _throughput_row(
+        "serial-64", "Range of one cached key, serializable, 64 connections", RatioGoal(1.5)
+    ),
     _throughput_row("tls-put", "Put to a single key with TLS 1.3, 64 connections"),
-    _throughput_row("tls-range", "Range of one key with TLS 1.3, linearizable, 64 connections"),
+    _throughput_row(
+        "tls-range", "Range of one cached key with TLS 1.3, linearizable, 64 connections"
+    ),
     _throughput_row(
         "txn-update-64",
         "Kubernetes update: Txn (compare mod revision, put, else range), 64 connections",
@@ -179,12 +191,12 @@ THREE_MEMBERS: tuple[BenchmarkRow, ...] = (
     _throughput_row("three-follower-64", "Put to a follower, 64 connections", RatioGoal(2.0)),
     _throughput_row(
         "three-range-64",
-        "Range of one key, linearizable, to the leader, 64 connections",
+        "Range of one cached key, linearizable, to the leader, 64 connections",
         RatioGoal(1.5),
     ),
     _throughput_row(
         "three-range-follower-64",
-        "Range of one key, linearizable, to a follower, 64 connections",
+        "Range of one cached key, linearizable, to a follower, 64 connections",
         RatioGoal(1.5),
     ),
     _throughput_row("three-update-64", "Kubernetes update, to the leader, 64 connections"),
@@ -207,50 +219,95 @@ THREE_MEMBERS: tuple[BenchmarkRow, ...] = (
     ),
 )
 
-LARGE_STORE: tuple[BenchmarkRow, ...] = (
-    BenchmarkRow(
-        "large-fill", "Puts of 10 KiB, 64 connections, until the store is full", "MB/s", None
-    ),
-    _cost_row("large-size", "Database size, as reported by Status", "GB"),
-    _cost_row("large-restart", "Restart time, cold page cache", "s"),
-    _cost_row("large-get", "Range of one cold key, p50", "ms"),
-    _cost_row("large-get-1000", "Range of 1,000 cold keys in the middle, p50", "ms"),
-    _cost_row("large-count", "Range with count_only over all keys, p50", "ms"),
+
+def _network_rows(
+    round_trip_ms: int, put_goal: RatioGoal | None = None, get_goal: AbsoluteGoal | None = None
+) -> tuple[BenchmarkRow, ...]:
+    name, link = f"rtt{round_trip_ms}", f"{round_trip_ms} ms round trip"
+    gets = f"{link}: 500 gets/s of one cached key"
+    return (
+        _cost_row(f"{name}-put", f"{link}: 500 puts/s to the leader, p50", "ms", put_goal),
+        _cost_row(f"{name}-get-leader", f"{gets} on the leader, p50", "ms", get_goal),
+        _cost_row(f"{name}-get-follower", f"{gets} on a follower, p50", "ms", get_goal),
+        _throughput_row(f"{name}-saturated", f"{link}: puts, 2,048 in flight", RatioGoal(1.0)),
+    )
+
+
+QUOTA_VALUE_SIZES: Final = (100, 256, 600, 3000)
+_APISERVER: Final = "CPU time under kube-apiserver, three members with TLS"
+_OBJECTS: Final = "500,000 objects of 1 to 4 KB"
+_TEN_MILLION: Final = "10 million keys of 256 bytes"
+
+PRODUCTION: tuple[BenchmarkRow, ...] = (
+    *_network_rows(2, put_goal=RatioGoal(1.0, strict=True)),
+    *_network_rows(30, get_goal=AbsoluteGoal(1.2 * 30, "ms")),
+    _cost_row("apiserver-config-maps", f"{_APISERVER}: 10,000 ConfigMaps", "s", RatioGoal(1.5)),
+    _cost_row("apiserver-pods", f"{_APISERVER}: 1,000 pods", "s", RatioGoal(1.5)),
+    _throughput_row("objects-get", f"{_OBJECTS}: random gets", RatioGoal(2.0)),
+    _throughput_row("objects-pages", f"{_OBJECTS}: list pages of 500", RatioGoal(2.0)),
+    _cost_row("objects-memory", f"{_OBJECTS}: anonymous memory", "MB"),
+    _cost_row("objects-disk", f"{_OBJECTS}: data directory", "GB"),
+    _cost_row("objects-hash", f"{_OBJECTS}: HashKV", "s", RatioGoal(1.0)),
     _cost_row(
-        "large-compact", "Compaction after 10 % of the keys were overwritten", "s", RatioGoal(1.0)
+        "objects-compact", f"{_OBJECTS}: compaction of 50,000 revisions", "s", RatioGoal(1.0)
     ),
-    _cost_row("large-defrag", "Defragmentation after the compaction", "s"),
-    BenchmarkRow("large-freed", "Space reclaimed by compaction and defragmentation", "GB", None),
-    _cost_row("large-disk", "Data directory afterwards, including the WAL", "GB"),
-    _cost_row("large-backup", "Backup (Maintenance.Snapshot) to a client", "s", RatioGoal(1.0)),
-    BenchmarkRow("large-backup-rate", "Backup throughput", "MB/s", None),
-    _cost_row("large-backup-memory", "Peak resident memory during the backup", "MB"),
-    _cost_row("large-backup-anon", "Peak anonymous memory during the backup", "MB"),
+    _cost_row("objects-defrag", f"{_OBJECTS}: defragmentation", "s"),
+    _throughput_row("10m-get", f"{_TEN_MILLION}: random gets", RatioGoal(1.0, strict=True)),
+    _throughput_row("10m-pages", f"{_TEN_MILLION}: list pages of 500", RatioGoal(2.0)),
+    _cost_row("10m-memory", f"{_TEN_MILLION}: anonymous memory", "MB"),
+    _cost_row("10m-disk", f"{_TEN_MILLION}: data directory", "GB"),
+    _cost_row("10m-restart", f"{_TEN_MILLION}: restart", "s"),
+    _cost_row("10m-snapshot", f"{_TEN_MILLION}: snapshot", "s", RatioGoal(1 / 1.25)),
     _cost_row(
-        "large-backup-worst",
-        "Maximum put latency at 200 puts/s during the backup",
+        "10m-snapshot-put",
+        f"{_TEN_MILLION}: maximum put latency during the snapshot",
         "ms",
-        combine=max,
+        AbsoluteGoal(100, "ms"),
     ),
-    _cost_row("large-hash", "HashKV over all keys", "s", RatioGoal(1.0)),
-    _cost_row("large-catch-up", "Catch-up time of a new learner", "s"),
+    _cost_row("1m-restore", "1 million keys of 256 bytes: restore and start", "s"),
+    _cost_row(
+        "slow-disk-put",
+        "1 ms per disk read: a put beside 256 uncached gets, p50",
+        "ms",
+        AbsoluteGoal(20, "ms"),
+    ),
+    _throughput_row("slow-disk-get", "1 ms per disk read: random gets"),
+    *(
+        BenchmarkRow(
+            f"quota-{size}", f"Values of {size:,} bytes in a 128 MiB quota", "keys", RatioGoal(1.0)
+        )
+        for size in QUOTA_VALUE_SIZES
+    ),
 )
 
-MILLIONS: tuple[BenchmarkRow, ...] = (
-    _cost_row("millions-restart", "Restart time", "s", AbsoluteGoal(5, "s")),
-    _cost_row("millions-restore", "`snapshot restore`", "s", AbsoluteGoal(20, "s")),
-    _cost_row(
-        "millions-compact", "Maximum put latency during compaction", "ms", AbsoluteGoal(50, "ms")
+ETCD_TOOL: tuple[BenchmarkRow, ...] = (
+    _throughput_row("tool-put-1", "`benchmark put`, 1 client, to the leader"),
+    _throughput_row("tool-put-leader", "`benchmark put`, 1,000 clients, to the leader"),
+    _throughput_row("tool-put-all", "`benchmark put`, 1,000 clients, to all members"),
+    _throughput_row("tool-range-1", "`benchmark range` of one cached key, linearizable, 1 client"),
+    _throughput_row(
+        "tool-range", "`benchmark range` of one cached key, linearizable, 1,000 clients"
     ),
-    _cost_row("millions-backup", "Maximum put latency during backup", "ms", AbsoluteGoal(50, "ms")),
-    _cost_row(
-        "millions-defrag",
-        "Maximum put latency during defragmentation",
-        "ms",
-        AbsoluteGoal(50, "ms"),
+    _throughput_row(
+        "tool-serializable", "`benchmark range` of one cached key, serializable, 1,000 clients"
     ),
 )
-"""Rows measured with three million keys and 1,000 puts per second."""
+
+SIZING_VALUE_BYTES: Final = 2000
+SIZING_KEYS: Final = {"sizing-100k": 100_000, "sizing-1m": 1_000_000, "sizing-10m": 10_000_000}
+SIZING_COLUMNS: Final = (
+    _cost_row("memory", "memory", "MB"),
+    _cost_row("disk", "disk", "GB"),
+    _cost_row("restart", "restart", "s"),
+    _cost_row("replace", "replace a member", "s"),
+    _cost_row("backup", "back up", "s"),
+    _cost_row("restore", "restore", "s"),
+)
+SIZING: tuple[BenchmarkRow, ...] = tuple(
+    _cost_row(f"{name}-{column.name}", f"{keys:,} keys: {column.title}", column.unit)
+    for name, keys in SIZING_KEYS.items()
+    for column in SIZING_COLUMNS
+)
 
 READ_REPLICAS: tuple[BenchmarkRow, ...] = tuple(
     row
@@ -319,20 +376,8 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
     "put-serial": _SINGLE_PUT_NOTE,
     "three-serial": (f"{_SINGLE_PUT_NOTE} {_SHARED_CORES_NOTE}"),
     "three-64": _SHARED_CORES_NOTE,
-    "serving": (
-        f"{_SHARED_CORES_NOTE} Six other runs gave 70 to 84 %, with and without long time slices "
-        "for the snapshot's threads. Half the snapshot rate gave 78 and 99 %, but doubles the "
-        "catch-up time; twice the rate gave 67 %."
-    ),
+    "serving": _SHARED_CORES_NOTE,
     "delay-p50": _SINGLE_PUT_NOTE,
-    "keep-alive": (
-        "No optimization was attempted. The rounds of one run ranged from 151,000 to "
-        "298,000/s, and etcd's from 74,000 to 152,000/s."
-    ),
-    "catch-up": (
-        "This is a single round. Seven others on the same day took 3.4 to 4.2 s, with and "
-        "without long time slices for the snapshot's threads."
-    ),
     "range-64": (
         "The load generator is the bottleneck: it saturates one of the two cores. The next "
         "row uses a lighter one."
@@ -351,24 +396,7 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
     "worst-quiet": _TAIL_LATENCY_NOTE,
     "worst-defrag": _TAIL_LATENCY_NOTE,
     "worst-compact": _TAIL_LATENCY_NOTE,
-    "millions-restart": (
-        "Each key is read into a dictionary, which takes 1.4 to 2.6 µs. Four runs on the same "
-        "day took 4 to 8 s, depending on the machine's speed. Huge pages save a tenth."
-    ),
-    "millions-compact": (
-        f"{_TAIL_LATENCY_NOTE} An earlier run measured 1.5 s, for an unknown reason."
-    ),
-    "millions-backup": _TAIL_LATENCY_NOTE,
-    "millions-defrag": _TAIL_LATENCY_NOTE,
-    "large-compact": (
-        "Half of the time goes into reading all events up to the revision, with their values. "
-        "The pauses of `--compaction-sleep-interval` are the other half."
-    ),
-    "large-backup": (
-        "The data is read twice, first for the size and then for the content. Larger messages "
-        "have halved the client's CPU time."
-    ),
-    "large-hash": (
+    "objects-hash": (
         "RocksDB verifies, decompresses and copies each value, while etcd reads mapped "
         "memory. A faster CRC-32 (ISA-L) would save a fifth. Only checksums stored with the "
         "keys would match etcd, and every put would pay for them."
@@ -376,5 +404,5 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
 }
 """Why a goal is missed and what was tried, by row. The page shows it only for missed goals."""
 
-ROWS = (*ONE_MEMBER, *THREE_MEMBERS, *READ_REPLICAS, *STANDBY, *MILLIONS, *LARGE_STORE)
+ROWS = (*PRODUCTION, *ETCD_TOOL, *ONE_MEMBER, *THREE_MEMBERS, *READ_REPLICAS, *STANDBY, *SIZING)
 ROWS_BY_NAME = {row.name: row for row in ROWS}

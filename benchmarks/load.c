@@ -112,8 +112,8 @@ struct connection {
 
 /* Where the numbers and the random bytes go in the only message of a kind. */
 struct marks {
-    size_t number_at[MARKS], running_at[MARKS], random_at, random_size;
-    int numbers, runnings;
+    size_t number_at[MARKS], running_at[MARKS], random_at[MARKS], random_size[MARKS];
+    int numbers, runnings, randoms;
 };
 
 static int stream_ports[STREAM_PORTS], stream_port_count; /* used in turn, instead of `port` */
@@ -123,7 +123,7 @@ static char authority[32];
 static struct calls calls[KINDS];  /* only calls of the first kind cause events */
 static struct marks marks[KINDS];
 static struct messages held;  /* each held stream's, or each watcher's */
-static int64_t count = -1, first;
+static int64_t count = -1, first, key_space;
 static size_t largest;
 static double seconds, warm_up, rate;
 static bool until_stdin, guarded;
@@ -292,9 +292,13 @@ static int next_kind(void) {
 
 static void mark(struct message *m, const struct marks *at, int64_t number) {
     for (int i = 0; i < at->numbers; i++) write_digits(m->bytes + at->number_at[i], number);
+    /* Random keys are spaced evenly from a random start, as a Txn must not put a key twice. */
+    int64_t start = key_space ? random() : number * at->runnings;
     for (int i = 0; i < at->runnings; i++)
-        write_digits(m->bytes + at->running_at[i], number * at->runnings + i);
-    write_random(m->bytes + at->random_at, at->random_size, number);
+        write_digits(m->bytes + at->running_at[i],
+                     key_space ? (start + i * key_space / at->runnings) % key_space : start + i);
+    for (int i = 0; i < at->randoms; i++)
+        write_random(m->bytes + at->random_at[i], at->random_size[i], number * at->randoms + i);
 }
 
 static bool tracks_revision(int kind) {
@@ -682,18 +686,18 @@ static struct messages read_messages(const char *name) {
 }
 
 /* In a message, ten @ are the number of the call, and ten # the next of a number that runs over all
-   of them: so one call can put many distinct keys. One run of ten $ and more is filled with bytes
-   that differ from call to call. */
+   of them: so one call can put many distinct keys. With --keys, ten # are a random number below that
+   instead. Each run of ten $ and more is filled with bytes that differ from call to call. */
 static void find_marks(struct marks *to, const struct message *m) {
-    uint8_t *run = memmem(m->bytes, m->size, "$$$$$$$$$$", DIGITS);
-    if (run) {
-        to->random_at = run - m->bytes;
-        while (to->random_at + to->random_size < m->size && run[to->random_size] == '$') to->random_size++;
-    }
     for (size_t i = 0; i + DIGITS <= m->size; i++) {
         if (!memcmp(m->bytes + i, "@@@@@@@@@@", DIGITS)) to->number_at[to->numbers++] = i;
         if (!memcmp(m->bytes + i, "##########", DIGITS)) to->running_at[to->runnings++] = i;
-        if (to->numbers == MARKS || to->runnings == MARKS) die("too many numbers in a message");
+        if (!memcmp(m->bytes + i, "$$$$$$$$$$", DIGITS)) {
+            size_t begin = i;
+            while (i + 1 < m->size && m->bytes[i + 1] == '$') i++;
+            to->random_at[to->randoms] = begin, to->random_size[to->randoms++] = i + 1 - begin;
+        }
+        if (to->numbers == MARKS || to->runnings == MARKS || to->randoms == MARKS) die("too many marks in a message");
     }
 }
 
@@ -713,7 +717,7 @@ static const struct option options[] = {
     {"until-stdin", 0, 0, 'u'}, {"rate", 1, 0, 'R'},        {"watch", 1, 0, 'W'},
     {"echo", 1, 0, 'E'},        {"stream-body", 1, 0, 'B'}, {"stream-connections", 1, 0, 'C'},
     {"seen-by", 1, 0, 'S'},     {"events", 1, 0, 'e'},      {"stream-port", 1, 0, 'T'},
-    {0},
+    {"keys", 1, 0, 'k'},        {0},
 };
 
 int main(int argc, char **argv) {
@@ -738,6 +742,7 @@ int main(int argc, char **argv) {
         case 'u': until_stdin = true; break;
         case 'R': rate = atof(optarg); break;
         case 'f': first = atoll(optarg); break;
+        case 'k': key_space = atoll(optarg), srandom(now()); break; /* not the keys that the last run cached */
         case 'e': event_file = optarg; break;
         case 'W': stream_path = optarg; break;
         case 'E': stream_path = optarg, kind = ECHO; break;

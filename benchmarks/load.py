@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 _SOURCE = Path(__file__).with_name("load.c")
-_RUN_TIMEOUT_S = 600.0
+_RUN_TIMEOUT_S = 1200.0
 
 
 class LoadError(RuntimeError):
@@ -92,7 +92,7 @@ class LoadGenerators:
             f"{scheme}://127.0.0.1:{port}{path}",
         ]
         with self._track_cpu():
-            text = _output(command)
+            text = command_output(command)
         rate = re.search(r"([\d.]+) req/s", text)
         failures = re.search(r"(\d+) failed, (\d+) errored", text)
         successes = re.search(r"status codes: (\d+) 2xx", text)
@@ -131,7 +131,7 @@ class LoadGenerators:
         if count is not None:
             command += ["--count", str(count)]
         with self._track_cpu():
-            return _parse_successful(_output(command))
+            return _parse_successful(command_output(command))
 
     def mixed(
         self,
@@ -150,7 +150,7 @@ class LoadGenerators:
             command += ["--path", kind.path, "--body", str(self._message_file(*kind.messages))]
             command += ["--share", str(kind.share), "--records", str(file)]
         with self._track_cpu():
-            summary = _parse_successful(_output([*command, *map(str, options)]))
+            summary = _parse_successful(command_output([*command, *map(str, options)]))
         return summary, [read_durations_ms(file) for file in files]
 
     def open_loop(
@@ -166,7 +166,9 @@ class LoadGenerators:
         server's speed.
         """
         command = self._base_command(port, path, body, connections)
-        return _parse_successful(_output([*command, "--rate", str(rate), *map(str, options)]))
+        return _parse_successful(
+            command_output([*command, "--rate", str(rate), *map(str, options)])
+        )
 
     @contextmanager
     def background_load(
@@ -212,7 +214,7 @@ class LoadGenerators:
             *_duration_options(seconds),
         ]
         with self._track_cpu():
-            return _parse_successful(_output(command))
+            return _parse_successful(command_output(command))
 
     def watch_options(
         self, path: str, bodies: Sequence[bytes], connections: int, seen_by: int | None = None
@@ -295,7 +297,8 @@ def _ms(seconds: float) -> str:
     return f"{seconds * 1000:.0f}ms"
 
 
-def _output(command: Sequence[str]) -> str:
+def command_output(command: Sequence[str]) -> str:
+    """Runs a command, and returns its standard output. Raises LoadError if it fails."""
     done = subprocess.run(
         command, capture_output=True, text=True, timeout=_RUN_TIMEOUT_S, check=False
     )

@@ -5,14 +5,12 @@ import operator
 import os
 import platform
 import re
-import resource
 import subprocess
 import sys
 import sysconfig
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from itertools import chain
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -67,8 +65,9 @@ def descendants(pid: int) -> Iterator[int]:
 def threads(pid: int) -> Iterator[tuple[int, str, float]]:
     """Yields the ID, name and CPU seconds of each thread of a process."""
     for directory in Path(f"/proc/{pid}/task").iterdir():
-        cpu_seconds = int((directory / "schedstat").read_text().split()[0]) / 1e9
-        yield int(directory.name), (directory / "comm").read_text().strip(), cpu_seconds
+        with suppress(FileNotFoundError, ProcessLookupError):  # the thread may have exited
+            cpu_seconds = int((directory / "schedstat").read_text().split()[0]) / 1e9
+            yield int(directory.name), (directory / "comm").read_text().strip(), cpu_seconds
 
 
 class RequestCpuMeter:
@@ -103,36 +102,32 @@ _MIN_REQUESTS = 1000
 class InterferenceMeter:
     """Measures the CPU share of processes that are not part of the benchmark.
 
-    The benchmark consists of this process, its reaped children, and the running members.
+    The benchmark consists of this process and its descendants.
     """
 
-    def __init__(self, members: Sequence[int]) -> None:
-        self._started_at, self._before = time.monotonic(), self._foreign_cpu_seconds(members)
+    def __init__(self) -> None:
+        self._started_at, self._before = time.monotonic(), self._foreign_cpu_seconds()
 
-    def share(self, members: Sequence[int]) -> float:
+    def share(self) -> float:
         """Returns the share of all cores (0 to 1) since construction, or 0 if that is too short to
         measure.
         """
         elapsed = time.monotonic() - self._started_at
         if elapsed < _MIN_INTERVAL_S:
             return 0.0
-        used = self._foreign_cpu_seconds(members) - self._before
+        used = self._foreign_cpu_seconds() - self._before
         return min(1.0, max(0.0, used / elapsed / (os.cpu_count() or 1)))
 
     @staticmethod
-    def _foreign_cpu_seconds(members: Sequence[int]) -> float:
+    def _foreign_cpu_seconds() -> float:
         # proc(5): user, nice and system time of all cores come first, in ticks. Of a process, its
         # own user and system time are followed by those of the children that it has reaped.
         busy = sum(map(int, Path("/proc/stat").read_text().split()[1:4]))
-        for pid in chain.from_iterable(map(descendants, members)):
+        for pid in descendants(os.getpid()):
             with suppress(FileNotFoundError, ProcessLookupError):  # a child may have exited
                 fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
                 busy -= sum(map(int, fields[11:15]))
-        ours = 0.0
-        for who in (resource.RUSAGE_SELF, resource.RUSAGE_CHILDREN):
-            used = resource.getrusage(who)
-            ours += used.ru_utime + used.ru_stime
-        return busy / os.sysconf("SC_CLK_TCK") - ours
+        return busy / os.sysconf("SC_CLK_TCK")
 
 
 def description(directory: Path, etcd: Sequence[str] | None) -> list[tuple[str, str]]:
@@ -155,6 +150,7 @@ def description(directory: Path, etcd: Sequence[str] | None) -> list[tuple[str, 
             f"{describe_python_build()}",
         ),
         ("rusd", f"{rusd.__version__}, {'compiled' if _runs_compiled() else 'interpreted'}"),
+        ("commit", _commit()),
     ]
     for package in ("uvloop", "rocksdict", "protobuf"):
         lines.append((package, importlib.metadata.version(package)))
@@ -162,6 +158,17 @@ def description(directory: Path, etcd: Sequence[str] | None) -> list[tuple[str, 
         lines.append(("etcd", _first_line([*etcd, "--version"]).removeprefix("etcd Version: ")))
     lines.append(("h2load", _first_line(["h2load", "--version"])))
     return lines
+
+
+def _commit() -> str:
+    """Returns the checkout's commit, and says if the measured code differs from it."""
+    git = ("git", "-C", str(Path(__file__).parents[1]))
+    try:
+        commit = subprocess.check_output([*git, "rev-parse", "--short=8", "HEAD"], text=True)
+        changes = subprocess.check_output([*git, "status", "--porcelain", "rusd", "benchmarks"])
+    except (FileNotFoundError, subprocess.CalledProcessError):
+        return "unknown"
+    return commit.strip() + (" with uncommitted changes" if changes else "")
 
 
 def describe_python_build() -> str:

@@ -1,46 +1,91 @@
-"""Formats benchmark results as a terminal table and as docs/benchmarks.md.
+"""Formats benchmark results for the terminal, docs/benchmarks.md, the README and the sizing page.
 
-`python -m benchmarks.report` regenerates the page from docs/benchmarks.json without measuring.
+`python -m benchmarks.report` regenerates the pages from docs/benchmarks.json without measuring.
 """
 
+import re
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from benchmarks.chart import render_chart
 from benchmarks.goals import (
+    ETCD_TOOL,
     EVENT_LOOP_GOALS_US,
     EVENT_LOOP_NOTE,
-    LARGE_STORE,
-    MILLIONS,
     MISSED_GOAL_NOTES,
     ONE_MEMBER,
+    PRODUCTION,
     READ_REPLICAS,
+    ROWS_BY_NAME,
+    SIZING_COLUMNS,
+    SIZING_KEYS,
+    SIZING_VALUE_BYTES,
     STANDBY,
     THREE_MEMBERS,
     BenchmarkRow,
 )
+from benchmarks.highlights import (
+    RowComparison,
+    comparisons,
+    etcd_ahead,
+    highlight_origins,
+    highlights,
+)
 from benchmarks.results import BenchmarkResults, SectionRun, load_runs
 
 _HEADINGS = ("workload", "etcd", "rusd", "ratio", "goal", "met?", "CPU µs per request")
-_UNEXPLAINED = "No optimization was attempted."
+_UNEXPLAINED = "No analysis is recorded."
 
 _INTRODUCTION = """\
 The chart shows a selection of throughput, latency and memory results. The tables below have all of
-them, including those where etcd is ahead. Both servers ran in turn on the same machine, with fsync.
+them, and the last one lists [where etcd is ahead](#where-etcd-is-ahead).
+Both servers ran in turn on the same machine, with fsync.
 
 * **Ratio**: above 1, rusd is that many times as fast, or as small. Absolute figures vary between
   runs and machines, so compare the ratios.
 * **Goal**: the project's own target for the ratio, or for rusd's figure.
 * **CPU µs per request**: `etcd; rusd (rusd's event loop)`. The event loop limits the throughput of
   a member.
+* **One cached key**: these rows read the same key again and again, so they measure the request
+  path and not the storage. The rows with random gets read the whole data set.
 
-`make bench` runs the members from the [compiled
-build](getting-started/install.md#compiled-and-interpreted-builds). In the machine tables,
-`interpreted` describes the benchmark driver, not the members.
+`make bench` generates this page. It runs the members from the [compiled
+build](getting-started/install.md#compiled-and-interpreted-builds), and needs Go, a C compiler and
+`h2load`. [Hardware sizing](operations/hardware.md#sizing-table) has rusd's needs by data size.
+"""
 
-The recorded results predate two changes in 0.2.0. Members now import all modules at startup, which
-added about 6 MB of idle memory and 0.08 s of CPU time to an interpreted start. Background threads
-no longer request long time slices, which had gained about 5 % in put throughput.
+_PRODUCTION_METHODOLOGY = """\
+* Values are random bytes, which do not compress, like encrypted Secrets. Only the rows with a 2 ms
+  round trip have several rounds, so elsewhere a difference under 20 % may be noise.
+* Round trip: three members, and a proxy that delays each direction of every peer connection by
+  half that time. Clients are local to their member. Gets are linearizable, and their goal is 1.2
+  round trips. Latency counts from when a request was due.
+* kube-apiserver: the two bulk loads of [`make kubernetes`](kubernetes/kubernetes.md), on loopback,
+  with the controllers and the scheduler. Its objects do compress. The figure is the CPU time of
+  all three members.
+* The other rows have one member, loaded in key order. The 500,000 objects then get 250,000 random
+  overwrites and a compaction. The 10 million keys are read after the restart. Both sets exceed
+  rusd's caches, but the kernel's page cache is not dropped.
+* Random gets are uniform over all keys, with 256 in flight. Four clients request list pages, each
+  from a random key to the end of the data set. A response counts the keys in that range, which
+  takes etcd longer the more there are.
+* Anonymous memory excludes the file that etcd maps. The data directory includes the WAL.
+* The snapshot goes to a client that discards it, beside 100 puts/s.
+* 1 ms per disk read: a preloaded library delays every `pread` of a restarted member with 100,000
+  values of 4 KB. etcd maps its file, so it cannot be measured this way.
+* Quota: Txns of 100 new keys, one at a time, until the first is rejected.
+"""
+
+_ETCD_TOOL_METHODOLOGY = """\
+Three members on loopback share the cores with the tool, whose own CPU time limits both servers.
+There is one round. The rows with 1,000 clients run the commands below, and their ranges go to all
+members. One client sends 5,000 requests to the leader. `benchmarks/build-etcd-tool` builds it.
+
+```text
+benchmark --endpoints=... --conns=100 --clients=1000 put --total=100000 \\
+    --key-size=8 --val-size=256 --sequential-keys --key-space-size=100000
+benchmark --endpoints=... --conns=100 --clients=1000 range KEY --total=100000 [--consistency=s]
+```
 """
 
 _METHODOLOGY = """\
@@ -48,12 +93,11 @@ The load generators and the servers share the machine's cores. `h2load` (nghttp2
 that repeat one request, as `h2load -D SECONDS --warm-up-time SECONDS -c CONNECTIONS -m 16 -d BODY
 -H 'content-type: application/grpc' -H 'te: trailers' http://127.0.0.1:PORT/etcdserverpb.KV/Range`.
 `benchmarks/load.c` drives the others: distinct keys, Txns that track the revision of their key,
-fixed rates, watchers and streams. With the same Put to one key and 64 connections, h2load got
-42,600 responses/s from etcd and load.c 45,400. load.c itself uses 0.5 µs of CPU time per request.
+fixed rates, watchers and streams.
 
 * Keys have 31 bytes and values 256, with 16 streams per connection, unless the row says otherwise.
   Both servers use their defaults (fsync on), except for a quota of 8 GiB. A failed request fails
-  the row.
+  the row. Unless they are random, the values repeat one byte, and rusd compresses them.
 * Each round starts new members on empty data directories, etcd and rusd in turn. A figure is the
   median of the rounds; for maximum latency, it is the worst round.
 * CPU time per request is the minimum of the rounds, for all threads of etcd, all threads of rusd,
@@ -112,22 +156,16 @@ throughput from the source that it would not take on a machine of its own. The l
 rate at which it copies a backlog of 100,000 revisions from an idle source.
 """
 
-_LARGE_STORE_METHODOLOGY = """\
-* One member takes the puts, and then every tenth key is overwritten. Values are random bytes. Both
-  servers use their defaults (fsync on), except for the quota.
-* Cold: the page cache was dropped before the row, if the table above says so. Requests are sent one
-  at a time, each for different keys. The kernel keeps mapped pages, so while memory suffices, etcd
-  retains the file that it read at startup, and its store is warm.
-* Restart: SIGTERM, drop the page cache, and wait until `/health` returns true.
-* Compaction is `physical`, so the request waits for it. Reclaimed space is as reported by Status.
-  The data directory's size is the disk usage of its files.
-* The backup goes to a Python client (grpcio) that counts and discards the bytes. The time runs from
-  its request to the last byte. rusd reads its data twice, for the size and then for the content.
-  Resident memory is the peak VmRSS of the process and its children, sampled every 50 ms. etcd's
-  includes the mapped pages of its file, so anonymous memory is shown too.
-* Catch-up: from the first start of an added learner until it has applied the leader's log and has
-  all keys. It is then promoted, and its HashKV must equal the leader's.
-"""
+_PAGE_SECTIONS = (
+    ("production", "Production conditions", PRODUCTION, _PRODUCTION_METHODOLOGY),
+    ("tool", "etcd's benchmark tool", ETCD_TOOL, _ETCD_TOOL_METHODOLOGY),
+    ("members", "One member", ONE_MEMBER, None),
+    ("members", "Three members on one machine", THREE_MEMBERS, _METHODOLOGY),
+    ("replicas", "Read replicas", READ_REPLICAS, _READ_REPLICA_METHODOLOGY),
+    ("standby", "Standby", STANDBY, _STANDBY_METHODOLOGY),
+)
+"""Each table's section, heading, rows and methodology, which is None if the next one shares it."""
+_COMPARISON_HEADINGS = ("| workload | etcd | rusd | ratio |", "| --- | --- | --- | --- |")
 
 
 def _cells(results: BenchmarkResults, row: BenchmarkRow) -> tuple[str, ...]:
@@ -158,7 +196,7 @@ def format_value(value: float | None, unit: str) -> str:
     if value is None:
         return "-"
     if unit == "/s":
-        return f"{value:,.0f}{unit}"
+        return f"{value:,.{1 if value < 10 else 0}f}{unit}"
     return f"{value:,.{2 if value < 10 else 1 if value < 100 else 0}f} {unit}"
 
 
@@ -212,62 +250,58 @@ def page(runs: Mapping[str, SectionRun]) -> str:
         *("![Bar chart of rusd's results relative to etcd's](pictures/benchmarks.svg)", ""),
         _INTRODUCTION,
     ]
-    if run := runs.get("members"):
-        lines += [
-            *("## One member", "", f"{_origin(run)}, by `make bench`.", ""),
-            *(table(run.figures, ONE_MEMBER), ""),
-            *_missed_goals(run.figures, ONE_MEMBER),
-            *("## Three members on one machine", "", f"{_origin(run)}, in the same run.", ""),
-            *(table(run.figures, THREE_MEMBERS), ""),
-            *_missed_goals(run.figures, THREE_MEMBERS),
-            *_notes(run),
-            *("### Machine", "", *_machine(run), ""),
-            *("## Methodology", "", _METHODOLOGY),
-        ]
-    if run := runs.get("replicas"):
-        lines += [
-            *("## Read replicas", ""),
-            f"{_origin(run)}, by `make bench BENCH_ARGS=\"--only 'replicas-*'\"`.",
-            *(_READ_REPLICA_METHODOLOGY, table(run.figures, READ_REPLICAS), ""),
-            *_notes(run),
-            *("### Machine for read replicas", "", *_machine(run), ""),
-        ]
-    if run := runs.get("standby"):
-        lines += [
-            *("## Standby", ""),
-            f"{_origin(run)}, by `make bench BENCH_ARGS=\"--only 'standby-*'\"`.",
-            *(_STANDBY_METHODOLOGY, table(run.figures, STANDBY), ""),
-            *_notes(run),
-            *("### Machine for the standby", "", *_machine(run), ""),
-        ]
-    if run := runs.get("millions"):
-        lines += [
-            *("## Three million keys", ""),
-            f"{_origin(run)}, by `make bench BENCH_ARGS=\"--only 'millions-*'\"`: one member, "
-            "values of 256 bytes, a third of the keys written twice, and a background load of "
-            "1,000 puts/s.",
-            *("", table(run.figures, MILLIONS), ""),
-            *_missed_goals(run.figures, MILLIONS),
-            *_notes(run),
-            *("### Machine for three million keys", "", *_machine(run), ""),
-        ]
-    if run := runs.get("large"):
-        lines += [
-            *("## A large store", ""),
-            f"{_origin(run)}, by `make bench LARGE=10` (the size in GB).",
-            *(f"The store had {dict(run.machine)['store']}.", ""),
-            *(table(run.figures, LARGE_STORE), ""),
-            *_missed_goals(run.figures, LARGE_STORE),
-            *_notes(run),
-            *("### Machine and store", "", *_machine(run), ""),
-            *("### Methodology for the large store", "", _LARGE_STORE_METHODOLOGY),
-        ]
-    return "\n".join(lines)
+    for section, heading, rows, methodology in _PAGE_SECTIONS:
+        run = runs.get(section)
+        lines += [f"## {heading}", "", _origin(section, run), ""]
+        if run is None:
+            continue
+        lines += [table(run.figures, rows), "", *_missed_goals(run.figures, rows)]
+        if methodology:
+            lines += [*_notes(run), f"### Methodology and machine ({section})", "", methodology]
+            lines += [*_machine(run), ""]
+    lines += ["## Where etcd is ahead", "", "These are all rows with a ratio below 1.", ""]
+    return "\n".join([*lines, *_COMPARISON_HEADINGS, *map(_comparison, etcd_ahead(runs)), ""])
 
 
-def _origin(run: SectionRun) -> str:
-    """When a section was measured, and against which etcd: sections are rerun separately."""
-    return f"Measured against etcd {dict(run.machine)['etcd']} on {run.day}"
+def _origin(section: str, run: SectionRun | None) -> str:
+    command = f"`make bench ONLY={section}`"
+    if run is None:
+        return f"No run is recorded: {command} measures this."
+    return " ".join([f"{run.origin}, by {command}.", *run.updates])
+
+
+def _comparison(each: RowComparison) -> str:
+    etcd, rusd = (format_value(value, each.row.unit) for value in (each.etcd, each.rusd))
+    return f"| {each.row.title} | {etcd} | {rusd} | {each.ratio:.2f} |"
+
+
+def _readme_figures(runs: Mapping[str, SectionRun]) -> dict[str, str]:
+    """Returns the README's generated parts, by the name in their marker."""
+    lines = [*_COMPARISON_HEADINGS]
+    for heading, rows in highlights(runs).items():
+        lines += [f"| **{heading}** | | | |", *map(_comparison, rows)]
+    total = f"etcd is ahead in {len(etcd_ahead(runs))} of the {len(comparisons(runs))} comparisons."
+    parts = {"highlights": "\n".join(["\n", *lines, "", *highlight_origins(runs), total, "\n"])}
+    results = runs["members"].figures if "members" in runs else BenchmarkResults()
+    for row in (ROWS_BY_NAME["failover"], ROWS_BY_NAME["memory-idle"]):
+        for server in ("etcd", "rusd"):
+            parts[f"{row.name} {server}"] = format_value(results.combined(row, server), row.unit)
+    return parts
+
+
+def _sizing_table(run: SectionRun | None) -> str:
+    lines = ["\n", _origin("sizing", run), ""]
+    if run is not None:
+        headings = ["keys", "values", *(column.title for column in SIZING_COLUMNS)]
+        cells = [headings, ["---"] * len(headings)]
+        for name, keys in SIZING_KEYS.items():
+            rows = [ROWS_BY_NAME[f"{name}-{column.name}"] for column in SIZING_COLUMNS]
+            figures = [format_value(run.figures.combined(row, "rusd"), row.unit) for row in rows]
+            cells.append([f"{keys:,}", f"{keys * SIZING_VALUE_BYTES / 1e9:g} GB", *figures])
+        machine = "Machine: {processor}; {memory} of memory; {disk}; rusd {rusd}."
+        lines += [f"| {' | '.join(line)} |" for line in cells]
+        lines += ["", *_notes(run), machine.format_map(dict(run.machine)), ""]
+    return "\n".join([*lines, ""])
 
 
 def _notes(run: SectionRun) -> list[str]:
@@ -276,16 +310,25 @@ def _notes(run: SectionRun) -> list[str]:
 
 
 def _machine(run: SectionRun) -> list[str]:
-    return ["| | |", "| --- | --- |", *(f"| {name} | {value} |" for name, value in run.machine)]
+    facts = [*run.machine, *run.figures.versions.items()]
+    return ["| | |", "| --- | --- |", *(f"| {name} | {value} |" for name, value in facts)]
 
 
-def write_documentation(docs: Path) -> None:
-    """Regenerates the benchmarks page and its chart from `benchmarks.json` in `docs`."""
+def _fill_markers(file: Path, parts: Mapping[str, str]) -> None:
+    """Replaces the text between each `<!-- bench NAME -->` and `<!-- /bench -->`."""
+    marked = re.compile(r"(<!-- bench (.+?) -->).*?(?=<!-- /bench -->)", re.DOTALL)
+    file.write_text(marked.sub(lambda found: found[1] + parts[found[2]], file.read_text()))
+
+
+def write_documentation(root: Path) -> None:
+    """Regenerates every published figure in a checkout from its docs/benchmarks.json."""
+    docs = root / "docs"
     runs = load_runs(docs / "benchmarks.json")
     (docs / "benchmarks.md").write_text(page(runs))
-    if run := runs.get("members"):
-        (docs / "pictures" / "benchmarks.svg").write_text(render_chart(run, format_value))
+    (docs / "pictures/benchmarks.svg").write_text(render_chart(runs, format_value))
+    _fill_markers(root / "README.md", _readme_figures(runs))
+    _fill_markers(docs / "operations/hardware.md", {"sizing": _sizing_table(runs.get("sizing"))})
 
 
 if __name__ == "__main__":
-    write_documentation(Path(__file__).parents[1] / "docs")
+    write_documentation(Path(__file__).parents[1])

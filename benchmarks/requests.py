@@ -13,6 +13,7 @@ CALL_NUMBER = b"@" * 10
 RUNNING_NUMBER = b"#" * 10
 # The load generator replaces ten or more of these with new random bytes in each request.
 RANDOM = b"$"
+RANDOM_VALUE = RANDOM * len(VALUE)
 
 
 def framed(message: Message) -> bytes:

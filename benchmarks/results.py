@@ -1,27 +1,29 @@
 """Benchmark results, and their storage in docs/benchmarks.json."""
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Set
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
 from benchmarks.goals import (
-    LARGE_STORE,
-    MILLIONS,
+    ETCD_TOOL,
     ONE_MEMBER,
+    PRODUCTION,
     READ_REPLICAS,
+    SIZING,
     STANDBY,
     THREE_MEMBERS,
     BenchmarkRow,
 )
 
 SECTIONS: Mapping[str, tuple[BenchmarkRow, ...]] = {
+    "production": PRODUCTION,
+    "tool": ETCD_TOOL,
     "members": (*ONE_MEMBER, *THREE_MEMBERS),
     "replicas": READ_REPLICAS,
     "standby": STANDBY,
-    "millions": MILLIONS,
-    "large": LARGE_STORE,
+    "sizing": SIZING,
 }
 """The rows of each page section. A section is measured as a whole, with its own date and
 machine.
@@ -44,6 +46,21 @@ class BenchmarkResults:
 
     work: dict[str, dict[str, list[list[float]]]] = field(default_factory=dict)
     """CPU microseconds per request in each round: of all threads, and of the main thread."""
+    versions: dict[str, str] = field(default_factory=dict)
+    """The versions of the other programs that the workloads ran."""
+
+    def discard(self, names: Set[str]) -> None:
+        """Removes the results of the named rows, and the notes that concern only them."""
+
+        def is_kept(note: str) -> bool:
+            return not set(note.partition(" of ")[0].split(", ")) <= names
+
+        for name in names:
+            self.rounds.pop(name, None)
+            self.work.pop(name, None)
+        self.failures = list(filter(is_kept, self.failures))
+        self.generator_bound = set(filter(is_kept, self.generator_bound))
+        self.others = {label: share for label, share in self.others.items() if is_kept(label)}
 
     def add(self, name: str, subject: str, value: float) -> None:
         self.rounds.setdefault(name, {}).setdefault(subject, []).append(value)
@@ -77,13 +94,23 @@ class SectionRun:
     day: str
     machine: list[tuple[str, str]]
     figures: BenchmarkResults
+    updates: list[str] = field(default_factory=list)
+    """One sentence for each later run that replaced some rows."""
+
+    @property
+    def origin(self) -> str:
+        """Says when the run was made, at which commit, and against which etcd."""
+        machine = dict(self.machine)
+        against = f" against etcd {machine['etcd']}" if "etcd" in machine else ""
+        commit = f"commit {machine['commit']}" if "commit" in machine else "an earlier commit"
+        return f"Measured{against} on {self.day} at {commit}"
 
     @classmethod
     def from_json(cls, document: dict[str, Any]) -> "SectionRun":
         """Parses a run that `save_runs` wrote."""
         results = BenchmarkResults(**document["figures"])
         results.generator_bound = set(results.generator_bound)
-        return cls(document["day"], list(document["machine"].items()), results)
+        return cls(document["day"], list(document["machine"].items()), results, document["updates"])
 
 
 def load_runs(file: Path) -> dict[str, SectionRun]:

@@ -23,7 +23,7 @@ from typing import Final, NamedTuple
 
 from benchmarks import requests
 from benchmarks.__main__ import fresh_testbed
-from benchmarks.large import download_snapshot
+from benchmarks.dataset import download_snapshot
 from benchmarks.load import LoadGenerators
 from benchmarks.machine import threads
 from benchmarks.testbed import BenchmarkTestbed, Sizes, WorkloadGroup, no_data, status_of

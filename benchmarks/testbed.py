@@ -3,7 +3,7 @@
 import http.client
 import time
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import closing, suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Self
@@ -23,7 +23,7 @@ STREAMS = 16
 _TXN = "/etcdserverpb.KV/Txn"
 _PUTS_PER_TXN = 100
 _REQUEST_TIMEOUT_S = 600.0
-_READY_TIMEOUT_S = 240.0
+_READY_TIMEOUT_S = 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,9 +38,11 @@ class Sizes:
     many_keys: int = 1_000_000
     bulk_keys: int = 125_000
     """Number of keys with 8 KiB values; the default makes 1 GB."""
-    millions: int = 3_000_000
-    store_gb: float = 10
-    """Total size of the large store's values, in 10^9 bytes."""
+    max_data_set_keys: int = 10_000_000
+    quota_bytes: int = 128 << 20
+    config_maps: int = 10_000
+    pods: int = 1_000
+    tool_requests: int = 100_000
     watched_puts: Mapping[int, int] = field(
         default_factory=lambda: {1: 60_000, 100: 20_000, 1000: 5_000}
     )
@@ -61,8 +63,11 @@ SHORT = Sizes(
     some_keys=2_000,
     many_keys=20_000,
     bulk_keys=2_000,
-    millions=20_000,
-    store_gb=0.02,
+    max_data_set_keys=10_000,
+    quota_bytes=4 << 20,
+    config_maps=100,
+    pods=10,
+    tool_requests=2_000,
     watched_puts={1: 4_000, 100: 500, 1000: 100},
     paced_puts=1_000,
     paced_seconds=0.5,
@@ -115,6 +120,15 @@ class BenchmarkTestbed(ProcessCluster[Member]):
         """The CPU share of unrelated processes while the initial data was loaded."""
         self.tls_port = 0
         """The first member's TLS client port, or 0."""
+        self.resources = ExitStack()
+        """Helper processes, which are closed with the members."""
+        self.versions: dict[str, str] = {}
+        """The versions of the other programs that the workloads ran."""
+
+    def close(self) -> None:
+        """Kills the members and their helper processes."""
+        with self.resources:
+            super().close()
 
     @property
     def member(self) -> Member:
@@ -125,11 +139,6 @@ class BenchmarkTestbed(ProcessCluster[Member]):
     def port(self) -> int:
         """The first member's client port."""
         return self.member.port
-
-    @property
-    def pids(self) -> list[int]:
-        """The process IDs of the running members."""
-        return [each.pid for each in self.running]
 
     @property
     def is_etcd(self) -> bool:
@@ -160,9 +169,9 @@ class BenchmarkTestbed(ProcessCluster[Member]):
                 raise not_ready_error(member, f"{member.name} exited")
 
     def restart(self, between: Callable[[], object] = lambda: None) -> None:
-        """Stop the only member, call `between`, and start the member again."""
+        """Stops the only member with SIGTERM, calls `between`, and starts it again."""
         (member,) = self.members
-        member.stop()
+        member.stop(_READY_TIMEOUT_S)
         between()
         self.start()
 
@@ -213,12 +222,8 @@ class BenchmarkTestbed(ProcessCluster[Member]):
 
 
 def _healthy(member: Member) -> bool:
-    with (
-        closing(http.client.HTTPConnection("127.0.0.1", member.port, timeout=5)) as connection,
-        suppress(OSError, http.client.HTTPException),
-    ):
-        connection.request("GET", "/health")
-        return b'"true"' in connection.getresponse().read()
+    with suppress(OSError, http.client.HTTPException):
+        return b'"true"' in member.get("/health")
     return False
 
 
@@ -231,6 +236,8 @@ class Workload:
 
     rows: tuple[str, ...]
     measure: Measure
+    meters_cpu: bool = True
+    """Whether the leader's CPU time per request is meaningful for this workload."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -243,8 +250,9 @@ class WorkloadGroup:
     members: int = 1
     flags: tuple[str, ...] = ()
     """Member flags in addition to those common to all groups."""
-    tls: bool = False
-    """Whether the first member also has a TLS client listener."""
+    configure: Callable[[BenchmarkTestbed], None] = lambda _: None
+    """Adjusts the members before their first start."""
+    rusd_only: bool = False
     rounds: Callable[[Sizes], int] = lambda sizes: sizes.rounds
 
 
@@ -252,6 +260,8 @@ def no_data(testbed: BenchmarkTestbed) -> None:
     """Loads no data: the `prepare` function of groups that start empty."""
 
 
-def single_row(name: str, measure: Callable[[BenchmarkTestbed], float]) -> Workload:
+def single_row(
+    name: str, measure: Callable[[BenchmarkTestbed], float], meters_cpu: bool = True
+) -> Workload:
     """Returns a workload that produces a single row."""
-    return Workload((name,), lambda testbed: {name: measure(testbed)})
+    return Workload((name,), lambda testbed: {name: measure(testbed)}, meters_cpu)

@@ -52,7 +52,7 @@ def _with_stable_leader(
     return measured
 
 
-def _member_workload(
+def member_workload(
     name: str, select_member: MemberSelector, measure: Callable[[BenchmarkTestbed, int], float]
 ) -> Workload:
     """Returns a workload that sends its load to the port of the member that
@@ -63,15 +63,21 @@ def _member_workload(
     )
 
 
-def _puts(
-    name: str, select_member: MemberSelector, connections: int, streams: int = STREAMS
+def saturated_puts(
+    name: str,
+    select_member: MemberSelector,
+    connections: int,
+    streams: int = STREAMS,
+    value: bytes = requests.VALUE,
 ) -> Workload:
-    return _member_workload(
+    """Returns a workload that measures closed-loop puts of new keys per second."""
+    body = requests.put(name, value=value)
+    return member_workload(
         name,
         select_member,
         lambda testbed, port: (
             testbed.generators.closed_loop(
-                port, _PUT, requests.put(name), connections, streams, seconds=testbed.sizes.seconds
+                port, _PUT, body, connections, streams, seconds=testbed.sizes.seconds
             ).rate
         ),
     )
@@ -79,7 +85,7 @@ def _puts(
 
 def _ranges(name: str, select_member: MemberSelector, connections: int) -> Workload:
     body = requests.get("one", 0)
-    return _member_workload(
+    return member_workload(
         name,
         select_member,
         lambda testbed, port: testbed.repeat(_RANGE, body, connections, STREAMS, port),
@@ -167,12 +173,12 @@ GROUPS: tuple[WorkloadGroup, ...] = (
         "three-put",
         no_data,
         (
-            _puts("three-serial", BenchmarkTestbed.leader, 1, 1),
-            _puts("three-8", BenchmarkTestbed.leader, 8),
-            _puts("three-64", BenchmarkTestbed.leader, 64),
-            _puts("three-follower-64", BenchmarkTestbed.follower, 64),
-            _member_workload("three-update-64", BenchmarkTestbed.leader, updates),
-            _member_workload("three-heartbeats", BenchmarkTestbed.leader, heartbeats),
+            saturated_puts("three-serial", BenchmarkTestbed.leader, 1, 1),
+            saturated_puts("three-8", BenchmarkTestbed.leader, 8),
+            saturated_puts("three-64", BenchmarkTestbed.leader, 64),
+            saturated_puts("three-follower-64", BenchmarkTestbed.follower, 64),
+            member_workload("three-update-64", BenchmarkTestbed.leader, updates),
+            member_workload("three-heartbeats", BenchmarkTestbed.leader, heartbeats),
         ),
         members=3,
     ),

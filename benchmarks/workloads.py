@@ -337,17 +337,17 @@ def _overwrite_and_compact(testbed: BenchmarkTestbed) -> float:
         testbed.port, _PUT, requests.put("many"), 64, STREAMS, count=keys
     )
     assert summary.calls == keys
-    return max_latency_during_compaction(testbed)
+    return _max_latency_during_compaction(testbed)
 
 
-def max_latency_during_compaction(testbed: BenchmarkTestbed) -> float:
+def _max_latency_during_compaction(testbed: BenchmarkTestbed) -> float:
     """Returns the maximum put latency in ms during a physical compaction of all history."""
     now = testbed.call(rpc.RangeRequest(key=b"none")).header.revision
     request = rpc.CompactionRequest(revision=now, physical=True)
     return max_put_latency_ms(testbed, lambda: testbed.call(request))
 
 
-def max_latency_during_defrag(testbed: BenchmarkTestbed) -> float:
+def _max_latency_during_defrag(testbed: BenchmarkTestbed) -> float:
     request = rpc.DefragmentRequest()
     return max_put_latency_ms(testbed, lambda: testbed.call(request))
 
@@ -408,7 +408,7 @@ GROUPS: tuple[WorkloadGroup, ...] = (
             ),
             single_row("tls-range", lambda testbed: testbed.repeat_with_tls(_RANGE, _GET_ONE, 64)),
         ),
-        tls=True,
+        configure=BenchmarkTestbed.serve_tls,
     ),
     WorkloadGroup(
         "txn",
@@ -486,7 +486,7 @@ GROUPS: tuple[WorkloadGroup, ...] = (
             single_row("restart-1m", restart),
             Workload(("p99-quiet", "worst-quiet"), _idle_put_latency),
             single_row("worst-compact", _overwrite_and_compact),
-            single_row("worst-defrag", max_latency_during_defrag),
+            single_row("worst-defrag", _max_latency_during_defrag),
         ),
         rounds=lambda sizes: sizes.many_rounds,
     ),

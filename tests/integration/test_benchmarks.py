@@ -1,7 +1,10 @@
 """Tests the benchmark harness: it counts only successful requests, and measures every row."""
 
 import re
+import shutil
+import zlib
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -10,13 +13,23 @@ import pytest
 from benchmarks import __main__ as bench
 from benchmarks import isolation, requests
 from benchmarks.__main__ import GROUPS
+from benchmarks.dataset import COUNT_ALL, DataSet
+from benchmarks.etcd_tool import parse_rate
 from benchmarks.goals import ROWS, ROWS_BY_NAME, AbsoluteGoal, BenchmarkRow, RatioGoal
 from benchmarks.load import LoadError, LoadGenerators
 from benchmarks.report import page, write_documentation
-from benchmarks.results import SECTIONS, BenchmarkResults, SectionRun
+from benchmarks.results import SECTIONS, BenchmarkResults, SectionRun, load_runs, save_runs
 from benchmarks.testbed import SHORT, BenchmarkTestbed, WorkloadGroup, call, single_row
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.members import Member
+
+ROOT = Path(__file__).parents[2]
+GENERATED = (
+    "README.md",
+    "docs/benchmarks.md",
+    "docs/pictures/benchmarks.svg",
+    "docs/operations/hardware.md",
+)
 
 
 def test_every_row_is_measured_by_exactly_one_workload() -> None:
@@ -60,23 +73,73 @@ def test_goal_is_met_only_on_the_better_side_of_its_threshold(
 
 def test_each_section_of_the_page_names_its_own_etcd_version() -> None:
     runs = {
-        section: SectionRun(
-            "2026-12-26", [("etcd", f"3.{number}.0"), ("store", "1 GB")], BenchmarkResults()
-        )
+        section: SectionRun("2026-12-26", [("etcd", f"3.{number}.0")], BenchmarkResults())
         for number, section in enumerate(SECTIONS)
     }
     versions = re.findall(r"^## .*\n\nMeasured against etcd (\S+)", page(runs), re.MULTILINE)
-    assert versions == ["3.0.0", *(f"3.{number}.0" for number in range(len(SECTIONS)))]
+    assert versions == ["3.0.0", "3.1.0", "3.2.0", "3.2.0", "3.3.0", "3.4.0"]
 
 
-def test_published_page_and_chart_match_the_recorded_results(tmp_path: Path) -> None:
+@pytest.fixture
+def checkout(tmp_path: Path) -> Path:
+    """A copy of the recorded results, and of the files that are generated from them."""
+    for name in (*GENERATED, "docs/benchmarks.json"):
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        shutil.copy(ROOT / name, tmp_path / name)
+    return tmp_path
+
+
+def test_published_page_and_chart_match_the_recorded_results(checkout: Path) -> None:
     """If this fails, run `python -m benchmarks.report`."""
-    docs = Path(__file__).parents[2] / "docs"
-    (tmp_path / "pictures").mkdir()
-    (tmp_path / "benchmarks.json").symlink_to(docs / "benchmarks.json")
-    write_documentation(tmp_path)
-    for name in ("benchmarks.md", "pictures/benchmarks.svg"):
-        assert (tmp_path / name).read_text() == (docs / name).read_text()
+    write_documentation(checkout)
+    for name in GENERATED:
+        assert (checkout / name).read_text() == (ROOT / name).read_text()
+
+
+def test_pages_lead_with_production_and_show_where_etcd_is_ahead(checkout: Path) -> None:
+    results = BenchmarkResults()
+    for row in ROWS:
+        results.rounds[row.name] = {"etcd": [7.0], "rusd": [7.0]}
+    results.rounds["1m-restore"]["rusd"] = [14.0]
+    del results.rounds["sizing-10m-restore"]
+    machine = [(name, "abc") for name in ("processor", "memory", "disk", "rusd", "commit")]
+    run = SectionRun("2030-01-02", machine, results)
+    save_runs(checkout / "docs/benchmarks.json", dict.fromkeys(SECTIONS, run))
+    write_documentation(checkout)
+    *comparisons, sizing = ((checkout / name).read_text() for name in GENERATED)
+    for text in comparisons:
+        assert "2030-01-02 at commit abc" in text
+        assert text.index("2 ms round trip") < text.index("Put, 64 connections")
+        assert "14.0 s" in text.partition("Where etcd is")[2]
+    assert "| 10,000,000 | 20 GB | 7.00 MB | 7.00 GB | 7.00 s | 7.00 s | 7.00 s | - |" in sizing
+
+
+@pytest.mark.usefixtures("etcd37_command")
+def test_update_replaces_only_its_rows_and_says_so(
+    checkout: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = checkout / "docs/benchmarks.json"
+    rounds = {name: {"rusd": [1.0]} for name in ("quota-100", "quota-3000")}
+    results = BenchmarkResults(rounds, ["quota-100 of etcd: exited", "quota-3000 of etcd: exited"])
+    save_runs(file, {"production": SectionRun("2000-01-02", [("processor", "2 cores")], results)})
+    monkeypatch.setattr(bench, "_ROOT", checkout)
+    monkeypatch.setattr(bench, "_RESULTS_FILE", file)
+    monkeypatch.setattr(bench, "Sizes", lambda: SHORT)
+    monkeypatch.setattr(bench, "filesystem", lambda _: "ext4")
+    (checkout / "tests").symlink_to(ROOT / "tests")
+    bench.main(["--only=quota-3000", "--update"])
+    updated = load_runs(file)["production"].figures
+    assert updated.failures == ["quota-100 of etcd: exited"]
+    assert updated.rounds["quota-100"] == {"rusd": [1.0]}
+    assert [keys > 500 for (keys,) in updated.rounds["quota-3000"].values()] == [True, True]
+    assert "in a later run: quota-3000." in (checkout / "docs/benchmarks.md").read_text()
+
+
+def test_errors_in_the_report_of_etcds_tool_fail_the_measurement() -> None:
+    report = "Summary:\n  Requests/sec:\t12.5000\n"
+    assert parse_rate(report) == 12.5
+    with pytest.raises(LoadError, match="too many requests"):
+        parse_rate(f"{report}\nError distribution:\n  [3]\tetcdserver: too many requests\n")
 
 
 @pytest.fixture(scope="module")
@@ -108,6 +171,22 @@ def test_generator_writes_distinct_keys_and_tracks_txn_revisions(
     )
     assert summary.calls == 600
     assert count_keys(b"/bench/followed/") == 6
+
+
+def test_data_set_is_incompressible_and_random_keys_stay_within_it(
+    subject_command: Sequence[str], generators: LoadGenerators
+) -> None:
+    data = DataSet(200, (100, 300))
+    with bench.fresh_testbed(data.group("test"), subject_command, generators, SHORT) as testbed:
+        data.overwrite(testbed, 1)
+        stored = testbed.call(rpc.RangeRequest(key=COUNT_ALL.key, range_end=COUNT_ALL.range_end))
+        testbed.sizes = replace(SHORT, max_data_set_keys=10**15)
+        with pytest.raises(LoadError, match="free disk space"):
+            DataSet(10**15, (100,)).load(testbed)
+    assert stored.count == 200
+    assert {each.version for each in stored.kvs} >= {1, 2, 3}
+    values = b"".join(each.value for each in stored.kvs)
+    assert len(zlib.compress(values)) >= len(values)
 
 
 @pytest.fixture

@@ -159,7 +159,9 @@ SOAK: Final = {
         checks="the tests' limits on elapsed and CPU time",
     ),
     "benchmarks": Job(
-        "python -m benchmarks --short", ("cc",), checks="a short run of the benchmarks"
+        "python -m benchmarks --short",
+        ("cc", "go", "h2load"),
+        checks="a short run of the benchmarks",
     ),
     "client-benchmark": Job("python -m benchmarks.client", checks="the benchmark of `rusd.client`"),
     "client-versions": Job(

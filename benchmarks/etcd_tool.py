@@ -1,0 +1,61 @@
+"""Benchmarks three members with etcd's own `benchmark` tool, which uses the Go client.
+
+The loads follow https://etcd.io/docs/v3.6/op-guide/performance/.
+"""
+
+import re
+import subprocess
+from pathlib import Path
+
+from benchmarks import requests
+from benchmarks.load import LoadError, command_output
+from benchmarks.testbed import BenchmarkTestbed, Workload, WorkloadGroup, single_row
+from benchmarks.workloads import put_one_key
+
+_PUT = ("put", "--key-size=8", "--val-size=256", "--sequential-keys", "--key-space-size=100000")
+_RANGE = ("range", requests.key("one", 0).decode())
+
+
+def parse_rate(output: str) -> float:
+    """Returns the requests per second in the tool's report.
+
+    Raises LoadError if a request failed, which the tool's exit status does not show.
+    """
+    rate = re.search(r"Requests/sec:\s+([\d.]+)", output)
+    if rate is None or "Error distribution" in output:
+        raise LoadError(f"benchmark printed: {output}")
+    return float(rate[1])
+
+
+def _workload(name: str, *arguments: str, serial: bool = False, spread: bool = False) -> Workload:
+    """Returns a load on the leader, or `spread` over all members."""
+
+    def measure(testbed: BenchmarkTestbed) -> float:
+        script = Path(__file__).with_name("build-etcd-tool")
+        program = subprocess.check_output([script], text=True).strip()
+        testbed.versions["etcd's `benchmark`"] = program.rpartition("-v")[2]
+        endpoints = testbed.endpoints_argument if spread else testbed.leader().endpoint
+        total = testbed.sizes.tool_requests // (20 if serial else 1)
+        clients = () if serial else ("--conns=100", "--clients=1000")
+        options = (f"--endpoints={endpoints}", f"--total={total}", *clients)
+        return parse_rate(command_output([program, *arguments, *options]))
+
+    return single_row(name, measure, meters_cpu=not spread)
+
+
+GROUPS: tuple[WorkloadGroup, ...] = (
+    WorkloadGroup(
+        "tool",
+        put_one_key,
+        (
+            _workload("tool-put-1", *_PUT, serial=True),
+            _workload("tool-put-leader", *_PUT),
+            _workload("tool-put-all", *_PUT, spread=True),
+            _workload("tool-range-1", *_RANGE, serial=True),
+            _workload("tool-range", *_RANGE, spread=True),
+            _workload("tool-serializable", *_RANGE, "--consistency=s", spread=True),
+        ),
+        members=3,
+        rounds=lambda _: 1,
+    ),
+)
