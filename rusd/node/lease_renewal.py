@@ -205,7 +205,8 @@ class LeaseRenewer:
         """
         if not self._reads.is_open:
             await self._reads.confirm(ReadScope.LIVENESS)
-        if not self._replica.is_leader:
+        # The previous leader may have confirmed the read, and then logged a revocation.
+        if not self._replica.is_ready_leader:
             raise LeaderChangedError
 
 

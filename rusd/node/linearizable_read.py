@@ -1,7 +1,8 @@
 """Linearizable reads with ReadIndex (Raft thesis, 6.4).
 
 Reads that arrive together share one round, in which the leader confirms its commit index with a
-quorum. A read that arrives during a round must wait for the next one.
+quorum. A read never joins a round that has been sent. Rounds are pipelined instead, so it need not
+wait for that round either (decision 0087).
 
 This is only the mechanism. Client reads wait on `rusd.node.read_barrier`, which decides whether a
 round is needed, and whether it is enough.
@@ -29,6 +30,14 @@ ReadCallback = Callable[[Exception | None], None]
 _READ_INDEX_RETRY_S: Final = 0.5
 """The time after which an unconfirmed ReadIndex request is sent again."""
 
+_PIPELINE_DEPTH: Final = 16
+"""The number of rounds in flight under steady load. The interval between two rounds is the age of
+the oldest unconfirmed one, divided by this. So rounds are spread evenly over a round trip, and
+back off while none is confirmed: fewer than 128 are sent in 10 s.
+"""
+
+_MIN_ROUND_INTERVAL_S: Final = 0.001
+"""The minimum interval between overlapping rounds. On a faster network, they do not overlap."""
 
 _RETRIED_ERRORS: Final = (ReadTimeoutError, InternalReadError, StoppedError)
 UNCONFIRMED_READ_ERRORS: Final = (*_RETRIED_ERRORS, DivergedError)
@@ -65,18 +74,18 @@ class ReadIndexBatcher:
         self._replica, self._timeout = replica, timeout
         self._loop = replica.loop
         self._queued_reads: list[tuple[float, ReadCallback]] = []
-        self._inflight_reads: list[tuple[float, ReadCallback]] = []
-        self._requested_at = 0.0
-        self._round_term_and_leader = (0, 0)
+        self._inflight_reads: list[tuple[int, float, list[tuple[float, ReadCallback]]]] = []
+        """The context, start time and reads of each unconfirmed round, oldest first."""
+        self._retried_at = 0.0
         # Random, so that it is unique across members and restarts.
         self._read_index_context = environment.random.getrandbits(96)
         self._reads_awaiting_apply: list[tuple[int, list[tuple[float, ReadCallback]]]] = []
         """The reads that wait for this member to apply up to their confirmed read index, as pairs
-        of that index and its reads, in ascending order of index.
+        of that index and its reads, oldest first.
         """
         self._keyless_reads: set[ReadCallback] = set()
         """The pending reads that were queued by `wait_except_for_keys`."""
-        self._is_round_scheduled = False
+        self._scheduled_round: asyncio.Handle | None = None
         self.round_sizes = Histogram(BATCH_SIZE_BUCKETS)
         """A histogram of the number of reads that shared each ReadIndex request."""
         self.read_latency = Histogram(REQUEST_LATENCY_BUCKETS_S)
@@ -97,17 +106,34 @@ class ReadIndexBatcher:
     @property
     def pending_count(self) -> int:
         """The number of reads that wait for confirmation, or for their index to be applied."""
-        unapplied = sum(len(reads) for _, reads in self._reads_awaiting_apply)
-        return len(self._queued_reads) + len(self._inflight_reads) + unapplied
+        return sum(map(len, self._pending_batches()))
+
+    def _pending_batches(self) -> list[list[tuple[float, ReadCallback]]]:
+        return [
+            *[reads for _, _, reads in self._inflight_reads],
+            self._queued_reads,
+            *[reads for _, reads in self._reads_awaiting_apply],
+        ]
 
     def wait(self, done: ReadCallback) -> None:
         """Queues a linearizable read. In a later event loop iteration, `done` is called with None
         if the read may be served from local state, or with an error.
         """
-        self._queued_reads.append((self._loop.time(), done))
-        if not self._inflight_reads and not self._is_round_scheduled:
-            self._is_round_scheduled = True
-            self._loop.call_soon(self._start_round)
+        now = self._loop.time()
+        self._queued_reads.append((now, done))
+        if self._scheduled_round is None:
+            delay_s = self._next_round_delay_s(now)
+            if delay_s > 0:
+                self._scheduled_round = self._loop.call_later(delay_s, self._start_round)
+            else:
+                self._scheduled_round = self._loop.call_soon(self._start_round)
+
+    def _next_round_delay_s(self, now: float) -> float:
+        rounds = self._inflight_reads
+        if not rounds:
+            return 0.0
+        oldest_at, newest_at = rounds[0][1], rounds[-1][1]
+        return newest_at + max(_MIN_ROUND_INTERVAL_S, (now - oldest_at) / _PIPELINE_DEPTH) - now
 
     def wait_except_for_keys(self, done: ReadCallback) -> None:
         """Like `wait`, for a read that sees no key. It does not wait for a long write of keys."""
@@ -131,18 +157,16 @@ class ReadIndexBatcher:
 
     def fail_all(self, reason: type[Exception] = StoppedError) -> None:
         """Fails all pending reads with `reason`."""
-        waiting = [*self._inflight_reads, *self._queued_reads]
-        for _, unapplied in self._reads_awaiting_apply:
-            waiting += unapplied
+        waiting = [read for reads in self._pending_batches() for read in reads]
         self._inflight_reads, self._queued_reads, self._reads_awaiting_apply = [], [], []
         self._complete_reads(waiting, reason())
 
     def _start_round(self) -> None:
-        """Sends one ReadIndex request for all waiting reads, unless one is in flight or no leader
-        is known.
-        """
-        self._is_round_scheduled = False
-        if self._inflight_reads or not self._queued_reads:
+        """Sends one ReadIndex request for all queued reads, unless no leader is known."""
+        if self._scheduled_round is not None:
+            self._scheduled_round.cancel()
+            self._scheduled_round = None
+        if not self._queued_reads:
             return
         replica = self._replica
         if replica.divergence is not None:
@@ -150,36 +174,32 @@ class ReadIndexBatcher:
             return
         if not replica.leader:
             return
-        self._inflight_reads, self._queued_reads = self._queued_reads, []
-        self._requested_at, self._round_term_and_leader = (
-            self._loop.time(),
-            (replica.raw.term, replica.leader),
-        )
+        reads, self._queued_reads = self._queued_reads, []
         self._read_index_context += 1
-        self.round_sizes.observe(len(self._inflight_reads))
+        self._inflight_reads.append((self._read_index_context, self._loop.time(), reads))
+        self.round_sizes.observe(len(reads))
         self._request_read_index()
 
     def _request_read_index(self) -> None:
-        # A retry reuses the context. A response to any attempt confirms the round, because every
-        # attempt was made after the round began.
+        # A retry reuses the newest context. A response to any attempt confirms the round, because
+        # every attempt was made after the round began.
         self._replica.raw.read_index(self._read_index_context.to_bytes(16, "big"))
         self._replica.run()
 
     def _on_read_index(self, state: ReadState) -> None:
-        if (
-            int.from_bytes(state.context, "big") != self._read_index_context
-            or not self._inflight_reads
-        ):
-            return
-        confirmed, self._inflight_reads = self._inflight_reads, []
-        # The list stays sorted, because the commit index never decreases.
-        self._reads_awaiting_apply.append((state.index, confirmed))
+        """Confirms a round, and all earlier ones: their reads also arrived before it was sent."""
+        rounds, context = self._inflight_reads, int.from_bytes(state.context, "big")
+        if not rounds or not rounds[0][0] <= context <= rounds[-1][0]:
+            return  # a duplicate, or a response to an earlier process
+        while rounds and rounds[0][0] <= context:
+            self._reads_awaiting_apply.append((state.index, rounds.pop(0)[2]))
         self._loop.call_soon(self._release_and_start_round)
 
     def _release_and_start_round(self) -> None:
         self._release_applied()
         self._release_keyless()
-        self._start_round()
+        if not self._inflight_reads:
+            self._start_round()
 
     def _release_keyless(self) -> None:
         keyless = self._keyless_reads
@@ -201,7 +221,7 @@ class ReadIndexBatcher:
             return
         while waiting and waiting[0][0] <= index:
             reads = waiting.pop(0)[1]
-            if reads:  # empty if all of them timed out
+            if reads:  # empty if `_release_keyless` is releasing all of them
                 self.read_latency.observe(self._loop.time() - reads[0][0])
             self._complete_reads(reads, None)
         for callback in self.on_released:
@@ -213,15 +233,10 @@ class ReadIndexBatcher:
         That is safe because the new leader also has every acknowledged write. etcd fails these
         reads instead, and its clients have to retry.
         """
-        replica = self._replica
-        if (
-            self._inflight_reads
-            and replica.leader
-            and self._round_term_and_leader != (replica.raw.term, replica.leader)
-        ):
-            self._queued_reads, self._inflight_reads = self._inflight_reads + self._queued_reads, []
-        if not self._inflight_reads:
-            self._start_round()
+        if self._replica.leader:
+            unconfirmed = [read for _, _, reads in self._inflight_reads for read in reads]
+            self._queued_reads, self._inflight_reads = unconfirmed + self._queued_reads, []
+        self._start_round()
 
     def _check_timeouts(self) -> None:
         """Fails the reads that have timed out, and resends a ReadIndex request that may have been
@@ -232,21 +247,19 @@ class ReadIndexBatcher:
         now = self._loop.time()
         cutoff = now - self._timeout
         timed_out: list[tuple[float, ReadCallback]] = []
-        for reads in (
-            self._inflight_reads,
-            self._queued_reads,
-            *(each for _, each in self._reads_awaiting_apply),
-        ):
+        for reads in self._pending_batches():
             if reads and reads[0][0] < cutoff:
                 timed_out += [read for read in reads if read[0] < cutoff]
                 reads[:] = [read for read in reads if read[0] >= cutoff]
+        self._inflight_reads = [each for each in self._inflight_reads if each[2]]
+        self._reads_awaiting_apply = [each for each in self._reads_awaiting_apply if each[1]]
         self._complete_reads(timed_out, ReadTimeoutError())
-        if self._inflight_reads and now - self._requested_at > _READ_INDEX_RETRY_S:
-            self._requested_at = now
+        if not self._inflight_reads:
+            self._start_round()
+        elif now - max(self._inflight_reads[0][1], self._retried_at) > _READ_INDEX_RETRY_S:
+            self._retried_at = now
             self.retried_rounds += 1
             self._request_read_index()
-        elif not self._inflight_reads:
-            self._start_round()
 
     def _complete_reads(
         self, reads: list[tuple[float, ReadCallback]], error: Exception | None

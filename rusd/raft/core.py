@@ -588,8 +588,7 @@ class RaftCore:
         if commit > log.last_index and not self.config.may_lose_entries:
             self._on_lost_entries(message)
             return
-        if log.term(commit) == message.term and log.has_epoch(commit, message.epoch):
-            log.commit_to(commit)
+        self._commit_if_present(commit, message)
         self.messages.append(
             Message(
                 MessageKind.HEARTBEAT_REPLY,
@@ -600,6 +599,12 @@ class RaftCore:
                 context=message.context,
             )
         )
+
+    def _commit_if_present(self, commit: int, message: Message) -> None:
+        """Adopts a commit index from the leader, if this log has that leader's own entry there."""
+        log = self.log
+        if log.term(commit) == message.term and log.has_epoch(commit, message.epoch):
+            log.commit_to(commit)
 
     def _on_snapshot(self, message: Message) -> None:
         """Handles an InstallSnapshot request (Raft paper, figure 13, steps 6 to 8). While entries
@@ -651,6 +656,8 @@ class RaftCore:
         if self.log.contradicts(message.index, message.term, message.epoch):
             self._on_conflicting_leader(message)
         else:
+            # The APPEND that announces this commit index may be queued behind large entries.
+            self._commit_if_present(message.index, message)
             self.reads.append(ReadState(message.index, message.context))
 
     # Requests from the node. A follower forwards them to the leader.
@@ -670,11 +677,13 @@ class RaftCore:
     def read_index(self, context: bytes) -> bool:
         """Starts a ReadIndex request (thesis, 6.4). Returns False if no leader is known."""
         if self.leader_state is not None:
-            self.leader_state.read_index(self.id, context)
+            self.leader_state.read_index(self.id, self.term, context)
             return True
         if self.leader == NO_MEMBER or self.id not in self.members:
             return False
-        self.messages.append(Message(MessageKind.READ_INDEX, self.leader, self.id, context=context))
+        self.messages.append(
+            Message(MessageKind.READ_INDEX, self.leader, self.id, self.term, context=context)
+        )
         return True
 
     def transfer_leader(self, to: int) -> None:

@@ -23,7 +23,7 @@ from rusd.raft.message import (
 )
 from rusd.raft.progress import Inflights, Progress, ProgressState
 from rusd.raft.quorum import VoteResult
-from rusd.raft.read_index import ReadIndexQueue, ReadIndexRequest
+from rusd.raft.read_index import ReadIndexQueue
 
 if TYPE_CHECKING:
     from rusd.raft.core import RaftCore
@@ -31,6 +31,9 @@ if TYPE_CHECKING:
 _APPEND: Final = MessageKind.APPEND
 _NORMAL: Final = EntryKind.NORMAL
 _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
+
+_MAX_WAITING_READS: Final = 4096
+"""The maximum number of unconfirmed ReadIndex requests. Members retry those that are dropped."""
 
 SliceCache = dict[int, tuple[Entry, ...]]
 """The entries for one APPEND by start index, cached so that followers can share them."""
@@ -47,10 +50,11 @@ class Leader:
         self.term = core.term
         self.transferee = NO_MEMBER
         self.reads = ReadIndexQueue()
-        self._early_reads: list[tuple[int, bytes]] = []
-        """The member and context of each read that arrived before an entry of this term was
-        committed.
+        self._early_reads: list[tuple[int, int, bytes]] = []
+        """The member, its term and the context of each read that arrived before an entry of this
+        term was committed.
         """
+        self._read_round_due = False
         self._heartbeat_due = False
         self._heartbeat_elapsed = 0
         self._appends_due = False
@@ -209,6 +213,12 @@ class Leader:
         if progress is None:
             return
         progress.recent_active, progress.last_response_tick = True, self._ticks
+        if message.context:
+            # Read rounds are too frequent to drive retransmission: each would repeat a probe, or
+            # exceed the in-flight limits.
+            self.reads.record_echo(message.sender, message.context)
+            self._release_confirmed_reads()
+            return
         progress.probe_sent = False
         if progress.has_lost_entries:
             progress.reset_match()
@@ -220,9 +230,6 @@ class Leader:
         if progress.match < self.log.last_index or self._step_down_commit:
             progress.needs_empty_append = True
         self._appends_due = True
-        if message.context:
-            self.reads.record_echo(message.sender, message.context)
-            self._release_confirmed_reads()
 
     # Proposals.
 
@@ -295,6 +302,8 @@ class Leader:
         """
         if self._heartbeat_due:
             self._send_heartbeats()
+        if self._read_round_due:
+            self._send_read_round()
         if self._appends_due:
             self._appends_due = False
             slices: SliceCache = {}
@@ -370,20 +379,33 @@ class Leader:
 
     def _send_heartbeats(self) -> None:
         self._heartbeat_due, self._heartbeat_elapsed = False, 0
-        core, commit, context = self.core, self.log.commit, self.reads.heartbeat_context()
+        self._read_round_due = True  # the last one may have been lost
         for member, progress in self._peers:
-            known = min(progress.match, commit)
-            core.messages.append(
-                Message(
-                    MessageKind.HEARTBEAT,
-                    member,
-                    core.id,
-                    self.term,
-                    commit=known,
-                    context=context,
-                    epoch=self.log.history.epoch_at(known),
-                )
+            self._send_heartbeat(member, progress, b"")
+
+    def _send_read_round(self) -> None:
+        """Sends each voter a heartbeat whose response confirms the waiting reads, if any."""
+        self._read_round_due = False
+        context, learners = self.reads.heartbeat_context(), self.core.conf_state.learners
+        if context:
+            for member, progress in self._peers:
+                if member not in learners:
+                    self._send_heartbeat(member, progress, context)
+
+    def _send_heartbeat(self, member: int, progress: Progress, context: bytes) -> None:
+        core, commit = self.core, self.log.commit
+        known = min(progress.match, commit)
+        core.messages.append(
+            Message(
+                MessageKind.HEARTBEAT,
+                member,
+                core.id,
+                self.term,
+                commit=known,
+                context=context,
+                epoch=self.log.history.epoch_at(known),
             )
+        )
 
     def report_unreachable(self, member: int) -> None:
         """Switches a follower to probing, because messages to it may have been lost."""
@@ -439,47 +461,57 @@ class Leader:
 
     # Reads.
 
-    def read_index(self, member: int, context: bytes) -> None:
-        """Queues a ReadIndex request from `member`, which may be the leader itself
-        (thesis, 6.4).
+    def read_index(self, member: int, term: int, context: bytes) -> None:
+        """Handles a ReadIndex request that `member`, which may be the leader itself, made while it
+        was in `term` (thesis, 6.4; decision 0087).
+
+        A quorum must have been in this term after the read arrived. The request proves that for
+        its sender, so heartbeats are needed only if the sender and the leader are not a quorum.
         """
+        has_room = len(self.reads) + len(self._early_reads) < _MAX_WAITING_READS
         if self.log.term(self.log.commit) != self.term:
             # Earlier leaders may have committed more than this one knows of.
-            self._early_reads.append((member, context))
-            return
-        self.reads.add(self.log.commit, member, context)
-        self._release_confirmed_reads()
-        if self.reads:
-            self._heartbeat_due = True
+            if has_room:
+                self._early_reads.append((member, term, context))
+        elif term == self.term and self._is_quorum_with(member):
+            # The request may have been sent before the waiting reads arrived, so it confirms none.
+            self._release_read(member, self.log.commit, context)
+        elif has_room:
+            self.reads.add(self.log.commit, member, context)
+            self._release_confirmed_reads()
+            self._read_round_due = True
+
+    def _is_quorum_with(self, member: int) -> bool:
+        return quorum.is_quorum(self.core.conf_state, {self.core.id, member})
 
     def _retry_early_reads(self) -> None:
         early, self._early_reads = self._early_reads, []
-        for member, context in early:
-            self.read_index(member, context)
+        for member, term, context in early:
+            self.read_index(member, term, context)
 
     def _release_confirmed_reads(self) -> None:
         for read in self.reads.take_confirmed(self.core.conf_state, self.core.id):
-            self._release_read(read)
+            self._release_read(read.member, read.commit, read.context)
 
-    def _release_read(self, read: ReadIndexRequest) -> None:
+    def _release_read(self, member: int, index: int, context: bytes) -> None:
         core = self.core
-        if read.member == core.id:
-            core.reads.append(ReadState(read.commit, read.context))
+        if member == core.id:
+            core.reads.append(ReadState(index, context))
             return
         core.messages.append(
             Message(
                 MessageKind.READ_INDEX_REPLY,
-                read.member,
+                member,
                 core.id,
                 self.term,
-                index=read.commit,
-                context=read.context,
-                epoch=self.log.history.epoch_at(read.commit),
+                index=index,
+                context=context,
+                epoch=self.log.history.epoch_at(index),
             )
         )
 
     def _on_read_index(self, message: Message) -> None:
-        self.read_index(message.sender, message.context)
+        self.read_index(message.sender, message.term, message.context)
 
     # Transfer of leadership.
 

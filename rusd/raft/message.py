@@ -126,6 +126,8 @@ class Message:
       and their replies, `commit` and `hint` are the index and term of the sender's last committed
       entry.
     * READ_INDEX and READ_INDEX_REPLY: `context` is opaque. The reply's `index` is the read index.
+      The request counts towards the read's quorum, so it has its sender's term and is never
+      relayed.
 
     `epoch` is the ID of the sender's epoch at `index` (APPEND, READ_INDEX_REPLY), at `commit`
     (HEARTBEAT, vote requests and their replies), or at the snapshot's index (SNAPSHOT).

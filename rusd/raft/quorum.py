@@ -43,6 +43,11 @@ def quorum_index(config: ConfState, reached: Callable[[int], int]) -> int:
     return min(incoming, majority_index(map(reached, config.outgoing)))
 
 
+def is_quorum(config: ConfState, members: set[int]) -> bool:
+    """Returns whether the voters among `members` are a quorum of `config`."""
+    return quorum_index(config, lambda voter: 1 if voter in members else 0) == 1
+
+
 def vote_result(config: ConfState, votes: Mapping[int, bool]) -> VoteResult:
     """Tallies `votes`, which maps member IDs to whether they granted. Only voters count."""
     halves = [half for half in (config.voters, config.outgoing) if half]

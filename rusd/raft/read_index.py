@@ -41,7 +41,7 @@ class ReadIndexQueue:
         self._waiting.append(ReadIndexRequest(self._last_number, commit, member, context))
 
     def heartbeat_context(self) -> bytes:
-        """Returns the context for the next heartbeats: the sequence number of the newest ReadIndex
+        """Returns the context for the next read round: the sequence number of the newest ReadIndex
         request, or empty bytes if no request is waiting.
         """
         return self._last_number.to_bytes(_NUMBER_BYTES, "big") if self._waiting else b""

@@ -1461,6 +1461,36 @@ MUTATIONS: Final = {
         "self._reads_awaiting_apply, self._replica.raw.applied",
         ("tests/unit/node/test_linearizable_read.py",),
     ),
+    "read-counts-a-requester-of-another-term": SourceMutation(
+        "raft/leader.py",
+        "term == self.term and self._is_quorum_with",
+        "self._is_quorum_with",
+        ("tests/unit/raft/test_read_index.py",),
+    ),
+    "read-counts-half-of-a-joint-configuration": SourceMutation(
+        "raft/leader.py",
+        "is_quorum(self.core.conf_state, {",
+        "is_quorum(self.core.conf_state._replace(outgoing=()), {",
+        ("tests/unit/raft/test_read_index.py",),
+    ),
+    "read-counts-a-removed-leader": SourceMutation(
+        "raft/leader.py",
+        "{self.core.id, member}",
+        "{self.core.id if self.core.is_voter else self.core.conf_state.voters[-1], member}",
+        ("tests/unit/raft/test_read_index.py",),
+    ),
+    "read-takes-a-response-to-an-earlier-process": SourceMutation(
+        "node/linearizable_read.py",
+        "<= context <= rounds[-1][0]",
+        "<= context",
+        ("tests/unit/node/test_linearizable_read.py",),
+    ),
+    "lease-renewed-by-a-leader-that-is-not-ready": SourceMutation(
+        "node/lease_renewal.py",
+        "if not self._replica.is_ready_leader:",
+        "if not self._replica.is_leader:",
+        ("tests/unit/node/test_lease_renewal.py",),
+    ),
     "sole-voter-reads-without-being-the-primary": SourceMutation(
         "node/read_barrier.py",
         " and self._role.is_writable",

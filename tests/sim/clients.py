@@ -122,6 +122,8 @@ class KVWorkload:
                 self._check_response(request, method.response.FromString(response), sent_at)
                 if isinstance(request, PutRequest):
                     cluster.check_overdue_leases(member, sent_at)
+                elif self._is_read_only and member.member is not None:
+                    cluster.count("follower reads", not member.member.consensus.replica.is_leader)
             else:
                 cluster.trace(self.name, "receives", response)
                 cluster.count("errors")

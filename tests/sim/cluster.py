@@ -551,6 +551,14 @@ class SimulatedCluster(ClusterTestbed):
         id_, others = self._own_and_peer_ids(member)
         self._cut_links({pair for each in others for pair in ((id_, each), (each, id_))}, seconds)
 
+    def _isolate_pair(self, member: SimulatedMember, seconds: float) -> None:
+        """Partitions a member together with one other, so that a leader may keep a follower."""
+        id_, others = self._own_and_peer_ids(member)
+        if others:
+            inside = (id_, others.pop(self.world.rng.randrange(len(others))))
+            links = {(one, other) for one in inside for other in others}
+            self._cut_links(links | {(other, one) for one, other in links}, seconds)
+
     def _isolate_read_replica(self, _member: SimulatedMember, _seconds: float) -> None:
         """Partitions a read replica, which must then stop reporting a leader. Otherwise the watches
         that require one would stay there and miss all events.

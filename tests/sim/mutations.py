@@ -23,6 +23,7 @@ from rusd.node.snapshot.receiver import SnapshotReceiver
 from rusd.node.snapshot.staging import StagingDir
 from rusd.node.wal_writer import WalWriter
 from rusd.raft.core import RaftCore
+from rusd.raft.leader import Leader
 from rusd.server.member import Member
 from rusd.statemachine.lessor import Lessor
 from tests.sim.cluster import SimulatedCluster
@@ -50,6 +51,52 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "self._replica.applied_index",
         "self._replica.raw.applied",
         "reads-during-snapshot-install",
+    ),
+    "count-a-learner-for-its-read": FunctionMutation(
+        Leader._is_quorum_with,
+        "return ",
+        "return member in self.core.conf_state.learners or ",
+        "read-replicas",
+    ),
+    "take-any-two-voters-for-a-quorum": FunctionMutation(
+        Leader._is_quorum_with,
+        "return ",
+        "return member in {*self.core.conf_state.voters} - {self.core.id} or ",
+        "follower-reads",
+    ),
+    "confirm-reads-in-an-earlier-configuration": FunctionMutation(
+        Leader._is_quorum_with,
+        "self.core.conf_state",
+        "vars(self).setdefault('first_conf_state', self.core.conf_state)",
+        "follower-reads",
+    ),
+    "count-the-requester-before-a-commit-in-the-term": FunctionMutation(
+        Leader.read_index,
+        "!= self.term:",
+        "!= self.term and not self._is_quorum_with(member):",
+        "follower-reads",
+    ),
+    "confirm-other-reads-by-a-request": FunctionMutation(
+        Leader.read_index,
+        "self._release_read(",
+        "self.reads.record_echo(member, self.reads.heartbeat_context())\n"
+        "        self._release_confirmed_reads(); self._release_read(",
+        "follower-reads",
+    ),
+    "confirm-later-rounds-by-a-response": FunctionMutation(
+        ReadIndexBatcher._on_read_index,
+        "while rounds and rounds[0][0] <= context",
+        "while rounds",
+        "follower-reads",
+    ),
+    "join-a-round-that-was-sent": FunctionMutation(
+        ReadIndexBatcher.wait,
+        "self._queued_reads.append",
+        "(self._inflight_reads[-1][2] if self._inflight_reads else self._queued_reads).append",
+        "follower-reads",
+    ),
+    "reuse-read-contexts-after-a-restart": FunctionMutation(
+        ReadIndexBatcher.__init__, "environment.random.getrandbits(96)", "0", "follower-reads"
     ),
     "propose-batches-of-the-present-term-again": FunctionMutation(
         Proposer._requeue_lost_batches,

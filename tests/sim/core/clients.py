@@ -182,6 +182,8 @@ class ClientWorkload:
         """
         pending = self._find_pending(member, int.from_bytes(state.context, "big"))
         if pending is not None:
+            if member.raw.leader != member.id:
+                self._world.count("follower reads")
             require(
                 state.index >= pending.commit,
                 member, "may read at", state.index, "although", pending.commit,

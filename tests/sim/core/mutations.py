@@ -81,6 +81,9 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
     "read-before-a-commit-in-the-term": FunctionMutation(
         Leader.read_index, "self.log.term(self.log.commit) != self.term", "False"
     ),
+    "take-any-requester-for-a-quorum": FunctionMutation(
+        Leader._is_quorum_with, "return ", "return member != self.core.id or ", "follower-reads"
+    ),
     "keep-entries-that-conflict": FunctionMutation(
         RaftLog.merge,
         "self._truncate(first - 1)",
@@ -95,7 +98,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "elif snapshot.index <= log.commit and self._restore(snapshot)",
     ),
     "tell-the-commit-index-to-all": FunctionMutation(
-        Leader._send_heartbeats, "min(progress.match, commit)", "commit"
+        Leader._send_heartbeat, "min(progress.match, commit)", "commit"
     ),
     "apply-before-the-sync": FunctionMutation(
         RaftLog.take_committed, "self._last_to_apply()", "self.commit"
@@ -110,7 +113,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         quorum.vote_result, "(config.voters, config.outgoing)", "(config.voters,)"
     ),
     "learners-count": FunctionMutation(
-        quorum.quorum_index, "reached, config.voters", "reached, config.voters + config.learners"
+        quorum.quorum_index, "in config.voters", "in config.voters + config.learners"
     ),
     "stay-leader-in-a-newer-term": FunctionMutation(
         RaftCore.become_follower,
@@ -154,6 +157,22 @@ SCENARIOS: Final[dict[str, dict[str, object]]] = {
         "client_pause": 100,
         "delay": 200,
         "fault_gap": 10 * TICK,
+    },
+    "follower-reads": {
+        "faults": ("membership", "split", "split"),
+        "fault_gap": 6 * TICK,
+        "ticks": 200,
+        "election_ticks": 4,
+        "heartbeat_ticks": 1,
+        "check_quorum": False,
+        "clients": 12,
+        "client_pause": 5 * TICK,
+        "delay": 200,
+        "sync_delay": 100,
+        "settle_delay": 0,
+        "drop_rate": 0.0,
+        "long_delay_rate": 0.02,
+        "duplicate_rate": 0.1,
     },
     "identical-epochs": {"has_unique_epochs": False},
     "interrupted-transfers": {

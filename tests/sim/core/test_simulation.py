@@ -25,6 +25,7 @@ _REQUIRED_EVENTS = (
     "dropped",
     "duplicated",
     "failed syncs",
+    "follower reads",
     "installed",
     "isolate",
     "one way",

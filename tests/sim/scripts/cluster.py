@@ -1,13 +1,13 @@
 """The scripts for one cluster. They use the clients and the checks of `tests.sim.cluster`."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from itertools import count
 from math import inf
 from typing import Any, Final
 
 from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
-from rusd.raft.message import MessageKind
+from rusd.raft.message import Message, MessageKind
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from tests.sim.auth_clients import AuthWorkload
 from tests.sim.clients import KEYS, KVWorkload, LeaseWorkload, WatchWorkload
@@ -100,6 +100,75 @@ class ClusterScripts(SimulatedCluster):
     @script("audit-the-wrong-revision", has_audit_log=True)
     def audited_put_through_follower(self) -> None:
         self._put(self._roles()[1])
+
+    # Linearizable reads (decision 0087).
+
+    @script("count-a-learner-for-its-read", read_replicas=1)
+    def read_replica_follows_deposed_leader(self) -> None:
+        leader, *_, replica = self._roles()
+        self._depose_unnoticed(leader, replica)
+        self._read_without_response(replica)
+
+    @script("take-any-two-voters-for-a-quorum", "confirm-reads-in-an-earlier-configuration")
+    def voter_of_grown_cluster_follows_deposed_leader(self) -> None:
+        leader, follower, _ = self._roles()
+        self._call(follower, RangeRequest(key=KEYS[0]))
+        self.operator.grow()
+        self.operator.grow()
+        raw = leader.opened.consensus.raw_node
+        self.wait_for(lambda: len(raw.conf_state.voters) == 5, "there are five voters", 90.0)
+        self.wait_for(self.is_healthy, "all of them serve")
+        self._depose_unnoticed(leader, follower)
+        self._read_without_response(follower)
+
+    @script("confirm-other-reads-by-a-request")
+    def delayed_read_request_reaches_deposed_leader(self) -> None:
+        leader, follower, _ = self._roles()
+        requests = self._read_and_withhold(follower, MessageKind.READ_INDEX)
+        self._depose_unnoticed(leader)
+        self._read_without_response(leader, requests)
+
+    @script("confirm-later-rounds-by-a-response", "join-a-round-that-was-sent")
+    def read_response_arrives_during_next_round(self) -> None:
+        leader, follower, _ = self._roles()
+        replies = self._read_and_withhold(follower, MessageKind.READ_INDEX_REPLY)
+        self._drop_inbound(follower, inf)
+        self._put(leader)
+        self._read_without_response(follower, replies)
+
+    @script("reuse-read-contexts-after-a-restart")
+    def read_responses_reach_restarted_follower(self) -> None:
+        leader, follower, _ = self._roles()
+        replies: list[Message] = []
+        for _round in range(5):
+            replies += self._read_and_withhold(follower, MessageKind.READ_INDEX_REPLY)
+        self.crash(follower.name)
+        self.start(follower.name)
+        self.wait_for(lambda: follower.is_serving, "the follower restarts")
+        self._drop_inbound(follower, inf)
+        self._put(leader)
+        self._read_without_response(follower, replies)
+
+    @script("count-the-requester-before-a-commit-in-the-term", has_small_limits=False)
+    def follower_read_before_first_commit_of_term(self) -> None:
+        """The follower lags. Otherwise it would reject a read index of an earlier term."""
+        old, new, follower = self._roles()
+        raw = new.opened.consensus.raw_node
+        self._drop_inbound(follower, inf)
+        self._put(new)
+        commit, is_done = raw.commit, self._send(old, self._new_put())
+        self.wait_for(lambda: raw.last_index > commit, "the next leader receives a put")
+        self._drop_inbound(new, inf)
+        self.wait_for(is_done, "the put returns")
+        self.crash(old.name)
+        self.sleep(_QUIESCE_S)
+        self.network.withheld[MessageKind.APPEND] = []
+        self.network.cut_links.clear()
+        self.wait_for(lambda: follower.opened.consensus.replica.leader == raw.id, "it is elected")
+        is_done = self._read_without_response(follower)
+        self.expect(raw.commit == commit, "it does not know that the put is committed")
+        self.network.withheld.clear()
+        self.wait_for(is_done, "the read returns")
 
     # Snapshots.
 
@@ -338,6 +407,40 @@ class ClusterScripts(SimulatedCluster):
             if not condition():
                 self._call(member, self._new_put(size_bytes))
         self.expect(condition(), situation)
+
+    def _depose_unnoticed(self, leader: SimulatedMember, *followers: SimulatedMember) -> None:
+        """Partitions and pauses these members, until the others have acknowledged a write."""
+        minority = (leader, *followers)
+        others = [each for each in self.members.values() if each not in minority]
+        inside, outside = ([x.opened.consensus.replica for x in xs] for xs in (minority, others))
+        links = {(one.id, other.id) for one in inside for other in outside}
+        self._cut_links(links | {(other, one) for one, other in links}, inf)
+        for member in minority:
+            self._pause(member, inf)
+        self.wait_for(lambda: any(each.is_ready_leader for each in outside), "a leader is elected")
+        self._put(others[0])
+        for member in minority:
+            self._pause(member, 0.0)
+        self.expect(all(x.leader == inside[0].id for x in inside), "the minority has not noticed")
+
+    def _read_and_withhold(self, member: SimulatedMember, kind: MessageKind) -> list[Message]:
+        """Starts a read, and returns its messages of a kind instead of delivering them."""
+        messages = self.network.withheld[kind] = []
+        self._send(member, RangeRequest(key=KEYS[0]))
+        self.wait_for(lambda: messages, f"a {kind.name} is sent")
+        self.network.withheld.clear()
+        return messages
+
+    def _read_without_response(
+        self, member: SimulatedMember, delayed: Sequence[Message] = ()
+    ) -> Callable[[], bool]:
+        """Like `_send`, for a read that must wait even after the `delayed` messages arrive."""
+        is_done = self._send(member, RangeRequest(key=KEYS[0]))
+        self.sleep(_QUIESCE_S / 4)
+        member.machine.post(member.opened.consensus.replica.receive, delayed)
+        self.sleep(_QUIESCE_S / 4)
+        self.expect(not is_done(), "the read waits")
+        return is_done
 
     def _lag_behind_log(self, follower: SimulatedMember, leader: SimulatedMember) -> None:
         """Drops the messages to a follower, and writes until it needs a snapshot."""

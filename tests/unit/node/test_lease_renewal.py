@@ -3,7 +3,9 @@
 import asyncio
 from pathlib import Path
 
-from rusd.node.errors import NoLeaderError
+import pytest
+
+from rusd.node.errors import LeaderChangedError, NoLeaderError
 from rusd.node.proposer import ProposalLimits
 from rusd.raft.message import MessageKind
 from tests.support.inprocess_cluster import Trio, TrioMember, running_trio
@@ -23,6 +25,23 @@ async def test_renewal_through_follower_restarts_ttl_at_leader(trio: Trio) -> No
     assert await trio[2].renew(1) == 100
     assert seconds_left(trio[1], 1) == 100
     assert await trio[2].renew(999) == 0
+
+
+async def test_read_index_of_the_previous_leader_does_not_confirm_leadership(trio: Trio) -> None:
+    """The new leader's log may hold a revocation of the lease that it has not applied yet."""
+    member = trio[2]
+    member.stall_apply()
+    await trio[1].write(b"unapplied")
+    await until(lambda: member.raw_node.commit == trio[1].raw_node.last_index, "it is committed")
+    confirmation = asyncio.ensure_future(member.consensus.lease_renewer._confirm_leadership())
+    await until(lambda: member.consensus.read_index._reads_awaiting_apply, "the read is confirmed")
+    trio.drop_messages(MessageKind.APPEND_REPLY, 2)
+    trio[1].raw_node.transfer_leader(2)
+    trio[1].replica.run()
+    await until(lambda: member.replica.is_leader, "the follower is elected")
+    member.resume_apply()
+    with pytest.raises(LeaderChangedError):
+        await confirmation
 
 
 async def test_partitioned_leader_renews_no_lease(trio: Trio) -> None:

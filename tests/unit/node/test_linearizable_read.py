@@ -1,6 +1,7 @@
 """Tests that a linearizable read sees every write acknowledged before it arrived, or fails."""
 
 import asyncio
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -141,6 +142,20 @@ async def test_read_is_confirmed_by_late_reply_to_repeated_round(trio: Trio) -> 
     read = asyncio.ensure_future(trio[2].read())
     trio[2].replica.receive([await trio.wait_for_dropped(MessageKind.READ_INDEX_REPLY, count=2)])
     assert await read is None
+
+
+async def test_reply_confirms_earlier_rounds_only_if_its_own_is_in_flight(trio: Trio) -> None:
+    trio.drop_messages(MessageKind.READ_INDEX_REPLY, 2)
+    batcher = trio[2].consensus.read_index
+    first = asyncio.ensure_future(trio[2].read())
+    await trio.wait_for_dropped(MessageKind.READ_INDEX_REPLY)
+    second = asyncio.ensure_future(trio[2].read())
+    await until(lambda: trio.dropped[-1].context != trio.dropped[0].context, "the rounds overlap")
+    reply = trio.dropped[-1]
+    trio[2].replica.receive([replace(reply, context=b"\xff" * 16)])  # to an earlier process
+    assert len(batcher._inflight_reads) == 2
+    trio[2].replica.receive([reply])
+    assert (await first, await second) == (None, None)
 
 
 async def test_concurrent_reads_share_one_round(trio: Trio) -> None:

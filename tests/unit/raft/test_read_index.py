@@ -1,11 +1,14 @@
 """Tests of ReadIndex in the Raft core (thesis, 6.4)."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from rusd.raft.confchange import Transition
+from rusd.raft.leader import _MAX_WAITING_READS
 from rusd.raft.message import ConfState, MessageKind
 from rusd.raft.read_index import ReadIndexQueue
-from tests.support.raft.network import ELECTION_TICKS, RaftTestNetwork
+from tests.support.raft.network import ELECTION_TICKS, RaftTestNetwork, add_learner, remove
 
 
 def test_thesis_6_4_read_takes_the_commit_index_and_waits_for_a_quorum_of_heartbeats() -> None:
@@ -159,3 +162,120 @@ def test_joint_configuration_needs_both_majorities() -> None:
     queue.record_echo(4, context)
     assert [read.context for read in queue.take_confirmed(joint, 1)] == [b"r"]
     assert queue.heartbeat_context() == b""
+
+
+@pytest.mark.parametrize(
+    ("voters", "reader", "one_way_trips", "messages"),
+    [
+        (3, 1, 2, 4),
+        (3, 2, 2, 2),
+        (2, 2, 2, 2),
+        (4, 2, 4, 8),
+        (5, 2, 4, 10),
+        (3, 9, 4, 6),
+        (1, 9, 2, 2),
+    ],
+)
+def test_read_takes_the_minimum_of_trips_and_messages(
+    voters: int, reader: int, one_way_trips: int, messages: int
+) -> None:
+    net = RaftTestNetwork(range(1, voters + 1), learners=(9,))
+    net.elect(1)
+    net.sent.clear()
+    net[reader].node.read_index(b"r")
+    net[reader].run()
+    for _ in range(one_way_trips):
+        assert net[reader].reads == []
+        net.deliver()
+    assert net[reader].reads == [(net[1].node.commit, b"r")]
+    assert len(net.sent) == messages
+
+
+@pytest.mark.parametrize("term", [0, 1, 3])
+def test_requester_of_another_term_is_not_counted(term: int) -> None:
+    sent = RaftTestNetwork().elect(1).inject(MessageKind.READ_INDEX, 2, term=term, context=b"r")
+    assert {each.kind for each in sent} == {MessageKind.HEARTBEAT}
+
+
+def test_follower_does_not_relay_read_index_request() -> None:
+    net = RaftTestNetwork()
+    net.elect(1)
+    assert net[2].inject(MessageKind.READ_INDEX, 3, context=b"r") == []
+
+
+def test_follower_ignores_read_index_of_an_earlier_term() -> None:
+    net = RaftTestNetwork()
+    net.elect(1)
+    net[2].inject(MessageKind.READ_INDEX_REPLY, 1, term=1, index=1, context=b"r")
+    assert net[2].reads == []
+
+
+def test_requester_is_not_counted_after_a_demotion_that_it_has_not_applied() -> None:
+    net = RaftTestNetwork()
+    net.elect(1)
+    net.isolate(2)
+    net[1].propose_conf_change(add_learner(2))
+    net.settle()
+    net.isolate(3)
+    assert net[2].node.read_index(b"r")
+    net.settle()
+    assert net[2].reads == []
+
+
+@pytest.mark.parametrize(("voters", "removed"), [(4, (1,)), (5, (4, 5))], ids=["leader", "joint"])
+def test_deposed_leader_and_requester_confirm_no_read_during_removal(
+    voters: int, removed: tuple[int, ...]
+) -> None:
+    """Three voters remain, but the leader is not one of them, or the old five still count."""
+    net = RaftTestNetwork(range(1, voters + 1), check_quorum=False)
+    transition = Transition.EXPLICIT if len(removed) > 1 else Transition.AUTO
+    net.elect(1).propose_conf_change(*map(remove, removed), transition=transition)
+    net.deliver(MessageKind.APPEND)
+    net.deliver(MessageKind.APPEND_REPLY)
+    if 1 in removed:
+        net.deliver(MessageKind.APPEND)
+    net.isolate(1, 2)
+    net.elect(3)
+    assert net[1].is_leader
+    assert len(net[1].node.conf_state.voters) == 3
+    assert net[1].node.commit < net[3].node.commit
+    assert net[2].node.read_index(b"r")
+    net.settle()
+    assert net[2].reads == []
+
+
+def test_read_index_reply_commits_only_entries_that_the_follower_has() -> None:
+    net = RaftTestNetwork()
+    net.elect(1).propose(b"a")
+    net.deliver(MessageKind.APPEND, to=2)
+    net.drop(MessageKind.APPEND)
+    net.should_drop = lambda message: message.kind == MessageKind.APPEND
+    for member in (2, 3):
+        net[member].node.read_index(b"r")
+    net.settle()
+    assert net[2].reads == net[3].reads == [(net[1].node.last_index, b"r")]
+    assert (net[2].values, net[3].values) == ([b"a"], [])
+
+
+def test_read_rounds_neither_cause_nor_postpone_retransmission() -> None:
+    net = RaftTestNetwork(heartbeat_ticks=2)
+    net.elect(1).propose(b"a")
+    net.drop(MessageKind.APPEND)
+    for _ in range(2):
+        net[1].node.read_index(b"r")
+        net.settle()
+        assert net[2].values == []
+        net.tick()
+    assert net[2].values == [b"a"]
+
+
+@pytest.mark.parametrize("lost", [MessageKind.APPEND, MessageKind.HEARTBEAT])
+def test_leader_limits_its_waiting_reads(lost: MessageKind) -> None:
+    net = RaftTestNetwork()
+    net.should_drop = lambda message: message.kind == lost
+    net.elect(1)
+    for _ in range(_MAX_WAITING_READS + 1):
+        net[1].node.read_index(b"r")
+    net.heal()
+    net.tick()
+    assert len(net[1].reads) == _MAX_WAITING_READS
