@@ -28,12 +28,13 @@ from rusd.archive.status import ArchiveStatus
 from rusd.config import Config, ConfigError
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.mvcc.backend import CorruptBackendError
-from rusd.node.errors import LeaderTransferError
-from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.leader_forward import call_leader
+from rusd.node.leadership.policy import LeadershipPolicy
+from rusd.node.leadership.ranking import TransferReason
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
 from rusd.pb import archive_pb2 as pb
 from rusd.pb.overview_pb2 import Archive
-from rusd.peers.errors import PeerCallError, PeerUnreachableError
+from rusd.peers.errors import PEER_CALL_ERRORS, PeerCallError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.backoff import Backoff
@@ -59,23 +60,11 @@ archiving anyway. It waits because any voter may have an encryption key.
 """
 _PROBE_INTERVAL_S: Final = 60.0
 _MAX_STATUS_AGE_S: Final = 30.0
-_LEADER_TRANSFER_AFTER_S: Final = 15.0
-"""How long a follower must have had object store access, while the leader has none, before
-leadership is transferred to that follower.
-
-This exceeds the leader's retry backoff, so the end of a general outage does not cause a leader
-transfer.
-"""
-_TAKEOVER_COOLDOWN_S: Final = 3600.0
-"""How long a member that gave up leadership because of object store errors waits before it
-volunteers to become the leader again.
-"""
 _NEW_TIMELINE_INTERVAL_S: Final = 240.0
 _FLUSH_TIMEOUT_S: Final = 5.0
 """The time limit for archiving the remaining changes at shutdown. It is short because Docker kills
 a container 10 s after SIGTERM.
 """
-_PEER_CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
 _WRITE_ERRORS: Final = (
     ArchiveError,
     CorruptBackendError,
@@ -124,12 +113,12 @@ class Archiver:
         keyring: "Keyring | None",
         context: ArchiveContext,
         peers: PeerTransport,
-        transfer: LeaderTransfer,
+        leadership: LeadershipPolicy,
     ) -> None:
         """Registers the archive's peer RPC handlers and callbacks; `start` starts the tasks.
         `keyring` is the result of `load_keyring`.
         """
-        self._context, self._peers, self._transfer = context, peers, transfer
+        self._context, self._peers = context, peers
         self._replica, self._log = context.replica, context.log
         self._now, self._time = context.environment.now, context.environment.time
         self._keyring = keyring
@@ -151,11 +140,6 @@ class Archiver:
         store access; empty if no such problem is known.
         """
         self._timeline_start_times: deque[float] = deque(maxlen=3)
-        self._leadership_transferred_at = -inf
-        self._takeover_offers: dict[int, tuple[float, float]] = {}
-        """By follower ID, the monotonic times of the first and the latest report that the follower
-        can write the archive. The leader clears it while its own writes succeed.
-        """
         self._settings_proposal_attempted = asyncio.Event()
         """Set after this member's first attempt to make its `--archive-*` flags the cluster's
         archive settings, whether or not the settings changed.
@@ -168,6 +152,8 @@ class Archiver:
         """
         peers.register_rpc_handler(PeerMethod.ARCHIVE_FLAGS, self._serve_flags)
         peers.register_rpc_handler(PeerMethod.ARCHIVE_STATUS, self._serve_status)
+        leadership.register_problem(TransferReason.ARCHIVE_ACCESS, self._lacks_access)
+        leadership.register_problem(TransferReason.ARCHIVE_ERRORS, self._has_write_errors)
         context.replicated_state.on_change.append(self._on_change)
         self._replica.on_leader_change.append(self._leader_or_settings_changed.set)
         context.role.on_change.append(self._leader_or_settings_changed.set)
@@ -332,7 +318,7 @@ class Archiver:
             body = await self._peers.call(
                 member, PeerMethod.ARCHIVE_FLAGS, b"", _PEER_CALL_TIMEOUT_S
             )
-        except _PEER_CALL_ERRORS:
+        except PEER_CALL_ERRORS:
             return None
         return pb.Settings.FromString(body)
 
@@ -409,7 +395,6 @@ class Archiver:
         return self._client, keyring
 
     async def _lead(self, settings: pb.Settings) -> None:
-        self._takeover_offers.clear()
         if differing_flags(settings, self._requested_settings):
             await (
                 self._settings_proposal_attempted.wait()
@@ -502,17 +487,16 @@ class Archiver:
             log("this member cannot write the cluster's archive", reason=reason)
         self._local_failure = reason
 
-    # Status, and leader transfers.
+    # Status.
 
     async def _supervise(self) -> None:
         while True:
             self._context.commit_times.record_applied()
             if self.settings.url:
-                await (
-                    self._transfer_leadership_if_failing()
-                    if self._replica.is_ready_leader
-                    else self._poll_leader()
-                )
+                if self._replica.is_ready_leader:
+                    self._status_updated_at = self._now()
+                else:
+                    await self._poll_leader()
                 self._log_status()
             await asyncio.sleep(_TICK_S)
 
@@ -537,14 +521,12 @@ class Archiver:
         leader, sent = self._replica.leader, self._now()
         if leader in (0, self._replica.id):
             return False
-        has_yielded = sent - self._leadership_transferred_at < _TAKEOVER_COOLDOWN_S
-        can_archive = self._client is not None and not self._local_failure and not has_yielded
-        request = pb.StatusRequest(can_archive=can_archive, stopping_at_index=stopping_at_index)
+        request = pb.StatusRequest(stopping_at_index=stopping_at_index).SerializeToString()
         try:
-            body = await self._peers.call(
-                leader, PeerMethod.ARCHIVE_STATUS, request.SerializeToString(), _PEER_CALL_TIMEOUT_S
+            body = await call_leader(
+                self._replica, self._peers, PeerMethod.ARCHIVE_STATUS, request, _PEER_CALL_TIMEOUT_S
             )
-        except _PEER_CALL_ERRORS:
+        except PEER_CALL_ERRORS:
             return False
         if not self._replica.is_ready_leader:
             written = self.counters.written_bytes
@@ -552,42 +534,26 @@ class Archiver:
             self._status_updated_at = sent
         return True
 
-    async def _serve_status(self, member: int, body: bytes) -> bytes:
-        request, now = pb.StatusRequest.FromString(body), self._now()
-        first, _ = self._takeover_offers.pop(member, (now, now))
+    async def _serve_status(self, _member: int, body: bytes) -> bytes:
+        request = pb.StatusRequest.FromString(body)
         if request.stopping_at_index:
             # This member will archive what it has applied, at the latest when it stops itself.
             applied = self._context.keyspace.consistent_index.position
             if not self._is_started or self._local_failure or applied < request.stopping_at_index:
                 raise PeerCallError("this member may not archive these changes")
-        elif request.can_archive:
-            self._takeover_offers[member] = first, now
         report = self.report()
         if report is None or not self._replica.is_ready_leader:
             raise PeerCallError("this member does not write the archive")
         return report.SerializeToString()
 
-    async def _transfer_leadership_if_failing(self) -> None:
-        """Transfers the leadership to a voter that can write the archive, if this member cannot."""
-        now = self._status_updated_at = self._now()
+    def _lacks_access(self) -> bool:
+        return bool(self._local_failure and self.settings.url)
+
+    def _has_write_errors(self) -> bool:
+        if self._lacks_access():
+            return True
         error = self._status.failure if self._session is None else self._session.store_error
-        if not error and not self._local_failure:
-            self._takeover_offers.clear()
-            return
-        needed_s = 0.0 if self._local_failure else _LEADER_TRANSFER_AFTER_S
-        voters = self._replica.raw.conf_state.voters
-        for member, (first, last) in self._takeover_offers.items():
-            if member in voters and last - first >= needed_s and now - last < 2 * _TICK_S:
-                self._context.remediation_log.record(
-                    "archive-yield",
-                    "transferring leadership, because this member cannot write the archive",
-                    to=f"{member:x}",
-                    reason=self._local_failure or error,
-                )
-                self._leadership_transferred_at = -inf if self._local_failure else now
-                with suppress(LeaderTransferError):
-                    await self._transfer.transfer_to(member)
-                return
+        return bool(error and self._replica.is_ready_leader and self.settings.url)
 
     # Shutdown.
 

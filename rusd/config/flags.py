@@ -140,6 +140,12 @@ class Config(NamedTuple):
         "1000",
         "how long a follower waits for the leader before it starts an election",
     )
+    leader_priority: int = _member_flag(
+        INT,
+        "0",
+        "the leadership moves to the healthy voter with the highest priority; "
+        "give a tie-breaker member -1",
+    )
     initial_election_tick_advance: bool = _member_flag(
         BOOL, "true", "shorten the first election timeout after startup"
     )

@@ -29,6 +29,7 @@ class DoctorCheck(StrEnum):
     QUARANTINE = "quarantine"
     BOOTSTRAP_FLAGS = "bootstrap-flags"
     PEER_URLS = "peer-urls"
+    LINKS = "links"
     PEER_AUTH = "peer-auth"
     CERTIFICATES = "certificates"
     FSYNC = "fsync"

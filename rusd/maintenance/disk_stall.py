@@ -1,14 +1,14 @@
-"""Transfers leadership away from a member whose WAL writes have stalled.
+"""Detects stalled WAL writes, which make a member a poor leader.
 
 Committing needs the disks of a quorum, which need not include the leader's. But while the leader's
 disk is stalled, each entry needs the disks of all other members, so one more slow disk would stop
 the cluster.
 """
 
-import asyncio
 from typing import Final
 
-from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.leadership.policy import LeadershipPolicy
+from rusd.node.leadership.ranking import TransferReason
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
@@ -19,37 +19,31 @@ _POLL_INTERVAL_S: Final = 0.2
 
 
 class DiskStallMonitor:
-    """Detects a stalled WAL write, and transfers leadership if this member is the leader."""
+    """Detects a stalled WAL write, and reports it to the leadership policy."""
 
     def __init__(
         self,
         replica: Replica,
-        leader_transfer: LeaderTransfer,
+        leadership: LeadershipPolicy,
         stall_timeout_s: float,
         remediation_log: RemediationLog,
         log: Logger,
     ) -> None:
         """A WAL write counts as stalled after `stall_timeout_s` seconds."""
-        self._replica, self._leader_transfer, self._stall_timeout_s = (
-            replica,
-            leader_transfer,
-            stall_timeout_s,
-        )
+        self._replica, self._leadership = replica, leadership
+        self._stall_timeout_s = stall_timeout_s
         self._remediation_log, self._log = remediation_log, log
-        self._loop = asyncio.get_running_loop()
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
-        self._transfer_task: asyncio.Task[None] | None = None
         self._is_stalled = False
+        leadership.register_problem(TransferReason.DISK_STALL, lambda: self._is_stalled)
 
     def start(self) -> None:
         """Starts polling the WAL writer."""
         self._periodic.start()
 
     def stop(self) -> None:
-        """Stops polling, and cancels a leader transfer in progress."""
+        """Stops polling."""
         self._periodic.stop()
-        if self._transfer_task is not None:
-            self._transfer_task.cancel()
 
     def _poll(self) -> None:
         replica = self._replica
@@ -65,12 +59,5 @@ class DiskStallMonitor:
                 )
             else:
                 self._log.info("WAL writes are no longer stalled")
-        if (
-            is_stalled
-            and replica.is_leader
-            and not replica.is_only_voter
-            and (self._transfer_task is None or self._transfer_task.done())
-        ):
-            self._transfer_task = self._loop.create_task(
-                self._leader_transfer.transfer_to_best_voter()
-            )
+        if is_stalled:
+            self._leadership.review()

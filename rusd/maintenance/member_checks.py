@@ -20,6 +20,7 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.node.divergence import divergence_advice as divergence_remedy
 from rusd.node.divergence import divergence_reason
 from rusd.node.error_reporter import CORRUPTION_ADVICE, CorruptionReporter
+from rusd.node.leadership.links import LinkMonitor
 from rusd.node.role import ClusterRole
 from rusd.peers.transport import PeerTransport
 from rusd.raft.raw_node import RawNode
@@ -219,6 +220,33 @@ def check_peer_urls(
             "cannot communicate",
             "Open the port, or correct the URL with `etcdctl member update`",
         )
+
+
+def check_links(
+    config: Config, links: LinkMonitor, peers: PeerTransport, membership: Membership
+) -> Iterator[Finding]:
+    """Reports links to connected members that are stalled, or slower than a heartbeat interval."""
+    round_trips_s = links.round_trips_s
+    for id_, member in membership.members.items():
+        if peers.active_since(id_) is None:
+            continue
+        if links.is_stalled(id_):
+            yield Finding(
+                DoctorCheck.LINKS,
+                Severity.CRITICAL,
+                f"its link to {display_name(member)} is stalled: it is connected, but log entries "
+                f"do not arrive within {links.stall_timeout_s:g} s",
+                "Check the path's MTU, packet loss and bandwidth",
+            )
+        elif round_trips_s.get(id_, 0.0) > config.heartbeat_interval + links.local_delay_s:
+            yield Finding(
+                DoctorCheck.LINKS,
+                Severity.WARNING,
+                f"its link to {display_name(member)} is slow: a round trip takes "
+                f"{round_trips_s[id_] * 1000:.0f} ms",
+                "Check the network and that member's load. If the distance explains it, raise "
+                "--heartbeat-interval to the round-trip time, and --election-timeout in proportion",
+            )
 
 
 def check_peer_auth(config: Config, auth: AuthStore) -> Iterator[Finding]:

@@ -13,7 +13,7 @@ from typing import Final
 from rusd.config.url import parse_url
 from rusd.node import errors
 from rusd.node.environment import REAL_ENVIRONMENT
-from rusd.node.leader_forward import run_on_leader
+from rusd.node.leader_forward import call_leader, run_on_leader
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
@@ -267,13 +267,20 @@ class MembershipChanger:
         """Promotes a learner to a voter. The request is forwarded to the leader, and retried if the
         leader changes.
         """
-        return await run_on_leader(
-            self._replica,
-            self._timeout_s,
-            lambda: self._promote_as_leader(id_),
-            lambda leader, left: self._forward_promotion(leader, id_, left),
-            (_NotLeaderError, PeerUnreachableError, TimeoutError),
-        )
+        replica, member = self._replica, self._membership.members.get(id_)
+        term, was_learner = replica.raw.term, member is not None and member.isLearner
+        try:
+            return await run_on_leader(
+                replica,
+                self._timeout_s,
+                lambda: self._promote_as_leader(id_),
+                lambda left: self._forward_promotion(id_, left),
+                (_NotLeaderError, errors.LeaderLostError, PeerUnreachableError, TimeoutError),
+            )
+        except NotLearnerError:
+            if was_learner and replica.raw.term != term:
+                return self.members()  # the previous leader has promoted it
+            raise
 
     async def _promote_as_leader(self, id_: int) -> list[Member]:
         progress = self._replica.raw.progress()
@@ -291,10 +298,10 @@ class MembershipChanger:
         self.promotion_count += 1
         return members
 
-    async def _forward_promotion(self, leader: int, id_: int, timeout: float) -> list[Member]:
+    async def _forward_promotion(self, id_: int, timeout: float) -> list[Member]:
         try:
-            response = await self._peers.call(
-                leader, PeerMethod.PROMOTE, _MEMBER_ID.pack(id_), timeout
+            response = await call_leader(
+                self._replica, self._peers, PeerMethod.PROMOTE, _MEMBER_ID.pack(id_), timeout
             )
         except PeerCallError as error:
             raise _PROMOTE_ERRORS_BY_NAME.get(str(error), _NotLeaderError) from None

@@ -1,6 +1,6 @@
 """Replaces a running member that has found corruption, without endangering the quorum.
 
-1. The member transfers the leadership, if it has it, to a voter without known corruption.
+1. If it is the leader, `LeadershipPolicy` moves that role to a voter without known corruption.
 2. It keeps voting and serving what is readable, and requests its replacement from the leader.
 3. The leader verifies its own data, and waits until the other voters have been a healthy quorum
    for a while. It replaces one member at a time, so two corrupt members cannot both leave.
@@ -8,19 +8,19 @@
 """
 
 import asyncio
-from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from rusd.config import Config
-from rusd.membership.monitor import MAX_VERIFICATION_AGE_S, DataHealth, HistoryMonitor
+from rusd.membership.monitor import MAX_VERIFICATION_AGE_S, DataHealth
 from rusd.membership.reconfiguration import HEALTH_INTERVAL_S, MembershipChanger
 from rusd.membership.rejoin import RETRYABLE_CHANGE_ERRORS
 from rusd.node.environment import Environment
-from rusd.node.errors import LeaderTransferError
-from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.leader_forward import call_leader
+from rusd.node.leadership.policy import LeadershipPolicy
+from rusd.node.leadership.ranking import TransferReason
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb
@@ -50,20 +50,15 @@ class CorruptionRepair:
         membership: Membership,
         peers: PeerTransport,
         membership_changer: MembershipChanger,
-        leader_transfer: LeaderTransfer,
-        monitor: HistoryMonitor,
+        leadership: LeadershipPolicy,
         health: DataHealth,
         remediation_log: RemediationLog,
         environment: Environment,
         log: Logger,
     ) -> None:
         self._config, self._replica, self._membership = config, replica, membership
-        self._peers, self._membership_changer, self._leader_transfer = (
-            peers,
-            membership_changer,
-            leader_transfer,
-        )
-        self._monitor, self._health, self._remediation_log = monitor, health, remediation_log
+        self._peers, self._membership_changer = peers, membership_changer
+        self._health, self._remediation_log = health, remediation_log
         self._environment, self._log = environment, log
         self._loop = asyncio.get_running_loop()
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
@@ -75,6 +70,8 @@ class CorruptionRepair:
         quorum.
         """
         peers.register_rpc_handler(PeerMethod.REPLACE, self._serve_replace)
+        reporter = health.corruption_reporter
+        leadership.register_problem(TransferReason.CORRUPTION, lambda: reporter.found)
 
     def start(self) -> None:
         """Starts polling for detected corruption."""
@@ -94,13 +91,12 @@ class CorruptionRepair:
                 self._log.warn("this member's corrupt data is not replaced yet", reason=obstacle)
 
     async def _attempt_repair(self) -> str:
-        """Takes the next step to have this corrupt member replaced: transfers leadership if it is
-        the leader, and otherwise asks the leader for the replacement. Returns why that is not
+        """Requests this corrupt member's replacement from the leader. Returns why that is not
         possible now; empty on success.
         """
         replica, config = self._replica, self._config
         if replica.is_leader:
-            return await self._transfer_leadership()
+            return "it is the leader until another voter without known corruption can take over"
         if not config.auto_rejoin:
             return "--auto-rejoin is false"
         if (
@@ -108,26 +104,12 @@ class CorruptionRepair:
         ) is not None:
             return f"data was quarantined here before; check the disk, then move {blocking} away"
         try:
-            body = await self._peers.call(
-                replica.leader, PeerMethod.REPLACE, b"", _REPLACE_TIMEOUT_S
+            body = await call_leader(
+                replica, self._peers, PeerMethod.REPLACE, b"", _REPLACE_TIMEOUT_S
             )
             return pb.RejoinResponse.FromString(body).detail
         except (PeerCallError, PeerUnreachableError, TimeoutError, DecodeError):
             return "the leader is unreachable"
-
-    async def _transfer_leadership(self) -> str:
-        voters = self._replica.raw.conf_state.voters
-        for reply in (await self._monitor.probe_peers()).probe_results:
-            target = reply.state.member_id
-            is_candidate = reply.is_running and not reply.state.is_corrupt and target in voters
-            if is_candidate and self._membership_changer.is_healthy(target):
-                with suppress(LeaderTransferError):
-                    await self._leader_transfer.transfer_to(target)
-                    self._remediation_log.record(
-                        "corruption", "found corrupt data; transferred the leadership"
-                    )
-                    return ""
-        return "no other voter is running without known corruption"
 
     # The leader.
 

@@ -6,6 +6,8 @@ from typing import Final, TypeVar
 
 from rusd.node.errors import NoLeaderError, TimedOutError
 from rusd.node.replica import Replica
+from rusd.peers.errors import PeerUnreachableError
+from rusd.peers.transport import PeerTransport
 
 T = TypeVar("T")
 
@@ -13,18 +15,44 @@ _RETRY_INTERVAL_S: Final = 0.05
 """The delay between attempts to reach a leader."""
 
 
+async def call_leader(
+    replica: Replica, peers: PeerTransport, method: int, body: bytes, timeout: float
+) -> bytes:
+    """Calls an RPC method on the leader, like `PeerTransport.call`.
+
+    It also raises PeerUnreachableError as soon as the leader changes, because the connections to a
+    lost machine stay open for longer than an election. The call may then have been executed.
+    """
+    leader, scope = replica.leader, asyncio.timeout(None)
+
+    def cancel_if_replaced() -> None:
+        if replica.leader != leader and scope.when() is None:
+            scope.reschedule(replica.loop.time())
+
+    replica.on_leader_change.append(cancel_if_replaced)
+    try:
+        async with scope:
+            return await peers.call(leader, method, body, timeout)
+    except TimeoutError:
+        if scope.expired():
+            raise PeerUnreachableError(f"member {leader:x} is no longer the leader") from None
+        raise
+    finally:
+        replica.on_leader_change.remove(cancel_if_replaced)
+
+
 async def run_on_leader(
     replica: Replica,
     timeout: float,
     run_locally: Callable[[], Awaitable[T]],
-    forward: Callable[[int, float], Awaitable[T]],
+    forward: Callable[[float], Awaitable[T]],
     retry_on: tuple[type[Exception], ...],
 ) -> T:
     """Runs an operation on the leader, retrying across leader changes for up to `timeout` seconds.
 
-    Calls `run_locally()` if this member is the leader, and `forward(leader_id, seconds_left)`
-    otherwise. Retries after the errors in `retry_on`, and propagates all others. At the deadline it
-    raises TimedOutError, or NoLeaderError if there is no leader.
+    Calls `run_locally()` if this member is the leader, and otherwise `forward(seconds_left)`,
+    which must use `call_leader`. Retries after the errors in `retry_on`, and propagates all others.
+    At the deadline it raises TimedOutError, or NoLeaderError if there is no leader.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
@@ -33,7 +61,7 @@ async def run_on_leader(
             if replica.is_leader:
                 return await run_locally()
             if replica.leader:
-                return await forward(replica.leader, seconds_left)
+                return await forward(seconds_left)
         except retry_on:
             pass
         await asyncio.sleep(_RETRY_INTERVAL_S)

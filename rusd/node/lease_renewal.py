@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from rusd.node.errors import LeaderChangedError, NoLeaderError, TimedOutError
-from rusd.node.leader_forward import run_on_leader
+from rusd.node.leader_forward import call_leader, run_on_leader
 from rusd.node.lease_expiry import LeaseExpirer
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
 from rusd.node.proposal import ProposalWaiter
@@ -154,7 +154,7 @@ class LeaseRenewer:
                 replica,
                 self._timeout,
                 lambda: serve_locally(replica.id, body),
-                lambda leader, left: peers.call(leader, method, body, left),
+                partial(call_leader, replica, peers, method, body),
                 (PeerUnreachableError, PeerCallError, LeaderChangedError),
             )
         except (*_LEADERSHIP_ERRORS, TimeoutError, TimedOutError):

@@ -41,7 +41,8 @@ class PendingConfChange:
         self.change = change
         self.done = done
         """Resolved when this member has applied the change, or when the change is rejected."""
-        self.is_proposed = False
+        self.term = 0
+        """The Raft term in which the change was proposed; 0 until then."""
 
 
 class PendingProposals:

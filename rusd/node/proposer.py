@@ -301,7 +301,7 @@ class Proposer:
         later.
         """
         replica = self._replica
-        if waiter.is_proposed or not replica.leader:
+        if waiter.term or not replica.leader:
             return
         try:
             replica.raw.propose_conf_change(waiter.change)
@@ -310,7 +310,7 @@ class Proposer:
         except ConfChangeError as error:
             if not waiter.done.done():
                 waiter.done.set_exception(strip_traceback(error))
-        waiter.is_proposed = True
+        waiter.term = replica.raw.term
         replica.run()
 
     async def wait_idle(self) -> None:
@@ -517,6 +517,7 @@ class Proposer:
         if entry.term > self._applied_term:
             self._applied_term = entry.term
             self._requeue_lost_batches()
+            self._fail_lost_conf_changes()
         if entry.kind == EntryKind.CONF_CHANGE:
             return False
         # The data of an EPOCH entry is random, and must not be mistaken for a batch header.
@@ -542,6 +543,14 @@ class Proposer:
             )
             self._backlog.put_back(requeued)
             self._loop.call_soon(self.flush)
+
+    def _fail_lost_conf_changes(self) -> None:
+        """Fails the membership changes of earlier terms. They are not proposed again, because the
+        check that they leave a quorum may have counted on the lost leader.
+        """
+        for change in self._pending.conf_changes.values():
+            if 0 < change.term < self._applied_term and not change.done.done():
+                change.done.set_exception(LeaderLostError())
 
     def on_snapshot_installed(self) -> None:
         """Keeps the in-flight batches from being proposed again: the snapshot may contain them.

@@ -179,9 +179,7 @@ class Timeline(_message.Message):
     def __init__(self, name: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., url: _Optional[str] = ..., key_id: _Optional[bytes] = ..., parent: _Optional[_Union[Parent, _Mapping]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
-    __slots__ = ("can_archive", "stopping_at_index")
-    CAN_ARCHIVE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("stopping_at_index",)
     STOPPING_AT_INDEX_FIELD_NUMBER: _ClassVar[int]
-    can_archive: bool
     stopping_at_index: int
-    def __init__(self, can_archive: _Optional[bool] = ..., stopping_at_index: _Optional[int] = ...) -> None: ...
+    def __init__(self, stopping_at_index: _Optional[int] = ...) -> None: ...

@@ -109,3 +109,36 @@ class Answer(_message.Message):
     body: bytes
     error: str
     def __init__(self, number: _Optional[int] = ..., failed: _Optional[bool] = ..., body: _Optional[bytes] = ..., error: _Optional[str] = ...) -> None: ...
+
+class FitnessRequest(_message.Message):
+    __slots__ = ("commit_index", "trial_bytes")
+    COMMIT_INDEX_FIELD_NUMBER: _ClassVar[int]
+    TRIAL_BYTES_FIELD_NUMBER: _ClassVar[int]
+    commit_index: int
+    trial_bytes: int
+    def __init__(self, commit_index: _Optional[int] = ..., trial_bytes: _Optional[int] = ...) -> None: ...
+
+class FitnessReport(_message.Message):
+    __slots__ = ("priority", "problems", "round_trips_s", "received_bytes", "is_lagging", "is_in_cooldown", "yielded_for")
+    class RoundTripsSEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
+    PRIORITY_FIELD_NUMBER: _ClassVar[int]
+    PROBLEMS_FIELD_NUMBER: _ClassVar[int]
+    ROUND_TRIPS_S_FIELD_NUMBER: _ClassVar[int]
+    RECEIVED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    IS_LAGGING_FIELD_NUMBER: _ClassVar[int]
+    IS_IN_COOLDOWN_FIELD_NUMBER: _ClassVar[int]
+    YIELDED_FOR_FIELD_NUMBER: _ClassVar[int]
+    priority: int
+    problems: _containers.RepeatedScalarFieldContainer[int]
+    round_trips_s: _containers.ScalarMap[int, float]
+    received_bytes: int
+    is_lagging: bool
+    is_in_cooldown: bool
+    yielded_for: int
+    def __init__(self, priority: _Optional[int] = ..., problems: _Optional[_Iterable[int]] = ..., round_trips_s: _Optional[_Mapping[int, float]] = ..., received_bytes: _Optional[int] = ..., is_lagging: _Optional[bool] = ..., is_in_cooldown: _Optional[bool] = ..., yielded_for: _Optional[int] = ...) -> None: ...

@@ -1,5 +1,7 @@
 """Errors raised by the peer transport."""
 
+from typing import Final
+
 
 class PeerProtocolError(Exception):
     """The remote side violated the peer protocol, so the connection must be closed."""
@@ -22,3 +24,7 @@ class PeerCallError(Exception):
 
 class PeerUnreachableError(Exception):
     """The member is unreachable, or the connection was lost before it responded."""
+
+
+PEER_CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
+"""The errors of `PeerTransport.call`."""

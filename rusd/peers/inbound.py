@@ -22,6 +22,7 @@ from rusd.peers.protocol import (
     FrameKind,
     Hello,
     HelloResponse,
+    PeerMethod,
     RejectReason,
     check_compatible,
     check_history,
@@ -513,8 +514,10 @@ class _InboundLink:
                         messages.append(message)
                 elif kind == FrameKind.PING:
                     connection.enqueue(PONG_FRAME)
-                elif kind == FrameKind.CALL and self.purpose == ConnectionType.CONTROL:
+                elif kind == FrameKind.CALL:
                     call = decode_rpc_request(payload)
+                    if self.purpose == ConnectionType.BULK and call.method != PeerMethod.LINK_PROBE:
+                        raise PeerProtocolError(f"unexpected frame of kind {kind}")
                     self._rpc_dispatcher.dispatch(
                         call, self._acceptor.rpc_handlers.get(call.method)
                     )

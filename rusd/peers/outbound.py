@@ -20,6 +20,7 @@ from rusd.peers.protocol import (
     ConnectionType,
     FrameIterator,
     FrameKind,
+    PeerMethod,
     RejectReason,
     RpcRequest,
     decode_rpc_response,
@@ -204,7 +205,8 @@ class RemotePeer:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         async with asyncio.timeout_at(deadline), self._call_semaphore:
-            connection = self.control.connection
+            link = self.bulk if method == PeerMethod.LINK_PROBE else self.control
+            connection = link.connection
             if connection is None:
                 raise PeerUnreachableError(f"member {self.member:x} is not connected")
             self._last_call_id += 1
@@ -212,7 +214,7 @@ class RemotePeer:
             frame = encode_rpc_request(
                 RpcRequest(call_id, method, max(0.0, deadline - loop.time()), body)
             )
-            if len(frame) > self.context.limits.max_control_frame_bytes:
+            if link is self.control and len(frame) > self.context.limits.max_control_frame_bytes:
                 raise PeerCallError("the call is too large")
             response: asyncio.Future[bytes] = loop.create_future()
             self._pending_calls[call_id] = response
@@ -440,7 +442,7 @@ class PeerLink:
         responses, pongs, and requests to open a connection for it.
         """
         for kind, payload in frames:
-            if kind == FrameKind.ANSWER and self._connection_type == ConnectionType.CONTROL:
+            if kind == FrameKind.ANSWER:
                 self._peer.handle_response(payload)
             elif kind == FrameKind.PONG:
                 connection.on_pong()

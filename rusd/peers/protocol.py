@@ -99,7 +99,7 @@ class ConnectionType(IntEnum):
     """
     BULK = 2
     """Carries the dialing member's potentially large Raft messages: appends, forwarded proposals
-    and snapshot messages.
+    and snapshot messages. `PeerMethod.LINK_PROBE` tests it.
     """
     ASK = 3
     """Carries RPCs from a process that is not a cluster member, such as a joining one. Only methods
@@ -152,6 +152,12 @@ class PeerMethod(IntEnum):
     """Returns the leader's status of continuous backup (archiving)."""
     STANDBY_STATUS = 16
     """Returns the member's limits and its view of the other cluster (`standby.proto`)."""
+    LINK_PROBE = 17
+    """Tests the BULK connection, on which it is the only RPC. The request is padding. A leader that
+    cannot commit responds with its first uncommitted index, in 8 bytes.
+    """
+    FITNESS = 18
+    """Returns how well the member would lead (`peer.proto`)."""
 
 
 class RejectReason(IntEnum):

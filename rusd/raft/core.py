@@ -99,6 +99,8 @@ class RaftCore:
         self._deferred_snapshot: Message | None = None
         self._received_index = 0
         """The index up to which the log matches the current leader's, whether fsynced or not."""
+        self._abstention_ticks = 0
+        """The ticks for which this member still leaves elections to others, after `step_down`."""
         self._handlers: dict[Role, dict[int, MessageHandler]] = self._handlers_by_role()
         self.become_follower(self.term, NO_MEMBER)
 
@@ -152,6 +154,8 @@ class RaftCore:
     def tick(self) -> None:
         """Advances the logical clock by one tick, which may start an election or a heartbeat."""
         self.elapsed_ticks += 1
+        if self._abstention_ticks:
+            self._abstention_ticks -= 1
         if self.leader_state is not None:
             self.leader_state.tick()
         elif self.elapsed_ticks >= self.election_timeout_ticks and self.can_lead:
@@ -160,6 +164,8 @@ class RaftCore:
             self._set_role(Role.FOLLOWER, NO_MEMBER)
 
     def _start_election(self) -> None:
+        if self._abstention_ticks:
+            return
         if self.log.has_unapplied_conf_change():
             # The unapplied configuration may no longer include this member as a voter.
             self.become_follower(self.term, NO_MEMBER)
@@ -174,6 +180,17 @@ class RaftCore:
         """
         if self.leader_state is None and self.can_lead and not self.log.has_unapplied_conf_change():
             self.become_candidate(context)
+
+    def step_down(self, successor: int) -> None:
+        """Makes a leader a follower, and tells `successor` to campaign without catching up.
+
+        This member may have the longest log and win again, so it does not campaign for a while. It
+        still votes, and the abstention ends by itself in case no other member can win.
+        """
+        if self.leader_state is not None:
+            self.messages.append(Message(MessageKind.TIMEOUT_NOW, successor, self.id, self.term))
+            self.become_follower(self.term, NO_MEMBER)
+            self._abstention_ticks = _ABSTENTION_ELECTION_TIMEOUTS * self.config.election_ticks
 
     def forget_leader(self) -> None:
         """Forgets a leader whose process has exited, so that this follower can vote and campaign
@@ -764,6 +781,8 @@ _STALE_TERM_REPLY_KINDS: Final[dict[int, int]] = {
     MessageKind.PRE_VOTE: MessageKind.PRE_VOTE_REPLY,
 }
 
+
+_ABSTENTION_ELECTION_TIMEOUTS: Final = 5
 
 _ELECTION_JITTER_TICKS: Final = 3
 """The range, in ticks, of the random part of the election timeout when pre-vote is enabled."""

@@ -79,6 +79,12 @@ class RawNode:
         """Requests a leader transfer to the voter `to`. Does nothing if no leader is known."""
         self._core.transfer_leader(to)
 
+    def step_down(self, successor: int) -> None:
+        """Gives up the leadership at once, in favour of a voter that cannot catch up, and abstains
+        from campaigning for five election timeouts. Does nothing unless this is the leader.
+        """
+        self._core.step_down(successor)
+
     def campaign(self) -> None:
         """Starts an election immediately, without a pre-vote.
 

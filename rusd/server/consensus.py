@@ -17,6 +17,8 @@ from rusd.node.entry_applier import EntryApplier
 from rusd.node.environment import Environment
 from rusd.node.errors import DivergedError
 from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.leadership.links import LinkMonitor
+from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.lease_expiry import LeaseExpirer
 from rusd.node.lease_renewal import LeaseRenewer
 from rusd.node.linearizable_read import ReadIndexBatcher
@@ -24,6 +26,7 @@ from rusd.node.pending import PendingProposals
 from rusd.node.proposer import ProposalLimits, Proposer
 from rusd.node.raft_transport import RaftTransport
 from rusd.node.read_barrier import ReadBarrier
+from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.node.snapshot.receiver import SnapshotReceiver
@@ -168,7 +171,19 @@ class Consensus:
         self.read_index = ReadIndexBatcher(replica, timeout, environment)
         """For jobs that confirm this cluster's own state. Services use `read_barrier`."""
         self.read_barrier = ReadBarrier(replica, self.read_index, role)
-        self.leader_transfer = LeaderTransfer(replica, membership, timeout, transport.is_reachable)
+        self.leader_transfer = LeaderTransfer(replica, membership, timeout)
+        """For the operator's transfers. `leadership` decides all others."""
+        self.remediation_log = RemediationLog(log, environment.time)
+        self.links = LinkMonitor(replica, peers, config.election_timeout)
+        self.leadership = LeadershipPolicy(
+            replica,
+            peers,
+            self.links,
+            self.leader_transfer,
+            config.leader_priority,
+            self.remediation_log,
+            log,
+        )
         self.membership_changer = MembershipChanger(
             proposer,
             replica,
@@ -241,7 +256,7 @@ class Consensus:
         """
         if self.replica.divergence is None:
             await self._wait_for_client_failover()
-        await self.leader_transfer.transfer_to_best_voter()
+        await self.leadership.transfer_before_shutdown()
         self.replica.on_leader_change.append(self._fail_requests_without_leader)
         self._fail_requests_without_leader()
 
@@ -277,6 +292,7 @@ class Consensus:
     def _on_peer_connected(self, member: int) -> None:
         self.raft_transport.record_connected(member)
         self.replica.report_member_connected(member)
+        self.links.probe_now(member)
 
     def _on_rejected_as_removed(self, member: int) -> None:
         for callback in self.on_rejected_as_removed:

@@ -92,7 +92,7 @@ class BackgroundJobs:
         keyspace, membership = storage.keyspace, storage.membership
         proposer, replica, peers = consensus.proposer, consensus.replica, consensus.peers
         membership_changer = consensus.membership_changer
-        self.remediation_log = RemediationLog(log, environment.time)
+        self.remediation_log = consensus.remediation_log
 
         # Maintenance of the log, the database and the disk.
         self.scrubber = Scrubber(
@@ -177,9 +177,9 @@ class BackgroundJobs:
             environment.time,
         )
         self.disk_stall_monitor = DiskStallMonitor(
-            replica, consensus.leader_transfer, config.election_timeout, self.remediation_log, log
+            replica, consensus.leadership, config.election_timeout, self.remediation_log, log
         )
-        self._disk_full_handler = DiskFullHandler(proposer, replica, consensus.leader_transfer, log)
+        DiskFullHandler(proposer, replica, consensus.leadership, log)
 
         # Upgrades, history conflicts, and the replacement of members.
         self.upgrade_finalizer = UpgradeFinalizer(
@@ -237,8 +237,7 @@ class BackgroundJobs:
             membership,
             peers,
             membership_changer,
-            consensus.leader_transfer,
-            monitor,
+            consensus.leadership,
             health,
             self.remediation_log,
             environment,
@@ -265,6 +264,7 @@ class BackgroundJobs:
         )
         self._jobs: list[BackgroundJob] = [
             self.revision_times,
+            consensus.leadership,
             self.disk_stall_monitor,
             self.scrubber,
             # Without fsync, a power loss would leave the backend ahead of the WAL.
@@ -317,7 +317,6 @@ class BackgroundJobs:
         """
         for job in reversed(self._jobs):
             job.stop()
-        self._disk_full_handler.stop()
 
     async def close(self) -> None:
         """Stops the compactor, and waits for the threads that the jobs own."""
@@ -362,7 +361,7 @@ def _create_archiver(
         remediation_log,
         log,
     )
-    return Archiver(config, keyring, context, consensus.peers, consensus.leader_transfer)
+    return Archiver(config, keyring, context, consensus.peers, consensus.leadership)
 
 
 def _compaction_policy(config: Config, now: float) -> CompactionPolicy | None:

@@ -285,7 +285,7 @@ def _create_standby(
         consensus.replica,
         consensus.read_index,
         consensus.peers,
-        consensus.leader_transfer,
+        consensus.leadership,
         environment,
         log,
     )
@@ -319,6 +319,7 @@ def _finding_sources(
         ),
         partial(member_checks.check_bootstrap_flags, config, membership),
         partial(member_checks.check_peer_urls, config, consensus.peers, membership),
+        partial(member_checks.check_links, config, consensus.links, consensus.peers, membership),
         partial(member_checks.check_peer_auth, config, storage.auth_applier.store),
         jobs.archiver.findings,
     ]

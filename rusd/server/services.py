@@ -171,6 +171,7 @@ class Services:
             storage.corruption_reporter,
             lambda: jobs.history_monitor.blocking_problem,
             standby.availability,
+            consensus.links,
         )
         self._admission = AdmissionInterceptor(
             replica,

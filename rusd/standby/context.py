@@ -11,7 +11,7 @@ from rusd.config import Config
 from rusd.maintenance.quota import configured_quota
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import Environment
-from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
@@ -60,7 +60,7 @@ class StandbyContext:
     replica: Replica
     reads: ReadIndexBatcher
     peers: PeerTransport
-    leader_transfer: LeaderTransfer
+    leadership: LeadershipPolicy
     environment: Environment
     log: Logger
     activity: str = ""

@@ -10,6 +10,7 @@ from rusd.config import Config
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.node.errors import BootstrapError
+from rusd.node.leadership.ranking import TransferReason
 from rusd.node.lease_renewal import LeaseRenewer
 from rusd.node.read_barrier import ReadBarrier
 from rusd.node.response_header import ResponseHeaderCache
@@ -28,7 +29,6 @@ from rusd.standby.errors import (
 from rusd.standby.failback import fail_back
 from rusd.standby.follower import EventFollower
 from rusd.standby.forwarding import LeaseRouter, WriteRouter
-from rusd.standby.leadership import transfer_leadership_if_cut_off
 from rusd.standby.metadata import copy_compaction, copy_leases
 from rusd.standby.monitor import RemoteMonitor, check_source_after_restore, why_not_primary
 from rusd.standby.promotion import (
@@ -126,6 +126,12 @@ class StandbyController:
         self._role.on_change.append(self._reconcile)
         context.replica.on_leader_change.append(self._reconcile)
         context.replica.on_ready_leader.append(self._reconcile)
+        context.leadership.register_problem(TransferReason.STANDBY_SOURCE, self._is_cut_off)
+
+    def _is_cut_off(self) -> bool:
+        """Returns whether the leader has data to copy, for which this member has no connection."""
+        is_copying = self._role.state.phase in (pb.SEEDING, pb.FOLLOWING, pb.REPLAYING)
+        return is_copying and self.monitor.member is None
 
     def start(self) -> None:
         """Starts the jobs of the current role."""
@@ -192,8 +198,6 @@ class StandbyController:
             add("passwords", self._copy_passwords)
             add("leases and compactions", self._copy_metadata)
             add("verification", PeriodicVerifier(context, monitor).run)
-        if state.phase in (pb.SEEDING, pb.FOLLOWING, pb.REPLAYING):
-            add("leader transfer", partial(transfer_leadership_if_cut_off, context, monitor))
         if state.phase == pb.PROMOTING:
             add("promotion", partial(promote, context, monitor), state.version)
         if state.phase in FAILBACK_PHASES:

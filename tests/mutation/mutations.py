@@ -1024,6 +1024,72 @@ MUTATIONS: Final = {
         "pass",
         ("tests/unit/membership/test_startup.py",),
     ),
+    "leader-yields-without-trial": SourceMutation(
+        "node/leadership/policy.py",
+        "if _RULES[reason].needs_trial:",
+        "if False:",
+        ("tests/sim/test_leadership.py::test_leader_stays_if_all_links_are_alike",),
+    ),
+    "leader-trial-ignores-load": SourceMutation(
+        "node/leadership/policy.py",
+        "return int(max(rates))",
+        "return 0",
+        ("tests/sim/test_leadership.py::test_leader_stays_if_all_links_are_alike",),
+    ),
+    "leader-blames-links-for-own-delay": SourceMutation(
+        "node/leadership/policy.py",
+        "seconds - delay_s",
+        "seconds",
+        ("tests/sim/test_leadership.py::test_busy_event_loops_move_no_leader",),
+    ),
+    "leader-ignores-cooldown": SourceMutation(
+        "node/leadership/policy.py",
+        "report.is_in_cooldown or ",
+        "",
+        (
+            "tests/sim/test_leadership.py::test_move_leader_is_undone_only_by_priority_after_cooldown",
+        ),
+    ),
+    "leader-yields-to-lagging-voter": SourceMutation(
+        "node/leadership/policy.py",
+        " or report.is_lagging",
+        "",
+        ("tests/sim/test_leadership.py::test_priority_waits_for_lagging_voter",),
+    ),
+    "leader-yields-during-snapshot": SourceMutation(
+        "node/leadership/policy.py",
+        " or receivers",
+        "",
+        ("tests/sim/test_leadership.py::test_priority_waits_for_snapshot_in_progress",),
+    ),
+    "leader-yields-without-electors": SourceMutation(
+        "node/leadership/policy.py",
+        "if 2 * len(electors) <= len(voters):",
+        "if False:",
+        (
+            "tests/sim/test_leadership.py::test_leader_with_stalled_disk_stays_if_election_needs_its_vote",
+        ),
+    ),
+    "leadership-rotates": SourceMutation(
+        "node/leadership/policy.py",
+        " and not is_relapse",
+        "",
+        (
+            "tests/sim/test_leadership.py::test_urgent_problem_of_every_leader_does_not_rotate_leadership",
+        ),
+    ),
+    "leader-yields-to-unfit-voter": SourceMutation(
+        "node/leadership/ranking.py",
+        "if candidate.problems & _DISQUALIFYING:",
+        "if False:",
+        ("tests/unit/node/leadership/test_ranking.py",),
+    ),
+    "deposed-leader-campaigns": SourceMutation(
+        "raft/core.py",
+        "_ABSTENTION_ELECTION_TIMEOUTS * self",
+        "0 * self",
+        ("tests/unit/raft/test_transfer.py",),
+    ),
     "repair-costs-quorum": SourceMutation(
         "membership/repair.py",
         "if 2 * sum(map(self._membership_changer.is_healthy, others)) <= len(others):",

@@ -5,7 +5,7 @@ from __future__ import annotations
 import io
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import TYPE_CHECKING, Any, Final
 
 from rusd.archive import archiver, leader, retention, spool, status
@@ -22,6 +22,8 @@ from rusd.archive.objectstore.interface import (
 )
 from rusd.archive.query_worker import ArchivedKeyRange
 from rusd.archive.restore import RecoveryTarget
+from rusd.node.leadership import policy
+from rusd.node.leadership.ranking import TransferReason
 from tests.sim.violation import require
 
 if TYPE_CHECKING:
@@ -33,7 +35,8 @@ START_UNIX_TIME: Final = 1.75e9
 """The Unix time at which every simulation starts."""
 FIVE_MINUTES_S: Final = 30.0
 """The simulated seconds that stand for five minutes under `FAST_ARCHIVE_PATCHES`."""
-FAST_ARCHIVE_PATCHES: Final[tuple[tuple[Any, str, float], ...]] = (
+_FAST_TRANSFER_RULE: Final = replace(policy._RULES[TransferReason.ARCHIVE_ERRORS], hold_s=4.0)
+FAST_ARCHIVE_PATCHES: Final[tuple[tuple[Any, str, Any], ...]] = (
     (status, "MAX_RECOVERY_POINT_AGE_S", FIVE_MINUTES_S),
     (leader, "_HEARTBEAT_INTERVAL_S", 6.0),
     (leader, "_CHECK_INTERVAL_S", 3.0),
@@ -43,7 +46,7 @@ FAST_ARCHIVE_PATCHES: Final[tuple[tuple[Any, str, float], ...]] = (
     (leader, "_MIN_DIGEST_INTERVAL_S", 6.0),
     (archiver, "_PROBE_INTERVAL_S", 6.0),
     (archiver, "_MAX_BACKOFF_S", 2.0),
-    (archiver, "_LEADER_TRANSFER_AFTER_S", 4.0),
+    (policy, "_RULES", {**policy._RULES, TransferReason.ARCHIVE_ERRORS: _FAST_TRANSFER_RULE}),
     (spool, "_MAX_BACKOFF_S", 2.0),
     (archiver, "_NEW_TIMELINE_INTERVAL_S", 8.0),
     (retention, "_MAX_SEGMENTS_PER_MERGE", 4),

@@ -2,7 +2,8 @@
 
 The nemesis injects faults according to the seed's fault schedule. Then all faults heal, and every
 member must serve again within a time limit. Finally, all members must have the same state, every
-watcher must have received every event, and every abandoned lease must have expired.
+watcher must have received every event, and every abandoned lease must have expired. A run
+with gray failures ends with one that does not heal: writes must resume, and leadership must settle.
 """
 
 from __future__ import annotations
@@ -33,6 +34,7 @@ from tests.sim.attached_standby import AttachedStandby
 from tests.sim.audit_log import SimulatedAuditLog
 from tests.sim.auth_clients import AuthWorkload
 from tests.sim.clients import KEYS, LEASED_KEY_PREFIX, KVWorkload, LeaseWorkload, WatchWorkload
+from tests.sim.gray_links import GRAY_FAULTS
 from tests.sim.history import KeyspaceHistory
 from tests.sim.machines import Machine
 from tests.sim.members import SimulatedMember
@@ -47,6 +49,10 @@ RECOVERY_TIMEOUT_S: Final = 30.0
 """The time after the last fault within which every member must serve again."""
 _STARTUP_TIMEOUT_S: Final = 90
 """The time limit for starting a cluster, and for enabling auth. Each lost message costs 7 s."""
+_GRAY_FAILOVER_TIMEOUT_S: Final = 20
+"""The time within which writes must resume although the leader's gray failure persists."""
+_SETTLED_S: Final = 20.0
+"""Longer than any reason for a leader transfer has to hold."""
 _ELECTION_TIMEOUT_S: Final = 1.0
 _MAX_STALE_LEADER_S: Final = 3 * _ELECTION_TIMEOUT_S
 """The time within which a partitioned read replica must report that it has no leader."""
@@ -171,6 +177,7 @@ def draw_schedule(rng: Random) -> Schedule:
         ("shrink", 0.2, 1),
         ("upgrade or roll back", 0.3, 6),
         ("store outage", 0.3, 2),
+        ("gray failure", 0.3, 3),
     ):
         if rng.random() < probability:
             faults += [kind] * rng.randint(1, max_weight)
@@ -291,6 +298,8 @@ class SimulatedCluster(ClusterTestbed):
     def heal_and_check(self) -> None:
         self._heal()
         self._check_final_state()
+        if "gray failure" in self.schedule.faults:
+            self._check_lasting_gray_failure()
 
     def _start_cluster(self) -> None:
         names = [self.new_name() for _ in range(self.schedule.members)]
@@ -340,6 +349,8 @@ class SimulatedCluster(ClusterTestbed):
                 "--archive-base-interval=15s",
                 "--archive-keep=40s",
             ]
+        if "gray failure" in self.schedule.faults:
+            flags.append(f"--leader-priority={self.world.rng.choice((-1, 0, 0, 1))}")
         member = self.add_machine(name, *flags)
         member.loop_interval_s = 0.0 if self.is_healed else self.schedule.loop_interval_s
         if self.is_healed:
@@ -619,6 +630,20 @@ class SimulatedCluster(ClusterTestbed):
                 {(id_, other) if self.world.rng.random() < 0.5 else (other, id_)}, seconds
             )
 
+    def _gray_failure(self, member: SimulatedMember, seconds: float) -> None:
+        """Degrades most links of a member, in one direction or both."""
+        rng, faults = self.world.rng, self.network.gray_faults
+        fault = rng.choice(GRAY_FAULTS)
+        for link in self._draw_links(member):
+            if link not in faults and rng.random() < 0.8:
+                faults[link] = fault
+                self.world.call_later(2 * seconds, faults.pop, link)
+
+    def _draw_links(self, member: SimulatedMember) -> list[tuple[str, str]]:
+        outbound = [(member.name, other) for other in self.members if other != member.name]
+        inbound = [(other, own) for own, other in outbound]
+        return self.world.rng.choice((outbound, inbound, outbound + inbound))
+
     def _store_outage(self, _member: SimulatedMember, seconds: float) -> None:
         self.network.store.down_until = self.world.now + seconds
 
@@ -841,6 +866,7 @@ class SimulatedCluster(ClusterTestbed):
         self.network.partitions.clear()
         self.network.undialable_urls.clear()
         self.network.withheld.clear()
+        self.network.gray_faults = {}  # pending timers still refer to the old table
         self.network.loss_rate = self.network.duplicate_rate = self.network.long_delay_rate = 0.0
         self.network.store.down_until = self.network.store.loss_rate = 0.0
         self.network.mean_latency_s = min(self.network.mean_latency_s, 0.001)
@@ -937,6 +963,35 @@ class SimulatedCluster(ClusterTestbed):
                 watcher.name, "has events until", watcher.next_revision - 1,
                 "of", self.history.revision,
             )  # fmt: skip
+
+    def _check_lasting_gray_failure(self) -> None:
+        """Degrades all links of the leader for good. Requires that every other voter commits large
+        entries again, and that the leadership then settles.
+        """
+        members = self.members.values()
+        voters = [each for each in members if each.name not in self._read_replica_names]
+        if len(voters) < 3:
+            return
+        require(self.world.run_until(lambda: any(map(_is_leader, voters)), 10), "no leader")
+        leader, fault = next(filter(_is_leader, voters)), self.world.rng.choice(GRAY_FAULTS)
+        self.network.gray_faults = dict.fromkeys(self._draw_links(leader), fault)
+        self.trace("lasting fault:", fault, *self.network.gray_faults)
+        self.count("lasting gray failures")
+        others = [each for each in voters if each is not leader]
+
+        def do_all_commit() -> bool:
+            return sum(self.commits_large_entry(each.name, 1) for each in others) == len(others)
+
+        deadline = self.world.now + _GRAY_FAILOVER_TIMEOUT_S
+        while not do_all_commit():
+            require(self.world.now < deadline, "writes do not resume:", self.describe())
+        # Each transfer goes to a better voter, so there are fewer transfers than voters.
+        for _ in voters:
+            term = others[0].opened.consensus.raw_node.term
+            self.sleep(_SETTLED_S)
+            if do_all_commit() and others[0].opened.consensus.raw_node.term == term:
+                return
+        raise ViolationError(f"the leadership does not settle: {self.describe()}")
 
     def _have_same_quotas(self) -> bool:
         tables = [

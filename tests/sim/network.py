@@ -1,7 +1,8 @@
 """The simulated peer network, and the replacement for `PeerTransport` that members use on it.
 
 Messages are delayed, and may be lost or duplicated. They stay in order within each peer stream (one
-for messages with entries, one for the rest). A link can be cut in one or both directions.
+for messages with entries, one for the rest). A link can be cut in one or both directions, or have a
+gray failure.
 """
 
 from __future__ import annotations
@@ -10,6 +11,7 @@ import asyncio
 import errno
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 from greenlet import getcurrent
@@ -18,6 +20,7 @@ from rusd.peers.errors import HandshakeRejectedError, PeerCallError, PeerUnreach
 from rusd.peers.protocol import (
     BULK_MESSAGE_KINDS,
     CommittedHistory,
+    PeerMethod,
     check_history,
     decode_message,
     encode_message,
@@ -28,6 +31,7 @@ from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from tests.sim.archive import SimulatedObjectStore
 from tests.sim.channels import SimulatedCall
+from tests.sim.gray_links import GrayConnection, GrayFault
 from tests.sim.machines import Fiber, Machine, World
 
 Handler = Callable[[int, bytes], Awaitable[bytes]]
@@ -36,6 +40,7 @@ _FRAME_HEADER_BYTES: Final = 5
 """The size of a frame's header."""
 _FAILURE_DETECTION_S: Final = 0.5
 """The time that a member takes to detect that a peer is unreachable."""
+_NO_FAULT: Final = GrayFault()
 
 
 class SimulatedNetwork:
@@ -54,6 +59,9 @@ class SimulatedNetwork:
         """The (sender, receiver) pairs of member IDs whose messages are dropped."""
         self.partitions: set[frozenset[str]] = set()
         """Pairs of machine names between which nothing arrives, whatever runs on them."""
+        self.gray_faults: dict[tuple[str, str], GrayFault] = {}
+        """The gray failures, by the names of the sending and the receiving machine."""
+        self._bulk_connections: dict[tuple[Machine, Machine], GrayConnection] = {}
         self.connected_pairs: set[frozenset[SimulatedPeerTransport]] = set()
         """Pairs of processes that have completed the handshake and have stayed connected since."""
         self.undialable_urls: set[str] = set()
@@ -124,7 +132,7 @@ class SimulatedNetwork:
 
     def send(self, sender: SimulatedPeerTransport, message: Message) -> None:
         """Sends one Raft message, which may be delayed, lost or duplicated."""
-        rng, world = self.world.rng, self.world
+        rng = self.world.rng
         self.sent_count += 1
         if message.kind in self.withheld:
             self.withheld[message.kind].append(message)
@@ -133,14 +141,52 @@ class SimulatedNetwork:
             if rng.random() < 0.5:
                 sender.machine.post(sender.report_unreachable, message.to)
             return
+        data = b"".join(encode_message(message))[_FRAME_HEADER_BYTES:]
+        propagate = partial(self._propagate, sender, message, data)
+        if message.kind in BULK_MESSAGE_KINDS:
+            self._send_bulk(sender, self.members[message.to], len(data), propagate)
+        else:
+            propagate()
+
+    def _gray_fault(self, sender: Machine, receiver: Machine) -> GrayFault:
+        return self.gray_faults.get((sender.name, receiver.name), _NO_FAULT)
+
+    def _gray_delay_s(self, sender: Machine, receiver: int) -> float:
+        other = self.members.get(receiver)
+        return 0.0 if other is None else self._gray_fault(sender, other.machine).delay_s
+
+    def _send_bulk(
+        self,
+        sender: SimulatedPeerTransport,
+        receiver: SimulatedPeerTransport,
+        size: int,
+        on_sent: Callable[[], None],
+    ) -> None:
+        """Calls `on_sent` when a frame has passed the BULK connection; normally at once."""
+        ends = sender.machine, receiver.machine
+
+        def count(size: int) -> None:
+            if sender.id in receiver.stats:
+                receiver.stats[sender.id].received_bytes += size
+
+        if ends not in self._bulk_connections:
+            reset = partial(sender.machine.post, sender.on_connection_replaced, receiver.id)
+            get_fault = partial(self._gray_fault, *ends)
+            self._bulk_connections[ends] = GrayConnection(self.world, get_fault, count, reset)
+        self._bulk_connections[ends].send(
+            size, lambda: on_sent() if sender.machine.alive and receiver.machine.alive else None
+        )
+
+    def _propagate(self, sender: SimulatedPeerTransport, message: Message, data: bytes) -> None:
+        rng, world = self.world.rng, self.world
         stream_key = (sender.id, message.to, message.kind in BULK_MESSAGE_KINDS)
         latency_s = self.draw_latency() + (
             rng.expovariate(2) if rng.random() < self.long_delay_rate else 0.0
         )
+        latency_s += self._gray_delay_s(sender.machine, message.to)
         when = self._last_arrival_times[stream_key] = max(
             self._last_arrival_times[stream_key], world.now + latency_s
         )
-        data = b"".join(encode_message(message))[_FRAME_HEADER_BYTES:]
         world.call_at(when, self._deliver, sender.id, message.to, data)
         if message.kind != MessageKind.PROPOSE and rng.random() < self.duplicate_rate:
             world.call_at(when + self.draw_latency(), self._deliver, sender.id, message.to, data)
@@ -194,11 +240,20 @@ class SimulatedNetwork:
                 callee.log.error("call of remote peer failed", method=method, error=repr(error))
                 result = PeerCallError("internal error")
             if not sender or self.connected(sender, receiver):
-                self.world.call_later(self.draw_latency(), caller.post, finish, result)
+                delay_s = self._gray_fault(callee.machine, caller).delay_s
+                self.world.call_later(self.draw_latency() + delay_s, caller.post, finish, result)
             else:
                 self.world.call_later(_FAILURE_DETECTION_S, unreachable)
 
-        self.world.call_later(self.draw_latency(), arrive)
+        def propagate() -> None:
+            delay_s = self._gray_delay_s(caller, receiver)
+            self.world.call_later(self.draw_latency() + delay_s, arrive)
+
+        if method == PeerMethod.LINK_PROBE and self.connected(sender, receiver):
+            size = _FRAME_HEADER_BYTES + len(body)
+            self._send_bulk(self.members[sender], self.members[receiver], size, propagate)
+        else:
+            propagate()
         async with asyncio.timeout(timeout):
             return await response
 
@@ -261,6 +316,7 @@ class SimulatedPeerTransport:
         """The other members' peer URLs."""
         self.removed_ids: set[int] = set()
         self._connected_since: dict[int, float] = {}
+        self.is_undialable = False
         self.stats: dict[int, PeerStats] = {}
         network.members[local_id] = self
         network.member_id_by_url.update(dict.fromkeys(peer_urls, local_id))
@@ -298,6 +354,10 @@ class SimulatedPeerTransport:
     def report_unreachable(self, member: int) -> None:
         if member in self._peer_ids:
             self._on_unreachable(member)
+
+    def on_connection_replaced(self, member: int) -> None:
+        self.report_unreachable(member)
+        self._on_connect(member)
 
     def update_members(self, members: Mapping[int, Sequence[str]], removed: Iterable[int]) -> None:
         self._peer_ids, self.removed_ids = set(members), set(removed)

@@ -23,6 +23,8 @@ _MAX_SEED_COUNT = 100
 _REQUIRED_EVENTS = (
     "added",
     "compact",
+    "gray failure",
+    "lasting gray failures",
     "isolate",
     "cut one way",
     "drop inbound",

@@ -29,7 +29,7 @@ from rusd.config import load
 from rusd.membership import control
 from rusd.node import log_truncation
 from rusd.node.identity import bootstrap_identity
-from rusd.pb.rpc_pb2 import PutRequest
+from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from rusd.storage import engine, wal
 from rusd.storage import quarantine as divergence
 from rusd.storage.engine import Engine
@@ -399,6 +399,15 @@ class ClusterTestbed:
         """Returns whether a member acknowledges a put in time."""
         key = self.write(name)
         return self.world.run_until(partial(self.acknowledged_keys.__contains__, key), seconds)
+
+    def commits_large_entry(self, name: str, seconds: float) -> bool:
+        """Returns whether a member acknowledges, in time, a write that exceeds one packet. It
+        changes no key.
+        """
+        responses: list[bytes | Status] = []
+        request = DeleteRangeRequest(key=bytes(2000)).SerializeToString()
+        self.members[name].call("/etcdserverpb.KV/DeleteRange", request, responses.append)
+        return self.world.run_until(lambda: any(isinstance(x, bytes) for x in responses), seconds)
 
     def run_with_writes(self, seconds: float, until: Callable[[], bool] = bool) -> bool:
         """Writes to every serving member once a second, for `seconds` or until `until()`, which it

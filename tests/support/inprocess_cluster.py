@@ -362,7 +362,7 @@ async def _start_member(
         )
     # The members share an event loop, which must not wait for a disk that the test has blocked.
     member.replica.max_inline_sync_bytes = -1
-    # A slow fsync must not move the leadership.
+    member.consensus.leadership.stop()  # only the test moves the leadership
     member.jobs.disk_stall_monitor._stall_timeout_s = WAIT_TIMEOUT_S
     member.disk = BlockableDisk(member.wal)
     await member.peers.listen("127.0.0.1", int(local.peerURLs[0].rpartition(":")[2]))

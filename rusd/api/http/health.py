@@ -11,6 +11,7 @@ from rusd.api import errors
 from rusd.api.http.router import get_only
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.error_reporter import CorruptionReporter
+from rusd.node.leadership.links import LinkMonitor
 from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.replica import Replica
 from rusd.node.role import RoleAvailability
@@ -36,6 +37,10 @@ _STANDBY_CHECK: Final = "standby"
 """The name of the /readyz check that fails while a standby has no complete copy, or has stopped
 following. It too is listed only when it fails.
 """
+_REPLICATION_CHECK: Final = "replication"
+"""The name of the /readyz check that fails while writes through this member cannot commit although
+heartbeats arrive. It too is listed only when it fails.
+"""
 
 
 class HealthChecks:
@@ -51,13 +56,14 @@ class HealthChecks:
         corruption_reporter: CorruptionReporter,
         describe_conflict: Callable[[], str],
         availability: RoleAvailability,
+        links: LinkMonitor,
     ) -> None:
         """`describe_conflict` returns text for /health that explains why this member cannot serve:
         its Raft log conflicts with its peers', or quorum is lost. It returns "" otherwise.
         """
         self._describe_conflict, self._availability = describe_conflict, availability
         self._keyspace, self._membership = keyspace, membership
-        self._alarms, self._replica = alarms, replica
+        self._alarms, self._replica, self._links = alarms, replica, links
         self._reads, self._corruption_reporter = reads, corruption_reporter
         self.health_counts: Counter[bool] = Counter()
         """The number of healthy (True) and unhealthy (False) /health responses."""
@@ -80,6 +86,7 @@ class HealthChecks:
                 ("non_learner", self._check_non_learner),
                 (_DISK_SPACE_CHECK, self._check_disk_space),
                 (_STANDBY_CHECK, lambda done: done(self._availability.unready_reason)),
+                (_REPLICATION_CHECK, lambda done: done(self._links.write_obstacle)),
             ),
         }
         routes: dict[str, HttpHandler] = {"/health": self._handle_health}
@@ -119,6 +126,8 @@ class HealthChecks:
             done(f"STANDBY: {self._availability.unready_reason}")
         elif not self._replica.leader:
             done(": ".join(filter(None, ("RAFT NO LEADER", self._describe_conflict()))))
+        elif self._links.write_obstacle:
+            done(f"REPLICATION: {self._links.write_obstacle}")
         else:
             self._check_linearizable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
 
@@ -221,7 +230,7 @@ def _format_check_results(reasons: dict[str, str], request: HttpRequest) -> Http
     lines = [
         f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n"
         for name, reason in reasons.items()
-        if reason or name not in (_DISK_SPACE_CHECK, _STANDBY_CHECK)
+        if reason or name not in (_DISK_SPACE_CHECK, _STANDBY_CHECK, _REPLICATION_CHECK)
     ]
     if failed:
         return HttpResponse(503, "".join((*lines, "\n")).encode())

@@ -65,7 +65,7 @@ class ChangerHarness:
         }
         self.match = {each.ID: 100 for each in members}
         self.replica = SimpleNamespace(
-            id=1, leader=1, is_leader=True, raw=SimpleNamespace(progress=self._progress)
+            id=1, leader=1, is_leader=True, raw=SimpleNamespace(term=1, progress=self._progress)
         )
         self.changes: list[MemberChange] = []
         self.may_apply = asyncio.Event()

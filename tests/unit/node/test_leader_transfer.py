@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from rusd.node import leader_transfer
 from rusd.node.errors import BadTransfereeError, NotLeaderError, TransferTimedOutError
 from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.leadership import policy
 from rusd.raft.message import MessageKind
 from tests.support.inprocess_cluster import Trio, put_revision
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, ResponseRecorder
@@ -40,7 +40,7 @@ async def test_transfer_requires_leader_and_voting_target(trio: Trio) -> None:
 
 async def test_leader_keeps_serving_after_transfer_times_out(trio: Trio) -> None:
     leader, caller = trio[1], ResponseRecorder()
-    short_transfer = LeaderTransfer(leader.replica, leader.applier.membership, 0.1, lambda _: True)
+    short_transfer = LeaderTransfer(leader.replica, leader.applier.membership, 0.1)
     trio.drop_messages(MessageKind.TIMEOUT_NOW, 2)
     with pytest.raises(TransferTimedOutError):
         await short_transfer.transfer_to(2)
@@ -56,26 +56,26 @@ async def test_leader_keeps_serving_after_transfer_times_out(trio: Trio) -> None
 async def test_stopping_leader_transfers_to_most_up_to_date_voter(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leader_transfer, "_BEST_EFFORT_TIMEOUT_S", WAIT_TIMEOUT_S)
+    monkeypatch.setattr(policy, "_SHUTDOWN_TRANSFER_TIMEOUT_S", WAIT_TIMEOUT_S)
     caller = ResponseRecorder()
     trio.drop_messages(MessageKind.APPEND, 3)
     trio[1].put(caller, 1, b"k")
     put_revision(await caller.wait_response(1))
-    await trio[1].consensus.leader_transfer.transfer_to_best_voter()
+    await trio[1].consensus.leadership.transfer_before_shutdown()
     assert trio[2].replica.is_leader
-    await trio[3].consensus.leader_transfer.transfer_to_best_voter()
+    await trio[3].consensus.leadership.transfer_before_shutdown()
     assert trio[2].replica.is_leader, "a follower does not transfer leadership"
 
 
 async def test_best_effort_transfer_returns_without_reachable_voter(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(leader_transfer, "_BEST_EFFORT_TIMEOUT_S", 0.1)
+    monkeypatch.setattr(policy, "_SHUTDOWN_TRANSFER_TIMEOUT_S", 0.1)
 
     leader = trio[1]
     trio.isolate(1)
     async with asyncio.timeout(leader.consensus.leader_transfer._timeout / 2):
-        await leader.consensus.leader_transfer.transfer_to_best_voter()
-    without_peers = LeaderTransfer(leader.replica, leader.applier.membership, 5.0, lambda _: False)
+        await leader.consensus.leadership.transfer_before_shutdown()
+    monkeypatch.setattr(leader.peers, "active_since", lambda _: None)
     async with asyncio.timeout(0):  # expires at the first suspension
-        await without_peers.transfer_to_best_voter()
+        await leader.consensus.leadership.transfer_before_shutdown()

@@ -107,3 +107,17 @@ def test_timeout_now_is_ignored_if_stale_or_member_is_ineligible(term: int) -> N
     assert net[4].is_follower
     net[2].inject(MessageKind.TIMEOUT_NOW, 3, term=term)
     assert net[2].is_follower
+
+
+def test_leader_that_stepped_down_campaigns_only_after_abstaining() -> None:
+    net = RaftTestNetwork()
+    net.elect(1)
+    net.should_drop = lambda each: each.kind == MessageKind.APPEND or 3 in (each.sender, each.to)
+    net[1].propose(b"only in the longest log")
+    net.settle()
+    net[1].node.step_down(2)
+    for _ in range(4 * ELECTION_TICKS):
+        net.tick()
+        assert not net[1].is_leader
+    net.tick(4 * ELECTION_TICKS)
+    assert net[1].is_leader, "no other member can win"

@@ -1,0 +1,167 @@
+"""Detects gray failures: links that carry heartbeats, but carry log entries slowly or not at all.
+
+A probe is an RPC on the connection for entries and forwarded proposals, so it waits behind them.
+Stalls are counted in probe intervals, not by the clock, so a pause of this process causes none.
+"""
+
+import asyncio
+from collections import deque
+from dataclasses import dataclass, field
+from math import ceil
+from typing import Final
+
+from rusd.node.replica import Replica
+from rusd.peers.errors import PEER_CALL_ERRORS
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
+
+PROBE_INTERVAL_S: Final = 1.0
+MIN_TRIAL_BYTES: Final = 16 << 10
+"""More than a jumbo frame, so that it does not pass an MTU black hole."""
+MAX_TRIAL_BYTES: Final = 4 << 20
+_TRIAL_PROBES: Final = 4
+_STALL_ELECTION_TIMEOUTS: Final = 3
+_MAX_UNPADDED_INTERVALS: Final = 2
+_SAMPLES: Final = 7
+_LOOP_ITERATIONS_PER_PROBE: Final = 4
+"""A bound on how often a probe waits for this member's own event loop."""
+
+
+@dataclass(slots=True)
+class _Link:
+    round_trips_s: deque[float] = field(default_factory=lambda: deque([0.0] * _SAMPLES, _SAMPLES))
+    silent_intervals: int = 0
+    """The probe intervals that have begun since the last response."""
+    stalled_index: int = 0
+    """The log index that the other member, as the leader, fails to commit; otherwise 0."""
+    probe: asyncio.Task[None] | None = None
+
+    def cancel_probe(self) -> None:
+        if self.probe is not None:
+            self.probe.cancel()
+            self.probe = None
+
+
+class LinkMonitor:
+    """Probes a voter's links to the other voters, or a learner's link to the leader, and watches
+    the leader's commit progress.
+    """
+
+    def __init__(self, replica: Replica, peers: PeerTransport, election_timeout_s: float) -> None:
+        self._replica, self._peers, self._loop = replica, peers, replica.loop
+        self._stall_intervals = _STALL_ELECTION_TIMEOUTS * ceil(
+            election_timeout_s / PROBE_INTERVAL_S
+        )
+        self.stall_timeout_s = self._stall_intervals * PROBE_INTERVAL_S
+        """The time without progress after which a link or the commit index counts as stalled."""
+        self._links: dict[int, _Link] = {}
+        self._ticked_at = self._loop.time()
+        self._tick_delays_s = deque([0.0], _SAMPLES)
+        self._term_and_commit = 0, 0
+        self._uncommitted_intervals = 0
+        peers.register_rpc_handler(PeerMethod.LINK_PROBE, self._serve_probe)
+
+    @property
+    def round_trips_s(self) -> dict[int, float]:
+        """The mean recent round-trip time of each link that is not stalled, by member ID. It omits
+        the slowest sample. A median would miss a link that is congested half of the time.
+        """
+        return {
+            member: sum(sorted(link.round_trips_s)[:-1]) / (_SAMPLES - 1)
+            for member, link in self._links.items()
+            if not self.is_stalled(member)
+        }
+
+    @property
+    def local_delay_s(self) -> float:
+        """How much of a round-trip time a busy or starved event loop here can explain."""
+        return _LOOP_ITERATIONS_PER_PROBE * max(self._tick_delays_s)
+
+    def is_stalled(self, member: int) -> bool:
+        """Returns whether probes to `member` have had no response for `stall_timeout_s`."""
+        link = self._links.get(member)
+        return link is not None and link.silent_intervals > self._stall_intervals
+
+    @property
+    def is_commit_stalled(self) -> bool:
+        """Whether this is a leader that has committed none of its pending entries for
+        `stall_timeout_s`.
+        """
+        raw = self._replica.raw
+        is_current = self._replica.is_leader and self._term_and_commit == (raw.term, raw.commit)
+        return is_current and self._uncommitted_intervals > self._stall_intervals
+
+    @property
+    def write_obstacle(self) -> str:
+        """Why writes through this member do not commit although it has a leader, or ""."""
+        replica = self._replica
+        if replica.disk_full_error is not None:
+            return ""  # that has its own health check, which a caller may exclude
+        link = self._links.get(replica.leader)
+        if self.is_commit_stalled or (link is not None and link.stalled_index > replica.raw.commit):
+            return "the leader cannot commit entries"
+        return "the link to the leader is stalled" if self.is_stalled(replica.leader) else ""
+
+    def tick(self) -> None:
+        """Sends the probes that are due. Call it every `PROBE_INTERVAL_S`."""
+        raw, now = self._replica.raw, self._loop.time()
+        # A timer can be punctual on a busy loop, so the delay includes one whole iteration.
+        due_at = min(now, self._ticked_at + PROBE_INTERVAL_S)
+        self._loop.call_soon(lambda: self._tick_delays_s.append(self._loop.time() - due_at))
+        self._ticked_at = now
+        if self._term_and_commit != (raw.term, raw.commit):
+            self._term_and_commit, self._uncommitted_intervals = (raw.term, raw.commit), 0
+        self._uncommitted_intervals += self._replica.is_leader and raw.last_index > raw.commit
+        voters = raw.conf_state.voters
+        wanted = [x for x in voters if x != raw.id and (raw.id in voters or x == raw.leader)]
+        for member in [each for each in self._links if each not in wanted]:
+            self._links.pop(member).cancel_probe()
+        for member in wanted:
+            link = self._links.setdefault(member, _Link())
+            link.silent_intervals += 1
+            if link.probe is None or link.probe.done():
+                self.probe_now(member)
+
+    def probe_now(self, member: int) -> None:
+        """Replaces the pending probe of a monitored link, for example after a reconnection."""
+        if (link := self._links.get(member)) is not None:
+            link.cancel_probe()
+            link.probe = self._loop.create_task(self._probe(member, link))
+
+    def stop(self) -> None:
+        """Cancels all probes, and forgets the links."""
+        while self._links:
+            self._links.popitem()[1].cancel_probe()
+
+    async def _probe(self, member: int, link: _Link) -> None:
+        # A new connection through an MTU black hole works until its first large write.
+        padding = bytes(MIN_TRIAL_BYTES if link.silent_intervals > _MAX_UNPADDED_INTERVALS else 0)
+        sent_at, timeout_s = self._loop.time(), self.stall_timeout_s + PROBE_INTERVAL_S / 2
+        try:
+            response = await self._peers.call(member, PeerMethod.LINK_PROBE, padding, timeout_s)
+        except PEER_CALL_ERRORS:
+            return
+        link.round_trips_s.append(self._loop.time() - sent_at)
+        link.silent_intervals, link.stalled_index = 0, int.from_bytes(response[:8])
+
+    async def _serve_probe(self, _member: int, _padding: bytes) -> bytes:
+        return (self._replica.raw.commit + 1).to_bytes(8) if self.is_commit_stalled else b""
+
+    async def run_trial(self, size_bytes: int) -> dict[int, float]:
+        """Returns the `round_trips_s` of the links that carry four times `size_bytes` in a second.
+
+        The probes go one at a time, so that a link that fails is left with only one of them.
+        """
+        padding, links = bytes(min(size_bytes, MAX_TRIAL_BYTES)), self.round_trips_s
+
+        async def test(member: int) -> None:
+            timeout_s = PROBE_INTERVAL_S + min(PROBE_INTERVAL_S, _TRIAL_PROBES * links[member])
+            try:
+                async with asyncio.timeout(timeout_s):
+                    for _ in range(_TRIAL_PROBES):
+                        await self._peers.call(member, PeerMethod.LINK_PROBE, padding, timeout_s)
+            except PEER_CALL_ERRORS:
+                del links[member]
+
+        await asyncio.gather(*map(test, links))
+        return links

@@ -1,0 +1,412 @@
+"""Moves the leadership to a voter that would lead better.
+
+1. Once a second, the leader requests every voter's `FitnessReport`, and ranks the voters.
+2. A reason to prefer another voter must hold without interruption for the time in `_RULES`.
+3. The leader requests the reports again. If links matter, the voters first test theirs with four
+   times the leader's traffic, because an idle link always seems better than a loaded one.
+4. It transfers the leadership. If its links keep the target from catching up, it steps down.
+5. A former leader is in a cool-down, in which only another, urgent reason makes it the target.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import pairwise
+from math import inf
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from rusd.node.errors import LeaderTransferError
+from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.leadership.links import (
+    MAX_TRIAL_BYTES,
+    MIN_TRIAL_BYTES,
+    PROBE_INTERVAL_S,
+    LinkMonitor,
+)
+from rusd.node.leadership.ranking import (
+    DISK_PROBLEMS,
+    Fitness,
+    TransferReason,
+    assess,
+    reason_to_prefer,
+)
+from rusd.node.remediation_log import RemediationLog
+from rusd.node.replica import Replica
+from rusd.pb.peer_pb2 import FitnessReport, FitnessRequest
+from rusd.peers.errors import PEER_CALL_ERRORS, PeerCallError
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
+from rusd.raft.progress import ProgressState
+from rusd.runtime.backoff import Backoff
+from rusd.runtime.log import Logger
+from rusd.runtime.tasks import BackgroundTasks, PeriodicTask
+
+_SHUTDOWN_TRANSFER_TIMEOUT_S: Final = 1.0
+_MIN_COOLDOWN_S: Final = 30.0
+_MAX_COOLDOWN_S: Final = 960.0
+"""Also the time after a cool-down within which the next one is twice as long."""
+_RELAPSE_HOLD_S: Final = 10.0
+"""The hold time of NO_PROGRESS if the target is in a cool-down for that same reason. Writes fail
+meanwhile, so it does not wait for the end of that cool-down, as the other reasons do.
+"""
+_URGENT_RETRY_S: Final = 1.0, 8.0
+_OTHER_RETRY_S: Final = 10.0, 300.0
+_MAX_LAG_POLLS: Final = 3
+_TRAFFIC_SAMPLES: Final = 10
+_STALL_TRAFFIC_SAMPLES: Final = 3
+
+
+@dataclass(frozen=True, slots=True)
+class _Rule:
+    explanation: str
+    hold_s: float = 0.0
+    needs_trial: bool = False
+    min_cooldown_s: float = 0.0
+
+
+_RULES: Final = {
+    TransferReason.STOPPING: _Rule("is stopping"),
+    TransferReason.NO_PROGRESS: _Rule("cannot replicate with a quorum", 0.9, needs_trial=True),
+    TransferReason.CORRUPTION: _Rule("has corrupt data"),
+    TransferReason.DISK_FULL: _Rule("has a full disk"),
+    TransferReason.DISK_STALL: _Rule("has a stalled disk"),
+    # Longer than an election on the other cluster, and than a peer needs to notice an outage.
+    TransferReason.STANDBY_SOURCE: _Rule("cannot reach the other cluster", 5.0),
+    TransferReason.ARCHIVE_ACCESS: _Rule("cannot write the archive"),
+    # Longer than the archiver's backoff, so that the end of a general outage causes no transfer.
+    # A follower only reads from the store, and so cannot tell when its writes would work again.
+    TransferReason.ARCHIVE_ERRORS: _Rule("cannot write the archive", 15.0, min_cooldown_s=3600.0),
+    # Longer than the transport needs to replace a stuck connection.
+    TransferReason.STALLED_LINKS: _Rule("reaches fewer voters than another", 6.0, needs_trial=True),
+    TransferReason.PRIORITY: _Rule("has a lower --leader-priority", 10.0, needs_trial=True),
+    TransferReason.SLOW_LINKS: _Rule("has much slower links than another", 10.0, needs_trial=True),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class _Traffic:
+    """The bytes that had arrived at each end of one of the leader's links, at a loop time."""
+
+    at: float
+    outbound_bytes: int
+    inbound_bytes: int
+
+
+@dataclass(slots=True)
+class _Intent:
+    """A reason that has held since a loop time."""
+
+    reason: TransferReason
+    since: float
+
+
+@dataclass(slots=True)
+class _Tenure:
+    """What a leader has learned in its term. Reports and traffic are by member ID."""
+
+    commits: deque[int] = field(default_factory=lambda: deque([0], _MAX_LAG_POLLS))
+    """The commit index at the latest polls. A voter that has not applied the oldest is lagging."""
+    reports: dict[int, FitnessReport] = field(default_factory=dict)
+    traffic: dict[int, deque[_Traffic]] = field(default_factory=dict)
+    intent: _Intent | None = None
+    is_attempting: bool = False
+    retries: dict[TransferReason, tuple[float, Backoff]] = field(default_factory=dict)
+    """For each reason that an attempt has failed for, the loop time of the next, and its delays."""
+    yielding_for: TransferReason | None = None
+
+
+class LeadershipPolicy:
+    """Decides when this member gives up the leadership, and to whom. Other components only report
+    problems, through `register_problem`.
+    """
+
+    def __init__(
+        self,
+        replica: Replica,
+        peers: PeerTransport,
+        links: LinkMonitor,
+        transfer: LeaderTransfer,
+        priority: int,
+        remediation_log: RemediationLog,
+        log: Logger,
+    ) -> None:
+        """`priority` is `--leader-priority`."""
+        self._replica, self._peers, self._links, self._transfer = replica, peers, links, transfer
+        self._priority, self._remediation_log, self._log = priority, remediation_log, log
+        self._loop = replica.loop
+        self._problems: dict[TransferReason, Callable[[], object]] = {}
+        self._periodic = PeriodicTask(PROBE_INTERVAL_S, self._tick, run_at_start=True)
+        self._tasks = BackgroundTasks()
+        self._tenure: _Tenure | None = None
+        self._cooldowns_s = Backoff(_MIN_COOLDOWN_S, _MAX_COOLDOWN_S)
+        self._cooldown_ends_at = -inf
+        self._yielded_for: TransferReason | None = None
+        self.register_problem(TransferReason.STOPPING, lambda: not self._periodic.is_running)
+        peers.register_rpc_handler(PeerMethod.FITNESS, self._serve_report)
+        replica.on_leader_change.append(self._on_leader_change)
+
+    def register_problem(self, reason: TransferReason, is_present: Callable[[], object]) -> None:
+        """Makes this member a worse leader while `is_present()` is true. It is called a few times
+        per second, also on a follower.
+        """
+        self._problems[reason] = is_present
+
+    def start(self) -> None:
+        """Starts probing links and, whenever this member is the leader, comparing voters."""
+        self._periodic.start()
+
+    def stop(self) -> None:
+        """Stops all work. From now on, this member reports that it should not be the leader."""
+        self._periodic.stop()
+        self._links.stop()
+        self._cancel_tasks()
+
+    async def transfer_before_shutdown(self) -> None:
+        """Stops the policy, and transfers leadership to the best reachable voter, if any, which
+        spares the cluster an election timeout. Ignores failures, and takes at most a second.
+        """
+        raw, tenure = self._replica.raw, self._tenure
+        reports = {} if tenure is None else self._with_own_report(tenure.reports)
+        self.stop()
+        progress, voters = raw.progress(), raw.conf_state.voters
+        reachable = [each for each in voters if self._peers.active_since(each) is not None]
+        if tenure is None or not reachable:
+            return
+
+        def rank(member: int) -> tuple[object, ...]:
+            fitness = assess(member, reports, voters) if member in reports else Fitness()
+            match = progress[member].match
+            return match < tenure.commits[0], member not in reports, fitness.rank, -match
+
+        target = min(reachable, key=rank)
+        self._log.info(_describe(TransferReason.STOPPING), to=f"{target:x}")
+        with suppress(LeaderTransferError, TimeoutError):
+            async with asyncio.timeout(_SHUTDOWN_TRANSFER_TIMEOUT_S):
+                await self._transfer.transfer_to(target)
+
+    def _cancel_tasks(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+
+    def _on_leader_change(self) -> None:
+        if self._tenure is not None:
+            self._cancel_tasks()
+            self._start_cooldown(self._tenure.yielding_for)
+        self._tenure = _Tenure() if self._replica.is_leader else None
+        self._poll_voters()
+
+    def _start_cooldown(self, reason: TransferReason | None) -> None:
+        now = self._loop.time()
+        if now - self._cooldown_ends_at > _MAX_COOLDOWN_S:
+            self._cooldowns_s.reset()
+        minimum_s = 0.0 if reason is None else _RULES[reason].min_cooldown_s
+        self._cooldown_ends_at = now + max(minimum_s, next(self._cooldowns_s))
+        self._yielded_for = reason
+
+    # Reports.
+
+    def _tick(self) -> None:
+        self._links.tick()
+        self._poll_voters()
+
+    def _poll_voters(self) -> None:
+        raw, tenure = self._replica.raw, self._tenure
+        if tenure is None or not self._periodic.is_running:
+            return
+        request = FitnessRequest(commit_index=tenure.commits[0])
+        tenure.commits.append(raw.commit)
+        for member in tenure.traffic.keys() - raw.conf_state.voters:
+            tenure.reports.pop(member, None)
+            del tenure.traffic[member]
+        for member in raw.conf_state.voters:
+            if member != raw.id:
+                self._tasks.start(self._poll(tenure, member, request))
+
+    async def _poll(self, tenure: _Tenure, member: int, request: FitnessRequest) -> None:
+        report = await self._request_report(member, request)
+        if report is None:
+            tenure.reports.pop(member, None)
+        else:
+            tenure.reports[member] = report
+            sample = _Traffic(self._loop.time(), report.received_bytes, self._received(member))
+            tenure.traffic.setdefault(member, deque(maxlen=_TRAFFIC_SAMPLES)).append(sample)
+        self.review()
+
+    async def _request_report(self, member: int, request: FitnessRequest) -> FitnessReport | None:
+        body, timeout_s = request.SerializeToString(), self._links.stall_timeout_s
+        try:
+            response = await self._peers.call(member, PeerMethod.FITNESS, body, timeout_s)
+            return FitnessReport.FromString(response)
+        except (*PEER_CALL_ERRORS, DecodeError):
+            return None
+
+    async def _serve_report(self, member: int, body: bytes) -> bytes:
+        try:
+            request = FitnessRequest.FromString(body)
+        except DecodeError:
+            raise PeerCallError("invalid request") from None
+        if not request.trial_bytes:
+            report = self._own_report(self._links.round_trips_s)
+        elif member == self._replica.leader:
+            report = self._own_report(await self._links.run_trial(request.trial_bytes))
+        else:
+            raise PeerCallError("only the leader may request a trial")
+        report.received_bytes = self._received(member)
+        report.is_lagging = self._replica.applied_index < request.commit_index
+        if self._loop.time() < self._cooldown_ends_at:
+            report.is_in_cooldown, report.yielded_for = True, self._yielded_for or 0
+        return report.SerializeToString()
+
+    def _received(self, member: int) -> int:
+        stats = self._peers.stats.get(member)
+        return 0 if stats is None else stats.received_bytes
+
+    def _own_report(self, round_trips_s: Mapping[int, float]) -> FitnessReport:
+        problems = [reason for reason, is_present in self._problems.items() if is_present()]
+        return FitnessReport(
+            priority=self._priority, problems=problems, round_trips_s=round_trips_s
+        )
+
+    def _with_own_report(self, reports: Mapping[int, FitnessReport]) -> dict[int, FitnessReport]:
+        """Adds the leader's report. While nothing commits, a link also counts as stalled if its
+        follower acknowledges nothing, unless a snapshot or that follower's disk explains it.
+        """
+        raw, delay_s = self._replica.raw, self._links.local_delay_s
+        links = {x: max(0.0, seconds - delay_s) for x, seconds in self._links.round_trips_s.items()}
+        if self._links.is_commit_stalled:
+            for member, progress in raw.progress().items():
+                is_explained = progress.state is ProgressState.SNAPSHOT or (
+                    member in reports and not DISK_PROBLEMS.isdisjoint(reports[member].problems)
+                )
+                if progress.match <= raw.commit and not is_explained:
+                    links.pop(member, None)
+        return {**reports, raw.id: self._own_report(links)}
+
+    # Decisions.
+
+    def review(self) -> None:
+        """Starts a transfer if one is due. Call it when a problem should not wait for a poll."""
+        tenure, now = self._tenure, self._loop.time()
+        if tenure is None or tenure.is_attempting or not self._periodic.is_running:
+            return
+        choice = self._choose(tenure, tenure.reports)
+        if choice is None:
+            tenure.intent = None
+            return
+        reason, target = choice
+        if tenure.intent is None or tenure.intent.reason is not reason:
+            tenure.intent = _Intent(reason, now)
+        hold_s = _RULES[reason].hold_s
+        if tenure.reports[target].yielded_for == reason:
+            hold_s = max(hold_s, _RELAPSE_HOLD_S)
+        is_backing_off = reason in tenure.retries and now < tenure.retries[reason][0]
+        if now - tenure.intent.since >= hold_s and not is_backing_off:
+            tenure.is_attempting = True
+            self._tasks.start(self._attempt(tenure, reason))
+
+    def _choose(
+        self, tenure: _Tenure, candidates: Mapping[int, FitnessReport]
+    ) -> tuple[TransferReason, int] | None:
+        """Returns the most important reason for a transfer and the best target, if there is one.
+        `candidates` has the polled reports, or newer ones that must confirm them.
+        """
+        raw = self._replica.raw
+        voters, progress = raw.conf_state.voters, raw.progress()
+        if raw.id not in progress or raw.transferee:
+            return None
+        polled = self._with_own_report(tenure.reports)
+        latest, intended = {**polled, **candidates}, tenure.intent and tenure.intent.reason
+        # A vote needs an fsync. A leader that serves only reads is better than none.
+        electors = [x for x, each in latest.items() if DISK_PROBLEMS.isdisjoint(each.problems)]
+        if 2 * len(electors) <= len(voters):
+            return None
+        # The trial for one stalled link may reveal that the leader's idle links fail too.
+        own = assess(raw.id, latest if intended is TransferReason.STALLED_LINKS else polled, voters)
+        # A new leader would have to start the snapshot again, and the snapshot slows the links.
+        receivers = [x for x, each in progress.items() if each.state is ProgressState.SNAPSHOT]
+        choices = []
+        for member, report in candidates.items():
+            if member not in voters or member in receivers or member in raw.divergences_by_member:
+                continue
+            fitness = assess(member, latest, voters)
+            if intended is TransferReason.SLOW_LINKS:
+                # Its link with this slow member need not pass the trial.
+                before = assess(member, {member: report, **polled}, voters)
+                fitness = replace(fitness, stalled_links=before.stalled_links)
+            reason = reason_to_prefer(fitness, own)
+            must_wait = report.is_in_cooldown or report.is_lagging or receivers
+            is_relapse = report.yielded_for == reason != TransferReason.NO_PROGRESS
+            if reason is not None and not is_relapse and (reason.is_urgent or not must_wait):
+                drawbacks = report.yielded_for == reason, report.is_lagging, fitness.rank
+                # Without a catch-up, only the longest log is sure to win the election.
+                match = progress[member].match if reason.is_urgent else 0
+                choices.append((reason, drawbacks, -match, fitness.quorum_round_trip_s, member))
+        best = min(choices, default=None)
+        return None if best is None else (best[0], best[-1])
+
+    async def _attempt(self, tenure: _Tenure, reason: TransferReason) -> None:
+        """Confirms a reason with new reports, and gives up the leadership."""
+        try:
+            choice = self._choose(tenure, await self._survey(tenure, reason))
+            confirming = [reason]
+            if reason is TransferReason.STALLED_LINKS:
+                confirming.append(TransferReason.NO_PROGRESS)
+            if choice is not None and choice[0] in confirming:
+                tenure.yielding_for = choice[0]
+                await self._yield_to(choice[1], choice[0])
+        finally:
+            limits_s = _URGENT_RETRY_S if reason.is_urgent else _OTHER_RETRY_S
+            _, delays_s = tenure.retries.get(reason, (0.0, Backoff(*limits_s)))
+            tenure.retries[reason] = self._loop.time() + next(delays_s), delays_s
+            tenure.is_attempting, tenure.yielding_for = False, None
+
+    async def _survey(self, tenure: _Tenure, reason: TransferReason) -> dict[int, FitnessReport]:
+        """Returns new reports, or none if the leader's links carry more than a trial can test."""
+        request = FitnessRequest()
+        if _RULES[reason].needs_trial:
+            request.trial_bytes = max(MIN_TRIAL_BYTES, self._bytes_per_s_to_beat(tenure, reason))
+            if request.trial_bytes > MAX_TRIAL_BYTES:
+                return {}
+        members = sorted({*tenure.reports, *self._links.round_trips_s})
+        found = await asyncio.gather(*[self._request_report(each, request) for each in members])
+        reports = {x: report for x, report in zip(members, found, strict=True) if report}
+        for member, report in reports.items():
+            report.is_lagging = tenure.reports.get(member, report).is_lagging
+        return reports
+
+    def _bytes_per_s_to_beat(self, tenure: _Tenure, reason: TransferReason) -> int:
+        """Returns the recent peak throughput of the links that `reason` blames."""
+        if reason is TransferReason.PRIORITY:
+            return 0
+        own_id, reports = self._replica.id, self._with_own_report(tenure.reports)
+        blames_all = reason is TransferReason.SLOW_LINKS
+        rates = [0.0]
+        for member, report in tenure.reports.items():
+            samples = list(tenure.traffic[member])
+            for old, new in pairwise(samples if blames_all else samples[-_STALL_TRAFFIC_SAMPLES:]):
+                seconds = max(PROBE_INTERVAL_S, new.at - old.at)
+                if blames_all or member not in reports[own_id].round_trips_s:
+                    rates.append((new.outbound_bytes - old.outbound_bytes) / seconds)
+                if blames_all or own_id not in report.round_trips_s:
+                    rates.append((new.inbound_bytes - old.inbound_bytes) / seconds)
+        return int(max(rates))
+
+    async def _yield_to(self, target: int, reason: TransferReason) -> None:
+        kind = "leader-" + reason.name.lower().replace("_", "-")
+        self._remediation_log.record(kind, _describe(reason), to=f"{target:x}")
+        if reason is not TransferReason.NO_PROGRESS:
+            with suppress(LeaderTransferError, TimeoutError):
+                async with asyncio.timeout(self._links.stall_timeout_s):
+                    await self._transfer.transfer_to(target)
+        # The end of the tenure would have cancelled this task, so the target has not caught up.
+        if reason in (TransferReason.NO_PROGRESS, TransferReason.SLOW_LINKS):
+            self._replica.raw.step_down(target)
+            self._replica.run()
+
+
+def _describe(reason: TransferReason) -> str:
+    return f"transferring leadership, because this member {_RULES[reason].explanation}"
