@@ -57,7 +57,10 @@ def _wait_caught_up(
             if new_member not in testbed.running:
                 raise not_ready_error(new_member, "the new member exited")
             with suppress(grpc.RpcError):
-                if count(count_request, timeout=5).header.revision >= leader_status.header.revision:
+                # After a snapshot, a new etcd 3.7 member serves only once it has applied an entry.
+                call(testbed.member, rpc.PutRequest(key=b"catch-up"), seconds=5)
+                revision = count(count_request, timeout=0.2).header.revision
+                if revision >= leader_status.header.revision:
                     return status_of(new_member).raftAppliedIndex >= leader_status.raftAppliedIndex
             return False
 

@@ -23,7 +23,7 @@ COUNT_ALL = rpc.RangeRequest(
 )
 _TXN = "/etcdserverpb.KV/Txn"
 _BACKUP_TIMEOUT_S = 1200.0
-_DISK_BYTES_PER_DATA_BYTE = 2.7
+_DISK_BYTES_PER_DATA_BYTE = 2.5
 """At most two copies exist at a time, plus the WAL and the files that are being merged."""
 
 
