@@ -12,7 +12,7 @@ import pytest
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.certificates import Certificates
 from tests.support.cluster.calls import call_any_member, status, wait_hashes_agree
-from tests.support.cluster.chaos import health_problem
+from tests.support.cluster.chaos.run import health_problem
 from tests.support.members import Cluster, Member, running_cluster, rusd_command, wait_for
 from tests.support.upgrade.next_release import Command
 from tests.support.upgrade.workload import run_under_load

@@ -1,0 +1,15 @@
+"""A chaos test of an unattended cluster: faults hit one machine at a time, and no operator
+intervenes.
+
+    python -m tests.support.cluster.chaos --minutes 30 --seed 1
+    python -m tests.support.cluster.chaos --minutes 30 --seed 1 --command etcd   # for comparison
+
+Three members with TLS serve a Kubernetes-like load: read-modify-write of objects, and lease
+renewals. Machines lose power; disks slow down, stall, fill up, or return empty or with old data;
+the network is partitioned; certificates expire; and the quota is exceeded. A process that exits is
+restarted with the same command, as by systemd.
+
+The test passes if writes were acknowledged in 99.9 % of the seconds in which a quorum of machines
+was available (`AvailabilityTracker`), no acknowledged write was lost, no lease expired early, and
+the cluster finishes with three voters and no alarm.
+"""

@@ -1,0 +1,139 @@
+"""The clients of the chaos test."""
+
+import sys
+import threading
+import time
+from collections import Counter
+from random import Random
+
+import grpc
+
+from rusd.pb import rpc_pb2 as rpc
+from tests.support.cluster.calls import MemberChannel
+from tests.support.members import Cluster
+from tests.support.methods import KEEP_ALIVE_METHOD
+
+WRITERS, LEASE_HOLDERS = 16, 3
+KEYS_PER_WRITER = 12
+LEASE_TTL_S = 10
+REQUEST_TIMEOUT_S = 1.0
+"""After this timeout, a client switches to the next member."""
+
+
+class FailoverClient:
+    """A client that uses one member until a request fails, and then switches to the next."""
+
+    def __init__(self, cluster: Cluster, member_index: int) -> None:
+        """Creates a channel to each member. They connect on first use."""
+        self._connections = [MemberChannel(member) for member in cluster.members]
+        self._member_index = member_index
+
+    @property
+    def connection(self) -> MemberChannel:
+        """The channel to the current member."""
+        return self._connections[self._member_index % len(self._connections)]
+
+    def fail_over(self) -> None:
+        """Switches to the next member."""
+        self._member_index += 1
+
+    def close(self) -> None:
+        """Closes all connections."""
+        for connection in self._connections:
+            connection.close()
+
+
+class ChaosLoad:
+    """Threads that write objects and renew leases."""
+
+    def __init__(self, cluster: Cluster, seed: int) -> None:
+        """Starts the clients."""
+        self.seconds_with_writes: set[int] = set()
+        """Seconds of the monotonic clock in which a write was acknowledged."""
+        self.violations: list[str] = []
+        """Descriptions of acknowledged writes and lease renewals that were not honored."""
+        self.acknowledged = self.errors = 0
+        self._cluster, self._seed = cluster, seed
+        self._stopped = threading.Event()
+        self._threads = [
+            threading.Thread(target=run, args=(number,), daemon=True)
+            for run, count in ((self._write, WRITERS), (self._keep_lease_alive, LEASE_HOLDERS))
+            for number in range(count)
+        ]
+        for thread in self._threads:
+            thread.start()
+
+    def stop(self) -> None:
+        """Stops the clients."""
+        self._stopped.set()
+        for thread in self._threads:
+            thread.join(30)
+
+    def _write(self, writer: int) -> None:
+        """Updates objects with compare-and-swap on the mod revision, as Kubernetes does."""
+        random = Random(f"{self._seed}/{writer}")
+        client = FailoverClient(self._cluster, writer)
+        last_acknowledged = Counter[bytes]()  # the number in the last acknowledged value, by key
+        for count in range(1, sys.maxsize):
+            if self._stopped.wait(random.uniform(0, 0.4)):
+                break
+            key = b"/registry/%d/%d" % (writer, random.randrange(KEYS_PER_WRITER))
+            value = b"%d " % count + random.randbytes(random.randrange(4096))
+            try:
+                read = client.connection.call(
+                    rpc.RangeRequest(key=key), rpc.RangeResponse, REQUEST_TIMEOUT_S
+                )
+                found = int(read.kvs[0].value.split(b" ")[0]) if read.kvs else 0
+                if found < last_acknowledged[key]:
+                    self.violations.append(
+                        f"{key.decode()}: write {last_acknowledged[key]}, there is {found}"
+                    )
+                modified = read.kvs[0].mod_revision if read.kvs else 0
+                compare = rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=modified)
+                put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value))
+                response = client.connection.call(
+                    rpc.TxnRequest(compare=[compare], success=[put]),
+                    rpc.TxnResponse,
+                    REQUEST_TIMEOUT_S,
+                )
+            except grpc.RpcError:
+                self.errors += 1
+                client.fail_over()
+                continue
+            if response.succeeded:
+                last_acknowledged[key] = count
+                self.acknowledged += 1
+                self.seconds_with_writes.add(int(time.monotonic()))
+        client.close()
+
+    def _keep_lease_alive(self, holder: int) -> None:
+        """Renews a lease each second."""
+        client = FailoverClient(self._cluster, holder)
+        lease = 0
+        while not self._stopped.wait(1.0):
+            try:
+                if not lease:
+                    request = rpc.LeaseGrantRequest(TTL=LEASE_TTL_S)
+                    response = client.connection.call(
+                        request, rpc.LeaseGrantResponse, REQUEST_TIMEOUT_S
+                    )
+                    lease, renewed = response.ID, time.monotonic()
+                    continue
+                if not self._renew(client.connection, lease):
+                    age = time.monotonic() - renewed
+                    self.violations.append(f"lease {lease:x}, {age:.1f} s after its last renewal")
+                    lease = 0
+                renewed = time.monotonic()
+            except grpc.RpcError:
+                self.errors += 1
+                client.fail_over()
+        client.close()
+
+    @staticmethod
+    def _renew(connection: MemberChannel, lease: int) -> int:
+        """Renews a lease and returns its TTL in seconds, or 0 if it does not exist."""
+        request = rpc.LeaseKeepAliveRequest(ID=lease)
+        call = KEEP_ALIVE_METHOD.bind(connection.channel)(
+            iter([request]), timeout=REQUEST_TIMEOUT_S
+        )
+        return int(next(call).TTL)
