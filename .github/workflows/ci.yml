@@ -64,5 +64,5 @@ jobs:
       - run: git config --global --add safe.directory '*'
       - run: .ci/run
       - run: make docs
-      - run: npm install --global azurite && make soak MINUTES=5 SOAK_RUNS=10 CALLS=200000  # a job gets six hours
+      - run: npm install --global azurite && make soak MINUTES=5 CHAOS_MINUTES=20 CHAOS_MB=50 SOAK_RUNS=10 CALLS=200000  # a job gets six hours
         if: inputs.soak

@@ -128,6 +128,13 @@ SOAK: Final = {
         needs_root=True,
         checks="the unattended fault test, on real processes",
     ),
+    "all-features": Job(
+        "python -m tests.support.cluster.chaos --all-features --minutes $CHAOS_MINUTES"
+        " --data-mb $CHAOS_MB --seed $SEED",
+        ("ip", "cc", "curl"),
+        needs_root=True,
+        checks="the unattended fault test, with all features at once",
+    ),
     "client-faults": Job(
         "python -m tests.support.client.faults --minutes $MINUTES --seed $SEED",
         ("ip",),

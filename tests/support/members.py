@@ -43,13 +43,18 @@ _POLL_INTERVAL_S = 0.02
 _no_proxy_opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
-def wait_for(condition: Callable[[], bool], seconds: float, description: str) -> None:
+def wait_for(
+    condition: Callable[[], bool],
+    seconds: float,
+    description: str,
+    interval_s: float = _POLL_INTERVAL_S,
+) -> None:
     """Polls `condition` until it is true. Raises TimeoutError after `seconds`."""
     deadline = time.monotonic() + seconds
     while not condition():
         if time.monotonic() > deadline:
             raise TimeoutError(f"timed out after {seconds} s waiting for: {description}")
-        time.sleep(_POLL_INTERVAL_S)
+        time.sleep(interval_s)
 
 
 _recent_ports: deque[int] = deque(maxlen=800)
@@ -151,8 +156,8 @@ class Member(MemberProcess):
         """Sends SIGTERM without waiting for the process to exit."""
         self._require_process().send_signal(signal.SIGTERM)
 
-    def channel(self) -> grpc.Channel:
-        """Opens a gRPC channel to the member. The caller closes it."""
+    def channel(self, certificate: str | None = None) -> grpc.Channel:
+        """Opens a gRPC channel, with the named or the default certificate. The caller closes it."""
         options = [
             ("grpc.enable_http_proxy", 0),
             ("grpc.use_local_subchannel_pool", 1),
@@ -165,7 +170,9 @@ class Member(MemberProcess):
         ]
         if self.certificates is None:
             return grpc.insecure_channel(self.endpoint, options)
-        return grpc.secure_channel(self.endpoint, self.certificates.grpc_credentials(), options)
+        return grpc.secure_channel(
+            self.endpoint, self.certificates.grpc_credentials(certificate), options
+        )
 
     def leader_term(self) -> int:
         """Uses gRPC, which also works with TLS and without the JSON gateway."""

@@ -27,21 +27,22 @@ class Machines:
         disks: bool = False,
         strict_disks: bool = False,
         tls: bool = False,
+        spare_hosts: int = 0,
     ) -> None:
         """Creates the hosts and disks, but starts no member. Raises HelperProcessError if that is
         not possible.
 
-        With TLS, every client uses the certificate of the user root.
+        With TLS, every client uses the certificate of the user root. `spare_hosts` are for later
+        calls of `new_member`.
         """
         self._command = command
-        self._directory = directory
+        self.directory = directory
         self._seed = seed
         self._strict = strict_disks
-        self._has_disks = disks
         self._member_count = 0
         self.disks: dict[Member, FaultyDisk] = {}
         self.hosts: dict[Member, int] = {}
-        self.network = NamespaceNetwork(3) if network else None
+        self.network = NamespaceNetwork(3 + spare_hosts) if network else None
         hosts = self.network.addresses if self.network is not None else ()
         certificates = (
             Certificates.generate(directory / "certificates", hosts, client="user-root")
@@ -50,33 +51,32 @@ class Machines:
         )
         self.cluster = Cluster(command, directory, size=0, certificates=certificates)
         try:
-            self.cluster.members = [self._new_member() for _ in range(3)]
+            self.cluster.members = [self.new_member(f"m{n}", disks) for n in (1, 2, 3)]
         except BaseException:
             self.close()
             raise
         self.cluster.set_initial_cluster()
 
-    def _new_member(self) -> Member:
-        """Creates a member with its own host and disk."""
+    def new_member(self, name: str, has_faulty_disk: bool) -> Member:
+        """Creates a member with its own host, but does not add it to `cluster`."""
         self._member_count += 1
-        name = f"m{self._member_count}"
         certificates = self.cluster.certificates
         if certificates is not None:
-            certificates = certificates.copy_to(self._directory / name / "certificates")
-        member = Member(self._command, self._directory / name, name=name, certificates=certificates)
+            certificates = certificates.copy_to(self.directory / name / "certificates")
+        member = Member(self._command, self.directory / name, name=name, certificates=certificates)
         self.hosts[member] = self._member_count
         if self.network is not None:
             member.command = self.network.command_on_host(self._member_count, self._command)
             member.host = self.network.addresses[self._member_count]
-        if self._has_disks:
-            disk = self._directory / name / "disk"
+        if has_faulty_disk:
+            disk = self.directory / name / "disk"
             self.disks[member] = FaultyDisk(disk, self._seed + self._member_count, self._strict)
             member.data_dir = disk / "data"
         return member
 
     def peer_hosts(self, member: Member) -> list[int]:
         """Returns the host numbers of the other members."""
-        return [self.hosts[each] for each in self.cluster.members if each is not member]
+        return [host for each, host in self.hosts.items() if each is not member]
 
     @staticmethod
     def wipe(member: Member) -> None:

@@ -1,8 +1,8 @@
 """A partitionable network on one machine, whose packets all pass through a helper process.
 
 Each host is a network namespace whose only link is a TUN device, so TCP retransmissions and
-timeouts are the kernel's own. The process relays IP packets between hosts unless they are
-partitioned. Host 0 is the machine itself, where the test's clients run.
+timeouts are the kernel's own. The process relays IP packets between hosts, and can delay or
+drop them. Host 0 is the machine itself, where the test's clients run.
 
 Requires Linux, `ip`, `nsenter` and CAP_NET_ADMIN. The namespaces and devices are removed when the
 process exits.
@@ -11,14 +11,18 @@ process exits.
 import ctypes
 import errno
 import fcntl
+import heapq
 import json
 import os
+import random
 import select
 import signal
 import struct
 import subprocess
 import sys
+import time
 from collections.abc import Sequence
+from dataclasses import asdict, dataclass
 
 from tests.support.cluster.child import HelperProcess, respond
 
@@ -26,6 +30,16 @@ _TUNSETIFF = 0x400454CA
 _IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
 _CLONE_NEWNET = 0x40000000
 _MTU = 16000
+
+
+@dataclass(frozen=True, slots=True)
+class LinkFault:
+    """What happens to the packets in one direction of a link."""
+
+    loss_rate: float = 0.0
+    delay_s: float = 0.0
+    max_packet_bytes: int = _MTU
+    """Larger packets are dropped without notice."""
 
 
 class NamespaceNetwork:
@@ -44,10 +58,20 @@ class NamespaceNetwork:
 
     def partition(self, host: int, others: Sequence[int]) -> None:
         """Drops all packets between `host` and `others`, in both directions."""
-        self._child.request([host, *others])
+        self.degrade(host, others, LinkFault(loss_rate=1.0))
+        for other in others:
+            self.degrade(other, [host], LinkFault(loss_rate=1.0))
+
+    def degrade(self, sender: int, receivers: Sequence[int], fault: LinkFault) -> None:
+        """Applies a fault to the packets from `sender` to `receivers`."""
+        self._child.request(["degrade", sender, list(receivers), asdict(fault)])
+
+    def set_round_trip(self, seconds: float) -> None:
+        """Sets the round-trip time between all hosts except host 0. Healing keeps it."""
+        self._child.request(["delay", seconds / 2])
 
     def heal(self) -> None:
-        self._child.request([])
+        self._child.request(["heal"])
 
     def close(self) -> None:
         self._child.close()
@@ -61,33 +85,38 @@ class _PacketRelay:
         self._host_by_address = {
             subnet + bytes([number + 1]): number for number in range(len(devices))
         }
-        self._blocked_pairs: set[tuple[int, int]] = set()
-        """The (sender, receiver) pairs whose packets are dropped."""
+        self._faults: dict[tuple[int, int], LinkFault] = {}
+        """By sender and receiver."""
+        self._delay_s = 0.0
+        self._delayed: list[tuple[float, int, bytes]] = []
+        """A heap of each packet's arrival time, device and content."""
 
     def run(self) -> None:
         """Relays packets until stdin is closed."""
-        poll = select.epoll()
+        delayed = self._delayed
         for device in self._devices:
             os.set_blocking(device, False)
-            poll.register(device, select.EPOLLIN)
-        poll.register(0, select.EPOLLIN)
         while True:
-            for ready, _ in poll.poll():
+            timeout_s = max(0.0, delayed[0][0] - time.monotonic()) if delayed else None
+            # epoll would round the timeout up to a millisecond.
+            for ready in select.select([0, *self._devices], [], [], timeout_s)[0]:
                 if ready:
                     self._read(ready)
                 elif not self._handle_command(sys.stdin.buffer.readline()):
                     return
+            while delayed and delayed[0][0] <= time.monotonic():
+                _write(*heapq.heappop(delayed)[1:])
 
     def _handle_command(self, line: bytes) -> bool:
         if not line:
             return False
-        if hosts := json.loads(line):
-            host, *others = hosts
-            self._blocked_pairs |= {
-                pair for other in others for pair in ((host, other), (other, host))
-            }
-        else:
-            self._blocked_pairs.clear()
+        match json.loads(line):
+            case ["degrade", sender, receivers, fault]:
+                self._faults |= {(sender, each): LinkFault(**fault) for each in receivers}
+            case ["delay", seconds]:
+                self._delay_s = seconds
+            case ["heal"]:
+                self._faults.clear()
         respond({})
         return True
 
@@ -103,7 +132,15 @@ class _PacketRelay:
             )
             if packet[0] >> 4 != 4 or source is None or destination is None:
                 continue
-            if (source, destination) not in self._blocked_pairs:
+            delay_s = self._delay_s if source and destination else 0.0
+            if fault := self._faults.get((source, destination)):
+                if len(packet) > fault.max_packet_bytes or random.random() < fault.loss_rate:
+                    continue
+                delay_s += fault.delay_s
+            if delay_s:
+                arrival = time.monotonic() + delay_s
+                heapq.heappush(self._delayed, (arrival, self._devices[destination], packet))
+            else:
                 _write(self._devices[destination], packet)
 
 

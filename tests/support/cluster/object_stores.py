@@ -68,8 +68,13 @@ def archived_until(endpoints: str, *flags: str) -> float:
 class ObjectStoreServer:
     """An object store server with one bucket."""
 
-    def __init__(self, name: str, directory: Path) -> None:
-        """Prepares a server. `name` is its program: `minio` or `weed`."""
+    def __init__(self, name: str, directory: Path, host: str = "127.0.0.1") -> None:
+        """Prepares a server. `name` is its program: `minio` or `weed`. Only MinIO can listen on
+        another `host`.
+        """
+        self._host = host
+        self.bucket_directory = directory / "d" / _BUCKET
+        """Where MinIO keeps the objects."""
         self._program, self._directory = ensure_program(name), directory
         self._port, *self._extra_ports = free_ports(5)
         self._process: subprocess.Popen[bytes] | None = None
@@ -77,14 +82,14 @@ class ObjectStoreServer:
 
     @property
     def port(self) -> int:
-        """The port of the S3 API on 127.0.0.1."""
+        """The port of the S3 API."""
         return self._port
 
     @property
     def variables(self) -> Mapping[str, str]:
         """The environment variables with the store's endpoint and credentials."""
         return {
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self._port}",
+            "AWS_ENDPOINT_URL": f"http://{self._host}:{self._port}",
             "AWS_ACCESS_KEY_ID": _USER,
             "AWS_SECRET_ACCESS_KEY": _PASSWORD,
             "AWS_REGION": "us-east-1",
@@ -114,7 +119,7 @@ class ObjectStoreServer:
 
     def _minio_arguments(self) -> tuple[str, ...]:
         console = f"127.0.0.1:{self._extra_ports[0]}"
-        address = f"127.0.0.1:{self._port}"
+        address = f"{self._host}:{self._port}"
         return (
             "server",
             "--address",
@@ -145,7 +150,7 @@ class ObjectStoreServer:
     def _put(self, path: str, *content: str) -> str:
         """Sends a PUT request and returns the HTTP status code."""
         login = ("--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{_USER}:{_PASSWORD}")
-        url = f"http://127.0.0.1:{self._port}/{_BUCKET}{path}"
+        url = f"http://{self._host}:{self._port}/{_BUCKET}{path}"
         # curl 7 signs the hash of the content, and does not send it.
         header = "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"
         options = ("-s", "-m", "10", "-o", "/dev/null", "-w", "%{http_code}", "-X", "PUT")

@@ -95,8 +95,33 @@ def build_next_release(directory: Path, change: ProtocolChange, *, is_gated: boo
     for part in ("rusd", "protos"):
         shutil.copytree(ROOT / part, directory / part, ignore=shutil.ignore_patterns("*.so"))
     line = f'"{change.line}": {MAX_FEATURE_LEVEL + 1}, ' if is_gated else ""
+    _edit_sources(directory, change.edits, line)
+    if any(name.startswith("protos/") for name, _, _ in change.edits):
+        subprocess.run([sys.executable, directory / "protos" / "generate.py"], check=True)
+    program = (
+        f"import sys; sys.path.insert(0, {str(directory)!r}); from rusd.cli import main; main()"
+    )
+    return sys.executable, "-P", "-c", program
+
+
+def relabel_as_next_release(build: Path, directory: Path) -> None:
+    """Copies the package in `build` to `directory`, with the next version and feature level.
+
+    It changes no protocol, so a compiled build need not be compiled again.
+    """
+    shutil.copytree(build / "rusd", directory / "rusd")
+    for library in build.glob("*.so"):
+        shutil.copy(library, directory)
+    # Only this client relies on defaults, in which mypyc has inlined the previous level.
+    hello = "Hello(ConnectionType.ASK,"
+    edit = "rusd/peers/bootstrap_client.py", hello, f"{hello} level={MAX_FEATURE_LEVEL + 1},"
+    _edit_sources(directory, (edit,), "")
+
+
+def _edit_sources(directory: Path, changes: tuple[tuple[str, str, str], ...], line: str) -> None:
+    """Applies `changes`, raises the version and the level, and adds a line of feature levels."""
     edits = (
-        *change.edits,
+        *changes,
         ("rusd/__init__.py", f'"{rusd.__version__}"', f'"{NEXT_VERSION}"'),
         ("rusd/maintenance/diagnostics.py", '= "upgrade"\n', '= "upgrade"\n    NEXT = "next"\n'),
         (
@@ -120,9 +145,3 @@ def build_next_release(directory: Path, change: ProtocolChange, *, is_gated: boo
         assert text.count(before) == 1, f"{name} must contain once: {before}"
         (directory / name).write_text(text.replace(before, after))
         Path(cache_from_source(str(directory / name))).unlink(missing_ok=True)
-    if any(name.startswith("protos/") for name, _, _ in change.edits):
-        subprocess.run([sys.executable, directory / "protos" / "generate.py"], check=True)
-    program = (
-        f"import sys; sys.path.insert(0, {str(directory)!r}); from rusd.cli import main; main()"
-    )
-    return sys.executable, "-P", "-c", program

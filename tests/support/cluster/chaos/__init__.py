@@ -3,6 +3,7 @@ intervenes.
 
     python -m tests.support.cluster.chaos --minutes 30 --seed 1
     python -m tests.support.cluster.chaos --minutes 30 --seed 1 --command etcd   # for comparison
+    python -m tests.support.cluster.chaos --minutes 60 --all-features --data-mb 1000
 
 Three members with TLS serve a Kubernetes-like load: read-modify-write of objects, and lease
 renewals. Machines lose power; disks slow down, stall, fill up, or return empty or with old data;
@@ -12,4 +13,6 @@ restarted with the same command, as by systemd.
 The test passes if writes were acknowledged in 99.9 % of the seconds in which a quorum of machines
 was available (`AvailabilityTracker`), no acknowledged write was lost, no lease expired early, and
 the cluster finishes with three voters and no alarm.
+
+docs/concepts/guarantees.md describes what `--all-features` adds.
 """

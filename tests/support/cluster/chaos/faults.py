@@ -6,7 +6,7 @@ import shutil
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -17,11 +17,23 @@ import grpc
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.cluster.calls import call_member
 from tests.support.cluster.chaos.load import REQUEST_TIMEOUT_S
+from tests.support.cluster.chaos.resources import QUARANTINE_PATTERN
 from tests.support.cluster.machines import Machines
-from tests.support.members import Cluster, Member
+from tests.support.cluster.network import LinkFault
+from tests.support.members import Member
 
-RETURN_TIMEOUT_S = 30.0
-"""A machine counts as available at most this long after a fault, even if its disk was wiped."""
+GRAY_FAULTS = ("drop_large_packets", "lose_packets", "slow_links", "cut_one_way", "cut_one_link")
+"""The faults after which a member still reaches its peers in part."""
+DISK_FAULTS = ("lose_power", "slow_disk", "stall_disk", "fill_disk", "empty_disk", "old_disk")
+RESTARTING_FAULTS = (
+    "kill",
+    "lose_power",
+    "fill_disk",
+    "empty_disk",
+    "old_disk",
+    "let_certificates_end",
+)
+"""The faults that may end a member's process."""
 SHORT_CERT_VALIDITY_S = 5.0
 """The validity of a certificate that is meant to expire."""
 
@@ -29,13 +41,15 @@ SHORT_CERT_VALIDITY_S = 5.0
 class ProcessSupervisor:
     """Restarts members that have exited, as systemd does, unless their machine is `down`."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        """Starts supervising the members."""
-        self._cluster = cluster
+    def __init__(self, members: Sequence[Member]) -> None:
+        self._members = members
         self.down: set[Member] = set()
         self.restarts = Counter[str]()
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
+
+    def start(self) -> None:
+        """Starts supervising the members."""
         self._thread.start()
 
     def stop(self) -> None:
@@ -45,7 +59,7 @@ class ProcessSupervisor:
 
     def _run(self) -> None:
         while not self._stopped.wait(1.0):
-            for member in self._cluster.members:
+            for member in self._members:
                 if member not in self.down and not member.is_running:
                     if member._process is not None:
                         member.wait_exit()
@@ -65,8 +79,9 @@ class MachineOutage:
 class AvailabilityTracker:
     """Tracks which machines were able to participate in the cluster in each second."""
 
-    def __init__(self) -> None:
+    def __init__(self, voters: Sequence[Member], return_timeout_s: float) -> None:
         """Starts with all machines available."""
+        self._voters, self._return_timeout_s = voters, return_timeout_s
         self._outages: list[MachineOutage] = []
 
     @contextmanager
@@ -74,22 +89,23 @@ class AvailabilityTracker:
         """Marks a machine as unavailable during the `with` block, which injects a fault.
 
         It stays unavailable until the member is a voter again, having recovered any lost data, but
-        for at most `RETURN_TIMEOUT_S` after the block.
+        for at most `return_timeout_s` after the block.
         """
         outage = MachineOutage(member, time.monotonic())
         self._outages.append(outage)
-        yield
-        threading.Thread(target=self._await_return, args=(outage,), daemon=True).start()
+        try:
+            yield
+        finally:
+            threading.Thread(target=self._await_return, args=(outage,), daemon=True).start()
 
     def await_all(self) -> None:
         """Waits until all machines are available."""
         while any(each.end == math.inf for each in self._outages):
             time.sleep(0.2)  # poll interval
 
-    @staticmethod
-    def _await_return(outage: MachineOutage) -> None:
-        latest = time.monotonic() + RETURN_TIMEOUT_S
-        while not _is_active_voter(outage.member) and time.monotonic() < latest:
+    def _await_return(self, outage: MachineOutage) -> None:
+        latest = time.monotonic() + self._return_timeout_s
+        while not _is_active(outage.member) and time.monotonic() < latest:
             time.sleep(0.2)  # poll interval
         outage.end = min(time.monotonic(), latest)
 
@@ -100,17 +116,20 @@ class AvailabilityTracker:
         absent = {
             each.member for each in self._outages if each.begin < second + 1 and each.end > second
         }
-        return len(absent) < 2
+        return len(absent.intersection(self._voters)) < 2
 
 
-def _is_active_voter(member: Member) -> bool:
-    """Returns whether a member is a voter that can reach a quorum."""
+def _is_active(member: Member) -> bool:
+    """Returns whether a member is a voter or read replica that can reach a quorum."""
     try:
         request = rpc.MemberListRequest(linearizable=True)
         listed = call_member(member, request, rpc.MemberListResponse, REQUEST_TIMEOUT_S)
     except grpc.RpcError:
         return False
-    return any(listed.header.member_id == each.ID and not each.isLearner for each in listed.members)
+    return any(
+        listed.header.member_id == each.ID and (each.isReadReplica or not each.isLearner)
+        for each in listed.members
+    )
 
 
 class ChaosFaults:
@@ -128,7 +147,6 @@ class ChaosFaults:
     ) -> None:
         self._machines, self._supervisor, self._random = machines, supervisor, random
         self._availability = availability
-        self._cluster = machines.cluster
         self._copies: dict[Member, Path] = {}
 
     def kill(self, member: Member) -> None:
@@ -182,7 +200,7 @@ class ChaosFaults:
             kept = member.directory / "copy"
             new = member.directory / "new"
             if data.exists():
-                shutil.copytree(data, new)
+                shutil.copytree(data, new, ignore=shutil.ignore_patterns(QUARANTINE_PATTERN))
             if copy is not None:
                 self._machines.wipe(member)
                 shutil.copytree(copy, data)
@@ -199,6 +217,37 @@ class ChaosFaults:
         with self._availability.outage(member):
             network.partition(host, self._machines.peer_hosts(member))
             time.sleep(self._random.uniform(1, 15))  # duration of the fault
+            network.heal()
+
+    def drop_large_packets(self, member: Member) -> None:
+        """Drops the member's large packets, as an MTU black hole does. Heartbeats still pass."""
+        self._degrade(member, self._machines.peer_hosts(member), LinkFault(max_packet_bytes=1400))
+
+    def lose_packets(self, member: Member) -> None:
+        """Drops up to a third of the packets that the member sends to its peers."""
+        fault = LinkFault(loss_rate=self._random.uniform(0.05, 0.33))
+        self._degrade(member, self._machines.peer_hosts(member), fault)
+
+    def slow_links(self, member: Member) -> None:
+        """Delays the packets that the member sends to its peers by up to 0.4 s."""
+        fault = LinkFault(delay_s=self._random.uniform(0.05, 0.4))
+        self._degrade(member, self._machines.peer_hosts(member), fault)
+
+    def cut_one_way(self, member: Member) -> None:
+        """Drops what the member sends to its peers. It still receives their packets."""
+        self._degrade(member, self._machines.peer_hosts(member), LinkFault(loss_rate=1.0))
+
+    def cut_one_link(self, member: Member) -> None:
+        """Separates the member from one voter. Both still reach the others."""
+        peer = self._random.choice(self._machines.peer_hosts(member)[:2])
+        self._degrade(member, [peer], LinkFault(loss_rate=1.0))
+
+    def _degrade(self, member: Member, peers: Sequence[int], fault: LinkFault) -> None:
+        network = self._machines.network
+        assert network is not None
+        with self._availability.outage(member):
+            network.degrade(self._machines.hosts[member], peers, fault)
+            time.sleep(self._random.uniform(10, 45))  # often longer than writes may pause
             network.heal()
 
     def let_certificates_end(self, member: Member) -> None:

@@ -4,18 +4,19 @@ import sys
 import threading
 import time
 from collections import Counter
+from collections.abc import Callable, Sequence
 from random import Random
+from typing import Any
 
 import grpc
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.cluster.calls import MemberChannel
-from tests.support.members import Cluster
-from tests.support.methods import KEEP_ALIVE_METHOD
+from tests.support.members import Member
+from tests.support.methods import KEEP_ALIVE_METHOD, UNARY_METHODS
 
 WRITERS, LEASE_HOLDERS = 16, 3
 KEYS_PER_WRITER = 12
-LEASE_TTL_S = 10
 REQUEST_TIMEOUT_S = 1.0
 """After this timeout, a client switches to the next member."""
 
@@ -23,45 +24,60 @@ REQUEST_TIMEOUT_S = 1.0
 class FailoverClient:
     """A client that uses one member until a request fails, and then switches to the next."""
 
-    def __init__(self, cluster: Cluster, member_index: int) -> None:
-        """Creates a channel to each member. They connect on first use."""
-        self._connections = [MemberChannel(member) for member in cluster.members]
-        self._member_index = member_index
-
-    @property
-    def connection(self) -> MemberChannel:
-        """The channel to the current member."""
-        return self._connections[self._member_index % len(self._connections)]
+    def __init__(self, members: Sequence[Member], member_index: int) -> None:
+        self._members, self._member_index = members, member_index % len(members)
+        self.connection = MemberChannel(members[self._member_index])
+        """The channel to the current member. It connects on first use."""
 
     def fail_over(self) -> None:
-        """Switches to the next member."""
-        self._member_index += 1
+        """Switches to the next member, with the certificates that are current now."""
+        self.close()
+        self._member_index = (self._member_index + 1) % len(self._members)
+        self.connection = MemberChannel(self._members[self._member_index])
 
     def close(self) -> None:
-        """Closes all connections."""
-        for connection in self._connections:
-            connection.close()
+        self.connection.close()
 
 
 class ChaosLoad:
     """Threads that write objects and renew leases."""
 
-    def __init__(self, cluster: Cluster, seed: int) -> None:
-        """Starts the clients."""
+    max_write_pause_s = 0.4
+    lease_ttl_s = 10
+
+    def __init__(self, members: Sequence[Member], seed: int) -> None:
         self.seconds_with_writes: set[int] = set()
         """Seconds of the monotonic clock in which a write was acknowledged."""
         self.violations: list[str] = []
         """Descriptions of acknowledged writes and lease renewals that were not honored."""
         self.acknowledged = self.errors = 0
-        self._cluster, self._seed = cluster, seed
+        self._members, self._seed = members, seed
         self._stopped = threading.Event()
-        self._threads = [
-            threading.Thread(target=run, args=(number,), daemon=True)
+        self._threads: list[threading.Thread] = []
+
+    def start(self) -> None:
+        """Starts the clients."""
+        self._threads += [
+            self._spawn(run, number)
             for run, count in ((self._write, WRITERS), (self._keep_lease_alive, LEASE_HOLDERS))
             for number in range(count)
         ]
-        for thread in self._threads:
-            thread.start()
+
+    def _spawn(self, client: Callable[[int], None], number: int) -> threading.Thread:
+        def run() -> None:
+            try:
+                client(number)
+            except Exception as error:
+                self.violations.append(f"the client {client.__name__} failed: {error!r}")
+                raise
+
+        thread = threading.Thread(target=run, daemon=True)
+        thread.start()
+        return thread
+
+    def _call(self, client: FailoverClient, request: Any, timeout_s: float) -> Any:
+        """Reads or writes keys. Raises grpc.RpcError."""
+        return client.connection.call(request, UNARY_METHODS[type(request)].response, timeout_s)
 
     def stop(self) -> None:
         """Stops the clients."""
@@ -72,17 +88,15 @@ class ChaosLoad:
     def _write(self, writer: int) -> None:
         """Updates objects with compare-and-swap on the mod revision, as Kubernetes does."""
         random = Random(f"{self._seed}/{writer}")
-        client = FailoverClient(self._cluster, writer)
+        client = FailoverClient(self._members, writer)
         last_acknowledged = Counter[bytes]()  # the number in the last acknowledged value, by key
         for count in range(1, sys.maxsize):
-            if self._stopped.wait(random.uniform(0, 0.4)):
+            if self._stopped.wait(random.uniform(0, self.max_write_pause_s)):
                 break
             key = b"/registry/%d/%d" % (writer, random.randrange(KEYS_PER_WRITER))
-            value = b"%d " % count + random.randbytes(random.randrange(4096))
+            value = b"%d %d " % (count, writer) + random.randbytes(random.randrange(4096))
             try:
-                read = client.connection.call(
-                    rpc.RangeRequest(key=key), rpc.RangeResponse, REQUEST_TIMEOUT_S
-                )
+                read = self._call(client, rpc.RangeRequest(key=key), REQUEST_TIMEOUT_S)
                 found = int(read.kvs[0].value.split(b" ")[0]) if read.kvs else 0
                 if found < last_acknowledged[key]:
                     self.violations.append(
@@ -91,11 +105,8 @@ class ChaosLoad:
                 modified = read.kvs[0].mod_revision if read.kvs else 0
                 compare = rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=modified)
                 put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value))
-                response = client.connection.call(
-                    rpc.TxnRequest(compare=[compare], success=[put]),
-                    rpc.TxnResponse,
-                    REQUEST_TIMEOUT_S,
-                )
+                update = rpc.TxnRequest(compare=[compare], success=[put])
+                response = self._call(client, update, REQUEST_TIMEOUT_S)
             except grpc.RpcError:
                 self.errors += 1
                 client.fail_over()
@@ -108,12 +119,12 @@ class ChaosLoad:
 
     def _keep_lease_alive(self, holder: int) -> None:
         """Renews a lease each second."""
-        client = FailoverClient(self._cluster, holder)
+        client = FailoverClient(self._members, holder)
         lease = 0
         while not self._stopped.wait(1.0):
             try:
                 if not lease:
-                    request = rpc.LeaseGrantRequest(TTL=LEASE_TTL_S)
+                    request = rpc.LeaseGrantRequest(TTL=self.lease_ttl_s)
                     response = client.connection.call(
                         request, rpc.LeaseGrantResponse, REQUEST_TIMEOUT_S
                     )

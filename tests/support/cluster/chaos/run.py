@@ -1,9 +1,10 @@
 """The phases of the chaos test, and the checks that every run has."""
 
 import time
+import traceback
 from collections import Counter
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
 from random import Random
 
 import grpc
@@ -15,8 +16,7 @@ from tests.support.cluster.chaos.load import ChaosLoad
 from tests.support.cluster.machines import Machines
 from tests.support.members import Cluster, wait_for
 
-HEALTHY_TIMEOUT_S = 120.0
-"""The cluster must be fully healthy this soon after the last fault."""
+_MAX_PROBLEMS_PER_CHECK, _MAX_PROBLEM_CHARACTERS = 5, 1000
 MIN_AVAILABILITY_PERCENT = 99.9
 """The required percentage of seconds with an acknowledged write."""
 FLAGS = (
@@ -37,70 +37,142 @@ def health_problem(cluster: Cluster) -> str:
             listed = call_member(
                 member, rpc.MemberListRequest(linearizable=True), rpc.MemberListResponse
             )
-            if [each.isLearner for each in listed.members] != [False] * 3:
+            if [each.isLearner for each in listed.members if not each.isReadReplica] != [False] * 3:
                 return f"{member.name} lists {len(listed.members)} members: {listed.members}"
     except grpc.RpcError as error:
         return f"{member.name}: {error.code().name} {error.details()}"
     return ""
 
 
-def run_chaos(
-    machines: Machines,
-    seed: int,
-    minutes: float,
-    fault_names: list[str],
-    report: Callable[[str], None],
-) -> list[str]:
-    """Runs the load with random faults for `minutes`, and returns the violated guarantees."""
-    cluster, random = machines.cluster, Random(seed)
-    for member in cluster.members:
-        member.flags = FLAGS
-    cluster.start()
-    supervisor, load = ProcessSupervisor(cluster), ChaosLoad(cluster, seed)
-    availability = AvailabilityTracker()
-    injector = ChaosFaults(machines, supervisor, availability, random)
-    begin = time.monotonic()
-    injected: Counter[str] = Counter()
-    try:
-        while time.monotonic() < begin + 60 * minutes:
-            member, name = random.choice(cluster.members), random.choice(fault_names)
-            since = time.monotonic()
-            getattr(injector, name)(member)
-            time.sleep(random.uniform(5, 20))  # time until the next fault
+class CheckList:
+    """Runs checks, and collects the problems that they find."""
+
+    def __init__(self) -> None:
+        self.failures: list[str] = []
+        self._started_at = time.monotonic()
+
+    def report(self, text: str) -> None:
+        """Prints progress, with the time of day in UTC as in the members' logs."""
+        elapsed_s, clock = time.monotonic() - self._started_at, time.strftime("%T", time.gmtime())
+        print(f"{clock} {elapsed_s:5.0f} s: {text}", flush=True)
+
+    def check(self, name: str, find_problems: Callable[[], Iterable[str] | None]) -> None:
+        """Runs a check or an operation. An exception is a problem too, and stops no later check."""
+        problems: list[str] = []
+        try:
+            problems.extend(find_problems() or ())
+        except Exception as error:
+            traceback.print_exception(error)
+            problems.insert(0, f"{type(error).__name__}: {error}")
+        self.report(f"FAILED: {name} ({len(problems)} problems)" if problems else f"ok: {name}")
+        for problem in problems[:_MAX_PROBLEMS_PER_CHECK]:
+            self.failures.append(f"{name}: {' '.join(problem.split())[:_MAX_PROBLEM_CHARACTERS]}")
+
+
+class ChaosRun(CheckList):
+    """One run of the load with random faults. `AllFeaturesRun` extends each of its phases."""
+
+    return_timeout_s = 30.0
+    """A machine counts as available at most this long after a fault, even if its disk was wiped."""
+    healthy_timeout_s = 120.0
+    """The cluster must be fully healthy this soon after the last fault."""
+
+    def __init__(
+        self,
+        machines: Machines,
+        seed: int,
+        minutes: float,
+        fault_names: Sequence[str],
+        load: ChaosLoad,
+    ) -> None:
+        super().__init__()
+        self._cluster, self._random, self._load = machines.cluster, Random(seed), load
+        self._minutes, self._fault_names = minutes, fault_names
+        self._supervisor = ProcessSupervisor(list(machines.hosts))
+        self._availability = AvailabilityTracker(self._cluster.members, self.return_timeout_s)
+        self._faults = ChaosFaults(machines, self._supervisor, self._availability, self._random)
+        self._faults_ended_at = 0.0
+
+    def run(self) -> list[str]:
+        """Runs all phases, and returns the violated guarantees."""
+        with ExitStack() as stack:
+            self._start(stack)
+            for part in (self._supervisor, self._load):
+                part.start()
+                stack.callback(part.stop)
+            begin = time.monotonic()
+            self.check("faults", lambda: self._inject_faults(begin + 60 * self._minutes))
+            self._faults_ended_at = time.monotonic()
+            self._finish_under_load()
+            self._load.stop()
+            self.check("availability", lambda: self._check_availability(begin))
+            self._check_final_state()
+        return self.failures
+
+    def _start(self, _stack: ExitStack, /) -> None:
+        for member in self._cluster.members:
+            member.flags = FLAGS
+        self._cluster.start()
+
+    def _inject_faults(self, until: float) -> None:
+        injected = Counter[str]()
+        while (since := time.monotonic()) < until:
+            name, victim = self._inject_fault()
+            time.sleep(self._random.uniform(5, 20))  # time until the next fault
             injected[name] += 1
-            silent = _seconds_without_writes(load, since, time.monotonic())
-            without_quorum = sum(not availability.has_quorum(second) for second in silent)
-            report(
-                f"{since - begin:5.0f} s: {name} {member.name}, {len(silent)} s without a write, "
-                f"{without_quorum} of them without a quorum"
+            silent = _seconds_without_writes(self._load, since, time.monotonic())
+            without_quorum = sum(not self._availability.has_quorum(second) for second in silent)
+            self.report(
+                f"{name} {victim}, {len(silent)} s without a write, {without_quorum} of them "
+                f"without a quorum; {self._load.acknowledged} writes so far"
             )
-        end = time.monotonic()
-        with suppress(TimeoutError):
-            wait_for(lambda: not health_problem(cluster), HEALTHY_TIMEOUT_S, "a healthy cluster")
-        problem = health_problem(cluster)
-    finally:
-        load.stop()
-        supervisor.stop()
-    report(f"faults: {dict(injected)}; restarts: {dict(supervisor.restarts)}")
-    report(f"{load.acknowledged} writes, {load.errors} client errors")
-    seconds = _whole_seconds(begin, end)
-    counted = [second for second in seconds if availability.has_quorum(second)]
-    availability_percent = 100 * len(load.seconds_with_writes.intersection(counted)) / len(counted)
-    report(
-        f"writes in {availability_percent:.2f} % of {len(counted)} seconds with a quorum, and in "
-        f"{100 * len(load.seconds_with_writes.intersection(seconds)) / len(seconds):.2f} % of all "
-        f"{len(seconds)}; {len(load.violations)} guarantees violated"
-    )
-    violations = list(load.violations)
-    if availability_percent < MIN_AVAILABILITY_PERCENT:
-        violations.insert(
-            0, f"writes in less than {MIN_AVAILABILITY_PERCENT} % of the seconds with a quorum"
+            self._after_fault()
+        self.report(f"faults: {dict(injected)}; restarts: {dict(self._supervisor.restarts)}")
+
+    def _inject_fault(self) -> tuple[str, str]:
+        """Injects a random fault until it is over. Returns its name, and that of its victim."""
+        member = self._random.choice(self._cluster.members)
+        name = self._random.choice(self._fault_names)
+        getattr(self._faults, name)(member)
+        return name, member.name
+
+    def _after_fault(self) -> None:
+        """Runs between two faults. No operator intervenes in this run."""
+
+    def _finish_under_load(self) -> None:
+        self.check("three voters serve without an alarm", self._await_health)
+
+    def _await_health(self) -> None:
+        cluster, timeout_s = self._cluster, self.healthy_timeout_s
+        try:
+            wait_for(lambda: not health_problem(cluster), timeout_s, "health", interval_s=1.0)
+        except TimeoutError as error:
+            raise TimeoutError(f"{error}: {health_problem(cluster)}") from None
+
+    def _check_availability(self, begin: float) -> Iterator[str]:
+        seconds = _whole_seconds(begin, self._faults_ended_at)
+        counted = [second for second in seconds if self._availability.has_quorum(second)]
+        self.report(f"{self._load.acknowledged} writes, {self._load.errors} client errors")
+        self.report(
+            f"writes in {self._percent_with_writes(counted):.2f} % of {len(counted)} seconds with "
+            f"a quorum, and in {self._percent_with_writes(seconds):.2f} % of all {len(seconds)}"
         )
-    if problem:
-        violations.insert(0, f"not healthy after {HEALTHY_TIMEOUT_S:.0f} s: {problem}")
-    else:
-        wait_hashes_agree(cluster)
-    return violations
+        return self._availability_problems(counted)
+
+    def _percent_with_writes(self, seconds: Sequence[int]) -> float:
+        return 100 * len(self._load.seconds_with_writes.intersection(seconds)) / len(seconds)
+
+    def _availability_problems(self, seconds: list[int]) -> Iterator[str]:
+        """Checks the seconds in which a quorum of machines was available."""
+        if self._percent_with_writes(seconds) < MIN_AVAILABILITY_PERCENT:
+            yield f"writes in less than {MIN_AVAILABILITY_PERCENT} % of the seconds with a quorum"
+
+    def _check_final_state(self) -> None:
+        self.check("no client lost a write or a lease", lambda: self._load.violations)
+        self.check("the voters' hashes agree", self._compare_hashes)
+
+    def _compare_hashes(self) -> None:
+        wait_hashes_agree(self._cluster)
 
 
 def _whole_seconds(begin: float, end: float) -> range:
