@@ -118,6 +118,7 @@ class AllFeaturesRun(ChaosRun):
         if self._operations:
             self._availability.await_all()
             self.check(*self._operations.popleft())
+            self._availability.await_all()  # or the next fault could cost the quorum
             self._steady_since = time.monotonic()
 
     def _upgrade(self, member: Member) -> None:
