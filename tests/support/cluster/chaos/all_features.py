@@ -61,6 +61,7 @@ class AllFeaturesRun(ChaosRun):
         self._clients = clients.MixedLoad(deployment.members, seed, deployment.certificates)
         super().__init__(machines, seed, minutes, fault_names, self._clients)
         self._data_bytes, self._steady_since = data_bytes, 0.0
+        self._long_lived = self._cluster.members[0].name, deployment.standby.name
         self._deck: list[str] = []
         self._operations = deque[tuple[str, Callable[[], None]]](
             [
@@ -108,8 +109,7 @@ class AllFeaturesRun(ChaosRun):
         elif name == "empty_disk":
             victims.append(deployment.replica)
         if name in RESTARTING_FAULTS and not self._operations:
-            spared = self._cluster.members[0], deployment.standby
-            victims = [each for each in victims if each not in spared]
+            victims = [each for each in victims if each.name not in self._long_lived]
         member = self._random.choice(victims)
         getattr(self._faults, name)(member)
         return name, member.name
@@ -254,14 +254,18 @@ class AllFeaturesRun(ChaosRun):
     def _log_problems(self) -> Iterator[str]:
         for member in self._deployment.members:
             for line in filter(_BUG_LOG_PATTERN.search, member.log.splitlines()):
-                yield f"{member.name}: {line}"
+                # `fill_disk` also fails writes to preallocated space, which must stop the member.
+                if "No space left on device" not in line:
+                    yield f"{member.name}: {line}"
 
     def _usage_problems(self) -> Iterator[str]:
         self.report(f"medians of each third of {self._faults_ended_at - self._steady_since:.0f} s:")
         for (owner, resource), samples in self._monitor.samples_since(self._steady_since).items():
             text = f"{owner}, {resource}: {medians_of_thirds(samples)}"
             self.report(f"  {text}")
-            if not levels_off(resource, samples):
+            # What a restarted process holds depends on its age when it is sampled.
+            is_comparable = owner in self._long_lived or resource == "disk MiB"
+            if is_comparable and not levels_off(resource, samples):
                 yield text
 
 

@@ -16,7 +16,7 @@ import grpc
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.cluster.calls import call_member
-from tests.support.cluster.chaos.load import REQUEST_TIMEOUT_S
+from tests.support.cluster.chaos.load import ChaosLoad
 from tests.support.cluster.chaos.resources import QUARANTINE_PATTERN
 from tests.support.cluster.machines import Machines
 from tests.support.cluster.network import LinkFault
@@ -123,7 +123,7 @@ def _is_active(member: Member) -> bool:
     """Returns whether a member is a voter or read replica that can reach a quorum."""
     try:
         request = rpc.MemberListRequest(linearizable=True)
-        listed = call_member(member, request, rpc.MemberListResponse, REQUEST_TIMEOUT_S)
+        listed = call_member(member, request, rpc.MemberListResponse, ChaosLoad.timeout_s)
     except grpc.RpcError:
         return False
     return any(

@@ -17,8 +17,6 @@ from tests.support.methods import KEEP_ALIVE_METHOD, UNARY_METHODS
 
 WRITERS, LEASE_HOLDERS = 16, 3
 KEYS_PER_WRITER = 12
-REQUEST_TIMEOUT_S = 1.0
-"""After this timeout, a client switches to the next member."""
 
 
 class FailoverClient:
@@ -44,6 +42,8 @@ class ChaosLoad:
 
     max_write_pause_s = 0.4
     lease_ttl_s = 10
+    timeout_s = 1.0
+    """After this timeout, a client switches to the next member."""
 
     def __init__(self, members: Sequence[Member], seed: int) -> None:
         self.seconds_with_writes: set[int] = set()
@@ -96,7 +96,7 @@ class ChaosLoad:
             key = b"/registry/%d/%d" % (writer, random.randrange(KEYS_PER_WRITER))
             value = b"%d %d " % (count, writer) + random.randbytes(random.randrange(4096))
             try:
-                read = self._call(client, rpc.RangeRequest(key=key), REQUEST_TIMEOUT_S)
+                read = self._call(client, rpc.RangeRequest(key=key), self.timeout_s)
                 found = int(read.kvs[0].value.split(b" ")[0]) if read.kvs else 0
                 if found < last_acknowledged[key]:
                     self.violations.append(
@@ -106,7 +106,7 @@ class ChaosLoad:
                 compare = rpc.Compare(key=key, target=rpc.Compare.MOD, mod_revision=modified)
                 put = rpc.RequestOp(request_put=rpc.PutRequest(key=key, value=value))
                 update = rpc.TxnRequest(compare=[compare], success=[put])
-                response = self._call(client, update, REQUEST_TIMEOUT_S)
+                response = self._call(client, update, self.timeout_s)
             except grpc.RpcError:
                 self.errors += 1
                 client.fail_over()
@@ -126,7 +126,7 @@ class ChaosLoad:
                 if not lease:
                     request = rpc.LeaseGrantRequest(TTL=self.lease_ttl_s)
                     response = client.connection.call(
-                        request, rpc.LeaseGrantResponse, REQUEST_TIMEOUT_S
+                        request, rpc.LeaseGrantResponse, self.timeout_s
                     )
                     lease, renewed = response.ID, time.monotonic()
                     continue
@@ -140,11 +140,8 @@ class ChaosLoad:
                 client.fail_over()
         client.close()
 
-    @staticmethod
-    def _renew(connection: MemberChannel, lease: int) -> int:
+    def _renew(self, connection: MemberChannel, lease: int) -> int:
         """Renews a lease and returns its TTL in seconds, or 0 if it does not exist."""
         request = rpc.LeaseKeepAliveRequest(ID=lease)
-        call = KEEP_ALIVE_METHOD.bind(connection.channel)(
-            iter([request]), timeout=REQUEST_TIMEOUT_S
-        )
+        call = KEEP_ALIVE_METHOD.bind(connection.channel)(iter([request]), timeout=self.timeout_s)
         return int(next(call).TTL)

@@ -54,6 +54,7 @@ class MixedLoad(ChaosLoad):
     """Adds lists, a watch, leased events, locks and abuse to the load, and records the history."""
 
     max_write_pause_s = 1.6  # 20 updates a second, so that the whole test needs less than a core
+    timeout_s = 3.0  # on a busy machine, a shorter one adds a storm of TLS handshakes
     lease_ttl_s = 40  # that of a kubelet, which outlasts a gray failure
 
     def __init__(self, members: Sequence[Member], seed: int, certificates: Certificates) -> None:
@@ -140,15 +141,19 @@ class MixedLoad(ChaosLoad):
                     return
                 secret = self._new_secret(random.randrange(self._secret_count))
                 try:
-                    self._call(client, rpc.RangeRequest(key=secret.key), 3)
-                    self._call(client, secret, 3)
+                    self._call(client, rpc.RangeRequest(key=secret.key), self.timeout_s)
+                    self._call(client, secret, self.timeout_s)
                     if not lease or count % 10 == 0:
                         prefix = REGISTRY_PREFIX + b"%d/" % random.randrange(WRITERS)
-                        self._call(client, rpc.RangeRequest(**prefix_range(prefix)), 3)
+                        self._call(client, rpc.RangeRequest(**prefix_range(prefix)), self.timeout_s)
                         grant = rpc.LeaseGrantRequest(TTL=_EVENT_TTL_S)
-                        lease = client.connection.call(grant, rpc.LeaseGrantResponse, 3).ID
+                        lease = client.connection.call(
+                            grant, rpc.LeaseGrantResponse, self.timeout_s
+                        ).ID
                     key, value = REGISTRY_PREFIX + b"events/%d" % count, random.randbytes(500)
-                    self._call(client, rpc.PutRequest(key=key, value=value, lease=lease), 3)
+                    self._call(
+                        client, rpc.PutRequest(key=key, value=value, lease=lease), self.timeout_s
+                    )
                 except grpc.RpcError:
                     lease = 0
                     client.fail_over()
