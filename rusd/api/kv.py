@@ -10,6 +10,7 @@ from google.protobuf.message import DecodeError
 from rusd.api import errors
 from rusd.api.authenticator import Authenticator, identity_of
 from rusd.api.decode import parse_calls
+from rusd.api.prefetch_queue import PrefetchQueue, WaitingCall
 from rusd.api.read_scheduler import (
     IncrementalRead,
     current_read_scheduler,
@@ -48,7 +49,8 @@ from rusd.pb.rpc_pb2 import (
     RangeRequest,
     TxnRequest,
 )
-from rusd.runtime.fair_queue import flow_of
+from rusd.runtime.fair_queue import Flow, flow_of
+from rusd.runtime.memory_plan import plan_memory
 from rusd.statemachine.apply import REQUEST_PARSERS, parse_put
 from rusd.statemachine.authorizer import READ
 from rusd.statemachine.entry import RequestKind
@@ -112,6 +114,7 @@ class KVService:
         memory: MemoryBudget,
     ) -> None:
         self._memory = memory
+        self._prefetch = PrefetchQueue(keyspace, plan_memory().prefetch_queue_bytes)
         self._authenticator, self._authorizer = authenticator, authenticator.authorizer
         self._auth_store = self._authorizer.store
         self._proposer, self._compactor, self._headers = proposer, compactor, headers
@@ -131,6 +134,7 @@ class KVService:
 
     def put(self, calls: list[UnaryCall]) -> None:
         """Validates and proposes Put calls."""
+        self._prefetch.begin_batch()
         propose, max_request_bytes = self._proposer.propose, self._max_request_bytes
         for connection, stream, _, message in calls:
             try:
@@ -176,14 +180,15 @@ class KVService:
             self._reads.wait(ReadScope.KEYS, done)
         return serializable
 
-    def _serve_ranges(self, calls: list[UnaryCall]) -> None:
-        """Serves a batch of Range calls from the local keyspace. All small single-key reads in the
-        batch see the same revision.
+    def _serve_ranges(self, calls: list[UnaryCall], is_prefetched: bool = False) -> None:
+        """Serves a batch of Range calls from the local keyspace. A call that must wait for the
+        disk is served again later, with `is_prefetched`.
         """
         if self._auth_store.enabled:
             calls = self._authenticator.authorize_reads(_RANGE_PATH, calls, self._authorize_range)
         keyspace = self._keyspace
-        get, large_bytes = keyspace.get, 0
+        prefetch, large_bytes = self._prefetch, 0
+        prefetch.begin_batch()
         header = self._headers.encode(keyspace.revision)
         for connection, stream, head, message in calls:
             size = len(message)
@@ -195,17 +200,23 @@ class KVService:
                     and message[0] == _KEY_FIELD_TAG
                     and message[1] == size - 2 < _ONE_BYTE_VARINT_LIMIT
                 ):
-                    encoded_kv = get(message[2:])
+                    key = message[2:]
                 elif (
                     size > 4
                     and message[0] == _KEY_FIELD_TAG
                     and message[1] == size - 4 < _ONE_BYTE_VARINT_LIMIT
                     and message[-2:] == _SERIALIZABLE_FIELD
                 ):
-                    encoded_kv = get(message[2:-2])
+                    key = message[2:-2]
                 else:
-                    self._serve_general_range(connection, stream, head, message)
+                    self._serve_general_range(connection, stream, head, message, is_prefetched)
                     continue
+                encoded_kv = keyspace.get(key, is_prefetched)
+                if encoded_kv is not None and not encoded_kv:
+                    if not prefetch.may_read_now():
+                        self._prefetch_range((connection, stream, head, message), [key])
+                        continue
+                    encoded_kv = keyspace.get(key)
             except CorruptBackendError as error:
                 keyspace.report_corruption(error)
                 connection.fail(stream, errors.CORRUPT)
@@ -218,8 +229,14 @@ class KVService:
             ):
                 connection.reply(stream, header + encoded_kv + b"\x20\x01")
             else:
-                self._serve_general_range(connection, stream, head, message)
+                self._serve_general_range(connection, stream, head, message, True)
         keyspace.counters.ranges += len(calls)
+
+    def _prefetch_range(self, call: UnaryCall, keys: list[bytes]) -> None:
+        client, stream, head, message = call
+        self._keyspace.counters.ranges -= 1  # it is counted when it is served
+        flow, resume = self._flow_of(client, head), partial(self._serve_ranges, [call], True)
+        self._prefetch.add(WaitingCall(client, stream, message, flow, keys, resume))
 
     def _authorize_range(self, identity: AuthIdentity | None, message: bytes) -> None:
         """Raises `AuthError` if `identity` may not read the keys of the serialized RangeRequest
@@ -241,11 +258,19 @@ class KVService:
             self._authorizer.check_range(identity, request)
 
     def _new_reservation(self, client: ClientIdentity, head: RequestHeaders) -> Reservation:
+        return Reservation(self._memory, self._flow_of(client, head))
+
+    def _flow_of(self, client: ClientIdentity, head: RequestHeaders) -> Flow:
         user = self._authenticator.user_of(client, head) if self._auth_store.enabled else ""
-        return Reservation(self._memory, (user, getattr(client, "remote", "")))
+        return user, getattr(client, "remote", "")
 
     def _serve_general_range(
-        self, connection: UnaryClient, stream: int, head: RequestHeaders, message: bytes
+        self,
+        connection: UnaryClient,
+        stream: int,
+        head: RequestHeaders,
+        message: bytes,
+        is_prefetched: bool,
     ) -> None:
         if not connection.may_build_large_response(stream):
             connection.defer(
@@ -260,6 +285,13 @@ class KVService:
         error = check_range(request)
         if error is not None:
             connection.fail(stream, error)
+            return
+        if (
+            not is_prefetched
+            and self._keyspace.disk.is_slow
+            and (keys := self._prefetch.awaited_keys(request))
+        ):
+            self._prefetch_range((connection, stream, head, message), keys)
             return
         started_at = time.monotonic()
 
@@ -305,6 +337,7 @@ class KVService:
 
     def delete_range(self, calls: list[UnaryCall]) -> None:
         """Validates and proposes DeleteRange calls."""
+        self._prefetch.begin_batch()
         for connection, stream, message, request in parse_calls(
             calls, DeleteRangeRequest.FromString
         ):
@@ -323,6 +356,7 @@ class KVService:
 
         A read-only transaction whose compares cover many keys is proposed too.
         """
+        self._prefetch.begin_batch()
         propose = self._proposer.propose
         max_request_bytes, max_txn_ops = self._max_request_bytes, self._max_txn_ops
         for connection, stream, _, message in calls:
@@ -354,7 +388,10 @@ class KVService:
                 connection.fail(stream, errors.REQUEST_TOO_LARGE)
             elif isinstance(plan, TxnPlan) or (
                 isinstance(plan, CompareAndPut)
-                and self._keyspace.size_of(plan.failure_read_key) > UNRESERVED_BYTES + len(message)
+                and (
+                    self._keyspace.size_of(plan.failure_read_key) > UNRESERVED_BYTES + len(message)
+                    or self._prefetch.awaited_keys(plan)
+                )
             ):
                 self._propose_estimated(RequestKind.TXN, message, plan, connection, stream)
             else:
@@ -368,10 +405,18 @@ class KVService:
         request: EstimatedWrite,
         connection: UnaryClient,
         stream: int,
+        is_prefetched: bool = False,
     ) -> None:
         """Proposes a request whose cost depends on the keys that it covers, once there is memory
-        for its response. After that nothing may wait, because the log does not.
+        for its response and its values are cached. After that nothing may wait, because the log
+        does not.
         """
+        if not is_prefetched and (keys := self._prefetch.awaited_keys(request)):
+            resume = partial(self._propose_deferred, kind, message, connection, stream)
+            self._prefetch.add(
+                WaitingCall(connection, stream, message, flow_of(connection), keys, resume)
+            )
+            return
         work, size = estimate_write(self._keyspace, request)
         if size <= UNRESERVED_BYTES:
             self._proposer.propose(kind, message, request, connection, stream, work)
@@ -390,7 +435,7 @@ class KVService:
     def _propose_deferred(
         self, kind: int, message: bytes, client: UnaryClient, stream: int
     ) -> None:
-        self._propose_estimated(kind, message, REQUEST_PARSERS[kind](message), client, stream)
+        self._propose_estimated(kind, message, REQUEST_PARSERS[kind](message), client, stream, True)
 
     def _on_txn_read_index(
         self,
@@ -406,7 +451,12 @@ class KVService:
             connection.fail(stream, errors.status_of(error))
 
     def _read_only_txn(
-        self, connection: UnaryClient, stream: int, message: bytes, parsed: TxnPlan | None
+        self,
+        connection: UnaryClient,
+        stream: int,
+        message: bytes,
+        parsed: TxnPlan | None,
+        is_prefetched: bool = False,
     ) -> None:
         if not connection.may_build_large_response(stream):
             # It waits unparsed, because only the message is accounted for.
@@ -415,6 +465,12 @@ class KVService:
             )
             return
         plan = parsed or TxnPlan(TxnRequest.FromString(message))
+        if not is_prefetched and (keys := self._prefetch.awaited_keys(plan)):
+            resume = partial(self._read_only_txn, connection, stream, message, None, True)
+            self._prefetch.add(
+                WaitingCall(connection, stream, message, flow_of(connection), keys, resume)
+            )
+            return
         keyspace, reservation = self._keyspace, Reservation(self._memory, flow_of(connection))
 
         def begin() -> ReadSteps:

@@ -11,6 +11,7 @@ from itertools import islice
 from typing import Final
 
 from rusd.mvcc.backend import new_batch
+from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import DELETE_EVENT_TAG, NO_REVISION, REVISION_STRUCT, event_key
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.rows import escape_key
@@ -41,8 +42,14 @@ def compact_physically(keyspace: Keyspace, max_events: int = EVENTS_PER_STEP) ->
     )
     last = REVISION_STRUCT.pack(target_revision, 0)
     while True:
-        events, remaining_bytes = [], _MAX_STEP_BYTES
+        events: list[tuple[bytes, bytes]] = []
+        remaining_bytes = _MAX_STEP_BYTES
+        time_slice, reported = TimeSlice(keyspace.now), 0
         for event in islice(scan_events(backend.events, row, end), max_events):
+            if events and time_slice.is_over():
+                yield len(events) - reported
+                reported = len(events)
+                time_slice.restart()
             events.append(event)
             remaining_bytes -= len(event[1])
             if remaining_bytes <= 0:
@@ -62,4 +69,4 @@ def compact_physically(keyspace: Keyspace, max_events: int = EVENTS_PER_STEP) ->
             return
         backend.write(batch)
         row = events[-1][0] + b"\0"
-        yield len(events)
+        yield len(events) - reported

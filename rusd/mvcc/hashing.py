@@ -14,6 +14,7 @@ from zlib import crc32
 from rocksdict import Snapshot
 
 from rusd.mvcc.backend import require_from_snapshot, scan
+from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import check_revision
@@ -56,15 +57,16 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Generator[None, None, HashRe
     # CRCs are squared because the same difference in two values changes both CRCs by the same bits,
     # and in a plain sum these changes may cancel out.
     total, remaining_bytes = revision, _BYTES_PER_STEP
+    time_slice = TimeSlice(keyspace.now)
     for row, encoded_kv in chain(
         _unchanged_kvs(latest, end, events), _replaced_kvs(later_events, end, events)
     ):
         if encoded_kv:
             total += crc32(encoded_kv, crc32(row)) ** 2
         remaining_bytes -= len(encoded_kv) + _ROW_COST_BYTES
-        if remaining_bytes < 0:
+        if remaining_bytes < 0 or time_slice.is_over():
             remaining_bytes = _BYTES_PER_STEP
-            yield
+            yield from time_slice.pause()
     return HashResult(crc32(total.to_bytes(16, "big")), revision, compacted)
 
 
@@ -124,12 +126,13 @@ def hash_history(keyspace: Keyspace, revision: int) -> Generator[None, None, Has
     revision, compacted = _resolve_revision(keyspace, revision)
     events = scan_events(keyspace.backend.events, b"", REVISION_STRUCT.pack(revision + 1, 0))
     checksum, remaining_bytes = crc32(compacted.to_bytes(8, "big", signed=True)), _BYTES_PER_STEP
+    time_slice = TimeSlice(keyspace.now)
     for row, value in events:
         checksum = crc32(memoryview(value)[REVISION_STRUCT.size :], crc32(row, checksum))
         remaining_bytes -= len(value) + _ROW_COST_BYTES
-        if remaining_bytes < 0:
+        if remaining_bytes < 0 or time_slice.is_over():
             remaining_bytes = _BYTES_PER_STEP
-            yield
+            yield from time_slice.pause()
     return HashResult(checksum, revision, compacted)
 
 

@@ -19,6 +19,7 @@ from rusd.mvcc.bulk_delete import (
 from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import ResponseTooLargeError, TooManyKeysError
 from rusd.mvcc.keyspace import MAX_COPIED_BYTES, Keyspace
+from rusd.mvcc.prefetch import load_values
 from rusd.mvcc.ranges import read_range, run_to_completion, sorts_or_filters
 from rusd.mvcc.state import KeyspaceState
 from rusd.mvcc.txn import (
@@ -189,6 +190,8 @@ def _evaluate_compare(keyspace: Keyspace, compare: Compare) -> Steps[bool]:
         if number % _KEYS_PER_STEP == 0 or size > _SCANNED_BYTES_PER_STEP:
             size = 0
             yield None
+        if reads_values and keyspace.disk.is_slow and not keyspace.state.is_cached(key):
+            yield from load_values(keyspace, keys[number : number + _KEYS_PER_STEP])
         if not txn.evaluate_compare_for_key(keyspace.state, compare, key):
             return False
         if reads_values:
@@ -247,7 +250,7 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
                 prefetched: dict[bytes, bytes] = {}
                 max_bytes = responses.remaining_bytes - prefetched_bytes
                 yield from responses.build_incrementally(
-                    _prefetch_range(keyspace_state, request, put_keys, max_bytes, prefetched)
+                    _prefetch_range(keyspace, request, put_keys, max_bytes, prefetched)
                 )
                 prefetched_bytes += sum(map(len, prefetched.values()))
                 finish = partial(txn.read_in_txn, keyspace, request, prefetched)
@@ -308,7 +311,7 @@ def _contains_key(request: RangeRequest | DeleteRangeRequest, key: bytes) -> boo
 
 
 def _prefetch_range(
-    keyspace_state: KeyspaceState,
+    keyspace: Keyspace,
     request: RangeRequest,
     put_keys: set[bytes],
     max_bytes: int,
@@ -319,11 +322,14 @@ def _prefetch_range(
 
     It omits `put_keys`, which the transaction overwrites before it reads the range.
     """
-    for number, key in enumerate(txn.keys_in(keyspace_state, request), 1):
+    keys = txn.keys_in(keyspace.state, request)
+    for number, key in enumerate(keys, 1):
         if max_bytes <= 0:
             break
         if key not in put_keys:
-            encoded_kv = keyspace_state.get(key)
+            if keyspace.disk.is_slow and not keyspace.state.is_cached(key):
+                yield from load_values(keyspace, keys[number - 1 : number + _KEYS_PER_STEP])
+            encoded_kv = keyspace.get(key)
             assert encoded_kv is not None
             encoded_kvs[key] = encoded_kv
             max_bytes -= len(encoded_kv)

@@ -7,6 +7,7 @@ from typing import Final, NamedTuple
 
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import get, get_from_snapshot, require_from_snapshot, scan_reverse
+from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT, U64, delete_event
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import check_revision
@@ -62,6 +63,7 @@ def read_key_history(
     deleted = yield from _range_deleted_event_rows(content, key)
     page: list[bytes] = []
     size = newer_revision = 0
+    time_slice = TimeSlice(keyspace.now)
     for row, replaced_at in merge(newest, _replaced_event_rows(replaced), deleted, reverse=True):
         main = REVISION_STRUCT.unpack(row)[0]
         # A large range delete in progress may have written rows for a future revision.
@@ -82,8 +84,8 @@ def read_key_history(
                 return KeyHistoryPage(page, more=True)
             page.append(event)
             size += len(event)
-        if len(page) % _EVENTS_PER_YIELD == 0:
-            yield
+        if len(page) % _EVENTS_PER_YIELD == 0 or time_slice.is_over():
+            yield from time_slice.pause()
     return KeyHistoryPage(page, more=False)
 
 
@@ -148,11 +150,11 @@ def diff_revisions(
         zip(*(yield from _keys_changed_since(keyspace, start, end, older)), strict=True)
     )
     diffs: list[KeyDiff] = []
-    size = 0
+    size, time_slice = 0, TimeSlice(keyspace.now)
     # A key that existed neither at a revision nor now may be absent from that revision's changes.
     for index, key in enumerate(sorted(since_older.keys() | since_newer.keys())):
-        if index % _EVENTS_PER_YIELD == _EVENTS_PER_YIELD - 1:
-            yield
+        if index % _EVENTS_PER_YIELD == _EVENTS_PER_YIELD - 1 or time_slice.is_over():
+            yield from time_slice.pause()
         older_row = since_older.get(key, NO_REVISION)
         # For keys unchanged since the newer revision, the snapshot has the row.
         newer_row = (

@@ -34,9 +34,9 @@ _MAX_HISTORY_STRIDE: Final = 500
 """The largest sampling interval for estimating the size of old revisions: at least one in this many
 is read from disk.
 """
-_READS_PER_YIELD: Final = 20
-"""How many rows are read from the backend before yielding to the event loop. That many take up to 2
-ms if they are not cached.
+_READS_PER_YIELD: Final = 4
+"""How many rows are read from the backend before yielding to the event loop. Each of them may wait
+for the disk.
 """
 _TOMBSTONE_STRIDE: Final = 100
 """The sampling interval for estimating the size of keys that a large range delete removed: one in

@@ -23,6 +23,7 @@ from rusd.mvcc.bulk_delete import (
     stage_tombstones,
 )
 from rusd.mvcc.change_capture import ChangeCapture
+from rusd.mvcc.disk_reader import DiskReader
 from rusd.mvcc.encoding import (
     NO_REVISION,
     REVISION_STRUCT,
@@ -147,7 +148,8 @@ class Keyspace:
         memory = plan_memory()
         if cache_bytes is None:
             cache_bytes = memory.value_cache_bytes
-        self.state = KeyspaceState(backend, cache_bytes, leases.attach)
+        self.disk = DiskReader(now)
+        self.state = KeyspaceState(backend, cache_bytes, leases.attach, self.disk)
         """The backend, key index and caches. It is private to this package.
 
         Installing a snapshot replaces this object, which happens only between two log entries.
@@ -201,6 +203,7 @@ class Keyspace:
         """
         assert not self.has_unwritten_changes, "an entry is being applied"
         self.state, other.state = other.state, self.state
+        self.state.disk = self.disk
         self.installed_snapshots += 1
 
     def free_index(self) -> None:
@@ -268,11 +271,11 @@ class Keyspace:
         """Returns the bytes of a key plus its value without reading it, or 0 if it is not live."""
         return size_in_meta(self.state.index.get(key))
 
-    def get(self, key: bytes) -> bytes | None:
+    def get(self, key: bytes, may_read: bool = True) -> bytes | None:
         """Returns a key's encoded KeyValue, or None if it is not live. Raises
-        `CorruptBackendError`.
+        `CorruptBackendError`. Without `may_read`, returns b"" for a value that is not cached.
         """
-        return self.state.get(key)
+        return self.state.get(key, may_read)
 
     def live_keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterates over the live keys in [start, end) in order. An `end` of None is unbounded."""

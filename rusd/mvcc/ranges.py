@@ -12,8 +12,10 @@ from typing import Any, Final, TypeVar
 from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import CompactedError, FutureRevisionError, ResponseTooLargeError
 from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.prefetch import RangeSlice
 from rusd.mvcc.read_view import (
     CurrentView,
+    HistoricalView,
     PinnedView,
     ReadView,
     TxnView,
@@ -104,7 +106,7 @@ def read_range(
         if view is None
         else (
             yield from _build_response(
-                request, view, _ResponseBuffer(header, max_bytes, reserve), keyspace.now
+                request, view, _ResponseBuffer(header, max_bytes, reserve), keyspace
             )
         )
     )
@@ -121,7 +123,7 @@ def pin_range(
     current = CurrentView(keyspace, request.key, range_end(request.range_end))
     view = PinnedView(current, _needs_only_keys(request))
     return lambda max_bytes: _build_response(
-        request, view, _ResponseBuffer(b"", max_bytes, reserve), keyspace.now
+        request, view, _ResponseBuffer(b"", max_bytes, reserve), keyspace
     )
 
 
@@ -156,18 +158,22 @@ def stream_range(
                 request,
                 view,
                 _ResponseBuffer(b"", keyspace.responses.max_range_bytes, reserve),
-                keyspace.now,
+                keyspace,
             )
         )
         encoded_kvs = iter(selected)
     chunk: list[bytes] = []
-    size = 0
+    size, remaining = 0, request.limit if more else view.count
+    time_slice = RangeSlice(keyspace, not request.keys_only)
     for encoded_kv in encoded_kvs:
         if size > _STREAM_CHUNK_BYTES or len(chunk) == _KEYS_PER_STEP:
             yield b"".join(chunk)
             chunk, size = [], 0
+            time_slice.restart()
         chunk.append(encoded_kv)
-        size += len(encoded_kv)
+        size, remaining = size + len(encoded_kv), remaining - 1
+        if keyspace.disk.is_slow and time_slice.is_over():
+            yield from _yield_empty_chunks(time_slice.pause_after(encoded_kv, remaining))
     chunk.append(_encode_more_and_count(more, view))
     return b"".join(chunk)
 
@@ -223,18 +229,18 @@ _SORT_KEY_BY_TARGET: Final[dict[int, Callable[[KeyValue], Any]]] = {
 
 
 def _build_response(
-    request: RangeRequest, view: ReadView, buffer: _ResponseBuffer, clock: Callable[[], float]
+    request: RangeRequest, view: ReadView, buffer: _ResponseBuffer, keyspace: Keyspace
 ) -> ReadSteps:
     """Builds a RangeResponse from the header, the selected KeyValues, `more` and `count`."""
     if request.count_only:
         return buffer.finish([_encode_more_and_count(more=False, view=view)])
-    selected, more = yield from _select_kvs(request, view, buffer, clock)
+    selected, more = yield from _select_kvs(request, view, buffer, keyspace)
     selected.append(_encode_more_and_count(more, view))
     return buffer.finish(selected)
 
 
 def _select_kvs(
-    request: RangeRequest, view: ReadView, buffer: _ResponseBuffer, clock: Callable[[], float]
+    request: RangeRequest, view: ReadView, buffer: _ResponseBuffer, keyspace: Keyspace
 ) -> Generator[None, None, tuple[list[bytes], bool]]:
     """Applies a Range request's filters, sort order and limit. Returns the encoded KeyValues and
     the response's `more` flag. Without sorting, the first ones may already be in `buffer`.
@@ -248,7 +254,9 @@ def _select_kvs(
         if limit and request.sort_order == RangeRequest.NONE and not has_revision_filters(request):
             # With a sort target and no sort order, etcd applies the limit before it sorts.
             encoded_kvs = islice(encoded_kvs, min(max_keys, view.count))
-        selected = yield from _sorted_and_filtered(request, encoded_kvs, max_keys, buffer)
+        selected = yield from _sorted_and_filtered(
+            request, encoded_kvs, max_keys, buffer, RangeSlice(keyspace, not keys_only), view.count
+        )
         more = 0 < limit < len(selected)
         selected = selected[:limit] if limit else selected
         if request.keys_only and not keys_only:
@@ -258,12 +266,18 @@ def _select_kvs(
     result_count = limit if more else view.count
     are_small = view.is_known_to_fit(_NORMAL_BATCH_KEYS, _BYTES_PER_STEP)
     if keys_only:
+        time_slice = RangeSlice(keyspace, reads_values=isinstance(view, HistoricalView))
         return (
-            yield from _collect_kvs(view.keys_only_kvs(), result_count, are_small, buffer, clock)
+            yield from _collect_kvs(
+                view.keys_only_kvs(), result_count, are_small, buffer, time_slice
+            )
         ), more
     result = view.from_cache(result_count, min(buffer.max_bytes, _MAX_JOINED_BYTES))
     if result is None:
-        result = yield from _collect_kvs(view.encoded_kvs(), result_count, are_small, buffer, clock)
+        time_slice = RangeSlice(keyspace, reads_values=True)
+        result = yield from _collect_kvs(
+            view.encoded_kvs(), result_count, are_small, buffer, time_slice
+        )
         if buffer.spool is None:
             view.fill_cache(result)
     return result, more
@@ -303,7 +317,7 @@ def _collect_kvs(
     limit: int,
     are_small: bool,
     buffer: _ResponseBuffer,
-    clock: Callable[[], float],
+    time_slice: RangeSlice,
 ) -> Generator[None, None, list[bytes]]:
     """Reads up to `limit` KeyValues from an iterator into a list, yielding to the event loop about
     once per millisecond. Returns those that it has not moved to `buffer`. Raises
@@ -312,7 +326,7 @@ def _collect_kvs(
     collected: list[bytes] = []
     size = moved = 0
     expected = min(_FIRST_RESERVATION_BYTES, buffer.max_bytes)
-    step, step_started_at = min(_INITIAL_BATCH_KEYS, _KEYS_PER_STEP), clock()
+    step = min(_INITIAL_BATCH_KEYS, _KEYS_PER_STEP)
     while True:
         if size + (moved + len(collected)) * _PART_BYTES > _MAX_JOINED_BYTES:
             moved += len(collected)
@@ -326,7 +340,7 @@ def _collect_kvs(
             for encoded_kv in batch:
                 size += len(encoded_kv)
                 collected.append(encoded_kv)
-                if size > step_end:
+                if size > step_end or (time_slice.reads_values and time_slice.is_over()):
                     break
         if size > expected:
             if size > buffer.max_bytes:
@@ -335,30 +349,28 @@ def _collect_kvs(
             buffer.expect(expected + min(limit * _PART_BYTES, _MAX_JOINED_BYTES))
         if len(collected) in (before, limit - moved):
             return collected
-        now = clock()
-        # Slow progress suggests large values, up to a megabyte each: check the clock more often.
-        step = min(
-            _NORMAL_BATCH_KEYS if now - step_started_at < _STEP_DURATION_S else _SLOW_BATCH_KEYS,
-            _KEYS_PER_STEP,
-        )
-        if now - step_started_at > _STEP_DURATION_S or len(collected) - before == _KEYS_PER_STEP:
-            yield
-            step_started_at = clock()
+        step = min(_NORMAL_BATCH_KEYS, _KEYS_PER_STEP)
+        if time_slice.is_over() or len(collected) - before == _KEYS_PER_STEP:
+            yield from time_slice.pause_after(collected[-1], limit - moved - len(collected))
 
 
-_INITIAL_BATCH_KEYS, _NORMAL_BATCH_KEYS, _SLOW_BATCH_KEYS = 16, 500, 4
-"""Keys read between two clock checks: initially, normally, and when reading is slow."""
+_INITIAL_BATCH_KEYS, _NORMAL_BATCH_KEYS = 16, 128
+"""Small KeyValues read between two clock checks: initially, and later."""
 
-_STEP_DURATION_S: Final = 0.001
 _BYTES_PER_STEP: Final = 2 << 20
 _PART_BYTES: Final = 50
 """The memory of an encoded KeyValue in a list, beyond its length."""
 
 
 def _sorted_and_filtered(
-    request: RangeRequest, encoded_kvs: Iterator[bytes], max_keys: int, buffer: _ResponseBuffer
+    request: RangeRequest,
+    encoded_kvs: Iterator[bytes],
+    max_keys: int,
+    buffer: _ResponseBuffer,
+    time_slice: RangeSlice,
+    count: int,
 ) -> Generator[None, None, list[bytes]]:
-    """Returns the first `max_keys` KeyValues that pass the filters, in the requested order.
+    """Returns the first `max_keys` of `count` KeyValues that pass the filters, in request order.
 
     Raises `ResponseTooLargeError` if the candidates, with their sort keys or their copy in the
     response, exceed both the limit of `buffer` and the sort buffer.
@@ -395,9 +407,13 @@ def _sorted_and_filtered(
                 expected = max(expected, size * 9 // 8, _FIRST_RESERVATION_BYTES)
                 buffer.expect(expected)
         step_bytes += len(encoded_kv)
-        if number % _KEYS_PER_STEP == _KEYS_PER_STEP - 1 or step_bytes > _BYTES_PER_STEP:
+        if (
+            number % _KEYS_PER_STEP == _KEYS_PER_STEP - 1
+            or step_bytes > _BYTES_PER_STEP
+            or time_slice.is_over()
+        ):
             step_bytes = 0
-            yield
+            yield from time_slice.pause_after(encoded_kv, count - number - 1)
     keep_first()
     return [encoded_kv for _, encoded_kv in selected]
 

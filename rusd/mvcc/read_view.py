@@ -17,7 +17,8 @@ from rocksdict import Snapshot
 
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import require_from_snapshot, scan, scan_values
-from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT, U64, encode_kv, event_key
+from rusd.mvcc.disk_reader import DiskReader, TimeSlice
+from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT, U64, encode_kv, event_key, u64_at
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.revision_delta import ChangedKeys
 from rusd.mvcc.rows import (
@@ -94,6 +95,10 @@ class CurrentView(ReadView):
             keyspace_state.cache_range(self.start, encoded_kvs)
 
     def encoded_kvs(self) -> Iterator[bytes]:
+        return self.kvs_up_to(0)
+
+    def kvs_up_to(self, revision: int) -> Iterator[bytes]:
+        """Like `encoded_kvs`, but may omit the keys created after a `revision` other than 0."""
         keyspace_state = self.keyspace_state
         if self.count == 1:
             key = next(keyspace_state.live_keys(self.start, self.end))
@@ -108,7 +113,7 @@ class CurrentView(ReadView):
         latest = scan_values(backend.latest, self.start, self.end, number)
         if not keyspace_state.has_large_values:
             return map(_EXTRACT_KV, latest)
-        return _resolve_large_kvs(latest, backend.events.snapshot())
+        return _resolve_large_kvs(latest, backend.events.snapshot(), keyspace_state.disk, revision)
 
     def keys_only_kvs(self) -> Iterator[bytes]:
         keyspace_state, start, end = self.keyspace_state, self.start, self.end
@@ -135,17 +140,19 @@ KeyValue.
 """
 
 
-def _resolve_large_kvs(latest: Iterator[bytes], events: Snapshot) -> Iterator[bytes]:
+def _resolve_large_kvs(
+    latest: Iterator[bytes], events: Snapshot, disk: DiskReader, revision: int
+) -> Iterator[bytes]:
     """Yields the encoded KeyValue for each row value in `latest`.
 
     A row of the `latest` table holds only the metadata of a large KeyValue, so that one is fetched
-    from the `events` snapshot.
+    from the `events` snapshot, or omitted if it was created after a `revision` other than 0.
     """
     for value in latest:
-        yield (
-            value[KEY_META_BYTES:]
-            or require_from_snapshot(events, value[: REVISION_STRUCT.size])[REVISION_STRUCT.size :]
-        )
+        if len(value) > KEY_META_BYTES:
+            yield value[KEY_META_BYTES:]
+        elif not revision or u64_at(value, 12) <= revision:
+            yield disk.require(events, value[:12])[12:]
 
 
 def _keys_only_kv(key: bytes, value: bytes) -> bytes:
@@ -239,8 +246,14 @@ class HistoricalView(ReadView):
     """A view of a range at an earlier revision: the current state with later changes reverted."""
 
     def __init__(
-        self, current_kvs: Iterator[bytes], count: int, changed: "ChangedKeys", events: Snapshot
+        self,
+        current_kvs: Iterator[bytes],
+        count: int,
+        changed: "ChangedKeys",
+        events: Snapshot,
+        disk: DiskReader,
     ) -> None:
+        self._disk = disk
         self.current_kvs, self.count, self.changed, self.events = (
             current_kvs,
             count,
@@ -271,7 +284,7 @@ class HistoricalView(ReadView):
         view's revision.
         """
         if row != NO_REVISION:
-            yield require_from_snapshot(self.events, row)[REVISION_STRUCT.size :]
+            yield self._disk.require(self.events, row)[REVISION_STRUCT.size :]
 
 
 def open_historical_view(
@@ -280,16 +293,18 @@ def open_historical_view(
     """Incrementally builds the view of [start, end) at an earlier revision."""
     now, keyspace_state = CurrentView(keyspace, start, end), keyspace.state
     # Open all iterators and snapshots before the first yield, so that they see the same state.
-    current_kvs, events = now.encoded_kvs(), keyspace_state.backend.events.snapshot()
+    current_kvs, events = now.kvs_up_to(revision), keyspace_state.backend.events.snapshot()
     changes = keyspace_state.delta_cache.take(revision)
     if keyspace_state.revision - changes.last_revision <= max(_ALWAYS_SCANNED_REVISIONS, now.count):
-        yield from changes.advance_to(keyspace_state.backend.events, keyspace_state.revision)
+        yield from changes.advance_to(
+            keyspace_state.backend.events, keyspace_state.revision, TimeSlice(keyspace.now)
+        )
         changed, live = changes.changes_in_range(start, end)
         keyspace_state.delta_cache.put(revision, changes)
     else:
         changed, live = yield from _scan_range_history(keyspace_state, start, end, revision, events)
     count = now.count - live + len(changed.rows) - changed.rows.count(NO_REVISION)
-    return HistoricalView(current_kvs, count, changed, events)
+    return HistoricalView(current_kvs, count, changed, events, keyspace.disk)
 
 
 def _scan_range_history(
@@ -307,18 +322,19 @@ def _scan_range_history(
     replaced = scan(keyspace_state.backend.history, *history_range(start, end), fill_cache=True)
     bound, now = U64.pack(revision), U64.pack(keyspace_state.revision)
     changed: dict[bytes, bytes] = {}
+    time_slice = TimeSlice(keyspace_state.disk.now)
     for number, (key, value) in enumerate(latest):
         if value[:8] > bound:
             changed[key] = NO_REVISION
-        if number % _ROWS_PER_STEP == _ROWS_PER_STEP - 1:
-            yield
+        if number % _ROWS_PER_STEP == _ROWS_PER_STEP - 1 or time_slice.is_over():
+            yield from time_slice.pause()
     live = len(changed)
     for number, (row, value) in enumerate(replaced):
         # Stop at the current revision: a bulk delete may be staging rows beyond it.
         if row[-8:] <= bound < value[:8] <= now:
             changed[unescape_key(row)] = row[-8:] + value[8:]
-        if number % _ROWS_PER_STEP == _ROWS_PER_STEP - 1:
-            yield
+        if number % _ROWS_PER_STEP == _ROWS_PER_STEP - 1 or time_slice.is_over():
+            yield from time_slice.pause()
     for handle in later_blocks:
         if handle.last_key < start or (end is not None and handle.first_key >= end):
             continue

@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
+from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import DELETE_EVENT_TAG, REVISION_STRUCT, event_key
 from rusd.mvcc.sorted_keys import merge_sorted_runs
 from rusd.mvcc.tombstone_blocks import scan_events
@@ -56,7 +57,9 @@ class RevisionDelta:
     def key_count(self) -> int:
         return len(self._keys)
 
-    def advance_to(self, events: Rdict, revision: int) -> Generator[None, None, None]:
+    def advance_to(
+        self, events: Rdict, revision: int, time_slice: TimeSlice
+    ) -> Generator[None, None, None]:
         """Extends the delta with the events up to `revision`, yielding to the event loop in
         between.
 
@@ -81,10 +84,12 @@ class RevisionDelta:
                     deleted.add(key)
                 else:
                     deleted.discard(key)
+                if time_slice.is_over():
+                    yield from time_slice.pause()
             if len(rows) > previous_count:
                 runs.append(sorted(islice(reversed(rows), len(rows) - previous_count)))
             if step_events == _EVENTS_PER_STEP:
-                yield
+                yield from time_slice.pause()
         self._keys = yield from merge_sorted_runs(runs)
         self.last_revision = revision
 

@@ -12,7 +12,8 @@ from rocksdict import ColumnFamily
 
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import Backend, CorruptBackendError, get, new_batch, scan
-from rusd.mvcc.encoding import REVISION_STRUCT, varint
+from rusd.mvcc.disk_reader import DiskReader
+from rusd.mvcc.encoding import varint
 from rusd.mvcc.key_index import KeyIndex
 from rusd.mvcc.metadata import read_durable_log_position, read_store_metadata
 from rusd.mvcc.prefix_quotas import QuotaTable
@@ -98,10 +99,14 @@ class KeyspaceState:
     """
 
     def __init__(
-        self, backend: Backend, cache_bytes: int, attach: Callable[[int, bytes], None]
+        self,
+        backend: Backend,
+        cache_bytes: int,
+        attach: Callable[[int, bytes], None],
+        disk: DiskReader,
     ) -> None:
         """Loads the index from the backend, and calls `attach(lease, key)` for each leased key."""
-        self.backend = backend
+        self.backend, self.disk = backend, disk
         self.index = KeyIndex()
         self.has_large_values = False
         """Whether any key may have a value too large for the `latest` table.
@@ -131,7 +136,8 @@ class KeyspaceState:
         They always match the backend: a key is evicted when its change is written, and the cache is
         bypassed while changes are pending.
         """
-        self._generation_bytes = cache_bytes // 2
+        self.generation_bytes = cache_bytes // 2
+        """How much can be added to the value cache before the first of it may be evicted."""
         self.durable_log_position = read_durable_log_position(backend.state)
         """The last log entry fsynced to this member's WAL, while later entries are already applied;
         otherwise None.
@@ -196,29 +202,42 @@ class KeyspaceState:
         row = self.index.get(key)
         return None if row is None else KeyMeta._make(KEY_META_STRUCT.unpack(row))
 
-    def get(self, key: bytes) -> bytes | None:
+    def get(self, key: bytes, may_read: bool = True) -> bytes | None:
         """Returns a key's encoded KeyValue, or None if it is not live. Raises
-        `CorruptBackendError`.
+        `CorruptBackendError`. Without `may_read`, returns b"" for a value that is not cached.
         """
         encoded_kv = self.young_cache.get(key)
         if encoded_kv is not None:
             return encoded_kv
-        if key not in self.index:
+        meta = self.index.get(key)
+        if meta is None:
             return None
         encoded_kv = self.old_cache.get(key)
         if encoded_kv is None:
-            row = get(self.backend.latest, key)
-            if row is None:
-                raise CorruptBackendError(f"the latest table lacks {key!r}, which the index has")
-            encoded_kv = row[KEY_META_BYTES:] or self._read_large_kv(row[: REVISION_STRUCT.size])
+            if not may_read:
+                return b""
+            # Also for small values: unlike those of `latest`, this table's files rarely overlap.
+            event = self.disk.get(self.backend.events, meta[:12])
+            encoded_kv = self._read_copy(key, meta) if event is None else event[12:]
         self._cache_kv(key, encoded_kv)
         return encoded_kv
 
-    def _read_large_kv(self, event: bytes) -> bytes:
-        row = get(self.backend.events, event)
-        if row is None:
-            raise CorruptBackendError(f"the events table lacks {event.hex()}, which a key names")
-        return row[REVISION_STRUCT.size :]
+    def _read_copy(self, key: bytes, meta: bytes) -> bytes:
+        """Reads a small KeyValue whose event is lost, as while a salvage replays the WAL."""
+        encoded_kv = (get(self.backend.latest, key) or b"")[KEY_META_BYTES:]
+        if not encoded_kv:
+            raise CorruptBackendError(f"the events table lacks {key!r} at {meta[:12].hex()}")
+        return encoded_kv
+
+    def is_cached(self, key: bytes) -> bool:
+        """Returns whether the value cache has a key's value."""
+        return key in self.young_cache or key in self.old_cache
+
+    def cache_event(self, key: bytes, row: bytes, event: bytes) -> None:
+        """Caches `event`, read earlier from the events table's `row`, unless `key` has changed."""
+        meta = self.index.get(key)
+        if meta is not None and meta.startswith(row):
+            self._cache_kv(key, event[12:])
 
     def live_keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterates over the live keys in [start, end) in order. An `end` of None is unbounded."""
@@ -234,7 +253,7 @@ class KeyspaceState:
         value cache.
 
         Returns None if so many are missing from the cache that scanning the backend is faster, or
-        if large values make the result exceed `max_bytes`.
+        if large values make the result exceed `max_bytes`, or if a slow disk would have to be read.
         """
         first = self.keys.bisect_left(start)
         found: list[bytes] = []
@@ -243,15 +262,17 @@ class KeyspaceState:
             encoded_kvs = list(map(self.young_cache.get, keys))
             missing = [keys[at] for at, encoded_kv in enumerate(encoded_kvs) if encoded_kv is None]
             if (
-                len(missing) > _MAX_CACHE_MISSES_PER_BATCH
-                and sum(key not in self.old_cache for key in missing) > _MAX_CACHE_MISSES_PER_BATCH
+                len(missing) > MAX_CACHE_MISSES_PER_BATCH
+                and sum(key not in self.old_cache for key in missing) > MAX_CACHE_MISSES_PER_BATCH
             ):
                 return None
             if missing:
                 encoded_kvs = [
-                    encoded_kv or self.get(key)
+                    encoded_kv or self.get(key, not self.disk.is_slow)
                     for key, encoded_kv in zip(keys, encoded_kvs, strict=True)
                 ]
+                if not all(encoded_kvs):
+                    return None
             batch = cast("list[bytes]", encoded_kvs)
             if self.has_large_values:
                 max_bytes -= sum(map(len, batch))
@@ -265,7 +286,7 @@ class KeyspaceState:
 
         `encoded_kvs` must be the current KeyValues of the first keys at or after `start`.
         """
-        if sum(map(len, encoded_kvs)) * _MIN_RANGES_PER_CACHE_GENERATION <= self._generation_bytes:
+        if sum(map(len, encoded_kvs)) * _MIN_RANGES_PER_CACHE_GENERATION <= self.generation_bytes:
             first = self.keys.bisect_left(start)
             for key, encoded_kv in zip(
                 self.keys[first : first + len(encoded_kvs)], encoded_kvs, strict=True
@@ -301,7 +322,7 @@ class KeyspaceState:
 
     def _is_young_cache_full(self) -> bool:
         size = self.young_cache_bytes + len(self.young_cache) * _CACHE_ENTRY_OVERHEAD_BYTES
-        return size > self._generation_bytes
+        return size > self.generation_bytes
 
     def rollback(self) -> None:
         """Discards the pending changes, so that memory matches the backend again.
@@ -344,7 +365,7 @@ dictionary slot.
 _CACHE_LOOKUP_BATCH_KEYS: Final = 500
 """How many keys a range read looks up in the value cache before it checks the number of misses."""
 
-_MAX_CACHE_MISSES_PER_BATCH: Final = 16
+MAX_CACHE_MISSES_PER_BATCH: Final = 16
 """The most cache misses that a range read tolerates per batch of keys before it scans the backend
 instead.
 

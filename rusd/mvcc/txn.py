@@ -23,6 +23,7 @@ from rusd.mvcc.errors import (
     TooManyKeysError,
 )
 from rusd.mvcc.keyspace import MAX_COPIED_BYTES, Keyspace
+from rusd.mvcc.prefetch import load_values
 from rusd.mvcc.prefix_quotas import UsageChanges, enforce_limits, exceeds_limits
 from rusd.mvcc.ranges import (
     ReadSteps,
@@ -600,7 +601,9 @@ def read_prev_kvs(keyspace: Keyspace, keys: list[bytes], max_bytes: int) -> Read
     """
     parts: list[bytes] = []
     for first in range(0, len(keys), _PREVIOUS_KVS_PER_STEP):
-        part = _encode_prev_kvs(keyspace, keys[first : first + _PREVIOUS_KVS_PER_STEP], max_bytes)
+        step_keys = keys[first : first + _PREVIOUS_KVS_PER_STEP]
+        yield from load_values(keyspace, step_keys)
+        part = _encode_prev_kvs(keyspace, step_keys, max_bytes)
         max_bytes -= len(part)
         parts.append(part)
         yield None

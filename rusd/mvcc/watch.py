@@ -355,6 +355,8 @@ class WatchHub:
                     CHANGE_OVERHEAD_BYTES + len(event) for _, event, _ in changes
                 )
         if self._queued_bytes > _MAX_QUEUED_BYTES:
+            if self._broadcast is not None and self._keyspace.disk.is_slow:
+                self._abandon_broadcast()  # it may have thousands of previous values to read
             self._continue_broadcast(may_yield=False)
             self._broadcast_queued()
 
@@ -406,13 +408,16 @@ class WatchHub:
                 self._schedule(self._continue_broadcast)
                 return
         except Exception as error:
-            # No event is lost: each watcher becomes unsynced and resumes from its own position.
-            self._mark_unsynced(self._revision_before_broadcast + 1, self._synced_watchers())
-            self._finish_broadcast()
+            self._abandon_broadcast()
             if not isinstance(error, (CorruptBackendError, DbClosedError, EventsTooLargeError)):
                 raise
         else:
             self._finish_broadcast()
+
+    def _abandon_broadcast(self) -> None:
+        # No event is lost: each watcher becomes unsynced and resumes from its own position.
+        self._mark_unsynced(self._revision_before_broadcast + 1, self._synced_watchers())
+        self._finish_broadcast()
 
     def _finish_broadcast(self) -> None:
         self._broadcast = None
@@ -439,7 +444,9 @@ class WatchHub:
         for group in groups:
             for event_filter, watchers in list(group.watchers.items()):
                 try:
-                    if batch.change_count == 1:
+                    if batch.change_count == 1 and not (
+                        event_filter.prev_kv and self._keyspace.disk.is_slow
+                    ):
                         chunks = batch.chunks(event_filter)
                     else:
                         chunks = yield from batch.chunks_incrementally(event_filter)

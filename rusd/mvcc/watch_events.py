@@ -9,7 +9,7 @@ from collections.abc import Generator, Iterator
 from itertools import pairwise
 from typing import Final, NamedTuple, TypeGuard
 
-from rusd.mvcc.backend import get
+from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS, TimeSlice
 from rusd.mvcc.encoding import (
     DELETE_EVENT_TAG,
     NO_REVISION,
@@ -242,7 +242,7 @@ class EventBatch:
             found = self._key_index.in_range(start, end)
         chunks: list[EventChunk] = []
         parts: list[bytes] = []
-        size = last_revision = prev_kv_bytes = 0
+        size = last_revision = prev_kv_bytes = fetched_end = 0
         for number, (revision, (_, event, replaced)) in enumerate(found):
             if not number % _CHANGES_PER_STEP:
                 yield
@@ -256,6 +256,13 @@ class EventBatch:
                 max_bytes = self._keyspace.responses.max_txn_bytes
                 if prev_kv_bytes > (min(_MAX_PREV_KV_BYTES, max_bytes) if chunks else max_bytes):
                     raise EventsTooLargeError(chunks)
+                if number >= fetched_end and self._keyspace.disk.is_slow:
+                    # The sizes of the previous values are known only afterwards.
+                    mean_bytes = max(len(event), prev_kv_bytes // (number + 1))
+                    count = min(MAX_FETCHED_BYTES // mean_bytes + 1, MAX_FETCHED_ROWS)
+                    fetched_end = number + count
+                    rows = [change[2] for _, change in found[number:fetched_end]]
+                    yield from self._keyspace.disk.fetch(self._keyspace.backend.events, rows)
                 event = _with_prev_kv(self._keyspace, event, replaced, revision)
                 prev_kv_bytes += len(event)
             parts += (b"\x5a", varint(len(event)), event)
@@ -402,7 +409,7 @@ class EventHistory:
     def _load_batch(self, first: int, last: int) -> Generator[None, None, EventBatch]:
         last = min(first - first % _HISTORY_BATCH_REVISIONS + _HISTORY_BATCH_REVISIONS - 1, last)
         transactions: list[InMemoryTxn] = []
-        size = 0
+        size, time_slice = 0, TimeSlice(self._keyspace.now)
         bounds = REVISION_STRUCT.pack(first, 0), REVISION_STRUCT.pack(last + 1, 0)
         for number, (row, value) in enumerate(
             scan_events(self._keyspace.backend.events, *bounds), 1
@@ -416,8 +423,8 @@ class EventHistory:
             event = value[12:]
             transactions[-1][1].append((event_key(event), event, value[:12]))
             size += len(event) + CHANGE_OVERHEAD_BYTES
-            if not number % _CHANGES_PER_STEP:
-                yield
+            if not number % _CHANGES_PER_STEP or time_slice.is_over():
+                yield from time_slice.pause()
         return EventBatch(self._keyspace, first, last, transactions)
 
 
@@ -428,7 +435,7 @@ def _with_prev_kv(keyspace: Keyspace, event: bytes, replaced: bytes, revision: i
     """
     own_revision = U64.pack(revision)
     while replaced != NO_REVISION:
-        row = get(keyspace.backend.events, replaced)
+        row = keyspace.disk.get(keyspace.backend.events, replaced)
         if row is None:
             return event
         if replaced[:8] != own_revision:

@@ -9,8 +9,11 @@ _MACOS_MAX_FD_LIMIT: Final = 10_240
 """The highest file descriptor limit that macOS accepts (OPEN_MAX), even when it reports an infinite
 hard limit.
 """
-_DATABASE_FD_RANGE: Final = (20, 512)
-"""Minimum and maximum number of files that one RocksDB database keeps open."""
+_DATABASE_FD_RANGE: Final = (20, 16_384)
+"""Minimum and maximum number of files that one RocksDB database keeps open.
+
+A gigabyte has about 250 files, and reopening one takes several reads (decision 0089).
+"""
 
 
 def raise_limit() -> int:

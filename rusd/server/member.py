@@ -265,7 +265,7 @@ class Member:
         if not failed:
             await self.storage.flush()
         self.jobs.defragmenter.stop()
-        self.storage.executor.shutdown()
+        self.storage.stop_threads()
         self._exit_stack.close()
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 
+from rusd.mvcc.disk_reader import READ_THREADS
 from rusd.mvcc.watch import WatchHub
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import CorruptionReporter
@@ -23,7 +24,7 @@ class Storage:
     def __init__(
         self, engine: Engine, wal: Wal, applier: Applier, environment: Environment, log: Logger
     ) -> None:
-        """The caller closes `engine` and `wal`, after it has shut `executor` down."""
+        """The caller closes `engine` and `wal`, after `stop_threads`."""
         self.engine, self.wal, self.applier = engine, wal, applier
         self.keyspace, self.lessor = applier.keyspace, applier.lessor
         self.membership, self.role = applier.membership, applier.role
@@ -35,6 +36,12 @@ class Storage:
         self.keyspace.subscribe_to_corruption(self.corruption_reporter.report)
         self.executor = environment.create_executor(2, "background")
         """The threads for blocking work on the data directory, such as flushes."""
+        self.keyspace.disk.start(environment.create_executor(READ_THREADS, "read"))
+
+    def stop_threads(self) -> None:
+        """Waits until no thread uses the database."""
+        self.keyspace.disk.stop()
+        self.executor.shutdown()
 
     async def flush(self) -> None:
         """Makes the changes of all applied entries durable in the database."""

@@ -16,6 +16,7 @@ import google_crc32c
 
 from rusd.backup import schema
 from rusd.client import methods
+from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.events import read_events, read_records, record_key
@@ -64,18 +65,19 @@ def etcd_hash(keyspace: Keyspace, revision: int, compacted: int) -> Generator[No
     second_pass = read_records(keyspace.backend, 0, revision)
     replaced: set[bytes] = set()
     checksum, budget = google_crc32c.value(schema.KEY), _BYTES_PER_STEP
+    time_slice = TimeSlice(keyspace.now)
     for _, previous, value in first_pass:
         if NO_REVISION != previous < kept_from:
             replaced.add(previous)
-        if (budget := budget - len(value) - _ROW_COST_BYTES) < 0:
+        if (budget := budget - len(value) - _ROW_COST_BYTES) < 0 or time_slice.is_over():
             budget = _BYTES_PER_STEP
-            yield
+            yield from time_slice.pause()
     for row, is_tombstone, value in second_pass:
         if row >= kept_from or not (is_tombstone or row in replaced):
             checksum = google_crc32c.extend(checksum, record_key(row, is_tombstone) + value)
-        if (budget := budget - len(value) - _ROW_COST_BYTES) < 0:
+        if (budget := budget - len(value) - _ROW_COST_BYTES) < 0 or time_slice.is_over():
             budget = _BYTES_PER_STEP
-            yield
+            yield from time_slice.pause()
     return int(checksum)
 
 

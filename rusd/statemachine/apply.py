@@ -36,6 +36,8 @@ from rusd.mvcc.errors import (
 from rusd.mvcc.fast_path import ParsedTxn, parse_fast_path_txn, parse_plain_put
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import ConsistentIndex
+from rusd.mvcc.prefetch import load_values
+from rusd.mvcc.read_set import ReadSet
 from rusd.mvcc.txn import PlainPut, TxnPlan, WriteResult
 from rusd.pb import quota_pb2, rpc_pb2, standby_pb2
 from rusd.pb.membership_pb2 import Resolution
@@ -359,9 +361,16 @@ class Applier:
         """Applies all requests of a log entry, and collects their results and errors in `context`.
 
         This is a generator, which yields to the event loop only during a request that covers many
-        keys or reads at a given revision.
+        keys or reads at a given revision, and before the first request if values must be loaded.
         """
         requests, responses = context.requests, self.keyspace.responses
+        if keys := self._uncached_keys(context):
+            # Only here may the local cache decide to yield. Between requests, it would decide when
+            # the batch is written, and with that which limits apply to a transaction.
+            for _ in load_values(self.keyspace, keys):
+                if self.keyspace.has_unwritten_changes:
+                    self._write_partial_entry(context.log_index, context.applied_count)
+                yield
         responses.begin_entry(context.is_awaited)
         if context.applied_count:
             self._restore_identity(requests[: context.applied_count])
@@ -395,6 +404,20 @@ class Applier:
                 raise read_error
             self._report_internal_error(read_error, RequestKind.BATCH, b"")
         self.finish_entry(context.term, context.log_index, context.data)
+
+    def _uncached_keys(self, context: ApplyContext) -> list[bytes]:
+        """Returns the uncached keys whose values an entry will probably read. Never raises."""
+        reads = ReadSet(self.keyspace, context.is_awaited)
+        try:
+            for request in context.requests:
+                if request.parsed is not None:
+                    if not isinstance(request.parsed, PlainPut):
+                        reads.add(request.parsed)
+                elif request.kind == _TXN_KIND:
+                    reads.add_serialized_txn(request.message)
+        except Exception:  # a request that hits a bug fails when it is applied
+            return []
+        return reads.keys
 
     def _apply_requests(self, context: ApplyContext) -> Steps[WriteResult] | None:
         """Applies the entry's remaining requests, stopping at the first one that must run

@@ -135,10 +135,15 @@ class Engine:
         options.set_max_log_file_size(8 * _MIB)
         options.set_stats_dump_period_sec(0)
         options.set_max_open_files(max_database_files())
+        # With the default of 64 shards, some overflow long before that limit is reached.
+        options.set_table_cache_num_shard_bits(1)
         families = {name: _column_family_options(cache, arena_block_bytes) for name in KEY_TABLES}
         # New history rows are short and spread over the whole key range. Leveled compaction would
         # merge each MiB of them with 64 MiB, which cost more CPU time than the rest of a put.
         families[HISTORY_TABLE].set_compaction_style(DBCompactionStyle.universal())
+        # Events are looked up only if they exist, so the last level's Bloom filters would just
+        # displace its indexes from the block cache.
+        families[EVENTS_TABLE].set_optimize_filters_for_hits(True)
         # Overwriting keys in order creates level-0 files that do not overlap. RocksDB compacts each
         # of them separately with a whole level-1 file, so level-1 files are kept small.
         families[LATEST_TABLE].set_target_file_size_base(_MIB)

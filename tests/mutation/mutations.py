@@ -241,6 +241,12 @@ MUTATIONS: Final = {
         "if False:",
         (f"{_APPLY_MEMORY}::test_compare_of_values_does_not_keep_them",),
     ),
+    "prefetch-stale-value": SourceMutation(
+        "mvcc/state.py",
+        "if meta is not None and meta.startswith(row):",
+        "if True:",
+        ("tests/unit/api/test_prefetch_queue.py::test_prefetch_discards_values_that_changed",),
+    ),
     "apply-discarded-changes": SourceMutation(
         "mvcc/watch.py",
         "self._mark_unsynced(transactions[0][0], self._synced_watchers())",

@@ -65,7 +65,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_history, "_EVENTS_PER_YIELD", 2)
     monkeypatch.setattr("rusd.mvcc.rows.LARGE_KV_BYTES", 500)
     monkeypatch.setattr(state_module, "_CACHE_LOOKUP_BATCH_KEYS", 2)
-    monkeypatch.setattr(state_module, "_MAX_CACHE_MISSES_PER_BATCH", 1)
+    monkeypatch.setattr(state_module, "MAX_CACHE_MISSES_PER_BATCH", 1)
     monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 5)
     monkeypatch.setattr(tombstone_blocks, "MAX_BLOCK_KEYS", 2)
     monkeypatch.setattr(incremental_txn, "_MAX_UNPREPARED_KEYS", 1)
@@ -418,6 +418,9 @@ def test_get_raises_if_backend_lacks_an_indexed_key(tmp_path: Path) -> None:
     harness.execute(PutRequest(key=b"a"))
     harness.close()
     harness = KeyspaceHarness(tmp_path)
+    harness.engine.tables.events.delete_range(b"", b"\xff")
+    assert harness.keyspace.get(b"a"), "a small value has a second copy"
+    harness.keyspace.state.young_cache.clear()
     harness.engine.tables.latest.delete(b"a")
     with pytest.raises(CorruptBackendError, match="lacks b'a'"):
         harness.keyspace.get(b"a")

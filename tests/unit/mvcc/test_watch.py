@@ -16,10 +16,12 @@ from rusd.mvcc.watch import Watcher, WatchHub
 from rusd.mvcc.watch_events import EventBatch, EventChunk, WatchFilter
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, WatchResponse
+from tests.support.inprocess_member import until
 from tests.support.mvcc import requests
 from tests.support.mvcc.keyspace_harness import FEWER_EXAMPLES, KeyspaceHarness, fresh_directory
 from tests.support.mvcc.model import KeyspaceModel
 from tests.support.mvcc.requests import LEASES
+from tests.support.mvcc.slow_disk import SlowDisk
 from tests.unit.mvcc.test_keyspace import execute_on_model
 
 
@@ -491,3 +493,24 @@ async def test_new_watcher_misses_no_event_after_bulk_delete(
         await wait_until_synced(hub, client)
         revisions = [revision for revision, _ in client.received[watcher]]
         assert revisions == [first] * (INCREMENTAL_THRESHOLD_KEYS + 1) + [first + 1, first + 2]
+
+
+async def test_watcher_that_waits_for_the_disk_does_not_block_writes(tmp_path: Path) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        keyspace, keys = harness.keyspace, [b"%02d" % number for number in range(20)]
+        for key in keys:
+            harness.execute(PutRequest(key=key, value=key))
+        keyspace.write()
+        harness.engine.flush()
+        disk, hub, sink = SlowDisk(keyspace), WatchHub(keyspace), RecordingSink()
+        watcher = Watcher(1, WatchFilter(b"", None, prev_kv=True), keyspace.revision + 1, sink)
+        hub.add(watcher)
+        for key in keys:
+            harness.execute(PutRequest(key=key, value=bytes(1 << 20)))  # overflows the queue
+            keyspace.write()
+            hub.notify()
+            await until(lambda: disk.held, "a thread reads the first previous value")
+        assert not disk.has_blocked
+        disk.release()
+        await until(lambda: watcher.next_revision > keyspace.revision, "the watcher has caught up")
+        assert [event.prev_kv.value for _, event in sink.received[watcher]] == keys

@@ -188,6 +188,7 @@ def test_bug_in_a_read_for_the_response_does_not_undo_the_write(
 
 def test_corruption_found_by_a_read_for_the_response_stops_the_member(member: StateMachine) -> None:
     member.keyspace.backend.latest.delete(KEYS[0])
+    member.keyspace.backend.events.delete_range(b"", b"\xff")
     with pytest.raises(CorruptBackendError):
         member.apply(transaction(PUT, RangeRequest(key=KEYS[0])))
 

@@ -1,0 +1,106 @@
+"""Calls that wait for a slow disk delay no others, and never get stale values."""
+
+import asyncio
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from rusd.api import errors
+from rusd.api.prefetch_queue import PrefetchQueue, WaitingCall
+from rusd.pb.rpc_pb2 import (
+    Compare,
+    DeleteRangeRequest,
+    PutRequest,
+    RangeRequest,
+    RequestOp,
+    TxnRequest,
+)
+from tests.support.inprocess_cluster import Trio
+from tests.support.inprocess_member import ResponseRecorder, running, until
+from tests.support.mvcc.slow_disk import SlowDisk
+
+VALUE = b"stored value"
+GET = RequestOp(request_range=RangeRequest(key=b"a"))
+PUT = RequestOp(request_put=PutRequest(key=b"a", value=b"new"))
+IS_STORED = Compare(key=b"b", target=Compare.VALUE, value=VALUE)
+STALE = Compare(key=b"a", target=Compare.MOD, mod_revision=1)
+READING_REQUESTS: list[Any] = [
+    RangeRequest(key=b"a"),
+    RangeRequest(key=b"a", limit=1),
+    RangeRequest(key=b"a", range_end=b"c"),
+    PutRequest(key=b"a", prev_kv=True),
+    DeleteRangeRequest(key=b"a", range_end=b"c", prev_kv=True),
+    TxnRequest(compare=[IS_STORED], success=[GET]),
+    TxnRequest(
+        success=[RequestOp(request_txn=TxnRequest(compare=[IS_STORED], success=[GET, PUT]))]
+    ),
+    TxnRequest(compare=[STALE], success=[PUT], failure=[GET]),
+]
+INITIAL_PUTS = [PutRequest(key=key, value=VALUE) for key in (b"a", b"b")]
+
+
+async def test_prefetch_lets_other_calls_pass_a_slow_read(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        for request in READING_REQUESTS:
+            await member.request_all(*INITIAL_PUTS)
+            disk = SlowDisk(member.keyspace)
+            waiting = asyncio.create_task(member.request(request))
+            await until(partial(len, disk.held), f"a thread reads for {request}")
+            await member.request(PutRequest(key=b"other"))
+            assert (await member.request(RangeRequest(key=b"other"))).count == 1
+            assert not waiting.done()
+            disk.release()
+            assert VALUE in (await waiting).SerializeToString()
+            assert not disk.has_blocked, request
+
+
+async def test_prefetch_discards_values_that_changed(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await member.request_all(*INITIAL_PUTS)
+        disk = SlowDisk(member.keyspace)
+        gets = asyncio.create_task(
+            member.request_all(RangeRequest(key=b"a"), RangeRequest(key=b"b"))
+        )
+        await until(lambda: disk.held, "the threads have read the old values")
+        await member.request(PUT.request_put)
+        await member.request(DeleteRangeRequest(key=b"b"))
+        disk.release()
+        assert [[kv.value for kv in each.kvs] for each in await gets] == [[b"new"], []]
+
+
+async def test_prefetch_queue_is_bounded_and_fair(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        client, light = ResponseRecorder(), 400
+        calls = [
+            WaitingCall(
+                client, tag, b"", ("", tag == light), [b"a"], partial(client.reply, tag, b"")
+            )
+            for tag in range(light + 1)
+        ]
+        queue = PrefetchQueue(member.keyspace, 300 * calls[0].size_bytes)
+        for call in calls:
+            queue.add(call)
+        assert client.responses == dict.fromkeys(
+            range(299, light), errors.REQUEST_TOO_MANY_REQUESTS
+        )
+        client.responses.clear()
+        await until(lambda: len(client.responses) == 300, "all other calls are resumed")
+        assert light in list(client.responses)[:2]
+
+
+async def test_follower_loads_values_before_it_applies_an_entry(trio: Trio) -> None:
+    leader, follower = trio[1], trio[2]
+    for request in (
+        TxnRequest(compare=[IS_STORED] * 20, success=[PUT]),  # too long to be parsed in advance
+        PutRequest(key=b"a", ignore_value=True),
+    ):
+        await follower.request_all(*INITIAL_PUTS)
+        disk = SlowDisk(follower.keyspace)
+        await leader.request(request)
+        await until(partial(len, disk.held), "the follower's thread reads")
+        assert follower.keyspace.revision < leader.keyspace.revision
+        assert not follower.keyspace.has_unwritten_changes, "a snapshot may be installed now"
+        disk.release()
+        await until(lambda: follower.keyspace.revision == leader.keyspace.revision, "applied")
+        assert follower.keyspace.get(b"a") == leader.keyspace.get(b"a")
+        assert not disk.has_blocked
