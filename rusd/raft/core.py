@@ -185,7 +185,7 @@ class RaftCore:
         """Makes a leader a follower, and tells `successor` to campaign without catching up.
 
         This member may have the longest log and win again, so it does not campaign for a while. It
-        still votes, and the abstention ends by itself in case no other member can win.
+        still votes, and the abstention expires in case no other member can win.
         """
         if self.leader_state is not None:
             self.messages.append(Message(MessageKind.TIMEOUT_NOW, successor, self.id, self.term))

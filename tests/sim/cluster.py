@@ -300,6 +300,7 @@ class SimulatedCluster(ClusterTestbed):
         self._check_final_state()
         if "gray failure" in self.schedule.faults:
             self._check_lasting_gray_failure()
+            self.network.gray_faults.clear()  # the standby's checks require every member
 
     def _start_cluster(self) -> None:
         names = [self.new_name() for _ in range(self.schedule.members)]
@@ -965,7 +966,7 @@ class SimulatedCluster(ClusterTestbed):
             )  # fmt: skip
 
     def _check_lasting_gray_failure(self) -> None:
-        """Degrades all links of the leader for good. Requires that every other voter commits large
+        """Degrades all links of the leader. Requires that every other voter commits large
         entries again, and that the leadership then settles.
         """
         members = self.members.values()
