@@ -95,7 +95,7 @@ class PrefetchQueue:
             keys, calls = self._take_round()
             try:
                 yield from load_values(self._keyspace, keys)
-            except Exception as error:  # for example, no thread could be started
+            except Exception as error:  # a bug must not strand the waiting calls
                 report_internal_error(error)
             time_slice = TimeSlice(self._keyspace.now)
             for call in calls:

@@ -97,10 +97,16 @@ class DiskReader:
             return
         rows = sorted(set(rows))  # neighbours often share a block
         share = (len(rows) + READ_THREADS - 1) // READ_THREADS
-        jobs = [
-            threads.submit(_read_rows, table, rows[first : first + share], values)
-            for first in range(0, len(rows), share)
-        ]
+        try:
+            jobs = [
+                threads.submit(_read_rows, table, rows[first : first + share], values)
+                for first in range(0, len(rows), share)
+            ]
+        except RuntimeError:
+            # No thread could be started. Raising would undo a write on this member alone, and each
+            # retry would leave another job in the pool's queue.
+            self.stop()
+            return
         yield
         while wait(jobs, _POLL_TIMEOUT_S).not_done:
             yield

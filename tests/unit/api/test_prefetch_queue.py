@@ -5,8 +5,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from rusd.api import errors
 from rusd.api.prefetch_queue import PrefetchQueue, WaitingCall
+from rusd.mvcc.bulk_delete import INCREMENTAL_THRESHOLD_KEYS
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -104,3 +107,18 @@ async def test_follower_loads_values_before_it_applies_an_entry(trio: Trio) -> N
         await until(lambda: follower.keyspace.revision == leader.keyspace.revision, "applied")
         assert follower.keyspace.get(b"a") == leader.keyspace.get(b"a")
         assert not disk.has_blocked
+
+
+@pytest.mark.parametrize("key_count", [1, INCREMENTAL_THRESHOLD_KEYS + 1])
+async def test_follower_that_cannot_start_a_thread_applies_the_same(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch, key_count: int
+) -> None:
+    def refuse(*_: object) -> None:
+        raise RuntimeError("can't start new thread")
+
+    leader, follower = trio[1], trio[2]
+    await follower.request_all(*[PutRequest(key=b"k%d" % n, value=VALUE) for n in range(key_count)])
+    monkeypatch.setattr(SlowDisk(follower.keyspace), "submit", refuse)
+    are_stored = Compare(key=b"k", range_end=b"l", target=Compare.VALUE, value=VALUE)
+    assert (await leader.request(TxnRequest(compare=[are_stored], success=[PUT]))).succeeded
+    assert (await follower.request(GET.request_range)).count == 1
