@@ -90,6 +90,13 @@ def current_read_scheduler() -> ReadScheduler:
     return scheduler
 
 
+def drop_abandoned_reads() -> None:
+    """Frees the unfinished reads of closed event loops, which would keep their database open."""
+    for loop in list(_SCHEDULERS):
+        if loop.is_closed():
+            del _SCHEDULERS[loop]  # the weak key is not enough, because reads refer to their loop
+
+
 def run_incremental_read(
     steps: Generator[None, None, T],
     client: UnaryClient,

@@ -17,6 +17,7 @@ import uvloop
 import rusd
 from rusd.api.audit.writer import AuditWriter, open_audit_sink
 from rusd.api.errors import status_of
+from rusd.api.read_scheduler import drop_abandoned_reads
 from rusd.auth.token_provider import TokenOptionsError, parse_auth_token_flag
 from rusd.config import Config, ConfigError
 from rusd.maintenance.corruption_check import HashMismatchWithPeersError
@@ -116,6 +117,8 @@ def _run_once(
         ):
             raise
         return next_restart
+    finally:
+        drop_abandoned_reads()
 
 
 def _open_log(config: Config) -> Logger:

@@ -1,6 +1,7 @@
 """The server shuts down in a fixed order, and a failed start leaves nothing open."""
 
 import asyncio
+import gc
 import socket
 from collections.abc import Callable
 from pathlib import Path
@@ -9,13 +10,16 @@ from typing import Any
 import pytest
 
 from rusd.config import load
+from rusd.membership.local import RestartRequest
+from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
 from rusd.runtime.log import Logger
 from rusd.server import run
 from rusd.server.member import Member
 from rusd.server.services import Services
 from rusd.wire.server import Server
-from tests.support.inprocess_member import WAIT_TIMEOUT_S, until
+from tests.support.inprocess_member import WAIT_TIMEOUT_S, running, until
 from tests.support.members import free_ports
+from tests.support.mvcc.slow_disk import SlowDisk
 from tests.unit.server.test_member import open_files
 
 SHUTDOWN_STEPS: tuple[tuple[type, Callable[..., Any]], ...] = (
@@ -101,3 +105,23 @@ def test_server_that_cannot_listen_leaves_nothing_open(
         assert running.steps[-1] == "Member.close"
         # RocksDB's files are closed with the last reference to a table.
         assert [path for path in open_files(tmp_path) if "/keyspace" not in path] == []
+
+
+def test_restart_reopens_a_database_that_reads_were_waiting_for(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def serve(*_: object) -> int:
+        async with running(tmp_path) as member:
+            await member.request(PutRequest(key=b"a"))
+            disk, backend = SlowDisk(member.keyspace), member.keyspace.backend
+            gets = asyncio.create_task(member.request_all(*[RangeRequest(key=b"a")] * 3000))
+            await until(lambda: disk.held, "a thread reads")
+            gets.cancel()
+        member.keyspace.state.backend = backend  # only the harness detaches it
+        disk.release()
+        return 0
+
+    monkeypatch.setattr(run, "_serve", serve)
+    for _ in range(2):
+        assert run._run_once(load([], {}), Logger(outputs=()), lambda: None, RestartRequest()) == 0
+        gc.collect()
