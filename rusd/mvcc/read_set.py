@@ -60,8 +60,9 @@ class ReadSet:
                 if compare.target == Compare.VALUE:
                     self._add_range(compare, 0, bulk_delete.INCREMENTAL_THRESHOLD_KEYS)
         self._remaining_visits -= len(plan.compares) + len(plan.success) + len(plan.failure)
-        for kind, request in plan.success + plan.failure:
-            self._add_operation(kind, request, is_read_only)
+        if not plan.has_only_plain_puts:
+            for kind, request in plan.success + plan.failure:
+                self._add_operation(kind, request, is_read_only)
 
     def _add_operation(self, kind: int, request: Any, is_read_only: bool) -> None:
         if kind == TXN:

@@ -41,6 +41,8 @@ def _estimate_txn(keyspace: Keyspace, plan: TxnPlan, samples: int) -> tuple[int,
         if compare.target == Compare.VALUE:
             mean = _mean_bytes(keyspace, compare.key, count, samples)
             work += max(1, count) * mean // _BYTES_PER_KEY
+    if plan.has_only_plain_puts:
+        return work + len(plan.success) + len(plan.failure), 0
     for operation in plan.success + plan.failure:
         more_work, more_size = _estimate_operation(keyspace, operation, samples)
         work, size = work + more_work, size + more_size
