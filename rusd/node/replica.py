@@ -573,9 +573,6 @@ class Replica:
             for message in messages:
                 if message.kind == MessageKind.APPEND:
                     self._delayed_commits.pop(message.to, None)
-                elif message.kind == MessageKind.READ_INDEX_REPLY:
-                    # The receiver has to apply the entries up to the reply's index first.
-                    self._send_delayed_commits()
         for message in messages:
             if message.kind == MessageKind.SNAPSHOT:
                 self._network.send_snapshot(message)
