@@ -64,7 +64,8 @@ _PRODUCTION_METHODOLOGY = """\
   with the controllers and the scheduler. Its objects do compress. The figure is the CPU time of
   all three members.
 * The other rows have one member, loaded in key order. The 500,000 objects then get 250,000 random
-  overwrites and a compaction. The 10 million keys are read after the restart. Both sets exceed
+  overwrites and a compaction, and up to 30 s for the background work that follows.
+  The 10 million keys are read after the restart. Both sets exceed
   rusd's caches, but the kernel's page cache is not dropped.
 * Random gets are uniform over all keys, with 256 in flight. Four clients request list pages, each
   from a random key to the end of the data set. A response counts the keys in that range, which

@@ -20,6 +20,7 @@ from benchmarks.dataset import (
 )
 from benchmarks.goals import QUOTA_VALUE_SIZES
 from benchmarks.load import LoadError
+from benchmarks.machine import threads
 from benchmarks.network import median_latency_ms
 from benchmarks.testbed import (
     BenchmarkTestbed,
@@ -44,6 +45,8 @@ _ANY_KEY = requests.key(KEY_GROUP, requests.RUNNING_NUMBER)
 _GET = requests.framed(rpc.RangeRequest(key=_ANY_KEY))
 _PAGE = requests.framed(rpc.RangeRequest(key=_ANY_KEY, range_end=COUNT_ALL.range_end, limit=500))
 _BACKGROUND_PUTS_PER_S = 100
+_MAX_SETTLE_S = 30
+_IDLE_CORES = 0.15
 _PUTS_PER_TXN = 100
 _MAX_QUOTA_OVERSHOOT_BYTES = 64 << 20
 
@@ -73,6 +76,17 @@ def _footprint(name: str) -> tuple[Workload, ...]:
 def _load_objects(testbed: BenchmarkTestbed) -> None:
     _OBJECTS.load(testbed)
     _overwrite_and_compact(0.5, testbed)
+    _wait_until_idle(testbed.member.pid)
+
+
+def _wait_until_idle(pid: int) -> None:
+    """Waits for a limited time until a member has finished its background work."""
+    used_s = -1.0
+    for _ in range(_MAX_SETTLE_S):
+        before_s, used_s = used_s, sum(cpu_s for _, _, cpu_s in threads(pid))
+        if used_s - before_s < _IDLE_CORES:
+            return
+        time.sleep(1)
 
 
 def _overwrite_and_compact(fraction: float, testbed: BenchmarkTestbed) -> float:
