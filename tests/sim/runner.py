@@ -209,7 +209,8 @@ def run_seeds(
             print(f"seed {seed}: {text}", file=sys.stderr, flush=True)
 
     context = multiprocessing.get_context("spawn")
-    with context.Pool(processes, maxtasksperchild=20) as pool:
+    # Some dead greenlets are never freed, and keep the files of their whole run open.
+    with context.Pool(processes, maxtasksperchild=4) as pool:
         waiting: deque[AsyncResult[SeedReport]] = deque()
         for batch in batches():
             waiting.append(pool.apply_async(_run_batch, batch))
