@@ -107,7 +107,10 @@ def assess_conflict(view: ClusterView) -> ConflictVerdict:
         _serves_without_local_member(view, reply) for reply in view.probe_results
     ):
         return ConflictVerdict.UNLISTED
-    is_peer_waiting = any(reply.phase not in (None, pb.RUNNING) for reply in view.probe_results)
+    is_peer_waiting = any(
+        reply.phase not in (None, pb.RUNNING) and not _is_new_learner(view, reply)
+        for reply in view.probe_results
+    )
     if is_isolated and (
         is_peer_waiting
         or any(
@@ -161,6 +164,16 @@ def _serves_without_local_member(view: ClusterView, reply: ProbeResult) -> bool:
     """
     is_listed = _lists_member_id(reply.state, view.own_state.member_id)
     return reply.state.has_leader and reply.comparison is HistoryComparison.COVERS and not is_listed
+
+
+def _is_new_learner(view: ClusterView, reply: ProbeResult) -> bool:
+    """Returns whether a peer is an empty process at the URLs of a learner that has never started.
+    It waits because there is no leader, and is not the reason for that.
+    """
+    return reply.phase == pb.EMPTY and any(
+        each.isLearner and not each.clientURLs and sorted_peer_urls(each.peerURLs) == reply.urls
+        for each in view.own_state.members
+    )
 
 
 def _lists_member_id(state: pb.ProcessState, member_id: int) -> bool:

@@ -125,6 +125,17 @@ VERDICTS = {
         ),
         ConflictVerdict.PEER_BLOCKED,
     ),
+    "leaderless beside a new learner that waits for a leader": (
+        replace(
+            view_of_m3(
+                unreachable_peer(2),
+                waiting_peer(4),
+                members=(*STARTED[1:], member(4, 4, started=False, learner=True)),
+            ),
+            leaderless_s=6,
+        ),
+        ConflictVerdict.NO_CONFLICT,
+    ),
     "another member's disk": (
         replace(
             view_of_m3(unreachable_peer(1), unreachable_peer(2)),
