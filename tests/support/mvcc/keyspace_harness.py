@@ -59,7 +59,8 @@ class KeyspaceHarness:
         for lease in leases:
             self.leases.grant(lease, 60, 1)
         self.leases.commit()
-        self.keyspace = Keyspace(self.engine.tables, self.leases, cache)
+        # The clock stands still, so that the steps of a scan do not depend on the machine's load.
+        self.keyspace = Keyspace(self.engine.tables, self.leases, cache, lambda: 0.0)
 
     def copy(self) -> "KeyspaceHarness":
         """Opens a checkpoint of this keyspace in a subdirectory."""
