@@ -212,7 +212,8 @@ class Machine:
             return
         world = self.world
         if world.now < (free := max(self.paused_until, self.busy_until)):
-            world.call_at(free, self._resume, fiber, wakeup_id)
+            # Healing may end the pause early.
+            world.call_at(min(free, world.now + 1), self._resume, fiber, wakeup_id)
             return
         world.current_machine = self
         fiber.resume()
