@@ -118,6 +118,14 @@ def _empty_working_directory(_isolated_session: Path) -> Iterator[None]:
         yield
 
 
+@pytest.fixture(autouse=True)
+def _default_grpc_fork_support() -> None:
+    """Undoes `configure_grpc` of an earlier in-process member, which would crash the children of
+    a client application that inherits it.
+    """
+    os.environ.pop("GRPC_ENABLE_FORK_SUPPORT", None)
+
+
 @pytest.fixture(scope="session")
 def etcd_programs() -> Path:
     """The directory of etcd, etcdctl and etcdutl. If unavailable: fails in CI, else skips."""
