@@ -372,7 +372,25 @@ EVENT_LOOP_NOTE: Final = (
     "The time is spread over many functions, and varies by a third with the load on the host. "
     "Decision 0058 describes what helped and what did not."
 )
+_SNAPSHOT_NOTE: Final = (
+    "etcd sends its file as it is. rusd reads its events twice to convert them, from the disk if "
+    "the kernel has evicted them. Decision 0090 has figures for cached files."
+)
 MISSED_GOAL_NOTES: Final[dict[str, str]] = {
+    "apiserver-config-maps": (
+        "Almost every request is its own log entry, so peer messages, fsyncs and context switches "
+        "dominate. Larger batches would cost latency (decision 0091)."
+    ),
+    "objects-get": (
+        "One event loop serves all gets, and each cache miss copies and verifies a RocksDB block. "
+        "etcd reads mapped memory on both cores (decision 0089)."
+    ),
+    "10m-get": (
+        "At a restart, etcd reads its whole file, but rusd not its events table. If the kernel has "
+        "evicted that, the gets read the disk. Decision 0089 has figures for both cases."
+    ),
+    "10m-snapshot": _SNAPSHOT_NOTE,
+    "10m-snapshot-put": _SNAPSHOT_NOTE,
     "put-serial": _SINGLE_PUT_NOTE,
     "three-serial": (f"{_SINGLE_PUT_NOTE} {_SHARED_CORES_NOTE}"),
     "three-64": _SHARED_CORES_NOTE,
