@@ -59,7 +59,7 @@ class KeyspaceHarness:
         for lease in leases:
             self.leases.grant(lease, 60, 1)
         self.leases.commit()
-        # The clock stands still, so that the steps of a scan do not depend on the machine's load.
+        # The clock is frozen, so that the steps of a scan do not depend on the machine's load.
         self.keyspace = Keyspace(self.engine.tables, self.leases, cache, lambda: 0.0)
 
     def copy(self) -> "KeyspaceHarness":
