@@ -2,7 +2,8 @@
 
 A compaction is followed by an online defragmentation if the database is small or near its quota.
 Near the quota, the member also compacts as far as the auto-compaction retention permits. It never
-removes a live key, or history that the retention keeps.
+removes a live key, or history that the retention keeps. A few scattered deletions make RocksDB
+rewrite most files, so a large database gets a cool-down between two defragmentations.
 
 Each member clears its own alarm. The alarm of a member that is down would keep blocking all writes,
 although they do not reach that member, so the leader clears it. A member that comes back over its
@@ -31,6 +32,10 @@ _MEMBER_DOWN_TIMEOUT_S: Final = 5.0
 """Seconds for which a member must be unreachable before the leader clears that member's NOSPACE
 alarm.
 """
+_COOLDOWN_FACTOR: Final = 20
+"""The cool-down after a defragmentation, as a multiple of its duration."""
+_COOLDOWN_SPACE_FRACTION: Final = 0.25
+"""The cool-down ends early when writes have used this fraction of the remaining quota."""
 
 
 class QuotaRecovery:
@@ -64,6 +69,9 @@ class QuotaRecovery:
         """Whether the database files may still hold compacted data that a defragmentation would
         free. Initially true, because the previous process may have exited before it defragmented.
         """
+        self._is_defrag_postponed = False
+        self._cooldown_ends_at, self._cooldown_max_bytes = 0.0, 0.0
+        self._loop = asyncio.get_running_loop()
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll, run_at_start=True)
         self._clear_alarm_proposal: asyncio.Future[object] | None = None
         """The future of the latest proposal to clear a NOSPACE alarm; None if there was none. No
@@ -90,10 +98,13 @@ class QuotaRecovery:
         compaction.
         """
         size, defragmenter = self._quota.db_size(), self._defragmenter
-        self._needs_defrag = True
+        self._needs_defrag, self._is_defrag_postponed = True, False
         if self._is_defrag_queued or not (
             defragmenter.is_cheap or size > NEAR_QUOTA_FRACTION * self._quota.quota_bytes
         ):
+            return
+        if self._is_cooling_down(size):
+            self._is_defrag_postponed = True
             return
         self._needs_defrag = False
         # A running defragmentation may have passed the data just removed, so another follows it.
@@ -101,20 +112,33 @@ class QuotaRecovery:
         on_done = (
             self._run_queued_defrag
             if self._is_defrag_queued
-            else partial(self._log_defrag_result, size)
+            else partial(self._finish_defrag, size, self._loop.time())
         )
         defragmenter.start().add_done_callback(on_done)
+
+    def _is_cooling_down(self, size: int) -> bool:
+        return (
+            self._loop.time() < self._cooldown_ends_at
+            and size < self._cooldown_max_bytes
+            and NOSPACE not in self._alarms
+            and not self._defragmenter.is_cheap
+        )
 
     def _run_queued_defrag(self, _: "asyncio.Future[None]") -> None:
         self._is_defrag_queued = False
         if not self._defragmenter.is_stopped:
             self.defragment_if_needed()
 
-    def _log_defrag_result(self, size_before: int, done: "asyncio.Future[None]") -> None:
-        """Logs how much space a defragmentation reclaimed, and how much must still be freed."""
+    def _finish_defrag(
+        self, size_before: int, started_at: float, done: "asyncio.Future[None]"
+    ) -> None:
+        """Starts the cool-down. Logs how much space was reclaimed, and must still be freed."""
         if self._defragmenter.is_stopped or done.exception() is not None:
             return
         size, quota_bytes = self._quota.db_size(), self._quota.quota_bytes
+        now = self._loop.time()
+        self._cooldown_ends_at = now + _COOLDOWN_FACTOR * (now - started_at)
+        self._cooldown_max_bytes = size + _COOLDOWN_SPACE_FRACTION * (quota_bytes - size)
         if size_before > NEAR_QUOTA_FRACTION * quota_bytes and size < 0.99 * size_before:
             freed = _format_mib(size_before - size)
             self._remediation_log.record(
@@ -130,9 +154,11 @@ class QuotaRecovery:
             )
 
     def _poll(self) -> None:
-        """While there is a NOSPACE alarm, reclaims space. Once enough is free, clears one alarm at
-        a time.
+        """Retries a postponed defragmentation. While there is a NOSPACE alarm, reclaims space. Once
+        enough is free, clears one alarm at a time.
         """
+        if self._is_defrag_postponed:
+            self.defragment_if_needed()
         if NOSPACE not in self._alarms:
             return
         self._compact()

@@ -66,6 +66,8 @@ def _find_python(version: str) -> str:
 
 _MACOS: Final = "PYTHONPATH=tests/support/macos"
 _WITH_ETCD: Final = 'PATH="$(tests/fetch-etcd):$PATH"'
+_CHAOS: Final = "GRPC_VERBOSITY=ERROR python -m tests.support.cluster.chaos"
+"""Without the variable, grpcio logs each rejected certificate."""
 _KILL_TESTS: Final = "tests/integration/cluster/test_kill.py"
 _KUBERNETES_NODE: Final = (
     "kubeadm", "kubelet", "kubectl", "coredns", "containerd", "/usr/lib/cni", "conntrack",
@@ -123,14 +125,13 @@ SOAK: Final = {
         checks="a member's memory limit, under random floods of requests",
     ),
     "cluster-faults": Job(
-        "python -m tests.support.cluster.chaos --minutes $MINUTES --seed $SEED",
+        f"{_CHAOS} --minutes $MINUTES --seed $SEED",
         ("ip",),
         needs_root=True,
         checks="the unattended fault test, on real processes",
     ),
     "all-features": Job(
-        "python -m tests.support.cluster.chaos --all-features --minutes $CHAOS_MINUTES"
-        " --data-mb $CHAOS_MB --seed $SEED",
+        f"{_CHAOS} --all-features --minutes $CHAOS_MINUTES --data-mb $CHAOS_MB --seed $SEED",
         ("ip", "cc", "curl"),
         needs_root=True,
         checks="the unattended fault test, with all features at once",

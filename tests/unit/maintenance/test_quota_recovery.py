@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rusd.api.errors import NO_SPACE
-from rusd.maintenance import quota_recovery
+from rusd.maintenance import defrag, quota_recovery
 from rusd.pb.rpc_pb2 import (
     NOSPACE,
     CompactionRequest,
@@ -82,6 +82,33 @@ async def test_compaction_during_a_defragmentation_triggers_another_one(
             assert member.engine.size() > 2_000_000
             may_end.set()
             await until(lambda: member.engine.size() < 500_000, "the space is reclaimed")
+
+
+@pytest.mark.parametrize("ended_by", ["time", "growth", "alarm"])
+async def test_defragmentation_of_a_large_database_waits_for_the_cooldown(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ended_by: str
+) -> None:
+    monkeypatch.setattr(defrag, "SMALL_DATABASE_BYTES", 0)
+    monkeypatch.setattr(quota_recovery, "_COOLDOWN_FACTOR", 10**9)
+    async with running(tmp_path, QUOTA_FLAG) as member:
+        defragmenter, recovery = member.jobs.defragmenter, member.jobs._quota_recovery
+        assert recovery is not None
+        for number in range(35):
+            await member.request(PutRequest(key=b"%d" % number, value=secrets.token_bytes(100_000)))
+        for _ in range(3):
+            await member.request(PutRequest(key=b"small"))
+            revision = member.keyspace.revision
+            await member.request(CompactionRequest(revision=revision, physical=True))
+            await until(lambda: not defragmenter.is_running, "no defragmentation is running")
+        assert sum(defragmenter.durations.counts) == 1
+
+        if ended_by == "time":
+            recovery._cooldown_ends_at = 0.0
+        elif ended_by == "growth":
+            assert isinstance(await overwrite_key(member, 3), PutResponse)
+        else:
+            member.proposer.raise_alarm(NOSPACE, member.replica.id)
+        await until(lambda: sum(defragmenter.durations.counts) == 2, "the next defragmentation")
 
 
 async def test_quota_recovery_is_automatic_with_auto_compaction(tmp_path: Path) -> None:

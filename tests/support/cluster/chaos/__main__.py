@@ -1,6 +1,5 @@
 """The command line of the chaos test."""
 
-import os
 import shutil
 import signal
 import subprocess
@@ -59,7 +58,6 @@ def main(
         raise click.UsageError(f"choose --faults from {','.join(known)}")
     directory = Path(tempfile.mkdtemp(prefix="rusd-chaos-"))
     print(f"--seed {seed}: logs are in {directory}, and stay there after a failure", flush=True)
-    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # gRPC logs each rejected certificate
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the members are stopped
     machines = Machines(
         command.split(), directory, seed, network=True, disks=True, tls=True, spare_hosts=2
