@@ -3,12 +3,14 @@
 etcd blocks its writes while it computes HashKV, so its keys are read in small, paced pages instead.
 A hash is used where it delays no client: on rusd, on a tiny etcd, and on a failback's target. If
 the hashes differ, the pages decide. That names the difference, and keeps a detail of one etcd
-version's hash from stopping a correct copy.
+version's hash from stopping a correct copy. They also decide if the hash times out or outlasts a
+compaction, because a second hash would do the same.
 """
 
 import asyncio
 from bisect import bisect_right
 from collections.abc import Generator, Sequence
+from dataclasses import replace
 from itertools import accumulate, zip_longest
 from typing import Final, NamedTuple
 
@@ -16,6 +18,7 @@ import google_crc32c
 
 from rusd.backup import schema
 from rusd.client import methods
+from rusd.client.errors import StatusError
 from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT
 from rusd.mvcc.errors import KeyspaceError
@@ -141,6 +144,9 @@ class Verifier:
         try:
             if not (would_block_clients or self._revision):
                 result = await self._compare_hashes(other)
+                if result is None:  # the observed revision may be compacted by now
+                    current = await other.member.observe(with_auth=False)
+                    other = replace(other, revision=current.revision)
             result = result or pb.Verification(revision=await self.compare_keys(other))
         except KeyspaceError:
             raise StandbyError("this cluster has compacted the revision to compare") from None
@@ -158,12 +164,21 @@ class Verifier:
             )
 
     async def _compare_hashes(self, other: Observation) -> pb.Verification | None:
+        """Returns None if the hashes differ, or cannot be compared."""
         keyspace, started_at = self._context.keyspace, self._now()
-        # Not at a given revision: etcd would return a cached hash for that of a compaction.
-        hashed = await other.member.call(methods.HASH_KV, rpc.HashKVRequest(), _HASH_TIMEOUT_S)
-        self.busy_s += self._now() - started_at
+        try:
+            # Not at a given revision: etcd would return a cached hash for that of a compaction.
+            hashed = await other.member.call(methods.HASH_KV, rpc.HashKVRequest(), _HASH_TIMEOUT_S)
+        except StatusError as error:
+            if error.code != "DEADLINE_EXCEEDED":
+                raise
+            return None
+        finally:
+            self.busy_s += self._now() - started_at
         revision = hashed.hash_revision or hashed.header.revision
         await self._require_revision(other, revision)
+        if revision < keyspace.compacted_revision:
+            return None
         covers_history = (
             other.state is None
             and keyspace.compacted_revision <= hashed.compact_revision
