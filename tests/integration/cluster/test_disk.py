@@ -3,7 +3,7 @@
 import errno
 import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import pytest
@@ -79,3 +79,17 @@ def test_full_disk_rejects_writes_and_failed_fsync_never_persists(start_disk: St
     disk.lose_power()
     assert (directory / "file").read_bytes() == b"before7"
     assert disk.counts()["failed"] == 1
+
+
+def test_disk_survives_a_request_for_a_file_that_was_just_deleted(start_disk: StartDisk) -> None:
+    _, directory = start_disk(0)
+    write(directory / "deleted", b"data")
+    resolved = os.open(directory / "deleted", os.O_PATH)  # the disk is not told of this handle
+    try:
+        (directory / "deleted").unlink()
+        write(directory / "kept", b"data", sync=True)
+        with suppress(FileNotFoundError):
+            os.fstat(resolved)
+    finally:
+        os.close(resolved)
+    assert (directory / "kept").read_bytes() == b"data"

@@ -120,6 +120,14 @@ _EntryChange = list[tuple[_Inode, bytes, _Inode | None]]
 """An atomic change of directory entries: (directory, name, new node or None to remove)."""
 
 
+class _InodeTable(dict[int, _Inode]):
+    """The inodes by number."""
+
+    def __missing__(self, number: int) -> _Inode:
+        # A file can be deleted between the kernel's lookup of its name and the request for it.
+        raise OSError(errno.ENOENT, "no such inode")
+
+
 class _FaultyFilesystem:
     """The in-process file system that implements `fuse.Filesystem`."""
 
@@ -128,7 +136,7 @@ class _FaultyFilesystem:
         self._random = Random(seed)
         self._strict = strict
         self._root = _Inode(1, 0o040755, links=2)
-        self._nodes = {1: self._root}
+        self._nodes = _InodeTable({1: self._root})
         self._last_inode_number = 1
         self._journal: list[_EntryChange] = []
         """Directory entry changes that are not durable yet."""
