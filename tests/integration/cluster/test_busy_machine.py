@@ -75,7 +75,7 @@ def test_puts_archiving_and_process_exit_do_not_stall_on_a_busy_machine(
         exit_s = time.monotonic() - started_at
     command = (*rusd_command(), "archive", "restore", f"file://{tmp_path}/store")
     output = subprocess.check_output((*command, f"--data-dir={tmp_path}/restored"), text=True)
-    restored = int(output.split("revision ")[1].split(",")[0])
+    restored = int(output.split("revision ")[1].split()[0])
     lost = started_at - min(
         (at for at, each in revisions.items() if each > restored), default=started_at
     )
