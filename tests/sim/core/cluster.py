@@ -499,6 +499,10 @@ class CoreCluster:
 
         Removed members are stopped first, as they are in production when their peers notify them.
         Otherwise the follower could form a quorum of the old configuration with one of them.
+
+        A member that founded the cluster alone does not bootstrap again. In production, its peers
+        contact it before it creates a Raft core. `tests.sim.matrix` checks that, and also the
+        second history that it starts if they are all down.
         """
         members, election = self._configured_members(), self.schedule.election_ticks
         leader, first = self._leader(), self.invariants.conf_states[FIRST_INDEX]
@@ -530,7 +534,7 @@ class CoreCluster:
         if self.rng.random() < 0.5:
             copy = CoreDisk(
                 Snapshot(FIRST_INDEX, 1, first, (FIRST_EPOCH,))
-                if member.id in first.voters
+                if member.id in first.voters and len(first.voters) > 1
                 else Snapshot()
             )
         member.disk = copy
