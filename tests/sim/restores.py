@@ -314,7 +314,12 @@ class ArchiveRun(ClusterTestbed):
         name = self._pick_object()
         if name is None or name not in self._written_objects or ".db." in name:
             return
-        header, forged = first_header(self._written_objects[name][0]), self._similar_name(name)
+        content = self._written_objects[name][0]
+        header, forged = first_header(content), self._similar_name(name)
+        if self.world.rng.random() < 0.5:  # keeps its place in the hash chain
+            header.end.index += 1
+            self.store.put(name, with_first_header(content, header))
+            return
         other = Keyring.load(str(self._directory / "other-key")).keys[0]
         key = self.world.rng.choice((PLAINTEXT, other, replace(other, id=header.key_id)))
         header.sequence = int(forged.split("-")[2])
