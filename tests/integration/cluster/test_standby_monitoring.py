@@ -175,7 +175,8 @@ def test_history_and_archive_of_a_standby_span_a_reseeding_and_a_forced_promotio
     assert not missed.get("time")
 
     source.kill()
-    assert len(_history(standby, "k")) == 2
+    unconfirmed = rusd("ctl", "history", "k", f"--endpoints={standby.endpoint}")
+    assert (unconfirmed.returncode, unconfirmed.stdout) == (1, ""), "history is linearizable"
     assert "reseeded" in run(standby, "ctl", "get", "k", f"--at={max(points)}", "--consistency=s")
     bases = standby.log.count("has a new base")
     run(standby, "standby", "promote", "--force", "--yes")
