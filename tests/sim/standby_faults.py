@@ -93,6 +93,8 @@ class StepFaults:
         phase = caller.member.storage.role.state.phase
         step = f"{pb.Phase.Name(phase)} {function} {call.path.rpartition('/')[2]}"
         self._run.trace(caller, "calls", callee, step)
+        if phase == pb.REPLAYING and self._world.rng.random() < 0.5:
+            self._run.clients.send_burst()  # so that revisions remain for the handover
         weight = _CALL_WEIGHTS.get(phase, 1.0)
         reach = partial(self._reach, weight=weight, member=caller, remote=callee, call=call)
         call.on_response = partial(reach, (f"{step} response", line), link=call.responses)
