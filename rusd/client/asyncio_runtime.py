@@ -49,6 +49,13 @@ async def _await_grpc(operation: Awaitable[T], is_closed: Callable[[], bool]) ->
         raise StatusError("CANCELLED", CHANNEL_CLOSED) from None
 
 
+async def _run_task(work: Awaitable[None]) -> None:
+    """Gives a task an outermost frame without `self`. When old versions of grpcio close a channel,
+    they evaluate the truth of every task's `self`, which raises for a closed cache.
+    """
+    await work
+
+
 class _AsyncioCall:
     def __init__(self, call: Any, on_done: Callable[[], None]) -> None:
         self._call, self._on_done, self.is_done = call, on_done, False
@@ -171,7 +178,8 @@ class AsyncioRuntime:
         return _AsyncioCondition()
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
-        task = asyncio.create_task(work, name=f"rusd.client {name}")
+        task = asyncio.create_task(_run_task(work), name=f"rusd.client {name}")
+        task.add_done_callback(lambda _: work.close())  # in case it was cancelled before its start
         self._tasks.add(task)
         self.loop = task.get_loop()
         task.add_done_callback(self._tasks.discard)

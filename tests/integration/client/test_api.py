@@ -13,6 +13,7 @@ import rusd.client
 from rusd.client import AsyncClient, Client, Compare, Put, RejectedError
 from rusd.testing import Member
 from tests.integration.client.conftest import LONG_TTL, WAIT_S
+from tests.support.client.bridge import LoopThread
 
 pytestmark = pytest.mark.quick
 
@@ -79,7 +80,7 @@ def test_rusd_client_fixture_connects_to_shared_server(
 
 
 def test_cancelled_task_leaves_the_queue_and_no_task_outlives_the_client(
-    rusd_shared_server: Member,
+    rusd_shared_server: Member, loop: LoopThread
 ) -> None:
     async def main() -> None:
         async with (
@@ -98,7 +99,7 @@ def test_cancelled_task_leaves_the_queue_and_no_task_outlives_the_client(
             assert [item.key async for item in db.scan("q/")] == [held.key]
         assert not [task for task in asyncio.all_tasks() if "rusd.client" in task.get_name()]
 
-    asyncio.run(main())
+    loop.call(main)
 
 
 def test_server_and_health_check_do_not_load_grpcio() -> None:

@@ -25,6 +25,7 @@ from rusd.client.key_guard import KeyGuard
 from rusd.client.store import Store
 from rusd.client.watch_stream import WatchMultiplexer
 from tests.integration.client.conftest import LONG_TTL, WAIT_S, ClientFactory, ManualSessionClock
+from tests.support.client.bridge import LoopThread
 from tests.support.client.proxy import FaultProxy
 from tests.support.members import Member, wait_for
 
@@ -376,7 +377,9 @@ def test_cache_is_a_mapping(db: Client) -> None:
         assert [item.value for _, item in before] == [b"1", b"2"]
 
 
-def test_observer_continues_after_a_timeout(member: Member, namespace: str) -> None:
+def test_observer_continues_after_a_timeout(
+    member: Member, namespace: str, loop: LoopThread
+) -> None:
     async def main() -> None:
         async with AsyncClient(member.endpoint, namespace=namespace, timeout=WAIT_S) as db:
             observer = db.election("q").observe()
@@ -386,4 +389,17 @@ def test_observer_continues_after_a_timeout(member: Member, namespace: str) -> N
             await db.put("q/1", "leader")
             assert await anext(observer) == await db.get("q/1")
 
-    asyncio.run(main())
+    loop.call(main)
+
+
+def test_old_grpcio_can_inspect_the_tasks_of_a_closed_cache(
+    member: Member, namespace: str, loop: LoopThread
+) -> None:
+    async def main() -> None:
+        async with AsyncClient(member.endpoint, namespace=namespace, timeout=WAIT_S) as db:
+            cache = await db.cache("c/")
+            await cache.close()
+            for task in asyncio.all_tasks():  # as `Channel.close` does in grpcio 1.49
+                bool(task.get_stack(limit=1)[0].f_locals.get("self"))
+
+    loop.call(main)

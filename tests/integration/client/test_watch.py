@@ -17,6 +17,7 @@ from rusd.client import (
 )
 from tests.integration.client.conftest import WAIT_S, ClientFactory
 from tests.integration.client.test_failover import SHORT_TIMEOUTS
+from tests.support.client.bridge import LoopThread
 from tests.support.client.proxy import FaultProxy
 from tests.support.members import Member, wait_for
 
@@ -149,7 +150,7 @@ def test_abandoned_watch_is_cancelled(db: Client, monkeypatch: pytest.MonkeyPatc
 
 
 def test_watch_whose_start_was_cancelled_starts_with_the_next_iteration(
-    member: Member, namespace: str
+    member: Member, namespace: str, loop: LoopThread
 ) -> None:
     async def main() -> bytes:
         async with AsyncClient(member.endpoint, namespace=namespace, timeout=WAIT_S) as db:
@@ -161,4 +162,4 @@ def test_watch_whose_start_was_cancelled_starts_with_the_next_iteration(
             await asyncio.wait([starting])
             return (await anext(watch)).value
 
-    assert asyncio.run(main()) == b"v"
+    assert loop.call(main) == b"v"
