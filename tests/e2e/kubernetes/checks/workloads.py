@@ -49,7 +49,12 @@ def stateful_sets_and_volumes(namespace: CheckNamespace) -> None:
     namespace.apply(objects.stateful_set("db", replicas=3))
     namespace.wait_for_rollout("statefulset/db")
     assert namespace.find("pvc", ".status.phase") == ["Bound"] * 3
-    namespace.kubectl("delete", "pod", "db-1")
+    old = set(namespace.find("pods", ".metadata.uid"))
+    # kubectl may wait forever for a pod that is recreated at once (kubernetes/kubernetes#135562).
+    namespace.kubectl("delete", "pod", "db-1", "--wait=false")
+    wait_for(
+        lambda: set(namespace.find("pods", ".metadata.uid")) - old, CHECK_TIMEOUT_S, "a new pod"
+    )
     namespace.wait_for_rollout("statefulset/db")
     assert namespace.find("pods", ".metadata.name") == ["db-0", "db-1", "db-2"]
 
