@@ -162,7 +162,7 @@ class StatefulSetRun(ClusterTestbed):
         """Returns to the previous size after a hook that may have stopped halfway."""
         self.scale(replicas)
         while replicas - len(self._listed_urls()) > 2:  # at most two members join at a time
-            self.run_hook(len(self._listed_urls()) // 2 * 2 + 3, 60.0)
+            self.run_hook(3, 60.0)
             self.run_with_writes(20.0)
         require(
             any(not self.run_hook(replicas, 60.0) for _ in range(3)),

@@ -99,6 +99,15 @@ def test_rollback_readmits_the_members_that_a_failed_upgrade_removed(
     release.settle()
 
 
+@pytest.mark.slow
+def test_rollback_from_two_members_to_five_takes_two_steps(release: StatefulSetRun) -> None:
+    release.install(5)
+    assert release.run_hook(2, 60.0) == ""
+    assert "scale up in steps" in release.run_hook(5, 60.0)
+    release._roll_back(5)
+    release.settle()
+
+
 def test_losing_two_of_three_volumes_stops_and_keeps_the_survivor(release: StatefulSetRun) -> None:
     release.install(1)
     assert release.upgrade(3) == ""
