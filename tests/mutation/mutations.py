@@ -736,7 +736,7 @@ MUTATIONS: Final = {
         "membership/removal.py",
         "len(self._peers_reporting_removal) >= min(2, len(others))",
         "True",
-        (f"{_STARTUP_SLOW}::test_member_forced_into_its_own_cluster_does_not_stop_the_others",),
+        ("tests/sim/test_removed_members.py",),
     ),
     "joins-despite-a-learner": SourceMutation(
         "membership/decision.py",
@@ -1222,7 +1222,7 @@ MUTATIONS: Final = {
         "archive/leader.py",
         "if result.last_sequence < own and not result.failure:",
         "if False:",
-        (f"{_LEADER}::test_lost_or_corrupt_object_is_reported_and_closed_by_a_base_backup",),
+        (f"{_LEADER}::test_lost_tail_is_reported_while_no_later_segment_shows_the_gap",),
     ),
     "no-flush-at-stop": SourceMutation(
         "archive/archiver.py",

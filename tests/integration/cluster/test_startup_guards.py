@@ -161,6 +161,8 @@ def test_removed_member_neither_rejoins_nor_bootstraps(tmp_path: Path) -> None:
         request = rpc.MemberRemoveRequest(ID=member_id(removed))
         call_member(leader, request, rpc.MemberRemoveResponse, TIMEOUT_S)
         removed.wait_exit()
+        assert "has been permanently removed from the cluster" in removed.log
+        assert "old copy" not in removed.log, "it must not even ask to rejoin"
         assert wal_files(removed) == files
 
         shutil.rmtree(removed.data_dir)

@@ -69,6 +69,21 @@ async def test_lost_or_corrupt_object_is_reported_and_closed_by_a_base_backup(
     assert archive.restored_value() == b"last"
 
 
+async def test_lost_tail_is_reported_while_no_later_segment_shows_the_gap(
+    archive: ArchiveHarness,
+) -> None:
+    async with archive.run_member("data") as member:
+        await archive.put(member, b"first")
+        kept = archive.objects("*.segments")
+        await archive.put(member, b"second")
+        with archive.offline("writer", "create"):
+            for path in reversed(archive.objects("*.segments")[len(kept) :]):
+                path.unlink()
+            await until(lambda: member.jobs.remediation_log.counts["archive-gap"], "a gap")
+        await archive.wait_caught_up(member)
+    assert archive.restored_value() == b"second"
+
+
 async def test_status_fails_and_ages_while_the_store_is_unreachable(
     archive: ArchiveHarness,
 ) -> None:

@@ -337,6 +337,9 @@ DECISION_CASES = {
     "needed, a later member knows that it ran": DecisionCase(
         EMPTY, [witness(1, NEW_VOTER), running_peer(7, code=pb.NO_QUORUM)], Wait, [EXISTING_FLAG]
     ),
+    "needed, a member without auto-rejoin knows that it ran": DecisionCase(
+        EMPTY, [witness(1, NEW_VOTER), running_peer(7, code=pb.DISABLED)], Wait, [EXISTING_FLAG]
+    ),
     "needed, a voter is corrupt": DecisionCase(
         EMPTY, [witness(1, NEW_VOTER), waiting_peer(2, pb.RETIRED)], Wait, [EXISTING_FLAG]
     ),
