@@ -4,7 +4,7 @@ and diffs, and searches for keys.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Generator, Iterable
+from collections.abc import Callable, Generator, Iterable
 from functools import partial
 from itertools import islice
 from time import monotonic
@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from rusd.api import errors
 from rusd.api.authenticator import Authenticator, identity_of
 from rusd.api.decode import parse_calls
-from rusd.api.read_scheduler import run_incremental_read
+from rusd.api.read_scheduler import IncrementalRead, run_incremental_read
 from rusd.api.watch import WatchService, WatchStream
 from rusd.auth.errors import AuthError
 from rusd.auth.simple_tokens import TokenAheadError
@@ -27,13 +27,16 @@ from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.key_history import diff_revisions, read_key_history
 from rusd.mvcc.key_usage import PrefixGrouping, PrefixUsage, compute_usage
 from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.read_view import Reserve
 from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.ranges import KeyRange, key_range, prefix_range
+from rusd.runtime.fair_queue import flow_of
 from rusd.statemachine.authorizer import READ
 from rusd.statemachine.revision_authors import author_of
+from rusd.wire.memory_budget import MemoryBudget, Reservation
 from rusd.wire.service import UnaryCall, UnaryClient, UnaryMethod
 
 _SERVICE_PATH: Final = "/rusd.Insight/"
@@ -63,7 +66,10 @@ at most this many of its watchers.
 """
 _INITIAL_REVISION: Final = 1
 """The revision of a keyspace before its first write."""
+_PAGE_MEMORY_BYTES: Final = 8 << 20
+"""Reserved for a call that reads values: its page of results, and its open iterators."""
 
+ComputePage = Callable[[Reserve], Generator[None, None, Message]]
 LoadsByName = defaultdict[bytes, pb.Load]
 
 
@@ -83,8 +89,9 @@ class InsightService:
         watch_service: WatchService,
         headers: ResponseHeaderCache,
         authenticator: Authenticator,
+        memory: MemoryBudget,
     ) -> None:
-        self._keyspace, self._reads = keyspace, reads
+        self._keyspace, self._reads, self._memory = keyspace, reads, memory
         self._revision_times, self._watch_service, self._headers = (
             revision_times,
             watch_service,
@@ -127,25 +134,42 @@ class InsightService:
         """Runs the generator `steps` in time slices, so that it does not block the event loop, and
         sends its result to the caller. The response header has the revision at completion.
         """
-
-        def reply(response: Message) -> None:
-            header = self._headers.encode(self._keyspace.revision)
-            caller.reply(tag, header + response.SerializeToString())
-
+        reply = partial(self._reply, caller, tag)
         run_incremental_read(steps, caller, tag, reply, self._keyspace.report_corruption)
 
-    def _run_linearizable(
-        self, caller: UnaryClient, tag: int, keys: KeyRange, steps: Generator[None, None, Message]
+    def _reply(self, caller: UnaryClient, tag: int, response: Message) -> None:
+        header = self._headers.encode(self._keyspace.revision)
+        caller.reply(tag, header + response.SerializeToString())
+
+    def _read_page(
+        self, caller: UnaryClient, tag: int, keys: KeyRange, compute: ComputePage
     ) -> None:
-        """Waits on the read barrier. Then runs the generator `steps` in time slices, and sends its
-        result to the caller, unless that has meanwhile lost the permission to read `keys`.
+        """Like `_run_in_time_slices`, but waits for memory. The call fails if the caller has
+        meanwhile lost the permission to read `keys`.
         """
+        if not caller.may_build_large_response(tag):
+            caller.defer(tag, partial(self._read_page, caller, tag, keys, compute))
+            return
+        reservation = Reservation(self._memory, flow_of(caller))
+
+        def begin() -> Generator[None, None, Message]:
+            self._auth_store.check(identity_of(caller), READ, keys.start, keys.range_end)
+            reservation.take(_PAGE_MEMORY_BYTES)
+            return compute(reservation.take)
+
+        reply, on_corruption = partial(self._reply, caller, tag), self._keyspace.report_corruption
+        IncrementalRead(begin, caller, tag, reply, on_corruption, reservation).start()
+
+    def _run_linearizable(
+        self, caller: UnaryClient, tag: int, keys: KeyRange, compute: ComputePage
+    ) -> None:
+        """Waits on the read barrier, and then calls `_read_page`."""
 
         def on_released(error: Exception | None) -> None:
             if error is not None:
                 caller.fail(tag, errors.status_of(error))
-            elif self._authorize_read(caller, tag, keys):
-                self._run_in_time_slices(caller, tag, steps)
+            else:
+                self._read_page(caller, tag, keys, compute)
 
         self._reads.wait(ReadScope.KEYS, on_released)
 
@@ -288,14 +312,11 @@ class InsightService:
             if not request.key:
                 caller.fail(tag, errors.EMPTY_KEY)
             elif self._authorize_read(caller, tag, keys := key_range(request.key)):
-                steps = self._compute_history(request, caller)
-                if request.serializable:
-                    self._run_in_time_slices(caller, tag, steps)
-                else:
-                    self._run_linearizable(caller, tag, keys, steps)
+                run = self._read_page if request.serializable else self._run_linearizable
+                run(caller, tag, keys, partial(self._compute_history, request, caller))
 
     def _compute_history(
-        self, request: pb.HistoryRequest, caller: UnaryClient
+        self, request: pb.HistoryRequest, caller: UnaryClient, _reserve: Reserve
     ) -> Generator[None, None, pb.HistoryResponse]:
         shows_users = self._may_see_users(caller)
         keyspace, limit = (
@@ -330,16 +351,18 @@ class InsightService:
         """
         for caller, tag, _, request in parse_calls(calls, pb.DiffRequest.FromString):
             if self._authorize_read(caller, tag, keys := prefix_range(request.prefix)):
-                self._run_linearizable(caller, tag, keys, self._compute_diff(request))
+                self._run_linearizable(caller, tag, keys, partial(self._compute_diff, request))
 
-    def _compute_diff(self, request: pb.DiffRequest) -> Generator[None, None, pb.DiffResponse]:
+    def _compute_diff(
+        self, request: pb.DiffRequest, reserve: Reserve
+    ) -> Generator[None, None, pb.DiffResponse]:
         revisions = (
             self._resolve_start_revision(request.before),
             self._resolve_revision(request.after),
         )
         limit = min(request.limit or _MAX_DIFF_CHANGES, _MAX_DIFF_CHANGES)
         diffs, more = yield from diff_revisions(
-            self._keyspace, request.prefix, request.after_key, revisions, limit
+            self._keyspace, request.prefix, request.after_key, revisions, limit, reserve
         )
         return pb.DiffResponse(
             before_revision=revisions[0],

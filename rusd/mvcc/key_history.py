@@ -11,7 +11,7 @@ from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT, U64, delete_event
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import check_revision
-from rusd.mvcc.read_view import decode_kv, open_historical_view
+from rusd.mvcc.read_view import Reserve, decode_kv, open_historical_view
 from rusd.mvcc.revision_delta import ChangedKeys
 from rusd.mvcc.rows import KEY_META_BYTES, escape_key
 from rusd.mvcc.state import KeyspaceState
@@ -130,7 +130,12 @@ class KeyDiff(NamedTuple):
 
 
 def diff_revisions(
-    keyspace: Keyspace, prefix: bytes, after_key: bytes, revisions: tuple[int, int], limit: int
+    keyspace: Keyspace,
+    prefix: bytes,
+    after_key: bytes,
+    revisions: tuple[int, int],
+    limit: int,
+    reserve: Reserve | None = None,
 ) -> Generator[None, None, tuple[list[KeyDiff], bool]]:
     """Returns the keys under `prefix` whose value or lease differs between two revisions.
 
@@ -144,10 +149,10 @@ def diff_revisions(
     tables = keyspace.backend
     latest, events = tables.latest.snapshot(), tables.events.snapshot()
     since_newer = dict(
-        zip(*(yield from _keys_changed_since(keyspace, start, end, newer)), strict=True)
+        zip(*(yield from _keys_changed_since(keyspace, start, end, newer, reserve)), strict=True)
     )
     since_older = dict(
-        zip(*(yield from _keys_changed_since(keyspace, start, end, older)), strict=True)
+        zip(*(yield from _keys_changed_since(keyspace, start, end, older, reserve)), strict=True)
     )
     diffs: list[KeyDiff] = []
     size, time_slice = 0, TimeSlice(keyspace.now)
@@ -179,13 +184,13 @@ def diff_revisions(
 
 
 def _keys_changed_since(
-    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
+    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, reserve: Reserve | None
 ) -> Generator[None, None, ChangedKeys]:
     """Returns the keys in [start, end) that were modified after `revision`."""
     check_revision(keyspace, revision)
     if revision >= keyspace.revision:
         return ChangedKeys([], [])
-    return (yield from open_historical_view(keyspace, start, end, revision)).changed
+    return (yield from open_historical_view(keyspace, start, end, revision, reserve)).changed
 
 
 def _same_value_and_lease(left: KeyValue | None, right: KeyValue | None) -> bool:

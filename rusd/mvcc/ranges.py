@@ -17,7 +17,9 @@ from rusd.mvcc.read_view import (
     CurrentView,
     HistoricalView,
     PinnedView,
+    ReadMemory,
     ReadView,
+    Reserve,
     TxnView,
     decode_kv,
     open_historical_view,
@@ -48,23 +50,14 @@ _MAX_JOINED_BYTES: Final = 8 << 20
 _FIRST_RESERVATION_BYTES: Final = 16 << 10
 """How much of a response is read before its size is extrapolated and reserved."""
 
-Reserve = Callable[[int], None]
-"""Called with the further bytes that a read is about to hold. It may raise to abort the read."""
 
-
-class _ResponseBuffer:
+class _ResponseBuffer(ReadMemory):
     """A RangeResponse under construction, and the memory that is reserved for it."""
 
     def __init__(self, header: bytes, max_bytes: int, reserve: Reserve | None) -> None:
-        self._header, self.max_bytes, self._reserve = header, max_bytes, reserve
-        self._reserved_bytes = 0
+        super().__init__(reserve)
+        self._header, self.max_bytes = header, max_bytes
         self.spool: BytesIO | None = None
-
-    def expect(self, size: int) -> None:
-        """Reserves memory for a total of `size` bytes."""
-        if self._reserve is not None and size > self._reserved_bytes:
-            self._reserve(size - self._reserved_bytes)
-            self._reserved_bytes = size
 
     def move(self, parts: list[bytes]) -> BytesIO:
         """Appends `parts` to the response, and empties the list."""
@@ -100,7 +93,7 @@ def read_range(
     `CompactedError` or `FutureRevisionError`. Any step raises `ResponseTooLargeError` instead of
     holding far more than `max_bytes` of KeyValues.
     """
-    view = yield from _open_view(keyspace, request, prefetched)
+    view = yield from _open_view(keyspace, request, prefetched, reserve)
     return (
         header
         if view is None
@@ -141,7 +134,7 @@ def stream_range(
     """
     if reserve is not None:
         reserve(3 * _STREAM_CHUNK_BYTES)
-    view = yield from _yield_empty_chunks(_open_view(keyspace, request, None))
+    view = yield from _yield_empty_chunks(_open_view(keyspace, request, None, reserve))
     if view is None:
         return b""
     if request.count_only:
@@ -189,7 +182,10 @@ def _yield_empty_chunks(steps: Generator[None, None, T]) -> Generator[bytes, Non
 
 
 def _open_view(
-    keyspace: Keyspace, request: RangeRequest, prefetched: dict[bytes, bytes] | None
+    keyspace: Keyspace,
+    request: RangeRequest,
+    prefetched: dict[bytes, bytes] | None,
+    reserve: Reserve | None,
 ) -> Generator[None, None, "ReadView | None"]:
     """Returns a consistent view of the request's key range at the requested revision, or None if
     the range is empty because `range_end` <= `key`.
@@ -202,7 +198,9 @@ def _open_view(
     elif end is not None and end <= start:
         return None
     if 0 < request.revision < keyspace.revision:
-        return (yield from open_historical_view(keyspace, start, end, request.revision))
+        if reserve is not None and request.keys_only and keyspace.state.has_large_values:
+            reserve(_BYTES_PER_STEP)  # this view reads the values too
+        return (yield from open_historical_view(keyspace, start, end, request.revision, reserve))
     if prefetched is not None:
         return TxnView(keyspace.state, start, end, prefetched)
     return CurrentView(keyspace, start, end)
@@ -413,6 +411,7 @@ def _sorted_and_filtered(
             or time_slice.is_over()
         ):
             step_bytes = 0
+            buffer.expect(expected + _candidate_bytes(encoded_kv))  # even if it is filtered out
             yield from time_slice.pause_after(encoded_kv, count - number - 1)
     keep_first()
     return [encoded_kv for _, encoded_kv in selected]

@@ -8,7 +8,7 @@ first page's revision, so the changes are cached for the next page.
 
 from abc import ABC, abstractmethod
 from bisect import bisect_left
-from collections.abc import Generator, Iterator
+from collections.abc import Callable, Generator, Iterator
 from itertools import islice, starmap
 from operator import itemgetter
 from typing import Final, cast
@@ -20,7 +20,7 @@ from rusd.mvcc.backend import require_from_snapshot, scan, scan_values
 from rusd.mvcc.disk_reader import DiskReader, TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT, U64, encode_kv, event_key, u64_at
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.revision_delta import ChangedKeys
+from rusd.mvcc.revision_delta import CHANGED_KEY_BYTES, ChangedKeys
 from rusd.mvcc.rows import (
     KEY_META_BYTES,
     KEY_META_STRUCT,
@@ -42,6 +42,27 @@ later events.
 
 An older read of a small range scans the version history of its own keys instead.
 """
+
+_PAUSED_SCAN_BYTES: Final = 4 << 20
+"""The memory of the open iterators of a read at an old revision. Each holds a block of several
+files, which may be a large value that the scan has not reached yet.
+"""
+
+Reserve = Callable[[int], None]
+"""Called with the further bytes that a read is about to hold. It may raise to abort the read."""
+
+
+class ReadMemory:
+    """The memory that is reserved for one growing part of a read."""
+
+    def __init__(self, reserve: Reserve | None) -> None:
+        self._reserve, self._reserved_bytes = reserve, 0
+
+    def expect(self, size: int) -> None:
+        """Reserves memory for a total of `size` bytes."""
+        if self._reserve is not None and size > self._reserved_bytes:
+            self._reserve(size - self._reserved_bytes)
+            self._reserved_bytes = size
 
 
 class ReadView(ABC):
@@ -288,27 +309,45 @@ class HistoricalView(ReadView):
 
 
 def open_historical_view(
-    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
+    keyspace: Keyspace,
+    start: bytes,
+    end: bytes | None,
+    revision: int,
+    reserve: Reserve | None = None,
 ) -> Generator[None, None, HistoricalView]:
-    """Incrementally builds the view of [start, end) at an earlier revision."""
+    """Incrementally builds the view of [start, end) at an earlier revision.
+
+    It reserves the memory that it holds between steps, which is unrelated to the response's size.
+    """
+    memory = ReadMemory(reserve)
     now, keyspace_state = CurrentView(keyspace, start, end), keyspace.state
     # Open all iterators and snapshots before the first yield, so that they see the same state.
     current_kvs, events = now.kvs_up_to(revision), keyspace_state.backend.events.snapshot()
     changes = keyspace_state.delta_cache.take(revision)
     if keyspace_state.revision - changes.last_revision <= max(_ALWAYS_SCANNED_REVISIONS, now.count):
-        yield from changes.advance_to(
+        for _ in changes.advance_to(
             keyspace_state.backend.events, keyspace_state.revision, TimeSlice(keyspace.now)
-        )
+        ):
+            memory.expect(_PAUSED_SCAN_BYTES + changes.held_bytes)
+            yield
         changed, live = changes.changes_in_range(start, end)
         keyspace_state.delta_cache.put(revision, changes)
     else:
-        changed, live = yield from _scan_range_history(keyspace_state, start, end, revision, events)
+        changed, live = yield from _scan_range_history(
+            keyspace_state, start, end, revision, events, memory
+        )
+    memory.expect(len(changed.keys) * CHANGED_KEY_BYTES)
     count = now.count - live + len(changed.rows) - changed.rows.count(NO_REVISION)
     return HistoricalView(current_kvs, count, changed, events, keyspace.disk)
 
 
 def _scan_range_history(
-    keyspace_state: KeyspaceState, start: bytes, end: bytes | None, revision: int, events: Snapshot
+    keyspace_state: KeyspaceState,
+    start: bytes,
+    end: bytes | None,
+    revision: int,
+    events: Snapshot,
+    memory: ReadMemory,
 ) -> Generator[None, None, tuple[ChangedKeys, int]]:
     """Finds the keys in [start, end) that changed after `revision`, by scanning the old versions of
     the keys in that range.
@@ -322,18 +361,22 @@ def _scan_range_history(
     replaced = scan(keyspace_state.backend.history, *history_range(start, end), fill_cache=True)
     bound, now = U64.pack(revision), U64.pack(keyspace_state.revision)
     changed: dict[bytes, bytes] = {}
-    time_slice = TimeSlice(keyspace_state.disk.now)
+    time_slice, held_bytes = TimeSlice(keyspace_state.disk.now), _PAUSED_SCAN_BYTES
     for number, (key, value) in enumerate(latest):
         if value[:8] > bound:
             changed[key] = NO_REVISION
+            held_bytes += len(key) + CHANGED_KEY_BYTES
         if number % _ROWS_PER_STEP == _ROWS_PER_STEP - 1 or time_slice.is_over():
+            memory.expect(held_bytes)
             yield from time_slice.pause()
     live = len(changed)
     for number, (row, value) in enumerate(replaced):
         # Stop at the current revision: a bulk delete may be staging rows beyond it.
         if row[-8:] <= bound < value[:8] <= now:
             changed[unescape_key(row)] = row[-8:] + value[8:]
+            held_bytes += len(row) + CHANGED_KEY_BYTES
         if number % _ROWS_PER_STEP == _ROWS_PER_STEP - 1 or time_slice.is_over():
+            memory.expect(held_bytes)
             yield from time_slice.pause()
     for handle in later_blocks:
         if handle.last_key < start or (end is not None and handle.first_key >= end):
@@ -344,6 +387,8 @@ def _scan_range_history(
             mod = metas[number * KEY_META_BYTES : number * KEY_META_BYTES + REVISION_STRUCT.size]
             if mod[:8] <= bound:
                 changed[keys[number]] = mod
+                held_bytes += len(keys[number]) + CHANGED_KEY_BYTES
+        memory.expect(held_bytes)
         yield
     found = sorted(changed)
     return ChangedKeys(found, list(map(changed.__getitem__, found))), live

@@ -24,6 +24,11 @@ _MAX_CACHED_DELTAS: Final = 8
 _MAX_CACHED_DELTA_KEYS: Final = 50_000
 """A `RevisionDelta` with more changed keys than this is not cached for the next page of a list."""
 
+CHANGED_KEY_BYTES: Final = 250
+"""The memory that tracking a changed key takes, beyond the key's length."""
+_EVENT_COPIES: Final = 5
+"""A paused scan holds about this many events: in RocksDB's blocks, and as Python objects."""
+
 
 class ChangedKeys(NamedTuple):
     """The keys that have changed since a revision, sorted, with their state at that revision."""
@@ -52,6 +57,12 @@ class RevisionDelta:
         self._deleted: set[bytes] = set()
         """The changed keys that are not live at `last_revision`."""
         self._keys: list[bytes] = []
+        self._key_bytes = self._largest_event_bytes = 0
+
+    @property
+    def held_bytes(self) -> int:
+        """An estimate of the memory of the delta, and of an `advance_to` that is paused."""
+        return self._key_bytes + _EVENT_COPIES * self._largest_event_bytes
 
     @property
     def key_count(self) -> int:
@@ -79,7 +90,10 @@ class RevisionDelta:
             for _, value in islice(later, _EVENTS_PER_STEP):  # one at a time: they may be large
                 step_events += 1
                 key = event_key(value[12:])
-                rows.setdefault(key, value[:12])
+                if key not in rows:
+                    rows[key] = value[:12]
+                    self._key_bytes += len(key) + CHANGED_KEY_BYTES
+                self._largest_event_bytes = max(self._largest_event_bytes, len(value))
                 if value[12] == DELETE_EVENT_TAG:
                     deleted.add(key)
                 else:
@@ -91,7 +105,7 @@ class RevisionDelta:
             if step_events == _EVENTS_PER_STEP:
                 yield from time_slice.pause()
         self._keys = yield from merge_sorted_runs(runs)
-        self.last_revision = revision
+        self.last_revision, self._largest_event_bytes = revision, 0
 
     def changes_in_range(self, start: bytes, end: bytes | None) -> tuple[ChangedKeys, int]:
         """Returns the changed keys in [start, end), and how many are live at `last_revision`."""

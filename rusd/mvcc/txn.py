@@ -27,14 +27,13 @@ from rusd.mvcc.prefetch import load_values
 from rusd.mvcc.prefix_quotas import UsageChanges, enforce_limits, exceeds_limits
 from rusd.mvcc.ranges import (
     ReadSteps,
-    Reserve,
     check_revision,
     pin_range,
     read_range,
     run_to_completion,
     sorts_or_filters,
 )
-from rusd.mvcc.read_view import kv_value
+from rusd.mvcc.read_view import Reserve, kv_value
 from rusd.mvcc.state import KeyMeta, KeyspaceState
 from rusd.pb.rpc_pb2 import (
     Compare,

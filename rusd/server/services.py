@@ -139,6 +139,7 @@ class Services:
             self.watch,
             headers,
             authenticator,
+            dispatcher.memory,
         )
         backup_threads = member.environment.create_executor(MAX_OPEN_BACKUPS, "backup")
         self.snapshot = SnapshotService(

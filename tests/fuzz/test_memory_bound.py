@@ -2,6 +2,7 @@
 
 import json
 import re
+from collections.abc import Iterable
 from pathlib import Path
 from random import Random
 
@@ -10,6 +11,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.insight_pb2 import DiffRequest, Moment
 from tests.support.members import Member, rusd_command, wait_for
 from tests.support.methods import UNARY_METHODS
 from tests.support.overload import (
@@ -32,7 +34,8 @@ _DATA = {b"s": (5000, 10), b"m": (5000, 4000), b"l": (30, MIB)}
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     """Uses the seeds from --seed, or a fixed one. `make soak` runs others."""
-    metafunc.parametrize("seed", metafunc.config.getoption("--seed") or (1,))
+    if "seed" in metafunc.fixturenames:
+        metafunc.parametrize("seed", metafunc.config.getoption("--seed") or (1,))
 
 
 def _random_range(random: Random) -> rpc.RangeRequest:
@@ -88,13 +91,37 @@ def _metric(member: Member, name: str) -> float:
 
 def test_random_floods_stay_within_the_memory(tmp_path: Path, seed: int) -> None:
     random = Random(seed)
+    _check_floods(tmp_path, ([_random_flood(random) for _ in range(4)] for _ in range(3)))
+
+
+_SHORT_RESPONSES: dict[str, Message] = {
+    "large later events": rpc.RangeRequest(key=b"s", range_end=b"t", limit=1, revision=110),
+    "many later events": rpc.RangeRequest(key=b"s1", revision=2),
+    "filtered large values": rpc.RangeRequest(key=b"l", range_end=b"m", max_mod_revision=1),
+    "keys of old large values": rpc.RangeRequest(
+        key=b"l", range_end=b"m", revision=130, keys_only=True
+    ),
+    "diff": DiffRequest(prefix=b"s1", before=Moment(revision=110), after=Moment(revision=120)),
+}
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", _SHORT_RESPONSES)
+def test_reads_that_hold_more_than_they_return_stay_within_the_memory(
+    tmp_path: Path, name: str
+) -> None:
+    message = _SHORT_RESPONSES[name].SerializeToString()
+    path = "/rusd.Insight/Diff" if name == "diff" else KV + "Range"
+    _check_floods(tmp_path, [[Flood(path, [message], connections=20, depth=50)]])
+
+
+def _check_floods(tmp_path: Path, rounds: Iterable[list[Flood]]) -> None:
     member = Member(rusd_command(), tmp_path, (), pretend_memory(tmp_path, _MEMORY_BYTES))
     try:
         member.start()
         for prefix, (count, size) in _DATA.items():
             load_keys(member, prefix, count, size)
-        for _ in range(3):
-            floods = [_random_flood(random) for _ in range(4)]
+        for floods in rounds:
             summary = [
                 (each.path, each.messages[0][-30:], each.connections, each.depth, each.reads)
                 for each in floods
