@@ -53,7 +53,9 @@ def stateful_sets_and_volumes(namespace: CheckNamespace) -> None:
     # kubectl may wait forever for a pod that is recreated at once (kubernetes/kubernetes#135562).
     namespace.kubectl("delete", "pod", "db-1", "--wait=false")
     wait_for(
-        lambda: set(namespace.find("pods", ".metadata.uid")) - old, CHECK_TIMEOUT_S, "a new pod"
+        lambda: not old.issuperset(namespace.find("pods", ".metadata.uid")),
+        CHECK_TIMEOUT_S,
+        "a new pod",
     )
     namespace.wait_for_rollout("statefulset/db")
     assert namespace.find("pods", ".metadata.name") == ["db-0", "db-1", "db-2"]
