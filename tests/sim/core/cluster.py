@@ -476,7 +476,8 @@ class CoreCluster:
         else:
             peers = [each for each in self.members if each != member.id]
             self.network.isolate(member.id, peers, True, schedule.disturbance == "both")
-        self._require_response(leader, WriteOperation("probe", b"meanwhile"), 10)
+        if schedule.writes_during_disturbance:
+            self._require_response(leader, WriteOperation("probe", b"meanwhile"), 10)
         self._run(self.now + 5 * schedule.election_ticks * TICK)
         self.log("returns", member)
         self.network.cut_links.clear()

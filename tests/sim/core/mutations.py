@@ -46,6 +46,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "self.messages.append(self._vote_reply(\n"
         "            MessageKind.PRE_VOTE_REPLY, message.sender, message.term, True))\n"
         "        return False",
+        "idle-return",
     ),
     "apply-changes-when-appended": FunctionMutation(
         Leader.propose,
@@ -174,6 +175,7 @@ SCENARIOS: Final[dict[str, dict[str, object]]] = {
         "long_delay_rate": 0.02,
         "duplicate_rate": 0.1,
     },
+    "idle-return": {"disturbance": "both", "writes_during_disturbance": False},
     "identical-epochs": {"has_unique_epochs": False},
     "interrupted-transfers": {
         "faults": ("transfer", "isolate"),

@@ -65,6 +65,8 @@ class CoreSchedule:
     """
     has_unique_epochs: bool = True
     """If False, all epochs have the same ID, so that their checks cannot hide a bug in Raft's."""
+    writes_during_disturbance: bool = True
+    """If False, the follower returns with a current log, so only the leader lease stops it."""
 
     @property
     def prevents_disruption(self) -> bool:
