@@ -147,7 +147,8 @@ SOAK: Final = {
         checks="the tests marked `soak`, including the commands in the documentation",
     ),
     "mutations": Job(
-        "python -m tests.mutation", checks="that a test fails when a safety guard is disabled"
+        "python -m tests.mutation $MUTATIONS",
+        checks="that a test fails when a safety guard is disabled",
     ),
     "kills": Job(
         f"pytest {_KILL_TESTS} --kills $KILLS", checks="acknowledged writes after `kill -9`"
