@@ -27,7 +27,6 @@ from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.key_history import diff_revisions, read_key_history
 from rusd.mvcc.key_usage import PrefixGrouping, PrefixUsage, compute_usage
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.read_view import Reserve
 from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import insight_pb2 as pb
@@ -69,7 +68,7 @@ _INITIAL_REVISION: Final = 1
 _PAGE_MEMORY_BYTES: Final = 8 << 20
 """Reserved for a call that reads values: its page of results, and its open iterators."""
 
-ComputePage = Callable[[Reserve], Generator[None, None, Message]]
+ComputePage = Callable[[Reservation], Generator[None, None, Message]]
 LoadsByName = defaultdict[bytes, pb.Load]
 
 
@@ -155,7 +154,7 @@ class InsightService:
         def begin() -> Generator[None, None, Message]:
             self._auth_store.check(identity_of(caller), READ, keys.start, keys.range_end)
             reservation.take(_PAGE_MEMORY_BYTES)
-            return compute(reservation.take)
+            return compute(reservation)
 
         reply, on_corruption = partial(self._reply, caller, tag), self._keyspace.report_corruption
         IncrementalRead(begin, caller, tag, reply, on_corruption, reservation).start()
@@ -316,7 +315,7 @@ class InsightService:
                 run(caller, tag, keys, partial(self._compute_history, request, caller))
 
     def _compute_history(
-        self, request: pb.HistoryRequest, caller: UnaryClient, _reserve: Reserve
+        self, request: pb.HistoryRequest, caller: UnaryClient, _reservation: Reservation
     ) -> Generator[None, None, pb.HistoryResponse]:
         shows_users = self._may_see_users(caller)
         keyspace, limit = (
@@ -354,7 +353,7 @@ class InsightService:
                 self._run_linearizable(caller, tag, keys, partial(self._compute_diff, request))
 
     def _compute_diff(
-        self, request: pb.DiffRequest, reserve: Reserve
+        self, request: pb.DiffRequest, reservation: Reservation
     ) -> Generator[None, None, pb.DiffResponse]:
         revisions = (
             self._resolve_start_revision(request.before),
@@ -362,7 +361,7 @@ class InsightService:
         )
         limit = min(request.limit or _MAX_DIFF_CHANGES, _MAX_DIFF_CHANGES)
         diffs, more = yield from diff_revisions(
-            self._keyspace, request.prefix, request.after_key, revisions, limit, reserve
+            self._keyspace, request.prefix, request.after_key, revisions, limit, reservation.take
         )
         return pb.DiffResponse(
             before_revision=revisions[0],
