@@ -164,8 +164,12 @@ def test_history_and_diff_show_past_revisions(member: Member, client: CtlClient)
     assert run_ctl(member, "diff", f"--from={first}", "/h/").output == (
         "deleted  /h/a\n  - name: a\n  - price: 3\nadded    /h/b\n  + b\n"
     )
-    long_ago = run_ctl(member, "history", "--since=7d", "/h/a")
-    assert long_ago.output == run_ctl(member, "history", "/h/a").output, "no archive is needed yet"
+    # The time of a recent revision is an estimate, which can still change.
+    long_ago, recent = (
+        re.sub(r"\S+ \d\d:\d\d:\d\d", "", run_ctl(member, "history", *flags, "/h/a").output)
+        for flags in (["--since=7d"], [])
+    )
+    assert long_ago == recent, "no archive is needed yet"
     unknown = run_ctl(member, "history", "/h/none")
     assert (unknown.exit_code, unknown.stderr) == (
         1,
