@@ -501,7 +501,7 @@ class CoreCluster:
         Removed members are stopped first, as they are in production when their peers notify them.
         Otherwise the follower could form a quorum of the old configuration with one of them.
 
-        A member that founded the cluster alone does not bootstrap again. In production, its peers
+        The cluster's only initial member does not bootstrap it again. In production, its peers
         contact it before it creates a Raft core. `tests.sim.matrix` checks that, and also the
         second history that it starts if they are all down.
         """

@@ -60,7 +60,7 @@ _REGRESSION_SEEDS = {
     8245: "a candidate's request left when another had been elected, and had replaced its log",
     1798232916629870: "an in-flight snapshot restored the entry that a replaced disk had lost",
     1798296099610533: "a follower kept a shortened election timeout after its leader returned",
-    742: "the simulator bootstrapped a second cluster on the empty disk of a sole founder",
+    742: "the simulator bootstrapped a second cluster on the empty disk of the only initial member",
 }
 """Seeds that once failed because of a bug in the core or the simulator, with the cause."""
 
