@@ -11,6 +11,7 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from functools import partial
 from math import inf
+from traceback import clear_frames
 from typing import Final, TypeVar
 
 from rusd.archive.clock import ClockOffsets, CommitInterval, WallClocks
@@ -210,8 +211,11 @@ class SegmentWriter:
             await self._wait_for_entry_boundary()
             try:
                 return await self._cut(is_forced, with_digest)
-            except BaseException:
+            except BaseException as error:
                 self.close()  # the events that it has taken are lost
+                # The frames' iterators pin RocksDB's files, and a task's traceback can stay in a
+                # reference cycle for days.
+                clear_frames(error.__traceback__)
                 raise
 
     async def _wait_for_entry_boundary(self) -> None:
@@ -356,7 +360,9 @@ class SegmentWriter:
             return result[0]
 
         step()
-        return asyncio.get_running_loop().create_task(finish())
+        task = asyncio.get_running_loop().create_task(finish())
+        task.add_done_callback(lambda _: steps.close())  # releases its iterators if canceled
+        return task
 
     # Events.
 

@@ -1,9 +1,11 @@
 """Finds reference cycles. They matter because a member rarely runs the garbage collector."""
 
 import gc
+import os
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from types import CoroutineType, FrameType, GeneratorType
 
 
@@ -24,6 +26,19 @@ def find_cyclic_garbage() -> Iterator[Counter[str]]:
         gc.set_debug(0)
         gc.garbage.clear()
         gc.enable()
+
+
+def open_files(directory: Path) -> set[str]:
+    """Returns the files below `directory` that this process has open."""
+    found = set()
+    for descriptor in Path("/proc/self/fd").iterdir():
+        try:
+            path = os.readlink(descriptor)
+        except FileNotFoundError:
+            continue
+        if Path(path).is_relative_to(directory):
+            found.add(path)
+    return found
 
 
 def _rusd_name_of(obj: object) -> str | None:

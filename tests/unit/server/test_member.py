@@ -1,7 +1,6 @@
 """Opening a member: cleanup after failures, `--force-new-cluster`, and a misplaced or lost WAL."""
 
 import gc
-import os
 import shutil
 from pathlib import Path
 from typing import Any
@@ -18,6 +17,7 @@ from rusd.storage.datadir import lock_directory, wal_directory
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import ensure_format
 from rusd.storage.wal import Wal
+from tests.support.gc_cycles import open_files
 from tests.support.inprocess_member import running
 
 OPEN_STEPS = (
@@ -31,19 +31,6 @@ OPEN_STEPS = (
     Consensus,
 )
 """The steps of `Member.open`, in order."""
-
-
-def open_files(directory: Path) -> set[str]:
-    """Returns the files below `directory` that this process has open."""
-    found = set()
-    for descriptor in Path("/proc/self/fd").iterdir():
-        try:
-            path = os.readlink(descriptor)
-        except FileNotFoundError:
-            continue
-        if Path(path).is_relative_to(directory):
-            found.add(path)
-    return found
 
 
 async def test_failed_open_closes_all_files(
