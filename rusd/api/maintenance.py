@@ -10,6 +10,7 @@ import rusd
 from rusd.api import errors
 from rusd.api.decode import parse_calls
 from rusd.api.read_scheduler import run_incremental_read
+from rusd.api.scan_limiter import ScanLimiter
 from rusd.maintenance.compactor import Compactor
 from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.quota import configured_quota
@@ -65,6 +66,7 @@ class MaintenanceService:
         self._quota_bytes = configured_quota(quota)
         self._leader_transfer = transfer
         self._transfer_tasks = BackgroundTasks()
+        self._hashes = ScanLimiter()
         self.hash_durations = Histogram(_HASH_DURATION_BUCKETS_S)
         """Duration of Hash calls in seconds, including the wait for physical compaction."""
         self.hash_kv_durations = Histogram(_HASH_DURATION_BUCKETS_S)
@@ -186,8 +188,9 @@ class MaintenanceService:
             durations.observe(monotonic() - started_at)
             client.reply(tag, self._header() + respond(result).SerializeToString())
 
+        steps = self._hashes.run(hash_steps)
         return partial(
-            run_incremental_read, hash_steps, client, tag, done, self._keyspace.report_corruption
+            run_incremental_read, steps, client, tag, done, self._keyspace.report_corruption
         )
 
     def defragment(self, calls: list[UnaryCall]) -> None:

@@ -16,6 +16,7 @@ from rusd.api import errors
 from rusd.api.authenticator import Authenticator, identity_of
 from rusd.api.decode import parse_calls
 from rusd.api.read_scheduler import IncrementalRead, run_incremental_read
+from rusd.api.scan_limiter import ScanLimiter
 from rusd.api.watch import WatchService, WatchStream
 from rusd.auth.errors import AuthError
 from rusd.auth.simple_tokens import TokenAheadError
@@ -98,6 +99,7 @@ class InsightService:
         )
         self._authenticator, self._auth_store = authenticator, authenticator.store
         self.sampler = sampler
+        self._usages, self._searches = ScanLimiter(), ScanLimiter()
 
     def methods(self) -> list[UnaryMethod]:
         """Returns the gRPC methods of this service."""
@@ -178,7 +180,8 @@ class InsightService:
         """Handles Insight.Usage, which returns key counts and sizes by prefix."""
         for caller, tag, _, request in parse_calls(calls, pb.UsageRequest.FromString):
             if self._authorize_read(caller, tag, prefix_range(request.grouping.prefix)):
-                self._run_in_time_slices(caller, tag, self._compute_usage(request))
+                steps = self._usages.run(self._compute_usage(request))
+                self._run_in_time_slices(caller, tag, steps)
 
     def _compute_usage(self, request: pb.UsageRequest) -> Generator[None, None, pb.UsageResponse]:
         grouping, limit = _parse_grouping(request.grouping)
@@ -395,7 +398,8 @@ class InsightService:
             if not request.key:
                 caller.fail(tag, errors.EMPTY_KEY)
             elif self._authorize_read(caller, tag, keys):
-                self._run_in_time_slices(caller, tag, self._compute_search(request, keys))
+                steps = self._searches.run(self._compute_search(request, keys))
+                self._run_in_time_slices(caller, tag, steps)
 
     def _compute_search(
         self, request: pb.SearchRequest, keys: KeyRange

@@ -11,7 +11,7 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
-from rusd.pb.insight_pb2 import DiffRequest, Moment
+from rusd.pb.insight_pb2 import DiffRequest, Grouping, Moment, UsageRequest
 from tests.support.members import Member, rusd_command, wait_for
 from tests.support.methods import UNARY_METHODS
 from tests.support.overload import (
@@ -113,6 +113,12 @@ def test_reads_that_hold_more_than_they_return_stay_within_the_memory(
     message = _SHORT_RESPONSES[name].SerializeToString()
     path = "/rusd.Insight/Diff" if name == "diff" else KV + "Range"
     _check_floods(tmp_path, [[Flood(path, [message], connections=20, depth=50)]])
+
+
+@pytest.mark.slow
+def test_scans_of_all_keys_stay_within_the_memory(tmp_path: Path) -> None:
+    scan = UsageRequest(grouping=Grouping(depth=9, delimiter=b"7")).SerializeToString()
+    _check_floods(tmp_path, [[Flood("/rusd.Insight/Usage", [scan], connections=20, depth=200)]])
 
 
 def _check_floods(tmp_path: Path, rounds: Iterable[list[Flood]]) -> None:

@@ -17,10 +17,10 @@ from rusd.server import run
 from rusd.server.member import Member
 from rusd.server.services import Services
 from rusd.wire.server import Server
+from tests.support.gc_cycles import open_files
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, running, until
 from tests.support.members import free_ports
 from tests.support.mvcc.slow_disk import SlowDisk
-from tests.unit.server.test_member import open_files
 
 SHUTDOWN_STEPS: tuple[tuple[type, Callable[..., Any]], ...] = (
     (Member, Member.step_down),  # leadership is transferred; requests without a leader fail
