@@ -58,7 +58,8 @@ from rusd.statemachine.entry import read_batch_header, writes_only_keys
 from rusd.storage.errors import WalDiskFullError
 from rusd.storage.wal import Wal
 
-_MAX_INLINE_SYNC_BYTES: Final = 8 << 10  # about 30 requests
+_URGENT_ENTRY_BYTES: Final = 8 << 10
+"""An entry above this size, about 30 requests, shows that the event loop is busy."""
 
 LOOP_LAG_BUCKETS_S: Final = exponential_buckets(0.0005, 2, 13)
 """The histogram buckets for event loop lag."""
@@ -169,13 +170,6 @@ class Replica:
         term.
         """
         self._commit_at_conf_change = 0
-        self.max_inline_sync_bytes = _MAX_INLINE_SYNC_BYTES
-        """In a cluster with one voter, entries up to this size may be fsynced directly on the event
-        loop, for lower latency. A negative value disables that.
-
-        With several voters, the WAL writer thread always does the fsync, because a commit need not
-        wait for this disk.
-        """
         self.disk_full_error: WalDiskFullError | None = None
         """The error that blocks WAL writes while the disk is full; None while there is space."""
         self.on_disk_full_change: list[Callable[[], None]] = []
@@ -487,12 +481,7 @@ class Replica:
             return
         entries, hard_state = ready.entries, ready.hard_state
         if entries or hard_state is not None:
-            is_inline = (
-                self.is_only_voter
-                and len(entries) == 1
-                and len(entries[0].data) <= self.max_inline_sync_bytes
-            )
-            self._start_write(lambda wal: wal.write(entries, hard_state), ready, is_inline)
+            self._start_write(lambda wal: wal.write(entries, hard_state), ready)
         elif ready.messages_after_sync and self._inflight_writes:
             # These messages may report state that an earlier write has yet to make durable.
             self._start_write(lambda _: None, ready)
@@ -504,12 +493,10 @@ class Replica:
             for callback in self.on_read_index:
                 callback(state)
 
-    def _start_write(self, job: WalJob, ready: Ready, is_inline: bool = False) -> None:
+    def _start_write(self, job: WalJob, ready: Ready) -> None:
         self._inflight_writes += 1
-        is_urgent = self.is_only_voter or any(
-            len(entry.data) > _MAX_INLINE_SYNC_BYTES for entry in ready.entries
-        )
-        self._wal_writer.submit(job, lambda: self._on_write_done(ready), is_inline, is_urgent)
+        is_urgent = any(len(entry.data) > _URGENT_ENTRY_BYTES for entry in ready.entries)
+        self._wal_writer.submit(job, lambda: self._on_write_done(ready), is_urgent=is_urgent)
 
     def _on_write_done(self, ready: Ready) -> None:
         self._inflight_writes -= 1

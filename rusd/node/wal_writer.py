@@ -1,8 +1,4 @@
-"""Appends to the WAL and fsyncs it.
-
-Small writes may run inline, that is, directly on the event loop, while fsync is fast. All others
-run on a writer thread, so that they cannot block the event loop.
-"""
+"""Appends to the WAL and fsyncs it on a thread, so that a stalled disk delays only writes."""
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
@@ -36,15 +32,13 @@ class WalWriter:
         """All callbacks run on the event loop.
 
         `on_failure` is called once, and no job runs after a failed one. `after_sync` is called
-        after the `done` callbacks of the jobs that shared an fsync on the thread. `on_disk_full` is
+        after the `done` callbacks of the jobs that shared an fsync. `on_disk_full` is
         called with the error when the disk is full, and with None once there is space again.
         """
         self._wal, self._loop, self._on_failure = wal, loop, on_failure
         self._after_sync, self._on_disk_full = after_sync, on_disk_full
         self._now, self._put_and_yield = environment.now, environment.put_and_yield
         self._inflight_jobs = 0
-        self._inline_disabled_until = 0.0
-        self._failed = False
         self.write_started_at = 0.0
         """When the thread started its current write; 0 while it is idle."""
         self._jobs: SimpleQueue[tuple[WalJob, Callable[[], None]] | None] = (
@@ -52,57 +46,17 @@ class WalWriter:
         )
         self._worker = environment.start_thread(self._run_thread, "log-writer")
 
-    def submit(
-        self,
-        job: WalJob,
-        done: Callable[[], None],
-        is_inline: bool = False,
-        is_urgent: bool = False,
-    ) -> None:
+    def submit(self, job: WalJob, done: Callable[[], None], *, is_urgent: bool = False) -> None:
         """Runs `job`, fsyncs the WAL, and then runs `done` on the event loop.
-
-        With `is_inline`, all of this happens within the call if the thread is idle and recent
-        fsyncs were fast. Passing a small job to the thread would double its latency.
 
         With `is_urgent`, the call waits briefly for the thread to start the job. That costs two
         context switches, and pays only if the event loop has much other work to do.
         """
-        if is_inline and not self._inflight_jobs and self._now() >= self._inline_disabled_until:
-            self._run_inline(job, done)
+        self._inflight_jobs += 1
+        if is_urgent and self._inflight_jobs == 1:
+            self._put_and_yield(self._jobs, (job, done))
         else:
-            self._inflight_jobs += 1
-            if is_urgent and self._inflight_jobs == 1:
-                self._put_and_yield(self._jobs, (job, done))
-            else:
-                self._jobs.put((job, done))
-
-    def _run_inline(self, job: WalJob, done: Callable[[], None]) -> None:
-        if self._failed:
-            return
-        started_at = self._now()
-        try:
-            job(self._wal)
-            disk_full_error = self._sync()
-        except Exception as error:
-            self._failed = True
-            self._loop.call_soon(self._on_failure, error)
-            return
-        if disk_full_error is not None:
-            # Let the thread retry the fsync until there is disk space.
-            self._inflight_jobs += 1
-            self._jobs.put((_noop_job, done))
-            return
-        self._penalize_slow_sync(started_at)
-        done()
-
-    def _penalize_slow_sync(self, started_at: float) -> None:
-        """If the fsync that began at `started_at` was slow, moves all WAL writes from the event
-        loop to the writer thread for a while. An occasional slow fsync is tolerated.
-        """
-        now = self._now()
-        if now - started_at > _SLOW_SYNC_THRESHOLD_S:
-            since = min(now, max(self._inline_disabled_until, now - _MAX_PENALTY_CREDIT_S))
-            self._inline_disabled_until = since + _SLOW_SYNC_PENALTY_FACTOR * (now - started_at)
+            self._jobs.put((job, done))
 
     def close(self) -> None:
         """Blocks until the submitted jobs are done and the thread has exited."""
@@ -114,7 +68,7 @@ class WalWriter:
         done: list[Callable[[], None]] = []
         while not closing:
             jobs = self._take_jobs(is_disk_full)
-            started_at = self.write_started_at = self._now()
+            self.write_started_at = self._now()
             try:
                 for item in jobs:
                     if item is None:
@@ -127,7 +81,6 @@ class WalWriter:
                 if closing and disk_full_error is not None:
                     raise disk_full_error
             except Exception as error:
-                self._failed = True
                 self._loop.call_soon_threadsafe(self._on_failure, error)
                 return
             if disk_full_error is not None:
@@ -135,7 +88,6 @@ class WalWriter:
                     is_disk_full = True
                     self._loop.call_soon_threadsafe(self._on_disk_full, disk_full_error)
                 continue
-            self._penalize_slow_sync(started_at)
             if is_disk_full:
                 is_disk_full = False
                 self._loop.call_soon_threadsafe(self._on_disk_full, None)
@@ -173,25 +125,7 @@ class WalWriter:
         self._after_sync()
 
 
-def _noop_job(_: Wal) -> None:
-    pass
-
-
 _MAX_JOBS_PER_SYNC = 64
 """The maximum number of queued jobs that are added to the first job of a group commit."""
 _DISK_FULL_RETRY_S = 0.5
 """The interval between fsync attempts while the disk is full."""
-
-_SLOW_SYNC_THRESHOLD_S = 0.001
-"""An fsync that takes longer than this is too slow to run on the event loop."""
-
-_SLOW_SYNC_PENALTY_FACTOR = 50
-"""After a slow fsync, WAL writes stay off the event loop for this multiple of its duration. So slow
-fsyncs take at most 2% of the event loop's time.
-"""
-
-_MAX_PENALTY_CREDIT_S = 1.0
-"""After a slow fsync, WAL writes stay off the event loop for a penalty period. Preceding time
-without a penalty is deducted from that period, up to this many seconds, so a rare slow fsync has no
-effect.
-"""

@@ -39,8 +39,8 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
     ),
     "promise-before-the-sync": FunctionMutation(
         Replica._handle_ready,
-        "is_inline = (",
-        "self._network.send(ready.messages_after_sync); is_inline = (",
+        "self._start_write(lambda wal",
+        "self._network.send(ready.messages_after_sync); self._start_write(lambda wal",
         "power-loss-during-fsync",
     ),
     "partitioned-read-replica-keeps-its-leader": FunctionMutation(

@@ -361,7 +361,6 @@ async def _start_member(
             limits=limits,
         )
     # The members share an event loop, which must not wait for a disk that the test has blocked.
-    member.replica.max_inline_sync_bytes = -1
     member.consensus.leadership.stop()  # only the test moves the leadership
     member.jobs.disk_stall_monitor._stall_timeout_s = WAIT_TIMEOUT_S
     member.disk = BlockableDisk(member.wal)

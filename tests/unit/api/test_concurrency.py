@@ -82,7 +82,6 @@ async def test_cancelled_lock_call_deletes_its_new_key(tmp_path: Path) -> None:
     """A key that already existed is kept: it belongs to another call with the same lease."""
     async with lock_service(tmp_path) as harness:
         member = harness.member
-        member.replica.max_inline_sync_bytes = -1
         disk = BlockableDisk(member.wal)
         for is_held in (False, True):
             if is_held:

@@ -63,7 +63,6 @@ async def test_delayed_checkpoint_does_not_block_renewals(tmp_path: Path) -> Non
     """
     async with running(tmp_path) as member:
         proposer, disk = member.proposer, BlockableDisk(member.wal)
-        member.replica.max_inline_sync_bytes = -1  # the loop must not wait for the disk
         leases = member.consensus.lease_expirer
         lease = await grant_lease(member, 1, 100)
         disk.block()
@@ -127,7 +126,6 @@ async def test_renewal_queued_during_stall_is_served(tmp_path: Path) -> None:
 
 async def test_blocked_log_defers_lease_expiry_up_to_the_bound(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        member.replica.max_inline_sync_bytes = -1  # the loop must not wait for the disk
         disk = BlockableDisk(member.wal)
         await grant_lease(member, 1, 2)
         await grant_lease(member, 2, 2)

@@ -49,7 +49,6 @@ async def member_with_stalled_disk(
 ) -> AsyncIterator[tuple[RunningMember, BlockableDisk, ResponseRecorder]]:
     """Yields a member whose disk is stalled while it writes the put with tag 0."""
     async with running(directory, limits=limits) as member:
-        member.replica.max_inline_sync_bytes = -1  # the loop must not wait for the disk
         disk, caller = BlockableDisk(member.wal), ResponseRecorder()
         disk.block()
         try:

@@ -1,9 +1,8 @@
-"""Tests of the WAL writer: group commit, inline writes, failures and a full disk."""
+"""Tests of the WAL writer: group commit, failures and a full disk."""
 
 import asyncio
 import errno
 import threading
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -40,14 +39,14 @@ class GatedWal:
         self.syncs += 1
         self._wal_put(descriptor, data, offset)
 
-    def append(self, count: int = 1, *, is_inline: bool = False) -> None:
+    def append(self, count: int = 1) -> None:
         """Submits `count` appends of one entry each. `done` records their indexes on completion."""
         for _ in range(count):
             self._last += 1
-            self.submit(self._write(self._last), self._last, is_inline)
+            self.submit(self._write(self._last), self._last)
 
-    def submit(self, job: Callable[[Wal], None], number: int, is_inline: bool = False) -> None:
-        self.writer.submit(job, lambda: self.done.append(number), is_inline)
+    def submit(self, job: Callable[[Wal], None], number: int) -> None:
+        self.writer.submit(job, lambda: self.done.append(number))
 
     @staticmethod
     def _write(index: int) -> Callable[[Wal], None]:
@@ -78,7 +77,7 @@ async def test_queued_appends_share_fsync_and_complete_in_order(tmp_path: Path) 
         assert [entry.index for entry in log.wal.entries(0)] == log.done
 
 
-@pytest.mark.parametrize("fails", ["sync", "job", "on the loop"])
+@pytest.mark.parametrize("fails", ["sync", "job"])
 async def test_no_job_runs_or_completes_after_failure(tmp_path: Path, fails: str) -> None:
     error = OSError(5, "Input/output error")
 
@@ -86,16 +85,14 @@ async def test_no_job_runs_or_completes_after_failure(tmp_path: Path, fails: str
         raise error
 
     async with opened(tmp_path) as log:
-        log.writer._inline_disabled_until = 0.0  # however long the first entry took
         if fails == "job":
             log.submit(fail, 100)
         else:
             log.failure = error
-        is_inline = fails == "on the loop"
-        log.append(3, is_inline=is_inline)
+        log.append(3)
         await until(lambda: log.failures, "the failure is reported")
         log.failure = None
-        log.append(is_inline=is_inline)
+        log.append()
         await asyncio.sleep(0.05)
         assert (log.failures, log.done, log.wal.last_index) == ([error], [1], 1)
 
@@ -108,64 +105,10 @@ async def test_close_waits_for_submitted_jobs(tmp_path: Path) -> None:
         await until(lambda: len(log.done) == 101, "all callbacks have run")
 
 
-async def test_small_job_runs_inline_unless_fsync_is_slow_or_in_flight(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with opened(tmp_path) as log:
-        log.writer._inline_disabled_until = 0.0  # however long the first entry took
-        log.append(is_inline=True)
-        assert (log.done, log.wal.last_index, log.syncs) == ([1, 2], 2, 2)
-        log.gate.clear()
-        log.append()
-        log.append(is_inline=True)
-        assert log.done == [1, 2]
-        log.gate.set()
-        await until(lambda: log.done == [1, 2, 3, 4], "both, in order")
-        log.writer._inline_disabled_until = 0.0
-        # On this clock, every fsync takes a second.
-        monkeypatch.setattr(log.writer, "_now", lambda: time.monotonic() + log.syncs)
-        log.append(is_inline=True)
-        assert log.done[-1] == 5
-        log.gate.clear()
-        log.append(is_inline=True)
-        assert log.done[-1] == 5, "inline writes are disabled after a slow fsync"
-        log.gate.set()
-        await until(lambda: log.done[-1] == 6, "the last")
-
-
-async def test_rare_slow_fsync_does_not_disable_inline_writes(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    now = 1000.0
-
-    async with opened(tmp_path) as log:
-        put = log.wal._write_frame
-
-        def slowly(descriptor: int, data: bytes, offset: int) -> None:
-            nonlocal now
-            now += 0.003
-            put(descriptor, data, offset)
-
-        monkeypatch.setattr(log.writer, "_now", lambda: now)
-        monkeypatch.setattr(log.wal, "_write_frame", slowly)
-        log.writer._inline_disabled_until = 0.0  # however long the first entry took
-        for index in range(2, 22):
-            log.append(is_inline=True)
-            if log.done[-1] != index:
-                break
-            now += 0.001
-        # Each 3 ms fsync costs 150 ms of the 1 s credit, so seven of them use it up.
-        assert (index, log.done[-1]) == (9, 8)
-        await until(lambda: log.done[-1] == 9, "the one on the thread")
-        now += 2
-        log.append(is_inline=True)
-        assert (log.done[-1], log.wal.last_index) == (10, 10), "on the loop again"
-
-
 async def test_jobs_wait_for_disk_space_and_complete_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """This covers inline and threaded writes. Other jobs still run, because they may free space."""
+    """Other jobs still run, because they may free space."""
     monkeypatch.setattr(wal_writer, "_DISK_FULL_RETRY_S", 0.02)
 
     async with opened(tmp_path) as log:
@@ -173,7 +116,7 @@ async def test_jobs_wait_for_disk_space_and_complete_in_order(
         log.writer._on_disk_full = notifications.append
         sync = log.wal.sync
         log.wal.sync = cast(Any, sync_on_full_disk)  # type: ignore[method-assign]
-        log.append(is_inline=True)
+        log.append()
         log.append()
         ran = threading.Event()
         log.submit(lambda _: ran.set(), 4)
