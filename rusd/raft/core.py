@@ -101,6 +101,8 @@ class RaftCore:
         """The index up to which the log matches the current leader's, whether fsynced or not."""
         self._abstention_ticks = 0
         """The ticks for which this member still leaves elections to others, after `step_down`."""
+        self._leaderless_terms = 0
+        """The number of terms that this member has entered since it last knew a leader."""
         self._handlers: dict[Role, dict[int, MessageHandler]] = self._handlers_by_role()
         self.become_follower(self.term, NO_MEMBER)
 
@@ -153,13 +155,18 @@ class RaftCore:
 
     def tick(self) -> None:
         """Advances the logical clock by one tick, which may start an election or a heartbeat."""
-        self.elapsed_ticks += 1
+        # Nobody can respond to a vote or a vote request that still waits for this member's disk.
+        if self.leader != NO_MEMBER or self.durable_vote == (self.term, self.vote):
+            self.elapsed_ticks += 1
         if self._abstention_ticks:
             self._abstention_ticks -= 1
         if self.leader_state is not None:
             self.leader_state.tick()
         elif self.elapsed_ticks >= self.election_timeout_ticks and self.can_lead:
             self._start_election()
+        elif self.role is Role.PRE_CANDIDATE:
+            # A voter ignores the request until it has given up on the leader too.
+            self._request_pre_votes()
         elif self.config.forgets_silent_leader and self.is_leader_silent:
             self._set_role(Role.FOLLOWER, NO_MEMBER)
 
@@ -203,12 +210,13 @@ class RaftCore:
             self.shorten_election_timeout()
 
     def shorten_election_timeout(self) -> None:
-        """Shortens the election timeout to a few ticks if no leader is known.
+        """Shortens the election timeout to a few ticks if no leader is known, and no election has
+        failed since there was one.
 
         This needs pre-vote, which keeps the election from disrupting a leader that the others still
         have.
         """
-        if self.leader == NO_MEMBER and self.config.pre_vote:
+        if self.leader == NO_MEMBER and self.config.pre_vote and self._leaderless_terms <= 1:
             shortened = self.elapsed_ticks + 1 + self.config.random_ticks(_ELECTION_JITTER_TICKS)
             self.election_timeout_ticks = min(self.election_timeout_ticks, shortened)
 
@@ -296,6 +304,7 @@ class RaftCore:
         """
         if term > self.term:
             self.term, self.vote = term, NO_MEMBER
+            self._leaderless_terms += 1
         self._set_role(Role.FOLLOWER, leader)
 
     def become_pre_candidate(self) -> None:
@@ -303,8 +312,10 @@ class RaftCore:
         self._set_role(Role.PRE_CANDIDATE, NO_MEMBER)
         self._count_vote(self.id, granted=True)
         if self.role is Role.PRE_CANDIDATE:
-            self.messages += self._vote_requests(MessageKind.PRE_VOTE, self.term + 1, b"")
-            self.shorten_election_timeout()
+            self._request_pre_votes()
+
+    def _request_pre_votes(self) -> None:
+        self.messages += self._vote_requests(MessageKind.PRE_VOTE, self.term + 1, b"")
 
     def become_candidate(self, context: bytes = b"") -> None:
         """Starts an election in the next term (Raft paper, figure 2).
@@ -314,6 +325,7 @@ class RaftCore:
         """
         self.term += 1
         self.vote = self.id
+        self._leaderless_terms += 1
         self._set_role(Role.CANDIDATE, NO_MEMBER)
         self.messages_after_sync += self._vote_requests(MessageKind.VOTE, self.term, context)
         self._count_own_vote()
@@ -329,10 +341,19 @@ class RaftCore:
         self.leader_state = None
         self.votes: dict[int, bool] = {}
         self.elapsed_ticks = self._received_index = 0
-        election_ticks = self.config.election_ticks
-        # With pre-vote, split votes are cheap (see `_on_vote_reply`), so a small spread suffices.
-        spread = _ELECTION_JITTER_TICKS if self.config.pre_vote else election_ticks
-        self.election_timeout_ticks = election_ticks + self.config.random_ticks(spread)
+        if leader != NO_MEMBER:
+            self._leaderless_terms = 0
+        self.election_timeout_ticks = self._draw_election_timeout()
+
+    def _draw_election_timeout(self) -> int:
+        """Returns one to two election timeouts in ticks, as in etcd, and more after each failure.
+
+        With pre-vote, a term begins only if a quorum is reachable. So if it yields no leader, the
+        votes probably needed more time. Without pre-vote, a partition would cause a backoff too.
+        """
+        config = self.config
+        ticks = config.election_ticks * (max(1, self._leaderless_terms) if config.pre_vote else 1)
+        return ticks + config.random_ticks(ticks)
 
     # Votes.
 
@@ -389,7 +410,8 @@ class RaftCore:
 
     def _on_vote_reply(self, message: Message) -> None:
         self._count_vote(message.sender, self._is_countable_grant(message))
-        if message.reject and self.leader_state is None:
+        # After a split vote only one of the rivals hurries, or they would collide again.
+        if message.reject and self.id < message.sender:
             self.shorten_election_timeout()
         self._learn_commit(message)
 
@@ -486,12 +508,8 @@ class RaftCore:
         """Accepts the message's sender as the leader of the current term, and resets the election
         timer.
         """
-        if self.role is Role.FOLLOWER:
-            self.leader, self.elapsed_ticks = message.sender, 0
-            if (
-                self.election_timeout_ticks < self.config.election_ticks
-            ):  # undo `shorten_election_timeout`
-                self._set_role(Role.FOLLOWER, message.sender)
+        if self.role is Role.FOLLOWER and self.leader == message.sender:
+            self.elapsed_ticks = 0
         else:
             self.become_follower(self.term, message.sender)
 
@@ -785,7 +803,7 @@ _STALE_TERM_REPLY_KINDS: Final[dict[int, int]] = {
 _ABSTENTION_ELECTION_TIMEOUTS: Final = 5
 
 _ELECTION_JITTER_TICKS: Final = 3
-"""The range, in ticks, of the random part of the election timeout when pre-vote is enabled."""
+"""The range, in ticks, of a shortened election timeout."""
 
 
 def _is_contiguous(entries: tuple[Entry, ...], message: Message) -> bool:
