@@ -25,7 +25,8 @@ In production it is `rusd.peers.bootstrap_client.call_as_non_member`, bound to t
 certificate.
 """
 
-PROBE_TIMEOUT_S: Final = 2.0
+PROBE_TIMEOUT_S: Final = 5.0
+"""A call on a new connection takes up to five round trips, and Raft needs one within a second."""
 MAX_PROBE_TARGETS: Final = 32
 """Maximum number of peers that a process tracks for probing. The limit is needed because
 unauthenticated callers can name any number of URLs.

@@ -9,7 +9,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from rusd.membership.probe import BootstrapRpc, PeerUrls, sorted_peer_urls
+from rusd.membership.probe import PROBE_TIMEOUT_S, BootstrapRpc, PeerUrls, sorted_peer_urls
 from rusd.membership.reconfiguration import MembershipChanger
 from rusd.membership.resolution import ResolutionStore
 from rusd.node.errors import (
@@ -30,11 +30,6 @@ from rusd.peers.transport import PeerTransport
 from rusd.raft.confchange import ConfChangeError
 from rusd.statemachine.entry import read_batch_header
 from rusd.statemachine.membership import Membership, MembershipError
-
-_CONFIRM_TIMEOUT_S: Final = 3.0
-"""Timeout in seconds for each of the two checks of a rejoin request: the linearizable read that
-confirms a quorum, and the call back to the requester that verifies its address.
-"""
 
 RETRYABLE_CHANGE_ERRORS: Final = (
     ReconfigurationError,
@@ -150,9 +145,8 @@ class RejoinServer:
         if not self._replica.leader:
             return False
         try:
-            async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
-                await self._reads.confirm()
-        except (TimeoutError, *UNCONFIRMED_READ_ERRORS):
+            await self._reads.confirm()
+        except UNCONFIRMED_READ_ERRORS:
             return False
         return True
 
@@ -188,7 +182,7 @@ class RejoinServer:
         on success.
         """
         try:
-            found = await self._bootstrap_rpc(urls, PeerMethod.TOKEN, b"", _CONFIRM_TIMEOUT_S)
+            found = await self._bootstrap_rpc(urls, PeerMethod.TOKEN, b"", PROBE_TIMEOUT_S)
         except (PeerCallError, PeerUnreachableError, HandshakeRejectedError, TimeoutError) as error:
             return f"cannot reach the requester at {','.join(urls)}: {str(error) or 'timeout'}"
         if found != token:

@@ -51,7 +51,8 @@ from rusd.statemachine.epochs import EMPTY_CLUSTER_EPOCH
 from rusd.storage import quarantine
 
 _TOKEN_BYTES: Final = 16
-_REJOIN_TIMEOUT_S: Final = 10.0
+_REJOIN_TIMEOUT_S: Final = 30.0
+"""Covers a read, a call back and two membership changes, each with its own timeout."""
 _FAST_POLL_INTERVAL_S: Final = 0.1
 _FAST_POLL_DURATION_S: Final = 10.0
 """Seconds after startup during which peers are probed every `_FAST_POLL_INTERVAL_S` instead of

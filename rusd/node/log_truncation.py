@@ -1,40 +1,55 @@
-"""Truncates the Raft log, both in memory and in the WAL.
+"""Truncates the Raft log, both in memory and in the WAL (decision 0013).
 
-Memory keeps the entries that a follower may still need. The WAL keeps those too, plus every entry
-whose changes the backend has not flushed. A follower that needs older entries gets a snapshot.
+Memory keeps the latest entries. The WAL keeps those too, every entry whose changes the backend has
+not flushed, and the entries of each follower that is catching up. Any other follower that needs
+older entries gets a snapshot.
 """
 
 import asyncio
+from bisect import bisect_right
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import Executor
+from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.recovery import CATCH_UP_ENTRY_BYTES
 from rusd.node.replica import Replica
+from rusd.raft.progress import ProgressState
 from rusd.runtime.log import Logger
-from rusd.runtime.memory_plan import plan_memory
 from rusd.statemachine.membership import Membership
+from rusd.storage.engine import Engine
+from rusd.storage.wal import Wal
 
-_TRUNCATION_STEP_BYTES, _TRUNCATION_STEP_ENTRIES = 1 << 20, 1000
-"""The distance, in applied bytes or entries, between the indexes at which the in-memory Raft log
-can be truncated.
-"""
+_TRUNCATION_STEP_BYTES: Final = 1 << 20
+_TRUNCATION_STEP_ENTRIES: Final = 1000
+"""With `_TRUNCATION_STEP_BYTES`, the maximum distance between two truncation points."""
+_POINTS_IN_MEMORY: Final = 100
+_FLUSH_INTERVAL_BYTES: Final = 64 << 20
 
-_RETAINED_TRUNCATION_POINTS: Final = 100
-_RETAINED_POINTS_DURING_SNAPSHOT = 1000
-"""How many truncation points of the Raft log stay in memory while a snapshot is being sent. Without
-the entries that follow the snapshot, the receiver would need another one.
-"""
+
+@dataclass(frozen=True, slots=True)
+class _Point:
+    """An index at which the log can be truncated, with the total bytes applied up to it."""
+
+    index: int
+    applied_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
+class _LaggingFollower:
+    """A follower that needs the entries after `index`, of which some are no longer in memory."""
+
+    member: int
+    index: int
+    reason_to_give_up: str
 
 
 class LogTruncator:
     """Truncates the in-memory Raft log as entries are applied, and the WAL after each flush of the
     backend.
-
-    It starts a flush after every `flush_interval_entries` applied entries or `flush_interval_bytes`
-    applied bytes.
     """
 
     def __init__(
@@ -42,100 +57,139 @@ class LogTruncator:
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,
-        flush: Callable[[], None],
+        engine: Engine,
+        wal: Wal,
+        is_reachable: Callable[[int], bool],
         executor: Executor,
         log: Logger,
         flush_interval_entries: int,
-        needed_index: Callable[[], int | None] = lambda: None,
-        flush_interval_bytes: int = 64 << 20,
     ) -> None:
-        """`flush` writes the backend's memtables to disk. It blocks, and runs on `executor`.
-
-        `needed_index` returns the index of a snapshot that is being sent, whose receiver will need
-        the entries after it, or None.
+        """`is_reachable` tells whether a member is connected. The backend is flushed on `executor`,
+        after every `flush_interval_entries` applied entries or `_FLUSH_INTERVAL_BYTES`.
         """
         self._replica = replica
-        self._keyspace, self._membership = keyspace, membership
-        self._flush, self._executor, self._log, self._needed_index = (
-            flush,
-            executor,
-            log,
-            needed_index,
-        )
-        self._flush_interval_entries, self._flush_interval_bytes = (
-            flush_interval_entries,
-            flush_interval_bytes,
-        )
-        self._flushed_index = self._keyspace.consistent_index.position
-        self._snapshot_log_bytes = plan_memory().snapshot_log_bytes
-        self._flushed_bytes = 0
+        self._keyspace = keyspace
+        self._membership = membership
+        self._engine = engine
+        self._wal = wal
+        self._is_reachable = is_reachable
+        self._executor = executor
+        self._log = log
+        self._flush_interval_entries = flush_interval_entries
+        start = _Point(keyspace.consistent_index.position, 0)
+        self._flush_started_at = start
+        self._flushed_index = start.index
         self._is_flushing = False
-        self._truncation_points: deque[tuple[int, int]] = deque([(self._flushed_index, 0)])
-        """The indexes at which the in-memory log can be truncated, oldest first. Each is paired
-        with the total bytes applied up to it.
-        """
+        self._points_in_memory = deque([start])
+        self._retained_points = [start]
+        """The earlier points, oldest first, from the last one that is released."""
+        self._least_lag_bytes: dict[int, int] = {}
+        """For each follower that needs retained entries, how close it has come to the leader."""
+        replica.on_disk_full_change.append(self._release_entries)
 
     def truncate_if_due(self) -> None:
         """Truncates the in-memory log and starts a flush of the backend, if either is due. Call it
         after each applied entry.
         """
-        applied, size = self._keyspace.consistent_index.position, self._replica.applied_bytes
-        self._compact_memory(applied, size)
-        due = (
-            applied - self._flushed_index >= self._flush_interval_entries
-            or size - self._flushed_bytes >= self._flush_interval_bytes
-        )
-        if due and not self._is_flushing:
-            self._is_flushing = True
-            self._flushed_index, self._flushed_bytes = applied, size
-            flushed = asyncio.get_running_loop().run_in_executor(self._executor, self._flush)
-            flushed.add_done_callback(
-                lambda future: self._truncate_wal(self._flushed_index, future)
-            )
-
-    def _compact_memory(self, applied: int, applied_bytes: int) -> None:
-        """Discards from memory the applied entries that no follower is expected to need."""
-        points = self._truncation_points
-        index, size = points[-1]
+        index = self._keyspace.consistent_index.position
+        size = self._replica.applied_bytes
+        last = self._points_in_memory[-1]
         if (
-            applied_bytes - size < _TRUNCATION_STEP_BYTES
-            and applied - index < _TRUNCATION_STEP_ENTRIES
+            index - last.index >= _TRUNCATION_STEP_ENTRIES
+            or size - last.applied_bytes >= _TRUNCATION_STEP_BYTES
         ):
-            return
-        points.append((applied, applied_bytes))
-        kept_bytes, kept_points = (
-            (0, 1)
-            if self._membership.is_single_member
-            else (CATCH_UP_ENTRY_BYTES, _RETAINED_TRUNCATION_POINTS)
-        )
-        compact_index = 0
-        needed = self._needed_index()
-        if needed is not None:
-            kept_bytes, kept_points = (
-                self._snapshot_log_bytes,
-                _RETAINED_POINTS_DURING_SNAPSHOT,
-            )
-        while len(points) > kept_points or (
-            len(points) > 1 and applied_bytes - points[1][1] >= kept_bytes
+            self._compact_memory(_Point(index, size))
+            self._release_entries()
+        last = self._flush_started_at
+        if not self._is_flushing and (
+            index - last.index >= self._flush_interval_entries
+            or size - last.applied_bytes >= _FLUSH_INTERVAL_BYTES
         ):
-            compact_index, _ = points.popleft()
-        raw = self._replica.raw
-        raw.compact(min(compact_index, raw.applied))
+            self._is_flushing = True
+            self._flush_started_at = _Point(index, size)
+            flush = self._replica.loop.run_in_executor(self._executor, self._engine.flush)
+            flush.add_done_callback(partial(self._on_flushed, index))
 
-    def _truncate_wal(self, flushed: int, future: "asyncio.Future[None]") -> None:
-        """Deletes the WAL segments that are no longer needed after a successful flush up to
-        `flushed`.
-        """
+    def _compact_memory(self, applied: _Point) -> None:
+        """Discards all but the latest applied entries from memory."""
+        raw = self._replica.raw
+        points = self._points_in_memory
+        points.append(applied)
+        max_points = 1 if self._membership.is_single_member else _POINTS_IN_MEMORY
+        oldest_bytes = applied.applied_bytes - CATCH_UP_ENTRY_BYTES
+        while len(points) > max_points or (
+            len(points) > 1 and points[1].applied_bytes <= oldest_bytes
+        ):
+            self._retained_points.append(points.popleft())
+            raw.compact(min(self._retained_points[-1].index, raw.applied))
+
+    def _release_entries(self) -> None:
+        """Gives up the compacted entries that no follower is catching up with."""
+        raw = self._replica.raw
+        was_retaining = bool(self._least_lag_bytes)
+        followers = self._lagging_followers()
+        needed = [each.index for each in followers if not each.reason_to_give_up]
+        raw.release(min(needed, default=raw.applied))
+        for follower in followers:
+            if raw.progress()[follower.member].next < raw.first_retained_index:
+                self._log.warn(
+                    "dropped the entries of a lagging follower; it needs a new snapshot",
+                    reason=follower.reason_to_give_up,
+                    **{"remote-peer-id": f"{follower.member:x}"},
+                )
+        del self._retained_points[: self._position_of(raw.first_retained_index - 1)]
+        if was_retaining or self._replica.disk_full_error is not None:
+            self._truncate_wal()
+
+    def _lagging_followers(self) -> list[_LaggingFollower]:
+        """Returns the followers that need retained entries, and updates `_least_lag_bytes`."""
+        raw = self._replica.raw
+        previous = self._least_lag_bytes
+        self._least_lag_bytes = {}
+        followers = []
+        for member, progress in raw.progress().items():
+            is_replicating = progress.state is ProgressState.REPLICATE
+            index = progress.match if is_replicating else progress.next - 1
+            if index + 1 >= raw.first_index or progress.next < raw.first_retained_index:
+                continue
+            is_live = self._is_reachable(member) and member not in raw.divergences_by_member
+            if not is_live and member not in previous:
+                continue
+            point = self._retained_points[self._position_of(index)]
+            lag_bytes = self._replica.applied_bytes - point.applied_bytes
+            # It must lose ground while it receives and installs a snapshot.
+            is_excused = is_live and progress.match < index
+            least = lag_bytes if is_excused else min(lag_bytes, previous.get(member, lag_bytes))
+            self._least_lag_bytes[member] = least
+            reason = self._reason_to_give_up(lag_bytes, lag_bytes - least)
+            followers.append(_LaggingFollower(member, index, reason))
+        return followers
+
+    def _reason_to_give_up(self, lag_bytes: int, lost_ground_bytes: int) -> str:
+        """Returns why a follower should get a snapshot instead of retained entries, or ""."""
+        free_bytes, required_bytes = self._wal.disk_space()
+        if lag_bytes > free_bytes - required_bytes:
+            return "they take more than half of the spare disk space"
+        if lost_ground_bytes > max(CATCH_UP_ENTRY_BYTES, self._engine.size()):
+            return "it has fallen further behind by more than the size of a snapshot"
+        return ""
+
+    def _position_of(self, index: int) -> int:
+        """Returns the position of the last retained point up to `index`, or else of the first."""
+        return max(0, bisect_right(self._retained_points, index, key=lambda each: each.index) - 1)
+
+    def _on_flushed(self, index: int, flush: "asyncio.Future[None]") -> None:
         self._is_flushing = False
-        if (error := future.exception()) is not None:
+        if (error := flush.exception()) is not None:
             self._log.error("failed to flush the keyspace", error=error)
             return
-        kept = flushed + 1
-        if not self._membership.is_single_member:
-            # Keep what is in memory, so that followers can catch up even after this member
-            # restarts.
-            kept = min(kept, self._replica.raw.first_index)
+        self._flushed_index = index
+        self._truncate_wal()
+
+    def _truncate_wal(self) -> None:
+        """Deletes the WAL segments that neither a restart nor a follower needs."""
+        kept = min(self._flushed_index + 1, self._replica.raw.first_retained_index)
         self._replica.submit_wal_job(
             lambda wal: wal.drop_before(kept),
-            lambda: self._log.debug("truncated the log", index=flushed),
+            lambda: self._log.debug("truncated the log", index=kept - 1),
         )

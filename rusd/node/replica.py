@@ -140,6 +140,8 @@ class Replica:
         """Called when `applied_index` has advanced."""
         self.on_read_index: list[Callable[[ReadState], None]] = []
         """Called when a quorum has confirmed the index of a ReadIndex request."""
+        self.on_load_request: list[Callable[[int, int], None]] = []
+        """Called with a follower's ID and the index from which it needs entries from the WAL."""
         self.on_leader_change: list[Callable[[], None]] = []
         """Called when this member's leader, term or role has changed."""
         self.on_ready_leader: list[Callable[[], None]] = []
@@ -457,6 +459,9 @@ class Replica:
             return
         for member in raw.take_conflicting_peers():
             self._network.disconnect(member)
+        for member, start in raw.take_load_requests():
+            for load in self.on_load_request:
+                load(member, start)
         if raw.divergences_by_member:
             self._notify_divergences()
         if (raw.term, raw.leader, raw.role) != self._last_leader_state:
@@ -495,7 +500,9 @@ class Replica:
 
     def _start_write(self, job: WalJob, ready: Ready) -> None:
         self._inflight_writes += 1
-        is_urgent = any(len(entry.data) > _URGENT_ENTRY_BYTES for entry in ready.entries)
+        is_urgent = self.is_only_voter or any(
+            len(entry.data) > _URGENT_ENTRY_BYTES for entry in ready.entries
+        )
         self._wal_writer.submit(job, lambda: self._on_write_done(ready), is_urgent=is_urgent)
 
     def _on_write_done(self, ready: Ready) -> None:

@@ -43,7 +43,7 @@ async def dial(
     address = address or parsed_url.host
     operation = f"dial {join_host_port(address, parsed_url.port)}"
     try:
-        async with asyncio.timeout(context.limits.connect_timeout):
+        async with asyncio.timeout(context.limits.connect_timeout * (2 if tls_dialer else 1)):
             if tls_dialer is not None:
                 await tls_dialer.connect(
                     parsed_url.host, parsed_url.port, connection, address, context.source_address

@@ -152,7 +152,7 @@ class PeerAcceptor:
         try:
             link.connection.enqueue(REVERSE_REQUEST_FRAME)
             link.connection.flush()
-            async with asyncio.timeout(self.context.limits.connect_timeout):
+            async with asyncio.timeout(self.context.limits.hello_timeout):
                 return await waiter
         finally:
             del self._reverse_connection_waiters[waiter]

@@ -17,7 +17,8 @@ class PeerLimits:
     """A connection that receives nothing for this long is closed (`--raft-read-timeout`)."""
     write_timeout: float = 5.0
     """A connection that has queued data but cannot send any for this long is closed."""
-    connect_timeout: float = 1.0
+    connect_timeout: float = 2.0
+    """The time for opening a TCP connection, as in etcd. A TLS handshake adds as much again."""
     hello_timeout: float = 5.0
     max_backoff: float = 1.0
     """Maximum delay between reconnection attempts. The first delay is 1/20 of this."""

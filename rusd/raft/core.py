@@ -96,13 +96,15 @@ class RaftCore:
         `msgsAfterAppend`).
         """
         self.reads: list[ReadState] = []
+        self.load_requests: list[tuple[int, int]] = []
+        """The followers that need entries from the WAL, each with the first index."""
         self._deferred_snapshot: Message | None = None
         self._received_index = 0
         """The index up to which the log matches the current leader's, whether fsynced or not."""
         self._abstention_ticks = 0
         """The ticks for which this member still leaves elections to others, after `step_down`."""
         self._leaderless_terms = 0
-        """The number of terms that this member has entered since it last knew a leader."""
+        """The number of terms in which this member has voted since it last knew a leader."""
         self._handlers: dict[Role, dict[int, MessageHandler]] = self._handlers_by_role()
         self.become_follower(self.term, NO_MEMBER)
 
@@ -304,7 +306,6 @@ class RaftCore:
         """
         if term > self.term:
             self.term, self.vote = term, NO_MEMBER
-            self._leaderless_terms += 1
         self._set_role(Role.FOLLOWER, leader)
 
     def become_pre_candidate(self) -> None:
@@ -430,6 +431,9 @@ class RaftCore:
         """
         granted = self.may_vote_for(message)
         if granted:
+            if self.vote == NO_MEMBER:
+                self._leaderless_terms += 1
+                self.election_timeout_ticks = self._draw_election_timeout()
             self.vote = message.sender
             self.elapsed_ticks = 0
         self.messages_after_sync.append(
@@ -631,6 +635,7 @@ class RaftCore:
                 self.id,
                 self.term,
                 index=self._received_index,
+                hint=log.applied,
                 context=message.context,
             )
         )

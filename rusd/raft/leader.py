@@ -11,6 +11,7 @@ from rusd.raft.history import Epoch
 from rusd.raft.message import (
     COMMIT_ONLY,
     DIVERGENCE_LOSS,
+    MAX_MESSAGE_ENTRIES,
     NO_MEMBER,
     Divergence,
     Entry,
@@ -188,7 +189,7 @@ class Leader:
         has_advanced = progress.record_acknowledged(message.index)
         if progress.state is ProgressState.REPLICATE:
             progress.inflights.free_to(message.index)
-        elif progress.state is ProgressState.PROBE or (progress.match + 1 >= self.log.first_index):
+        elif progress.state is ProgressState.PROBE or progress.match >= self.log.released:
             progress.become_replicate()
         log = self.log
         if (
@@ -226,7 +227,9 @@ class Leader:
             self.diverged.pop(message.sender, None)
         progress.record_received(message.index)
         if progress.inflights.is_full:
-            progress.inflights.free_one()
+            # A follower with a stalled disk keeps getting entries, at the pace of the heartbeats.
+            progress.inflights.free_one(message.index)
+        progress.unapplied.free_to(message.hint)
         if progress.match < self.log.last_index or self._step_down_commit:
             progress.needs_empty_append = True
         self._appends_due = True
@@ -317,22 +320,16 @@ class Leader:
         `needs_empty_append` is set.
         """
         log = self.log
-        first, last, commit = log.first_index, log.last_index, log.commit
-        while not progress.is_paused:
+        commit = log.commit
+        while progress.state is not ProgressState.SNAPSHOT:
+            if progress.is_paused and not progress.needs_empty_append:
+                return
             start = progress.next
-            if start < first:
+            if start <= log.released:
                 self._send_snapshot(member, progress)
                 return
-            if start <= last:
-                entries = slices.get(start)
-                if entries is None:
-                    entries = log.slice(start, self.core.config.max_message_bytes)
-                    slices[start] = entries
-                end = start + len(entries) - 1
-                size = sum([len(entry.data) for entry in entries])
-            elif progress.sent_commit < commit or progress.needs_empty_append:
-                entries, end, size = (), 0, 0
-            else:
+            entries = self._next_entries(member, progress, slices)
+            if not (entries or progress.sent_commit < commit or progress.needs_empty_append):
                 return
             previous = start - 1
             self.core.messages.append(
@@ -349,7 +346,53 @@ class Leader:
                     epoch=log.history.epoch_at(previous),
                 )
             )
-            progress.record_sent(end, size, commit)
+            size = sum([len(entry.data) for entry in entries])
+            progress.record_sent(previous + len(entries) if entries else 0, size, commit)
+
+    def _next_entries(
+        self, member: int, progress: Progress, slices: SliceCache
+    ) -> tuple[Entry, ...]:
+        """Returns the entries for a follower's next APPEND, or none if it must wait for them."""
+        start = progress.next
+        if start > self.log.last_index or progress.is_paused:
+            return ()
+        if progress.state is ProgressState.PROBE and progress.needs_empty_append:
+            return ()  # on a slow link, the previous probe's entries are still under way
+        if start <= self.log.compacted:
+            return self._take_loaded(member, progress)
+        entries = slices.get(start)
+        if entries is None:
+            entries = slices[start] = self.log.slice(start, self.core.config.max_message_bytes)
+        return entries
+
+    def _take_loaded(self, member: int, progress: Progress) -> tuple[Entry, ...]:
+        """Returns one APPEND's worth of entries from the WAL, or requests them from the node."""
+        loaded = progress.loaded
+        if not loaded or loaded[0].index != progress.next:
+            if not progress.is_loading and not progress.unapplied.is_full:
+                progress.is_loading = True
+                self.core.load_requests.append((member, progress.next))
+            return ()
+        entries = [loaded.popleft()]
+        size = len(entries[0].data)
+        while loaded and len(entries) < MAX_MESSAGE_ENTRIES:
+            if size + len(loaded[0].data) > self.core.config.max_message_bytes:
+                break
+            size += len(loaded[0].data)
+            entries.append(loaded.popleft())
+        progress.unapplied.add(entries[-1].index, size)
+        return tuple(entries)
+
+    def report_loaded(self, member: int, entries: Sequence[Entry]) -> None:
+        """Accepts entries that the node has read from the WAL for a follower. They are committed,
+        so it does no harm if an earlier term has requested them.
+        """
+        progress = self.progress.get(member)
+        if progress is not None:
+            progress.is_loading = False
+            progress.loaded.clear()
+            progress.loaded.extend(entries)
+            self._appends_due = True
 
     def _needs_reply(self, progress: Progress) -> bool:
         """Returns whether the acknowledgement of an empty APPEND could tell the leader anything."""
@@ -362,7 +405,7 @@ class Leader:
         )
 
     def _send_snapshot(self, member: int, progress: Progress) -> None:
-        """Sends a snapshot to a follower that needs compacted entries, if it is responsive (thesis,
+        """Sends a snapshot to a follower that needs released entries, if it is responsive (thesis,
         5).
         """
         if not progress.recent_active:

@@ -2,7 +2,7 @@
 
 Invariants:
 
-    compacted <= applied <= applying <= commit <= last_index
+    released <= compacted <= applied <= applying <= commit <= last_index
     persisted <= persisting <= last_index
     compacted <= persisted, except while a snapshot is being installed
 
@@ -32,6 +32,7 @@ class RaftLog:
     __slots__ = (
         "_entries",
         "_inflight_writes",
+        "_retained_terms",
         "applied",
         "applying",
         "commit",
@@ -43,6 +44,7 @@ class RaftLog:
         "last_index",
         "persisted",
         "persisting",
+        "released",
         "snapshot",
     )
 
@@ -50,7 +52,7 @@ class RaftLog:
         """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
         snapshot, entries = initial_state.snapshot, list(initial_state.entries)
         self.compacted = snapshot.index
-        """The index of the last entry that was discarded. It never decreases."""
+        """The index of the last entry that was discarded from memory. It never decreases."""
         self.compacted_term = snapshot.term
         """The term of the entry at `compacted`."""
         if entries and entries[0].index <= snapshot.index:
@@ -58,6 +60,12 @@ class RaftLog:
             # only as the compaction marker.
             first = entries.pop(0)
             self.compacted, self.compacted_term = first.index, first.term
+        self.released = self.compacted
+        """The entries after this index and up to `compacted` are *retained*: only the WAL has them,
+        for lagging followers. It never decreases.
+        """
+        self._retained_terms: deque[tuple[int, int]] = deque()
+        """The last index and the number of each term that ends in `[released, compacted)`."""
         self._entries = entries
         """The entries from `compacted + 1` to `last_index`, without gaps. Their terms never
         decrease.
@@ -132,11 +140,16 @@ class RaftLog:
         return self.persisted < self.compacted
 
     def term(self, index: int) -> int:
-        """Returns the term of the entry at `index`, or 0 if it is compacted or beyond the log."""
+        """Returns the term of the entry at `index`, or 0 if it is released or beyond the log."""
         position = index - self.compacted
         if position > 0:
             return self._entries[position - 1].term if index <= self.last_index else 0
-        return self.compacted_term if position == 0 else 0
+        if index < self.released:
+            return 0
+        for last, term in self._retained_terms:
+            if index <= last:
+                return term
+        return self.compacted_term
 
     def matches(self, index: int, term: int) -> bool:
         """Returns whether the log has an entry with this index and term (the AppendEntries
@@ -179,7 +192,7 @@ class RaftLog:
         etcd's `findConflictByTerm`).
         """
         index = min(index, self.last_index)
-        while index > self.compacted and self.term(index) > term:
+        while index > self.released and self.term(index) > term:
             index -= 1
         return index, self.term(index)
 
@@ -278,6 +291,7 @@ class RaftLog:
         self._entries.clear()
         self.history = History(snapshot.epochs)
         self.compacted, self.compacted_term = snapshot.index, snapshot.term
+        self.release(snapshot.index)
         self.last_index = self.persisting = self.commit = snapshot.index
         self.applied = self.applying = snapshot.index
         self.persisted = 0
@@ -368,12 +382,23 @@ class RaftLog:
         self.applied = max(self.applied, index)
 
     def compact(self, index: int) -> None:
-        """Discards the durable entries up to `index`. Raises LogError if `index` is not applied."""
+        """Discards the durable entries up to `index` from memory. Raises LogError if `index` is not
+        applied.
+        """
         if index > self.applied:
             raise LogError(f"compaction index {index} exceeds the applied index {self.applied}")
         index = min(index, self.persisted)
         if index <= self.compacted:
             return
-        self.compacted_term = self.term(index)
+        for entry in self._entries[: index - self.compacted]:
+            if entry.term != self.compacted_term:
+                self._retained_terms.append((entry.index - 1, self.compacted_term))
+                self.compacted_term = entry.term
         del self._entries[: index - self.compacted]
         self.compacted = index
+
+    def release(self, index: int) -> None:
+        """Stops retaining the compacted entries up to `index`."""
+        self.released = max(self.released, min(index, self.compacted))
+        while self._retained_terms and self._retained_terms[0][0] < self.released:
+            self._retained_terms.popleft()

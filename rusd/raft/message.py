@@ -121,6 +121,8 @@ class Message:
       `DIVERGENCE_LOSS` or `DIVERGENCE_CONFLICT`, and `commit` is the index of the divergence.
     * HEARTBEAT: `commit` is the leader's commit index, capped at the receiver's match index.
       `context` is opaque, and confirms ReadIndex requests when it is echoed.
+    * HEARTBEAT_REPLY: `index` is the last entry received from this leader, fsynced or not, and
+      `hint` the last one applied. Both serve only flow control.
     * VOTE and PRE_VOTE: `index` and `log_term` identify the candidate's last entry. `context` is
       set during a leader transfer, and overrides the leader lease of CheckQuorum. In these requests
       and their replies, `commit` and `hint` are the index and term of the sender's last committed
@@ -301,7 +303,8 @@ class RaftConfig:
     silence. A read replica needs this to send its clients elsewhere when it is partitioned.
     """
     max_inflight_messages: int = 8192
-    max_inflight_bytes: int = 64 << 20
+    max_inflight_bytes: int = 32 << 20
+    """With one more entry, it must fit into the transport's queue, or a slow link drops messages."""
     max_uncommitted_bytes: int = 512 << 20
     """The maximum size of the uncommitted proposals in the leader's log. Further ones are
     dropped.

@@ -4,6 +4,8 @@ from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
 
+from rusd.raft.message import Entry
+
 
 class ProgressState(Enum):
     """The mode in which the leader replicates its log to a follower."""
@@ -13,7 +15,7 @@ class ProgressState(Enum):
     REPLICATE = 1
     """The logs match, so the leader pipelines new entries up to the in-flight limits."""
     SNAPSHOT = 2
-    """The follower needs compacted entries, so the leader sends a snapshot and no entries."""
+    """The follower needs released entries, so the leader sends a snapshot and no entries."""
 
 
 @dataclass(slots=True)
@@ -48,9 +50,9 @@ class Inflights:
         while messages and messages[0][0] <= index:
             self.bytes -= messages.popleft()[1]
 
-    def free_one(self) -> None:
-        """Removes the oldest message, which may have been lost, to make room for another."""
-        if self._messages:
+    def free_one(self, received: int) -> None:
+        """Removes the oldest message if the follower has it, having `received` up to that index."""
+        if self._messages and self._messages[0][0] <= received:
             self.bytes -= self._messages.popleft()[1]
 
     def clear(self) -> None:
@@ -98,10 +100,21 @@ class Progress:
     """
     pending_snapshot: int = 0
     """The index of the snapshot being sent. It is 0 unless the state is SNAPSHOT."""
+    is_loading: bool = False
+    """Whether the node is reading entries for the follower from the WAL."""
+    loaded: deque[Entry] = field(default_factory=deque)
+    """The contiguous entries that were read from the WAL, and are not sent yet."""
+    unapplied: Inflights = field(init=False)
+    """The messages with such entries that the follower has not applied. It can fsync them faster
+    than it applies them, and would otherwise take the whole WAL into its memory.
+    """
+
+    def __post_init__(self) -> None:
+        self.unapplied = Inflights(self.inflights.max_messages, self.inflights.max_bytes)
 
     @property
     def is_paused(self) -> bool:
-        """Whether the leader may send only heartbeats to the follower."""
+        """Whether the leader may send no entries to the follower."""
         if self.state is ProgressState.REPLICATE:
             return self.inflights.is_full
         return self.state is ProgressState.SNAPSHOT or self.probe_sent
@@ -142,6 +155,8 @@ class Progress:
         self.probe_sent = self.needs_empty_append = self.has_lost_entries = False
         self.pending_snapshot = 0
         self.inflights.clear()
+        self.unapplied.clear()
+        self.loaded.clear()
 
     def record_acknowledged(self, index: int) -> bool:
         """Records that the follower has fsynced the log up to `index`. Returns whether `match`

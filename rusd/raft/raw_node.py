@@ -218,10 +218,25 @@ class RawNode:
         return _drain(self._core.conflicting_peers)
 
     def compact(self, index: int) -> None:
-        """Discards the durable entries up to `index` from memory. Raises LogError if it is not
-        applied.
+        """Discards the durable entries up to `index` from memory. They count as retained in the WAL
+        until `release`. Raises LogError if `index` is not applied.
         """
         self._core.log.compact(index)
+
+    def release(self, index: int) -> None:
+        """Gives up the compacted entries up to `index`. A follower that needs one gets a snapshot."""
+        self._core.log.release(index)
+
+    def take_load_requests(self) -> tuple[tuple[int, int], ...]:
+        """Returns the followers that have come to need retained entries, each with the first index.
+        Every request needs a call of `report_loaded`.
+        """
+        return _drain(self._core.load_requests)
+
+    def report_loaded(self, member: int, entries: Sequence[Entry]) -> None:
+        """Provides any number of committed entries from a requested index on."""
+        if self._core.leader_state is not None:
+            self._core.leader_state.report_loaded(member, entries)
 
     # Queries.
 
@@ -273,6 +288,11 @@ class RawNode:
     def first_index(self) -> int:
         """Index of the first entry that is not compacted."""
         return self._core.log.first_index
+
+    @property
+    def first_retained_index(self) -> int:
+        """Index of the first entry that a follower can get, from memory or from the WAL."""
+        return self._core.log.released + 1
 
     @property
     def last_index(self) -> int:
@@ -358,7 +378,7 @@ class RawNode:
         return log.history.compare(log.commit, other)
 
     def log_term(self, index: int) -> int:
-        """Returns the term of the entry at `index`, or 0 if it is compacted or beyond the log."""
+        """Returns the term of the entry at `index`, or 0 if it is released or beyond the log."""
         return self._core.log.term(index)
 
     def progress(self) -> dict[int, Progress]:

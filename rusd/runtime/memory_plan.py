@@ -24,8 +24,6 @@ class MemoryPlan:
     """The messages of the writes that wait for a log entry."""
     prefetch_queue_bytes: int
     """The calls that wait for values from the disk."""
-    snapshot_log_bytes: int
-    """The Raft log that is kept for a member while it receives a snapshot."""
     value_cache_bytes: int
     block_cache_bytes: int
 
@@ -39,7 +37,6 @@ def plan_memory() -> MemoryPlan:
         watcher_bytes=total // 8,
         write_queue_bytes=min(total // 16, 256 * _MIB),
         prefetch_queue_bytes=min(total // 64, 128 * _MIB),
-        snapshot_log_bytes=min(total // 8, 512 * _MIB),
         value_cache_bytes=min(total // 16, 128 * _MIB),
         block_cache_bytes=min(total // 32, 32 * _MIB),
     )

@@ -31,6 +31,7 @@ from rusd.node.replica import Replica
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.node.snapshot.receiver import SnapshotReceiver
 from rusd.node.snapshot.sender import SnapshotSender
+from rusd.node.wal_reader import WalReader
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import CommittedHistory, ConnectionType
 from rusd.raft.history import EPOCH_ID_BYTES
@@ -133,6 +134,7 @@ class Consensus:
             environment=environment,
         )
         self.raft_transport = transport = RaftTransport(replica, peers, self.snapshot_sender)
+        WalReader(replica, storage.wal, environment, log)
 
         # Requests.
         self.headers = headers = ResponseHeaderCache(

@@ -107,11 +107,12 @@ class BackgroundJobs:
             replica,
             keyspace,
             membership,
-            storage.engine.flush,
+            storage.engine,
+            storage.wal,
+            consensus.raft_transport.is_reachable,
             storage.executor,
             log,
             config.snapshot_count,
-            lambda: consensus.snapshot_sender.retained_index,
         )
         self.flusher = PeriodicFlusher(storage.engine, keyspace, storage.executor, environment, log)
         self.compactor = Compactor(

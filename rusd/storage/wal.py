@@ -35,6 +35,7 @@ import errno
 import os
 import struct
 import zlib
+from bisect import bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Executor, Future, ThreadPoolExecutor
 from contextlib import suppress
@@ -82,6 +83,10 @@ the extent's end.
 The first write to a block that is only preallocated costs a commit of the file system's journal,
 which waits for other files (decision 0003). The padding pays that cost once for many frames.
 """
+_SPAN_BYTES: Final = 256 << 10
+"""The distance between the file offsets at which `Wal.read_committed` can start."""
+_READ_BYTES: Final = 4 << 20
+"""About how much one call of `Wal.read_committed` returns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,8 +118,21 @@ class _Segment:
     last_index: int
 
 
+@dataclass(slots=True)
+class _Span:
+    """The consecutive frames from offset `start` to `end` of a segment. They hold the current
+    entries from `first_index` up to the next span's.
+    """
+
+    segment: _Segment
+    first_index: int
+    start: int
+    end: int
+
+
 class Wal:
-    """The open write-ahead log of one member. It is not thread-safe.
+    """The open write-ahead log of one member. Only `read_committed` and `disk_space` are
+    thread-safe.
 
     After an OSError other than WalDiskFullError its state on disk is unknown, and every later
     `sync` fails.
@@ -164,6 +182,8 @@ class Wal:
             _Segment(int(path.stem.split("-")[0]), path, int(path.stem.split("-")[1]), 0)
             for path in sorted(directory.glob("*.log"))
         ]
+        self._spans: list[_Span] = []
+        """A sparse index of the synced entries, in ascending order."""
         self._fd = -1
         self._offset = 0
         self._pending_records: list[bytes] = []
@@ -190,18 +210,43 @@ class Wal:
             replaced_from = min(
                 (later.first_index for later in self._segments[position + 1 :]), default=0
             )
-            kept: dict[int, Entry] = {}
+            kept: list[Entry] = []
             for _, records in _read_frames(segment.path, self._bad_frame_handler(position)):
-                for kind, body in records:
-                    if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
-                        entry = _decode_entry(kind, body)
-                        if entry.index in kept:
-                            for index in range(entry.index, max(kept) + 1):
-                                kept.pop(index, None)
-                        kept[entry.index] = entry
-            for index in sorted(kept):
-                if index > after and (not replaced_from or index < replaced_from):
-                    yield kept[index]
+                _replay_entries(records, kept)
+            for entry in kept:
+                if entry.index > after and (not replaced_from or entry.index < replaced_from):
+                    yield entry
+
+    def read_committed(self, first: int, last: int) -> list[Entry]:
+        """Returns the entries from index `first` to `last`, or the first few MiB of them.
+
+        They must be committed and synced, so that no concurrent write replaces them. Raises
+        CorruptWalError or OSError if they are corrupt or deleted.
+        """
+        spans = self._spans.copy()
+        position = max(0, bisect_right(spans, first, key=lambda span: span.first_index) - 1)
+        entries: list[Entry] = []
+        size = 0
+        for span in spans[position:]:
+            if span.first_index > last or size >= _READ_BYTES:
+                last = min(last, span.first_index - 1)  # any later ones were replaced
+                break
+            size += span.end - span.start
+            _replay_span(span, entries)
+        entries = [entry for entry in entries if first <= entry.index <= last]
+        if not entries or len(entries) != last - first + 1:
+            raise CorruptWalError(self.directory, 0, f"entries from {first} on are missing")
+        return entries
+
+    def _index_frame(self, segment: _Segment, first_index: int, start: int, end: int) -> None:
+        """Adds a frame, whose lowest entry is `first_index`, to the sparse index."""
+        spans = self._spans
+        while spans and spans[-1].first_index >= first_index:
+            spans.pop()
+        if spans and spans[-1].segment is segment and start - spans[-1].start < _SPAN_BYTES:
+            spans[-1].end = end
+        else:
+            spans.append(_Span(segment, first_index, start, end))
 
     def append(self, entries: Sequence[Entry], hard_state: HardState | None = None) -> None:
         """Writes entries and a hard state to the WAL and fsyncs it, so that they are durable on
@@ -267,6 +312,7 @@ class Wal:
         self._offset += len(frame)
         self.bytes_written += len(frame)
         if self._pending_last_index:
+            self._index_frame(self._segments[-1], first, self._offset - len(frame), self._offset)
             self.first_index = self.first_index or self._pending_first_index
             self.last_index = self._segments[-1].last_index = self._pending_last_index
         self.hard_state = self._pending_hard_state or self.hard_state
@@ -328,6 +374,11 @@ class Wal:
             count += 1
         self._drop_oldest_segments(count)
 
+    def disk_space(self) -> tuple[int, int]:
+        """Returns the disk's free bytes, and how many must be free for a new segment."""
+        free, disk_size = self._disk_space(self.directory)
+        return free, SEGMENT_BYTES + min(_RESERVED_BYTES, disk_size // _RESERVED_DISK_DIVISOR)
+
     @property
     def segment_count(self) -> int:
         """The number of segment files."""
@@ -360,6 +411,8 @@ class Wal:
             self._is_removal_urgent = False
             self._segment_removal = self._remover.submit(self._delete_files, paths)
             del self._segments[:count]
+            oldest = self._segments[0].sequence
+            self._spans = [span for span in self._spans if span.segment.sequence >= oldest]
             self.first_index = self._segments[0].first_index
 
     def _delete_files(self, paths: list[Path]) -> None:
@@ -378,16 +431,15 @@ class Wal:
         """Preallocates a new segment and returns its file descriptor. Raises WalDiskFullError if
         that would leave too little disk space for the backend.
         """
-        free, disk_size = self._disk_space(self.directory)
-        reserved = min(_RESERVED_BYTES, disk_size // _RESERVED_DISK_DIVISOR)
-        if free < SEGMENT_BYTES + reserved:
+        free, required = self.disk_space()
+        if free < required:
             if self._segment_removal is not None:
                 self._finish_removal()
                 return self._allocate_segment_with_reserve()
             raise WalDiskFullError(
                 errno.ENOSPC,
                 f"{os.strerror(errno.ENOSPC)}: {free >> 20} MiB are free, but a new WAL segment"
-                f" requires {SEGMENT_BYTES + reserved >> 20} MiB of free space",
+                f" requires {required >> 20} MiB of free space",
                 str(self.directory),
             )
         return self._allocate_segment()
@@ -456,18 +508,20 @@ class Wal:
             segment.last_index = segment.first_index - 1
             self._offset = 0
             for end, records in _read_frames(segment.path, self._bad_frame_handler(position)):
-                self._offset = end
+                indexes: list[int] = []
                 for kind, body in records:
                     if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
-                        segment.last_index = _decode_entry(
-                            kind, body[: _TYPED_ENTRY_HEADER.size]
-                        ).index
+                        indexes.append(_decode_entry(kind, body[: _TYPED_ENTRY_HEADER.size]).index)
                     elif kind == _KIND_HARD_STATE:
                         self.hard_state = HardState(*_HARD_STATE.unpack(body))
                     else:
                         self.snapshot = SnapshotRecord(*_SNAPSHOT_RECORD.unpack(body))
                         if kind == _KIND_RESET:
                             reset_position = position
+                if indexes:
+                    segment.last_index = indexes[-1]
+                    self._index_frame(segment, min(indexes), self._offset, end)
+                self._offset = end
             expected = self.last_index + 1
             if reset_position == position:
                 corruption = None
@@ -643,6 +697,32 @@ def _decode_entry(kind: int, body: bytes) -> Entry:
         return Entry(term, index, body[_ENTRY_HEADER.size :])
     entry_kind, term, index = _TYPED_ENTRY_HEADER.unpack_from(body)
     return Entry(term, index, body[_TYPED_ENTRY_HEADER.size :], entry_kind)
+
+
+def _replay_entries(records: list[tuple[int, bytes]], entries: list[Entry]) -> None:
+    """Appends a frame's entries to `entries`, in place of those that they supersede."""
+    for kind, body in records:
+        if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
+            entry = _decode_entry(kind, body)
+            while entries and entries[-1].index >= entry.index:
+                entries.pop()
+            entries.append(entry)
+
+
+def _replay_span(span: _Span, entries: list[Entry]) -> None:
+    """Like `_replay_entries`, for the frames of a span. Raises CorruptWalError and OSError."""
+    path = span.segment.path
+    size = span.end - span.start
+    with path.open("rb") as file:
+        file.seek(span.start)
+        data = file.read(size)
+    offset = 0
+    while offset < size:
+        end = _frame_end(data, offset)
+        if end is None:
+            raise CorruptWalError(path, span.start + offset, "a frame fails its checksum")
+        _replay_entries(_decode_records(data, offset, end), entries)
+        offset = end
 
 
 def _read_frames(

@@ -346,14 +346,11 @@ class TlsSocket:
         self._flush()
         return size
 
-    def sendall(self, data: bytes | memoryview) -> None:
-        """Sends all of `data`. Raises OSError."""
-        self.sendmsg((data,))
-
     def _flush(self) -> None:
         with self._lock:
-            encrypted = self._outgoing_bio.read()
-        self._socket.sendall(encrypted)
+            encrypted = memoryview(self._outgoing_bio.read())
+        while encrypted:  # `sendall` would time out although it makes progress
+            encrypted = encrypted[self._socket.send(encrypted) :]
 
     def recv_into(self, view: memoryview) -> int:
         """Reads at least one byte into `view`, and returns the count, or 0 at EOF. Raises

@@ -1500,24 +1500,38 @@ MUTATIONS: Final = {
     ),
     "truncate-unflushed": SourceMutation(
         "node/log_truncation.py",
-        "kept = flushed + 1",
-        "kept = self._replica.raw.last_index + 1",
+        "min(self._flushed_index + 1,",
+        "min(self._replica.raw.last_index + 1,",
         (
             "tests/unit/node/test_log_truncation.py::test_truncation_keeps_the_entries_applied_during_a_flush",
         ),
     ),
     "truncate-followers-entries": SourceMutation(
         "node/log_truncation.py",
-        "kept = min(kept, self._replica.raw.first_index)",
-        "pass",
+        "self._replica.raw.first_retained_index)",
+        "self._replica.raw.last_index)",
         ("tests/unit/node/test_log_truncation.py::test_wal_keeps_entries_retained_in_memory",),
     ),
-    "truncate-during-snapshot": SourceMutation(
+    "truncate-during-catch-up": SourceMutation(
         "node/log_truncation.py",
-        "if needed is not None:",
-        "if False:",
+        "min(needed, default=raw.applied)",
+        "raw.applied",
         (
-            "tests/unit/node/test_log_truncation.py::test_snapshot_transfer_raises_retention_up_to_a_bound",
+            "tests/unit/node/test_log_truncation.py::test_follower_catches_up_from_the_wal_which_is_then_truncated",
+        ),
+    ),
+    "retain-beyond-disk-space": SourceMutation(
+        "node/log_truncation.py",
+        "lag_bytes > free_bytes - required_bytes",
+        "False",
+        ("tests/unit/node/test_log_truncation.py::test_retained_entries_do_not_fill_the_disk",),
+    ),
+    "send-replaced-entries": SourceMutation(
+        "storage/wal.py",
+        "last = min(last, span.first_index - 1)",
+        "last = min(last, entries[-1].index)",
+        (
+            "tests/unit/storage/test_wal.py::test_read_committed_returns_current_entries_and_no_replaced_ones",
         ),
     ),
     # Requests.

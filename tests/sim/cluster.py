@@ -4,6 +4,7 @@ The nemesis injects faults according to the seed's fault schedule. Then all faul
 member must serve again within a time limit. Finally, all members must have the same state, every
 watcher must have received every event, and every abandoned lease must have expired. A run
 with gray failures ends with one that does not heal: writes must resume, and leadership must settle.
+Other runs end on hardware that stays slow (`slowness.py`).
 """
 
 from __future__ import annotations
@@ -41,6 +42,7 @@ from tests.sim.members import SimulatedMember
 from tests.sim.operator import SimulatedOperator
 from tests.sim.quota_clients import QuotaWorkload, check_quota_usage
 from tests.sim.runner import FEATURE_PREFIX
+from tests.sim.slowness import Slowness, SlownessCheck, slow_read_patches
 from tests.sim.testbed import ClusterTestbed, DiskImage, Patch, initial_cluster, join_flag, peer_url
 from tests.sim.violation import ViolationError, require
 from tests.support.mvcc.keyspace_harness import final_result
@@ -131,6 +133,10 @@ class Schedule:
     """Clients that make only linearizable reads, at the writers' pace."""
     read_replicas: int = 0
     """Members that join with --read-replica, in addition to `members`."""
+    read_s: float = 0.0
+    """The time to read a value from the backend. Members prefetch on threads unless it is 0."""
+    has_lasting_slowness: bool = False
+    """Whether the run ends with a failover and a join on slow disks, links or members."""
 
     @property
     def features(self) -> list[str]:
@@ -211,6 +217,8 @@ def draw_schedule(rng: Random) -> Schedule:
         has_audit_log=rng.random() < 0.4,
         has_standby=rng.random() < 0.3,
         read_replicas=int(rng.random() < 0.3),
+        read_s=rng.choice((0.0, 0.0, 0.0, 0.002)),
+        has_lasting_slowness=rng.random() < 0.2,
     )
 
 
@@ -264,6 +272,8 @@ class SimulatedCluster(ClusterTestbed):
         self._watchers: list[WatchWorkload] = []
         self.pinned_member: SimulatedMember | None = None
         """The member that gets all requests until the faults heal, if a script has chosen one."""
+        self.slowness: Slowness | None = None
+        """The lasting slowness of each member that is added."""
         self.operator = SimulatedOperator(self)
 
     def count(self, what: str, times: int = 1) -> None:
@@ -274,6 +284,9 @@ class SimulatedCluster(ClusterTestbed):
     def patches(self) -> list[Patch]:
         limits = [*super().patches(), *_SMALL_LIMITS] if self.schedule.has_small_limits else []
         limits.append((quota_requests, "KEYS_PER_COUNT", 2))
+        if self.schedule.read_s:
+            count = partial(self.count, "prefetched rows")
+            limits += slow_read_patches(self.world, self.schedule.read_s, count)
         return [*limits, (Engine, "size", _total_row_bytes), self.slow_backup_patch(0.5)]
 
     def run_scenario(self) -> None:
@@ -298,7 +311,9 @@ class SimulatedCluster(ClusterTestbed):
     def heal_and_check(self) -> None:
         self._heal()
         self._check_final_state()
-        if "gray failure" in self.schedule.faults:
+        if self.schedule.has_lasting_slowness:
+            self._check_lasting_slowness()
+        elif "gray failure" in self.schedule.faults:
             self._check_lasting_gray_failure()
             self.network.gray_faults.clear()  # the standby's checks require every member
 
@@ -362,6 +377,8 @@ class SimulatedCluster(ClusterTestbed):
         member.on_response.append(self.observe)
         member.on_exit.append(lambda: self.world.call_later(1, self._restart, member))
         member.start()
+        if self.slowness is not None:
+            self.slowness.impose(member)
 
     def check_log_line(self, member: SimulatedMember, level: str, text: str) -> None:
         """Also rejects every error that the injected faults do not explain."""
@@ -426,6 +443,7 @@ class SimulatedCluster(ClusterTestbed):
 
         record_leadership()  # the only voter is the leader already
         member.consensus.replica.on_ready_leader.append(record_leadership)
+        member.consensus.replica.on_load_request.append(lambda *_: self.count("WAL reads"))
 
     def check_overdue_leases(self, simulated: SimulatedMember, sent_at: float) -> None:
         """Checks for overdue leases after a member has acknowledged a write sent at `sent_at`."""
@@ -492,6 +510,11 @@ class SimulatedCluster(ClusterTestbed):
             return self.pinned_member
         running = [member for member in self.members.values() if member.is_serving]
         return self.world.rng.choice(running) if running else None
+
+    def ready_leader(self) -> SimulatedMember | None:
+        """Returns a leader that has applied an entry of its term, or None."""
+        leaders = filter(_is_leader, self.members.values())
+        return next((x for x in leaders if x.opened.consensus.replica.is_ready_leader), None)
 
     # The nemesis. `_inject_fault` finds each fault's method by its name in the schedule.
 
@@ -884,7 +907,7 @@ class SimulatedCluster(ClusterTestbed):
             self._require_quota()
             self.operator.recover_from_nospace()
         require(
-            world.run_until(self._has_recovered, RECOVERY_TIMEOUT_S),
+            world.run_until(self.has_recovered, RECOVERY_TIMEOUT_S),
             "not all members serve", RECOVERY_TIMEOUT_S,
             "s after the last fault:", self.describe(),
         )  # fmt: skip
@@ -907,7 +930,7 @@ class SimulatedCluster(ClusterTestbed):
                 self.schedule.quota_bytes,
             )
 
-    def _has_recovered(self) -> bool:
+    def has_recovered(self) -> bool:
         return not self.operator.pending_task_count and self.are_all_voters()
 
     def _require_service(self, member: SimulatedMember) -> None:
@@ -993,6 +1016,28 @@ class SimulatedCluster(ClusterTestbed):
             if do_all_commit() and others[0].opened.consensus.raw_node.term == term:
                 return
         raise ViolationError(f"the leadership does not settle: {self.describe()}")
+
+    def _check_lasting_slowness(self) -> None:
+        """Slows down all members or some, and requires a failover and a join under writes."""
+        rng = self.world.rng
+        members = list(self.members.values())
+        slow = rng.sample(members, rng.choice((len(members), rng.randint(1, len(members)))))
+        self.network.stream_latency_s = rng.choice((0.001, 0.3, 3.0))
+
+        def start_join() -> None:
+            member = rng.choice(members)
+            if rng.random() < 0.4:
+                self._empty_disk(member, 0.0)
+            if not member.is_running:
+                return
+            if self.voter_count < 5:
+                self.operator.grow()
+            else:
+                self.operator.replace(member.name)
+
+        with closing(SlownessCheck(self, Slowness.draw(rng), slow)) as check:
+            check.require_failover(is_machine_lost=rng.random() < 0.5)
+            check.require_join(start_join)
 
     def _have_same_quotas(self) -> bool:
         tables = [

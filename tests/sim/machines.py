@@ -374,6 +374,8 @@ class SimulatedDisk:
         self._machine = machine
         self.mean_fsync_s = DEFAULT_FSYNC_S
         """The mean fsync latency."""
+        self.min_fsync_s = 0.0
+        """The latency that a slow disk adds to each fsync."""
         self.stalled_until = 0.0
         """The time before which no fsync completes."""
         self.is_full = False
@@ -391,7 +393,7 @@ class SimulatedDisk:
     def write_synced(self, descriptor: int, data: bytes, offset: int) -> None:
         """Simulates a write followed by fsync."""
         machine, rng = self._machine, self._machine.world.rng
-        latency_s = rng.expovariate(1 / self.mean_fsync_s)
+        latency_s = self.min_fsync_s + rng.expovariate(1 / self.mean_fsync_s)
         if isinstance(getcurrent(), Fiber):
             writing = (descriptor, data, offset)
             self._in_flight_writes.append(writing)

@@ -168,6 +168,7 @@ class SimulatedMember:
         self.loop_interval_s, self.clock_rate, self.wall_clock_offset_s = 0.0, 1.0, 0.0
         """The `Machine` settings of the same names, which apply to every incarnation."""
         self.mean_fsync_s = DEFAULT_FSYNC_S
+        self.min_fsync_s = 0.0
         self.audit_writer: AuditWriter | None = None
         self.incarnation = 0
         self.machine: Machine
@@ -216,6 +217,7 @@ class SimulatedMember:
         )
         self.machine.wall_clock_offset_s = self.wall_clock_offset_s
         self.machine.disk.mean_fsync_s = self.mean_fsync_s
+        self.machine.disk.min_fsync_s = self.min_fsync_s
         self.is_running, self.is_serving, self.failure, self.startup_wait = True, False, None, None
         require(self.incarnation < _MAX_INCARNATIONS, self, "restarts in a loop")
         self.machine.post(self._create_main_task, restart)

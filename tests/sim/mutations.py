@@ -126,7 +126,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "power-loss-during-fsync",
     ),
     "drop-the-log-before-the-flush": FunctionMutation(
-        LogTruncator.truncate_if_due, "self._flush)", "lambda: None)", "crashes-under-load"
+        LogTruncator.truncate_if_due, "self._engine.flush)", "lambda: None)", "crashes-under-load"
     ),
     "renew-before-the-log-promises-it": FunctionMutation(
         LeaseRenewer._serve_renew,
@@ -217,6 +217,20 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "self._mark_changed()",
         "pass",
         "permissions-across-snapshots",
+    ),
+    "narrow-election-timeouts-without-backoff": FunctionMutation(
+        RaftCore._draw_election_timeout,
+        "ticks + config.random_ticks(ticks)",
+        "config.election_ticks + config.random_ticks(3)",
+        "lasting-slowness",
+    ),
+    "retain-entries-for-15-s-after-a-snapshot": FunctionMutation(
+        LogTruncator._lagging_followers,
+        "followers.append(",
+        "now = self._replica.loop.time()\n"
+        "        if progress.pending_snapshot: self.until = now + 15\n"
+        "        if now < vars(self).get('until', 0): followers.append(",
+        "lasting-slowness",
     ),
     "defer-lease-expiry-without-bound": FunctionMutation(
         Lessor.defer_expiry,

@@ -40,6 +40,8 @@ _FRAME_HEADER_BYTES: Final = 5
 """The size of a frame's header."""
 _FAILURE_DETECTION_S: Final = 0.5
 """The time that a member takes to detect that a peer is unreachable."""
+_DIAL_ROUND_TRIPS: Final = 3
+"""The handshakes of TCP, TLS and the peer protocol."""
 _NO_FAULT: Final = GrayFault()
 
 
@@ -61,6 +63,8 @@ class SimulatedNetwork:
         """Pairs of machine names between which nothing arrives, whatever runs on them."""
         self.gray_faults: dict[tuple[str, str], GrayFault] = {}
         """The gray failures, by the names of the sending and the receiving machine."""
+        self.slow_links_s: dict[str, float] = {}
+        """The one-way delay of all links of a machine, by its name. The slower end counts."""
         self._bulk_connections: dict[tuple[Machine, Machine], GrayConnection] = {}
         self.connected_pairs: set[frozenset[SimulatedPeerTransport]] = set()
         """Pairs of processes that have completed the handshake and have stayed connected since."""
@@ -151,9 +155,14 @@ class SimulatedNetwork:
     def _gray_fault(self, sender: Machine, receiver: Machine) -> GrayFault:
         return self.gray_faults.get((sender.name, receiver.name), _NO_FAULT)
 
-    def _gray_delay_s(self, sender: Machine, receiver: int) -> float:
+    def _delay_to_member_s(self, sender: Machine, receiver: int) -> float:
         other = self.members.get(receiver)
-        return 0.0 if other is None else self._gray_fault(sender, other.machine).delay_s
+        return 0.0 if other is None else self.delay_s(sender, other.machine)
+
+    def delay_s(self, sender: Machine, receiver: Machine) -> float:
+        """Returns the latency that gray failures and slow links add to a message."""
+        slow_s = max(self.slow_links_s.get(each.name, 0.0) for each in (sender, receiver))
+        return slow_s + self._gray_fault(sender, receiver).delay_s
 
     def _send_bulk(
         self,
@@ -183,7 +192,7 @@ class SimulatedNetwork:
         latency_s = self.draw_latency() + (
             rng.expovariate(2) if rng.random() < self.long_delay_rate else 0.0
         )
-        latency_s += self._gray_delay_s(sender.machine, message.to)
+        latency_s += self._delay_to_member_s(sender.machine, message.to)
         when = self._last_arrival_times[stream_key] = max(
             self._last_arrival_times[stream_key], world.now + latency_s
         )
@@ -240,13 +249,13 @@ class SimulatedNetwork:
                 callee.log.error("call of remote peer failed", method=method, error=repr(error))
                 result = PeerCallError("internal error")
             if not sender or self.connected(sender, receiver):
-                delay_s = self._gray_fault(callee.machine, caller).delay_s
+                delay_s = self.delay_s(callee.machine, caller)
                 self.world.call_later(self.draw_latency() + delay_s, caller.post, finish, result)
             else:
                 self.world.call_later(_FAILURE_DETECTION_S, unreachable)
 
         def propagate() -> None:
-            delay_s = self._gray_delay_s(caller, receiver)
+            delay_s = self._delay_to_member_s(caller, receiver)
             self.world.call_later(self.draw_latency() + delay_s, arrive)
 
         if method == PeerMethod.LINK_PROBE and self.connected(sender, receiver):
@@ -273,7 +282,10 @@ class SimulatedNetwork:
             member = self.member_id_by_url.get(url.rstrip("/"))
             if member in self.members and url not in self.undialable_urls:
                 if self.can_reach(machine, self.members[member].machine):
-                    return await self.call(machine, 0, member, method, body, timeout)
+                    dial_s = 2 * _DIAL_ROUND_TRIPS * self._delay_to_member_s(machine, member)
+                    if dial_s:
+                        await asyncio.sleep(dial_s)
+                    return await self.call(machine, 0, member, method, body, timeout - dial_s)
                 await asyncio.sleep(_FAILURE_DETECTION_S)
         raise PeerUnreachableError(f"{urls}: no member is reachable")
 
@@ -515,15 +527,12 @@ class SimulatedStream:
         self._timeout = seconds
 
     def sendmsg(self, buffers: Iterable[bytes | memoryview], /) -> int:
-        data = b"".join(buffers)
-        self.sendall(data)
-        return len(data)
-
-    def sendall(self, data: bytes | memoryview, /) -> None:
         if self._at_eof or self.closed or not self._network.connected(self.owner.id, self.peer.id):
             raise BrokenPipeError(errno.EPIPE, "Broken pipe")
         self.owner.machine.block(0.0)
+        data = b"".join(buffers)
         self.write(data)
+        return len(data)
 
     def recv_into(self, buffer: memoryview, /) -> int:
         if not self._received and not self._at_eof:

@@ -26,6 +26,7 @@ REQUIRED_EVENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "full-disk": ("disk is full", "errors"),
     "outdated-disk": ("diverged",),
     "read-replicas": ("leaders forgotten",),
+    "lasting-slowness": ("lasting slowness", "added", "WAL reads"),
     "all-features": ("archived revisions", "audited puts", "over a prefix quota", "promotions"),
 }
 """For each scenario, the counted events that one run must have for it to test anything."""
@@ -57,6 +58,8 @@ BASE_SCHEDULE: Final = {
     "fsync_s": 0.002,
     "loop_interval_s": 0.0,
     "clock_drift": 0.0,
+    "read_s": 0.0,
+    "has_lasting_slowness": False,
 }
 """A cheap, healthy cluster. The keys are fields of `cluster.Schedule`."""
 
@@ -231,6 +234,7 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         "has_standby": True,
         "read_replicas": 1,
     },
+    "lasting-slowness": {"has_lasting_slowness": True, "seconds": 10.0},
     "outdated-disk": {
         **BASE_SCHEDULE,
         "faults": ("old disk",),

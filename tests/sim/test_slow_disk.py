@@ -48,6 +48,8 @@ def test_one_stalled_disk_does_not_affect_clients(seed: int) -> None:
         auth_clients=0,
         read_replicas=0,
         has_standby=False,
+        read_s=0.0,
+        has_lasting_slowness=False,
     )
     counts = cluster.run().counts
     latencies = sorted(cluster.latencies_s)

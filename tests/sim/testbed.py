@@ -30,6 +30,8 @@ from rusd.membership import control
 from rusd.node import log_truncation
 from rusd.node.identity import bootstrap_identity
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
+from rusd.raft.message import RaftConfig
+from rusd.server import consensus
 from rusd.storage import engine, wal
 from rusd.storage import quarantine as divergence
 from rusd.storage.engine import Engine
@@ -49,10 +51,13 @@ Patch = tuple[Any, str, Any]
 
 _SHORT_LOG_PATCHES: Final = (
     (log_truncation, "_TRUNCATION_STEP_ENTRIES", 3),
-    (log_truncation, "_RETAINED_TRUNCATION_POINTS", 1),
-    (log_truncation, "_RETAINED_POINTS_DURING_SNAPSHOT", 10),
+    (log_truncation, "_POINTS_IN_MEMORY", 1),
+    (log_truncation, "CATCH_UP_ENTRY_BYTES", 8 << 10),
+    (wal, "_SPAN_BYTES", 500),
+    (wal, "_READ_BYTES", 2000),
+    (consensus, "RaftConfig", partial(RaftConfig, max_inflight_bytes=32 << 10)),
 )
-"""Patches with which a member that lags by a few entries needs a snapshot."""
+"""Patches with which a member that lags by a few entries needs the WAL or a snapshot."""
 _PATCHES: Final = (
     (wal, "SEGMENT_BYTES", 4 << 10),
     # Do not lower the priority of RocksDB's threads: the whole simulation waits for them.

@@ -314,6 +314,7 @@ class Trio:
         """Compacts the log of leader 1, and waits until a lagging member has got a snapshot."""
         leader = self[1]
         leader.raw_node.compact(leader.raw_node.applied)
+        leader.raw_node.release(leader.raw_node.applied)
         leader.replica.report_unreachable(id_)
         await self.wait_until_synced()
 
@@ -360,7 +361,6 @@ async def _start_member(
             ),
             limits=limits,
         )
-    # The members share an event loop, which must not wait for a disk that the test has blocked.
     member.consensus.leadership.stop()  # only the test moves the leadership
     member.jobs.disk_stall_monitor._stall_timeout_s = WAIT_TIMEOUT_S
     member.disk = BlockableDisk(member.wal)

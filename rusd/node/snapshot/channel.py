@@ -40,9 +40,6 @@ class BlockingSocket(Protocol):
     def sendmsg(self, buffers: Iterable[bytes | memoryview], /) -> int:
         """Sends as many bytes as possible in one call, and returns their number."""
 
-    def sendall(self, data: bytes | memoryview, /) -> None:
-        """Sends all bytes."""
-
     def recv_into(self, buffer: memoryview, /) -> int:
         """Receives into `buffer` and returns the number of bytes, which is 0 at end of stream."""
 
@@ -92,9 +89,9 @@ class SnapshotChannel:
         header = encode_frame_header(kind, *parts)
         sent = self._connection.sendmsg((header, *parts))
         for part in (header, *parts):
-            if sent < len(part):
-                self._connection.sendall(memoryview(part)[sent:])
-            sent = max(0, sent - len(part))
+            while sent < len(part):  # `sendall` would time out although it makes progress
+                sent += self._connection.sendmsg((memoryview(part)[sent:],))
+            sent -= len(part)
 
     def receive(self) -> tuple[int, memoryview]:
         """Returns the kind and payload of the next frame. The next call overwrites the payload.

@@ -183,9 +183,10 @@ class SnapshotReceiver:
             writer.write(
                 protocol.encode_frame(protocol.SnapshotFrame.HAVE, protocol.encode_checksums(have))
             )
-            checksums = await channel.wait_for_worker(run(_receive_chunks, staging, channel))
+            # On a slow link, the sender waits for DONE long before its last chunks have arrived.
             keepalive_task = self._tasks.start(_send_keepalives(writer, self._stall_timeout_s / 4))
             try:
+                checksums = await channel.wait_for_worker(run(_receive_chunks, staging, channel))
                 await run(staging.finish, checksums)
                 return await self._prepare(staging, snapshot)
             finally:

@@ -44,8 +44,6 @@ _MAX_CHECKPOINT_ATTEMPTS: Final = 20
 """The maximum number of attempts to take a RocksDB checkpoint for a snapshot. An attempt fails if
 it captures a partly applied log entry.
 """
-_RETAIN_ENTRIES_S: Final = 15.0
-"""How long after a transfer the entries that follow the snapshot are retained for its receiver."""
 
 
 @dataclass(slots=True, eq=False)
@@ -109,16 +107,7 @@ class SnapshotSender:
         """The transfers in progress by receiver ID."""
         self._tasks = BackgroundTasks()
         """The tasks of all transfers, including cancelled ones that have not finished yet."""
-        self._retained_indexes: list[int] = []
         self._stopped = False
-
-    @property
-    def retained_index(self) -> int | None:
-        """The lowest index among the snapshots that are being sent or were just sent, or None.
-
-        Their receivers need the log entries after that index.
-        """
-        return min(self._retained_indexes, default=None)
 
     async def stop(self) -> None:
         """Cancels all transfers and waits for them to finish."""
@@ -191,7 +180,6 @@ class SnapshotSender:
             creation.add_done_callback(self._remove_when_created)
             raise
         index = checkpoint.snapshot.index
-        self._retained_indexes.append(index)
         epoch = History(checkpoint.snapshot.epochs).epoch_at(index)
         manifest = protocol.SnapshotManifest(
             replace(message, snapshot=checkpoint.snapshot, epoch=epoch), checkpoint.files
@@ -205,7 +193,6 @@ class SnapshotSender:
         try:
             done = await self._send_with_retries(manifest, checkpoint)
         finally:
-            self._loop.call_later(_RETAIN_ENTRIES_S, self._retained_indexes.remove, index)
             self._run_in_thread(checkpoint.remove)
         if done:
             self._log.info("sent a snapshot", **fields, took=self._loop.time() - started_at)

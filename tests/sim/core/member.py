@@ -388,6 +388,7 @@ class CoreMember:
         if world.rng.random() < schedule.compact_rate:
             kept = int(world.rng.random() * (schedule.kept_entries + 1))
             self.raw.compact(max(0, self.applied - kept))
+            self.raw.release(self.applied)
             self.disk.drop_before(self.raw.first_index)
             world.count("compactions")
 

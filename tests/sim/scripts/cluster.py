@@ -1,6 +1,7 @@
 """The scripts for one cluster. They use the clients and the checks of `tests.sim.cluster`."""
 
 from collections.abc import Callable, Sequence
+from contextlib import closing
 from itertools import count
 from math import inf
 from typing import Any, Final
@@ -12,10 +13,12 @@ from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from tests.sim.auth_clients import AuthWorkload
 from tests.sim.clients import KEYS, KVWorkload, LeaseWorkload, WatchWorkload
 from tests.sim.cluster import SimulatedCluster
+from tests.sim.gray_links import GrayFault
 from tests.sim.members import SimulatedMember
 from tests.sim.quota_clients import QuotaWorkload
 from tests.sim.scenarios import BASE_SCHEDULE
 from tests.sim.scripts.script import Script, script
+from tests.sim.slowness import Slowness, SlownessCheck
 
 _SCHEDULE: Final = {**BASE_SCHEDULE, "faults": (), "client_timeout_s": 10.0, "lease_ttls_s": (2,)}
 _QUIESCE_S: Final = 0.2
@@ -233,6 +236,33 @@ class ClusterScripts(SimulatedCluster):
         run_step(follower, guest.access_key)
         self.expect(self.counts["forbidden"], "the follower checks the permission again")
 
+    # Lasting slowness.
+
+    @script("narrow-election-timeouts-without-backoff")
+    def failover_on_slow_disks_and_links(self) -> None:
+        slowness = Slowness(fsync_s=1.0, round_trip_s=0.6)
+        with closing(SlownessCheck(self, slowness, self._roles())) as check:
+            check.require_failover(is_machine_lost=False)
+
+    @script("retain-entries-for-15-s-after-a-snapshot", members=1)
+    def long_catch_up_after_snapshot(self) -> None:
+        """The entries that are written during the transfer occupy the link for half a minute."""
+        (leader,) = self._roles()
+        self.network.stream_latency_s = 1.0
+        self.network.gray_faults[leader.name, "m2"] = GrayFault(bytes_per_s=20_000)
+
+        def start_join() -> None:
+            self.operator.grow()
+            transfers = leader.opened.consensus.snapshot_sender.transfers
+            self.wait_for(lambda: transfers, "the transfer starts")
+            self.sleep(_QUIESCE_S)
+            for _ in range(60):
+                self._call(leader, DeleteRangeRequest(key=bytes(10_000)))
+            self.expect(not self.counts["snapshots"], "the snapshot is still under way")
+
+        with closing(SlownessCheck(self, Slowness(), ())) as check:
+            check.require_join(start_join)
+
     # Watches and leases.
 
     @script(
@@ -446,9 +476,12 @@ class ClusterScripts(SimulatedCluster):
         """Drops the messages to a follower, and writes until it needs a snapshot."""
         self._drop_inbound(follower, inf)
         behind, ahead = (each.opened.consensus.raw_node for each in (follower, leader))
+        for _ in range(5):  # these make the log larger than the database
+            self._call(leader, DeleteRangeRequest(key=bytes(10_000)))
+        self._put(leader)
         self._put_until(
             leader,
-            lambda: ahead.first_index > behind.last_index + 2,
+            lambda: ahead.first_retained_index > behind.last_index + 2,
             "the leader truncates its log",
         )
 

@@ -121,6 +121,7 @@ class RaftTestMember:
         entries = tuple(entry for entry in self.disk.entries if entry.index > index)
         self.disk = InitialState(snapshot, self.disk.hard_state, entries)
         self.node.compact(index)
+        self.node.release(index)
 
     # Actions and views for tests.
 

@@ -1,8 +1,6 @@
 """Tests that log truncation bounds the log, and keeps the entries that followers may need."""
 
 import asyncio
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from threading import Event
 from unittest.mock import patch
@@ -10,12 +8,10 @@ from unittest.mock import patch
 import pytest
 
 from rusd.node import log_truncation as truncation
-from rusd.node.after_entry import AfterEntryPhase
-from rusd.node.log_truncation import LogTruncator
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.raft.message import MessageKind
 from rusd.storage.wal import Wal
-from tests.support.inprocess_cluster import put_revision, running_trio
+from tests.support.inprocess_cluster import Trio, put_revision, running_trio
 from tests.support.inprocess_member import (
     WAIT_TIMEOUT_S,
     ResponseRecorder,
@@ -24,57 +20,25 @@ from tests.support.inprocess_member import (
     until,
 )
 
-MARK_ENTRIES, RETAINED_MARKS, RETAINED_MARKS_DURING_SNAPSHOT = 5, 4, 20
+MARK_ENTRIES = 5
+RETAINED_MARKS = 4
 
 
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Uses small WAL segments and a mark every 5 entries. 4 marks are kept, or 20 during a
-    snapshot.
-    """
+    """Uses small WAL segments and a mark every 5 entries. 4 marks stay in memory."""
     monkeypatch.setattr("rusd.storage.wal.SEGMENT_BYTES", 4096)
     monkeypatch.setattr(truncation, "_TRUNCATION_STEP_ENTRIES", MARK_ENTRIES)
-    monkeypatch.setattr(truncation, "_RETAINED_TRUNCATION_POINTS", RETAINED_MARKS)
-    monkeypatch.setattr(
-        truncation, "_RETAINED_POINTS_DURING_SNAPSHOT", RETAINED_MARKS_DURING_SNAPSHOT
-    )
+    monkeypatch.setattr(truncation, "_POINTS_IN_MEMORY", RETAINED_MARKS)
 
 
 class TruncatedMember:
     """A member with a `LogTruncator` that the test configures."""
 
-    def __init__(
-        self,
-        member: RunningMember,
-        entries: int = 10**9,
-        size: int = 1 << 40,
-        needed: Callable[[], int | None] = lambda: None,
-    ) -> None:
-        self.member, self.raw = member, member.replica.raw
-        self.flush_error: Exception | None = None
-        self.executor = ThreadPoolExecutor(1)
-        truncation = LogTruncator(
-            member.replica,
-            member.keyspace,
-            member.membership,
-            self._flush,
-            self.executor,
-            member.log,
-            entries,
-            needed,
-            size,
-        )
-        member.consensus.entry_applier.after_entry.unsubscribe(
-            member.jobs.log_truncator.truncate_if_due
-        )
-        member.consensus.entry_applier.after_entry.subscribe(
-            AfterEntryPhase.MAINTAIN, truncation.truncate_if_due
-        )
-
-    def _flush(self) -> None:
-        if self.flush_error is not None:
-            raise self.flush_error
-        self.member.engine.flush()
+    def __init__(self, member: RunningMember, entries: int = 10**9) -> None:
+        self.member = member
+        self.raw = member.replica.raw
+        member.jobs.log_truncator._flush_interval_entries = entries
 
     @property
     def length(self) -> int:
@@ -104,24 +68,72 @@ async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(
         log = TruncatedMember(trio[1])
         await log.put(100)
         assert RETAINED_MARKS * MARK_ENTRIES <= log.length <= (RETAINED_MARKS + 2) * MARK_ENTRIES
-        monkeypatch.setattr(truncation, "_RETAINED_TRUNCATION_POINTS", 10**6)
+        monkeypatch.setattr(truncation, "_POINTS_IN_MEMORY", 10**6)
         await log.put(60, 1000)
         assert 20 <= log.length <= 24
 
 
-async def test_snapshot_transfer_raises_retention_up_to_a_bound(tmp_path: Path) -> None:
+async def _lag_behind_memory(trio: Trio) -> TruncatedMember:
+    """Withholds entries from member 3 until only the leader's WAL has them."""
+    log = TruncatedMember(trio[1], entries=10)
+    await trio.wait_until_synced()
+    trio.drop_messages(MessageKind.APPEND, 3)
+    await log.put(80, 300)
+    assert log.length <= (RETAINED_MARKS + 2) * MARK_ENTRIES
+    assert log.raw.first_retained_index <= trio[3].raw_node.last_index + 1
+    return log
+
+
+async def _count_snapshots_to_catch_up(trio: Trio) -> int:
+    trio.heal()
+    await trio.wait_until_synced()
+    assert trio[3].keyspace.revision == trio[1].keyspace.revision
+    return len(trio[1].consensus.snapshot_sender.transfers)
+
+
+async def test_follower_catches_up_from_the_wal_which_is_then_truncated(tmp_path: Path) -> None:
     async with running_trio(tmp_path) as trio:
-        needed: list[int] = []
-        log = TruncatedMember(trio[1], needed=lambda: min(needed, default=None))
-        await log.put(50)
-        needed.append(log.raw.applied)
-        await log.put(RETAINED_MARKS_DURING_SNAPSHOT * MARK_ENTRIES - 2 * MARK_ENTRIES)
-        assert log.raw.first_index <= needed[0] + 1
-        await log.put(100)
-        assert log.length <= (RETAINED_MARKS_DURING_SNAPSHOT + 2) * MARK_ENTRIES
-        needed.clear()
-        await log.put(2 * MARK_ENTRIES)
-        assert log.length <= (RETAINED_MARKS + 2) * MARK_ENTRIES
+        log = await _lag_behind_memory(trio)
+        assert await _count_snapshots_to_catch_up(trio) == 0
+        await put_until_wal_is_truncated(log, trio[1].wal)
+
+
+async def test_retained_entries_do_not_fill_the_disk(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
+        log = await _lag_behind_memory(trio)
+        with patch.object(trio[1].wal, "disk_space", return_value=(120_000, 100_000)):
+            await put_until_wal_is_truncated(log, trio[1].wal)
+        assert await _count_snapshots_to_catch_up(trio) == 1
+
+
+async def test_full_disk_releases_retained_entries_without_another_write(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
+        await _lag_behind_memory(trio)
+        wal = trio[1].wal
+        before = wal.first_index
+        trio.drop_messages(MessageKind.APPEND, 2)
+        with patch.object(wal, "disk_space", return_value=(0, 100_000)):
+            trio[1].put(ResponseRecorder(), 0, value=bytes(5000))
+            await until(lambda: wal.first_index > before, "the WAL is truncated")
+
+
+async def test_follower_that_keeps_losing_ground_gets_a_snapshot(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
+        log = await _lag_behind_memory(trio)
+        with (
+            patch.object(truncation, "CATCH_UP_ENTRY_BYTES", 10_000),
+            patch.object(trio[1].engine, "size", return_value=30_000),
+        ):
+            await put_until_wal_is_truncated(log, trio[1].wal)
+        assert await _count_snapshots_to_catch_up(trio) == 1
+
+
+async def test_follower_gets_a_snapshot_instead_of_corrupt_entries(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
+        await _lag_behind_memory(trio)
+        path = sorted(trio[1].wal.directory.glob("*.log"))[2]
+        path.write_bytes(path.read_bytes().replace(b"vvv", b"vxv", 1))
+        assert await _count_snapshots_to_catch_up(trio) == 1
 
 
 async def put_until_wal_is_truncated(log: TruncatedMember, wal: Wal) -> None:
@@ -137,11 +149,10 @@ async def test_single_member_keeps_few_entries_but_all_unflushed_ones(
 ) -> None:
     async with running(tmp_path) as member:
         log, wal = TruncatedMember(member, entries=20), member.wal
-        log.flush_error = OSError(28, "No space left on device")
-        await log.put(60, 500)
+        with patch.object(member.engine, "flush", side_effect=OSError(28, "No space left")):
+            await log.put(60, 500)
         assert log.length <= 2 * MARK_ENTRIES
         assert (wal.first_index, member.failures) == (BOOTSTRAP_SNAPSHOT.index + 1, [])
-        log.flush_error = None
         await put_until_wal_is_truncated(log, wal)
 
 

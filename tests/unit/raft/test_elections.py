@@ -131,6 +131,52 @@ def test_split_vote_resolves_quickly() -> None:
     assert net[2].is_leader != net[3].is_leader
 
 
+def test_election_timer_waits_for_the_candidates_own_fsync() -> None:
+    net = RaftTestNetwork()
+    net[1].disk_is_slow = True
+    net[1].node.campaign()
+    net[1].tick(10 * ELECTION_TICKS)
+    net[1].sync()
+    net.settle()
+    assert (net[1].is_leader, net[1].node.term) == (True, 2)
+
+
+def test_election_timeout_backs_off_until_there_is_a_leader() -> None:
+    net = RaftTestNetwork(random_ticks=lambda _: 0)
+    net.should_drop = lambda message: message.kind == MessageKind.VOTE_REPLY
+    net[1].node.campaign()
+    for failures in range(1, 4):
+        net.settle()
+        net.tick(failures * ELECTION_TICKS - 1)
+        assert {member.node.term for member in net.members.values()} == {1 + failures}
+        net[1].tick()
+    net.heal()
+    net.settle()
+    assert net[1].is_leader
+    net[2].tick(ELECTION_TICKS)
+    assert net[2].node.role is Role.PRE_CANDIDATE
+
+
+def test_election_timeout_is_not_shortened_after_a_failed_election() -> None:
+    net = RaftTestNetwork()
+    net[1].node.campaign()
+    net[1].node.campaign()
+    net[1].inject(MessageKind.VOTE_REPLY, 2, reject=True)
+    net[1].node.shorten_election_timeout()
+    net[1].tick(ELECTION_TICKS)
+    assert net[1].is_candidate
+
+
+@pytest.mark.parametrize("pre_vote", [True, False])
+def test_partition_causes_no_backoff(pre_vote: bool) -> None:
+    net = RaftTestNetwork(pre_vote=pre_vote)
+    net.should_drop = lambda _: True
+    net.tick(50 * ELECTION_TICKS)
+    net.heal()
+    net.tick(2 * ELECTION_TICKS)
+    assert any(member.is_leader for member in net.members.values())
+
+
 def test_sole_voter_is_elected_while_learners_are_down() -> None:
     net = RaftTestNetwork((1,), learners=(2,))
     net.isolate(2)

@@ -245,6 +245,18 @@ def test_conf_change_waits_for_durable_commit_index() -> None:
     assert [entry.index for entry in log.take_committed(100)] == [3, 4]
 
 
+def test_terms_of_compacted_entries_are_known_until_they_are_released() -> None:
+    log = log_of(1, 2, 2, 4, 5, commit=6)
+    log.take_committed(100)
+    log.applied_to(6)
+    log.compact(3)
+    log.compact(6)
+    assert [log.term(index) for index in range(2, 8)] == [1, 2, 2, 4, 5, 0]
+    assert log.conflict_hint(6, 3) == (4, 2)
+    log.release(4)
+    assert [log.term(index) for index in range(2, 8)] == [0, 0, 2, 4, 5, 0]
+
+
 def test_compaction_keeps_term_of_last_compacted_entry() -> None:
     log = log_of(1, 2, 2, commit=4)
     log.take_committed(100)

@@ -30,8 +30,8 @@ def test_window_counts_unacknowledged_messages(
             window.free_to(last - number)
             expected = [pair for pair in expected if pair[0] > last - number]
         else:
-            window.free_one()
-            expected = expected[1:]
+            window.free_one(last - number)
+            expected = [pair for pair in expected[:1] if pair[0] > last - number] + expected[1:]
         assert len(window) == len(expected)
         assert window.bytes == sum(size for _, size in expected)
         assert window.is_full == (len(expected) >= most or window.bytes >= most_bytes)

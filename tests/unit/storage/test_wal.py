@@ -441,3 +441,45 @@ def test_reconcile_resets_wal_only_if_it_does_not_match_the_snapshot(tmp_path: P
         assert read_entries(log, 3) == (entries if term == 2 else [])
         assert log.last_index == (8 if term == 2 else 5)
         log.close()
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_read_committed_returns_current_entries_and_no_replaced_ones(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, seed: int
+) -> None:
+    monkeypatch.setattr(wal_module, "_SPAN_BYTES", 400)
+    monkeypatch.setattr(wal_module, "_READ_BYTES", 800)
+    rng = random.Random(seed)
+    log = Wal(tmp_path, syscalls.write)
+    expected: list[Entry] = []
+    for term in range(1, 150):
+        if rng.random() < 0.2:
+            del expected[-rng.randint(1, 12) :]
+        indexes = range(len(expected) + 1, len(expected) + rng.randint(2, 5))
+        expected += [Entry(term, index, bytes(40)) for index in indexes]
+        log.write(expected[-len(indexes) :])
+        if rng.random() < 0.7:
+            log.sync()
+    log.sync()
+    log.close()
+    for each in (log, Wal(tmp_path)):
+        for first in range(1, len(expected) + 1):
+            last = rng.randint(first, len(expected))
+            entries = each.read_committed(first, last)
+            assert 0 < len(entries) < 50
+            assert entries == expected[first - 1 : last][: len(entries)]
+        each.close()
+
+
+def test_read_committed_rejects_deleted_and_corrupt_entries(tmp_path: Path) -> None:
+    log = Wal(tmp_path)
+    for index in (1, 2, 3):
+        log.append([Entry(1, index, b"x" * 3000)])
+    path = segment_files(tmp_path)[-1]
+    log.drop_before(2)
+    with pytest.raises(CorruptWalError, match="missing"):
+        log.read_committed(1, 3)
+    path.write_bytes(path.read_bytes().replace(b"xx", b"xy", 1))
+    with pytest.raises(CorruptWalError, match="checksum"):
+        log.read_committed(2, 3)
+    log.close()

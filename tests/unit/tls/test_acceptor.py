@@ -497,7 +497,7 @@ async def test_transport_hands_connection_to_thread_and_back(
         def use() -> bytes:
             blocking = client.transport.to_blocking_socket()
             blocking.settimeout(TIMEOUT_S)
-            done = threading.Thread(target=blocking.sendall, args=(content,))
+            done = threading.Thread(target=blocking.sendmsg, args=([content],))
             done.start()
             received, buffer = bytearray(), memoryview(bytearray(100_000))
             while len(received) < len(content):
