@@ -304,7 +304,7 @@ class RaftConfig:
     """
     max_inflight_messages: int = 8192
     max_inflight_bytes: int = 32 << 20
-    """With one more entry, it must fit into the transport's queue, or a slow link drops messages."""
+    """With one more entry, it must fit the transport's queue, or a slow link drops messages."""
     max_uncommitted_bytes: int = 512 << 20
     """The maximum size of the uncommitted proposals in the leader's log. Further ones are
     dropped.

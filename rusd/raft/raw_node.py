@@ -224,7 +224,7 @@ class RawNode:
         self._core.log.compact(index)
 
     def release(self, index: int) -> None:
-        """Gives up the compacted entries up to `index`. A follower that needs one gets a snapshot."""
+        """Gives up the compacted entries up to `index`. A snapshot then takes their place."""
         self._core.log.release(index)
 
     def take_load_requests(self) -> tuple[tuple[int, int], ...]:

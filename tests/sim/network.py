@@ -464,6 +464,8 @@ class SimulatedStream:
         self.reader = asyncio.StreamReader(limit=1 << 30, loop=owner.machine.loop)
         self.transport = self
         self._is_detached = self.closed = self._at_eof = False
+        self._descriptors = 1
+        """The stream ends once both the writer and the thread's socket are closed."""
         self._received = bytearray()
         self._waiting_thread: Fiber | None = None
         self._timeout: float | None = None
@@ -486,7 +488,8 @@ class SimulatedStream:
         return self.closed
 
     def close(self) -> None:
-        if not self.closed:
+        self._descriptors -= 1
+        if not self._descriptors:
             self.closed = True
             world = self._network.world
             world.call_at(
@@ -521,6 +524,7 @@ class SimulatedStream:
         read it.
         """
         self._is_detached = True
+        self._descriptors += 1
         return self
 
     def settimeout(self, seconds: float | None, /) -> None:

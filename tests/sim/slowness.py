@@ -88,6 +88,7 @@ class SlownessCheck:
         cluster.network.cut_links.clear()
         cluster.start(leader.name)
         self._require(cluster.are_all_voters, "the former leader does not return")
+        self._require_writes()
 
     def require_join(self, start_join: Callable[[], None]) -> None:
         """Requires that the member which `start_join` adds is promoted, and catches up with one

@@ -476,14 +476,12 @@ class ClusterScripts(SimulatedCluster):
         """Drops the messages to a follower, and writes until it needs a snapshot."""
         self._drop_inbound(follower, inf)
         behind, ahead = (each.opened.consensus.raw_node for each in (follower, leader))
-        for _ in range(5):  # these make the log larger than the database
-            self._call(leader, DeleteRangeRequest(key=bytes(10_000)))
         self._put(leader)
-        self._put_until(
-            leader,
-            lambda: ahead.first_retained_index > behind.last_index + 2,
-            "the leader truncates its log",
-        )
+        for _ in range(_MAX_PUTS):
+            if ahead.first_retained_index <= behind.last_index + 2:
+                # Unlike puts, these make the log larger than the database.
+                self._call(leader, DeleteRangeRequest(key=bytes(4000)))
+        self.expect(ahead.first_retained_index > behind.last_index + 2, "the log is truncated")
 
     def _install_snapshot(self) -> None:
         before = self.counts["snapshots"]

@@ -34,7 +34,7 @@ def test_heartbeats_push_no_more_entries_into_a_slow_link() -> None:
     assert not any(message.entries for message in net.sent), "the window is full"
     net[1].node.report_unreachable(3)
     net.tick(5)
-    assert sum(len(message.entries) for message in net.sent) <= 3
+    assert sum(len(message.entries) for message in net.sent) <= 4, "one probe and one window"
     net.heal()
     net.tick(2)
     assert net[3].values == _VALUES
