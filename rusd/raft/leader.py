@@ -138,7 +138,10 @@ class Leader:
 
     def _has_active_quorum(self) -> bool:
         """Returns whether a quorum has responded since the last call (CheckQuorum; thesis, 6.2)."""
-        active = {member: progress.recent_active for member, progress in self.progress.items()}
+        active = {
+            member: progress.recent_active or progress.is_opening_snapshot
+            for member, progress in self.progress.items()
+        }
         active[self.core.id] = True
         for _, progress in self._peers:
             progress.recent_active = False
@@ -455,6 +458,12 @@ class Leader:
         progress = self.progress.get(member)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
+
+    def report_snapshot_sent(self, member: int) -> None:
+        """Records that a transfer only waits for the follower to open the snapshot."""
+        progress = self.progress.get(member)
+        if progress is not None and progress.state is ProgressState.SNAPSHOT:
+            progress.is_opening_snapshot = True
 
     def report_snapshot(self, member: int, ok: bool) -> None:
         """Records that a snapshot transfer has finished. `ok` is whether the follower

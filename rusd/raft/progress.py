@@ -100,6 +100,10 @@ class Progress:
     """
     pending_snapshot: int = 0
     """The index of the snapshot being sent. It is 0 unless the state is SNAPSHOT."""
+    is_opening_snapshot: bool = False
+    """Whether all of that snapshot is sent. The follower is then silent for about ten fsyncs, while
+    RocksDB opens it. CheckQuorum waits for that, because a new term would void the snapshot.
+    """
     is_loading: bool = False
     """Whether the node is reading entries for the follower from the WAL."""
     loaded: deque[Entry] = field(default_factory=deque)
@@ -154,6 +158,7 @@ class Progress:
         self.state = state
         self.probe_sent = self.needs_empty_append = self.has_lost_entries = False
         self.pending_snapshot = 0
+        self.is_opening_snapshot = False
         self.inflights.clear()
         self.unapplied.clear()
         self.loaded.clear()

@@ -110,6 +110,11 @@ class RawNode:
         if self._core.leader_state is not None:
             self._core.leader_state.report_unreachable(member)
 
+    def report_snapshot_sent(self, member: int) -> None:
+        """Reports that a whole snapshot is sent. `member` may be silent while it opens it."""
+        if self._core.leader_state is not None:
+            self._core.leader_state.report_snapshot_sent(member)
+
     def report_snapshot(self, member: int, ok: bool) -> None:
         """Reports the result of a snapshot transfer. It must be called for every SNAPSHOT
         message.

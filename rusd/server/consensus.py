@@ -212,6 +212,7 @@ class Consensus:
 
         # Every component exists now, so events may flow.
         peers.register_stream_handler(ConnectionType.SNAPSHOT, self.snapshot_receiver.receive)
+        self.snapshot_sender.on_sent.append(raw.report_snapshot_sent)
         self.snapshot_receiver.on_swap.append(storage.watchers.on_snapshot_installed)
         after_entry = self.entry_applier.after_entry
         after_entry.subscribe(AfterEntryPhase.NOTIFY_WATCHERS, storage.watchers.notify)

@@ -42,7 +42,7 @@ from tests.sim.members import SimulatedMember
 from tests.sim.operator import SimulatedOperator
 from tests.sim.quota_clients import QuotaWorkload, check_quota_usage
 from tests.sim.runner import FEATURE_PREFIX
-from tests.sim.slowness import Slowness, SlownessCheck, slow_read_patches
+from tests.sim.slowness import Slowness, SlownessCheck, slow_open_patch, slow_read_patches
 from tests.sim.testbed import ClusterTestbed, DiskImage, Patch, initial_cluster, join_flag, peer_url
 from tests.sim.violation import ViolationError, require
 from tests.support.mvcc.keyspace_harness import final_result
@@ -284,6 +284,7 @@ class SimulatedCluster(ClusterTestbed):
     def patches(self) -> list[Patch]:
         limits = [*super().patches(), *_SMALL_LIMITS] if self.schedule.has_small_limits else []
         limits.append((quota_requests, "KEYS_PER_COUNT", 2))
+        limits.append(slow_open_patch(self.world))
         if self.schedule.read_s:
             count = partial(self.count, "prefetched rows")
             limits += slow_read_patches(self.world, self.schedule.read_s, count)

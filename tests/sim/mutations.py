@@ -224,6 +224,9 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         "config.election_ticks + config.random_ticks(3)",
         "lasting-slowness",
     ),
+    "step-down-while-a-snapshot-is-opened": FunctionMutation(
+        Leader.report_snapshot_sent, "= True", "= False", "lasting-slowness"
+    ),
     "retain-entries-for-15-s-after-a-snapshot": FunctionMutation(
         LogTruncator._lagging_followers,
         "followers.append(",

@@ -9,6 +9,7 @@ from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
 from rusd.mvcc import disk_reader, keyspace
+from rusd.node.snapshot.staging import StagingDir
 from rusd.pb.rpc_pb2 import DeleteRangeRequest
 from rusd.runtime.memory_plan import plan_memory
 from tests.sim.machines import World
@@ -84,11 +85,11 @@ class SlownessCheck:
             cluster.network.cut_links |= {(id_, other) for other in cluster.network.members}
         cluster.crash(leader.name)
         if cluster.voter_count > 2:
-            self._require_writes()
+            self.require_writes()
         cluster.network.cut_links.clear()
         cluster.start(leader.name)
         self._require(cluster.are_all_voters, "the former leader does not return")
-        self._require_writes()
+        self.require_writes()
 
     def require_join(self, start_join: Callable[[], None]) -> None:
         """Requires that the member which `start_join` adds is promoted, and catches up with one
@@ -98,11 +99,12 @@ class SlownessCheck:
         before = cluster.counts.copy()
         start_join()
         self._require(cluster.has_recovered, "the new member is not promoted")
-        self._require_writes()
+        self.require_writes()
         counts = cluster.counts - before
         require(counts["snapshots"] <= 1 + counts["elections"], "a catch-up starts over:", counts)
 
-    def _require_writes(self) -> None:
+    def require_writes(self) -> None:
+        """Requires that every running member commits a write."""
         cluster = self._cluster
         for name in [name for name, each in cluster.members.items() if each.is_running]:
             deadline = cluster.world.now + _FAILOVER_TIMEOUT_S
@@ -112,6 +114,21 @@ class SlownessCheck:
     def _require(self, condition: Callable[[], bool], problem: str) -> None:
         is_met = self._cluster.world.run_until(condition, _JOIN_TIMEOUT_S)
         require(is_met, f"{problem}:", self._cluster.describe())
+
+
+def slow_open_patch(world: World) -> Patch:
+    """Returns a patch that adds RocksDB's fsyncs to the opening of a received snapshot."""
+    prepare = StagingDir.prepare
+
+    def prepare_slowly(*arguments: Any) -> Any:
+        machine = world.current_machine
+        assert machine is not None
+        if fsync_s := machine.disk.min_fsync_s:
+            machine.spend(11 * fsync_s)  # rocksdict holds the GIL meanwhile
+            machine.sleep(10 * fsync_s)  # a flush, and loading the key index
+        return prepare(*arguments)
+
+    return StagingDir, "prepare", prepare_slowly
 
 
 def slow_read_patches(world: World, read_s: float, on_prefetch: Callable[[], None]) -> list[Patch]:

@@ -184,7 +184,7 @@ class SnapshotReceiver:
                 protocol.encode_frame(protocol.SnapshotFrame.HAVE, protocol.encode_checksums(have))
             )
             # On a slow link, the sender waits for DONE long before its last chunks have arrived.
-            keepalive_task = self._tasks.start(_send_keepalives(writer, self._stall_timeout_s / 4))
+            keepalive_task = self._tasks.start(_send_keepalives(writer, self._stall_timeout_s / 20))
             try:
                 checksums = await channel.wait_for_worker(run(_receive_chunks, staging, channel))
                 await run(staging.finish, checksums)

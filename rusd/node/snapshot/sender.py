@@ -92,6 +92,8 @@ class SnapshotSender:
         self.limits = limits or SnapshotLimits()
         self.transfers: defaultdict[int, SnapshotTransferStats] = defaultdict(SnapshotTransferStats)
         """The transfer statistics by receiver ID."""
+        self.on_sent: list[Callable[[int], None]] = []
+        """Called with the receiver's ID when all data is sent, before its confirmation."""
         self.on_corrupt: list[Callable[[], None]] = []
         """Called when a snapshot is found to be corrupt, by its receiver or while it is being
         created.
@@ -287,6 +289,8 @@ class SnapshotSender:
                     return False
             checksums.append((number, crc))
         channel.send(protocol.SnapshotFrame.CHECKSUMS, protocol.encode_checksums(checksums))
+        for callback in self.on_sent:
+            self._loop.call_soon_threadsafe(callback, manifest.message.to)
         _expect_frame(channel, protocol.SnapshotFrame.DONE)
         return True
 

@@ -244,6 +244,15 @@ class ClusterScripts(SimulatedCluster):
         with closing(SlownessCheck(self, slowness, self._roles())) as check:
             check.require_failover(is_machine_lost=False)
 
+    @script("step-down-while-a-snapshot-is-opened")
+    def quorum_needs_receiver_with_slow_disk(self) -> None:
+        leader, follower, other = self._roles()
+        self._lag_behind_log(follower, leader)
+        self.network.cut_links.clear()
+        self.crash(other.name)
+        with closing(SlownessCheck(self, Slowness(fsync_s=0.3), (leader, follower))) as check:
+            check.require_writes()
+
     @script("retain-entries-for-15-s-after-a-snapshot", members=1)
     def long_catch_up_after_snapshot(self) -> None:
         """The entries that are written during the transfer occupy the link for half a minute."""

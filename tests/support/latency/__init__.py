@@ -1,6 +1,6 @@
-"""Adds production latencies to members: a round trip between them, and slow disk reads.
+"""Adds production latencies to members: a round trip between them, and slow disks.
 
-Both need Linux and `cc`, but no privileges.
+They need Linux, and `cc` or strace, but no privileges.
 """
 
 import subprocess
@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tests.support.members import Member, free_ports
 from tests.support.programs import run_command
+from tests.support.requirements import require_program
 
 
 @contextmanager
@@ -44,6 +45,15 @@ def slow_disk_environment(directory: Path, read_delay_s: float = 0.001) -> dict[
     """
     delay = f"-DDELAY_US={round(read_delay_s * 1e6)}"
     return {"LD_PRELOAD": str(_compile("slow_pread", directory, "-shared", "-fPIC", delay))}
+
+
+def slow_fsync_prefix(delay_ms: int) -> tuple[str, ...]:
+    """Returns a command prefix that adds `delay_ms` to every fsync of etcd or rusd."""
+    if not delay_ms:
+        return ()
+    calls = "fsync,fdatasync,pwritev2"
+    options = ("-D", "-fqq", "--seccomp-bpf", "-o/dev/null", f"-etrace={calls}")
+    return require_program("strace"), *options, f"-einject={calls}:delay_enter={delay_ms}ms"
 
 
 def _compile(name: str, directory: Path, *options: str) -> Path:

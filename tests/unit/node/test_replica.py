@@ -7,8 +7,15 @@ from typing import Any
 import pytest
 
 from rusd.node.after_entry import AfterEntryPhase
+from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Message, MessageKind, Ready, Snapshot
-from tests.support.inprocess_cluster import ELECTION_TICKS, Trio, put_revision, running_trio
+from tests.support.inprocess_cluster import (
+    ELECTION_TICKS,
+    BlockableDisk,
+    Trio,
+    put_revision,
+    running_trio,
+)
 from tests.support.inprocess_member import ResponseRecorder, running, until
 
 
@@ -150,3 +157,17 @@ async def test_snapshot_message_without_content_is_ignored(trio: Trio) -> None:
     trio[2].replica.receive([Message(MessageKind.SNAPSHOT, 2, 1, raw.term, snapshot=ahead)])
     assert trio[2].failures == []
     assert raw.commit < ahead.index
+
+
+async def test_sole_member_serves_reads_and_renewals_during_a_disk_stall(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await member.request(rpc.LeaseGrantRequest(ID=1, TTL=100))
+        disk = BlockableDisk(member.wal)
+        disk.block()
+        caller = ResponseRecorder()
+        member.put(caller, 1)
+        await until(lambda: member.replica.is_writing, "the put waits for the disk")
+        assert (await member.request(rpc.RangeRequest(key=b"k"))).header.revision == 1
+        assert await member.renew(1) == 100
+        disk.unblock()
+        assert put_revision(await caller.wait_response(1)) == 2

@@ -1,7 +1,7 @@
 """Tests of replication to a follower that lags: over a slow link, and from the leader's WAL."""
 
 from rusd.raft.message import MessageKind
-from tests.support.raft.network import RaftTestMember, RaftTestNetwork
+from tests.support.raft.network import ELECTION_TICKS, RaftTestMember, RaftTestNetwork
 
 _VALUES = [b"%010d" % number for number in range(20)]
 
@@ -67,3 +67,16 @@ def test_follower_gets_a_snapshot_if_its_entries_are_released_during_a_read() ->
     leader.report_loaded(3, [])
     net.tick()
     assert net[3].values == _VALUES
+
+
+def test_check_quorum_waits_for_a_snapshot_to_be_opened_but_not_for_a_failed_transfer() -> None:
+    net = _lagging_network()
+    net[1].compact()
+    net.should_drop = lambda message: message.kind == MessageKind.SNAPSHOT
+    net.tick(2)
+    net[1].node.report_snapshot_sent(3)
+    net[1].tick(5 * ELECTION_TICKS)
+    assert net[1].is_leader
+    net[1].node.report_snapshot(3, ok=False)
+    net[1].tick(ELECTION_TICKS)
+    assert net[1].is_follower
