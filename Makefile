@@ -1,7 +1,8 @@
-# Every target works from a bare checkout: it needs Python 3.11 or later and make.
+# Every target works from a bare checkout: it needs Python 3.11 to 3.14 and make.
 include requirements/environments.mk
 
 LOCK = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url $(LOCK_ARGS)
+RUFF = $(BIN)/ruff check . && $(BIN)/ruff format --check .
 DATA ?= default.etcd
 CLUSTER_DATA ?= cluster.etcd
 CERTS ?= certs
@@ -33,22 +34,22 @@ cluster: $(INSTALLED)  ## serve three members on 127.0.0.1:2379, 22379 and 32379
 certs: $(INSTALLED)  ## generate certificates for a test cluster, in ./certs (CERTS=..., CERTS_ARGS="--host ... --user ...")
 	$(BIN)/python -m cluster.tls --out $(CERTS) $(CERTS_ARGS)
 
-# If etcd cannot be built, the tests that need it say so.
-test: lint  ## lint, type-check, test and simulate (PYTEST_ARGS=: only these tests)
-	@PYTHON=$(BIN)/python tests/fetch-etcd >/dev/null || true
+# A path in PYTEST_ARGS also selects its slow tests, which need all development packages.
+test: $(if $(PYTEST_ARGS),$(READY),$(TESTABLE))  ## run ruff and the quick tests, which need only PyPI (PYTEST_ARGS=: only these tests)
+	$(RUFF)
 	$(BIN)/pytest $(PYTEST_ARGS)
 
-slow: $(READY)  ## run the remaining tests: clusters with faults, the compiled build, macOS emulation (ONLY=: these jobs)
-	@for version in 3.5 3.7; do PYTHON=$(BIN)/python tests/fetch-etcd $$version >/dev/null || true; done
+# If etcd cannot be built, the tests that need it say so.
+slow: $(READY)  ## run `make lint` and the remaining tests: against etcd, with faults, compiled, with macOS emulated (ONLY=: these jobs)
+	@for version in 3.5 3.7; do tests/fetch-etcd $$version >/dev/null || true; done
 	VENV=$(VENV) $(BIN)/python -m tests.support.jobs slow $(ONLY)
 
 debian:  ## run `make run` and `make test` as an ordinary user in a minimal Debian 12 and 13; needs root and debootstrap (ONLY=trixie)
-	$(PYTHON) -m tests.e2e.containers.quick_start $(ONLY)
+	$(or $(PYTHON),python3) -m tests.e2e.containers.quick_start $(ONLY)
 
 # mypy is incremental. A fresh clone starts from the cache of the last run in any clone.
 lint: $(READY)  ## ruff, mypy --strict, and that generated code is current
-	$(BIN)/ruff check .
-	$(BIN)/ruff format --check .
+	$(RUFF)
 	@test -e .mypy_cache || tar -xf $(CACHE)/mypy.tar 2>/dev/null || true
 	$(BIN)/mypy
 	@mkdir -p $(CACHE) && tar -cf $(CACHE)/mypy.$$$$ .mypy_cache && mv $(CACHE)/mypy.$$$$ $(CACHE)/mypy.tar
@@ -112,10 +113,10 @@ lock: $(READY)  ## regenerate the lock files from pyproject.toml (LOCK_ARGS=--up
 	$(LOCK) --group dev pyproject.toml -o requirements/dev.lock
 	$(LOCK) --constraint requirements/dev.lock pyproject.toml -o requirements/server.lock
 	$(LOCK) --constraint requirements/dev.lock --extra archive pyproject.toml -o requirements/image.lock
+	$(LOCK) --constraint requirements/dev.lock --extra archive --group test pyproject.toml -o requirements/test.lock
 	$(LOCK) --constraint requirements/dev.lock --group build -o requirements/build.lock
 	$(LOCK) --constraint requirements/dev.lock --group build --group compile -o requirements/compile.lock
 	$(LOCK) --group docs -o requirements/docs.lock
-	$(LOCK) --group go -o requirements/go.lock
 
 clean:  ## remove the virtual environment and build output
 	rm -rf $(VENV) $(SITE) dist site

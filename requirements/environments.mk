@@ -1,46 +1,42 @@
 # The virtual environments and builds that the Makefile's tasks depend on. Each is made when it is first needed.
-PYTHON ?= python3
+# PYTHON chooses the interpreter of a new environment. By default, requirements/venv finds one.
 VENV ?= .venv
 BIN := $(VENV)/bin
 PIP := $(BIN)/pip --disable-pip-version-check install
+CREATED := $(VENV)/pyvenv.cfg
 READY := $(VENV)/ready
 SERVER := $(VENV)/server
+TESTER := $(VENV)/tester
 BUILDER := $(VENV)/builder
-# `make run` installs only the server's dependencies, unless another target has installed all of them.
-INSTALLED := $(if $(wildcard $(READY)),$(READY),$(SERVER))
+# `make run` and `make test` install only what they need, unless another target has installed more.
+INSTALLED := $(firstword $(wildcard $(READY)) $(wildcard $(TESTER)) $(SERVER))
+TESTABLE := $(firstword $(wildcard $(READY)) $(TESTER))
 NATIVE := $(VENV)/native
 SITE := $(VENV)-docs
 
-# Checks the Python version, and for the venv module that Debian and Ubuntu package separately.
-define CHECK_PYTHON
-import sys
-version = "%d.%d" % sys.version_info[:2]
-if sys.version_info < (3, 11):
-    sys.exit("rusd needs Python 3.11 or later, and $(PYTHON) is " + version + ". Choose another one: make PYTHON=python3.12")
-try:
-    import ensurepip, venv
-except ImportError:
-    sys.exit("Python's venv module is missing. On Debian and Ubuntu: apt install python" + version + "-venv")
-endef
-export CHECK_PYTHON
+# An environment is made again if it is incomplete, or if its interpreter is unsupported or gone.
+.PHONY: $(shell requirements/venv check $(VENV) || echo $(CREATED))
+$(CREATED):
+	@requirements/venv create $(VENV)
 
-$(BIN)/pip:
-	@command -v $(PYTHON) >/dev/null || { echo "$(PYTHON) is missing. On Debian and Ubuntu: apt install python3-venv"; exit 1; }
-	@$(PYTHON) -c "$$CHECK_PYTHON"
-	$(PYTHON) -m venv $(VENV)
-
-$(SERVER): requirements/server.lock requirements/build.lock pyproject.toml | $(BIN)/pip
+$(SERVER): requirements/server.lock requirements/build.lock pyproject.toml $(CREATED)
 	@echo 'Installing the packages that rusd needs into $(VENV), a download of 25 MB'
 	$(PIP) --require-hashes -r requirements/server.lock -r requirements/build.lock
 	$(PIP) --quiet --no-deps --no-build-isolation -e .
 	@touch $@
 
-$(BUILDER): requirements/server.lock requirements/compile.lock | $(BIN)/pip
+$(TESTER): requirements/test.lock pyproject.toml $(CREATED)
+	@echo 'Installing the packages that `make test` needs into $(VENV), a download of 70 MB'
+	$(PIP) --quiet --no-compile --require-hashes -r $<
+	$(PIP) --quiet --no-deps --no-build-isolation -e .
+	@touch $@
+
+$(BUILDER): requirements/server.lock requirements/compile.lock $(CREATED)
 	@echo 'Installing the packages that building rusd needs into $(VENV), a download of 40 MB'
 	$(PIP) --quiet --require-hashes -r requirements/server.lock -r requirements/compile.lock
 	@touch $@
 
-$(READY): requirements/dev.lock pyproject.toml | $(BIN)/pip
+$(READY): requirements/dev.lock pyproject.toml $(CREATED)
 	@echo "Installing the runtime and development dependencies into $(VENV), a download of 100 MB"
 	@# uv, one of these packages, installs the others in a fifth of pip's CPU time. It does not
 	@# read pip.conf, so pip is the fallback where that file names the index.
@@ -59,7 +55,7 @@ $(NATIVE)/ready: $(READY) hatch_build.py $(shell find rusd -type f -not -name '*
 	touch $@
 
 # Sphinx is only needed here, so it has a virtual environment of its own.
-$(SITE)/ready: requirements/docs.lock | $(BIN)/pip
-	$(PYTHON) -m venv $(SITE)
+$(SITE)/ready: requirements/docs.lock $(CREATED)
+	$(BIN)/python -m venv --clear $(SITE)
 	$(SITE)/bin/pip --disable-pip-version-check install --quiet --require-hashes -r $<
 	touch $@

@@ -7,7 +7,6 @@ tests, and `-m` overrides both. Directories run in parallel, and single files in
 import gc
 import os
 import subprocess
-import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, chdir
@@ -19,10 +18,12 @@ from hypothesis import HealthCheck, Phase, settings
 
 from rusd.runtime.fd_limit import raise_limit
 from tests.support.members import Member, running_member, rusd_command
-from tests.support.requirements import skip_or_fail
+from tests.support.requirements import QUICK_RUN_VARIABLE, forbid_in_quick_run, skip_or_fail
 
 _TESTS: Final = Path(__file__).parent
 _QUICK_DIRECTORIES: Final = (_TESTS / "unit", _TESTS / "sim")
+_QUICK_MARKERS: Final = "not slow and not soak"
+_FETCHING_FIXTURES: Final = {"etcd_programs", "etcd37_command", "helm"}
 _MAX_WORKERS: Final = 12
 """Each worker reserves one of the 16 port ranges of `free_ports`."""
 
@@ -63,9 +64,21 @@ def pytest_configure(config: pytest.Config) -> None:
     """Selects the markers, unless the command line does, and raises the limit on open files."""
     raise_limit()  # the usual 1024 are too few for the members that run in this process
     if config.option.markexpr == "default":
-        config.option.markexpr = (
-            "not soak" if config.option.file_or_dir else "not slow and not soak"
-        )
+        config.option.markexpr = "not soak" if config.option.file_or_dir else _QUICK_MARKERS
+    if config.option.markexpr == _QUICK_MARKERS:
+        os.environ[QUICK_RUN_VARIABLE] = "1"
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Keeps `make test` from importing modules without quick tests, whose packages it lacks."""
+    if config.option.markexpr != _QUICK_MARKERS or _is_in_quick_directory(collection_path):
+        return None
+    files = collection_path.rglob("test_*.py") if collection_path.is_dir() else [collection_path]
+    return None if any(b"mark.quick" in file.read_bytes() for file in files) else True
+
+
+def _is_in_quick_directory(path: Path) -> bool:
+    return any(map(path.is_relative_to, _QUICK_DIRECTORIES))
 
 
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
@@ -79,12 +92,10 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
 
 def pytest_itemcollected(item: pytest.Item) -> None:
     """Marks tests of real processes as slow unless they are marked `quick`, and all tests that
-    would make `make test` build a second etcd.
+    need etcd or helm. A test that gets those with `getfixturevalue` must carry the marker itself.
     """
-    is_quick = item.get_closest_marker("quick") or any(
-        map(item.path.is_relative_to, _QUICK_DIRECTORIES)
-    )
-    if not is_quick or "etcd37_command" in getattr(item, "fixturenames", ()):
+    is_quick = item.get_closest_marker("quick") or _is_in_quick_directory(item.path)
+    if not is_quick or _FETCHING_FIXTURES.intersection(getattr(item, "fixturenames", ())):
         item.add_marker("slow")
 
 
@@ -140,10 +151,8 @@ def helm() -> Path:
 
 def _fetch_programs(script_name: str, *arguments: str) -> Path:
     script = _TESTS / script_name
-    variables = {**os.environ, "PYTHON": sys.executable}
-    result = subprocess.run(
-        [script, *arguments], env=variables, capture_output=True, text=True, check=False
-    )
+    forbid_in_quick_run(script.name)
+    result = subprocess.run([script, *arguments], capture_output=True, text=True, check=False)
     if result.returncode != 0:
         skip_or_fail(f"{script.name}: {result.stderr.strip()[-500:]}")
     return Path(result.stdout.strip())
@@ -205,7 +214,7 @@ def subject(
         yield member
 
 
-@pytest.fixture(params=["reference", "subject"], name="server")
+@pytest.fixture(params=[pytest.param("reference", marks=pytest.mark.slow), "subject"], name="server")
 def each_server(request: pytest.FixtureRequest) -> Member:
     """Runs a test against etcd, to validate the test, then against the member under test."""
     member: Member = request.getfixturevalue(request.param)

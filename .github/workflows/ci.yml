@@ -27,7 +27,6 @@ jobs:
       image: python:${{ matrix.python }}
       options: --init
     steps:
-      - run: apt-get update -qq && apt-get install -y -qq fish zsh zstd
       - uses: actions/checkout@08c6903cd8c0fde910a37f88322edcfb5dd907a8  # v5.0.0
       - run: make test
 

@@ -19,7 +19,7 @@ from tests.support.requirements import require_program
 HERE = Path(__file__).parent
 
 
-@pytest.fixture(params=["reference", "subject"])
+@pytest.fixture(params=[pytest.param("reference", marks=pytest.mark.slow), "subject"])
 def server(request: pytest.FixtureRequest) -> Member:
     """etcd, then the server under test, with all keys deleted."""
     member: Member = request.getfixturevalue(request.param)
@@ -32,7 +32,7 @@ def server(request: pytest.FixtureRequest) -> Member:
 
 
 CLIENT_PROGRAMS = (
-    "asyncio_aetcd",
+    pytest.param("asyncio_aetcd", marks=pytest.mark.quick),
     "sync_etcd_sdk",
     "rust_etcd_client",
     "gateway_etcd3gw",

@@ -13,7 +13,6 @@ import pytest
 from tests.conftest import StartMember
 from tests.support.compat.side_by_side import NO_FSYNC_FLAGS, RUN_KINDS, run_seed
 
-pytestmark = pytest.mark.quick
 
 
 @pytest.mark.parametrize(

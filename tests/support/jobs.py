@@ -75,9 +75,10 @@ _KUBERNETES_NODE: Final = (
 )  # fmt: skip
 
 SLOW: Final = {
+    "lint": Job("make lint"),
     "tests": Job("pytest -m 'slow and not soak'"),
     "compiled": Job("tests/support/test-compiled $VENV/tested", ("cc",)),
-    "macos": Job(f"{_MACOS} pytest -m 'not slow and not soak' tests/unit"),
+    "macos": Job(f"{_MACOS} pytest tests/unit"),
 }
 
 SOAK: Final = {

@@ -2,9 +2,19 @@
 
 import os
 import shutil
-from typing import NoReturn
+from typing import Final, NoReturn
 
 import pytest
+
+QUICK_RUN_VARIABLE: Final = "RUSD_TEST_QUICK"
+"""Set while `make test` runs. tests/fetch-etcd reads it too."""
+
+
+def forbid_in_quick_run(name: str) -> None:
+    """Fails a test of `make test` that needs a program, even on a machine that has it."""
+    __tracebackhide__ = True
+    if os.environ.get(QUICK_RUN_VARIABLE):
+        pytest.fail(f"make test must not need {name}: mark this test as slow", pytrace=False)
 
 
 def skip_or_fail(reason: str) -> NoReturn:
@@ -21,6 +31,7 @@ def require_program(name: str, remedy: str = "") -> str:
     The default remedy is to install the Debian package of the same name.
     """
     __tracebackhide__ = True
+    forbid_in_quick_run(name)
     if path := shutil.which(name):
         return path
     skip_or_fail(f"{name} is not installed: {remedy or f'apt install {name}'}")

@@ -10,7 +10,8 @@ import pytest
 
 from tests.support.jobs import SOAK_RESULTS, Job, run_jobs
 from tests.support.long_checks import ResultsPage
-from tests.support.requirements import require_program
+from tests.support.programs import run_command
+from tests.support.requirements import QUICK_RUN_VARIABLE, require_program
 
 
 @pytest.mark.parametrize(
@@ -20,9 +21,20 @@ def test_missing_program_skips_with_the_remedy_or_fails_in_ci(
     ci: str, outcome: type[BaseException], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("CI", ci)
+    monkeypatch.delenv(QUICK_RUN_VARIABLE, raising=False)
     with pytest.raises(BaseException, match="apt install no-such-program") as raised:
         require_program("no-such-program")
     assert raised.type is outcome
+
+
+def test_quick_run_rejects_programs_that_the_machine_has(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv(QUICK_RUN_VARIABLE, raising=False)
+    assert require_program("sh")
+    monkeypatch.setenv(QUICK_RUN_VARIABLE, "1")
+    with pytest.raises(pytest.fail.Exception, match="mark this test as slow"):
+        require_program("sh")
+    fetched = run_command(Path(__file__).parents[1] / "fetch-etcd", code=1)
+    assert "mark this test as slow" in fetched.stderr
 
 
 def test_job_summary_says_what_ran_and_what_did_not(capfd: pytest.CaptureFixture[str]) -> None:

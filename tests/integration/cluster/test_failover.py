@@ -6,6 +6,8 @@ import time
 from pathlib import Path
 from typing import Final
 
+import pytest
+
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Entry, EntryKind
 from rusd.statemachine.membership import MemberAction, MemberChange
@@ -18,6 +20,7 @@ from tests.support.members import Member, running_cluster, rusd_command, wait_fo
 _REMOVED: Final = "permanently removed"
 
 
+@pytest.mark.quick
 def test_failover_from_a_killed_leader_precedes_the_election_timeout(tmp_path: Path) -> None:
     flags = ("--election-timeout=40000",)
     with running_cluster(rusd_command(), tmp_path, flags=flags) as cluster:

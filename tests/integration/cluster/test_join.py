@@ -7,6 +7,8 @@ import shutil
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import pytest
+
 from rusd.cli.ctl.upgrade import MEMBERS_METHOD
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.certificates import Certificates
@@ -14,6 +16,7 @@ from tests.support.cluster.calls import call_member, status, wait_promoted
 from tests.support.members import Member, free_ports, running_cluster, rusd_command, wait_for
 
 
+@pytest.mark.quick
 def test_members_join_and_rejoin_after_data_loss_with_the_same_command(tmp_path: Path) -> None:
     certificates = Certificates.generate(tmp_path)
 

@@ -50,6 +50,7 @@ def test_frames_can_be_concatenated() -> None:
             decompress(content, size)
 
 
+@pytest.mark.slow
 def test_base_backup_is_readable_with_age_and_zstd(key: ArchiveKey) -> None:
     zstd = require_program("zstd")
     content = pyrage.decrypt(encoded(key), [key.identity]) if key.id else encoded(key)

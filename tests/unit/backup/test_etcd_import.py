@@ -83,13 +83,10 @@ def etcdutl_data_dir(etcdutl_template: Path, tmp_path: Path) -> Path:
     return shutil.copytree(etcdutl_template, tmp_path / "small")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("version", "bump"),
-    [
-        ("3.5", RevisionBump()),
-        pytest.param("3.7", RevisionBump(), marks=pytest.mark.slow),
-        pytest.param("3.7", RevisionBump(1000, True), marks=pytest.mark.slow),
-    ],
+    [("3.5", RevisionBump()), ("3.7", RevisionBump()), ("3.7", RevisionBump(1000, True))],
     ids=str,
 )
 async def test_converted_directory_equals_rusd_restore(

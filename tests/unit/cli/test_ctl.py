@@ -221,6 +221,7 @@ def test_completion_prints_a_script_for_each_shell(shell: str) -> None:
     assert "_RUSD_COMPLETE" in run("completion", shell).output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("shell", "known"),
     [
