@@ -53,7 +53,6 @@ _PAGE_BYTES: Final = 2 << 20
 _PAGE_REVISIONS: Final = 1000
 _STORE_RETRY_TIMEOUT_S: Final = 20.0
 _MAX_REVISION: Final = 2**63 - 1
-_NICE_INCREMENT: Final = 10
 
 
 class KeyEvent(NamedTuple):
@@ -370,7 +369,6 @@ def _recovery_target(moment: pb.Moment) -> RecoveryTarget:
 
 def main(url: str, key_file: str, timeline: str) -> None:
     """Serves queries until stdin is closed."""
-    os.nice(_NICE_INCREMENT)
     with TemporaryDirectory(prefix="rusd-archive-") as directory:
         # Backups are decrypted there: nothing may remain when the member terminates this process.
         tempfile.tempdir = directory

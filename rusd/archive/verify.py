@@ -4,7 +4,6 @@ With `--archive-verify`, the leader runs `python -m rusd.archive.verify URL KEY-
 TIMELINE`.
 """
 
-import os
 import shutil
 import sys
 from contextlib import closing
@@ -43,7 +42,6 @@ from rusd.storage.engine import open_read_only
 
 RESTORE_RETRY_TIMEOUT_S: Final = 120.0
 """How long a restore retries a failing object store request before it gives up."""
-_NICE_INCREMENT: Final = 15
 
 
 class RestoreMismatchError(ArchiveError):
@@ -140,7 +138,6 @@ def main(url: str, key_file: str, timeline: str, scratch: str) -> int:
     """Runs a test restore of `timeline` in the directory `scratch`, prints the result, and returns
     the process's exit status.
     """
-    os.nice(_NICE_INCREMENT)
     try:
         with (
             closing(open_store(url, RESTORE_RETRY_TIMEOUT_S)) as store,

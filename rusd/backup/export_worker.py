@@ -3,7 +3,6 @@
 It writes the snapshot's size to stdout, followed by the snapshot.
 """
 
-import os
 import sys
 from pathlib import Path
 from typing import Final
@@ -14,7 +13,6 @@ from rusd.mvcc.encoding import U64
 
 SIZE_PREFIX: Final = U64
 """The encoding of the snapshot's size in bytes, which precedes the snapshot on stdout."""
-_NICE_INCREMENT: Final = 10
 _BUFFER_BYTES: Final = 1 << 20
 
 
@@ -24,7 +22,6 @@ def main(arguments: list[str]) -> int:
 
     On failure, the last line on stderr is the reason.
     """
-    os.nice(_NICE_INCREMENT)
     try:
         with open(sys.stdout.fileno(), "wb", buffering=_BUFFER_BYTES, closefd=False) as target:
 
