@@ -126,12 +126,18 @@ async def test_quota_raises_cleared_alarm_again_on_next_put(
 async def test_small_quota_is_enforced(tmp_path: Path, most: int) -> None:
     """With a 50 KB quota, etcd accepts 4 to 30 puts of 4 KB, depending on how quickly they
     arrive.
+
+    The values differ, because the quota counts stored bytes, and a flush compresses repeated ones.
     """
     async with running(tmp_path, f"--quota-backend-bytes={most}") as member:
-        value, accepted = Random(1).randbytes(4096), 0
-        while isinstance(
-            await member.propose(RequestKind.PUT, PutRequest(key=b"k", value=value)), bytes
-        ):
+        random = Random(1)
+        accepted = 0
+        while True:
+            put = PutRequest(key=b"k", value=random.randbytes(4096))
+            if not isinstance(await member.propose(RequestKind.PUT, put), bytes):
+                break
             accepted += 1
             await member.proposer.wait_idle()
-        assert 0.5 * most < accepted * len(value) < 1.1 * most
+            if accepted == 190:  # as the periodic flush does on a slow machine
+                member.engine.flush()
+        assert 0.5 * most < accepted * len(put.value) < 1.1 * most
