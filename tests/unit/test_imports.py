@@ -15,7 +15,7 @@ import pytest
 import rusd
 
 LAYERS: Final = """
-    cli
+    cli __main__
     testing
     server
     console

@@ -6,6 +6,7 @@ import os
 import pty
 import shlex
 import subprocess
+import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -158,7 +159,7 @@ def test_mistyped_argument_gets_a_one_line_suggestion(typed: str, meant: str) ->
 
 @contextmanager
 def member_on_terminal(
-    directory: Path, log_format: str
+    directory: Path, log_format: str, program: Sequence[str] = ()
 ) -> Iterator[tuple[subprocess.Popen[bytes], TextIO]]:
     """Starts a member whose stderr is a pseudo-terminal, and yields the process and that output."""
     port, peer = (f"http://127.0.0.1:{each}" for each in free_ports(2))
@@ -166,7 +167,7 @@ def member_on_terminal(
     peers = ("listen-peer-urls", peer), ("initial-advertise-peer-urls", peer)
     flags = [f"--{name}={text}" for name, text in (*urls, *peers, ("log-format", log_format))]
     screen, terminal = pty.openpty()
-    command = [*rusd_command(), *flags, f"--initial-cluster=default={peer}"]
+    command = [*(program or rusd_command()), *flags, f"--initial-cluster=default={peer}"]
     with subprocess.Popen(command, cwd=directory, stderr=terminal) as member, open(screen) as lines:
         os.close(terminal)
         try:
@@ -181,6 +182,12 @@ def test_startup_on_a_terminal_prints_a_working_example(tmp_path: Path) -> None:
         assert next(lines).startswith("In a browser: http://127.0.0.1:")
         result = run(shlex.split(shown.partition(": ")[2]), [], tmp_path)
         assert (result.returncode, result.stdout) == (0, "OK\n")
+
+
+def test_python_m_rusd_serves_and_prints_a_working_example(tmp_path: Path) -> None:
+    with member_on_terminal(tmp_path, "console", (sys.executable, "-m", "rusd")) as (_, lines):
+        shown = next(line for line in lines if line.startswith("In another terminal: "))
+        assert run(shlex.split(shown.partition(": ")[2]), [], tmp_path).stdout == "OK\n"
 
 
 def test_json_log_on_a_terminal_contains_only_json(tmp_path: Path) -> None:
