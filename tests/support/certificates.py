@@ -7,9 +7,10 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 
 import grpc
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from cluster.tls import member_flags
-from cluster.tls.__main__ import write_certificates
+from cluster.tls.__main__ import CA_NAME, write_certificates
 from cluster.tls.authority import LOCAL_HOSTS, CertificateAuthority, Credential
 
 
@@ -25,8 +26,18 @@ class Certificates:
     def generate(
         cls, directory: Path, hosts: Sequence[str] = (), client: str = "client"
     ) -> "Certificates":
-        """Generates all certificates. `hosts` are additional member addresses."""
-        write_certificates(directory, tuple(hosts))
+        """Generates valid and invalid certificates. `hosts` are additional member addresses."""
+        authority = write_certificates(directory, tuple(hosts))
+        all_hosts = tuple(dict.fromkeys((*LOCAL_HOSTS, *hosts)))
+        authority.issue("expired", all_hosts, days=-1).write(directory, "expired")
+        revoked = authority.issue("revoked", all_hosts)
+        revoked.write(directory, "revoked")
+        authority.revoke(revoked)
+        (directory / "crl.pem").write_bytes(authority.build_crl())
+        (directory / "crl.der").write_bytes(authority.build_crl(Encoding.DER))
+        untrusted_ca = CertificateAuthority.create(CA_NAME)  # the same name, but another key
+        untrusted_ca.credential.write(directory, "wrong-ca")
+        untrusted_ca.issue("untrusted", all_hosts).write(directory, "wrong")
         return cls(directory, client)
 
     def copy_to(self, directory: Path) -> "Certificates":

@@ -12,6 +12,7 @@ from cryptography.x509.oid import NameOID
 from rusd.tls.errors import TlsError
 from rusd.tls.reload import check_key_pair, read_certificates, read_crl
 from rusd.tls.verify import matches_host
+from tests.support.certificates import Certificates
 
 
 def test_tls_command_generates_all_test_certificates(tmp_path: Path) -> None:
@@ -27,8 +28,7 @@ def test_tls_command_generates_all_test_certificates(tmp_path: Path) -> None:
     assert str(out) in result.stdout
     pairs = {path.stem for path in out.glob("*.key")}
     assert pairs == {path.stem for path in out.glob("*.crt")}
-    signed_by_ca = {"ca", "server", "peer", "client", "user-root", "user-alice", "revoked"}
-    assert pairs == {*signed_by_ca, "expired", "wrong", "wrong-ca"}
+    assert pairs == {"ca", "server", "peer", "client", "user-root", "user-alice"}
     for path in out.glob("*.key"):
         assert path.stat().st_mode & 0o777 == 0o600
 
@@ -36,15 +36,9 @@ def test_tls_command_generates_all_test_certificates(tmp_path: Path) -> None:
         return read_certificates(str(out / f"{name}.crt"))[0]
 
     ca = certificate("ca")
-    for name in pairs - {"expired"}:
+    for name in pairs:
         check_key_pair(str(out / f"{name}.crt"), str(out / f"{name}.key"))
-    for name in signed_by_ca:
         certificate(name).verify_directly_issued_by(ca)
-    with pytest.raises(TlsError, match="expired"):
-        check_key_pair(str(out / "expired.crt"), str(out / "expired.key"))
-    assert certificate("wrong").issuer == ca.subject
-    with pytest.raises(InvalidSignature):
-        certificate("wrong").verify_directly_issued_by(ca)
     for name in ("server", "peer"):
         for host in ("localhost", "127.0.0.1", "::1", "10.9.8.7", "m1.lab"):
             assert matches_host(certificate(name), host)
@@ -52,8 +46,23 @@ def test_tls_command_generates_all_test_certificates(tmp_path: Path) -> None:
         (found,) = certificate(name).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
         assert found.value == user
     assert not certificate("client").subject.get_attributes_for_oid(NameOID.COMMON_NAME)
-    serial = certificate("revoked").serial_number
+
+
+def test_invalid_certificates_of_the_tests_are_invalid_as_named(tmp_path: Path) -> None:
+    files = Certificates.generate(tmp_path)
+    ca, wrong, revoked = (
+        read_certificates(files[f"{name}.crt"])[0] for name in ("ca", "wrong", "revoked")
+    )
+    for name in ("wrong", "wrong-ca", "revoked"):
+        check_key_pair(files[f"{name}.crt"], files[f"{name}.key"])
+    with pytest.raises(TlsError, match="expired"):
+        check_key_pair(files["expired.crt"], files["expired.key"])
+    assert wrong.issuer == ca.subject
+    with pytest.raises(InvalidSignature):
+        wrong.verify_directly_issued_by(ca)
+    revoked.verify_directly_issued_by(ca)
+    serial = revoked.serial_number
     for file in ("crl.pem", "crl.der"):
-        revocations = read_crl(str(out / file))
+        revocations = read_crl(files[file])
         assert revocations.get_revoked_certificate_by_serial_number(serial) is not None
         assert len(list(revocations)) == 1
