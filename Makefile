@@ -7,13 +7,7 @@ DATA ?= default.etcd
 CLUSTER_DATA ?= cluster.etcd
 CERTS ?= certs
 IMAGE ?= rusd
-MINUTES ?= 10
 SEED ?= $(shell date +%s)
-SOAK_RUNS ?= 100
-CALLS ?= 1000000
-KILLS ?= 300
-CHAOS_MINUTES ?= 60
-CHAOS_MB ?= 1000
 # If this were set, every member and every pytest run would recompile all modules.
 export PYTHONDONTWRITEBYTECODE :=
 CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rusd-tests
@@ -98,8 +92,7 @@ matrix: $(READY)  ## simulate every combination of intact, lost, old, foreign, r
 	$(BIN)/python -m tests.sim.matrix
 
 soak: $(READY)  ## run the long checks, and record their results in docs/long-checks.md (MINUTES=10 for each simulation; ONLY=: these jobs)
-	VENV=$(VENV) MINUTES=$(MINUTES) SEED=$(SEED) CALLS=$(CALLS) KILLS=$(KILLS) SOAK_RUNS=$(SOAK_RUNS) \
-		CHAOS_MINUTES=$(CHAOS_MINUTES) CHAOS_MB=$(CHAOS_MB) $(BIN)/python -m tests.support.jobs soak $(ONLY)
+	VENV=$(VENV) SEED=$(SEED) $(BIN)/python -m tests.support.jobs soak $(ONLY)
 
 dist: $(if $(wildcard $(READY)),$(READY),$(BUILDER))  ## build the wheel and the source distribution into dist/
 	$(BIN)/python -m build --no-isolation

@@ -1,7 +1,7 @@
 """The jobs of `make slow` and `make soak`: `python -m tests.support.jobs slow|soak [JOB ...]`.
 
 Jobs run one after the other, from the repository root. The output ends with one line for each job:
-passed, failed, or not run and why. The Makefile sets the variables that the commands use.
+passed, failed, or not run and why. The Makefile sets VENV and SEED for the commands.
 
 Each job of `make soak` also records its result in docs/long-checks.md. After changing the list of
 jobs, regenerate that page with `python -m tests.support.jobs page`.
@@ -21,12 +21,9 @@ from typing import Final
 
 import click
 
-from tests.support.long_checks import JobResult, ResultsPage
+from tests.support.long_checks import FILTERS, WHOLE_RUN_SIZES, JobResult, ResultsPage
 
-_IMPLICIT_PARAMETERS: Final = {
-    "CI", "IMAGE_ARGS", "KUBERNETES_ARGS", "MYPYC_OPT_LEVEL", "PYTEST_ADDOPTS", "RUSD_COMPILE",
-    "STORES", "SUITES_ARGS",
-}  # fmt: skip
+_IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", *FILTERS} - {"MUTATIONS"}
 """The variables that change what a job checks, although its command does not name them."""
 
 
@@ -288,7 +285,7 @@ def run_jobs(
 ) -> bool:
     """Runs every job that can run, prints the summary, and returns whether none failed.
 
-    With `require_all`, a job that cannot run counts as a failure. Each job that runs replaces its
+    With `require_all`, a job that cannot run counts as a failure. Each job that runs records its
     result in `page`.
     """
     outcomes, succeeded = [], True
@@ -314,6 +311,8 @@ def main(target: str, names: tuple[str, ...]) -> None:
     if target == "page":
         SOAK_RESULTS.update({})
         return
+    for name, size in WHOLE_RUN_SIZES.items():
+        os.environ.setdefault(name, str(size))
     jobs, page = (SLOW, None) if target == "slow" else (SOAK, SOAK_RESULTS)
     if unknown := [name for name in names if name not in jobs]:
         raise click.UsageError(f"there is no job {unknown[0]}; choose from {', '.join(jobs)}")

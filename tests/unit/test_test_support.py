@@ -1,10 +1,12 @@
 """A check that cannot run on this machine is reported, and never omitted silently."""
 
 import os
+import re
 import subprocess
 import sys
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -71,6 +73,30 @@ def test_only_jobs_that_ran_change_their_results(
     assert "passed" in passed
     assert "MINUTES=7" in passed
     assert "no recorded run" in omitted
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "shown"),
+    [
+        ("", "PYTEST_ADDOPTS=-kx", ["whole FAILED", "filtered passed"]),
+        ("MINUTES=10", "MINUTES=9", ["whole FAILED", "shortened passed"]),
+        ("MINUTES=4", "MINUTES=3", ["shortened FAILED", "shortened passed"]),
+        ("STORES=a", "STORES=b", ["filtered FAILED", "filtered passed"]),
+        ("MINUTES=4", "MINUTES=4", ["shortened passed"]),
+        ("STORES=a MINUTES=4", "MINUTES=10", ["whole passed"]),
+    ],
+)
+def test_job_result_replaces_only_runs_that_checked_no_more(
+    first: str, second: str, shown: list[str], tmp_path: Path
+) -> None:
+    (tmp_path / "docs").mkdir()
+    page = ResultsPage(tmp_path, {"a": ""})
+    for command, settings in (("false", first), ("true", second)):
+        variables = dict(each.split("=") for each in settings.split())
+        with patch.dict(os.environ, variables, clear=True, PATH=os.defpath):
+            run_jobs({"a": Job(f"{command} $MINUTES")}, require_all=True, page=page)
+    cells = re.findall(r"(\w+) \| (passed|FAILED)", page.render().replace("*", ""))
+    assert list(map(" ".join, cells)) == shown
 
 
 def test_concurrent_job_runners_lose_no_result(tmp_path: Path) -> None:
