@@ -25,6 +25,8 @@ from tests.support.inprocess_member import ManualClock
 from tests.support.raft.network import ELECTION_TICKS, RaftTestNetwork
 
 A, F, G = 1, 2, 3
+_VALUE = "x" * 40_000
+"""Two of these fill a message of PySyncObj's default batch size, 64 KiB."""
 
 
 def test_acknowledged_write_survives_duplicate_append() -> None:
@@ -111,7 +113,6 @@ class PySyncObjStore(SyncObj):
             raftMinTimeout=0.4,
             raftMaxTimeout=0.5,
             appendEntriesPeriod=0.05,
-            appendEntriesBatchSizeBytes=64,
         )
         super().__init__(node, others, conf=conf, transportClass=InOrderTransport)
 
@@ -160,7 +161,7 @@ def test_pysyncobj_loses_acknowledged_write(clock: ManualClock) -> None:
     a.doTick(0)
     until(a._isLeader, lambda: run(a, g))
     for number in range(10):
-        a.put(f"old-{number}", "value")
+        a.put(f"old-{number}", _VALUE)
     until(lambda: len(a.data) == 10, lambda: run(a, g))
 
     # G goes away, F comes back. A queues the log for F, in several messages.
@@ -168,7 +169,7 @@ def test_pysyncobj_loses_acknowledged_write(clock: ManualClock) -> None:
     net["F"].inbox.clear()
     connect(node_a, node_f)
     results: list[int] = []
-    a.put("precious", "value", callback=lambda _, reason: results.append(reason))
+    a.put("precious", _VALUE, callback=lambda _, reason: results.append(reason))
     for _ in range(2):
         clock.now += 0.06
         a.doTick(0)
