@@ -7,10 +7,8 @@
 name: rusd
 
 x-member: &member
-  build:
-    context: .
-    dockerfile: cluster/Dockerfile
   image: rusd
+  pull_policy: never
   restart: unless-stopped
   stop_grace_period: 30s
   healthcheck:
@@ -31,6 +29,10 @@ x-environment: &environment
 services:
   rusd1:
     <<: *member
+    # Only one service builds: concurrent exports of one tag can fail with "already exists".
+    build:
+      context: .
+      dockerfile: cluster/Dockerfile
     hostname: rusd1
     environment:
       <<: *environment

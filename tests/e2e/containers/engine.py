@@ -1,5 +1,6 @@
 """Runs a private Docker engine for one test."""
 
+import json
 import os
 import shlex
 import subprocess
@@ -22,13 +23,17 @@ class DockerEngine:
         """Starts the engine. Engines that use the same directory share images and volumes.
 
         With `networks`, containers can reach each other but nothing outside. Without it, they can
-        use only the host network, which a build needs to install packages.
+        use only the host network, which a build needs to install packages. The former also selects
+        the containerd image store, the default since Docker 29.
         """
         self.directory = directory
         directory.mkdir(exist_ok=True)
         private_paths = ["--data-root", directory / "data", "--exec-root", directory / "run"]
         private_paths += ["--pidfile", directory / "pid", "--host", f"unix://{directory}/socket"]
         flags = [] if networks else ["--bridge=none", "--iptables=false", "--ip-forward=false"]
+        settings = directory / "daemon.json"
+        settings.write_text(json.dumps({"features": {"containerd-snapshotter": networks}}))
+        flags.append(f"--config-file={settings}")
         command = shlex.join(map(str, ["dockerd", *private_paths, *flags]))
         isolated: list[str | Path] = [_READ_ONLY_KERNEL]
         if networks:

@@ -1,7 +1,7 @@
 """Builds the container image with a Docker engine, and runs it as its documentation does.
 
 `python -m tests.e2e.containers.image [FILE]`, as root, with debootstrap, and Docker with its
-compose plugin: five minutes, most of them for compiling. The image is written to FILE, which is
+compose and buildx plugins: ten minutes, mostly compiling. The image is written to FILE, which is
 what `tests/e2e/containers/kubeadm` and `tests/e2e/containers/lab` need. With `--uncompiled
 --no-checks`, a second build takes seconds, because the layers are cached in ~/.cache/rusd-tests.
 """
@@ -15,17 +15,28 @@ import subprocess
 import tempfile
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from typing import Final
 
-from tests.e2e.containers.debian_root import PIP_CERT, create_debian_root
+from tests.e2e.containers.debian_root import PIP_CERT, ROOT, create_debian_root
 from tests.e2e.containers.dockerfile import stages
 from tests.e2e.containers.engine import DockerEngine
 from tests.e2e.suites.programs import path_from_script
 from tests.support.members import Member
 
 _TIMEOUT_S: Final = 60.0
+_BASE_IMAGE: Final = dict(stages()[0])["ARG"].replace("PYTHON=", "python:")
+_OFFLINE_BASE: Final = f"""
+FROM {_BASE_IMAGE}
+COPY requirements/image.lock requirements/compile.lock /
+RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev \\
+    && rm /etc/apt/sources.list && python -m venv /download \\
+    && /download/bin/pip download --quiet --dest /wheels -r image.lock -r compile.lock
+ENV PIP_NO_INDEX=1 PIP_FIND_LINKS=/wheels MYPYC_OPT_LEVEL=0
+"""
+"""A base image with all that the build downloads, for the engine without outside access."""
 _MEMBERS: Final = {
     "127.0.0.1:2379": "rusd1", "127.0.0.1:22379": "rusd2", "127.0.0.1:32379": "rusd3"
 }  # fmt: skip
@@ -37,16 +48,50 @@ def build(engine: DockerEngine, *, compiled: bool) -> None:
     """Builds the image `rusd`, using a locally bootstrapped Debian instead of Docker Hub's base
     image.
     """
-    python = dict(stages()[0])["ARG"].removeprefix("PYTHON=")
-    if not engine.docker("images", "--quiet", f"python:{python}"):
+    if not engine.docker("images", "--quiet", _BASE_IMAGE):
         with tempfile.TemporaryDirectory(prefix="rusd-containers-") as name:
             root, archive = Path(name, "bare"), Path(name, "bare.tar")
-            create_debian_root(root, python.rpartition("-")[2], ("python3-dev", "python3-venv"))
+            create_debian_root(
+                root, _BASE_IMAGE.rpartition("-")[2], ("python3-dev", "python3-venv")
+            )
             (root / "usr/local/bin/python").symlink_to("/usr/bin/python3")
             subprocess.run(["tar", "-C", root, "-cf", archive, "."], check=True)
-            engine.docker("import", f"--change=ENV {PIP_CERT}", archive, f"python:{python}")
+            engine.docker("import", f"--change=ENV {PIP_CERT}", archive, _BASE_IMAGE)
     options = ["--network=host", f"--build-arg=RUSD_COMPILE={int(compiled)}"]
     engine.docker("build", *options, "-f", "cluster/Dockerfile", "-t", "rusd", ".", echo=True)
+
+
+def save_offline_base(engine: DockerEngine, file: Path) -> None:
+    """Builds the image `offline-base`, and writes it to `file`."""
+    dockerfile = file.with_name("Dockerfile")
+    dockerfile.write_text(_OFFLINE_BASE)
+    engine.docker("build", "--network=host", "-f", dockerfile, "-t", "offline-base", ".")
+    engine.docker("save", "--output", file, "offline-base")
+
+
+def check_readme_commands(engine: DockerEngine) -> None:
+    """Runs the README's Compose and membership commands as written, without a prebuilt image."""
+    blocks = re.findall(r"```sh\n((?:docker|etcdctl) [^`]+)", (ROOT / "README.md").read_text())
+    up, use, add, remove = (partial(engine.run, "sh", "-ec", block) for block in blocks)
+    members = partial(engine.run, "etcdctl", "member", "list")
+    assert not engine.docker("images", "--quiet", "rusd")
+    with ThreadPoolExecutor() as terminal:
+        running = terminal.submit(up)
+        try:
+            while not engine.docker("ps", "--quiet"):
+                assert not running.done(), running.result()
+                time.sleep(1)
+            _retry_until("greeting\nhello", use)
+            _retry_until("added to cluster", add)
+            _retry_until(", started, rusd4", members)
+            _retry_until(
+                "hello", lambda: engine.docker("exec", "rusd4", "etcdctl", "get", "greeting")
+            )
+            _retry_until("removed from cluster", remove)
+            assert "rusd4" not in members()
+        finally:
+            engine.docker("compose", "down", "--volumes")
+    print("the README's commands", flush=True)
 
 
 def check_single_member(engine: DockerEngine) -> None:
@@ -245,15 +290,21 @@ def main() -> None:
     cache.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix="rusd-containers-") as name:
         file = (options.file or Path(name, "image.tar")).resolve()
+        base = Path(name, "base.tar")
         with (cache / "docker.lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
             with DockerEngine(cache / "docker", networks=False) as engine:
                 build(engine, compiled=not options.uncompiled)
                 engine.docker("save", "--output", file, "rusd")
+                if not options.no_checks:
+                    save_offline_base(engine, base)
                 engine.docker("image", "prune", "--force", "--filter=until=168h")
         if options.no_checks:
             return
         with DockerEngine(Path(name, "docker"), networks=True) as engine:
+            engine.docker("load", "--input", base)
+            engine.docker("tag", "offline-base", _BASE_IMAGE)
+            check_readme_commands(engine)
             engine.docker("load", "--input", file)
             check_single_member(engine)
             engine.docker("network", "create", "apps")

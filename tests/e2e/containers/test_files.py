@@ -96,7 +96,13 @@ def test_compose_gives_each_member_its_own_volume(compose: dict[str, Any]) -> No
 def test_compose_environment_replaces_the_defaults_of_the_image(compose: dict[str, Any]) -> None:
     for service in compose["services"].values():
         assert default_variables({}, service["environment"], Volumes(frozenset())) == {}
-        assert (ROOT / service["build"]["context"] / service["build"]["dockerfile"]).is_file()
+
+
+def test_compose_builds_its_image_once_and_never_pulls_it(compose: dict[str, Any]) -> None:
+    services = compose["services"].values()
+    (build,) = (service["build"] for service in services if "build" in service)
+    assert (ROOT / build["context"] / build["dockerfile"]).is_file()
+    assert {(each["image"], each["pull_policy"]) for each in services} == {("rusd", "never")}
 
 
 def test_image_runs_as_non_root_and_stops_on_sigterm(tmp_path: Path) -> None:
