@@ -13,7 +13,11 @@ _SELECTED_ROWS: Final = {
         *("objects-get", "objects-pages", "10m-get"),
     ),
     "Three members on loopback, measured by etcd's own tool": ("tool-put-leader", "tool-range"),
-    "Best case: one member, loopback, cached data": ("put-64", "put-32k", "range-64"),
+    "Best case: one member, loopback, cached data, 16 streams per connection": (
+        "put-64",
+        "put-32k",
+        "range-64",
+    ),
 }
 _MAX_DEFICITS: Final = 5
 

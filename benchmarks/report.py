@@ -34,6 +34,8 @@ from benchmarks.highlights import (
 from benchmarks.results import BenchmarkResults, SectionRun, load_runs
 
 _HEADINGS = ("workload", "etcd", "rusd", "ratio", "goal", "met?", "CPU µs per request")
+_README_ROWS = ("rtt2-put", "10m-get", "tool-put-leader", "tool-range", "put-64")
+"""The highlights that the README shows, besides the two in which etcd is furthest ahead."""
 _UNEXPLAINED = "No analysis is recorded."
 
 _INTRODUCTION = """\
@@ -48,10 +50,36 @@ Both servers ran in turn on the same machine, with fsync.
   a member.
 * **One cached key**: these rows read the same key again and again, so they measure the request
   path and not the storage. The rows with random gets read the whole data set.
+* **Connections** have 16 streams each, unless the row says otherwise. So "64 connections" are 1,024
+  requests in flight, which favours rusd's batching.
+* **TLS**: these rows use etcd's default, one port for gRPC and HTTP, which is its slower mode. A
+  get there costs etcd 2.2 to 2.9 times the CPU time that it does with `--listen-client-http-urls`.
 
 `make bench` generates this page. It runs the members from the [compiled
 build](getting-started/install.md#compiled-and-interpreted-builds), and needs Go, a C compiler and
 `h2load`. [Hardware sizing](operations/hardware.md#sizing-table) has rusd's needs by data size.
+
+## Larger machines
+
+**These figures come from two cores. rusd's lead shrinks on larger machines, and can reverse:** a
+member has one event loop, and etcd uses every core. No larger machine was measured.
+
+As an estimate, etcd catches up at 3 to 9 cores with a few shared connections, and at 1 to 3 with a
+connection per client. That is etcd's CPU time per request divided by that of rusd's event loop, so
+it assumes that etcd scales perfectly. It rests on one run at commit a9cd1042, outside `make bench`:
+the leader of three members, mutual TLS, and 200 callers of etcd's Go client.
+
+| request | connections | etcd, µs | rusd's event loop, µs | cores to catch up |
+| --- | --- | --- | --- | --- |
+| get | 4 | 129 | 15 | 8.6 |
+| put | 4 | 213 | 47 | 4.5 |
+| Kubernetes update | 4 | 505 | 166 | 3.0 |
+| get | 200 | 224 | 87 | 2.6 |
+| put | 200 | 302 | 138 | 2.2 |
+| watch event | 200 | 83 | 88 | 0.9 |
+| keep-alive | 200 | 58 | 75 | 0.8 |
+
+For list pages of 500 objects it is 2.1 cores, and for locks 1.1.
 """
 
 _PRODUCTION_METHODOLOGY = """\
@@ -280,14 +308,10 @@ def _readme_figures(runs: Mapping[str, SectionRun]) -> dict[str, str]:
     """Returns the README's generated parts, by the name in their marker."""
     lines = [*_COMPARISON_HEADINGS]
     for heading, rows in highlights(runs).items():
-        lines += [f"| **{heading}** | | | |", *map(_comparison, rows)]
+        shown = [each for each in rows if each.row.name in _README_ROWS] or rows[:2]
+        lines += [f"| **{heading}** | | | |", *map(_comparison, shown)]
     total = f"etcd is ahead in {len(etcd_ahead(runs))} of the {len(comparisons(runs))} comparisons."
-    parts = {"highlights": "\n".join(["\n", *lines, "", *highlight_origins(runs), total, "\n"])}
-    results = runs["members"].figures if "members" in runs else BenchmarkResults()
-    for row in (ROWS_BY_NAME["failover"], ROWS_BY_NAME["memory-idle"]):
-        for server in ("etcd", "rusd"):
-            parts[f"{row.name} {server}"] = format_value(results.combined(row, server), row.unit)
-    return parts
+    return {"highlights": "\n".join(["\n", *lines, "", *highlight_origins(runs), total, "\n"])}
 
 
 def _sizing_table(run: SectionRun | None) -> str:

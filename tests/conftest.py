@@ -63,7 +63,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Selects the markers, unless the command line does, and raises the limit on open files."""
     raise_limit()  # the usual 1024 are too few for the members that run in this process
-    if config.option.markexpr == "default":
+    if not config.option.markexpr:
         config.option.markexpr = "not soak" if config.option.file_or_dir else _QUICK_MARKERS
     if config.option.markexpr == _QUICK_MARKERS:
         os.environ[QUICK_RUN_VARIABLE] = "1"
@@ -214,7 +214,9 @@ def subject(
         yield member
 
 
-@pytest.fixture(params=[pytest.param("reference", marks=pytest.mark.slow), "subject"], name="server")
+@pytest.fixture(
+    params=[pytest.param("reference", marks=pytest.mark.slow), "subject"], name="server"
+)
 def each_server(request: pytest.FixtureRequest) -> Member:
     """Runs a test against etcd, to validate the test, then against the member under test."""
     member: Member = request.getfixturevalue(request.param)

@@ -1,4 +1,4 @@
-"""The tests that the README and the guarantees page cite as evidence exist.
+"""The tests that the guarantees page cites as evidence exist.
 
 A claim is a reference link, `[claim][label]`, whose definition is `[label]: PATH "TEST"`.
 """
@@ -7,14 +7,11 @@ import re
 from pathlib import Path
 from typing import Final
 
-import pytest
-
 _ROOT: Final = Path(__file__).parents[2]
 
 
-@pytest.mark.parametrize("name", ["README.md", "docs/concepts/guarantees.md"])
-def test_each_claim_links_to_an_existing_test(name: str) -> None:
-    page = _ROOT / name
+def test_each_claim_links_to_an_existing_test() -> None:
+    page = _ROOT / "docs/concepts/guarantees.md"
     text = page.read_text()
     definitions = re.findall(r'^\[([\w-]+)\]: (\S+)(?: "(\w+)")?$', text, re.MULTILINE)
     assert definitions

@@ -14,6 +14,7 @@ import yaml
 
 from tests.support.cluster.documents import extract_commands, run_isolated
 from tests.support.members import UNSHARE_COMMAND
+from tests.support.programs import run_command
 
 _ROOT: Final = Path(__file__).parents[3]
 _DOCS: Final = _ROOT / "docs"
@@ -40,10 +41,7 @@ _SETUP: Final = {
 }
 """Commands that create the state that a page assumes."""
 _POSTCONDITIONS: Final = {
-    "README": """
-        rusd ctl get shop/apple | grep -x 3
-        rusd quota list | grep shop/
-    """,
+    "README": "rusd ctl get report | grep -x done",
     "authentication": """
         rusd ctl --user alice:alice-secret get /shop/apple | grep -x 3
         fails_with 'permission denied' rusd ctl --user alice:alice-secret put /other 1
@@ -90,6 +88,17 @@ def test_documented_commands_succeed(page: Path, etcd_programs: Path, tmp_path: 
     commands = extract_commands(page.read_text())
     script = [_SETUP.get(page.stem, ""), commands, _POSTCONDITIONS.get(page.stem, "")]
     _run_isolated("\n".join(script), etcd_programs, tmp_path)
+
+
+@pytest.mark.quick
+def test_readme_pytest_example_passes_with_the_checkouts_settings(tmp_path: Path) -> None:
+    pattern = r"save this as `(\S+)` and run `.venv/bin/pytest (.+)`:\s+```python\n([^`]+)"
+    ((name, arguments, code),) = re.findall(pattern, (_ROOT / "README.md").read_text())
+    (tmp_path / name).write_text(code)
+    for each in ("pyproject.toml", "tests"):
+        (tmp_path / each).symlink_to(_ROOT / each)
+    result = run_command(Path(sys.prefix, "bin/pytest"), *arguments.split(), cwd=tmp_path)
+    assert "1 passed" in result.stdout
 
 
 @pytest.mark.soak
