@@ -37,7 +37,7 @@ $(BUILDER): requirements/server.lock requirements/compile.lock $(CREATED)
 	@touch $@
 
 $(READY): requirements/dev.lock pyproject.toml $(CREATED)
-	@echo "Installing the runtime and development dependencies into $(VENV), a download of 100 MB"
+	@echo "Installing the runtime and development dependencies into $(VENV), about 560 MB on disk"
 	@# uv, one of these packages, installs the others in a fifth of pip's CPU time. It does not
 	@# read pip.conf, so pip is the fallback where that file names the index.
 	awk '/^uv==/ {wanted = 1} wanted; !/\\$$/ {wanted = 0}' $< > $(VENV)/uv.lock

@@ -14,7 +14,6 @@ from tests.conftest import StartMember
 from tests.support.compat.side_by_side import NO_FSYNC_FLAGS, RUN_KINDS, run_seed
 
 
-
 @pytest.mark.parametrize(
     ("kind", "seed", "steps"),
     [

@@ -285,7 +285,11 @@ def directory() -> Iterator[Path]:
 
 
 @pytest.mark.timeout(600)  # about 4,000 injections, each with a comparison
-@pytest.mark.parametrize(("large", "stride"), [(10**6, 1), (1, 5)], ids=["one step", "incremental"])
+@pytest.mark.parametrize(
+    ("large", "stride"),
+    [pytest.param(10**6, 1, marks=pytest.mark.slow), (1, 5)],
+    ids=["one step", "incremental"],
+)
 def test_exception_at_any_line_of_a_request_changes_no_state(
     large: int, stride: int, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

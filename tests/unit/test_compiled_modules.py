@@ -14,6 +14,8 @@ import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 
+import pytest
+
 import rusd
 
 ROOT = Path(__file__).parents[2]
@@ -76,6 +78,7 @@ def subclasses_of_compiled_classes() -> Iterator[str]:
                     yield f"{name}.{each.__name__}"
 
 
+@pytest.mark.slow
 def test_no_interpreted_class_has_a_compiled_base() -> None:
     assert not [*subclasses_of_compiled_classes()]
 

@@ -5,11 +5,11 @@ only the packages that the README names. Debian 12 gets a shallow clone, and any
 unpacked source archive.
 """
 
+import os
 import re
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 from typing import Final
 
@@ -54,9 +54,12 @@ def run_steps(suite: str) -> list[str]:
         subprocess.run(copy, shell=True, cwd=ROOT, check=True)
         run_in_chroot(root, f"chown --recursive {_USER}: /home/{_USER}")
         for name, script, offline in _STEPS:
-            started_at = time.monotonic()
+            before = os.times()
             run_in_chroot(root, script, user=_USER, offline=offline)
-            durations.append(f"{suite}: {name}: {time.monotonic() - started_at:.0f} s")
+            after = os.times()
+            cpu_s = sum(after[:4]) - sum(before[:4])
+            elapsed_s = after.elapsed - before.elapsed
+            durations.append(f"{suite}: {name}: {elapsed_s:.0f} s, {cpu_s:.0f} s of CPU time")
     return durations
 
 

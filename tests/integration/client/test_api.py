@@ -30,6 +30,7 @@ def test_blocking_class_has_the_api_of_its_asyncio_class(name: str) -> None:
         assert inspect.getdoc(getattr(blocking, member)), member
 
 
+@pytest.mark.slow
 def test_client_and_plugin_load_no_server_module_and_coexist_with_other_clients() -> None:
     program = """if True:
         import sys, aetcd, rusd.testing.plugin

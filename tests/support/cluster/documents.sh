@@ -39,7 +39,7 @@ serve_alone() {  # SERVERS COMMAND...: kills the earlier servers, and starts the
 }
 
 make() {
-    installed="-o .venv/ready -o .venv/server"  # never reinstall: there is no network
+    installed="-o .venv/ready -o .venv/tester -o .venv/server"  # never reinstall: there is no network
     case $1 in
         run) serve_alone 1 command make $installed "$@" ;;
         cluster) serve_alone 3 command make $installed "$@" ;;

@@ -39,6 +39,8 @@ from rusd.storage.wal_dir import resolve_wal_directory
 from tests.support.members import rusd_command
 from tests.support.storage.corruption import flip_bit, largest_file
 
+pytestmark = pytest.mark.slow
+
 IDENTITY = MemberIdentity(1, rpc.Member(ID=1), (rpc.Member(ID=2),))
 LEASE = 7
 LiveKeys = dict[bytes, bytes | None]

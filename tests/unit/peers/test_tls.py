@@ -59,6 +59,7 @@ def tls_config(certs: CertificateDirectory, name: str = "member", *flags: str) -
     ],
     ids=lambda test: test.__name__,
 )
+@pytest.mark.slow
 async def test_transport_scenario_over_tls(
     scenario: Callable[[], Awaitable[None]],
     certs: CertificateDirectory,

@@ -204,6 +204,7 @@ def test_members_exit_when_their_parent_is_killed(how: str) -> None:
         tests.communicate()
 
 
+@pytest.mark.filterwarnings("ignore:This process .* is multi-threaded")
 def test_forked_process_gets_its_own_fork_server() -> None:
     mine = fork_server()
     reading, writing = os.pipe()

@@ -121,6 +121,7 @@ def test_fork_server_exits_without_output(pytester: pytest.Pytester) -> None:
         assert (ended.ret, ended.outlines, ended.errlines) == (0, [], [])
 
 
+@pytest.mark.slow
 def test_documentation_examples_pass(pytester: pytest.Pytester) -> None:
     page = (Path(__file__).parents[3] / "docs" / "python" / "client.md").read_text()
     chapter = page[page.index("## Test with a real server") :]
