@@ -65,14 +65,8 @@ def _buckets(tables: Backend, membership: Membership) -> Buckets:
 
 
 def _meta_bucket(state: Rdict, metadata: StoreMetadata, membership: Membership) -> BucketItems:
-    voters, learners, outgoing, learners_next, auto_leave = membership.conf_state
-    lists = {
-        "voters": voters,
-        "learners": learners,
-        "voters_outgoing": outgoing,
-        "learners_next": learners_next,
-    }
-    conf_state = {name: ids for name, ids in lists.items() if ids} | {"auto_leave": auto_leave}
+    lists = {"voters": membership.conf_state.voters, "learners": membership.conf_state.learners}
+    conf_state = {name: ids for name, ids in lists.items() if ids} | {"auto_leave": False}
     items = {
         schema.CONSISTENT_INDEX: U64.pack(metadata.consistent_index.position),
         schema.TERM: U64.pack(metadata.consistent_index.term),

@@ -13,7 +13,7 @@ from rusd.node.error_reporter import InternalErrorReporter
 from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.node.identity import MemberIdentity, initial_membership
 from rusd.pb.rpc_pb2 import Member
-from rusd.raft.confchange import LEAVE_JOINT, ConfChange, apply_change, is_joint
+from rusd.raft.confchange import ConfChange, apply_change
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch
 from rusd.raft.message import Entry, EntryKind, HardState, InitialState, Snapshot
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
@@ -236,7 +236,7 @@ def _force_new_cluster(wal: Wal, applier: Applier, incarnation: bytes, log: Logg
             _simulate_conf_change(final_membership, ConfChange.decode(entry.data))
     if local not in final_membership.members:
         raise BootstrapError("the member has been permanently removed from the cluster")
-    changes = [LEAVE_JOINT] if is_joint(final_membership.conf_state) else []
+    changes = []
     if final_membership.is_read_replica:
         changes.append(_forced_change(MemberAction.PROMOTE_READ_REPLICA, local))
     elif final_membership.is_learner:

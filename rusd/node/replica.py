@@ -725,9 +725,7 @@ class Replica:
 
     def _update_is_only_voter(self) -> None:
         conf_state = self.raw.conf_state
-        self.is_only_voter = (
-            self.is_ready_leader and conf_state.voters == (self.raw.id,) and not conf_state.outgoing
-        )
+        self.is_only_voter = self.is_ready_leader and conf_state.voters == (self.raw.id,)
 
     def _notify_divergences(self) -> None:
         for member, divergence in self.raw.divergences_by_member.items():

@@ -69,22 +69,16 @@ class Refusal(_message.Message):
     def __init__(self, reason: _Optional[int] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Snapshot(_message.Message):
-    __slots__ = ("index", "term", "voters", "learners", "outgoing", "learners_next", "auto_leave")
+    __slots__ = ("index", "term", "voters", "learners")
     INDEX_FIELD_NUMBER: _ClassVar[int]
     TERM_FIELD_NUMBER: _ClassVar[int]
     VOTERS_FIELD_NUMBER: _ClassVar[int]
     LEARNERS_FIELD_NUMBER: _ClassVar[int]
-    OUTGOING_FIELD_NUMBER: _ClassVar[int]
-    LEARNERS_NEXT_FIELD_NUMBER: _ClassVar[int]
-    AUTO_LEAVE_FIELD_NUMBER: _ClassVar[int]
     index: int
     term: int
     voters: _containers.RepeatedScalarFieldContainer[int]
     learners: _containers.RepeatedScalarFieldContainer[int]
-    outgoing: _containers.RepeatedScalarFieldContainer[int]
-    learners_next: _containers.RepeatedScalarFieldContainer[int]
-    auto_leave: bool
-    def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., outgoing: _Optional[_Iterable[int]] = ..., learners_next: _Optional[_Iterable[int]] = ..., auto_leave: _Optional[bool] = ...) -> None: ...
+    def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Call(_message.Message):
     __slots__ = ("number", "method", "timeout_ms", "body")

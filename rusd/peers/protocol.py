@@ -605,9 +605,6 @@ def _encode_snapshot(snapshot: Snapshot) -> bytes:
         term=snapshot.term,
         voters=conf.voters,
         learners=conf.learners,
-        outgoing=conf.outgoing,
-        learners_next=conf.learners_next,
-        auto_leave=conf.auto_leave,
     ).SerializeToString()
 
 
@@ -681,13 +678,7 @@ def _decode_snapshot(payload: memoryview) -> Snapshot:
     encoded = _parse_protobuf(pb.Snapshot, payload)
     if encoded.index > MAX_TERM_OR_INDEX or encoded.term > MAX_TERM_OR_INDEX:
         raise PeerProtocolError("a term or an index out of range")
-    conf = ConfState(
-        tuple(encoded.voters),
-        tuple(encoded.learners),
-        tuple(encoded.outgoing),
-        tuple(encoded.learners_next),
-        encoded.auto_leave,
-    )
+    conf = ConfState(tuple(encoded.voters), tuple(encoded.learners))
     return Snapshot(encoded.index, encoded.term, conf)
 
 

@@ -2,12 +2,7 @@
 4).
 
 A change of one member takes effect in one step, because the majorities before and after it overlap.
-A change of several members goes through a joint configuration, which needs a majority of both the
-old and the new voters.
-
-Joint consensus is unused in production: rusd proposes only single-member changes with
-`Transition.AUTO` (`rusd.statemachine.membership`). Only the unit tests and the simulator exercise
-it.
+Joint consensus (thesis, 4.3) is not supported: etcd's API changes one member at a time.
 """
 
 import struct
@@ -28,133 +23,71 @@ class ConfChangeKind(IntEnum):
     REMOVE = 2
 
 
-class Transition(IntEnum):
-    """Whether a configuration change uses joint consensus. The values are stored in the log."""
-
-    AUTO = 0
-    """Changes a single member directly. A change of several members enters a joint configuration,
-    which the leader leaves automatically.
-    """
-    IMPLICIT = 1
-    """Enters a joint configuration, which the leader leaves automatically."""
-    EXPLICIT = 2
-    """Enters a joint configuration, which lasts until a LEAVE is proposed."""
-    LEAVE = 3
-    """Leaves a joint configuration. It is encoded as empty data."""
-
-
 class ConfChangeError(ValueError):
     """A configuration change is malformed, or invalid for the current configuration."""
 
 
-@dataclass(frozen=True, slots=True)
-class ConfChangeSingle:
-    """The addition, promotion, demotion or removal of one member, like etcd's
-    `ConfChangeSingle`.
-    """
-
-    kind: ConfChangeKind
-    member: int
-
-
-_HEADER_STRUCT: Final = struct.Struct(">BH")
+_NO_CHANGE_PREFIX: Final = b"\0\0\0"
+_ONE_CHANGE_PREFIX: Final = b"\0\0\1"
 _CHANGE_STRUCT: Final = struct.Struct(">BQ")
 
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """A proposed configuration change, like etcd's `ConfChangeV2`.
+    """The addition, promotion, demotion or removal of one member, like etcd's `ConfChange`.
 
-    `context` is application data that Raft does not interpret. With empty `changes`, only the
-    context is replicated and the configuration stays the same. A LEAVE has neither changes nor
-    context.
+    `context` is application data that Raft does not interpret. Without a `kind`, only the context
+    is replicated and the configuration stays the same.
     """
 
-    changes: tuple[ConfChangeSingle, ...] = ()
-    transition: Transition = Transition.AUTO
+    kind: ConfChangeKind | None = None
+    member: int = NO_MEMBER
     context: bytes = b""
 
     def encode(self) -> bytes:
         """Returns the data of a CONF_CHANGE entry.
 
-        The layout is the transition (1 byte), the number of changes (2), each change's kind (1) and
-        member ID (8), and then the context. Integers are big-endian.
+        The layout is the number of changes (3 bytes; 0 or 1), the change's kind (1) and member ID
+        (8) if there is one, and then the context. Integers are big-endian.
         """
-        if self.transition == Transition.LEAVE:
-            return b""
-        changes = b"".join(
-            _CHANGE_STRUCT.pack(change.kind, change.member) for change in self.changes
-        )
-        return _HEADER_STRUCT.pack(self.transition, len(self.changes)) + changes + self.context
+        if self.kind is None:
+            return _NO_CHANGE_PREFIX + self.context
+        return _ONE_CHANGE_PREFIX + _CHANGE_STRUCT.pack(self.kind, self.member) + self.context
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
         """Parses the data of a CONF_CHANGE entry. Raises ConfChangeError if it is malformed."""
-        if not data:
-            return cls(transition=Transition.LEAVE)
+        if data.startswith(_NO_CHANGE_PREFIX):
+            return cls(context=data.removeprefix(_NO_CHANGE_PREFIX))
+        if not data.startswith(_ONE_CHANGE_PREFIX):
+            raise ConfChangeError("not a configuration change of a single member")
+        body = data.removeprefix(_ONE_CHANGE_PREFIX)
         try:
-            transition, count = _HEADER_STRUCT.unpack_from(data)
-            end = _HEADER_STRUCT.size + count * _CHANGE_STRUCT.size
-            if transition == Transition.LEAVE or len(data) < end:
-                raise ConfChangeError("not an encoded configuration change")
-            changes = tuple(
-                ConfChangeSingle(ConfChangeKind(kind), member)
-                for kind, member in _CHANGE_STRUCT.iter_unpack(data[_HEADER_STRUCT.size : end])
-            )
-            return cls(changes, Transition(transition), data[end:])
+            kind, member = _CHANGE_STRUCT.unpack_from(body)
+            return cls(ConfChangeKind(kind), member, body[_CHANGE_STRUCT.size :])
         except (struct.error, ValueError) as error:
             raise ConfChangeError("not an encoded configuration change") from error
 
 
-LEAVE_JOINT: Final = ConfChange(transition=Transition.LEAVE)
-
-
-def is_joint(state: ConfState) -> bool:
-    """Returns whether the configuration is joint, and so needs two majorities."""
-    return bool(state.outgoing)
-
-
 def members(state: ConfState) -> frozenset[int]:
     """Returns the IDs of all voters and learners."""
-    return frozenset((*state.voters, *state.outgoing, *state.learners))
+    return frozenset((*state.voters, *state.learners))
 
 
 def apply_change(state: ConfState, change: ConfChange) -> ConfState:
     """Returns the configuration that results from `change`. Raises ConfChangeError if it is
     invalid.
     """
-    if change.transition == Transition.LEAVE:
-        return _leave_joint(state)
-    if not change.changes:
+    if change.kind is None:
         return state
-    if is_joint(state):
-        raise ConfChangeError("the configuration is joint: it must be left first")
-    joint = change.transition != Transition.AUTO or len(change.changes) > 1
-    voters, learners = set(state.voters), set(state.learners)
-    learners_next: set[int] = set()
-    outgoing = frozenset(state.voters) if joint else frozenset()
-    for single in change.changes:
-        if single.member == NO_MEMBER:
-            raise ConfChangeError("a member needs an id")
-        for group in (voters, learners, learners_next):
-            group.discard(single.member)
-        if single.kind == ConfChangeKind.ADD_VOTER:
-            voters.add(single.member)
-        elif single.kind == ConfChangeKind.ADD_LEARNER:
-            # An outgoing voter stays a voter until the joint configuration is left.
-            (learners_next if single.member in outgoing else learners).add(single.member)
+    if change.member == NO_MEMBER:
+        raise ConfChangeError("a member needs an id")
+    voters = set(state.voters) - {change.member}
+    learners = set(state.learners) - {change.member}
+    if change.kind == ConfChangeKind.ADD_VOTER:
+        voters.add(change.member)
+    elif change.kind == ConfChangeKind.ADD_LEARNER:
+        learners.add(change.member)
     if not voters:
         raise ConfChangeError("a configuration needs a voter")
-    return ConfState(
-        tuple(sorted(voters)),
-        tuple(sorted(learners)),
-        tuple(sorted(outgoing)),
-        tuple(sorted(learners_next)),
-        joint and change.transition != Transition.EXPLICIT,
-    )
-
-
-def _leave_joint(state: ConfState) -> ConfState:
-    if not is_joint(state):
-        raise ConfChangeError("the configuration is not joint: there is nothing to leave")
-    return ConfState(state.voters, tuple(sorted({*state.learners, *state.learners_next})))
+    return ConfState(tuple(sorted(voters)), tuple(sorted(learners)))

@@ -758,8 +758,6 @@ class RaftCore:
         """
         log = self.log
         log.applied_to(index)
-        if self.leader_state is not None:
-            self.leader_state.maybe_leave_joint()
         if self._deferred_snapshot is not None and log.applied == log.applying:
             held, self._deferred_snapshot = self._deferred_snapshot, None
             self.step(held)
@@ -773,7 +771,7 @@ class RaftCore:
     def _set_conf_state(self, conf_state: ConfState) -> None:
         self.conf_state = conf_state
         self.members = confchange.members(conf_state)
-        self.is_voter = self.id in conf_state.voters or self.id in conf_state.outgoing
+        self.is_voter = self.id in conf_state.voters
 
     # Output for the node.
 

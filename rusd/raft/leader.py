@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from rusd.raft import quorum
-from rusd.raft.confchange import LEAVE_JOINT, ConfChange, ConfChangeError, apply_change, is_joint
+from rusd.raft.confchange import ConfChange, ConfChangeError, apply_change
 from rusd.raft.history import Epoch
 from rusd.raft.message import (
     COMMIT_ONLY,
@@ -575,7 +575,7 @@ class Leader:
         progress, conf = self.progress.get(to), self.core.conf_state
         if progress is None or to in (self.core.id, self.transferee):
             return
-        if to not in conf.voters and to not in conf.outgoing:
+        if to not in conf.voters:
             return
         self.transferee, self.core.elapsed_ticks = to, 0
         self._appends_due = True
@@ -589,7 +589,6 @@ class Leader:
 
     def _end_transfer(self) -> None:
         self.transferee = NO_MEMBER
-        self.maybe_leave_joint()
 
     def _on_transfer_leader(self, message: Message) -> None:
         self.transfer(int.from_bytes(message.context, "big"))
@@ -603,7 +602,7 @@ class Leader:
         # have time to respond.
         self._update_progress_map(max(1, self.log.last_index), recent_active=True)
         self._appends_due = True
-        if self.transferee not in core.conf_state.voters + core.conf_state.outgoing:
+        if self.transferee not in core.conf_state.voters:
             self._end_transfer()
         self.maybe_commit()
         self._release_confirmed_reads()
@@ -626,14 +625,3 @@ class Leader:
         successor = max(core.conf_state.voters, key=lambda voter: self.progress[voter].match)
         core.messages.append(Message(MessageKind.TIMEOUT_NOW, successor, core.id, self.term))
         core.become_follower(core.term, NO_MEMBER)
-
-    def maybe_leave_joint(self) -> None:
-        """Proposes leaving an applied joint configuration that has `auto_leave` set (thesis, 4.3).
-
-        rusd does not use joint consensus in production.
-        """
-        conf = self.core.conf_state
-        if not (is_joint(conf) and conf.auto_leave) or self.transferee != NO_MEMBER:
-            return
-        if not self.has_pending_conf_change():
-            self._append((LEAVE_JOINT.encode(),), _CONF_CHANGE)

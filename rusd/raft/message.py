@@ -20,9 +20,7 @@ class EntryKind(IntEnum):
 
     NORMAL = 0
     CONF_CHANGE = 1
-    """A membership change. The entry's data is an encoded `ConfChange`, and is empty for a change
-    that leaves a joint configuration.
-    """
+    """A membership change. The entry's data is an encoded `ConfChange`."""
     EPOCH = 2
     """A leader's first entry in its term. It carries a random ID (`rusd.raft.history.Epoch`), with
     which members detect that their logs have diverged.
@@ -51,18 +49,10 @@ class HardState(NamedTuple):
 
 
 class ConfState(NamedTuple):
-    """A cluster configuration: the IDs of voters and learners, in ascending order (thesis, 4.3).
-
-    `outgoing`, `learners_next` and `auto_leave` belong to joint consensus, which rusd does not use
-    in production (see `rusd.raft.confchange`). `outgoing` holds the old voters, and `learners_next`
-    those of them that become learners when the joint configuration is left.
-    """
+    """A cluster configuration: the IDs of voters and learners, in ascending order."""
 
     voters: tuple[int, ...] = ()
     learners: tuple[int, ...] = ()
-    outgoing: tuple[int, ...] = ()
-    learners_next: tuple[int, ...] = ()
-    auto_leave: bool = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -15,8 +15,8 @@ from rocksdict import Rdict
 from rusd.mvcc.backend import scan_prefix
 from rusd.pb.membership_pb2 import Resolution, Superseded
 from rusd.pb.rpc_pb2 import Member
-from rusd.raft.confchange import ConfChange, ConfChangeKind, ConfChangeSingle
-from rusd.raft.message import ConfState
+from rusd.raft.confchange import ConfChange, ConfChangeKind
+from rusd.raft.message import NO_MEMBER, ConfState
 from rusd.statemachine.ids import LearnerOrigin, learner_origin_from_id
 
 CLUSTER_ROW: Final = b"cluster"
@@ -27,7 +27,7 @@ _RESOLUTION_ROW: Final = b"resolution"
 _MAX_SUPERSEDED: Final = 64
 _ID_STRUCT: Final = struct.Struct(">Q")
 _CLUSTER_STRUCT: Final = struct.Struct(">QQ")
-_CONF_STATE_STRUCT: Final = struct.Struct("<?HHHH")
+_CONF_STATE_STRUCT: Final = struct.Struct("<xHH4x")
 _CHANGE_STRUCT: Final = struct.Struct("<BI")
 _PROPOSAL_ID_STRUCT: Final = struct.Struct("<QQ")
 
@@ -112,17 +112,15 @@ class MemberChange(NamedTuple):
         number.
         """
         kind = _CONF_CHANGE_KINDS.get(self.action)
-        changes = () if kind is None else (ConfChangeSingle(kind, self.member.ID),)
-        return ConfChange(
-            changes, context=_PROPOSAL_ID_STRUCT.pack(origin, sequence) + self.encode()
-        )
+        context = _PROPOSAL_ID_STRUCT.pack(origin, sequence) + self.encode()
+        return ConfChange(kind, NO_MEMBER if kind is None else self.member.ID, context)
 
     @classmethod
     def from_conf_change(cls, change: ConfChange) -> "tuple[int, int, MemberChange] | None":
         """Decodes a Raft ConfChange into (proposing member's ID, proposal sequence number,
         membership change).
 
-        Returns None for a ConfChange without a context, which Raft itself generated.
+        Returns None for a ConfChange without a context.
         """
         context = change.context
         if not context:
@@ -397,23 +395,23 @@ def merge_superseded(
 
 
 def encode_conf_state(conf_state: ConfState) -> bytes:
-    """Serializes a Raft configuration: `auto_leave`, the lengths of the four ID lists, then the
-    IDs.
+    """Serializes a Raft configuration: the numbers of voters and learners between reserved zero
+    bytes, then their IDs.
     """
-    *parts, auto_leave = conf_state
-    return _CONF_STATE_STRUCT.pack(auto_leave, *map(len, parts)) + b"".join(
-        _ID_STRUCT.pack(member) for part in parts for member in part
-    )
+    voters, learners = conf_state
+    header = _CONF_STATE_STRUCT.pack(len(voters), len(learners))
+    return header + b"".join(_ID_STRUCT.pack(member) for member in voters + learners)
 
 
 def decode_conf_state(data: bytes) -> ConfState:
     """Parses the output of `encode_conf_state`. Raises struct.error or ValueError if it is
     malformed.
     """
-    auto_leave, *counts = _CONF_STATE_STRUCT.unpack_from(data)
+    voter_count, learner_count = _CONF_STATE_STRUCT.unpack_from(data)
+    if not data.startswith(_CONF_STATE_STRUCT.pack(voter_count, learner_count)):
+        raise ValueError("the Raft configuration has an unsupported format")
     ids = iter([member for (member,) in _ID_STRUCT.iter_unpack(data[_CONF_STATE_STRUCT.size :])])
-    voters, learners, outgoing, learners_next = (_take_ids(ids, count) for count in counts)
-    return ConfState(voters, learners, outgoing, learners_next, auto_leave)
+    return ConfState(_take_ids(ids, voter_count), _take_ids(ids, learner_count))
 
 
 def _take_ids(ids: Iterator[int], count: int) -> tuple[int, ...]:

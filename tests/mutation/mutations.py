@@ -1553,12 +1553,6 @@ MUTATIONS: Final = {
         "self._is_quorum_with",
         ("tests/unit/raft/test_read_index.py",),
     ),
-    "read-counts-half-of-a-joint-configuration": SourceMutation(
-        "raft/leader.py",
-        "is_quorum(self.core.conf_state, {",
-        "is_quorum(self.core.conf_state._replace(outgoing=()), {",
-        ("tests/unit/raft/test_read_index.py",),
-    ),
     "read-counts-a-removed-leader": SourceMutation(
         "raft/leader.py",
         "{self.core.id, member}",

@@ -21,13 +21,7 @@ from typing import Any, Final
 from zlib import crc32
 
 from rusd.raft import confchange
-from rusd.raft.confchange import (
-    LEAVE_JOINT,
-    ConfChange,
-    ConfChangeKind,
-    ConfChangeSingle,
-    Transition,
-)
+from rusd.raft.confchange import ConfChange, ConfChangeKind
 from rusd.raft.message import ConfState, Message, MessageKind, Role, Snapshot
 from tests.sim.core.clients import ClientWorkload, ReadOperation, WriteOperation
 from tests.sim.core.disk import FIRST_EPOCH, FIRST_INDEX, CoreDisk
@@ -240,30 +234,12 @@ class CoreCluster:
     # Membership.
 
     def _change_membership(self, member: CoreMember) -> None:
-        rng, conf = self.rng, self.invariants.conf_states[-1]
-        if confchange.is_joint(conf):
-            if not conf.auto_leave or rng.random() < 0.1:
-                member.propose_conf_change(LEAVE_JOINT)
-            return
-        changes = [self._random_change(conf)]
-        while rng.random() < 0.3:
-            changes.append(self._random_change(conf))
-        left = set(conf.voters)
-        for change in changes:
-            if change.kind == ConfChangeKind.ADD_VOTER:
-                left.add(change.member)
-            else:
-                left.discard(change.member)
-        if not left:
-            return
-        transition = rng.choice(
-            (Transition.AUTO, Transition.AUTO, Transition.IMPLICIT, Transition.EXPLICIT)
-        )
-        context = REJECTED_CONTEXT if rng.random() < 0.05 else b""
-        self.log("proposes {}", member, changes)
-        member.propose_conf_change(ConfChange(tuple(changes), transition, context))
+        change = self._random_change(self.invariants.conf_states[-1])
+        context = REJECTED_CONTEXT if self.rng.random() < 0.05 else b""
+        self.log("proposes {}", member, change)
+        member.propose_conf_change(ConfChange(change.kind, change.member, context))
 
-    def _random_change(self, conf: ConfState) -> ConfChangeSingle:
+    def _random_change(self, conf: ConfState) -> ConfChange:
         rng = self.rng
         kinds = [ConfChangeKind.ADD_VOTER]
         if conf.learners:
@@ -275,14 +251,14 @@ class CoreCluster:
         kind = rng.choice(kinds)
         known = sorted(confchange.members(conf))
         if kind == ConfChangeKind.REMOVE:
-            return ConfChangeSingle(kind, rng.choice(known))
+            return ConfChange(kind, rng.choice(known))
         if kind == ConfChangeKind.ADD_VOTER and conf.learners and rng.random() < 0.7:
-            return ConfChangeSingle(kind, rng.choice(conf.learners))
+            return ConfChange(kind, rng.choice(conf.learners))
         if kind == ConfChangeKind.ADD_LEARNER and len(conf.voters) > 1 and rng.random() < 0.3:
-            return ConfChangeSingle(kind, rng.choice(conf.voters))
+            return ConfChange(kind, rng.choice(conf.voters))
         if len(self.members) >= _MAX_MEMBERS:
-            return ConfChangeSingle(kind, rng.choice(known))
-        return ConfChangeSingle(kind, self._new_member())
+            return ConfChange(kind, rng.choice(known))
+        return ConfChange(kind, self._new_member())
 
     def _new_member(self) -> int:
         """Creates and starts a member with a new ID and an empty disk. Returns its ID."""
@@ -389,15 +365,10 @@ class CoreCluster:
         return [self.members[each] for each in sorted(confchange.members(conf))]
 
     def _has_converged(self) -> bool:
-        conf, commit = self.invariants.conf_states[-1], self.invariants.commit
+        commit = self.invariants.commit
         members = self._configured_members()
-        if confchange.is_joint(conf) and not conf.auto_leave:
-            for member in members:
-                if member.raw.role is Role.LEADER:
-                    member.propose_conf_change(LEAVE_JOINT)
         return (
-            not confchange.is_joint(conf)
-            and len(self.invariants.conf_states) == commit + 1
+            len(self.invariants.conf_states) == commit + 1
             and all(member.applied == commit == member.raw.last_index for member in members)
             and self._leader() is not None
         )

@@ -209,12 +209,12 @@ class InvariantChecker:
         other = self.leaders.setdefault(term, member.id)
         require(other == member.id, member, "and", other, "lead in term", term)
         votes = self._durable_votes[term]
-        for half in _voter_sets(raw.conf_state):
-            granted = [voter for voter in half if votes.get(voter) == member.id]
-            require(
-                2 * len(granted) > len(half),
-                member, "leads in term", term, "with votes of", granted, "of", half,
-            )  # fmt: skip
+        voters = raw.conf_state.voters
+        granted = [voter for voter in voters if votes.get(voter) == member.id]
+        require(
+            2 * len(granted) > len(voters),
+            member, "leads in term", term, "with votes of", granted, "of", voters,
+        )  # fmt: skip
         position = bisect_left(self._commits, (term, 0)) - 1
         if position >= 0:
             index = self._commits[position][1]
@@ -235,12 +235,12 @@ class InvariantChecker:
         term = raw.log_term(commit)
         require(member.led_term == raw.term, member, "commits", commit, "and does not lead")
         require(term == raw.term, member, "commits", commit, "of an earlier term:", term)
-        for half in _voter_sets(raw.conf_state):
-            holders = [each for each in half if member.world.durable_term(each, commit) == term]
-            require(
-                2 * len(holders) > len(half),
-                member, "commits", commit, "that only", holders, "of", half, "have on disk",
-            )  # fmt: skip
+        voters = raw.conf_state.voters
+        holders = [each for each in voters if member.world.durable_term(each, commit) == term]
+        require(
+            2 * len(holders) > len(voters),
+            member, "commits", commit, "that only", holders, "of", voters, "have on disk",
+        )  # fmt: skip
         for index in range(len(terms), commit + 1):
             terms.append(raw.log_term(index))
         self._commits.append((raw.term, commit))
@@ -287,14 +287,6 @@ class InvariantChecker:
         self.conf_states.append(conf)
 
 
-def _voter_sets(conf: ConfState) -> list[tuple[int, ...]]:
-    return [half for half in (conf.voters, conf.outgoing) if half]
-
-
 def _quorums_overlap(before: ConfState, after: ConfState) -> bool:
-    """Returns whether every old quorum overlaps every new quorum (thesis, 4.1 and 4.3)."""
-    if before.outgoing:
-        return after.voters == before.voters
-    if after.outgoing:
-        return after.outgoing == before.voters
+    """Returns whether every old quorum overlaps every new quorum (thesis, 4.1)."""
     return len({*before.voters} ^ {*after.voters}) <= 1

@@ -107,11 +107,11 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
     "take-a-write-for-one-of-what-replaced-it": FunctionMutation(
         RaftLog._truncate, "write[1] = min(write[1], last)", "pass"
     ),
-    "commit-with-half-of-a-joint-configuration": FunctionMutation(
-        quorum.quorum_index, "if not config.outgoing", "if True"
+    "commit-with-half-of-the-voters": FunctionMutation(
+        quorum.quorum_index, "(len(ordered) - 1) // 2", "len(ordered) // 2"
     ),
-    "elect-with-half-of-a-joint-configuration": FunctionMutation(
-        quorum.vote_result, "(config.voters, config.outgoing)", "(config.voters,)"
+    "elect-with-half-of-the-voters": FunctionMutation(
+        quorum.vote_result, "len(voters) // 2 + 1", "(len(voters) + 1) // 2"
     ),
     "learners-count": FunctionMutation(
         quorum.quorum_index, "in config.voters", "in config.voters + config.learners"

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import replace
 from typing import Any
 
-from rusd.raft.confchange import ConfChange, ConfChangeKind, ConfChangeSingle, Transition
+from rusd.raft.confchange import ConfChange, ConfChangeKind
 from rusd.raft.history import decode_epoch
 from rusd.raft.message import (
     ConfState,
@@ -139,10 +139,8 @@ class RaftTestMember:
         self.node.propose(data)
         self.run()
 
-    def propose_conf_change(
-        self, *changes: ConfChangeSingle, transition: Transition = Transition.AUTO
-    ) -> None:
-        self.node.propose_conf_change(ConfChange(changes, transition))
+    def propose_conf_change(self, change: ConfChange | None = None) -> None:
+        self.node.propose_conf_change(change or ConfChange())
         self.run()
 
     def step(self, message: Message) -> None:
@@ -329,13 +327,13 @@ def entries_of(terms: Iterable[int], first: int = 2) -> tuple[Entry, ...]:
     return tuple(Entry(term, index, b"%d" % term) for index, term in enumerate(terms, first))
 
 
-def add_voter(member: int) -> ConfChangeSingle:
-    return ConfChangeSingle(ConfChangeKind.ADD_VOTER, member)
+def add_voter(member: int) -> ConfChange:
+    return ConfChange(ConfChangeKind.ADD_VOTER, member)
 
 
-def add_learner(member: int) -> ConfChangeSingle:
-    return ConfChangeSingle(ConfChangeKind.ADD_LEARNER, member)
+def add_learner(member: int) -> ConfChange:
+    return ConfChange(ConfChangeKind.ADD_LEARNER, member)
 
 
-def remove(member: int) -> ConfChangeSingle:
-    return ConfChangeSingle(ConfChangeKind.REMOVE, member)
+def remove(member: int) -> ConfChange:
+    return ConfChange(ConfChangeKind.REMOVE, member)

@@ -62,7 +62,7 @@ def sample_frames(level: int) -> Iterator[tuple[str, Any, bytes]]:
         EntryKind.EPOCH,
     )  # those that every release knows
     entries = tuple(Entry(6, 7 + kind, b"data %d" % kind, kind) for kind in kinds)
-    snapshot = Snapshot(8, 5, ConfState((1, 2), (3,), (1, 4), (4,), True))
+    snapshot = Snapshot(8, 5, ConfState((1, 2), (3,)))
     for kind in MessageKind:
         message = Message(kind, 1, 2, 6, 5, 8, 7, True, 3, entries, b"context", snapshot, b"epoch")
         yield f"Message {kind.name}", message, b"".join(encode_message(message))

@@ -39,7 +39,7 @@ snapshots = st.builds(
     Snapshot,
     numbers,
     numbers,
-    st.builds(ConfState, id_tuples, id_tuples, id_tuples, id_tuples, st.booleans()),
+    st.builds(ConfState, id_tuples, id_tuples),
 )
 messages = st.builds(
     Message,

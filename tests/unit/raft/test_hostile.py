@@ -13,7 +13,7 @@ from tests.support.raft.network import RaftTestNetwork
 NUMBERS = st.integers(0, 9) | st.sampled_from([2**32, 2**63 - 1])
 ENTRIES = st.builds(Entry, NUMBERS, NUMBERS, st.binary(max_size=3), st.integers(0, 2))
 IDS = st.sets(st.integers(1, 5), max_size=4).map(sorted).map(tuple)
-SNAPSHOTS = st.builds(Snapshot, NUMBERS, NUMBERS, st.builds(ConfState, IDS, IDS, IDS))
+SNAPSHOTS = st.builds(Snapshot, NUMBERS, NUMBERS, st.builds(ConfState, IDS, IDS))
 MESSAGES = st.builds(
     Message,
     st.sampled_from(MessageKind) | st.integers(15, 99),

@@ -5,7 +5,7 @@
 
 import pytest
 
-from rusd.raft.confchange import LEAVE_JOINT, ConfChangeError, ConfChangeSingle, Transition
+from rusd.raft.confchange import ConfChange, ConfChangeError
 from rusd.raft.message import ConfState, EntryKind, MessageKind, ProposalDroppedError
 from tests.support.raft.network import (
     ELECTION_TICKS,
@@ -17,7 +17,7 @@ from tests.support.raft.network import (
 )
 
 
-@pytest.mark.parametrize("data", [b"\x00", LEAVE_JOINT.encode(), b"\x00\x00\x01\x00" + b"\0" * 8])
+@pytest.mark.parametrize("data", [b"\x00", b"", b"\x00\x00\x01\x00" + b"\0" * 8])
 def test_invalid_conf_change_from_follower_is_dropped(data: bytes) -> None:
     net = RaftTestNetwork()
     net.elect(1)
@@ -205,7 +205,7 @@ def test_removed_leader_steps_down_once_quorum_knows_of_removal() -> None:
 @pytest.mark.parametrize("change", [remove(1), add_learner(1)])
 @pytest.mark.parametrize("pre_vote", [True, False])
 def test_removed_leader_reports_removal_in_vote_reply_after_crash(
-    change: ConfChangeSingle, pre_vote: bool
+    change: ConfChange, pre_vote: bool
 ) -> None:
     """Member 2 does not know that the change is committed, and member 1 has the longer log."""
     net = RaftTestNetwork((1, 2), pre_vote=pre_vote)
@@ -334,76 +334,3 @@ def test_conf_change_is_applied_after_commit_index_is_durable() -> None:
     net[1].sync()
     net[1].run()
     assert net[1].node.conf_state == ConfState((1,))
-
-
-def test_thesis_4_3_joint_configuration_needs_both_majorities_and_auto_leaves() -> None:
-    net = RaftTestNetwork()
-    for member in (4, 5):
-        net.add(member)
-    net.elect(1)
-    net.should_drop = lambda message: message.to in (4, 5)
-    net[1].propose_conf_change(add_voter(4), add_voter(5), remove(2), remove(3))
-    net.settle()
-    assert net[1].node.conf_state == ConfState((1, 4, 5), (), (1, 2, 3), (), True)
-    # A majority of the outgoing voters has the entry, but not of the incoming voters.
-    commit = net[1].node.commit
-    net[1].propose(b"a")
-    net.tick()
-    assert net[1].node.commit == commit
-    net.heal()
-    net.tick(2)
-    assert net[1].node.conf_state == ConfState((1, 4, 5))
-    assert net[5].values == [b"a"]
-    net.isolate(2, 3)
-    net[1].propose(b"b")
-    net.settle()
-    assert net[5].values == [b"a", b"b"]
-
-
-def test_thesis_4_3_explicit_joint_configuration_is_left_on_request() -> None:
-    net = RaftTestNetwork()
-    net.elect(1).propose_conf_change(remove(3), transition=Transition.EXPLICIT)
-    net.tick(3)
-    joint = ConfState((1, 2), (), (1, 2, 3))
-    assert net[1].node.conf_state == joint
-    with pytest.raises(ConfChangeError):
-        net[1].propose_conf_change(add_voter(4))
-    net[1].node.propose_conf_change(LEAVE_JOINT)
-    net.settle()
-    assert net[2].node.conf_state == ConfState((1, 2))
-
-
-def test_thesis_4_3_next_leader_leaves_the_joint_configuration() -> None:
-    net = RaftTestNetwork()
-    net.elect(1)
-    leave = LEAVE_JOINT.encode()
-    net.should_drop = lambda message: any(
-        entry.kind == EntryKind.CONF_CHANGE and entry.data == leave for entry in message.entries
-    )
-    net[1].propose_conf_change(add_voter(4), add_voter(5))
-    net.settle()
-    assert net[2].node.conf_state.outgoing == (1, 2, 3)
-    net.isolate(1)
-    for member in (4, 5):
-        net.add(member)
-    net.tick(5 * ELECTION_TICKS)
-    assert net[2].node.conf_state == ConfState((1, 2, 3, 4, 5))
-
-
-def test_thesis_4_3_candidate_in_a_joint_configuration_needs_both_majorities() -> None:
-    net = RaftTestNetwork()
-    net.elect(1)
-    net[1].propose_conf_change(
-        add_voter(4), add_voter(5), remove(2), remove(3), transition=Transition.EXPLICIT
-    )
-    net.tick(2)
-    net[1].crash()
-    net[1].run()
-    net[1].node.campaign()
-    net[1].run()
-    assert {m.to for m in net.in_flight if m.kind == MessageKind.VOTE} == {2, 3, 4, 5}
-    for voter in (2, 3):
-        net[1].inject(MessageKind.VOTE_REPLY, voter)
-    assert net[1].is_candidate
-    net[1].inject(MessageKind.VOTE_REPLY, 4)
-    assert net[1].is_leader

@@ -4,7 +4,6 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.raft.confchange import Transition
 from rusd.raft.leader import _MAX_WAITING_READS
 from rusd.raft.message import ConfState, MessageKind
 from rusd.raft.read_index import ReadIndexQueue
@@ -153,14 +152,15 @@ def test_follower_and_learner_forward_read_index_to_leader() -> None:
     assert net[1].reads == []
 
 
-def test_joint_configuration_needs_both_majorities() -> None:
-    queue, joint = ReadIndexQueue(), ConfState((1, 2, 3), (), (1, 4, 5))
+def test_read_index_queue_needs_a_majority() -> None:
+    queue = ReadIndexQueue()
+    config = ConfState((1, 2, 3, 4, 5))
     queue.add(7, 1, b"r")
     context = queue.heartbeat_context()
     queue.record_echo(2, context)
-    assert queue.take_confirmed(joint, 1) == []
+    assert queue.take_confirmed(config, 1) == []
     queue.record_echo(4, context)
-    assert [read.context for read in queue.take_confirmed(joint, 1)] == [b"r"]
+    assert [read.context for read in queue.take_confirmed(config, 1)] == [b"r"]
     assert queue.heartbeat_context() == b""
 
 
@@ -222,18 +222,13 @@ def test_requester_is_not_counted_after_a_demotion_that_it_has_not_applied() -> 
     assert net[2].reads == []
 
 
-@pytest.mark.parametrize(("voters", "removed"), [(4, (1,)), (5, (4, 5))], ids=["leader", "joint"])
-def test_deposed_leader_and_requester_confirm_no_read_during_removal(
-    voters: int, removed: tuple[int, ...]
-) -> None:
-    """Three voters remain, but the leader is not one of them, or the old five still count."""
-    net = RaftTestNetwork(range(1, voters + 1), check_quorum=False)
-    transition = Transition.EXPLICIT if len(removed) > 1 else Transition.AUTO
-    net.elect(1).propose_conf_change(*map(remove, removed), transition=transition)
+def test_deposed_leader_and_requester_confirm_no_read_during_removal() -> None:
+    """Three voters remain, but the leader is not one of them."""
+    net = RaftTestNetwork((1, 2, 3, 4), check_quorum=False)
+    net.elect(1).propose_conf_change(remove(1))
     net.deliver(MessageKind.APPEND)
     net.deliver(MessageKind.APPEND_REPLY)
-    if 1 in removed:
-        net.deliver(MessageKind.APPEND)
+    net.deliver(MessageKind.APPEND)
     net.isolate(1, 2)
     net.elect(3)
     assert net[1].is_leader

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.pb.rpc_pb2 import Member
-from rusd.raft.confchange import ConfChange, ConfChangeKind, ConfChangeSingle
+from rusd.raft.confchange import ConfChange, ConfChangeKind
 from rusd.raft.message import ConfState
 from rusd.statemachine.membership import (
     LastVoterError,
@@ -80,21 +80,21 @@ def test_only_last_voter_cannot_be_removed() -> None:
 
 
 @pytest.mark.parametrize(
-    ("action", "changes_"),
+    ("action", "kind"),
     [
-        (MemberAction.ADD, (ConfChangeSingle(ConfChangeKind.ADD_VOTER, 4),)),
-        (MemberAction.ADD_LEARNER, (ConfChangeSingle(ConfChangeKind.ADD_LEARNER, 4),)),
-        (MemberAction.PROMOTE, (ConfChangeSingle(ConfChangeKind.ADD_VOTER, 4),)),
-        (MemberAction.REMOVE, (ConfChangeSingle(ConfChangeKind.REMOVE, 4),)),
-        (MemberAction.UPDATE, ()),
+        (MemberAction.ADD, ConfChangeKind.ADD_VOTER),
+        (MemberAction.ADD_LEARNER, ConfChangeKind.ADD_LEARNER),
+        (MemberAction.PROMOTE, ConfChangeKind.ADD_VOTER),
+        (MemberAction.REMOVE, ConfChangeKind.REMOVE),
+        (MemberAction.UPDATE, None),
     ],
 )
 def test_member_action_maps_to_raft_conf_change(
-    action: MemberAction, changes_: tuple[ConfChangeSingle, ...]
+    action: MemberAction, kind: ConfChangeKind | None
 ) -> None:
     change = MemberChange(action, member(4))
     proposed = ConfChange.decode(change.to_conf_change(7, 99).encode())
-    assert proposed.changes == changes_
+    assert (proposed.kind, proposed.member) == (kind, 0 if kind is None else 4)
     assert MemberChange.from_conf_change(proposed) == (7, 99, change)
     assert MemberChange.from_conf_change(ConfChange()) is None
 
@@ -102,13 +102,21 @@ def test_member_action_maps_to_raft_conf_change(
 ids = st.lists(st.integers(1, 2**64 - 1), max_size=5).map(tuple)
 
 
-@given(st.builds(ConfState, ids, ids, ids, ids, st.booleans()))
+@given(st.builds(ConfState, ids, ids))
 def test_conf_state_round_trips(conf_state: ConfState) -> None:
     stored = encode_conf_state(conf_state)
     assert decode_conf_state(stored) == conf_state
-    if any(conf_state[:4]):
+    if any(conf_state):
         with pytest.raises(ValueError, match="is truncated"):
             decode_conf_state(stored[:-8])
+
+
+@pytest.mark.parametrize("offset", [0, 5, 6, 7, 8])
+def test_conf_state_with_a_reserved_byte_set_is_rejected(offset: int) -> None:
+    stored = bytearray(encode_conf_state(ConfState((1, 2), (3,))))
+    stored[offset] = 1
+    with pytest.raises(ValueError, match="unsupported format"):
+        decode_conf_state(bytes(stored))
 
 
 actions = st.sampled_from(MemberAction)

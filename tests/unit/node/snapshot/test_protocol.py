@@ -27,7 +27,7 @@ from rusd.node.snapshot.protocol import (
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import ConfState, Message, MessageKind, Snapshot
 
-SNAPSHOT = Snapshot(77, 3, ConfState((1, 2), (3,), (1,), (4,), True))
+SNAPSHOT = Snapshot(77, 3, ConfState((1, 2), (3,)))
 MESSAGE = Message(MessageKind.SNAPSHOT, 2, 1, 5, snapshot=SNAPSHOT)
 FILES = [FileInfo("000012.sst", 1 << 40), FileInfo("CURRENT", 16), FileInfo("MANIFEST-7", 0)]
 OFFER = encode_manifest(SnapshotManifest(MESSAGE, FILES))
