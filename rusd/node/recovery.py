@@ -15,7 +15,7 @@ from rusd.node.identity import MemberIdentity, initial_membership
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import ConfChange, apply_change
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch
-from rusd.raft.message import Entry, EntryKind, HardState, InitialState, Snapshot
+from rusd.raft.message import NO_MEMBER, Entry, EntryKind, HardState, InitialState, Snapshot
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
@@ -93,6 +93,7 @@ def recover(
             raise
         log.warn("continuing without the WAL; the latest writes may be lost", error=error)
         _discard_wal(wal, keyspace, engine)
+    _restore_applied_term(wal, keyspace.consistent_index.term)
     applier = Applier(keyspace, lessor, membership, InternalErrorReporter(log, now).report)
     if force_new_cluster:
         _force_new_cluster(wal, applier, random.randbytes(EPOCH_ID_BYTES), log)
@@ -144,6 +145,16 @@ def _reset_lagging_wal(wal: Wal, keyspace: Keyspace) -> bool:
     return True
 
 
+def _restore_applied_term(wal: Wal, applied_term: int) -> None:
+    """Raises the WAL's term to that of the last applied entry, if a crash has lost the write of it.
+
+    Otherwise the member would follow leaders, and `--force-new-cluster` would append entries, of a
+    term below its log's. It has sent no vote in that term, because votes wait for the fsync.
+    """
+    if wal.hard_state.term < applied_term:
+        wal.append((), HardState(applied_term, NO_MEMBER, wal.hard_state.commit))
+
+
 def _check_wal_covers(wal: Wal, applied: int) -> None:
     """Raises CorruptDataDirError if the WAL ends before the backend's applied index, or starts
     after it with a gap.
@@ -179,7 +190,9 @@ def _load_raft_state(wal: Wal, applier: Applier) -> InitialState:
     # An entry that is even partly applied was committed, although the stored commit index may be
     # older. After a crash during a snapshot installation, that index may also be past the end of
     # the log.
-    is_partly_applied = requests and position < wal.last_index
+    following = next(wal.entries(position), None) if requests else None
+    # If an earlier crash lost that entry, a deposed leader's first entry may be in its place.
+    is_partly_applied = following is not None and following.kind != EntryKind.EPOCH
     commit = max(min(state.commit, wal.last_index), position + (1 if is_partly_applied else 0))
     return InitialState(
         Snapshot(

@@ -1553,6 +1553,18 @@ MUTATIONS: Final = {
         "self._is_quorum_with",
         ("tests/unit/raft/test_read_index.py",),
     ),
+    "restarts-below-the-applied-term": SourceMutation(
+        "node/recovery.py",
+        "if wal.hard_state.term < applied_term:",
+        "if False:",
+        ("tests/unit/node/test_recovery.py",),
+    ),
+    "commits-what-replaced-a-partly-applied-entry": SourceMutation(
+        "node/recovery.py",
+        " and following.kind != EntryKind.EPOCH",
+        "",
+        ("tests/unit/node/test_recovery.py",),
+    ),
     "read-counts-a-removed-leader": SourceMutation(
         "raft/leader.py",
         "{self.core.id, member}",

@@ -10,7 +10,7 @@ from random import Random
 from typing import Final
 
 from rusd.raft.history import Epoch
-from rusd.raft.message import Entry, HardState, InitialState, Ready, Snapshot
+from rusd.raft.message import NO_MEMBER, Entry, HardState, InitialState, Ready, Snapshot
 
 FIRST_INDEX: Final = 1
 """A new cluster's members begin as if they had installed a snapshot of this index and term 1."""
@@ -104,6 +104,9 @@ class CoreDisk:
             self.base_index, self.base_term, self.log = self.state.index, self.state.term, []
         skip = 0 if with_earlier else self.state.index - self.base_index
         term, vote, commit = self.hard_state
+        if term < self.state.term:
+            term = self.state.term
+            vote = NO_MEMBER
         self.hard_state = HardState(term, vote, min(commit, max(self.last_index, self.state.index)))
         return InitialState(self.state, self.hard_state, tuple(self.log[skip:]))
 

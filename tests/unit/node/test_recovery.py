@@ -293,6 +293,42 @@ def test_wal_behind_backend_is_reset_to_applied_index(
         assert persisted.entries[-1] == put(6, 4)
 
 
+@pytest.mark.parametrize("force", [False, True])
+@pytest.mark.parametrize(("applied_term", "vote"), [(2, 3), (5, 0)])
+def test_recovered_term_is_not_below_that_of_an_applied_entry(
+    directory: MemberDirectory, applied_term: int, vote: int, force: bool
+) -> None:
+    """The write that the crash lost may have held a new term. A vote survives only in its term."""
+    with directory.recovered(INITIAL_MEMBER):
+        pass
+    directory.append([put(2)], HardState(2, 3, 1))
+    with directory.recovered() as (applier, _):
+        applier.keyspace.set_durable_log_position(DurableLogPosition(2, applied_term))
+        apply(applier, (put(2), put(3, applied_term)))
+    with directory.recovered(force_new_cluster=force) as (_, persisted):
+        assert persisted.hard_state[:2] == (applied_term, vote)
+        assert all(entry.term == applied_term for entry in persisted.entries)
+
+
+def test_entry_in_place_of_a_partly_applied_one_is_not_committed(
+    directory: MemberDirectory,
+) -> None:
+    """A crash loses entry 3, a deposed leader sends its own, and the member restarts again."""
+    with directory.recovered(INITIAL_MEMBER):
+        pass
+    directory.append([put(2)], HardState(2, 0, 1))
+    with directory.recovered() as (applier, persisted):
+        apply(applier, persisted.entries)
+        applier.keyspace.set_durable_log_position(DurableLogPosition(2, 2))
+        applier.set_partial_progress(3, 1)
+        applier.keyspace.write()
+    with directory.recovered():
+        pass
+    directory.append([Entry(3, 3, b"\0deposed", EntryKind.EPOCH)], HardState(3, 0, 2))
+    with directory.recovered() as (_, persisted):
+        assert persisted.hard_state.commit == 2
+
+
 def test_wal_that_caught_up_with_backend_is_kept(directory: MemberDirectory) -> None:
     with directory.recovered(INITIAL_MEMBER):
         pass
