@@ -7,6 +7,7 @@ from typing import TypeVar
 from rusd.raft.confchange import ConfChange
 from rusd.raft.core import RaftCore
 from rusd.raft.history import Position, Relation
+from rusd.raft.invariants import check_invariants
 from rusd.raft.message import (
     NO_MEMBER,
     ConfState,
@@ -143,6 +144,8 @@ class RawNode:
     def ready(self) -> Ready:
         """Returns the pending work, each item exactly once. Several `Ready` values may be in
         flight.
+
+        Raises InvariantError, after which the member must stop.
         """
         core = self._core
         if core.leader_state is not None:
@@ -150,6 +153,8 @@ class RawNode:
         self._ready_number = number = self._ready_number + 1
         log = core.log
         snapshot, entries = log.snapshot, log.take_unwritten(number)
+        committed = core.take_committed()
+        check_invariants(core, self._emitted_hard_state, entries)
         hard_state = None
         if entries or snapshot is not None or self._must_write_hard_state():
             hard_state = self._changed_hard_state()
@@ -162,7 +167,7 @@ class RawNode:
             hard_state,
             entries,
             snapshot,
-            core.take_committed(),
+            committed,
             _drain(core.reads),
         )
 

@@ -162,7 +162,7 @@ async def _serve(
 
     def fail(error: Exception) -> None:
         log.error(
-            "failed to write to disk or to apply an entry; stopping the member",
+            "failed to write to disk, or to replicate or apply an entry; stopping the member",
             error=error,
             stacktrace="".join(traceback.format_exception(error)),
             **advice_fields(error),

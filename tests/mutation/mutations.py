@@ -1565,6 +1565,9 @@ MUTATIONS: Final = {
         "",
         ("tests/unit/node/test_recovery.py",),
     ),
+    "raft-runs-on-in-an-invalid-state": SourceMutation(
+        "raft/invariants.py", "if violation:", "if False:", ("tests/unit/raft/test_invariants.py",)
+    ),
     "read-counts-a-removed-leader": SourceMutation(
         "raft/leader.py",
         "{self.core.id, member}",

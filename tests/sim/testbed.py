@@ -67,6 +67,7 @@ _PATCHES: Final = (
 )
 """Patches for every run. The WAL has several segments, and sizes are deterministic."""
 _BUG_LOG_FRAGMENTS: Final = (
+    "Raft invariant violated",
     "an archive task failed",
     "call of remote peer failed",
     "unhandled exception",

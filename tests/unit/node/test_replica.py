@@ -8,6 +8,7 @@ import pytest
 
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb import rpc_pb2 as rpc
+from rusd.raft.invariants import InvariantError
 from rusd.raft.message import Message, MessageKind, Ready, Snapshot
 from tests.support.inprocess_cluster import (
     ELECTION_TICKS,
@@ -47,6 +48,18 @@ async def test_raft_core_exception_stops_member(
         assert [str(error) for error in broken.failures] == ["a bug"]
         assert raw.term == term
         broken.failures.clear()
+
+
+async def test_violated_raft_invariant_stops_only_that_member(tmp_path: Path) -> None:
+    async with running_trio(tmp_path) as trio:
+        broken = trio[2]
+        broken.replica.raw._core.log.persisted += 100
+        caller = ResponseRecorder()
+        trio[1].put(caller, 1, b"k")
+        await until(lambda: broken.failures, "the member fails")
+        put_revision(await caller.wait_response(1))
+        assert isinstance(broken.failures.pop(), InvariantError)
+        assert not broken.has_key(b"k")
 
 
 async def test_write_is_acknowledged_only_after_quorum_fsync(trio: Trio) -> None:

@@ -4,10 +4,14 @@ A member ignores them or takes them at face value. It never raises, and never lo
 entries or its vote.
 """
 
+from contextlib import suppress
+from random import Random
+
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from rusd.raft.message import ConfState, Entry, Message, MessageKind, Snapshot
+from rusd.raft.message import ConfState, Entry, Message, MessageKind, ProposalDroppedError, Snapshot
 from tests.support.raft.network import RaftTestNetwork
 
 NUMBERS = st.integers(0, 9) | st.sampled_from([2**32, 2**63 - 1])
@@ -56,6 +60,43 @@ def test_arbitrary_messages_never_raise_or_lose_state(messages: list[Message], l
         net[message.to].unsynced.append(ready)
         net[message.to].unsynced.clear()
         node.advance(ready)
+
+
+@pytest.mark.parametrize("seed", range(40))
+def test_nearly_valid_messages_violate_no_local_invariant(seed: int) -> None:
+    """Their fields are close to the receiver's state, so that they pass its first checks."""
+    rng = Random(seed)
+    member = RaftTestNetwork().elect(1)
+    node = member.node
+
+    def near(value: int) -> int:
+        return max(0, value + rng.choice((-2, -1, 1, 2))) if rng.random() < 0.2 else value
+
+    for _ in range(300):
+        index = near(rng.choice((node.first_index - 1, node.commit, node.last_index)))
+        term = near(node.term)
+        commit = near(index)
+        kind = rng.choice(list(MessageKind))
+        member.disk_is_slow = rng.random() < 0.7
+        member.inject(
+            kind,
+            rng.choice((2, 3)),
+            term=term,
+            index=index,
+            log_term=near(node.log_term(index)),
+            commit=min(commit, node.last_index) if kind == MessageKind.HEARTBEAT else commit,
+            hint=near(node.log_term(commit)),
+            reject=rng.random() < 0.2,
+            entries=tuple(Entry(near(term), near(index + n), b"x") for n in (1, 2)),
+            snapshot=Snapshot(index + 1, near(term), node.conf_state)
+            if kind == MessageKind.SNAPSHOT
+            else None,
+        )
+        if rng.random() < 0.1:
+            node.campaign()
+            node.compact(node.applied)
+            with suppress(ProposalDroppedError):
+                member.propose(b"y")
 
 
 @given(st.integers(1, 9), st.integers(1, 9))
