@@ -91,6 +91,10 @@ suites: $(NATIVE)/ready  ## run etcd's own command-line and common tests on rusd
 matrix: $(READY)  ## simulate every combination of intact, lost, old, foreign, restored and corrupt disks, in every start order
 	$(BIN)/python -m tests.sim.matrix
 
+.PHONY: spec
+spec:  ## check the TLA+ specification of Raft with TLC; needs Java (ONLY=: these checks; TLA2TOOLS=: another jar)
+	$(PYTHON) -m tests.spec $(ONLY)
+
 soak: $(READY)  ## run the long checks, and record their results in docs/long-checks.md (MINUTES=10 for each simulation; ONLY=: these jobs)
 	VENV=$(VENV) SEED=$(SEED) $(BIN)/python -m tests.support.jobs soak $(ONLY)
 

@@ -63,5 +63,7 @@ jobs:
       - run: git config --global --add safe.directory '*'
       - run: .ci/run
       - run: make docs
+      - run: apt-get install -y -qq default-jre-headless  # for TLC
+        if: inputs.soak
       - run: npm install --global azurite && make soak MINUTES=5 CHAOS_MINUTES=20 CHAOS_MB=50 SOAK_RUNS=10 CALLS=200000  # a job gets six hours
         if: inputs.soak

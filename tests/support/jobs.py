@@ -23,7 +23,7 @@ import click
 
 from tests.support.long_checks import FILTERS, WHOLE_RUN_SIZES, JobResult, ResultsPage
 
-_IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", *FILTERS} - {"MUTATIONS"}
+_IMPLICIT_PARAMETERS: Final = {"CI", "MYPYC_OPT_LEVEL", "TLA2TOOLS", *FILTERS} - {"MUTATIONS"}
 """The variables that change what a job checks, although its command does not name them."""
 
 
@@ -113,6 +113,11 @@ SOAK: Final = {
     "matrix": Job(
         "make matrix",
         checks="the safety invariants, for each combination of disk states and start order",
+    ),
+    "spec": Job(
+        "python -m tests.spec",
+        ("java",),
+        checks="the TLA+ specification of Raft, and a counterexample for each removed guard",
     ),
     "fuzz": Job(
         "python -m tests.fuzz --calls $CALLS --seed $SEED",
