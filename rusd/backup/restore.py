@@ -14,7 +14,6 @@ from rusd.backup import schema
 from rusd.backup.reader import BackupReader, ProgressCallback
 from rusd.backup.schema import SchemaError
 from rusd.backup.sst_builder import SstBuilder
-from rusd.backup.standby_marker import promotion_rows
 from rusd.mvcc.backend import KEY_TABLES, new_batch
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.events import read_events
@@ -139,7 +138,6 @@ def populate_member_dir(
             *_alarm_rows(backup),
             *_auth_rows(backup),
             *backup.quota_rows(),
-            *promotion_rows(backup.meta()),
         )
         state = sorted((name, row) for name, row in content if row is not None)
         events = ((at, event) for at, _, event in read_events(engine.tables, 0, last_revision))

@@ -11,7 +11,6 @@ import rusd
 from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
 from rusd.backup.bbolt import BucketItems, Buckets, measure, write
-from rusd.backup.standby_marker import add_promotion_marker
 from rusd.mvcc.backend import Backend, scan_prefix
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.events import read_key_bucket
@@ -49,7 +48,7 @@ def export(checkpoint: Path, target: BinaryIO, on_size: Callable[[int], object])
 def _buckets(tables: Backend, membership: Membership) -> Buckets:
     metadata = read_store_metadata(tables.state)
     yield schema.KEY, read_key_bucket(tables, metadata.revision)
-    yield schema.META, _meta_bucket(tables.state, metadata, membership)
+    yield schema.META, _meta_bucket(metadata, membership)
     yield schema.LEASE, _lease_bucket(tables.state)
     yield schema.ALARM, _alarm_bucket(tables.state)
     yield schema.AUTH, _auth_bucket(tables.state)
@@ -64,7 +63,7 @@ def _buckets(tables: Backend, membership: Membership) -> Buckets:
         yield schema.QUOTAS, quotas
 
 
-def _meta_bucket(state: Rdict, metadata: StoreMetadata, membership: Membership) -> BucketItems:
+def _meta_bucket(metadata: StoreMetadata, membership: Membership) -> BucketItems:
     lists = {"voters": membership.conf_state.voters, "learners": membership.conf_state.learners}
     conf_state = {name: ids for name, ids in lists.items() if ids} | {"auto_leave": False}
     items = {
@@ -79,7 +78,6 @@ def _meta_bucket(state: Rdict, metadata: StoreMetadata, membership: Membership) 
         items[schema.FINISHED_COMPACTION] = schema.pack_revision(
             metadata.physically_compacted_revision
         )
-    add_promotion_marker(items, state)
     return sorted(items.items())
 
 

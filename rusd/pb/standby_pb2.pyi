@@ -42,7 +42,7 @@ class Remote(_message.Message):
     def __init__(self, endpoints: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., incarnation: _Optional[bytes] = ..., is_from_flag: _Optional[bool] = ...) -> None: ...
 
 class State(_message.Message):
-    __slots__ = ("version", "session", "phase", "remote", "has_copy", "forwards_writes", "fence", "aborted_fences", "term", "timeout_ms", "reason", "switch_revision", "must_reverse", "replay_attempts", "verification", "seed", "leases_checked_revision", "former_source_ids", "spent_fences", "outdated_passwords_revision", "unchecked_leases_index", "flag_endpoints")
+    __slots__ = ("version", "session", "phase", "remote", "has_copy", "forwards_writes", "fence", "aborted_fences", "term", "timeout_ms", "reason", "switch_revision", "must_reverse", "replay_attempts", "verification", "seed", "leases_checked_revision", "former_source_ids", "spent_fences", "outdated_passwords_revision", "unchecked_leases_index")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -64,7 +64,6 @@ class State(_message.Message):
     SPENT_FENCES_FIELD_NUMBER: _ClassVar[int]
     OUTDATED_PASSWORDS_REVISION_FIELD_NUMBER: _ClassVar[int]
     UNCHECKED_LEASES_INDEX_FIELD_NUMBER: _ClassVar[int]
-    FLAG_ENDPOINTS_FIELD_NUMBER: _ClassVar[int]
     version: int
     session: int
     phase: Phase
@@ -86,8 +85,7 @@ class State(_message.Message):
     spent_fences: _containers.RepeatedScalarFieldContainer[int]
     outdated_passwords_revision: int
     unchecked_leases_index: int
-    flag_endpoints: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, version: _Optional[int] = ..., session: _Optional[int] = ..., phase: _Optional[_Union[Phase, str]] = ..., remote: _Optional[_Union[Remote, _Mapping]] = ..., has_copy: _Optional[bool] = ..., forwards_writes: _Optional[bool] = ..., fence: _Optional[int] = ..., aborted_fences: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., reason: _Optional[str] = ..., switch_revision: _Optional[int] = ..., must_reverse: _Optional[bool] = ..., replay_attempts: _Optional[int] = ..., verification: _Optional[_Union[Verification, _Mapping]] = ..., seed: _Optional[_Union[Seed, _Mapping]] = ..., leases_checked_revision: _Optional[int] = ..., former_source_ids: _Optional[_Iterable[int]] = ..., spent_fences: _Optional[_Iterable[int]] = ..., outdated_passwords_revision: _Optional[int] = ..., unchecked_leases_index: _Optional[int] = ..., flag_endpoints: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, version: _Optional[int] = ..., session: _Optional[int] = ..., phase: _Optional[_Union[Phase, str]] = ..., remote: _Optional[_Union[Remote, _Mapping]] = ..., has_copy: _Optional[bool] = ..., forwards_writes: _Optional[bool] = ..., fence: _Optional[int] = ..., aborted_fences: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., reason: _Optional[str] = ..., switch_revision: _Optional[int] = ..., must_reverse: _Optional[bool] = ..., replay_attempts: _Optional[int] = ..., verification: _Optional[_Union[Verification, _Mapping]] = ..., seed: _Optional[_Union[Seed, _Mapping]] = ..., leases_checked_revision: _Optional[int] = ..., former_source_ids: _Optional[_Iterable[int]] = ..., spent_fences: _Optional[_Iterable[int]] = ..., outdated_passwords_revision: _Optional[int] = ..., unchecked_leases_index: _Optional[int] = ...) -> None: ...
 
 class Verification(_message.Message):
     __slots__ = ("revision", "time", "raft_index", "covers_history")

@@ -161,7 +161,7 @@ class Member:
                 record_restart(data_dir, resolution)
             pair_wal_with_database(data_dir, config.wal_dir)
             if config.standby_of:
-                refuse_existing_data(recovered.applier.role, config)
+                refuse_existing_data(recovered.applier.role)
             if config.force_new_cluster:
                 replace_file(forced_marker, "")
             limits = limits or _proposal_limits(config)

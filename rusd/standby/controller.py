@@ -6,7 +6,6 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
-from rusd.config import Config
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.node.errors import BootstrapError
@@ -30,7 +29,7 @@ from rusd.standby.failback import fail_back
 from rusd.standby.follower import EventFollower
 from rusd.standby.forwarding import LeaseRouter, WriteRouter
 from rusd.standby.metadata import copy_compaction, copy_leases
-from rusd.standby.monitor import RemoteMonitor, check_source_after_restore, why_not_primary
+from rusd.standby.monitor import RemoteMonitor, why_not_primary
 from rusd.standby.promotion import (
     check_deferred_leases,
     disarm_aborted_fences,
@@ -84,16 +83,17 @@ class _JobKey(NamedTuple):
     """The Raft term for a leader's job; 0 for a job of every member."""
 
 
-def refuse_existing_data(role: StandbyState, config: Config) -> None:
+def refuse_existing_data(role: StandbyState) -> None:
     """Raises BootstrapError if --standby-of was given to a cluster that has data of its own.
 
-    The flag may stay if the data is from a cluster that was promoted from that same source.
+    That includes every restored backup, which cannot know of a later failback.
     """
-    was_promoted = any(url.text in role.state.flag_endpoints for url in config.standby_of)
-    if not (role.state.version or role.is_pristine or was_promoted):
+    if not (role.state.version or role.is_pristine):
         raise BootstrapError(
-            "--standby-of: this cluster already has data, which was left unchanged. A standby must"
-            " start with empty data directories; to keep this data, remove the flag"
+            "--standby-of: this cluster already has data, its own or from a restore, which was left"
+            " unchanged. A standby must start with empty data directories. To run this data as the"
+            " primary, make sure that the source is stopped or fenced, and remove --standby-of"
+            " (ETCD_STANDBY_OF)"
         )
 
 
@@ -155,16 +155,10 @@ class StandbyController:
         context = self.context
         endpoints = [url.text for url in context.config.standby_of]
         while endpoints and not self._role.state.version:
-            refuse_existing_data(self._role, context.config)
+            refuse_existing_data(self._role)
             remote = pb.Remote(endpoints=endpoints, is_from_flag=True)
             with suppress(StandbyError):
-                if (state := context.state()).flag_endpoints:
-                    await check_source_after_restore(context.config, context.environment)
-                    await context.transition(state, pb.PRIMARY)
-                else:
-                    await context.transition(
-                        state, pb.SEEDING, remote=remote, flag_endpoints=endpoints
-                    )
+                await context.transition(context.state(), pb.SEEDING, remote=remote)
         if endpoints and not self._role.is_standby:
             context.log.warn("--standby-of is ignored, because this cluster has been promoted")
 

@@ -101,24 +101,6 @@ async def check_source_before_bootstrap(config: Config, environment: Environment
         cluster.close()
 
 
-async def check_source_after_restore(config: Config, environment: Environment) -> None:
-    """Raises BootstrapError if the cluster in --standby-of may be the primary again, as it is after
-    a failback. A restored snapshot of its promoted standby would be a second one.
-    """
-    with closing(
-        RemoteCluster([url.text for url in config.standby_of], config, environment)
-    ) as cluster:
-        try:
-            may_be_primary = not why_not_primary(pb.State(), await cluster.observe())
-        except StandbyError as error:
-            may_be_primary = isinstance(error, CredentialsRejectedError)
-    if may_be_primary:
-        raise BootstrapError(
-            "--standby-of: this data was restored from a primary, but that cluster is running too;"
-            " to follow it, start with empty data directories; to keep this data, remove the flag"
-        )
-
-
 class RemoteMonitor:
     """Observes the cluster that the replicated state names, and remembers the results."""
 

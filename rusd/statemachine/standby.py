@@ -151,7 +151,6 @@ class StandbyState:
         """Whether nothing was ever written to the cluster, so that it may become a standby."""
         return (
             not self.state.version
-            and not self.state.flag_endpoints
             and self._keyspace.revision == 1
             and not len(self._lessor)
             and self._auth.store.revision == 1

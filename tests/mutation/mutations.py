@@ -474,16 +474,10 @@ MUTATIONS: Final = {
         (f"{_ROLE}::test_deferred_check_only_extends_leases_from_before_the_promotion",),
     ),
     "standby-restored-beside-a-primary": SourceMutation(
-        "standby/monitor.py",
-        "if may_be_primary:",
-        "if False:",
-        (f"{_FOLLOW}::test_restored_cluster_ignores_the_flag_only_after_a_promotion",),
-    ),
-    "standby-restored-with-another-source": SourceMutation(
         "standby/controller.py",
-        "url.text in role.state.flag_endpoints",
-        "role.state.flag_endpoints",
-        (f"{_FOLLOW}::test_restored_cluster_ignores_the_flag_only_after_a_promotion",),
+        "if not (role.state.version or role.is_pristine):",
+        "if False:",
+        (f"{_FOLLOW}::test_restored_cluster_starts_only_without_the_flag",),
     ),
     # Object stores.
     "store-overwrite": SourceMutation(

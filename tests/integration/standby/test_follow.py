@@ -298,23 +298,21 @@ def test_data_directory_with_data_is_refused_and_unchanged(lab: Lab, etcd: Membe
     assert sorted(etcd.data_dir.rglob("*")) == files
 
 
-def test_restored_cluster_ignores_the_flag_only_after_a_promotion(lab: Lab, etcd: Member) -> None:
-    def restored(origin: Member, url: str = etcd.client_url) -> Member:
+def test_restored_cluster_starts_only_without_the_flag(lab: Lab, etcd: Member) -> None:
+    def restored(origin: Member) -> Member:
         snapshot = save_snapshot(origin, lab.directory / "snapshot.db")
-        return restore(lab.member(rusd_command(), f"--standby-of={url}"), snapshot)
+        return restore(lab.member(rusd_command(), f"--standby-of={etcd.client_url}"), snapshot)
 
     put(etcd, "k")
     standby = lab.standby(etcd)
-    assert "already has data" in _startup_error(restored(standby))
+    for origin in (etcd, standby):
+        assert "remove --standby-of" in _startup_error(restored(origin))
     promote(standby)
-    etcd.kill()
-    put(restored(standby).start(), "writable")
-    assert "already has data" in _startup_error(restored(standby, "http://127.0.0.1:1"))
-
-    shutil.rmtree(etcd.data_dir)
-    restore(etcd, lab.directory / "snapshot.db").start()
-    assert "is running too" in _startup_error(restored(standby))
-    assert "already has data" in _startup_error(restored(etcd))
+    etcd.kill()  # it may be the primary again, and only down
+    member = restored(standby)
+    assert "remove --standby-of" in _startup_error(member)
+    member.flags = []
+    assert put(member.start(), "writable") == 3
 
 
 @pytest.mark.soak
