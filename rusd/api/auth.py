@@ -283,7 +283,7 @@ class AuthService:
         await self._reads.confirm(ReadScope.CLUSTER)
         name, tokens = request.name, self._auth_applier.tokens
         try:
-            hashed = await self._verify_password(
+            hashed, revision = await self._verify_password(
                 name, request.password, self._login_source(caller, name)
             )
         except AuthError as error:
@@ -293,12 +293,11 @@ class AuthService:
                 self._log.warn("invalid authentication was requested", user=logged_name)
             raise
         if tokens.signs_tokens:
-            identity = self._auth_store.identity(name)
-            token = await asyncio.to_thread(tokens.sign, identity)
+            token = await asyncio.to_thread(tokens.sign, AuthIdentity(name, revision))
             header = self._headers.encode(self._keyspace.revision)
             caller.reply(tag, header + rpc.AuthenticateResponse(token=token).SerializeToString())
             return
-        secret = new_secret()
+        secret = new_secret(revision if self._availability.are_passwords_outdated else 0)
         login = TokenRecord(name, secret_digest(secret), sha256(hashed).digest())
         responder = _LoginResponder(caller, secret)
         self._proposer.propose(RequestKind.AUTHENTICATE, login.encode(), login, responder, tag)
@@ -309,15 +308,20 @@ class AuthService:
             client_network(remote), name if self._auth_store.find_user(name) is not None else ""
         )
 
-    async def _verify_password(self, name: str, password: str, source: LoginSource) -> bytes:
-        """Verifies a user's password, and returns the stored hash. Raises `AuthError`."""
+    async def _verify_password(
+        self, name: str, password: str, source: LoginSource
+    ) -> tuple[bytes, int]:
+        """Verifies a user's password. Returns the stored hash, and the auth revision at which the
+        password was valid. Raises `AuthError`.
+        """
         hashed = self._password_hash(name)
         is_match = await self._hasher.verify(password, hashed, source)
-        if hashed is None or not await self._availability.confirm_login(name, password, is_match):
+        if hashed is None:
             raise AuthFailedError
+        revision = await self._availability.confirm_login(name, password, is_match)
         if self._password_hash(name) != hashed:
             raise AuthFailedError  # the password changed while it was being verified
-        return hashed
+        return hashed, revision
 
     def _password_hash(self, name: str) -> bytes | None:
         """Returns a user's bcrypt password hash, or None for an unknown user. Raises `AuthError` if

@@ -2,15 +2,17 @@
 
 import asyncio
 from collections.abc import Callable, Mapping
+from functools import partial
 from time import monotonic
 from typing import Final
 
 from rusd.api import errors, method_permissions
 from rusd.api.method_permissions import AccessLevel
 from rusd.auth.errors import AuthError, InvalidAuthTokenError
-from rusd.auth.simple_tokens import TokenAheadError
+from rusd.auth.simple_tokens import TokenAheadError, login_revision
 from rusd.auth.store import AuthIdentity
 from rusd.node.replica import Replica
+from rusd.node.role import RoleAvailability
 from rusd.statemachine.apply_auth import AuthApplier
 from rusd.statemachine.authorizer import Authorizer
 from rusd.wire.grpc import Code, Status
@@ -53,6 +55,7 @@ class AuthenticatedClient:
         "common_name",
         "defer",
         "fail",
+        "identify",
         "identity",
         "is_awaiting",
         "may_build_large_response",
@@ -60,7 +63,14 @@ class AuthenticatedClient:
         "reply",
     )
 
-    def __init__(self, connection: UnaryClient, identity: AuthIdentity | None) -> None:
+    def __init__(
+        self,
+        connection: UnaryClient,
+        identity: AuthIdentity | None,
+        identify: Callable[[], AuthIdentity | None] | None,
+    ) -> None:
+        self.identify = identify
+        """Repeats `Authenticator.identify_call`, for a write that a standby is about to forward."""
         self.identity, self.common_name = identity, connection.common_name
         self.may_build_large_response, self.defer = (
             connection.may_build_large_response,
@@ -127,11 +137,13 @@ class Authenticator:
         authorizer: Authorizer,
         auth_applier: AuthApplier,
         replica: Replica,
+        availability: RoleAvailability,
         requeue: Callable[[str, UnaryCall], None],
     ) -> None:
         self.authorizer = authorizer
         self.store = store = self.authorizer.store
         self._auth_applier, self._replica = auth_applier, replica
+        self._availability = availability
         self._token_cache: dict[bytes, AuthIdentity] = {}
         self._permitted_reads: dict[AuthIdentity | None, set[bytes]] = {}
         self._token_cache_expires_at = 0.0
@@ -191,7 +203,9 @@ class Authenticator:
             except AuthError as error:
                 connection.fail(stream, errors.status_of(error))
             else:
-                caller = AuthenticatedClient(connection, identity)
+                caller = AuthenticatedClient(
+                    connection, identity, partial(self.identify_call, connection, head)
+                )
                 last, last_head = connection, head
                 admitted.append((caller, stream, head, message))
         return admitted
@@ -286,7 +300,15 @@ class Authenticator:
                 text = token.removeprefix(_BEARER_PREFIX).decode()
             except UnicodeDecodeError:
                 raise InvalidAuthTokenError from None
-            identity = self._token_cache[token] = self._auth_applier.tokens.resolve(text)
+            tokens = self._auth_applier.tokens
+            identity = tokens.resolve(text)
+            if self._availability.are_passwords_outdated:
+                revision = identity.revision if tokens.signs_tokens else login_revision(text)
+                login = AuthIdentity(identity.user, revision)
+                if not self._availability.accepts_token(login, head.path):
+                    raise InvalidAuthTokenError
+            else:
+                self._token_cache[token] = identity
         return identity
 
     def user_of(self, connection: ClientIdentity, head: RequestHeaders) -> str:

@@ -652,6 +652,7 @@ class _PhysicalCompactionWaiter:
     def __init__(self, caller: Responder, compactor: Compactor) -> None:
         self._caller, self._compactor = caller, compactor
         self.identity = identity_of(caller)
+        self.identify = getattr(caller, "identify", None)
         self.remote = getattr(caller, "remote", "")
 
     def reply(self, tag: int, message: bytes, /) -> None:

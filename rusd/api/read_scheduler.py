@@ -186,7 +186,7 @@ def serve_with_memory(
     """
     reservation = Reservation(memory, flow_of(client))
     observed = ObservedClient(client, lambda _: reservation.release())
-    caller = AuthenticatedClient(observed, identity_of(client))
+    caller = AuthenticatedClient(observed, identity_of(client), getattr(client, "identify", None))
 
     def resume() -> None:
         if client.is_awaiting(tag):

@@ -3,6 +3,9 @@
 A simple token is a secret of 16 random letters, a dot, and the index of the log entry that
 registered it on all members. Only the client has the secret; the log and the members have its
 SHA-256.
+
+On a standby that lacks its source's current passwords, the secret also has the auth revision at
+which the password was valid. The digest covers that, so the client cannot change it.
 """
 
 import re
@@ -170,9 +173,15 @@ class SimpleTokens:
         self._tokens.clear()
 
 
-def new_secret() -> str:
-    """Returns the random secret for a new simple token."""
-    return "".join(secrets.choice(_SECRET_ALPHABET) for _ in range(_SECRET_LENGTH))
+def new_secret(auth_revision: int = 0) -> str:
+    """Returns the random secret for a new simple token, with `auth_revision` unless that is 0."""
+    letters = "".join(secrets.choice(_SECRET_ALPHABET) for _ in range(_SECRET_LENGTH))
+    return f"{letters}{auth_revision or ''}"
+
+
+def login_revision(token: str) -> int:
+    """Returns the auth revision that `new_secret` has put into a valid simple token, or 0."""
+    return int(token.partition(".")[0][_SECRET_LENGTH:] or 0)
 
 
 def secret_digest(secret: str) -> bytes:

@@ -7,6 +7,7 @@ the other cluster stay hidden behind them.
 from collections.abc import Callable
 from typing import Final, Protocol
 
+from rusd.auth.store import AuthIdentity
 from rusd.pb.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from rusd.wire.grpc import Status
 
@@ -66,9 +67,20 @@ class RoleAvailability(Protocol):
     def rejection(self, path: str) -> Status | None:
         """Returns why the gRPC method at `path` cannot be served now, or None if it can."""
 
-    async def confirm_login(self, name: str, password: str, is_match: bool) -> bool:
-        """Returns whether a known user may log in. That is `is_match`, the result of the comparison
-        with the stored hash, unless the primary may have a newer password. Raises ReadTimeoutError.
+    @property
+    def are_passwords_outdated(self) -> bool:
+        """Whether the primary may have other passwords than this cluster."""
+
+    async def confirm_login(self, name: str, password: str, is_match: bool) -> int:
+        """Returns the latest auth revision at which a known user's password is known to be valid.
+
+        `is_match`, the result of the comparison with the stored hash, decides unless the primary
+        may have a newer password. Raises AuthFailedError and ReadTimeoutError.
+        """
+
+    def accepts_token(self, login: AuthIdentity, path: bytes) -> bool:
+        """Returns whether a token may call the gRPC method at `path` while passwords are outdated.
+        `login` has the revision that `confirm_login` returned, or a lower one.
         """
 
 

@@ -80,7 +80,11 @@ class Services:
         consensus.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, dispatcher.flush)
         consensus.read_index.on_released.append(dispatcher.flush)
         self.authenticator = authenticator = Authenticator(
-            storage.authorizer, storage.auth_applier, replica, dispatcher.requeue
+            storage.authorizer,
+            storage.auth_applier,
+            replica,
+            standby.availability,
+            dispatcher.requeue,
         )
         dispatcher.user_of = authenticator.user_of
         self.kv = KVService(

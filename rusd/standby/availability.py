@@ -3,11 +3,12 @@
 from collections.abc import Callable
 from typing import Final
 
+from rusd.auth.store import AuthIdentity
 from rusd.pb import standby_pb2 as pb
 from rusd.standby import errors
 from rusd.standby.context import StandbyContext
 from rusd.standby.monitor import RemoteMonitor, why_not_primary
-from rusd.standby.users import confirm_login
+from rusd.standby.users import accepts_token, confirm_login
 from rusd.wire.grpc import Status
 
 _STATUS_METHODS: Final = (
@@ -82,7 +83,16 @@ class Availability:
             return obstacle if path == _WATCH_PATH else None
         return obstacle
 
-    async def confirm_login(self, name: str, password: str, is_match: bool) -> bool:
+    @property
+    def are_passwords_outdated(self) -> bool:
+        """See `RoleAvailability.are_passwords_outdated`."""
+        return self._monitor.are_passwords_outdated
+
+    def accepts_token(self, login: AuthIdentity, path: bytes) -> bool:
+        """See `RoleAvailability.accepts_token`."""
+        return accepts_token(self._context, self._monitor, login, path)
+
+    async def confirm_login(self, name: str, password: str, is_match: bool) -> int:
         """See `RoleAvailability.confirm_login`."""
         return await confirm_login(self._context, self._monitor, name, password, is_match)
 

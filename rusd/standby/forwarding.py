@@ -180,11 +180,6 @@ class WriteRouter:
         `EXPECTED_ERRORS` and `_UNCONFIRMED_ERRORS`. Raises AuthError if the caller may not make it.
         """
         context, monitor = self._context, self._monitor
-        store, identity = (
-            context.applier.authorizer.store,
-            getattr(request.caller, "identity", None),
-        )
-        was_current = identity is not None and identity.revision == store.revision
         if must_check_auth and not context.auth_version[1]:
             await monitor.observe()
         if context.auth_version[1]:
@@ -193,14 +188,17 @@ class WriteRouter:
         if (member := _source_for_writes(context, monitor)) is None:
             return None
         metadata = await member.metadata()
+        if member is not _source_for_writes(context, monitor):
+            return None
         if monitor.is_auth_outdated or context.role.state.phase == pb.PROMOTING:
             return None
         if member.is_logged_in and not context.auth_version[1]:
             await monitor.observe()  # the source has just enabled auth
             return None
         if context.auth_version[1]:
-            if identity is not None and was_current:
-                identity = store.identity(identity.user)  # the change may concern another user
+            # The token was accepted before this member knew of the source's latest auth change.
+            identify = getattr(request.caller, "identify", None)
+            identity = identify() if identify else getattr(request.caller, "identity", None)
             context.applier.permission_checks[request.kind](identity, request.parsed)
         try:
             response = await member.send(

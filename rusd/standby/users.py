@@ -1,13 +1,16 @@
 """Copies the source's users and roles, in two steps.
 
 Calls are held only until the permissions have been read through the API, which is quick. Password
-hashes exist only in a snapshot. Until that has arrived, the source decides on each login.
+hashes exist only in a snapshot. Until that has arrived, the source decides on each login, and
+earlier tokens only renew leases: the API does not show whose password has changed.
 """
 
 from collections.abc import Iterable
+from contextlib import suppress
 from functools import partial
 
-from rusd.auth.store import ROOT, AuthStore
+from rusd.auth.errors import AuthFailedError
+from rusd.auth.store import ROOT, AuthIdentity, AuthStore
 from rusd.client import errors, methods
 from rusd.client.errors import StatusError
 from rusd.node.errors import ReadTimeoutError
@@ -124,22 +127,51 @@ def check_change_under_fence(
         )
 
 
+def _source_for_logins(context: StandbyContext, monitor: RemoteMonitor) -> RemoteMember | None:
+    role = context.role
+    return monitor.member if role.is_standby and role.state.phase != pb.STOPPED else None
+
+
+def _newest_revision(context: StandbyContext, monitor: RemoteMonitor) -> int:
+    return max(context.auth_version, monitor.auth_version)[0]
+
+
 async def confirm_login(
     context: StandbyContext, monitor: RemoteMonitor, name: str, password: str, is_match: bool
-) -> bool:
+) -> int:
     """Implements `RoleAvailability.confirm_login`."""
-    if not monitor.are_passwords_outdated:
-        return is_match
-    if (member := monitor.member) is not None and context.role.state.phase != pb.STOPPED:
-        request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
-        try:
-            await member.send(methods.AUTHENTICATE.path, request, CALL_TIMEOUT_S, ())
-        except StatusError as error:
-            if errors.is_transient(error):
-                raise ReadTimeoutError from None
-            return False
-        return True
     store = context.applier.authorizer.store
-    if not store.is_root(store.identity(name)):
-        raise ReadTimeoutError
-    return is_match  # an operator must be able to promote a standby whose source is lost
+    if _source_for_logins(context, monitor) is not None:
+        # Otherwise a change from before this login could invalidate its token.
+        with suppress(StandbyError):
+            await monitor.observe()
+    if monitor.are_passwords_outdated:
+        if (member := _source_for_logins(context, monitor)) is not None:
+            revision = _newest_revision(context, monitor)
+            request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
+            try:
+                await member.send(methods.AUTHENTICATE.path, request, CALL_TIMEOUT_S, ())
+            except StatusError as error:
+                if errors.is_transient(error):
+                    raise ReadTimeoutError from None
+                raise AuthFailedError from None
+            return revision
+        # An operator must be able to promote a standby whose source is lost.
+        if not store.is_root(store.identity(name)):
+            raise ReadTimeoutError
+    if not is_match:
+        raise AuthFailedError
+    return context.role.state.outdated_passwords_revision or store.revision
+
+
+def accepts_token(
+    context: StandbyContext, monitor: RemoteMonitor, login: AuthIdentity, path: bytes
+) -> bool:
+    """Implements `RoleAvailability.accepts_token`."""
+    if login.revision >= _newest_revision(context, monitor):
+        return True
+    if path == methods.KEEP_ALIVE.path.encode():
+        return True  # a change to another user must not cost this one its locks
+    # As in `confirm_login`. Such a member forwards nothing.
+    is_cut_off = _source_for_logins(context, monitor) is None
+    return is_cut_off and context.applier.authorizer.store.is_root(login)

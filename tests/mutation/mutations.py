@@ -436,9 +436,21 @@ MUTATIONS: Final = {
     ),
     "standby-login-with-outdated-password": SourceMutation(
         "standby/users.py",
-        "if not monitor.are_passwords_outdated:",
-        "if True:",
+        "if monitor.are_passwords_outdated:",
+        "if False:",
         (f"{_STANDBY_AUTH}::test_calls_do_not_wait_for_the_snapshot_after_a_change_of_users",),
+    ),
+    "standby-token-from-before-a-change": SourceMutation(
+        "standby/users.py",
+        "if login.revision >= _newest_revision(context, monitor):",
+        "if True:",
+        (f"{_STANDBY_AUTH}::test_token_from_before_a_password_change_forwards_nothing",),
+    ),
+    "standby-unconfirmed-root-token": SourceMutation(
+        "standby/users.py",
+        "return is_cut_off and ",
+        "return ",
+        (f"{_STANDBY_AUTH}::test_root_login_without_the_source_is_not_trusted_once_it_returns",),
     ),
     "standby-unconfirmed-login": SourceMutation(
         "standby/users.py",

@@ -6,6 +6,7 @@ from functools import partial
 
 import grpc
 import pytest
+from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
@@ -13,7 +14,7 @@ from rusd.pb.overview_pb2 import AddReadReplicaRequest
 from tests.support.client.proxy import FaultProxy
 from tests.support.cluster.calls import CONVERGENCE_TIMEOUT_S
 from tests.support.members import Member, rusd_command, wait_for
-from tests.support.methods import UNARY_METHODS
+from tests.support.methods import METHODS, UNARY_METHODS
 from tests.support.standby.harness import (
     FORWARD,
     Lab,
@@ -126,15 +127,19 @@ def test_calls_do_not_wait_for_the_snapshot_after_a_change_of_users(
     enable_auth(source)
     standby = lab.standby(source, FORWARD, *lab.root_credentials())
     unblock = block_snapshots(standby)
+    token = log_in(standby, "app")
     with standby.channel() as channel:
         write = partial(
             UNARY_METHODS[rpc.PutRequest].bind(channel),
             rpc.PutRequest(key=b"app/1"),
             timeout=CONVERGENCE_TIMEOUT_S,
-            metadata=log_in(standby, "app"),
+            metadata=token,
         )
         call(source, rpc.AuthUserAddRequest(name="other", password="other"), "root")
-        write()
+        put(standby, "app/1", user="app")
+        keep_alive = METHODS["/etcdserverpb.Lease/LeaseKeepAlive"].bind(channel)
+        requests = iter([rpc.LeaseKeepAliveRequest(ID=lease)])
+        assert next(keep_alive(requests, timeout=CONVERGENCE_TIMEOUT_S, metadata=token)).TTL == 600
         assert renew(standby, lease, "app") == 600
         assert "permission denied" in refusal(standby, _LOCAL_READ, "other")
 
@@ -152,6 +157,63 @@ def test_calls_do_not_wait_for_the_snapshot_after_a_change_of_users(
             write()
     source.kill()
     assert is_accepted(standby, _LOCAL_READ, "app", "new")
+
+
+def _error_with_token(member: Member, token: list[tuple[str, str]], request: Message) -> str:
+    with member.channel() as channel:
+        method = UNARY_METHODS[type(request)].bind(channel)
+        try:
+            method(request, timeout=CONVERGENCE_TIMEOUT_S, metadata=token)
+        except grpc.RpcError as error:
+            return str(error.details())
+    return ""
+
+
+def test_token_from_before_a_password_change_forwards_nothing(lab: Lab, source: Member) -> None:
+    lease = grant(source)
+    enable_auth(source)
+    call(source, rpc.AuthUserGrantRoleRequest(user="app", role="root"), "root")
+    standby = lab.standby(source, FORWARD, *lab.root_credentials())
+    unblock = block_snapshots(standby)
+    unaffected = log_in(standby, "root")
+    write = rpc.PutRequest(key=b"app/1")
+    password = "app"
+    for request in (
+        write,
+        rpc.DeleteRangeRequest(key=b"app/1"),
+        rpc.TxnRequest(success=[{"request_put": write}]),
+        rpc.CompactionRequest(revision=2, physical=True),
+        rpc.LeaseGrantRequest(TTL=60),
+        rpc.LeaseRevokeRequest(ID=lease),
+        rpc.RangeRequest(key=b"app/1"),
+    ):
+        token = log_in(standby, "app", password)
+        assert not _error_with_token(standby, token, write)
+        password += "x"
+        call(source, rpc.AuthUserChangePasswordRequest(name="app", password=password), "root")
+        # The first call arrives before the standby knows of the change.
+        for each in (request, request, _LOCAL_READ):
+            assert "invalid auth token" in _error_with_token(standby, token, each), each
+    unblock()
+    wait_status(standby, lambda status: not status.state.outdated_passwords_revision, "root")
+    assert not _error_with_token(standby, unaffected, write)
+
+
+def test_root_login_without_the_source_is_not_trusted_once_it_returns(
+    lab: Lab, etcd: Member
+) -> None:
+    enable_auth(etcd)
+    call(etcd, rpc.AuthUserGrantRoleRequest(user="app", role="root"), "root")
+    standby = lab.standby(etcd, FORWARD, *lab.root_credentials())
+    block_snapshots(standby)
+    call(etcd, rpc.AuthUserChangePasswordRequest(name="app", password="new"), "root")
+    put(standby, "waits for the permissions", user="root")
+    etcd.kill()
+    token = log_in(standby, "app")
+    assert not _error_with_token(standby, token, _LOCAL_READ)
+    etcd.start()
+    wait_status(standby, lambda status: status.endpoint, "root")
+    assert "invalid auth token" in _error_with_token(standby, token, rpc.PutRequest(key=b"k"))
 
 
 def test_only_root_logs_in_with_outdated_passwords_and_no_source(lab: Lab, etcd: Member) -> None:

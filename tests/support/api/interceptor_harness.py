@@ -44,6 +44,7 @@ class InterceptorHarness:
             member.storage.authorizer,
             member.storage.auth_applier,
             member.replica,
+            member.standby.availability,
             self.dispatcher.requeue,
         )
         self.interceptor = AdmissionInterceptor(
