@@ -42,7 +42,7 @@ class Remote(_message.Message):
     def __init__(self, endpoints: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., incarnation: _Optional[bytes] = ..., is_from_flag: _Optional[bool] = ...) -> None: ...
 
 class State(_message.Message):
-    __slots__ = ("version", "session", "phase", "remote", "has_copy", "forwards_writes", "fence", "aborted_fences", "term", "timeout_ms", "reason", "switch_revision", "must_reverse", "replay_attempts", "verification", "seed", "leases_checked_revision", "former_source_ids", "spent_fences", "outdated_passwords_revision", "unchecked_leases_index")
+    __slots__ = ("version", "session", "phase", "remote", "has_copy", "forwards_writes", "fence", "aborted_fences", "term", "timeout_ms", "reason", "switch_revision", "must_reverse", "replay_attempts", "verification", "seed", "leases_checked_revision", "former_source_ids", "spent_fences", "outdated_passwords_revision", "unchecked_leases_index", "inherited_leases_index")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -64,6 +64,7 @@ class State(_message.Message):
     SPENT_FENCES_FIELD_NUMBER: _ClassVar[int]
     OUTDATED_PASSWORDS_REVISION_FIELD_NUMBER: _ClassVar[int]
     UNCHECKED_LEASES_INDEX_FIELD_NUMBER: _ClassVar[int]
+    INHERITED_LEASES_INDEX_FIELD_NUMBER: _ClassVar[int]
     version: int
     session: int
     phase: Phase
@@ -85,7 +86,8 @@ class State(_message.Message):
     spent_fences: _containers.RepeatedScalarFieldContainer[int]
     outdated_passwords_revision: int
     unchecked_leases_index: int
-    def __init__(self, version: _Optional[int] = ..., session: _Optional[int] = ..., phase: _Optional[_Union[Phase, str]] = ..., remote: _Optional[_Union[Remote, _Mapping]] = ..., has_copy: _Optional[bool] = ..., forwards_writes: _Optional[bool] = ..., fence: _Optional[int] = ..., aborted_fences: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., reason: _Optional[str] = ..., switch_revision: _Optional[int] = ..., must_reverse: _Optional[bool] = ..., replay_attempts: _Optional[int] = ..., verification: _Optional[_Union[Verification, _Mapping]] = ..., seed: _Optional[_Union[Seed, _Mapping]] = ..., leases_checked_revision: _Optional[int] = ..., former_source_ids: _Optional[_Iterable[int]] = ..., spent_fences: _Optional[_Iterable[int]] = ..., outdated_passwords_revision: _Optional[int] = ..., unchecked_leases_index: _Optional[int] = ...) -> None: ...
+    inherited_leases_index: int
+    def __init__(self, version: _Optional[int] = ..., session: _Optional[int] = ..., phase: _Optional[_Union[Phase, str]] = ..., remote: _Optional[_Union[Remote, _Mapping]] = ..., has_copy: _Optional[bool] = ..., forwards_writes: _Optional[bool] = ..., fence: _Optional[int] = ..., aborted_fences: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., reason: _Optional[str] = ..., switch_revision: _Optional[int] = ..., must_reverse: _Optional[bool] = ..., replay_attempts: _Optional[int] = ..., verification: _Optional[_Union[Verification, _Mapping]] = ..., seed: _Optional[_Union[Seed, _Mapping]] = ..., leases_checked_revision: _Optional[int] = ..., former_source_ids: _Optional[_Iterable[int]] = ..., spent_fences: _Optional[_Iterable[int]] = ..., outdated_passwords_revision: _Optional[int] = ..., unchecked_leases_index: _Optional[int] = ..., inherited_leases_index: _Optional[int] = ...) -> None: ...
 
 class Verification(_message.Message):
     __slots__ = ("revision", "time", "raft_index", "covers_history")
@@ -112,7 +114,7 @@ class Seed(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., compacted_revision: _Optional[int] = ..., staged_chunks: _Optional[int] = ..., installed_chunks: _Optional[int] = ...) -> None: ...
 
 class Update(_message.Message):
-    __slots__ = ("version", "session", "transition", "events", "leases", "auth", "compact", "verification", "stage", "install", "replay_attempt")
+    __slots__ = ("version", "session", "transition", "events", "leases", "auth", "compact", "verification", "stage", "install", "replay_attempt", "release_inherited_leases")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TRANSITION_FIELD_NUMBER: _ClassVar[int]
@@ -124,6 +126,7 @@ class Update(_message.Message):
     STAGE_FIELD_NUMBER: _ClassVar[int]
     INSTALL_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    RELEASE_INHERITED_LEASES_FIELD_NUMBER: _ClassVar[int]
     version: int
     session: int
     transition: Transition
@@ -135,7 +138,8 @@ class Update(_message.Message):
     stage: StagedChunk
     install: int
     replay_attempt: bool
-    def __init__(self, version: _Optional[int] = ..., session: _Optional[int] = ..., transition: _Optional[_Union[Transition, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., leases: _Optional[_Union[Leases, _Mapping]] = ..., auth: _Optional[_Union[Auth, _Mapping]] = ..., compact: _Optional[int] = ..., verification: _Optional[_Union[Verification, _Mapping]] = ..., stage: _Optional[_Union[StagedChunk, _Mapping]] = ..., install: _Optional[int] = ..., replay_attempt: _Optional[bool] = ...) -> None: ...
+    release_inherited_leases: bool
+    def __init__(self, version: _Optional[int] = ..., session: _Optional[int] = ..., transition: _Optional[_Union[Transition, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., leases: _Optional[_Union[Leases, _Mapping]] = ..., auth: _Optional[_Union[Auth, _Mapping]] = ..., compact: _Optional[int] = ..., verification: _Optional[_Union[Verification, _Mapping]] = ..., stage: _Optional[_Union[StagedChunk, _Mapping]] = ..., install: _Optional[int] = ..., replay_attempt: _Optional[bool] = ..., release_inherited_leases: _Optional[bool] = ...) -> None: ...
 
 class UpdateResult(_message.Message):
     __slots__ = ("header", "is_stale", "conflict")
@@ -186,6 +190,16 @@ class Leases(_message.Message):
     ttls: _containers.ScalarMap[int, int]
     removed: _containers.RepeatedScalarFieldContainer[int]
     def __init__(self, ttls: _Optional[_Mapping[int, int]] = ..., removed: _Optional[_Iterable[int]] = ...) -> None: ...
+
+class LeaseBaselines(_message.Message):
+    __slots__ = ("leases", "ages", "terms")
+    LEASES_FIELD_NUMBER: _ClassVar[int]
+    AGES_FIELD_NUMBER: _ClassVar[int]
+    TERMS_FIELD_NUMBER: _ClassVar[int]
+    leases: _containers.RepeatedScalarFieldContainer[int]
+    ages: _containers.RepeatedScalarFieldContainer[float]
+    terms: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, leases: _Optional[_Iterable[int]] = ..., ages: _Optional[_Iterable[float]] = ..., terms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Auth(_message.Message):
     __slots__ = ("enabled", "revision", "users", "roles", "lacks_passwords")
@@ -286,16 +300,18 @@ class Limits(_message.Message):
     def __init__(self, size: _Optional[int] = ..., quota: _Optional[int] = ..., max_request_bytes: _Optional[int] = ..., max_txn_ops: _Optional[int] = ...) -> None: ...
 
 class PromoteRequest(_message.Message):
-    __slots__ = ("dry_run", "force", "timeout_ms", "bump_revision")
+    __slots__ = ("dry_run", "force", "timeout_ms", "bump_revision", "allow_source_clients")
     DRY_RUN_FIELD_NUMBER: _ClassVar[int]
     FORCE_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
     BUMP_REVISION_FIELD_NUMBER: _ClassVar[int]
+    ALLOW_SOURCE_CLIENTS_FIELD_NUMBER: _ClassVar[int]
     dry_run: bool
     force: bool
     timeout_ms: int
     bump_revision: int
-    def __init__(self, dry_run: _Optional[bool] = ..., force: _Optional[bool] = ..., timeout_ms: _Optional[int] = ..., bump_revision: _Optional[int] = ...) -> None: ...
+    allow_source_clients: bool
+    def __init__(self, dry_run: _Optional[bool] = ..., force: _Optional[bool] = ..., timeout_ms: _Optional[int] = ..., bump_revision: _Optional[int] = ..., allow_source_clients: _Optional[bool] = ...) -> None: ...
 
 class FailbackRequest(_message.Message):
     __slots__ = ("endpoints", "dry_run", "timeout_ms", "prepare")

@@ -158,6 +158,8 @@ class PeerMethod(IntEnum):
     """
     FITNESS = 18
     """Returns how well the member would lead (`peer.proto`)."""
+    LEASE_BASELINES = 19
+    """Returns what a standby's member knows about renewals on its source (`standby.proto`)."""
 
 
 class RejectReason(IntEnum):

@@ -14,6 +14,7 @@ module            job
 `leadership`      a leader that cannot reach the source transfers the leadership
 `verify`          the leader compares the two clusters' data
 `promotion`       the leader fences the source, drains it, and makes this cluster the primary
+`source_leases`   the leader lets no lease expire that a client still renews on the fenced etcd
 `failback`        the leader replays revisions into a restored etcd, and makes that the primary
 `target_leases`   meanwhile, the leader keeps that etcd's leases alive and up to date
 ================= ==============================================================================

@@ -110,8 +110,15 @@ class StandbyCommands:
             return await self._force(state, request)
         plan = await self._check_promotion(state)
         checked_revision = context.keyspace.revision
+        ttls: dict[int, int] = {}
+        if request.allow_source_clients:
+            plan.warnings.append(_SOURCE_CLIENTS_WARNING)
+        else:
+            await self._catch_up(state, ())
+            ttls = await self._controller.renewals.require_no_other_clients()
         if not request.dry_run:
-            await self._catch_up(state, context.applier.lessor.ids())
+            unread = [x.id for x in context.applier.lessor if x.ttl != ttls.get(x.id)]
+            await self._catch_up(state, unread)
         source = await self._catch_up(state, ())
         plan.checks.append(f"Users, roles and {len(context.applier.lessor)} leases are copied.")
         plan.warnings.extend(
@@ -319,6 +326,8 @@ class StandbyCommands:
                 return await self._promote_remotely(target, request)
             plan = pb.PlanResponse(warnings=_FAILBACK_WARNINGS, steps=_FAILBACK_STEPS)
             plan.warnings.extend(renewal_warnings(context.applier.lessor))
+            if state.inherited_leases_index:
+                plan.warnings.append(_FORMER_SOURCE_WARNING)
             if target is None:
                 plan.steps.insert(
                     0, "Save a snapshot, and wait for you to start the target from it."
@@ -465,6 +474,14 @@ class StandbyCommands:
             )
 
 
+_SOURCE_CLIENTS_WARNING: Final = (
+    "Clients may still renew leases on the source. A fenced etcd lets them keep their locks until"
+    " you stop it. If this cluster cannot reach it meanwhile, such a lock gets a second owner."
+)
+_FORMER_SOURCE_WARNING: Final = (
+    "Make sure that the fenced etcd from which this cluster was promoted has stopped: a client"
+    " that renews a lease there would share its lock with a client of the target."
+)
 _FAILBACK_WARNINGS: Final = (
     "No client and no standby may use the target until the failback has finished.",
     "The replay is serial, at a few hundred revisions per second. It is aborted if clients write"

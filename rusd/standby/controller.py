@@ -29,7 +29,7 @@ from rusd.standby.failback import fail_back
 from rusd.standby.follower import EventFollower
 from rusd.standby.forwarding import LeaseRouter, WriteRouter
 from rusd.standby.metadata import copy_compaction, copy_leases
-from rusd.standby.monitor import RemoteMonitor, why_not_primary
+from rusd.standby.monitor import POLL_INTERVAL_S, RemoteMonitor, why_not_primary
 from rusd.standby.promotion import (
     check_deferred_leases,
     disarm_aborted_fences,
@@ -40,6 +40,7 @@ from rusd.standby.reads import SourceReads
 from rusd.standby.remote import explain
 from rusd.standby.seed import install_snapshot, stage_snapshot
 from rusd.standby.snapshots import previous_copies, remove_downloads
+from rusd.standby.source_leases import RenewalDetector, hold_inherited_leases
 from rusd.standby.users import (
     copy_passwords,
     copy_permissions,
@@ -50,7 +51,6 @@ from rusd.standby.verify import PeriodicVerifier
 from rusd.statemachine.standby import FAILBACK_PHASES, StandbyState
 from rusd.wire.grpc import Status
 
-_POLL_INTERVAL_S: Final = 1.0
 _MIN_RETRY_DELAY_S: Final = 0.05
 _MAX_RETRY_DELAY_S: Final = 1.0
 """The delays between a job's attempts. A `CircuitBreaker` holds back their expensive requests."""
@@ -78,7 +78,7 @@ class _JobKey(NamedTuple):
 
     name: str
     generation: int
-    """The state's session or version."""
+    """The state's session or version, or a log index."""
     term: int
     """The Raft term for a leader's job; 0 for a job of every member."""
 
@@ -111,8 +111,9 @@ class StandbyController:
         self.context, self._role, self._now = context, context.role, context.environment.now
         self.monitor = monitor = RemoteMonitor(context)
         self.reads = SourceReads(context, monitor)
-        self.writes = WriteRouter(context, monitor, barrier, headers, status_of)
-        self.leases = LeaseRouter(context, monitor, barrier, renewer)
+        self.renewals = RenewalDetector(context, monitor)
+        self.writes = WriteRouter(context, monitor, self.renewals, barrier, headers, status_of)
+        self.leases = LeaseRouter(context, monitor, self.renewals, barrier, renewer)
         self.availability = Availability(context, monitor)
         self._tasks: dict[_JobKey, asyncio.Task[None]] = {}
         self._problems: dict[str, tuple[str, float]] = {}
@@ -200,6 +201,8 @@ class StandbyController:
             add("timeout", self._abort_after_timeout, state.version)
         if state.unchecked_leases_index:
             add("lease check", partial(check_deferred_leases, context, monitor))
+        if index := state.inherited_leases_index:
+            add("inherited leases", partial(hold_inherited_leases, context, monitor), index)
         if state.phase == pb.PRIMARY and state.must_reverse:
             add("role reversal", partial(reverse_roles, context, monitor))
         return wanted
@@ -304,7 +307,7 @@ class StandbyController:
         version = context.role.state.version
         await context.wait_until(
             lambda: context.role.state.version != version or self.monitor.member is None,
-            _POLL_INTERVAL_S,
+            POLL_INTERVAL_S,
         )
 
     async def _copy_permissions(self) -> None:
@@ -313,14 +316,14 @@ class StandbyController:
         def is_due() -> bool:
             return monitor.is_auth_outdated and not needs_passwords_first(context, monitor)
 
-        if await context.wait_until(is_due, _POLL_INTERVAL_S):
+        if await context.wait_until(is_due, POLL_INTERVAL_S):
             state, source = context.state(), await observe_trusted_source(context, monitor)
             if is_due():
                 with self._permissions_breaker.attempt():
                     await copy_permissions(context, state, source)
 
     async def _copy_passwords(self) -> None:
-        await asyncio.sleep(_POLL_INTERVAL_S)  # changes often come in a series
+        await asyncio.sleep(POLL_INTERVAL_S)  # changes often come in a series
         is_outdated = self._role.state.outdated_passwords_revision
         if is_outdated or needs_passwords_first(self.context, self.monitor):
             started_at = self._now()
@@ -330,20 +333,21 @@ class StandbyController:
 
     async def _copy_metadata(self) -> None:
         context, state = self.context, self.context.state()
-        member = (await self.monitor.observe(with_auth=False)).member
+        source = await self.monitor.observe(with_auth=False)
         started_at = self._now()
         if state.phase == pb.FOLLOWING:
             known = context.applier.lessor.ids()
             count = min(len(known), _RECHECKED_LEASES_PER_POLL)
             rechecked = context.environment.random.sample(known, count)
             with self._metadata_breaker.attempt():
-                await copy_leases(context, state, member, rechecked)
-                await copy_compaction(context, member)
+                await copy_leases(context, state, source.member, rechecked)
+                await copy_compaction(context, source.member)
+                await self.renewals.read_baselines(source)
         self._problems.pop("leases and compactions", None)
         # Much of that time is this cluster's own, so the source is busy for less than a tenth.
         pause_s = _PAUSE_PER_BUSY_S * (self._now() - started_at)
         listing_s = len(context.applier.lessor) / _LISTED_LEASES_PER_S
-        await asyncio.sleep(max(_POLL_INTERVAL_S, pause_s, listing_s))
+        await asyncio.sleep(max(POLL_INTERVAL_S, pause_s, listing_s))
 
     async def _abort_after_timeout(self) -> None:
         state = self.context.state()

@@ -29,6 +29,7 @@ from rusd.standby.errors import AUTH_READ_ONLY, EXPECTED_ERRORS, NOT_FORWARDED, 
 from rusd.standby.monitor import RemoteMonitor, why_not_primary
 from rusd.standby.reads import MAX_RETRY_INTERVAL_S, RETRY_INTERVAL_S, SourceReads
 from rusd.standby.remote import CALL_TIMEOUT_S, NOT_SENT, RemoteMember
+from rusd.standby.source_leases import RenewalDetector
 from rusd.statemachine.alarms import CorruptError
 from rusd.statemachine.entry import MEMBER_IDENTITY, EntryRequest, RequestKind
 from rusd.statemachine.standby import StandbyState
@@ -90,11 +91,13 @@ class WriteRouter:
         self,
         context: StandbyContext,
         monitor: RemoteMonitor,
+        renewals: RenewalDetector,
         reads: ReadBarrier,
         headers: ResponseHeaderCache,
         status_of: Callable[[Exception], Status],
     ) -> None:
         self._context, self._monitor, self._reads = context, monitor, reads
+        self._renewals = renewals
         self._headers, self._status_of = headers, status_of
         self._tasks = BackgroundTasks()
         self._pending_bytes = 0
@@ -211,6 +214,8 @@ class WriteRouter:
                 return self._status_of(ConnectionLostError())
             return Status(Code[error.code], error.details)
         self.forwarded_count += 1
+        if request.kind == RequestKind.LEASE_GRANT:
+            self._renewals.record_forwarded([request.parsed.ID])
         # The header is the first field. It gets this member's IDs, like every other response.
         size, start = varint_at(response, 1)
         revision = rpc.ResponseHeader.FromString(response[start : start + size]).revision
@@ -226,10 +231,12 @@ class LeaseRouter:
         self,
         context: StandbyContext,
         monitor: RemoteMonitor,
+        renewals: RenewalDetector,
         reads: ReadBarrier,
         local: LeaseRenewer,
     ) -> None:
         self._context, self._monitor, self._reads, self._local = context, monitor, reads, local
+        self._renewals = renewals
         self.role = context.role
         self._primary_checks = SourceReads(context, monitor, waits_for_copy=False)
         """A renewal must not wait for the copy, or a lagging standby would let leases expire."""
@@ -280,7 +287,9 @@ class LeaseRouter:
                 member = _source_for_writes(context, self._monitor)
                 if member is not None and forwards_writes(context):
                     session, pause_s = role.state.session, next(backoff)
+                    self._renewals.record_forwarded(leases, within_s=CALL_TIMEOUT_S)
                     renewed = await member.renew_leases(leases)
+                    self._renewals.record_forwarded(leases)
                     # A fenced etcd still renews. The renewal counts only if no other cluster had
                     # become the primary by then: a later promotion restarts the TTL.
                     await self._reads.confirm(ReadScope.CLUSTER)

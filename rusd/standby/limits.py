@@ -29,7 +29,7 @@ from rusd.wire.limits import GRPC_OVERHEAD_BYTES
 
 _MAX_QUOTA_FRACTION: Final = 0.9
 """How much of its quota a member of the next primary may have used."""
-_PEER_TIMEOUT_S: Final = 3.0
+PEER_TIMEOUT_S: Final = 3.0
 _MAX_METRICS_BYTES: Final = 8 << 20
 _MAX_PROBED_BYTES: Final = 16 << 20
 _MAX_PROBED_OPS: Final = 20_000
@@ -87,7 +87,7 @@ async def check_own_limits(context: StandbyContext, source: Observation) -> list
 
     Raises SwitchoverError if they are too low for its data, and the other `EXPECTED_ERRORS`.
     """
-    members = await require_own_space(context, _PEER_TIMEOUT_S)
+    members = await require_own_space(context, PEER_TIMEOUT_S)
     known = {name: limits for name, limits in members.items() if limits.quota}
     warnings = [
         f"The limits of {name} are unknown, because it does not respond."

@@ -25,6 +25,7 @@ from rusd.standby.errors import (
 from rusd.standby.remote import Observation, RemoteCluster, RemoteMember, explain
 from rusd.statemachine.standby import is_fence
 
+POLL_INTERVAL_S: Final = 1.0
 MAX_STREAM_MESSAGE_BYTES: Final = 128 << 20
 """The largest watch response that a standby accepts."""
 _MAX_LAG_SAMPLES: Final = 1000
@@ -108,6 +109,8 @@ class RemoteMonitor:
         self._context, self._now = context, context.environment.now
         self.on_observed: list[Callable[[], None]] = []
         """Callbacks that run after each observation that may have changed `is_auth_outdated`."""
+        self.on_closed: list[Callable[[], None]] = []
+        """Callbacks that run when the observations are forgotten."""
         self._remote = pb.Remote()
         self._cluster = RemoteCluster((), context.config, context.environment)
         self._reset()
@@ -127,6 +130,8 @@ class RemoteMonitor:
         """Closes the connection, and forgets the observations."""
         self._cluster.close()
         self._reset()
+        for callback in self.on_closed:
+            callback()
 
     @property
     def member(self) -> RemoteMember | None:
@@ -236,7 +241,7 @@ class RemoteMonitor:
     @property
     def lag_revisions(self) -> int:
         """How many revisions the standby or the failback target lacks, as far as is known."""
-        if self.latest is None:
+        if self.latest is None or self._context.role.state.phase == pb.PRIMARY:
             return 0
         ahead = self.latest.revision - self._context.keyspace.revision
         return max(0, ahead if self._context.role.is_standby else -ahead)

@@ -84,13 +84,15 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
         # Clients must not wait for a snapshot.
         raise SwitchoverError("the source's users or roles have just changed; try again")
     # 5. Commit. This restarts every lease at its full TTL, and releases the held calls.
+    index = keyspace.consistent_index.position
     await context.transition(
         state,
         pb.PRIMARY,
         revision=final.revision,
         switch_revision=final.revision,
         must_reverse=final.can_be_standby,
-        unchecked_leases_index=keyspace.consistent_index.position if has_deferred else 0,
+        unchecked_leases_index=index if has_deferred else 0,
+        inherited_leases_index=index if final.state is None else 0,
     )
 
 

@@ -74,6 +74,8 @@ class Observation:
     """Whether it is etcd before 3.6, where a new alarm replaces the checks that were in place. So a
     fence turns off the permission checks for auth changes, and a NOSPACE alarm lifts a fence.
     """
+    term: int = 0
+    """The Raft term of etcd; 0 for rusd."""
 
     @property
     def is_standby(self) -> bool:
@@ -246,6 +248,7 @@ class RemoteMember:
             header.member_id,
             pb.Limits(size=status.dbSize, quota=status.dbSizeQuota),
             has_fragile_fence=status.version.startswith(("3.4.", "3.5.")),
+            term=status.raftTerm,
         )
 
     def _drop_unneeded_token(self, is_auth_enabled: bool) -> None:

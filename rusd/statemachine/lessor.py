@@ -103,6 +103,10 @@ class Lease:
 
     If so, it gets no outage grace period, because its revocation may already be proposed.
     """
+    holds: int = 0
+    """The number of this member's jobs that keep the lease from expiring, because another cluster
+    may still renew it.
+    """
 
     @property
     def is_full_ttl_logged(self) -> bool:
@@ -329,6 +333,8 @@ class Lessor:
         """Returns when a lease expires, including any grace period that it gets because an outage
         prevented renewals.
         """
+        if lease.holds:
+            return max(lease.expires_at, self._now() + _EXPIRY_RETRY_S)
         deadline = lease.expires_at
         if not lease.is_expired:
             for start, end in self._outages:

@@ -234,6 +234,10 @@ class StandbyState:
         elif operation == "replay_attempt" and state.phase in FAILBACK_PHASES:
             state.replay_attempts += 1
             self._store()
+        elif operation == "release_inherited_leases":
+            state.inherited_leases_index = 0
+            self.has_unnotified_changes = True
+            self._store()
         else:
             body = _STALE
         return self._keyspace.revision, body
@@ -277,6 +281,7 @@ class StandbyState:
         new.version = new.session = old.version + 1
         if new.phase != pb.PRIMARY:
             new.unchecked_leases_index = 0
+            new.inherited_leases_index = 0
         is_copy = new.phase not in PRIMARY_PHASES
         new.outdated_passwords_revision = old.outdated_passwords_revision if is_copy else 0
         if (old.phase, new.phase) in _TRANSITIONS_WITHIN_SESSION:

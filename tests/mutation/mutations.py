@@ -53,6 +53,7 @@ _FOLLOW: Final = "tests/integration/standby/test_follow.py"
 _SERVE: Final = "tests/integration/standby/test_serve.py"
 _SWITCHOVER: Final = "tests/integration/standby/test_switchover.py"
 _PREFLIGHT: Final = "tests/integration/standby/test_preflight.py"
+_SOURCE_LEASES: Final = "tests/integration/standby/test_source_leases.py"
 _STANDBY_AUTH: Final = "tests/integration/standby/test_permissions.py"
 
 MUTATIONS: Final = {
@@ -490,6 +491,24 @@ MUTATIONS: Final = {
         "if not (role.state.version or role.is_pristine):",
         "if False:",
         (f"{_FOLLOW}::test_restored_cluster_starts_only_without_the_flag",),
+    ),
+    "standby-client-left-on-etcd": SourceMutation(
+        "standby/source_leases.py",
+        "renewed.add(lease)",
+        "pass",
+        (f"{_SOURCE_LEASES}::test_promotion_is_refused_only_for_leases_that_are_renewed_on_etcd",),
+    ),
+    "standby-expires-lease-renewed-on-etcd": SourceMutation(
+        "standby/source_leases.py",
+        "found[lease.id].TTL >= 0",
+        "False",
+        (f"{_SOURCE_LEASES}::test_lease_expires_only_once_it_has_on_the_fenced_etcd",),
+    ),
+    "standby-expires-lease-when-etcd-stops": SourceMutation(
+        "standby/source_leases.py",
+        "x.ttl < silent_s",
+        "0 < silent_s",
+        (f"{_SOURCE_LEASES}::test_lease_expires_only_once_it_has_on_the_fenced_etcd",),
     ),
     # Object stores.
     "store-overwrite": SourceMutation(

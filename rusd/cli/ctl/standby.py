@@ -144,6 +144,7 @@ def _timeout_ms(timeout_s: float) -> int:
     "",
     switch("force", "Do not contact the source, and lose the writes that were not copied yet."),
     flag("bump-revision", UINT, 0, "With --force: amount to add to the revision (default 10^9)."),
+    switch("allow-source-clients", "Promote although clients still renew leases on etcd."),
     *_SWITCHOVER_FLAGS,
 )
 def promote(
@@ -151,6 +152,7 @@ def promote(
     args: tuple[str, ...],
     force: bool,
     bump_revision: int,
+    allow_source_clients: bool,
     dry_run: bool,
     yes: bool,
     timeout: float,
@@ -164,7 +166,11 @@ def promote(
     if (bump_revision and not force) or bump_revision >= 1 << 63:
         raise bad_arguments_error("--bump-revision requires --force, and a value below 2^60")
     request = pb.PromoteRequest(
-        dry_run=True, force=force, bump_revision=bump_revision, timeout_ms=_timeout_ms(timeout)
+        dry_run=True,
+        force=force,
+        bump_revision=bump_revision,
+        allow_source_clients=allow_source_clients,
+        timeout_ms=_timeout_ms(timeout),
     )
     click.echo("Running the pre-flight checks...", err=True)
     if _confirm_plan(_call(session, PROMOTE, request), dry_run, yes):
