@@ -20,6 +20,7 @@ from rusd.standby.controller import STOPPED_REMEDY, StandbyController
 from rusd.standby.errors import (
     EXPECTED_ERRORS,
     HistoryConflictError,
+    NoQuorumError,
     StaleStateError,
     StandbyError,
 )
@@ -29,7 +30,7 @@ from rusd.standby.forwarding import MAX_SWITCHOVER_S, forwards_writes
 from rusd.standby.limits import check_own_limits
 from rusd.standby.metadata import copy_leases
 from rusd.standby.monitor import check_history, why_not_primary
-from rusd.standby.promotion import check_pause
+from rusd.standby.promotion import NO_FENCE, check_pause
 from rusd.standby.reads import RETRY_INTERVAL_S
 from rusd.standby.remote import CALL_TIMEOUT_S, Observation, RemoteCluster, explain
 from rusd.standby.target_leases import renewal_warnings
@@ -38,7 +39,7 @@ from rusd.standby.verify import Verifier
 from rusd.statemachine.standby import FAILBACK_PHASES, FENCE_PREFIX, FENCE_RANDOM_BITS
 
 DEFAULT_TIMEOUT_S: Final = 10.0
-"""How long a switchover may hold writes, unless the operator says otherwise."""
+"""How long a failback may hold writes, and a promotion may plan to, without --timeout."""
 DEFAULT_BUMP_REVISIONS: Final = 1_000_000_000
 """How far a forced promotion raises the revision, as etcd's documentation advises for a restore."""
 _MAX_BUMP_REVISIONS: Final = 1 << 60
@@ -132,13 +133,18 @@ class StandbyCommands:
             pb.PROMOTING,
             fence=fence,
             term=context.replica.raw.term,
-            timeout_ms=timeout_ms,
+            timeout_ms=request.timeout_ms,
             leases_checked_revision=checked_revision,
         )
-        state.version, state.timeout_ms = state.version + 1, timeout_ms
+        state.version += 1
         outcome = await self._wait_for_outcome(state)
         if self._role.is_standby:
-            raise StandbyError(f"{outcome.reason}. {await self._confirm_unfenced()}")
+            unfenced = await self._confirm_unfenced()
+            # Slow disks cause leader transfers, and a later leader does not raise the fence.
+            has_new_leader = outcome.term != context.replica.raw.term
+            if has_new_leader and outcome.reason.endswith(NO_FENCE) and not request.timeout_ms:
+                return await self.promote(request)
+            raise StandbyError(f"{outcome.reason}. {unfenced}")
         await self._wait_for_deferred_leases()
         plan.result = f"This cluster is the primary since revision {outcome.switch_revision}. " + (
             "The former source is becoming its standby."
@@ -173,14 +179,20 @@ class StandbyCommands:
 
     async def _wait_for_outcome(self, state: pb.State) -> pb.State:
         """Waits for the transition that ends `state`, and returns the state after it."""
-        timeout_s = state.timeout_ms / 1000 + CALL_TIMEOUT_S
-        if not await self._context.wait_until(
-            lambda: self._role.state.version > state.version, timeout_s
+        has_quorum = True
+        while not await self._context.wait_until(
+            lambda: self._role.state.version > state.version, CALL_TIMEOUT_S
         ):
-            raise StandbyError(
-                "the outcome is unknown, and the source may still be fenced; restore this cluster's"
-                " quorum, and run `rusd standby status`"
-            )
+            try:
+                await self._context.current_state()
+                has_quorum = True
+            except NoQuorumError:
+                if not has_quorum:  # a single failure may be an election
+                    raise StandbyError(
+                        "the outcome is unknown, and the source may still be fenced; restore this"
+                        " cluster's quorum, and run `rusd standby status`"
+                    ) from None
+                has_quorum = False
         return self._context.state()
 
     async def _check_promotion(self, state: pb.State) -> pb.PlanResponse:

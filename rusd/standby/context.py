@@ -192,13 +192,24 @@ class StandbyContext:
             if not woken.done() and predicate():
                 woken.set_result(None)
 
+    async def wait_while_copying(self, predicate: Callable[[], object], timeout_s: float) -> bool:
+        """Like `wait_until`, but gives up only after `timeout_s` without a new revision."""
+        revision = None
+        while revision != self.keyspace.revision:
+            revision = self.keyspace.revision
+            if await self.wait_until(predicate, timeout_s):
+                return True
+        return False
+
     async def wait_for_revision(self, revision: int, timeout_s: float) -> None:
-        """Waits until this member has copied the source's `revision`. Raises StandbyError."""
+        """Waits until this member has copied the source's `revision`. Raises StandbyError after
+        `timeout_s` without progress.
+        """
         role, keyspace = self.role, self.keyspace
-        if not await self.wait_until(
+        if not await self.wait_while_copying(
             lambda: keyspace.revision >= revision and role.has_complete_copy, timeout_s
         ):
             raise StandbyError(
-                f"this cluster is at revision {keyspace.revision}, and has not reached the source's"
-                f" revision {revision} within {timeout_s:g} s"
+                f"this cluster has stalled at revision {keyspace.revision}, before the source's"
+                f" revision {revision}; see `rusd standby status`"
             )

@@ -37,7 +37,7 @@ from rusd.standby.promotion import (
     reverse_roles,
 )
 from rusd.standby.reads import SourceReads
-from rusd.standby.remote import explain
+from rusd.standby.remote import CALL_TIMEOUT_S, explain
 from rusd.standby.seed import install_snapshot, stage_snapshot
 from rusd.standby.snapshots import previous_copies, remove_downloads
 from rusd.standby.source_leases import RenewalDetector, hold_inherited_leases
@@ -198,7 +198,8 @@ class StandbyController:
         if state.phase in FAILBACK_PHASES:
             add("failback", partial(fail_back, context, monitor))
         if state.phase in (pb.PROMOTING, *FAILBACK_PHASES):
-            add("timeout", self._abort_after_timeout, state.version)
+            abort = self._abort_after_timeout if state.timeout_ms else self._abort_after_failures
+            add("timeout", abort, state.version)
         if state.unchecked_leases_index:
             add("lease check", partial(check_deferred_leases, context, monitor))
         if index := state.inherited_leases_index:
@@ -302,7 +303,8 @@ class StandbyController:
         context = self.context
         source = await self.monitor.observe()
         if context.role.is_standby:
-            await disarm_aborted_fences(context, source)
+            with self.monitor.writing_to(source.member):
+                await disarm_aborted_fences(context, source)
         self._problems.pop("poll", None)
         version = context.role.state.version
         await context.wait_until(
@@ -355,6 +357,19 @@ class StandbyController:
         await asyncio.sleep(timeout_s)
         cause = f" ({self.problem})" if self.problem else ""
         await self.abort(state, f"it did not finish within {timeout_s:g} s{cause}")
+
+    async def _abort_after_failures(self) -> None:
+        """Aborts a promotion that still fails some time after its first failure. Each of its steps
+        fails when it makes no progress, so a promotion that is only slow continues.
+        """
+        state = self.context.state()
+        while "promotion" not in self._problems:
+            await asyncio.sleep(_MIN_RETRY_DELAY_S)
+        await asyncio.sleep(CALL_TIMEOUT_S)
+        earlier = self._problems.get("promotion")
+        while self._problems.get("promotion") is earlier:
+            await asyncio.sleep(_MIN_RETRY_DELAY_S)
+        await self.abort(state, f"it kept failing ({self.problem})")
 
     # Reporting.
 

@@ -204,9 +204,10 @@ class WriteRouter:
             identity = identify() if identify else getattr(request.caller, "identity", None)
             context.applier.permission_checks[request.kind](identity, request.parsed)
         try:
-            response = await member.send(
-                _PATHS[request.kind], request.message, CALL_TIMEOUT_S, metadata
-            )
+            with monitor.writing_to(member):
+                response = await member.send(
+                    _PATHS[request.kind], request.message, CALL_TIMEOUT_S, metadata
+                )
         except StatusError as error:
             if error.details.startswith(_NOT_APPLIED_MESSAGES):
                 raise

@@ -3,12 +3,13 @@ history.
 """
 
 from collections import deque
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial
 from typing import Final
 
 from rusd.client import methods
+from rusd.client.errors import StatusError, is_transient
 from rusd.config import Config
 from rusd.maintenance.quota import configured_quota
 from rusd.node.environment import Environment
@@ -184,6 +185,20 @@ class RemoteMonitor:
             unreached.append((source.revision, self._responded_at))
         self._notify()
         return source
+
+    @contextmanager
+    def writing_to(self, member: RemoteMember) -> Iterator[None]:
+        """Moves on to the next endpoint if the block fails with a transient StatusError.
+
+        A member whose proposals do not reach its leader may still pass every observation.
+        """
+        try:
+            yield
+        except StatusError as error:
+            if is_transient(error) and member is self.member and len(self.endpoints) > 1:
+                self._cluster.close()
+                self._context.wake()
+            raise
 
     @asynccontextmanager
     async def stream_connection(self, endpoint: str) -> AsyncIterator[Observation]:

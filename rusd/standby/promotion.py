@@ -18,10 +18,14 @@ from rusd.standby.errors import StandbyError, SwitchoverError
 from rusd.standby.limits import require_own_space
 from rusd.standby.metadata import MAX_LEASES_PER_UPDATE, copy_leases
 from rusd.standby.monitor import RemoteMonitor, why_not_primary
-from rusd.standby.remote import Observation, explain
+from rusd.standby.remote import CALL_TIMEOUT_S, Observation, explain
 from rusd.standby.users import check_change_under_fence
 from rusd.statemachine.lessor import Lease
 
+NO_FENCE: Final = (
+    "the source does not have this attempt's fence: it was disarmed, or this cluster's leader"
+    " failed before raising it"
+)
 _FENCED_PEER_TIMEOUT_S: Final = 0.3
 """How long a peer may take to report its size while writes are held."""
 _QUICKLY_CHECKED_LEASES: Final = 500
@@ -39,13 +43,13 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     the other `EXPECTED_ERRORS`.
     """
     state, keyspace = context.state(), context.keyspace
-    timeout_s = state.timeout_ms / 1000
     # 1. Fence. A later leader only finishes what has begun: the operator may have disarmed the
     # fence while this cluster had no quorum.
     if state.term == context.replica.raw.term:
         member = monitor.member or (await monitor.observe(with_auth=False)).member
         try:
-            await member.set_fence(state.fence, is_raised=True)
+            with monitor.writing_to(member):
+                await member.set_fence(state.fence, is_raised=True)
         except StatusError as error:
             if is_transient(error):
                 raise
@@ -57,11 +61,11 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
         raise SwitchoverError(reason)
     # 3. Drain. The last revisions may fill the quota, which would leave neither side writable.
     alarms = context.applier.alarms
-    await context.wait_until(
-        lambda: keyspace.revision >= source.revision or alarms.active(), timeout_s
+    await context.wait_while_copying(
+        lambda: keyspace.revision >= source.revision or alarms.active(), CALL_TIMEOUT_S
     )
     await require_own_space(context, _FENCED_PEER_TIMEOUT_S)
-    await context.wait_for_revision(source.revision, timeout_s)
+    await context.wait_for_revision(source.revision, 0)
     rechecked, has_deferred = _leases_to_check_under_fence(
         context, source, state.leases_checked_revision
     )
@@ -165,10 +169,7 @@ def _possibly_regranted_leases(context: StandbyContext, since: int) -> list[Leas
 
 def _require_fence(state: pb.State, source: Observation) -> None:
     if state.fence not in source.corrupt_alarms:
-        raise SwitchoverError(
-            "the source does not have this attempt's fence: it was disarmed, or this cluster's"
-            " leader failed before raising it"
-        )
+        raise SwitchoverError(NO_FENCE)
 
 
 async def disarm_aborted_fences(context: StandbyContext, source: Observation) -> None:
@@ -199,8 +200,10 @@ async def reverse_roles(context: StandbyContext, monitor: RemoteMonitor) -> None
         revision=state.switch_revision,
     )
     reason = ""
+    member = (await monitor.observe()).member
     try:
-        await (await monitor.observe()).member.call(standby_methods.FOLLOW, request)
+        with monitor.writing_to(member):
+            await member.call(standby_methods.FOLLOW, request)
     except StatusError as error:
         if error.code != "FAILED_PRECONDITION":
             raise

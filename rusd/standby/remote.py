@@ -41,8 +41,7 @@ _Result = TypeVar("_Result")
 
 CALL_TIMEOUT_S: Final = 10.0
 NOT_SENT: Final = "the connection was closed before the request was sent"
-_PROBE_TIMEOUT_S: Final = 3.0
-"""How long a member may take to report its state before the next endpoint is tried."""
+_MIN_PROBE_TIMEOUT_S: Final = 3.0
 _MAX_CONCURRENT_CALLS: Final = 64
 _RENEWALS_PER_STREAM: Final = 32
 _REQUIRE_LEADER: Final = (("hasleader", "true"),)
@@ -123,6 +122,11 @@ class RemoteMember:
         self._token: str | None = None if config.standby_user else ""
         """None if the next call must log in first, and "" if it needs no token."""
         self._login_lock = asyncio.Lock()
+        self._now = environment.now
+        self._probe_timeout_s = CALL_TIMEOUT_S
+        """How long the member may take to report its state before the next endpoint is tried. It
+        shrinks while the member responds quickly, and grows at once when it does not.
+        """
         self._may_be_rusd = True
         self._member_id = 0
         """The member that served the last linearizable read."""
@@ -217,6 +221,13 @@ class RemoteMember:
 
     async def observe(self, with_auth: bool) -> Observation:
         """Reads the cluster's state. `with_auth` costs etcd one entry in its Raft log."""
+        started_at = self._now()
+        observation = await self._observe(with_auth)
+        needed_s = min(_MIN_PROBE_TIMEOUT_S + 4 * (self._now() - started_at), CALL_TIMEOUT_S)
+        self._probe_timeout_s = max(needed_s, (needed_s + self._probe_timeout_s) / 2)
+        return observation
+
+    async def _observe(self, with_auth: bool) -> Observation:
         if self._may_be_rusd:
             try:
                 return await self._observe_rusd()
@@ -226,17 +237,21 @@ class RemoteMember:
                 self._may_be_rusd = False
         auth_version = None
         if with_auth:
-            auth = await self.call(methods.AUTH_STATUS, rpc.AuthStatusRequest(), _PROBE_TIMEOUT_S)
+            auth = await self.call(
+                methods.AUTH_STATUS, rpc.AuthStatusRequest(), self._probe_timeout_s
+            )
             auth_version = auth.authRevision, auth.enabled
             self._drop_unneeded_token(auth.enabled)
-        header = (await self.call(methods.RANGE, _LINEARIZABLE_READ, _PROBE_TIMEOUT_S)).header
+        header = (await self.call(methods.RANGE, _LINEARIZABLE_READ, self._probe_timeout_s)).header
         self._member_id = header.member_id
         # Only after the read, so that the status includes every fence that was raised before it.
-        status = await self.call(methods.STATUS, rpc.StatusRequest(), _PROBE_TIMEOUT_S)
+        status = await self.call(methods.STATUS, rpc.StatusRequest(), self._probe_timeout_s)
         self._require_same_member(status.header)
         alarms: Sequence[rpc.AlarmMember] = ()
         if status.errors:
-            alarms = (await self.call(methods.ALARM, rpc.AlarmRequest(), _PROBE_TIMEOUT_S)).alarms
+            alarms = (
+                await self.call(methods.ALARM, rpc.AlarmRequest(), self._probe_timeout_s)
+            ).alarms
         return Observation(
             self,
             header.cluster_id,
@@ -263,7 +278,7 @@ class RemoteMember:
 
     async def _observe_rusd(self) -> Observation:
         status = await self.call(
-            standby_methods.STATUS, pb.StatusRequest(linearizable=True), _PROBE_TIMEOUT_S
+            standby_methods.STATUS, pb.StatusRequest(linearizable=True), self._probe_timeout_s
         )
         self._member_id = status.header.member_id
         self._drop_unneeded_token(status.auth_enabled)
@@ -327,7 +342,7 @@ class RemoteMember:
             for lease in leases:
                 stream.send(rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString())
             for _ in leases:
-                async with asyncio.timeout(_PROBE_TIMEOUT_S):
+                async with asyncio.timeout(self._probe_timeout_s):
                     message = await stream.receive()
                 if message is None:
                     raise StatusError("UNAVAILABLE", "the keep-alive stream has closed")

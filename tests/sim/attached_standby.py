@@ -64,9 +64,11 @@ class AttachedStandby:
             self._call(pb.FollowRequest(remote=pb.Remote(endpoints=self._endpoints())))
         self._require_same_state("the standby differs from its source:")
         self._free_space()
-        self._call(pb.PromoteRequest(timeout_ms=10_000))
+        self._call(pb.PromoteRequest())
         self._call(PutRequest(key=b"promoted", value=b"promoted"))
         self._require_same_state("the former primary differs from the promoted standby:")
+        self._cluster.network.gray_faults.clear()
+        self._require_same_state("a member differs after its gray failure has ended:")
         self._cluster.count("promotions")
 
     def _free_space(self) -> None:
@@ -82,7 +84,13 @@ class AttachedStandby:
         require(is_same, problem, [each.member.standby.problem for each in members if each.member])
 
     def _has_same_state(self) -> bool:
-        members = (self._member, *self._cluster.members.values())
+        # Entries may not reach the member whose links all have the lasting gray failure.
+        links = self._cluster.network.gray_faults
+        members = [self._member] + [
+            each
+            for name, each in self._cluster.members.items()
+            if not links or not all(name in link for link in links)
+        ]
         if not all(each.is_serving for each in members):
             return False
         own, *others = (each.opened.storage for each in members)

@@ -316,7 +316,6 @@ class SimulatedCluster(ClusterTestbed):
             self._check_lasting_slowness()
         elif "gray failure" in self.schedule.faults:
             self._check_lasting_gray_failure()
-            self.network.gray_faults.clear()  # the standby's checks require every member
 
     def _start_cluster(self) -> None:
         names = [self.new_name() for _ in range(self.schedule.members)]

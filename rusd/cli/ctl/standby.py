@@ -48,7 +48,13 @@ _ROLES: Final = {
 _SWITCHOVER_FLAGS: Final = (
     switch("dry-run", "Run the checks and show the plan, but change nothing."),
     switch("yes", "Do not prompt for confirmation."),
-    flag("timeout", SECONDS, 0, "How long writes may be held before it is aborted (default 10s)."),
+    flag(
+        "timeout",
+        SECONDS,
+        0,
+        "How long writes may be held before it is aborted (default: while it makes progress, or"
+        " 10s for a failback to etcd).",
+    ),
 )
 
 
