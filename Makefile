@@ -93,7 +93,7 @@ matrix: $(READY)  ## simulate every combination of intact, lost, old, foreign, r
 
 .PHONY: spec
 spec:  ## check the TLA+ specification of Raft with TLC; needs Java (ONLY=: these checks; TLA2TOOLS=: another jar)
-	$(PYTHON) -m tests.spec $(ONLY)
+	$(or $(PYTHON),python3) -m tests.spec $(ONLY)
 
 soak: $(READY)  ## run the long checks, and record their results in docs/long-checks.md (MINUTES=10 for each simulation; ONLY=: these jobs)
 	VENV=$(VENV) SEED=$(SEED) $(BIN)/python -m tests.support.jobs soak $(ONLY)
