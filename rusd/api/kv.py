@@ -1,7 +1,7 @@
 """The KV service: Range, RangeStream, Put, DeleteRange, Txn and Compact."""
 
 import time
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -33,12 +33,10 @@ from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.encoding import varint
 from rusd.mvcc.errors import KeyspaceError, ResponseTooLargeError
 from rusd.mvcc.fast_path import CompareAndPut, ParsedTxn, parse_fast_path_txn
-from rusd.mvcc.incremental_txn import (
-    has_large_compares,
-)
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import ReadSteps, has_revision_filters, read_range, stream_range
-from rusd.mvcc.txn import PlainPut, TxnPlan, read_only_txn
+from rusd.mvcc.ranges import ReadSteps, has_revision_filters, read_range
+from rusd.mvcc.txn import PlainPut, TxnPlan
+from rusd.mvcc.txn_executor import has_large_compares, read_only_txn
 from rusd.mvcc.write_estimate import EstimatedWrite, estimate_write
 from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadBarrier, ReadScope
@@ -211,9 +209,9 @@ class KVService:
                 else:
                     self._serve_general_range(connection, stream, head, message, is_prefetched)
                     continue
-                encoded_kv = keyspace.get(key, is_prefetched)
-                if encoded_kv is not None and not encoded_kv:
-                    if not prefetch.may_read_now():
+                encoded_kv = keyspace.get_cached(key)
+                if encoded_kv is None and keyspace.is_live(key):
+                    if not is_prefetched and not prefetch.may_read_now():
                         self._prefetch_range((connection, stream, head, message), [key])
                         continue
                     encoded_kv = keyspace.get(key)
@@ -230,11 +228,11 @@ class KVService:
                 connection.reply(stream, header + encoded_kv + b"\x20\x01")
             else:
                 self._serve_general_range(connection, stream, head, message, True)
-        keyspace.counters.ranges += len(calls)
+                continue
+            keyspace.counters.ranges += 1
 
     def _prefetch_range(self, call: UnaryCall, keys: list[bytes]) -> None:
         client, stream, head, message = call
-        self._keyspace.counters.ranges -= 1  # it is counted when it is served
         flow, resume = self._flow_of(client, head), partial(self._serve_ranges, [call], True)
         self._prefetch.add(WaitingCall(client, stream, message, flow, keys, resume))
 
@@ -310,8 +308,7 @@ class KVService:
                     self._authenticator.identify_call(connection, head), request
                 )
             header = self._headers.encode(keyspace.revision)
-            max_bytes = keyspace.responses.max_range_bytes
-            return read_range(keyspace, request, max_bytes, None, header, reservation.take)
+            return read_range(keyspace, request, header, reservation.take)
 
         IncrementalRead(
             begin, connection, stream, done, keyspace.report_corruption, reservation
@@ -551,7 +548,7 @@ class _RangeStream:
         self._authorize, self._reservation = check, reservation
         self._request: RangeRequest | None = None
         self._reads = reads
-        self._chunks: Generator[bytes, None, bytes] | None = None
+        self._chunks: ReadSteps | None = None
         self._is_chunk_scheduled = self._closed = False
 
     def message(self, data: bytes) -> None:
@@ -579,14 +576,17 @@ class _RangeStream:
             self._is_chunk_scheduled = True
             current_read_scheduler().start(self._reservation.flow, self._send_next_chunk)
 
-    def _read(self) -> Generator[bytes, None, bytes]:
+    def _read(self) -> ReadSteps:
         """The first step may run much later, and reads the revision of that time."""
         request = self._request
         assert request is not None
         self._authorize(self._stream, request)
         header = self._headers.encode(self._keyspace.revision)
-        last = yield from stream_range(self._keyspace, request, self._reservation.take)
-        return header + last
+        return (
+            yield from read_range(
+                self._keyspace, request, header, self._reservation.take, self._send
+            )
+        )
 
     def half_closed(self) -> None:
         pass
@@ -618,7 +618,7 @@ class _RangeStream:
         if is_congested:
             return
         try:
-            chunk = next(self._chunks)
+            next(self._chunks)
         except StopIteration as finished:
             self.closed()
             self._send(finished.value)
@@ -638,8 +638,6 @@ class _RangeStream:
             report_internal_error(unexpected)
             self._stream.finish(errors.INTERNAL)
         else:
-            if chunk:
-                self._send(chunk)
             self._schedule_next_chunk()
 
     def _send(self, response: bytes) -> None:

@@ -271,11 +271,15 @@ class Keyspace:
         """Returns the bytes of a key plus its value without reading it, or 0 if it is not live."""
         return size_in_meta(self.state.index.get(key))
 
-    def get(self, key: bytes, may_read: bool = True) -> bytes | None:
+    def get(self, key: bytes) -> bytes | None:
         """Returns a key's encoded KeyValue, or None if it is not live. Raises
-        `CorruptBackendError`. Without `may_read`, returns b"" for a value that is not cached.
+        `CorruptBackendError`.
         """
-        return self.state.get(key, may_read)
+        return self.state.get(key)
+
+    def get_cached(self, key: bytes) -> bytes | None:
+        """Returns a key's encoded KeyValue, or None if it is not cached or not live."""
+        return self.state.get_cached(key)
 
     def live_keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterates over the live keys in [start, end) in order. An `end` of None is unbounded."""

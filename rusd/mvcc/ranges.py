@@ -20,12 +20,10 @@ from rusd.mvcc.read_view import (
     ReadMemory,
     ReadView,
     Reserve,
-    TxnView,
     decode_kv,
     open_historical_view,
     without_value,
 )
-from rusd.mvcc.response_budget import MAX_RESPONSE_BYTES
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import RangeRequest
 
@@ -51,12 +49,24 @@ _FIRST_RESERVATION_BYTES: Final = 16 << 10
 """How much of a response is read before its size is extrapolated and reserved."""
 
 
-class _ResponseBuffer(ReadMemory):
+SendChunk = Callable[[bytes], None]
+"""Sends the body of a RangeResponse that has only `kvs`, as one message of a RangeStream."""
+
+
+class ResponseBuffer(ReadMemory):
     """A RangeResponse under construction, and the memory that is reserved for it."""
 
-    def __init__(self, header: bytes, max_bytes: int, reserve: Reserve | None) -> None:
+    def __init__(
+        self,
+        max_bytes: int,
+        reserve: Reserve | None = None,
+        header: bytes = b"",
+        send: SendChunk | None = None,
+    ) -> None:
         super().__init__(reserve)
-        self._header, self.max_bytes = header, max_bytes
+        self.max_bytes = max_bytes
+        self._header = header
+        self.send = send
         self.spool: BytesIO | None = None
 
     def move(self, parts: list[bytes]) -> BytesIO:
@@ -74,136 +84,74 @@ class _ResponseBuffer(ReadMemory):
             return self.move(parts).getvalue()  # which does not copy
         parts.insert(0, self._header)
         response = b"".join(parts)
-        self.expect(len(response))  # short or cached: measuring the parts would cost more
+        if self.send is None:
+            self.expect(len(response))  # short or cached: measuring the parts would cost more
         return response
 
 
 def read_range(
     keyspace: Keyspace,
     request: RangeRequest,
-    max_bytes: int = MAX_RESPONSE_BYTES,
-    prefetched: dict[bytes, bytes] | None = None,
     header: bytes = b"",
     reserve: Reserve | None = None,
+    send: SendChunk | None = None,
 ) -> ReadSteps:
-    """Reads a range incrementally, and returns the RangeResponse, which starts with `header`.
+    """Serves a Range, and returns the RangeResponse, which starts with `header`. Raises the errors
+    of `execute_range`. It is counted when it ends, so a read that begins again counts once.
 
-    If `prefetched` is given, the read sees the changes of the current transaction; it holds encoded
-    KeyValues that were read earlier and have not changed since. The first step raises
-    `CompactedError` or `FutureRevisionError`. Any step raises `ResponseTooLargeError` instead of
-    holding far more than `max_bytes` of KeyValues.
+    With `send`, it serves a RangeStream: each step sends at most one chunk, and `reserve` is called
+    only before the first. The result has the last `kvs`, `more` and `count`. These must arrive
+    together, because Kubernetes stops reading at its limit and still needs both fields.
     """
-    view = yield from _open_view(keyspace, request, prefetched, reserve)
-    return (
-        header
-        if view is None
-        else (
-            yield from _build_response(
-                request, view, _ResponseBuffer(header, max_bytes, reserve), keyspace
-            )
-        )
-    )
-
-
-def pin_range(
-    keyspace: Keyspace, request: RangeRequest, reserve: Reserve | None
-) -> Callable[[int], ReadSteps]:
-    """Fixes what a read of several keys at the current revision will see, without reading values.
-
-    Returns a function that takes `max_bytes`, and then reads like `read_range`.
-    """
-    keyspace.counters.ranges += 1
-    current = CurrentView(keyspace, request.key, range_end(request.range_end))
-    view = PinnedView(current, _needs_only_keys(request))
-    return lambda max_bytes: _build_response(
-        request, view, _ResponseBuffer(b"", max_bytes, reserve), keyspace
-    )
-
-
-def stream_range(
-    keyspace: Keyspace, request: RangeRequest, reserve: Reserve | None = None
-) -> Generator[bytes, None, bytes]:
-    """Reads a range as a series of RangeResponse bodies, for RangeStream.
-
-    Yields bodies that have only `kvs`; an empty body means that the caller should let other work
-    run. Returns the final body, with the last `kvs`, `more` and `count`. These must arrive
-    together, because a client stops reading once it has reached its limit and still needs both
-    fields. Kubernetes pages its lists this way.
-
-    Raises the same errors as `read_range`. `reserve` is called only before the first KeyValue.
-    """
-    if reserve is not None:
+    if send is not None and reserve is not None:
         reserve(3 * _STREAM_CHUNK_BYTES)
-    view = yield from _yield_empty_chunks(_open_view(keyspace, request, None, reserve))
-    if view is None:
-        return b""
-    if request.count_only:
-        return _encode_more_and_count(more=False, view=view)
-    encoded_kvs: Iterator[bytes]
-    if request.sort_target == RangeRequest.KEY:
-        encoded_kvs = view.keys_only_kvs() if request.keys_only else view.encoded_kvs()
-        more = 0 < request.limit < view.count
-        if more:
-            encoded_kvs = islice(encoded_kvs, request.limit)
-    else:
-        selected, more = yield from _yield_empty_chunks(
-            _select_kvs(
-                request,
-                view,
-                _ResponseBuffer(b"", keyspace.responses.max_range_bytes, reserve),
-                keyspace,
-            )
-        )
-        encoded_kvs = iter(selected)
-    chunk: list[bytes] = []
-    size, remaining = 0, request.limit if more else view.count
-    time_slice = RangeSlice(keyspace, not request.keys_only)
-    for encoded_kv in encoded_kvs:
-        if size > _STREAM_CHUNK_BYTES or len(chunk) == _KEYS_PER_STEP:
-            yield b"".join(chunk)
-            chunk, size = [], 0
-            time_slice.restart()
-        chunk.append(encoded_kv)
-        size, remaining = size + len(encoded_kv), remaining - 1
-        if keyspace.disk.is_slow and time_slice.is_over():
-            yield from _yield_empty_chunks(time_slice.pause_after(encoded_kv, remaining))
-    chunk.append(_encode_more_and_count(more, view))
-    return b"".join(chunk)
-
-
-def _yield_empty_chunks(steps: Generator[None, None, T]) -> Generator[bytes, None, T]:
-    while True:
-        try:
-            next(steps)
-        except StopIteration as finished:
-            view: T = finished.value
-            return view
-        yield b""
-
-
-def _open_view(
-    keyspace: Keyspace,
-    request: RangeRequest,
-    prefetched: dict[bytes, bytes] | None,
-    reserve: Reserve | None,
-) -> Generator[None, None, "ReadView | None"]:
-    """Returns a consistent view of the request's key range at the requested revision, or None if
-    the range is empty because `range_end` <= `key`.
-    """
-    check_revision(keyspace, request.revision)
+    buffer = ResponseBuffer(keyspace.responses.max_range_bytes, reserve, header, send)
+    response = yield from execute_range(keyspace, request, buffer)
     keyspace.counters.ranges += 1
-    start, end = request.key, range_end(request.range_end)
-    if not request.range_end:
-        end = start + b"\x00"
-    elif end is not None and end <= start:
-        return None
-    if 0 < request.revision < keyspace.revision:
-        if reserve is not None and request.keys_only and keyspace.state.has_large_values:
-            reserve(_BYTES_PER_STEP)  # this view reads the values too
-        return (yield from open_historical_view(keyspace, start, end, request.revision, reserve))
-    if prefetched is not None:
-        return TxnView(keyspace.state, start, end, prefetched)
-    return CurrentView(keyspace, start, end)
+    return response
+
+
+def execute_range(
+    keyspace: Keyspace, request: RangeRequest, buffer: ResponseBuffer, view: ReadView | None = None
+) -> ReadSteps:
+    """The general Range executor. Reads `view`, or else the keyspace at the request's revision.
+
+    The first step raises `CompactedError` or `FutureRevisionError`. Any step raises
+    `ResponseTooLargeError` instead of holding far more KeyValues than `buffer` allows.
+    """
+    if view is None:
+        check_revision(keyspace, request.revision)
+        start, end = key_bounds(request)
+        if end is not None and end <= start:
+            return buffer.finish([])
+        if 0 < request.revision < keyspace.revision:
+            reserve = buffer.reserve
+            if reserve is not None and request.keys_only and keyspace.state.has_large_values:
+                reserve(_BYTES_PER_STEP)  # this view reads the values too
+            view = yield from open_historical_view(keyspace, start, end, request.revision, reserve)
+        else:
+            view = CurrentView(keyspace, start, end)
+    parts: list[bytes] = []
+    more = False
+    if not request.count_only:
+        parts, more = yield from _select_kvs(keyspace, request, view, buffer)
+    if more:
+        parts.append(b"\x18\x01")
+    if view.count:
+        parts.append(b"\x20" + varint(view.count))
+    return buffer.finish(parts)
+
+
+def key_bounds(request: RangeRequest) -> tuple[bytes, bytes | None]:
+    """Returns a request's keys as [start, end). An `end` of None is unbounded."""
+    start = request.key
+    return start, range_end(request.range_end) if request.range_end else start + b"\x00"
+
+
+def pin_view(keyspace: Keyspace, request: RangeRequest) -> ReadView:
+    """Fixes what a later read of several keys will see, without reading values."""
+    start, end = key_bounds(request)
+    return PinnedView(CurrentView(keyspace, start, end), keys_only=_needs_only_keys(request))
 
 
 def check_revision(keyspace: Keyspace, revision: int) -> None:
@@ -226,59 +174,43 @@ _SORT_KEY_BY_TARGET: Final[dict[int, Callable[[KeyValue], Any]]] = {
 }
 
 
-def _build_response(
-    request: RangeRequest, view: ReadView, buffer: _ResponseBuffer, keyspace: Keyspace
-) -> ReadSteps:
-    """Builds a RangeResponse from the header, the selected KeyValues, `more` and `count`."""
-    if request.count_only:
-        return buffer.finish([_encode_more_and_count(more=False, view=view)])
-    selected, more = yield from _select_kvs(request, view, buffer, keyspace)
-    selected.append(_encode_more_and_count(more, view))
-    return buffer.finish(selected)
-
-
 def _select_kvs(
-    request: RangeRequest, view: ReadView, buffer: _ResponseBuffer, keyspace: Keyspace
+    keyspace: Keyspace, request: RangeRequest, view: ReadView, buffer: ResponseBuffer
 ) -> Generator[None, None, tuple[list[bytes], bool]]:
-    """Applies a Range request's filters, sort order and limit. Returns the encoded KeyValues and
-    the response's `more` flag. Without sorting, the first ones may already be in `buffer`.
+    """Applies a Range request's filters, sort order and limit. Returns the encoded KeyValues that
+    it has not passed to `buffer`, and the response's `more` flag.
     """
-    limit = max(0, request.limit)
-    # One key beyond the limit shows that there are more.
-    max_keys = limit + 1 if limit else view.count
     keys_only = _needs_only_keys(request)
+    time_slice = RangeSlice(
+        keyspace, reads_values=not keys_only or isinstance(view, HistoricalView)
+    )
+    selected: list[bytes] | None = None
+    count = view.count
     if sorts_or_filters(request):
-        encoded_kvs = view.keys_only_kvs() if keys_only else view.encoded_kvs()
-        if limit and request.sort_order == RangeRequest.NONE and not has_revision_filters(request):
-            # With a sort target and no sort order, etcd applies the limit before it sorts.
-            encoded_kvs = islice(encoded_kvs, min(max_keys, view.count))
-        selected = yield from _sorted_and_filtered(
-            request, encoded_kvs, max_keys, buffer, RangeSlice(keyspace, not keys_only), view.count
+        selected = yield from _sorted_and_filtered(request, view, buffer, time_slice)
+        count = len(selected)
+    more = 0 < request.limit < count
+    if more:
+        count = request.limit
+    if buffer.send is not None:
+        encoded_kvs = _scan(request, view) if selected is None else iter(selected)
+        selected = yield from _send_chunks(encoded_kvs, count, buffer.send, time_slice, keyspace)
+    elif selected is not None:
+        del selected[count:]
+    elif not keys_only:
+        selected = view.from_cache(count, min(buffer.max_bytes, _MAX_JOINED_BYTES))
+    if selected is None:
+        are_small = view.is_known_to_fit(_NORMAL_BATCH_KEYS, _BYTES_PER_STEP)
+        selected = yield from _collect_kvs(
+            _scan(request, view), count, buffer, time_slice, are_small=are_small
         )
-        more = 0 < limit < len(selected)
-        selected = selected[:limit] if limit else selected
-        if request.keys_only and not keys_only:
-            selected = [without_value(encoded_kv) for encoded_kv in selected]
-        return selected, more
-    more = 0 < limit < view.count
-    result_count = limit if more else view.count
-    are_small = view.is_known_to_fit(_NORMAL_BATCH_KEYS, _BYTES_PER_STEP)
-    if keys_only:
-        time_slice = RangeSlice(keyspace, reads_values=isinstance(view, HistoricalView))
-        return (
-            yield from _collect_kvs(
-                view.keys_only_kvs(), result_count, are_small, buffer, time_slice
-            )
-        ), more
-    result = view.from_cache(result_count, min(buffer.max_bytes, _MAX_JOINED_BYTES))
-    if result is None:
-        time_slice = RangeSlice(keyspace, reads_values=True)
-        result = yield from _collect_kvs(
-            view.encoded_kvs(), result_count, are_small, buffer, time_slice
-        )
-        if buffer.spool is None:
-            view.fill_cache(result)
-    return result, more
+        if not keys_only and buffer.spool is None:
+            view.fill_cache(selected)
+    return selected, more
+
+
+def _scan(request: RangeRequest, view: ReadView) -> Iterator[bytes]:
+    return view.keys_only_kvs() if _needs_only_keys(request) else view.encoded_kvs()
 
 
 def sorts_or_filters(request: RangeRequest) -> bool:
@@ -304,18 +236,36 @@ def _needs_only_keys(request: RangeRequest) -> bool:
     return request.keys_only and request.sort_target != RangeRequest.VALUE
 
 
-def _encode_more_and_count(more: bool, view: ReadView) -> bytes:
-    """Encodes the `more` and `count` fields of a RangeResponse."""
-    count = b"\x20" + varint(view.count) if view.count else b""
-    return b"\x18\x01" + count if more else count
+def _send_chunks(
+    encoded_kvs: Iterator[bytes],
+    count: int,
+    send: SendChunk,
+    time_slice: RangeSlice,
+    keyspace: Keyspace,
+) -> Generator[None, None, list[bytes]]:
+    """Sends the first `count` KeyValues, one chunk per step, and returns the last chunk unsent."""
+    chunk: list[bytes] = []
+    size = 0
+    for number, encoded_kv in enumerate(islice(encoded_kvs, count)):
+        if size > _STREAM_CHUNK_BYTES or len(chunk) == _KEYS_PER_STEP:
+            send(b"".join(chunk))
+            chunk = []
+            size = 0
+            yield from time_slice.pause()
+        chunk.append(encoded_kv)
+        size += len(encoded_kv)
+        if keyspace.disk.is_slow and time_slice.is_over():
+            yield from time_slice.pause_after(encoded_kv, count - number - 1)
+    return chunk
 
 
 def _collect_kvs(
     encoded_kvs: Iterator[bytes],
     limit: int,
-    are_small: bool,
-    buffer: _ResponseBuffer,
+    buffer: ResponseBuffer,
     time_slice: RangeSlice,
+    *,
+    are_small: bool,
 ) -> Generator[None, None, list[bytes]]:
     """Reads up to `limit` KeyValues from an iterator into a list, yielding to the event loop about
     once per millisecond. Returns those that it has not moved to `buffer`. Raises
@@ -361,18 +311,19 @@ _PART_BYTES: Final = 50
 
 
 def _sorted_and_filtered(
-    request: RangeRequest,
-    encoded_kvs: Iterator[bytes],
-    max_keys: int,
-    buffer: _ResponseBuffer,
-    time_slice: RangeSlice,
-    count: int,
+    request: RangeRequest, view: ReadView, buffer: ResponseBuffer, time_slice: RangeSlice
 ) -> Generator[None, None, list[bytes]]:
-    """Returns the first `max_keys` of `count` KeyValues that pass the filters, in request order.
+    """Returns the KeyValues that pass the filters in request order, up to one beyond the limit,
+    which shows that there are more.
 
     Raises `ResponseTooLargeError` if the candidates, with their sort keys or their copy in the
     response, exceed both the limit of `buffer` and the sort buffer.
     """
+    max_keys = request.limit + 1 if request.limit > 0 else view.count
+    encoded_kvs = _scan(request, view)
+    if request.sort_order == RangeRequest.NONE and not has_revision_filters(request):
+        # With a sort target and no sort order, etcd applies the limit before it sorts.
+        encoded_kvs = islice(encoded_kvs, min(max_keys, view.count))
     field = _SORT_KEY_BY_TARGET[request.sort_target]
     min_mod, max_mod = request.min_mod_revision, request.max_mod_revision
     min_create, max_create = request.min_create_revision, request.max_create_revision
@@ -412,8 +363,10 @@ def _sorted_and_filtered(
         ):
             step_bytes = 0
             buffer.expect(expected + _candidate_bytes(encoded_kv))  # even if it is filtered out
-            yield from time_slice.pause_after(encoded_kv, count - number - 1)
+            yield from time_slice.pause_after(encoded_kv, view.count - number - 1)
     keep_first()
+    if request.keys_only and not _needs_only_keys(request):
+        return [without_value(encoded_kv) for _, encoded_kv in selected]
     return [encoded_kv for _, encoded_kv in selected]
 
 

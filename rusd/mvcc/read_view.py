@@ -56,12 +56,13 @@ class ReadMemory:
     """The memory that is reserved for one growing part of a read."""
 
     def __init__(self, reserve: Reserve | None) -> None:
-        self._reserve, self._reserved_bytes = reserve, 0
+        self.reserve = reserve
+        self._reserved_bytes = 0
 
     def expect(self, size: int) -> None:
         """Reserves memory for a total of `size` bytes."""
-        if self._reserve is not None and size > self._reserved_bytes:
-            self._reserve(size - self._reserved_bytes)
+        if self.reserve is not None and size > self._reserved_bytes:
+            self.reserve(size - self._reserved_bytes)
             self._reserved_bytes = size
 
 
@@ -249,7 +250,7 @@ class TxnView(ReadView):
 class PinnedView(ReadView):
     """A view whose backend iterator is already open, so that later writes do not change it."""
 
-    def __init__(self, view: ReadView, keys_only: bool) -> None:
+    def __init__(self, view: ReadView, *, keys_only: bool) -> None:
         self.count = view.count
         self._encoded_kvs = view.keys_only_kvs() if keys_only else view.encoded_kvs()
         self._keys_only = keys_only

@@ -202,24 +202,25 @@ class KeyspaceState:
         row = self.index.get(key)
         return None if row is None else KeyMeta._make(KEY_META_STRUCT.unpack(row))
 
-    def get(self, key: bytes, may_read: bool = True) -> bytes | None:
+    def get(self, key: bytes) -> bytes | None:
         """Returns a key's encoded KeyValue, or None if it is not live. Raises
-        `CorruptBackendError`. Without `may_read`, returns b"" for a value that is not cached.
+        `CorruptBackendError`.
         """
-        encoded_kv = self.young_cache.get(key)
-        if encoded_kv is not None:
-            return encoded_kv
-        meta = self.index.get(key)
-        if meta is None:
-            return None
-        encoded_kv = self.old_cache.get(key)
-        if encoded_kv is None:
-            if not may_read:
-                return b""
+        encoded_kv = self.get_cached(key)
+        if encoded_kv is None and (meta := self.index.get(key)) is not None:
             # Also for small values: unlike those of `latest`, this table's files rarely overlap.
             event = self.disk.get(self.backend.events, meta[:12])
             encoded_kv = self._read_copy(key, meta) if event is None else event[12:]
-        self._cache_kv(key, encoded_kv)
+            self._cache_kv(key, encoded_kv)
+        return encoded_kv
+
+    def get_cached(self, key: bytes) -> bytes | None:
+        """Returns a key's encoded KeyValue, or None if it is not cached or not live."""
+        encoded_kv = self.young_cache.get(key)
+        if encoded_kv is None:
+            encoded_kv = self.old_cache.get(key)  # a delete evicts from both generations
+            if encoded_kv is not None:
+                self._cache_kv(key, encoded_kv)
         return encoded_kv
 
     def _read_copy(self, key: bytes, meta: bytes) -> bytes:
@@ -268,7 +269,7 @@ class KeyspaceState:
                 return None
             if missing:
                 encoded_kvs = [
-                    encoded_kv or self.get(key, not self.disk.is_slow)
+                    encoded_kv or (self.get_cached(key) if self.disk.is_slow else self.get(key))
                     for key, encoded_kv in zip(keys, encoded_kvs, strict=True)
                 ]
                 if not all(encoded_kvs):

@@ -1,7 +1,7 @@
 """Applies puts, deletes and transactions to a keyspace, and encodes their response bodies.
 
 A request is validated first, so a rejected request changes nothing. Writes here run in a single
-step; `incremental_txn` handles the slow ones. A write reads keys and values for its response only
+step; `txn_executor` handles the slow ones. A write reads keys and values for its response only
 through `ResponseBudget`, and raises `ResponseDroppedError` after it is applied if that fails.
 
 Response bodies have no header. Inside a transaction, each response has a header with only a
@@ -27,13 +27,14 @@ from rusd.mvcc.prefetch import load_values
 from rusd.mvcc.prefix_quotas import UsageChanges, enforce_limits, exceeds_limits
 from rusd.mvcc.ranges import (
     ReadSteps,
+    ResponseBuffer,
     check_revision,
-    pin_range,
-    read_range,
+    execute_range,
+    key_bounds,
     run_to_completion,
     sorts_or_filters,
 )
-from rusd.mvcc.read_view import Reserve, kv_value
+from rusd.mvcc.read_view import TxnView, kv_value
 from rusd.mvcc.state import KeyMeta, KeyspaceState
 from rusd.pb.rpc_pb2 import (
     Compare,
@@ -63,7 +64,7 @@ TxnOp = tuple[int, Any]
 `TXN`, or 0 for an empty RequestOp.
 
 For a nested transaction, the request is its `TxnPlan` and later the chosen `TxnBranch`. For an
-operation that `incremental_txn` has prepared, it is a `PreparedOp`.
+operation that `txn_executor` has prepared, it is a `PreparedOp`.
 """
 
 
@@ -243,71 +244,11 @@ def end_write(keyspace: Keyspace, body: bytes) -> WriteResult:
     return revision, keyspace.responses.end_request(body, revision if has_changes else 0)
 
 
-def read_only_txn(
-    keyspace: Keyspace, plan: TxnPlan, response_header: bytes = b"", reserve: Reserve | None = None
-) -> ReadSteps:
-    """Executes a read-only transaction incrementally, and returns the TxnResponse, which starts
-    with `response_header`.
-
-    All its ranges at the current revision see the keyspace as of the first step. Only one long
-    range is read at a time. Raises `ResponseTooLargeError`, and the errors of `read_range`.
-    """
-    branch = _choose_branch(keyspace.state, plan)
-    check_branch(keyspace, branch)
-    header, max_bytes = keyspace.txn_op_header(), keyspace.responses.max_txn_bytes
-    reads: list[bytes | ReadSteps | Callable[[int], ReadSteps]] = []
-    has_long_read = False
-    for _, request in branch.operations:
-        if has_long_read and request.revision > 0:
-            reads.append(partial(read_range, keyspace, request, reserve=reserve))
-        elif has_long_read and count_keys_in(keyspace.state, request) > 1:
-            reads.append(pin_range(keyspace, request, reserve))
-        else:
-            started = (
-                read_key(keyspace, request.key)
-                if _is_point_read(request)
-                else _start_read(read_range(keyspace, request, max_bytes, reserve=reserve))
-            )
-            if isinstance(started, bytes):
-                max_bytes = _subtract_size(max_bytes, started)
-                if reserve is not None:
-                    reserve(len(started))
-            else:
-                has_long_read = True
-            reads.append(started)
-    parts = [response_header, b"\x10\x01" if branch.succeeded else b""]
-    for read in reads:
-        if isinstance(read, bytes):
-            body = read
-        else:
-            steps = read(max_bytes) if callable(read) else read
-            body = yield from steps
-            max_bytes = _subtract_size(max_bytes, body)
-            if reserve is not None:
-                reserve(len(body))  # for its copy in the response
-        parts += encode_response_op(RANGE, header, body)
-    return b"".join(parts)
-
-
-def _subtract_size(max_bytes: int, part: bytes) -> int:
+def subtract_size(max_bytes: int, part: bytes) -> int:
     """Returns what `part` of a response leaves of `max_bytes`. Raises `ResponseTooLargeError`."""
     if len(part) > max_bytes:
         raise ResponseTooLargeError
     return max_bytes - len(part)
-
-
-def _start_read(steps: ReadSteps) -> bytes | ReadSteps:
-    """Advances an incremental range read by one step, which pins the state of the keyspace that it
-    sees.
-
-    Returns the response body if the read has already finished, and otherwise the generator `steps`.
-    """
-    try:
-        next(steps)
-    except StopIteration as finished:
-        body: bytes = finished.value
-        return body
-    return steps
 
 
 # Choosing and validating a branch.
@@ -548,22 +489,25 @@ def _previous_kv(keyspace: Keyspace, key: bytes) -> bytes:
 
 def read_in_txn(keyspace: Keyspace, request: RangeRequest, prefetched: dict[bytes, bytes]) -> bytes:
     """Returns the response body of a range that sees the current transaction's changes, if the
-    response is being built. See `read_range` for `prefetched`.
+    response is being built. See `TxnView` for `prefetched`.
     """
     return keyspace.responses.build(partial(_range, keyspace, request, prefetched))
 
 
 def _range(keyspace: Keyspace, request: RangeRequest, prefetched: dict[bytes, bytes]) -> bytes:
-    if _is_point_read(request):
+    if is_point_read(request):
         return read_key(keyspace, request.key)
-    max_bytes = keyspace.responses.remaining_bytes
-    return run_to_completion(read_range(keyspace, request, max_bytes, prefetched))
+    keyspace.counters.ranges += 1
+    start, end = key_bounds(request)
+    view = TxnView(keyspace.state, start, end, prefetched)
+    buffer = ResponseBuffer(keyspace.responses.remaining_bytes)
+    return run_to_completion(execute_range(keyspace, request, buffer, view))
 
 
 _NOTHING_PREFETCHED: Final[dict[bytes, bytes]] = {}
 
 
-def _is_point_read(request: RangeRequest) -> bool:
+def is_point_read(request: RangeRequest) -> bool:
     """Returns whether a Range request sets nothing but `key`, which its serialized size shows.
 
     Kubernetes sends such a range in the failure branch of its transactions.
@@ -573,8 +517,13 @@ def _is_point_read(request: RangeRequest) -> bool:
 
 
 def read_key(keyspace: Keyspace, key: bytes) -> bytes:
-    """Returns the body of the RangeResponse for one key at the current revision."""
+    """Returns `point_response`, and counts the read."""
     keyspace.counters.ranges += 1
+    return point_response(keyspace, key)
+
+
+def point_response(keyspace: Keyspace, key: bytes) -> bytes:
+    """Returns the body of the RangeResponse for one key at the current revision."""
     encoded_kv = keyspace.state.get(key)
     return b"" if encoded_kv is None else encoded_kv + b"\x20\x01"
 
@@ -602,7 +551,7 @@ def _encode_prev_kvs(keyspace: Keyspace, keys: list[bytes], max_bytes: int) -> b
     parts: list[bytes] = []
     for key in keys:
         part = b"\x1a" + _previous_kv(keyspace, key)[1:]
-        max_bytes = _subtract_size(max_bytes, part)
+        max_bytes = subtract_size(max_bytes, part)
         parts.append(part)
     return b"".join(parts)
 

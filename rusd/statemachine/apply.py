@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 from rusd.auth.errors import AuthError, PermissionDeniedError, UserEmptyError
 from rusd.auth.store import AuthIdentity, AuthStore
-from rusd.mvcc import incremental_txn, quota_requests, txn
+from rusd.mvcc import quota_requests, txn, txn_executor
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.bulk_delete import (
     INCREMENTAL_THRESHOLD_KEYS,
@@ -278,7 +278,7 @@ class Applier:
         """
         self.handlers: dict[int, RequestHandler] = {
             RequestKind.PUT: partial(txn.put, keyspace),
-            RequestKind.DELETE_RANGE: partial(incremental_txn.delete_range, keyspace),
+            RequestKind.DELETE_RANGE: partial(txn_executor.delete_range, keyspace),
             RequestKind.TXN: self._txn,
             RequestKind.COMPACT: self._compact,
             RequestKind.LEASE_GRANT: self._lease_grant,
@@ -549,7 +549,7 @@ class Applier:
 
     def _txn(self, request: ParsedTxn) -> WriteResult:
         if isinstance(request, TxnPlan):
-            return incremental_txn.apply_txn(self.keyspace, request)
+            return txn_executor.apply_txn(self.keyspace, request)
         return request.apply(self.keyspace)
 
     def _txn_from_reserve(self, request: ParsedTxn) -> WriteResult:

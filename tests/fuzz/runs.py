@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import uvloop
 
-from rusd.mvcc import bulk_delete, incremental_txn, tombstone_blocks
+from rusd.mvcc import bulk_delete, tombstone_blocks, txn_executor
 from rusd.statemachine import apply
 from rusd.storage import wal
 from tests.fuzz.calls import CallGenerator, FuzzCall, ValuePool
@@ -86,7 +86,7 @@ def _small_limits() -> Iterator[None]:
     """Lowers the thresholds for large data, so that a few keys and calls reach them."""
     with ExitStack() as stack:
         stack.enter_context(patch.object(wal, "SEGMENT_BYTES", 4 << 20))
-        for module in (bulk_delete, incremental_txn, apply):
+        for module in (bulk_delete, txn_executor, apply):
             stack.enter_context(patch.object(module, "INCREMENTAL_THRESHOLD_KEYS", 6))
         stack.enter_context(patch.object(bulk_delete, "_KEYS_PER_STEP", 4))
         stack.enter_context(patch.object(tombstone_blocks, "MAX_BLOCK_KEYS", 3))

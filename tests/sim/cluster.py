@@ -18,7 +18,7 @@ from random import Random
 from typing import Any, Final
 
 from rusd.maintenance.archive_status import recovery_point_age
-from rusd.mvcc import bulk_delete, incremental_txn, quota_requests
+from rusd.mvcc import bulk_delete, quota_requests, txn_executor
 from rusd.mvcc.backend import scan
 from rusd.mvcc.hashing import hash_history
 from rusd.node.after_entry import AfterEntryPhase
@@ -64,7 +64,7 @@ _UNDIALABLE_RUN_PERIOD: Final = 4
 _QUOTA_SLACK_BYTES: Final = 20_000
 """The amount by which the data may exceed the quota, before and after the NOSPACE alarm."""
 _SMALL_LIMITS: Final[tuple[Patch, ...]] = (
-    (incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", 3),
+    (txn_executor, "INCREMENTAL_THRESHOLD_KEYS", 3),
     (apply, "INCREMENTAL_THRESHOLD_KEYS", 3),
     (bulk_delete, "_KEYS_PER_STEP", 2),
     *FAST_ARCHIVE_PATCHES,

@@ -35,7 +35,7 @@ from rusd.archive.envelope import sign_and_serialize
 from rusd.archive.restore import TIME_RESOLUTION_MS, BackupChain, RecoveryPoint
 from rusd.cli import archive as command_line
 from rusd.maintenance.archive_status import recovery_point_age
-from rusd.mvcc import incremental_txn, journal
+from rusd.mvcc import journal, txn_executor
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.archive_pb2 import Header
 from rusd.pb.auth_pb2 import Permission
@@ -127,7 +127,7 @@ class ArchiveRun(ClusterTestbed):
             *((writer, "_SEGMENT_BYTES", 300), (writer, "_MAX_BLOCK_BYTES", 300)),
             *((writer, "_STEP_BYTES", 100), (writer, "_STEP_ROWS", 5)),
             *(
-                (incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", 3),
+                (txn_executor, "INCREMENTAL_THRESHOLD_KEYS", 3),
                 (apply, "INCREMENTAL_THRESHOLD_KEYS", 3),
             ),
         )

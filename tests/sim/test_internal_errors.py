@@ -17,7 +17,7 @@ import pytest
 
 import rusd
 from rusd.auth.store import AuthIdentity
-from rusd.mvcc import bulk_delete, incremental_txn
+from rusd.mvcc import bulk_delete, txn_executor
 from rusd.mvcc.backend import scan, scan_prefix
 from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError, Steps
 from rusd.mvcc.hashing import hash_history
@@ -293,7 +293,7 @@ def directory() -> Iterator[Path]:
 def test_exception_at_any_line_of_a_request_changes_no_state(
     large: int, stride: int, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", large)
+    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", large)
     monkeypatch.setattr(apply, "INCREMENTAL_THRESHOLD_KEYS", large)
     monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 2)
     first, second, other = members = [StandaloneStateMachine(directory / name) for name in "abc"]

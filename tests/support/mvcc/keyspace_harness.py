@@ -8,7 +8,7 @@ from typing import Any
 
 from hypothesis import settings
 
-from rusd.mvcc import incremental_txn, txn
+from rusd.mvcc import txn, txn_executor
 from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError
 from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.errors import KeyspaceError
@@ -105,7 +105,7 @@ class KeyspaceHarness:
                 return PutResponse.FromString(txn.put(keyspace, request)[1])
             case DeleteRangeRequest():
                 response = apply_to_completion(
-                    keyspace, lambda: incremental_txn.delete_range(keyspace, request)
+                    keyspace, lambda: txn_executor.delete_range(keyspace, request)
                 )
                 return DeleteRangeResponse.FromString(response)
             case TxnRequest():
@@ -116,10 +116,10 @@ class KeyspaceHarness:
                 if plan.read_only:
                     keyspace.write()
                     return TxnResponse.FromString(
-                        run_to_completion(txn.read_only_txn(keyspace, plan))
+                        run_to_completion(txn_executor.read_only_txn(keyspace, plan))
                     )
                 return TxnResponse.FromString(
-                    apply_to_completion(keyspace, lambda: incremental_txn.apply_txn(keyspace, plan))
+                    apply_to_completion(keyspace, lambda: txn_executor.apply_txn(keyspace, plan))
                 )
         raise AssertionError(request)
 

@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from rusd.mvcc import (
     bulk_delete,
     hashing,
-    incremental_txn,
     key_history,
     key_usage,
     ranges,
     read_view,
     revision_delta,
     tombstone_blocks,
+    txn_executor,
 )
 from rusd.mvcc import state as state_module
 from rusd.mvcc.backend import CorruptBackendError, scan_values
@@ -68,8 +68,8 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(state_module, "MAX_CACHE_MISSES_PER_BATCH", 1)
     monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 5)
     monkeypatch.setattr(tombstone_blocks, "MAX_BLOCK_KEYS", 2)
-    monkeypatch.setattr(incremental_txn, "_MAX_UNPREPARED_KEYS", 1)
-    monkeypatch.setattr(incremental_txn, "_KEYS_PER_STEP", 2)
+    monkeypatch.setattr(txn_executor, "_MAX_UNPREPARED_KEYS", 1)
+    monkeypatch.setattr(txn_executor, "_KEYS_PER_STEP", 2)
     monkeypatch.setattr(hashing, "_BYTES_PER_STEP", 800)
 
 
@@ -273,7 +273,7 @@ def test_keyspace_matches_model(script: list[Any], events_at_least: int, large: 
         closing(KeyspaceAndModel(directory)) as pair,
     ):
         monkeypatch.setattr(read_view, "_ALWAYS_SCANNED_REVISIONS", events_at_least)
-        monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", large)
+        monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", large)
         for step in script:
             run_step(pair, step)
         pair.check()

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from rusd.api import errors
-from rusd.mvcc import incremental_txn
+from rusd.mvcc import txn_executor
 from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError
-from rusd.mvcc.incremental_txn import apply_txn, has_large_compares
 from rusd.mvcc.txn import TxnPlan
+from rusd.mvcc.txn_executor import apply_txn, has_large_compares
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.inprocess_member import running
 from tests.support.quota_requests import put, txn
@@ -47,7 +47,7 @@ async def test_txn_that_scans_too_many_bytes_changes_nothing(tmp_path: Path) -> 
 async def test_write_that_reads_too_much_history_is_applied_without_a_response(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(incremental_txn, "MAX_HISTORY_STEPS", 10)
+    monkeypatch.setattr(txn_executor, "MAX_HISTORY_STEPS", 10)
     async with running(tmp_path) as member:
         await member.request(put(b"a"))
         past = rpc.RangeRequest(key=b"a", revision=2)

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.mvcc import incremental_txn, watch, watch_events
+from rusd.mvcc import txn_executor, watch, watch_events
 from rusd.mvcc.bulk_delete import INCREMENTAL_THRESHOLD_KEYS
 from rusd.mvcc.encoding import range_end
 from rusd.mvcc.watch import Watcher, WatchHub
@@ -35,7 +35,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_events, "_MAX_CHUNK_BYTES", 60)
     monkeypatch.setattr(watch_events, "_MAX_LINEAR_SCAN_CHANGES", 2)
     monkeypatch.setattr(watch_events, "_MAX_FIRST_LINEAR_SCAN_CHANGES", 4)
-    monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", 1)
+    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", 1)
     monkeypatch.setattr(watch, "_WATCHERS_PER_STEP", 1)
     monkeypatch.setattr(watch, "_TIME_SLICE_S", 0)  # each time slice ends after one step
     monkeypatch.setattr(watch, "_MAX_QUEUED_BYTES", 1000)
@@ -432,7 +432,7 @@ async def test_large_delete_is_delivered_incrementally(
     """A response may have a million events with `prev_kv`. Those of a bulk delete are not in
     memory.
     """
-    monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", INCREMENTAL_THRESHOLD_KEYS)
+    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", INCREMENTAL_THRESHOLD_KEYS)
 
     with closing(KeyspaceHarness(tmp_path)) as harness:
         hub, live, late = WatchHub(harness.keyspace), RecordingSink(), RecordingSink()
@@ -465,7 +465,7 @@ async def test_new_watcher_misses_no_event_after_bulk_delete(
     """Either there is no watcher, or the last one is removed while the delete's events are
     loaded.
     """
-    monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", INCREMENTAL_THRESHOLD_KEYS)
+    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", INCREMENTAL_THRESHOLD_KEYS)
     monkeypatch.setattr(watch_events, "_MAX_RECENT_EVENTS_BYTES", 1 << 24)
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 1 << 20)
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_REVISIONS", 512)

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 
 import pytest
 
-from rusd.mvcc import incremental_txn, ranges, txn
 from rusd.mvcc import keyspace as keyspace_module
+from rusd.mvcc import ranges, txn, txn_executor
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.errors import (
     CompactedError,
@@ -76,13 +76,13 @@ class StateMachine(KeyspaceHarness):
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ranges, "_SORT_BUFFER_BYTES", MEMORY_BYTES // 32)
-    for module in (keyspace_module, txn, incremental_txn):
+    for module in (keyspace_module, txn, txn_executor):
         monkeypatch.setattr(module, "MAX_COPIED_BYTES", MEMORY_BYTES // 32)
 
 
 @pytest.fixture(params=[10**6, 1], ids=["one step", "incremental"])
 def both_paths(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", request.param)
+    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", request.param)
 
 
 @pytest.fixture
@@ -230,8 +230,8 @@ def test_transaction_that_keeps_too_many_values_is_rejected(member: StateMachine
 def test_rejected_transaction_leaves_no_staged_tombstones(
     member: StateMachine, other: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", 1)
-    monkeypatch.setattr(incremental_txn, "_MAX_REREAD_KEYS", 1)
+    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", 1)
+    monkeypatch.setattr(txn_executor, "_MAX_REREAD_KEYS", 1)
     assert member.apply(transaction(DELETE_ALL, read_all()), PUT) == [TooManyKeysError]
     other.apply(PUT)
     assert member.hash() == other.hash()
@@ -259,7 +259,7 @@ def test_ranges_of_a_read_only_transaction_see_its_first_step(
         RangeRequest(key=KEYS[0]),
     ]
     expected = [run_to_completion(read_range(member.keyspace, each)) for each in reads]
-    steps = txn.read_only_txn(member.keyspace, txn.TxnPlan(transaction(*reads)))
+    steps = txn_executor.read_only_txn(member.keyspace, txn.TxnPlan(transaction(*reads)))
     next(steps)
     member.apply(DELETE_ALL)
     found = TxnResponse.FromString(run_to_completion(steps)).responses

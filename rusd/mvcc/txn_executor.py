@@ -20,11 +20,20 @@ from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import ResponseTooLargeError, TooManyKeysError
 from rusd.mvcc.keyspace import MAX_COPIED_BYTES, Keyspace
 from rusd.mvcc.prefetch import load_values
-from rusd.mvcc.ranges import read_range, run_to_completion, sorts_or_filters
+from rusd.mvcc.ranges import (
+    ReadSteps,
+    ResponseBuffer,
+    execute_range,
+    pin_view,
+    run_to_completion,
+    sorts_or_filters,
+)
+from rusd.mvcc.read_view import ReadView, Reserve
 from rusd.mvcc.state import KeyspaceState
 from rusd.mvcc.txn import (
     DELETE_RANGE,
     PUT,
+    RANGE,
     TXN,
     PreparedOp,
     TxnBranch,
@@ -141,6 +150,63 @@ def _apply_incrementally(keyspace: Keyspace, plan: TxnPlan) -> Steps[WriteResult
     return txn.end_write(keyspace, body)
 
 
+def read_only_txn(
+    keyspace: Keyspace, plan: TxnPlan, header: bytes = b"", reserve: Reserve | None = None
+) -> ReadSteps:
+    """Serves a read-only transaction without `has_large_compares`, and returns the TxnResponse,
+    which starts with `header`. It is counted like `read_range`, and raises the same errors.
+
+    Writes continue between its steps. So the first step evaluates the compares, and reads or pins
+    every range at the current revision. Only one long range is read at a time.
+    """
+    branch = run_to_completion(_choose_branch(keyspace, plan))
+    txn.check_branch(keyspace, branch)
+    operation_header = keyspace.txn_op_header()
+    bodies = _RangeBodies(keyspace, reserve)
+    unfinished: list[Steps[None]] = []
+    for number, (_, request) in enumerate(branch.operations):
+        if txn.is_point_read(request):
+            bodies.add(number, txn.point_response(keyspace, request.key))
+        elif unfinished and request.revision > 0:
+            unfinished.append(bodies.read(number, request))
+        elif unfinished and count_keys_in(keyspace.state, request) > 1:
+            unfinished.append(bodies.read(number, request, pin_view(keyspace, request)))
+        else:
+            read = bodies.read(number, request)
+            next(read, None)  # its first step fixes what it sees
+            if number not in bodies.by_number:
+                unfinished.append(read)
+    for read in unfinished:
+        yield from read
+    parts = [header, b"\x10\x01" if branch.succeeded else b""]
+    for number in range(len(branch.operations)):
+        parts += txn.encode_response_op(RANGE, operation_header, bodies.by_number[number])
+    keyspace.counters.txns += 1
+    keyspace.counters.ranges += len(branch.operations)
+    return b"".join(parts)
+
+
+class _RangeBodies:
+    """The responses to the ranges of a read-only transaction, which share one size limit."""
+
+    def __init__(self, keyspace: Keyspace, reserve: Reserve | None) -> None:
+        self._keyspace = keyspace
+        self._reserve = reserve
+        self._remaining_bytes = keyspace.responses.max_txn_bytes
+        self.by_number: dict[int, bytes] = {}
+
+    def read(self, number: int, request: RangeRequest, view: ReadView | None = None) -> Steps[None]:
+        buffer = ResponseBuffer(self._remaining_bytes, self._reserve)
+        body = yield from execute_range(self._keyspace, request, buffer, view)
+        self.add(number, body)
+
+    def add(self, number: int, body: bytes) -> None:
+        self._remaining_bytes = txn.subtract_size(self._remaining_bytes, body)
+        if self._reserve is not None:
+            self._reserve(len(body))  # for its copy in the response
+        self.by_number[number] = body
+
+
 def has_large_compares(keyspace: Keyspace, plan: TxnPlan) -> bool:
     """Returns whether the compares of a read-only transaction cover many keys or bytes.
 
@@ -255,7 +321,7 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
                 prefetched_bytes += sum(map(len, prefetched.values()))
                 finish = partial(txn.read_in_txn, keyspace, request, prefetched)
             elif not is_unsliced:
-                read = read_range(keyspace, request, responses.remaining_bytes)
+                read = execute_range(keyspace, request, ResponseBuffer(responses.remaining_bytes))
                 if request.revision > 0:
                     read = _limit_steps(read, history_steps)
                 body = yield from responses.build_incrementally(read)
