@@ -39,19 +39,6 @@ _MAX_BLOCK_KEY_BYTES: Final = 1 << 20
 _NO_LEASE: Final = bytes(8)
 
 
-class IncrementalApplyRequiredError(Exception):
-    """Tells the applier to run a request in steps, between which the event loop runs.
-
-    It is raised for a request that is slow or reads the backend, before the request has changed
-    anything. The applier writes all earlier changes to the backend, and then runs the generator
-    `steps`.
-    """
-
-    def __init__(self, steps: Steps[tuple[int, bytes]]) -> None:
-        super().__init__()
-        self.steps = steps
-
-
 class BulkDelete:
     """A large delete that is prepared but not yet applied: the sorted keys to remove, and the
     tombstones already written for them.

@@ -17,7 +17,6 @@ from rusd.mvcc.backend import require_from_snapshot, scan
 from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import check_revision
 from rusd.mvcc.rows import KEY_META_BYTES
 from rusd.mvcc.tombstone_blocks import scan_events
 
@@ -138,5 +137,5 @@ def hash_history(keyspace: Keyspace, revision: int) -> Generator[None, None, Has
 
 def _resolve_revision(keyspace: Keyspace, revision: int) -> tuple[int, int]:
     """Validates a requested revision, and returns the effective and the compacted revision."""
-    check_revision(keyspace, revision)
+    keyspace.check_revision(revision)
     return revision if revision > 0 else keyspace.revision, keyspace.compacted_revision

@@ -10,7 +10,6 @@ from rusd.mvcc.backend import get, get_from_snapshot, require_from_snapshot, sca
 from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT, U64, delete_event
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import check_revision
 from rusd.mvcc.read_view import Reserve, decode_kv, open_historical_view
 from rusd.mvcc.revision_delta import ChangedKeys
 from rusd.mvcc.rows import KEY_META_BYTES, escape_key
@@ -143,7 +142,7 @@ def diff_revisions(
     more. Raises CompactedError and FutureRevisionError.
     """
     older, newer = sorted(revisions)
-    check_revision(keyspace, newer)
+    keyspace.check_revision(newer)
     start, end = prefix_range(prefix)
     start = max(start, after_key and after_key + b"\0")
     tables = keyspace.backend
@@ -187,7 +186,7 @@ def _keys_changed_since(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, reserve: Reserve | None
 ) -> Generator[None, None, ChangedKeys]:
     """Returns the keys in [start, end) that were modified after `revision`."""
-    check_revision(keyspace, revision)
+    keyspace.check_revision(revision)
     if revision >= keyspace.revision:
         return ChangedKeys([], [])
     return (yield from open_historical_view(keyspace, start, end, revision, reserve)).changed

@@ -16,6 +16,7 @@ from rocksdict import WriteBatch
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import Backend, CorruptBackendError
 from rusd.mvcc.bulk_delete import (
+    INCREMENTAL_THRESHOLD_KEYS,
     BulkDelete,
     Steps,
     discard_staged_tombstones,
@@ -37,6 +38,7 @@ from rusd.mvcc.encoding import (
     u64_at,
     varint,
 )
+from rusd.mvcc.errors import CompactedError, FutureRevisionError
 from rusd.mvcc.events import read_bulk_delete
 from rusd.mvcc.journal import Journal, delete_journal
 from rusd.mvcc.metadata import (
@@ -254,10 +256,23 @@ class Keyspace:
         """Whether any key or state row has changed since the last `write`."""
         return not self.state.pending.batch.is_empty()
 
-    @property
-    def unwritten_event_count(self) -> int:
-        """The number of puts and deletes since the last `write`."""
-        return len(self.state.pending.changed_keys)
+    def has_room_for(self, key_count: int) -> bool:
+        """Returns whether a request that covers `key_count` keys may join the pending batch. If
+        not, the batch is written first, which bounds its memory and the event loop's pause.
+        """
+        pending = self.state.pending
+        batch_keys = max(len(pending.changed_keys) + key_count, pending.visited_keys)
+        return batch_keys <= INCREMENTAL_THRESHOLD_KEYS and pending.copied_bytes <= MAX_COPIED_BYTES
+
+    def check_revision(self, revision: int) -> None:
+        """Raises `FutureRevisionError` or `CompactedError` if `revision` cannot be read.
+
+        A revision of 0 or less means the latest.
+        """
+        if revision > self.revision:
+            raise FutureRevisionError
+        if 0 < revision < self.compacted_revision:
+            raise CompactedError
 
     def is_live(self, key: bytes) -> bool:
         """Returns whether `key` exists at the current revision."""

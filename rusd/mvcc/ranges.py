@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Any, Final, TypeVar
 
 from rusd.mvcc.encoding import range_end, varint
-from rusd.mvcc.errors import CompactedError, FutureRevisionError, ResponseTooLargeError
+from rusd.mvcc.errors import ResponseTooLargeError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.prefetch import RangeSlice
 from rusd.mvcc.read_view import (
@@ -120,7 +120,7 @@ def execute_range(
     `ResponseTooLargeError` instead of holding far more KeyValues than `buffer` allows.
     """
     if view is None:
-        check_revision(keyspace, request.revision)
+        keyspace.check_revision(request.revision)
         start, end = key_bounds(request)
         if end is not None and end <= start:
             return buffer.finish([])
@@ -152,17 +152,6 @@ def pin_view(keyspace: Keyspace, request: RangeRequest) -> ReadView:
     """Fixes what a later read of several keys will see, without reading values."""
     start, end = key_bounds(request)
     return PinnedView(CurrentView(keyspace, start, end), keys_only=_needs_only_keys(request))
-
-
-def check_revision(keyspace: Keyspace, revision: int) -> None:
-    """Raises `FutureRevisionError` or `CompactedError` if `revision` cannot be read.
-
-    A revision of 0 or less means the latest.
-    """
-    if revision > keyspace.revision:
-        raise FutureRevisionError
-    if 0 < revision < keyspace.compacted_revision:
-        raise CompactedError
 
 
 _SORT_KEY_BY_TARGET: Final[dict[int, Callable[[KeyValue], Any]]] = {

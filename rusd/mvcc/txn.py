@@ -1,8 +1,8 @@
-"""Applies puts, deletes and transactions to a keyspace, and encodes their response bodies.
+"""Parses, validates and applies the operations of requests, and encodes their response bodies.
 
-A request is validated first, so a rejected request changes nothing. Writes here run in a single
-step; `txn_executor` handles the slow ones. A write reads keys and values for its response only
-through `ResponseBudget`, and raises `ResponseDroppedError` after it is applied if that fails.
+A request is validated first, so a rejected request changes nothing. `txn_executor` runs a
+transaction's phases in order. A write reads keys and values for its response only through
+`ResponseBudget`, and raises `ResponseDroppedError` after it is applied if that fails.
 
 Response bodies have no header. Inside a transaction, each response has a header with only a
 revision, and a nested transaction's response has an empty header.
@@ -11,9 +11,9 @@ revision, and a nested transaction's response has an empty header.
 import operator
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError, Steps
+from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import (
     CompactedError,
@@ -28,7 +28,6 @@ from rusd.mvcc.prefix_quotas import UsageChanges, enforce_limits, exceeds_limits
 from rusd.mvcc.ranges import (
     ReadSteps,
     ResponseBuffer,
-    check_revision,
     execute_range,
     key_bounds,
     run_to_completion,
@@ -181,6 +180,21 @@ WriteResult = tuple[int, bytes]
 """The result of a write: the revision for the response header, and the response body."""
 
 
+WriteOutcome: TypeAlias = WriteResult | Steps[WriteResult]
+"""The result of an applied write, or the steps that will apply it. In that case nothing has changed
+yet, and the caller must write the pending batch before it runs them.
+
+What a write does must never depend on the pending batch, which is empty when the write is replayed
+after a crash. Only whether it runs `in_next_batch` may.
+"""
+
+
+def in_next_batch(apply: Callable[[], WriteResult]) -> Steps[WriteResult]:
+    """Postpones a small write for which the pending batch has no room."""
+    yield None
+    return apply()
+
+
 class PlainPut:
     """A put with only a key and a value: no lease and no options."""
 
@@ -190,10 +204,9 @@ class PlainPut:
         self.key, self.value = key, value
 
 
-def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> WriteResult:
-    """Applies a put as one revision. Raises `LeaseNotFoundError`, `KeyNotFoundError`,
-    `QuotaExceededError`, or `IncrementalApplyRequiredError` if the pending batch must be written
-    first.
+def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> WriteOutcome:
+    """Applies a put as one revision. Raises `LeaseNotFoundError`, `KeyNotFoundError` or
+    `QuotaExceededError`.
     """
     quotas = keyspace.state.quotas
     if isinstance(request, PlainPut):
@@ -202,7 +215,12 @@ def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> WriteResult:
         keyspace.put(request.key, request.value, 0)
         return keyspace.end_txn(), b""
     if keyspace.state.pending.copied_bytes > MAX_COPIED_BYTES:
-        raise IncrementalApplyRequiredError(_put_in_next_batch(keyspace, request))
+        return in_next_batch(partial(_put_with_options, keyspace, request))
+    return _put_with_options(keyspace, request)
+
+
+def _put_with_options(keyspace: Keyspace, request: PutRequest) -> WriteResult:
+    quotas = keyspace.state.quotas
     check_put_lease_exists(keyspace, request)
     check_put_key_exists(keyspace, request)
     if quotas.is_active and not request.ignore_value:
@@ -214,27 +232,10 @@ def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> WriteResult:
     return end_write(keyspace, _put(keyspace, request))
 
 
-def _put_in_next_batch(keyspace: Keyspace, request: PutRequest) -> Steps[WriteResult]:
-    yield None
-    return put(keyspace, request)
-
-
 def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult:
     """Applies a DeleteRangeRequest as one revision, or none when no key is in the range."""
     keyspace.responses.begin_request()
     return end_write(keyspace, _delete(keyspace, request))
-
-
-def txn(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
-    """Applies a transaction: compares, then the operations of one branch, as one revision."""
-    keyspace.counters.txns += 1
-    branch = _choose_branch(keyspace.state, plan)
-    check_branch(keyspace, branch)
-    if keyspace.state.quotas.is_active:
-        for _ in check_quotas(keyspace, branch):
-            pass
-    keyspace.responses.begin_request()
-    return end_write(keyspace, execute_branch(keyspace, branch))
 
 
 def end_write(keyspace: Keyspace, body: bytes) -> WriteResult:
@@ -264,38 +265,30 @@ class TxnBranch(NamedTuple):
     operations: list[TxnOp]
 
 
-def _choose_branch(keyspace_state: KeyspaceState, plan: TxnPlan) -> TxnBranch:
-    """Evaluates all compares, nested ones too, before any operation takes effect."""
-    succeeded = True
-    for compare in plan.compares:
-        if not evaluate_compare(keyspace_state, compare):
-            succeeded = False
-            break
-    branch = plan.success if succeeded else plan.failure
-    if plan.has_nested_txn:
-        branch = [
-            (kind, _choose_branch(keyspace_state, each) if kind == TXN else each)
-            for kind, each in branch
-        ]
-    return TxnBranch(succeeded, branch)
-
-
-def evaluate_compare(keyspace_state: KeyspaceState, compare: Compare) -> bool:
-    """Returns whether a compare is true for its key, or for every live key in its range."""
-    keys = keys_in(keyspace_state, compare)
-    if not keys:
-        # Any compare with the value of a missing key is false; its other fields count as 0.
-        return compare.target != Compare.VALUE and _compare_target(compare, _MISSING_KEY_META, b"")
-    return all(evaluate_compare_for_key(keyspace_state, compare, key) for key in keys)
-
-
-def evaluate_compare_for_key(keyspace_state: KeyspaceState, compare: Compare, key: bytes) -> bool:
-    """Returns whether a compare is true for one live key."""
-    meta = keyspace_state.meta(key)
+def evaluate_compare(keyspace_state: KeyspaceState, compare: Compare, key: bytes | None) -> bool:
+    """Returns whether a compare is true for one key, which is None if it covers no live key."""
+    meta = _MISSING_KEY_META if key is None else keyspace_state.meta(key)
     assert meta is not None
-    encoded_kv = keyspace_state.get(key) if compare.target == Compare.VALUE else b""
-    assert encoded_kv is not None
-    return _compare_target(compare, meta, encoded_kv)
+    test = _COMPARE_OPERATORS.get(compare.result, _always_true)
+    match compare.target:
+        case Compare.VERSION:
+            return test(meta.version, compare.version)
+        case Compare.CREATE:
+            return test(meta.create_revision, compare.create_revision)
+        case Compare.MOD:
+            return test(meta.mod_revision, compare.mod_revision)
+        case Compare.VALUE:
+            # Any compare with the value of a missing key is false; its other fields count as 0.
+            encoded_kv = None if key is None else keyspace_state.get(key)
+            return encoded_kv is not None and test(kv_value(encoded_kv), compare.value)
+        case Compare.LEASE:
+            return test(meta.lease, compare.lease)
+    # As in etcd, an unknown target counts as equal to the given value.
+    return test(0, 0)
+
+
+def _always_true(_stored: Any, _given: Any) -> bool:
+    return True
 
 
 _COMPARE_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
@@ -305,25 +298,6 @@ _COMPARE_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
     Compare.NOT_EQUAL: operator.ne,
 }
 _MISSING_KEY_META: Final = KeyMeta(0, 0, 0, 0, 0)
-
-
-def _compare_target(compare: Compare, meta: KeyMeta, encoded_kv: bytes) -> bool:
-    test = _COMPARE_OPERATORS.get(compare.result)
-    if test is None:
-        return True
-    match compare.target:
-        case Compare.VERSION:
-            return test(meta.version, compare.version)
-        case Compare.CREATE:
-            return test(meta.create_revision, compare.create_revision)
-        case Compare.MOD:
-            return test(meta.mod_revision, compare.mod_revision)
-        case Compare.VALUE:
-            return test(kv_value(encoded_kv), compare.value)
-        case Compare.LEASE:
-            return test(meta.lease, compare.lease)
-    # As in etcd, an unknown target counts as equal to the given value.
-    return test(0, 0)
 
 
 def check_branch(keyspace: Keyspace, branch: TxnBranch) -> None:
@@ -360,7 +334,7 @@ def _check_ranges(keyspace: Keyspace, branch: TxnBranch) -> None:
             # as well.
             if request.revision < keyspace.compacted_revision:
                 raise CompactedError
-            check_revision(keyspace, request.revision)
+            keyspace.check_revision(request.revision)
         elif kind == TXN:
             _check_ranges(keyspace, request)
 
@@ -533,10 +507,10 @@ def _delete(keyspace: Keyspace, request: DeleteRangeRequest) -> bytes:
     if not keys:
         return b""
     keyspace.counters.deletes += len(keys)
-    return b"\x10" + varint(len(keys)) + delete_keys(keyspace, keys, request.prev_kv)
+    return b"\x10" + varint(len(keys)) + delete_keys(keyspace, keys, prev_kv=request.prev_kv)
 
 
-def delete_keys(keyspace: Keyspace, keys: list[bytes], prev_kv: bool) -> bytes:
+def delete_keys(keyspace: Keyspace, keys: list[bytes], *, prev_kv: bool) -> bytes:
     """Deletes live keys one by one. With `prev_kv`, returns DeleteRangeResponse.prev_kvs."""
     body = b""
     if prev_kv:

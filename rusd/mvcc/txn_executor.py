@@ -1,7 +1,8 @@
-"""Applies deletes and transactions that cover thousands of keys incrementally.
+"""The general executor of transactions and deletes. `fast_path` has the shortcuts.
 
-The event loop runs between steps, but no other request is applied. The slow parts are prepared
-first; then all operations take effect in one step.
+A small request runs all its steps at once. Between the steps of a large one the event loop runs,
+but no other request is applied. Whether a request is large depends only on the request and the live
+keys, so it is the same on every member and in every replay.
 """
 
 from collections.abc import Iterable, Iterator
@@ -12,13 +13,12 @@ from rusd.mvcc import txn
 from rusd.mvcc.bulk_delete import (
     INCREMENTAL_THRESHOLD_KEYS,
     BulkDelete,
-    IncrementalApplyRequiredError,
     Steps,
     stage_tombstones,
 )
 from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import ResponseTooLargeError, TooManyKeysError
-from rusd.mvcc.keyspace import MAX_COPIED_BYTES, Keyspace
+from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.prefetch import load_values
 from rusd.mvcc.ranges import (
     ReadSteps,
@@ -39,8 +39,10 @@ from rusd.mvcc.txn import (
     TxnBranch,
     TxnOp,
     TxnPlan,
+    WriteOutcome,
     WriteResult,
     count_keys_in,
+    in_next_batch,
 )
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest
 
@@ -81,72 +83,70 @@ is dropped. The key index cannot tell their cost beforehand.
 """
 
 
-def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult:
-    """Applies a DeleteRangeRequest, and returns the revision and the response body.
-
-    For a delete of many keys, it instead raises `IncrementalApplyRequiredError`, which carries a
-    generator that applies the delete in steps.
+def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
+    """Applies a transaction as one revision. Raises `KeyspaceError` if it is rejected, and
+    `ResponseDroppedError`.
     """
-    key_count = count_keys_in(keyspace.state, request)
-    if (
-        key_count
-        and key_count + len(keyspace.state.pending.changed_keys) > INCREMENTAL_THRESHOLD_KEYS
-    ):
-        raise IncrementalApplyRequiredError(_delete_incrementally(keyspace, request))
-    return txn.delete_range(keyspace, request)
-
-
-def _delete_incrementally(keyspace: Keyspace, request: DeleteRangeRequest) -> Steps[WriteResult]:
-    yield None
-    if count_keys_in(keyspace.state, request) <= INCREMENTAL_THRESHOLD_KEYS:
-        return txn.delete_range(keyspace, request)
-    keys = txn.keys_in(keyspace.state, request)
-    keyspace.responses.begin_request()
-    deletion, body = yield from _stage_delete(keyspace, request, keys, [], 0)
-    keyspace.bulk_delete(deletion)
-    return txn.end_write(keyspace, body)
-
-
-def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
-    """Applies a transaction, and returns its revision and response body.
-
-    If it covers many keys, reads at an explicit revision or follows a full batch, this raises
-    `IncrementalApplyRequiredError`, which carries a generator that applies it in steps. Raises
-    `TooManyKeysError` beyond `_MAX_TXN_KEYS`.
-    """
-    keyspace_state = keyspace.state
-    key_count = _total_keys(keyspace_state, plan.multi_key_requests)
+    key_count = _total_keys(keyspace.state, plan.multi_key_requests)
     if key_count > _MAX_TXN_KEYS:
         raise TooManyKeysError
     if (
         plan.reads_at_revision
-        or keyspace_state.pending.copied_bytes > MAX_COPIED_BYTES
-        or key_count + len(keyspace_state.pending.changed_keys) > INCREMENTAL_THRESHOLD_KEYS
-        or keyspace_state.pending.visited_keys > INCREMENTAL_THRESHOLD_KEYS
+        or key_count > INCREMENTAL_THRESHOLD_KEYS
+        or len(plan.value_scans) > _MAX_DIRECT_SCANS
     ):
-        raise IncrementalApplyRequiredError(_apply_incrementally(keyspace, plan))
-    if plan.value_scans:
-        size = run_to_completion(_stored_bytes(keyspace, plan.value_scans))
-        if size > _SCANNED_BYTES_PER_STEP or len(plan.value_scans) > _MAX_DIRECT_SCANS:
-            raise IncrementalApplyRequiredError(_apply_incrementally(keyspace, plan))
-        key_count += size * INCREMENTAL_THRESHOLD_KEYS // _SCANNED_BYTES_PER_STEP
-    keyspace_state.pending.visited_keys += key_count
-    return txn.txn(keyspace, plan)
+        return _execute(keyspace, plan, is_large=True)
+    size = run_to_completion(_stored_bytes(keyspace, plan.value_scans)) if plan.value_scans else 0
+    if size > _SCANNED_BYTES_PER_STEP:
+        return _execute(keyspace, plan, is_large=True)
+    if not keyspace.has_room_for(key_count):
+        return in_next_batch(partial(apply_small_txn, keyspace, plan))
+    size_as_keys = size * INCREMENTAL_THRESHOLD_KEYS // _SCANNED_BYTES_PER_STEP
+    keyspace.state.pending.visited_keys += key_count + size_as_keys
+    return apply_small_txn(keyspace, plan)
 
 
-def _apply_incrementally(keyspace: Keyspace, plan: TxnPlan) -> Steps[WriteResult]:
-    yield None
-    scanned_bytes = yield from _stored_bytes(keyspace, plan.value_scans)
-    if scanned_bytes > _MAX_SCANNED_BYTES:
-        raise TooManyKeysError
+def apply_small_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
+    """Like `apply_txn`, for a transaction that is known to cover few keys and no past revision."""
+    return run_to_completion(_execute(keyspace, plan, is_large=False))
+
+
+def _execute(keyspace: Keyspace, plan: TxnPlan, *, is_large: bool) -> Steps[WriteResult]:
+    """Chooses a branch, validates it, prepares its slow operations, and then executes all its
+    operations in the last step. Until then, readers see no change.
+    """
+    if is_large:
+        yield None
+        scanned_bytes = yield from _stored_bytes(keyspace, plan.value_scans)
+        if scanned_bytes > _MAX_SCANNED_BYTES:
+            raise TooManyKeysError
     keyspace.counters.txns += 1
-    branch = yield from _choose_branch(keyspace, plan)
+    branch = yield from _choose_branch(keyspace, plan, is_large=is_large)
     txn.check_branch(keyspace, branch)
     if keyspace.state.quotas.is_active:
         yield from txn.check_quotas(keyspace, branch)
     keyspace.responses.begin_request()
-    yield from _prepare_slow_operations(keyspace, branch)
-    body = txn.execute_branch(keyspace, branch)
+    if is_large:
+        yield from _prepare_slow_operations(keyspace, branch)
+    return txn.end_write(keyspace, txn.execute_branch(keyspace, branch))
+
+
+def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteOutcome:
+    """Applies a DeleteRangeRequest. Raises `ResponseDroppedError`."""
+    key_count = count_keys_in(keyspace.state, request)
+    if key_count > INCREMENTAL_THRESHOLD_KEYS:
+        return _delete_large_range(keyspace, request)
+    if key_count and not keyspace.has_room_for(key_count):
+        return in_next_batch(partial(txn.delete_range, keyspace, request))
+    return txn.delete_range(keyspace, request)
+
+
+def _delete_large_range(keyspace: Keyspace, request: DeleteRangeRequest) -> Steps[WriteResult]:
+    yield None
+    keys = txn.keys_in(keyspace.state, request)
+    keyspace.responses.begin_request()
+    deletion, body = yield from _stage_delete(keyspace, request, keys, [], 0)
+    keyspace.bulk_delete(deletion)
     return txn.end_write(keyspace, body)
 
 
@@ -159,7 +159,7 @@ def read_only_txn(
     Writes continue between its steps. So the first step evaluates the compares, and reads or pins
     every range at the current revision. Only one long range is read at a time.
     """
-    branch = run_to_completion(_choose_branch(keyspace, plan))
+    branch = run_to_completion(_choose_branch(keyspace, plan, is_large=False))
     txn.check_branch(keyspace, branch)
     operation_header = keyspace.txn_op_header()
     bodies = _RangeBodies(keyspace, reserve)
@@ -235,34 +235,40 @@ def _total_keys(keyspace_state: KeyspaceState, requests: Iterable[txn.KeyRangeMe
     return sum(count_keys_in(keyspace_state, request) for request in requests)
 
 
-def _choose_branch(keyspace: Keyspace, plan: TxnPlan) -> Steps[TxnBranch]:
-    """Evaluates the compares incrementally, and returns a copy of the chosen branch."""
-    succeeded = True
-    for compare in plan.compares:
-        if not (yield from _evaluate_compare(keyspace, compare)):
-            succeeded = False
-            break
-    operations: list[TxnOp] = []
-    for kind, request in plan.success if succeeded else plan.failure:
-        chosen = (yield from _choose_branch(keyspace, request)) if kind == TXN else request
-        operations.append((kind, chosen))
+def _choose_branch(keyspace: Keyspace, plan: TxnPlan, *, is_large: bool) -> Steps[TxnBranch]:
+    """Evaluates all compares, nested ones too, before any operation takes effect. Returns a copy of
+    the chosen branch. Yields only if `is_large`.
+    """
+    succeeded = yield from _evaluate_compares(keyspace, plan.compares, is_large=is_large)
+    operations = list(plan.success if succeeded else plan.failure)
+    if plan.has_nested_txn:
+        for index, (kind, request) in enumerate(operations):
+            if kind == TXN:
+                nested = yield from _choose_branch(keyspace, request, is_large=is_large)
+                operations[index] = kind, nested
     return TxnBranch(succeeded, operations)
 
 
-def _evaluate_compare(keyspace: Keyspace, compare: Compare) -> Steps[bool]:
-    keys = txn.keys_in(keyspace.state, compare)
-    reads_values, size = compare.target == Compare.VALUE, 0
-    for number, key in enumerate(keys):
-        if number % _KEYS_PER_STEP == 0 or size > _SCANNED_BYTES_PER_STEP:
-            size = 0
-            yield None
-        if reads_values and keyspace.disk.is_slow and not keyspace.state.is_cached(key):
-            yield from load_values(keyspace, keys[number : number + _KEYS_PER_STEP])
-        if not txn.evaluate_compare_for_key(keyspace.state, compare, key):
+def _evaluate_compares(
+    keyspace: Keyspace, compares: list[Compare], *, is_large: bool
+) -> Steps[bool]:
+    """Returns whether each compare is true for its key, or for every live key in its range."""
+    size = 0
+    for compare in compares:
+        keys = txn.keys_in(keyspace.state, compare)
+        if not keys and not txn.evaluate_compare(keyspace.state, compare, None):
             return False
-        if reads_values:
-            size += keyspace.size_of(key)
-    return bool(keys) or txn.evaluate_compare(keyspace.state, compare)
+        for number, key in enumerate(keys):
+            if is_large and (number % _KEYS_PER_STEP == 0 or size > _SCANNED_BYTES_PER_STEP):
+                size = 0
+                yield None
+            if is_large and compare.target == Compare.VALUE:
+                size += keyspace.size_of(key)
+                if keyspace.disk.is_slow and not keyspace.state.is_cached(key):
+                    yield from load_values(keyspace, keys[number : number + _KEYS_PER_STEP])
+            if not txn.evaluate_compare(keyspace.state, compare, key):
+                return False
+    return True
 
 
 def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
@@ -321,7 +327,7 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
                 prefetched_bytes += sum(map(len, prefetched.values()))
                 finish = partial(txn.read_in_txn, keyspace, request, prefetched)
             elif not is_unsliced:
-                read = execute_range(keyspace, request, ResponseBuffer(responses.remaining_bytes))
+                read = _read_ahead(keyspace, request)
                 if request.revision > 0:
                     read = _limit_steps(read, history_steps)
                 body = yield from responses.build_incrementally(read)
@@ -329,6 +335,12 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
                 yield None  # a short read does not, and there may be thousands
         if finish is not None:
             operations[index] = kind, PreparedOp(finish)
+
+
+def _read_ahead(keyspace: Keyspace, request: RangeRequest) -> ReadSteps:
+    keyspace.counters.ranges += 1
+    buffer = ResponseBuffer(keyspace.responses.remaining_bytes)
+    return (yield from execute_range(keyspace, request, buffer))
 
 
 def _limit_steps(read: Steps[bytes], allowance: Iterator[int]) -> Steps[bytes]:
@@ -434,4 +446,4 @@ def _finish_delete(
     keyspace: Keyspace, request: DeleteRangeRequest, deletion: BulkDelete, body: bytes
 ) -> bytes:
     keyspace.bulk_delete(deletion)
-    return body + txn.delete_keys(keyspace, deletion.keys_put_in_txn, request.prev_kv)
+    return body + txn.delete_keys(keyspace, deletion.keys_put_in_txn, prev_kv=request.prev_kv)

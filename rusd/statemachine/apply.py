@@ -23,7 +23,6 @@ from rusd.mvcc import quota_requests, txn, txn_executor
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.bulk_delete import (
     INCREMENTAL_THRESHOLD_KEYS,
-    IncrementalApplyRequiredError,
     Steps,
 )
 from rusd.mvcc.errors import (
@@ -38,7 +37,7 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import ConsistentIndex
 from rusd.mvcc.prefetch import load_values
 from rusd.mvcc.read_set import ReadSet
-from rusd.mvcc.txn import PlainPut, TxnPlan, WriteResult
+from rusd.mvcc.txn import PlainPut, TxnPlan, WriteOutcome, WriteResult
 from rusd.pb import quota_pb2, rpc_pb2, standby_pb2
 from rusd.pb.membership_pb2 import Resolution
 from rusd.pb.rpc_pb2 import (
@@ -220,8 +219,8 @@ REQUEST_PARSERS: Final[dict[int, Callable[[bytes], Any]]] = {
 """The parser for the message of each request kind."""
 
 
-RequestHandler = Callable[[Any], WriteResult]
-"""Applies a parsed request. Returns the revision for the response header, and the response body."""
+RequestHandler = Callable[[Any], WriteOutcome]
+"""Applies a parsed request, or returns the steps that will."""
 
 InternalErrorCallback = Callable[[Exception, int, bytes], None]
 """Called with an internal error, and the kind and message of the request that caused it."""
@@ -366,7 +365,7 @@ class Applier:
         requests, responses = context.requests, self.keyspace.responses
         if keys := self._uncached_keys(context):
             # Only here may the local cache decide to yield. Between requests, it would decide when
-            # the batch is written, and with that which limits apply to a transaction.
+            # the batch is written, and `_undo_request` could not repeat that.
             for _ in load_values(self.keyspace, keys):
                 if self.keyspace.has_unwritten_changes:
                     self._write_partial_entry(context.log_index, context.applied_count)
@@ -433,15 +432,16 @@ class Applier:
                 context.request_times.append(monotonic())
             caller, tag = request.caller, request.tag
             try:
-                revision, body = handlers[request.kind](_parsed(request))
+                outcome = handlers[request.kind](_parsed(request))
             except REQUEST_ERRORS as error:
                 failures.append((caller, tag, strip_traceback(error)))
-            except IncrementalApplyRequiredError as large_request:
-                context.applied_count = number
-                return large_request.steps
             except Exception as error:
                 failures.append((caller, tag, self._undo_request(context, number, error)))
             else:
+                if not isinstance(outcome, tuple):
+                    context.applied_count = number
+                    return outcome
+                revision, body = outcome
                 results.append((caller, tag, revision, body))
         context.applied_count = number + 1
         return None
@@ -470,7 +470,8 @@ class Applier:
         self._restore_identity(requests[:done])
         for request in requests[done:request_index]:
             with suppress(*REQUEST_ERRORS):
-                self.handlers[request.kind](_parsed(request))
+                outcome = self.handlers[request.kind](_parsed(request))
+                assert isinstance(outcome, tuple), "it was applied at once to the same state"
         # The requests after a failed IDENTITY still belong to its user, not to the previous one.
         self._restore_identity(requests[request_index : request_index + 1])
         # Write now, so that another failure in this entry does not apply these requests again.
@@ -527,7 +528,7 @@ class Applier:
             except Exception as error:
                 self.on_internal_error(error, RequestKind.BATCH, b"")
 
-    def _apply_and_report(self, kind: int, handle: RequestHandler, request: Any) -> WriteResult:
+    def _apply_and_report(self, kind: int, handle: RequestHandler, request: Any) -> WriteOutcome:
         result = handle(request)
         self._report_change(kind, request)
         return result
@@ -547,7 +548,7 @@ class Applier:
         self.revision_authors.record("" if identity is None else identity.user)
         return self._set_identity(identity)
 
-    def _txn(self, request: ParsedTxn) -> WriteResult:
+    def _txn(self, request: ParsedTxn) -> WriteOutcome:
         if isinstance(request, TxnPlan):
             return txn_executor.apply_txn(self.keyspace, request)
         return request.apply(self.keyspace)
@@ -582,39 +583,41 @@ class Applier:
         response = LeaseGrantResponse(ID=request.ID, TTL=request.TTL)
         return self.keyspace.revision, response.SerializeToString()
 
-    def _lease_revoke(self, request: LeaseRevokeRequest) -> WriteResult:
+    def _lease_revoke(self, request: LeaseRevokeRequest) -> WriteOutcome:
         return self._delete_lease(self.lessor.get(request.ID), is_expiry=False)
 
-    def _lease_expire(self, expiry: LeaseExpireRequest) -> WriteResult:
+    def _lease_expire(self, expiry: LeaseExpireRequest) -> WriteOutcome:
         lease = self.lessor.get_expired(expiry)
         self.lessor.expired_count += 1
         return self._delete_lease(lease, is_expiry=True)
 
-    def _delete_lease(self, lease: Lease, is_expiry: bool) -> WriteResult:
-        if (
-            lease.keys
-            and len(lease.keys) + self.keyspace.unwritten_event_count > INCREMENTAL_THRESHOLD_KEYS
-        ):
-            raise IncrementalApplyRequiredError(self._delete_large_lease(lease, is_expiry))
+    def _delete_lease(self, lease: Lease, *, is_expiry: bool) -> WriteOutcome:
+        if len(lease.keys) > INCREMENTAL_THRESHOLD_KEYS:
+            return self._delete_large_lease(lease, is_expiry=is_expiry)
+        if lease.keys and not self.keyspace.has_room_for(len(lease.keys)):
+            return txn.in_next_batch(partial(self._delete_small_lease, lease, is_expiry=is_expiry))
+        return self._delete_small_lease(lease, is_expiry=is_expiry)
+
+    def _delete_small_lease(self, lease: Lease, *, is_expiry: bool) -> WriteResult:
         keys = sorted(lease.keys)
-        self._report_lease_deletion(lease, keys, is_expiry)
+        self._report_lease_deletion(lease, keys, is_expiry=is_expiry)
         self.lessor.revoke(lease.id)
         for key in keys:
             self.keyspace.delete(key)
         self._store_lease(lease.id)
         return self.keyspace.end_txn(), b""
 
-    def _report_lease_deletion(self, lease: Lease, keys: list[bytes], is_expiry: bool) -> None:
+    def _report_lease_deletion(self, lease: Lease, keys: list[bytes], *, is_expiry: bool) -> None:
         if self.on_lease_deletion is not None:
             user = "" if self.current_identity is None else self.current_identity.user
             revision = self.keyspace.revision + 1
             self.on_lease_deletion(LeaseDeletion(lease.id, keys, revision, is_expiry, user))
 
-    def _delete_large_lease(self, lease: Lease, is_expiry: bool) -> Steps[WriteResult]:
+    def _delete_large_lease(self, lease: Lease, *, is_expiry: bool) -> Steps[WriteResult]:
         if self.on_lease_deletion is not None:
             remaining = iter(lease.keys)
             while keys := list(islice(remaining, _REPORTED_KEYS_PER_STEP)):
-                self._report_lease_deletion(lease, keys, is_expiry)
+                self._report_lease_deletion(lease, keys, is_expiry=is_expiry)
                 yield
         deletion = yield from self.keyspace.stage_delete(lease.keys)
         self.lessor.revoke(lease.id)
@@ -655,7 +658,7 @@ class Applier:
         self.archive.apply(update)
         return self.keyspace.revision, b""
 
-    def _update_standby(self, update: standby_pb2.Update) -> WriteResult:
+    def _update_standby(self, update: standby_pb2.Update) -> WriteOutcome:
         result = self.role.apply(update)
         self._select_handlers()
         return result
@@ -713,7 +716,7 @@ class Applier:
     ) -> RequestHandler:
         """Wraps `handle` so that `check` runs first, with the current identity."""
 
-        def checked(request: Any) -> WriteResult:
+        def checked(request: Any) -> WriteOutcome:
             check(self.current_identity, request)
             return handle(request)
 

@@ -8,13 +8,13 @@ from struct import Struct
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from rusd.mvcc import txn
 from rusd.mvcc.backend import get, scan_prefix
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.fast_path import CompareAndPut, ParsedTxn
 from rusd.mvcc.key_usage import PrefixGrouping
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.txn import PUT, RANGE, TxnPlan, WriteResult
+from rusd.mvcc.txn_executor import apply_small_txn
 from rusd.statemachine.alarms import NoSpaceError
 
 MAX_WRITE_BYTES: Final = 4096
@@ -91,7 +91,9 @@ class SpaceReserve:
             raise NoSpaceError
         revision = keyspace.revision
         result = (
-            txn.txn(keyspace, request) if isinstance(request, TxnPlan) else request.apply(keyspace)
+            apply_small_txn(keyspace, request)
+            if isinstance(request, TxnPlan)
+            else request.apply(keyspace)
         )
         if keyspace.revision > revision:
             history = share.newer_history + cost - growth
@@ -145,7 +147,7 @@ def _conditional_put(request: ParsedTxn) -> tuple[bytes, bytes]:
         and all(kind == RANGE for kind, _ in request.failure)
         and not (request.multi_key_requests or request.reads_at_revision)
     ):
-        put = request.success[0][1]
+        _, put = request.success[0]
         is_compared = any(compare.key == put.key for compare in request.compares)
         if is_compared and not (put.ignore_value or put.prev_kv):
             return put.key, put.value

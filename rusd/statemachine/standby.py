@@ -12,11 +12,11 @@ from typing import Final
 from rusd.auth.store import ROOT
 from rusd.mvcc import bulk_delete
 from rusd.mvcc.backend import CorruptBackendError, get
-from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError, Steps
+from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.encoding import u32
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.replication import find_conflict
-from rusd.mvcc.txn import WriteResult
+from rusd.mvcc.txn import WriteOutcome, WriteResult
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.auth_pb2 import User
 from rusd.pb.kv_pb2 import Event
@@ -200,7 +200,7 @@ class StandbyState:
         ):
             raise FenceRejectedError
 
-    def apply(self, update: pb.Update) -> WriteResult:
+    def apply(self, update: pb.Update) -> WriteOutcome:
         """Applies a STANDBY request. The response body is an `UpdateResult`."""
         state, operation = self.state, update.WhichOneof("operation")
         if operation in ("transition", "leases", "replay_attempt"):
@@ -214,7 +214,7 @@ class StandbyState:
         elif operation == "transition" and self._is_allowed(update.transition):
             self._transition(update.transition)
         elif operation == "events" and is_following:
-            body = self._apply_events(update.events)
+            return self._apply_events(update.events)
         elif operation == "leases" and is_following:
             self._apply_leases(update.leases)
         elif operation == "leases" and state.unchecked_leases_index:
@@ -339,20 +339,18 @@ class StandbyState:
 
     # Following.
 
-    def _apply_events(self, batch: pb.Events) -> bytes:
+    def _apply_events(self, batch: pb.Events) -> WriteOutcome:
         """Applies the revisions that the keyspace lacks, up to the first that conflicts with it."""
         keyspace = self._keyspace
         for revision, group in groupby(batch.events, _REVISION_OF_EVENT):
             if revision <= keyspace.revision:
                 continue
             events = list(group)
-            if len(events) > bulk_delete.INCREMENTAL_THRESHOLD_KEYS and len(events) == len(
-                batch.events
-            ):
-                raise IncrementalApplyRequiredError(self._apply_large_revision(events, batch))
+            if len(batch.events) == len(events) > bulk_delete.INCREMENTAL_THRESHOLD_KEYS:
+                return self._apply_large_revision(events, batch)
             if conflict := self._apply_revision(events, batch):
-                return conflict
-        return b""
+                return keyspace.revision, conflict
+        return keyspace.revision, b""
 
     def _apply_revision(self, events: list[Event], batch: pb.Events) -> bytes:
         keyspace = self._keyspace

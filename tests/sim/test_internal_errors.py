@@ -19,12 +19,12 @@ import rusd
 from rusd.auth.store import AuthIdentity
 from rusd.mvcc import bulk_delete, txn_executor
 from rusd.mvcc.backend import scan, scan_prefix
-from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError, Steps
+from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import ConsistentIndex
 from rusd.mvcc.ranges import run_to_completion
-from rusd.mvcc.txn import WriteResult
+from rusd.mvcc.txn import WriteOutcome, WriteResult
 from rusd.pb.auth_pb2 import Permission
 from rusd.pb.membership_pb2 import Resolution
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest
@@ -178,15 +178,13 @@ class LineFault:
     def __init__(self, line: int) -> None:
         self.lines_left, self.has_fired = line, False
 
-    def run_handler(self, handle: RequestHandler, request: Any) -> WriteResult:
+    def run_handler(self, handle: RequestHandler, request: Any) -> WriteOutcome:
         sys.settrace(self._trace)
         try:
-            return handle(request)
-        except IncrementalApplyRequiredError as long:
-            sys.settrace(None)
-            raise IncrementalApplyRequiredError(self._steps(long.steps)) from None
+            outcome = handle(request)
         finally:
             sys.settrace(None)
+        return outcome if isinstance(outcome, tuple) else self._steps(outcome)
 
     def _steps(self, steps: Steps[WriteResult]) -> Steps[WriteResult]:
         while True:

@@ -1,7 +1,7 @@
 """Runs requests against a keyspace on a real RocksDB database."""
 
 import tempfile
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Generator, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -9,7 +9,6 @@ from typing import Any
 from hypothesis import settings
 
 from rusd.mvcc import txn, txn_executor
-from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError
 from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.fast_path import parse_fast_path_txn
@@ -102,10 +101,12 @@ class KeyspaceHarness:
                 keyspace.write()
                 return RangeResponse.FromString(run_to_completion(read_range(keyspace, request)))
             case PutRequest():
-                return PutResponse.FromString(txn.put(keyspace, request)[1])
+                return PutResponse.FromString(
+                    apply_to_completion(keyspace, txn.put(keyspace, request))
+                )
             case DeleteRangeRequest():
                 response = apply_to_completion(
-                    keyspace, lambda: txn_executor.delete_range(keyspace, request)
+                    keyspace, txn_executor.delete_range(keyspace, request)
                 )
                 return DeleteRangeResponse.FromString(response)
             case TxnRequest():
@@ -119,7 +120,7 @@ class KeyspaceHarness:
                         run_to_completion(txn_executor.read_only_txn(keyspace, plan))
                     )
                 return TxnResponse.FromString(
-                    apply_to_completion(keyspace, lambda: txn_executor.apply_txn(keyspace, plan))
+                    apply_to_completion(keyspace, txn_executor.apply_txn(keyspace, plan))
                 )
         raise AssertionError(request)
 
@@ -149,14 +150,12 @@ class KeyspaceHarness:
         return result.hash
 
 
-def apply_to_completion(keyspace: Keyspace, apply: Callable[[], txn.WriteResult]) -> bytes:
-    """Applies a request to completion, even if it is incremental, and returns the response body."""
-    try:
-        return apply()[1]
-    except IncrementalApplyRequiredError as long:
-        keyspace.write()
-        body: bytes = final_result(long.steps)[1]
-        return body
+def apply_to_completion(keyspace: Keyspace, outcome: txn.WriteOutcome) -> bytes:
+    """Runs the steps of a write, if it has any, and returns the response body."""
+    if isinstance(outcome, tuple):
+        return outcome[1]
+    keyspace.write()
+    return run_to_completion(outcome)[1]
 
 
 def final_result(steps: Generator[Any, None, Any]) -> Any:

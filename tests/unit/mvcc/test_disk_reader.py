@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,7 @@ from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.hashing import hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.prefetch import load_values
-from rusd.mvcc.ranges import read_range, run_to_completion, stream_range
+from rusd.mvcc.ranges import read_range, run_to_completion
 from rusd.mvcc.txn import read_prev_kvs
 from rusd.mvcc.watch_events import EventHistory, WatchFilter
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
@@ -51,7 +52,7 @@ FETCHING_SCANS: dict[str, Scan] = {
     "sorted": listing(sort_order=RangeRequest.DESCEND),
     "historical": listing(revision=LOADED_REVISION),
     "historical-keys": listing(revision=LOADED_REVISION, keys_only=True),
-    "stream": listing(stream_range),
+    "stream": listing(partial(read_range, send=lambda _: None)),
     "watch": catch_up,
     "delete": lambda keyspace: read_prev_kvs(keyspace, KEYS, 1 << 20),
 }

@@ -26,7 +26,7 @@ from rusd.mvcc.backend import CorruptBackendError, scan_values
 from rusd.mvcc.bulk_delete import stage_tombstones
 from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.errors import KeyspaceError
-from rusd.mvcc.ranges import read_range, run_to_completion, stream_range
+from rusd.mvcc.ranges import read_range, run_to_completion
 from rusd.mvcc.rows import KEY_META_BYTES
 from rusd.pb.rpc_pb2 import (
     Compare,
@@ -106,16 +106,13 @@ def read_streamed(harness: KeyspaceHarness, request: RangeRequest) -> ResponseOr
     The final chunk must hold the last keys, because a client stops reading when it reaches its
     limit.
     """
+    chunks: list[bytes] = []
+    try:
+        last = run_to_completion(read_range(harness.keyspace, request, send=chunks.append))
+    except KeyspaceError as error:
+        return type(error)
     body = b""
-    chunks = stream_range(harness.keyspace, request)
-    while True:
-        try:
-            chunk = next(chunks)
-        except StopIteration as finished:
-            last: bytes = finished.value
-            break
-        except KeyspaceError as error:
-            return type(error)
+    for chunk in chunks:
         response = RangeResponse.FromString(chunk)
         assert not response.count
         assert not response.more

@@ -6,7 +6,6 @@ import pytest
 
 from rusd.api import errors
 from rusd.mvcc import txn_executor
-from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError
 from rusd.mvcc.txn import TxnPlan
 from rusd.mvcc.txn_executor import apply_txn, has_large_compares
 from rusd.pb import rpc_pb2 as rpc
@@ -23,9 +22,9 @@ async def test_compares_of_large_values_run_in_steps(tmp_path: Path) -> None:
         await member.request_all(*_PUTS)
         request = txn(compare=[_COMPARE] * 5)
         assert has_large_compares(member.keyspace, TxnPlan(request))
-        with pytest.raises(IncrementalApplyRequiredError) as raised:
-            apply_txn(member.keyspace, TxnPlan(request))
-        assert len(list(raised.value.steps)) >= 10
+        steps = apply_txn(member.keyspace, TxnPlan(request))
+        assert not isinstance(steps, tuple)
+        assert len(list(steps)) >= 10
         assert (await member.request(request)).succeeded
 
 

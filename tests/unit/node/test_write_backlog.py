@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rusd.api import errors
-from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError, Steps
+from rusd.mvcc.bulk_delete import Steps
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import ProposalLimits
 from rusd.node.read_barrier import ReadScope
@@ -102,13 +102,10 @@ async def test_renewal_passes_long_key_write_but_no_revocation(
     async with running_trio(tmp_path, ProposalLimits()) as trio:
         leader, is_finished = trio[1], asyncio.Event()
 
-        def steps() -> Steps[tuple[int, bytes]]:
+        def delete_slowly(_: Any) -> Steps[tuple[int, bytes]]:
             while not is_finished.is_set():
                 yield
             return 1, b""
-
-        def delete_slowly(_: Any) -> tuple[int, bytes]:
-            raise IncrementalApplyRequiredError(steps())
 
         await leader.request(rpc.LeaseGrantRequest(ID=7, TTL=10))
         leader.applier.handlers[RequestKind.DELETE_RANGE] = delete_slowly
