@@ -17,24 +17,13 @@ from rusd.mvcc.prefix_quotas import UsageChanges
 from rusd.mvcc.rows import KEY_META_BYTES
 from rusd.mvcc.sorted_keys import merge_sorted_runs
 from rusd.mvcc.state import KeyspaceState
+from rusd.runtime import replicated_rules as rules
 
 T = TypeVar("T")
 
 Steps = Generator[None, None, T]
 """A long computation as a generator, which yields wherever the event loop may run other work."""
 
-# The next two are not Final, so that the simulation can lower them even in a compiled module.
-INCREMENTAL_THRESHOLD_KEYS = 2000
-"""A delete of more keys than this is split into steps, between which the event loop runs.
-
-A smaller delete takes less than 10 ms.
-"""
-
-_KEYS_PER_STEP = 4000
-"""How many keys a bulk delete processes before it yields to the event loop: about 2 ms of work."""
-
-_MAX_BLOCK_KEY_BYTES: Final = 1 << 20
-"""Approximate limit on the total size of the keys in one tombstone block."""
 
 _NO_LEASE: Final = bytes(8)
 
@@ -134,14 +123,14 @@ def stage_tombstones(
     index, live, backend = keyspace_state.index, keyspace_state.keys, keyspace_state.backend
     deletion = BulkDelete()
     remaining = iter(keys)
-    while step := list(islice(remaining, _KEYS_PER_STEP)):
+    while step := list(islice(remaining, rules.STAGED_KEYS_PER_STEP)):
         deletion.add(step, live.bisect_left(step[0]), live.bisect_right(step[-1]))
         batch = new_batch()
         keys_per_block = max(
             1,
             min(
-                tombstone_blocks.MAX_BLOCK_KEYS,
-                len(step) * _MAX_BLOCK_KEY_BYTES // (sum(map(len, step)) + 1),
+                rules.MAX_BLOCK_KEYS,
+                len(step) * rules.MAX_BLOCK_KEY_BYTES // (sum(map(len, step)) + 1),
             ),
         )
         for first in range(0, len(step), keys_per_block):
@@ -183,7 +172,7 @@ def sort_live_keys(keyspace_state: KeyspaceState, keys: set[bytes]) -> Steps[Ite
         return filter(keys.__contains__, keyspace_state.keys)
     remaining = iter(keys)
     runs: deque[list[bytes]] = deque()
-    while run := sorted(islice(remaining, _KEYS_PER_STEP)):
+    while run := sorted(islice(remaining, rules.STAGED_KEYS_PER_STEP)):
         runs.append(run)
         yield
     return (yield from merge_sorted_runs(runs))

@@ -16,7 +16,6 @@ from rocksdict import WriteBatch
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import Backend, CorruptBackendError
 from rusd.mvcc.bulk_delete import (
-    INCREMENTAL_THRESHOLD_KEYS,
     BulkDelete,
     Steps,
     discard_staged_tombstones,
@@ -66,6 +65,7 @@ from rusd.mvcc.rows import (
 from rusd.mvcc.sorted_keys import SortedKeys
 from rusd.mvcc.state import KeyChange, KeyMeta, KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
+from rusd.runtime import replicated_rules as rules
 from rusd.runtime.memory_plan import plan_memory
 
 TxnChanges = tuple[int, Iterable[KeyChange]]
@@ -74,13 +74,6 @@ TxnChanges = tuple[int, Iterable[KeyChange]]
 DISCARDED_CHANGES: Final[Iterable[KeyChange]] = ()
 """Stands for the changes of its revision and of all up to the next listed one, which were too large
 to keep in memory. Watchers must catch up from the backend.
-"""
-
-MAX_COPIED_BYTES: Final = 16 << 20
-"""Limits the stored values that puts with `ignore_value` copy in one transaction or write batch.
-
-All other values are part of their log entry, whose size is limited. This limit decides whether a
-transaction is rejected, so it must be the same on all members.
 """
 
 
@@ -262,7 +255,10 @@ class Keyspace:
         """
         pending = self.state.pending
         batch_keys = max(len(pending.changed_keys) + key_count, pending.visited_keys)
-        return batch_keys <= INCREMENTAL_THRESHOLD_KEYS and pending.copied_bytes <= MAX_COPIED_BYTES
+        return (
+            batch_keys <= rules.MAX_SMALL_REQUEST_KEYS
+            and pending.copied_bytes <= rules.MAX_COPIED_BYTES
+        )
 
     def check_revision(self, revision: int) -> None:
         """Raises `FutureRevisionError` or `CompactedError` if `revision` cannot be read.
@@ -618,7 +614,7 @@ class Keyspace:
     def _limit_undelivered_copies(self) -> None:
         """Discards the changes kept for watchers once the current entry has copied many values."""
         self._entry_copied_bytes += self.state.pending.copied_bytes
-        if self._entry_copied_bytes > MAX_COPIED_BYTES and self.undelivered_txns:
+        if self._entry_copied_bytes > rules.MAX_COPIED_BYTES and self.undelivered_txns:
             self.undelivered_txns = [(self.undelivered_txns[0][0], DISCARDED_CHANGES)]
         if not self.consistent_index.requests:  # the entry is complete
             self._entry_copied_bytes = 0

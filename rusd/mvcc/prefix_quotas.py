@@ -18,6 +18,7 @@ from rusd.mvcc.rows import size_in_meta
 from rusd.mvcc.sorted_keys import SortedKeys
 from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.pb.ranges import prefix_range
+from rusd.runtime import replicated_rules as rules
 
 QUOTA_ROW_PREFIX: Final = b"quota/"
 """Followed by a key prefix, names the row with its `PrefixQuota`."""
@@ -54,7 +55,7 @@ class QuotaAccount:
         """Returns the group of a key that has this quota's prefix."""
         if not self.each_child:
             return self.prefix
-        end = key.find(b"/", len(self.prefix) + 1)
+        end = key.find(rules.KEY_DELIMITER, len(self.prefix) + 1)
         return self.prefix if end < 0 else key[: end + 1]
 
     def is_counted(self, key: bytes) -> bool:

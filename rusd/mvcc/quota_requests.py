@@ -1,22 +1,11 @@
 """Applies the log requests that set, delete and count prefix quotas."""
 
-from typing import Final
-
 from rusd.mvcc.errors import InvalidQuotaError, QuotaNotFoundError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.prefix_quotas import QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX, QuotaAccount
 from rusd.mvcc.txn import WriteResult
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest
-
-MAX_QUOTAS: Final = 256
-"""Bounds the number of metric series, and the size of a list of the quotas."""
-MAX_PREFIX_BYTES: Final = 256
-
-# Not Final, so that the simulation can lower it even in a compiled module.
-KEYS_PER_COUNT = 4000
-"""How many existing keys one request counts: a few milliseconds. It must be the same on all
-members, because the usage decides which writes are rejected.
-"""
+from rusd.runtime import replicated_rules as rules
 
 
 def set_quota(keyspace: Keyspace, quota: PrefixQuota) -> WriteResult:
@@ -24,10 +13,12 @@ def set_quota(keyspace: Keyspace, quota: PrefixQuota) -> WriteResult:
     quotas = keyspace.quotas
     if not (quota.HasField("max_bytes") or quota.HasField("max_keys")):
         raise InvalidQuotaError("set a limit on its bytes or its keys")
-    if len(quota.prefix) > MAX_PREFIX_BYTES:
-        raise InvalidQuotaError(f"use a prefix of at most {MAX_PREFIX_BYTES} bytes")
-    if quota.prefix not in quotas.accounts and len(quotas.accounts) >= MAX_QUOTAS:
-        raise InvalidQuotaError(f"there are {MAX_QUOTAS} already; delete one, or use --each-child")
+    if len(quota.prefix) > rules.MAX_QUOTA_PREFIX_BYTES:
+        raise InvalidQuotaError(f"use a prefix of at most {rules.MAX_QUOTA_PREFIX_BYTES} bytes")
+    if quota.prefix not in quotas.accounts and len(quotas.accounts) >= rules.MAX_QUOTAS:
+        raise InvalidQuotaError(
+            f"there are {rules.MAX_QUOTAS} already; delete one, or use --each-child"
+        )
     quota.DiscardUnknownFields()
     keyspace.set_state_row(QUOTA_ROW_PREFIX + quota.prefix, quota.SerializeToString())
     _count(keyspace, quotas.set(quota))
@@ -52,5 +43,5 @@ def count_keys(keyspace: Keyspace, _: bytes) -> WriteResult:
 
 
 def _count(keyspace: Keyspace, account: QuotaAccount) -> None:
-    keyspace.quotas.count_more(account, keyspace.state.keys, KEYS_PER_COUNT)
+    keyspace.quotas.count_more(account, keyspace.state.keys, rules.QUOTA_KEYS_PER_COUNT)
     keyspace.set_state_row(UNCOUNTED_ROW_PREFIX + account.prefix, account.uncounted_from)

@@ -2,7 +2,6 @@
 
 from typing import Any, Final
 
-from rusd.mvcc import bulk_delete
 from rusd.mvcc.encoding import u64_at
 from rusd.mvcc.fast_path import CompareAndPut, parse_fast_path_txn
 from rusd.mvcc.keyspace import Keyspace
@@ -10,6 +9,7 @@ from rusd.mvcc.ranges import sorts_or_filters
 from rusd.mvcc.state import MAX_CACHE_MISSES_PER_BATCH
 from rusd.mvcc.txn import DELETE_RANGE, PUT, RANGE, TXN, TxnPlan, count_keys_in
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from rusd.runtime import replicated_rules as rules
 
 _MAX_VISITED_KEYS: Final = 20_000
 """Limits the keys of ranges that one `ReadSet` looks up, plus the operations that it parses."""
@@ -58,7 +58,7 @@ class ReadSet:
         if plan.value_scans:
             for compare in plan.compares:
                 if compare.target == Compare.VALUE:
-                    self._add_range(compare, 0, bulk_delete.INCREMENTAL_THRESHOLD_KEYS)
+                    self._add_range(compare, 0, rules.MAX_SMALL_REQUEST_KEYS)
         self._remaining_visits -= len(plan.compares) + len(plan.success) + len(plan.failure)
         if not plan.has_only_plain_puts:
             for kind, request in plan.success + plan.failure:
@@ -73,11 +73,11 @@ class ReadSet:
         elif not self._builds_responses:
             return
         elif kind == DELETE_RANGE and request.prev_kv:
-            self._add_range(request, 0, bulk_delete.INCREMENTAL_THRESHOLD_KEYS)
+            self._add_range(request, 0, rules.MAX_SMALL_REQUEST_KEYS)
         elif kind == RANGE and not request.count_only:
             limit = request.limit if request.limit > 0 and not sorts_or_filters(request) else 0
             if not is_read_only:
-                self._add_range(request, limit, bulk_delete.INCREMENTAL_THRESHOLD_KEYS)
+                self._add_range(request, limit, rules.MAX_SMALL_REQUEST_KEYS)
             elif not request.keys_only:
                 self._add_range(request, limit, MAX_CACHE_MISSES_PER_BATCH)
 

@@ -24,8 +24,6 @@ from rusd.mvcc.backend import Backend, scan, scan_prefix
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT, delete_event
 from rusd.mvcc.rows import KEY_META_BYTES
 
-MAX_BLOCK_KEYS: Final = 1000
-"""Maximum number of keys in a tombstone block."""
 _BLOCK_MARKER: Final = NO_REVISION + b"\0"
 """The prefix that distinguishes a tombstone block from an ordinary row of the events table.
 

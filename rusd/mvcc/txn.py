@@ -22,7 +22,7 @@ from rusd.mvcc.errors import (
     ResponseTooLargeError,
     TooManyKeysError,
 )
-from rusd.mvcc.keyspace import MAX_COPIED_BYTES, Keyspace
+from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.prefetch import load_values
 from rusd.mvcc.prefix_quotas import UsageChanges, enforce_limits, exceeds_limits
 from rusd.mvcc.ranges import (
@@ -43,6 +43,7 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from rusd.runtime import replicated_rules as rules
 
 RANGE: Final = 1
 PUT: Final = 2
@@ -214,7 +215,7 @@ def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> WriteOutcome:
             quotas.check_put(request.key, len(request.key) + len(request.value))
         keyspace.put(request.key, request.value, 0)
         return keyspace.end_txn(), b""
-    if keyspace.state.pending.copied_bytes > MAX_COPIED_BYTES:
+    if keyspace.state.pending.copied_bytes > rules.MAX_COPIED_BYTES:
         return in_next_batch(partial(_put_with_options, keyspace, request))
     return _put_with_options(keyspace, request)
 
@@ -319,7 +320,7 @@ def _check_puts(keyspace: Keyspace, branch: TxnBranch, copied_bytes: int) -> int
             check_put_key_exists(keyspace, request)
             check_put_lease_exists(keyspace, request)
             if request.ignore_value:
-                if copied_bytes > MAX_COPIED_BYTES:
+                if copied_bytes > rules.MAX_COPIED_BYTES:
                     raise TooManyKeysError
                 copied_bytes += len(_previous_kv(keyspace, request.key))
         elif kind == TXN:

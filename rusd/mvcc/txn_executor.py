@@ -11,7 +11,6 @@ from typing import Final
 
 from rusd.mvcc import txn
 from rusd.mvcc.bulk_delete import (
-    INCREMENTAL_THRESHOLD_KEYS,
     BulkDelete,
     Steps,
     stage_tombstones,
@@ -45,36 +44,11 @@ from rusd.mvcc.txn import (
     in_next_batch,
 )
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest
+from rusd.runtime import replicated_rules as rules
 
 _KEYS_PER_STEP: Final = 500
 """How many values a large transaction reads before it yields to the event loop."""
 
-_MAX_UNPREPARED_KEYS: Final = 100
-"""In a large transaction, a range or delete of at most this many keys is executed directly.
-
-A larger one does its slow work beforehand, in steps between which the event loop runs.
-"""
-
-_MAX_REREAD_KEYS: Final = 200_000
-"""The most keys that a transaction may read from ranges that it has itself modified.
-
-Such reads cannot be split into steps, and this many keys block the event loop for 0.1 s.
-"""
-
-_MAX_TXN_KEYS: Final = 5_000_000
-"""Limit on the total number of keys in a transaction's ranges.
-
-This many take seconds, during which other writes wait.
-"""
-
-_SCANNED_BYTES_PER_STEP: Final = 8 << 20
-"""How many stored bytes a transaction compares before it yields to the event loop."""
-_MAX_DIRECT_SCANS: Final = 16
-"""More `value_scans` run incrementally, because each may also read the transaction's own puts."""
-_MAX_UNSLICED_SCAN_BYTES: Final = 128 << 20
-"""Like `_MAX_REREAD_KEYS`, for the stored bytes that are sorted or filtered in the last step."""
-_MAX_SCANNED_BYTES: Final = 4 << 30
-"""Like `_MAX_TXN_KEYS`, for the stored bytes of all `value_scans`."""
 
 # Not Final, so that tests can lower it even in a compiled module.
 MAX_HISTORY_STEPS = 5000
@@ -88,20 +62,20 @@ def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
     `ResponseDroppedError`.
     """
     key_count = _total_keys(keyspace.state, plan.multi_key_requests)
-    if key_count > _MAX_TXN_KEYS:
+    if key_count > rules.MAX_TXN_KEYS:
         raise TooManyKeysError
     if (
         plan.reads_at_revision
-        or key_count > INCREMENTAL_THRESHOLD_KEYS
-        or len(plan.value_scans) > _MAX_DIRECT_SCANS
+        or key_count > rules.MAX_SMALL_REQUEST_KEYS
+        or len(plan.value_scans) > rules.MAX_SMALL_TXN_SCANS
     ):
         return _execute(keyspace, plan, is_large=True)
     size = run_to_completion(_stored_bytes(keyspace, plan.value_scans)) if plan.value_scans else 0
-    if size > _SCANNED_BYTES_PER_STEP:
+    if size > rules.MAX_SMALL_TXN_SCANNED_BYTES:
         return _execute(keyspace, plan, is_large=True)
     if not keyspace.has_room_for(key_count):
         return in_next_batch(partial(apply_small_txn, keyspace, plan))
-    size_as_keys = size * INCREMENTAL_THRESHOLD_KEYS // _SCANNED_BYTES_PER_STEP
+    size_as_keys = size * rules.MAX_SMALL_REQUEST_KEYS // rules.MAX_SMALL_TXN_SCANNED_BYTES
     keyspace.state.pending.visited_keys += key_count + size_as_keys
     return apply_small_txn(keyspace, plan)
 
@@ -118,7 +92,7 @@ def _execute(keyspace: Keyspace, plan: TxnPlan, *, is_large: bool) -> Steps[Writ
     if is_large:
         yield None
         scanned_bytes = yield from _stored_bytes(keyspace, plan.value_scans)
-        if scanned_bytes > _MAX_SCANNED_BYTES:
+        if scanned_bytes > rules.MAX_TXN_SCANNED_BYTES:
             raise TooManyKeysError
     keyspace.counters.txns += 1
     branch = yield from _choose_branch(keyspace, plan, is_large=is_large)
@@ -134,7 +108,7 @@ def _execute(keyspace: Keyspace, plan: TxnPlan, *, is_large: bool) -> Steps[Writ
 def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteOutcome:
     """Applies a DeleteRangeRequest. Raises `ResponseDroppedError`."""
     key_count = count_keys_in(keyspace.state, request)
-    if key_count > INCREMENTAL_THRESHOLD_KEYS:
+    if key_count > rules.MAX_SMALL_REQUEST_KEYS:
         return _delete_large_range(keyspace, request)
     if key_count and not keyspace.has_room_for(key_count):
         return in_next_batch(partial(txn.delete_range, keyspace, request))
@@ -212,10 +186,10 @@ def has_large_compares(keyspace: Keyspace, plan: TxnPlan) -> bool:
 
     Such a transaction must be applied like a write, so that no key changes between its steps.
     """
-    if _total_keys(keyspace.state, plan.compares) > INCREMENTAL_THRESHOLD_KEYS:
+    if _total_keys(keyspace.state, plan.compares) > rules.MAX_SMALL_REQUEST_KEYS:
         return True
     compares = [each for each in plan.value_scans if isinstance(each, Compare)]
-    return run_to_completion(_stored_bytes(keyspace, compares)) > _SCANNED_BYTES_PER_STEP
+    return run_to_completion(_stored_bytes(keyspace, compares)) > rules.MAX_SMALL_TXN_SCANNED_BYTES
 
 
 def _stored_bytes(keyspace: Keyspace, requests: Iterable[txn.KeyRangeMessage]) -> Steps[int]:
@@ -259,7 +233,9 @@ def _evaluate_compares(
         if not keys and not txn.evaluate_compare(keyspace.state, compare, None):
             return False
         for number, key in enumerate(keys):
-            if is_large and (number % _KEYS_PER_STEP == 0 or size > _SCANNED_BYTES_PER_STEP):
+            if is_large and (
+                number % _KEYS_PER_STEP == 0 or size > rules.MAX_SMALL_TXN_SCANNED_BYTES
+            ):
                 size = 0
                 yield None
             if is_large and compare.target == Compare.VALUE:
@@ -298,7 +274,7 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
             keys_put_in_txn = sorted(key for key in put_keys if _contains_key(request, key))
             if put_keys or deleted:
                 keys = [key for key in keys if key not in put_keys and key not in deleted]
-            if len(keys) > _MAX_UNPREPARED_KEYS:
+            if len(keys) > rules.MAX_UNPREPARED_KEYS:
                 staged = yield from _stage_delete(keyspace, request, keys, keys_put_in_txn, changes)
                 finish = partial(_finish_delete, keyspace, request, *staged)
             changes += len(keys) + len(keys_put_in_txn)
@@ -307,17 +283,17 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
         else:
             key_count = count_keys_in(keyspace_state, request)
             is_unsliced = request.revision <= 0 and (
-                key_count <= _MAX_UNPREPARED_KEYS
+                key_count <= rules.MAX_UNPREPARED_KEYS
                 or _overlaps_earlier_writes(request, put_keys, deletes)
             )
             if is_unsliced and sorts_or_filters(request):
                 stored_bytes = yield from _stored_bytes(keyspace, [request])
                 unsliced_bytes += stored_bytes + put_bytes
-                if unsliced_bytes > _MAX_UNSLICED_SCAN_BYTES:
+                if unsliced_bytes > rules.MAX_UNSLICED_SCAN_BYTES:
                     raise TooManyKeysError
-            if is_unsliced and key_count > _MAX_UNPREPARED_KEYS:
+            if is_unsliced and key_count > rules.MAX_UNPREPARED_KEYS:
                 reread_keys += key_count
-                if reread_keys > _MAX_REREAD_KEYS:
+                if reread_keys > rules.MAX_REREAD_KEYS:
                     raise TooManyKeysError
                 prefetched: dict[bytes, bytes] = {}
                 max_bytes = responses.remaining_bytes - prefetched_bytes

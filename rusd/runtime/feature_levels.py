@@ -9,6 +9,7 @@ the level once all members support the higher one (`rusd.membership.upgrade_fina
 `FEATURE_MIN_LEVELS` lists everything that was added after the first release. For a new entry kind
 that is enough: the proposer rejects it below its level. Code that adds anything else, such as a
 request field, a peer message or a row, must first compare its level with `FeatureLevel.number`.
+So must code that changes what a committed request does: see `replicated_rules`.
 """
 
 from collections.abc import Mapping

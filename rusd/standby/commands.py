@@ -16,6 +16,7 @@ from rusd.mvcc.errors import KeyspaceError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.peers.protocol import PeerMethod
+from rusd.runtime.replicated_rules import FENCE_PREFIX, FENCE_RANDOM_BITS
 from rusd.standby.controller import STOPPED_REMEDY, StandbyController
 from rusd.standby.errors import (
     EXPECTED_ERRORS,
@@ -36,7 +37,7 @@ from rusd.standby.remote import CALL_TIMEOUT_S, Observation, RemoteCluster, expl
 from rusd.standby.target_leases import renewal_warnings
 from rusd.standby.users import has_same_auth
 from rusd.standby.verify import Verifier
-from rusd.statemachine.standby import FAILBACK_PHASES, FENCE_PREFIX, FENCE_RANDOM_BITS
+from rusd.statemachine.standby import FAILBACK_PHASES
 
 DEFAULT_TIMEOUT_S: Final = 10.0
 """How long a failback may hold writes, and a promotion may plan to, without --timeout."""

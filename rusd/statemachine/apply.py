@@ -22,7 +22,6 @@ from rusd.auth.store import AuthIdentity, AuthStore
 from rusd.mvcc import quota_requests, txn, txn_executor
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.bulk_delete import (
-    INCREMENTAL_THRESHOLD_KEYS,
     Steps,
 )
 from rusd.mvcc.errors import (
@@ -52,6 +51,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.raft.message import ConfState
+from rusd.runtime import replicated_rules as rules
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
 from rusd.statemachine import apply_auth
 from rusd.statemachine.alarms import (
@@ -592,7 +592,7 @@ class Applier:
         return self._delete_lease(lease, is_expiry=True)
 
     def _delete_lease(self, lease: Lease, *, is_expiry: bool) -> WriteOutcome:
-        if len(lease.keys) > INCREMENTAL_THRESHOLD_KEYS:
+        if len(lease.keys) > rules.MAX_SMALL_REQUEST_KEYS:
             return self._delete_large_lease(lease, is_expiry=is_expiry)
         if lease.keys and not self.keyspace.has_room_for(len(lease.keys)):
             return txn.in_next_batch(partial(self._delete_small_lease, lease, is_expiry=is_expiry))

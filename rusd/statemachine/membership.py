@@ -17,6 +17,7 @@ from rusd.pb.membership_pb2 import Resolution, Superseded
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import ConfChange, ConfChangeKind
 from rusd.raft.message import NO_MEMBER, ConfState
+from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.ids import LearnerOrigin, learner_origin_from_id
 
 CLUSTER_ROW: Final = b"cluster"
@@ -24,7 +25,6 @@ _CONF_STATE_ROW: Final = b"conf_state"
 _MEMBER_ROW_PREFIX: Final = b"member/"
 _REMOVED_ROW_PREFIX: Final = b"removed/"
 _RESOLUTION_ROW: Final = b"resolution"
-_MAX_SUPERSEDED: Final = 64
 _ID_STRUCT: Final = struct.Struct(">Q")
 _CLUSTER_STRUCT: Final = struct.Struct(">QQ")
 _CONF_STATE_STRUCT: Final = struct.Struct("<xHH4x")
@@ -391,7 +391,7 @@ def merge_superseded(
 ) -> list[Superseded]:
     """Returns the entries of two resolutions, with only the later one for each member's URLs."""
     by_urls = {tuple(each.peer_urls): each for each in [*earlier, *later]}
-    return list(by_urls.values())[-_MAX_SUPERSEDED:]
+    return list(by_urls.values())[-rules.MAX_SUPERSEDED_MEMBERS :]
 
 
 def encode_conf_state(conf_state: ConfState) -> bytes:

@@ -11,13 +11,9 @@ from rocksdict import Rdict
 from rusd.mvcc.backend import scan_reverse
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.keyspace import Keyspace
+from rusd.runtime import replicated_rules as rules
 
 AUTHOR_ROW_PREFIX: Final = b"writer/"
-RETAINED_AUTHOR_REVISIONS: Final = 1_000_000
-"""For how many revisions below the compacted revision the name of the user who wrote each is kept.
-
-Keys that still exist may have been written that long ago. The records take at most 30 MB.
-"""
 
 
 def author_of(state: Rdict, revision: int) -> str:
@@ -70,7 +66,7 @@ class RevisionAuthors:
 
         Call it after a compaction.
         """
-        oldest = max(0, self._keyspace.compacted_revision - RETAINED_AUTHOR_REVISIONS)
+        oldest = max(0, self._keyspace.compacted_revision - rules.RETAINED_AUTHOR_REVISIONS)
         name, _ = _author_row_at(self._keyspace.backend.state, oldest)
         if name:
             self._keyspace.delete_state_rows(AUTHOR_ROW_PREFIX, name)

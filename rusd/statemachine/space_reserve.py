@@ -1,7 +1,7 @@
 """The space that small conditional overwrites may still use under NOSPACE (decision 0085).
 
 Without it, Kubernetes can neither keep its leaders nor write the marker that precedes each of its
-compactions. The charges are replicated, and these constants must be the same on all members.
+compactions. The charges are replicated.
 """
 
 from struct import Struct
@@ -15,27 +15,12 @@ from rusd.mvcc.key_usage import PrefixGrouping
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.txn import PUT, RANGE, TxnPlan, WriteResult
 from rusd.mvcc.txn_executor import apply_small_txn
+from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.alarms import NoSpaceError
 
-MAX_WRITE_BYTES: Final = 4096
-"""The largest key plus value. A Kubernetes Lease has less than 1 KiB."""
-COMPACTION_MARKER_KEY: Final = b"compact_rev_key"
-"""kube-apiserver's marker. It has its own share, and may be created: a new cluster can fill up
-before its first compaction.
-"""
 RESERVE_ROW_PREFIX: Final = b"reserve/"
 
-# Not Final, so that tests can lower it even in a compiled module.
-POOL_BYTES = 48 << 20
-"""A share may hold as much of this as stays free, so one busy prefix gets at most half."""
-_GUARANTEED_SHARE_BYTES: Final = 64 << 10
-"""What a share may hold even if the pool is empty. With 256 shares, the reserve is 64 MiB."""
-_MARKER_SHARE: Final = 255
-"""All other keys are hashed to the shares below this one."""
-_SHARE_GROUPING: Final = PrefixGrouping(b"", 3)
-"""Keeps /registry/leases/kube-system/ apart from the nodes' leases and other resource types."""
-_ROW_OVERHEAD_BYTES: Final = 128
-
+_SHARE_GROUPING: Final = PrefixGrouping(b"", rules.RESERVE_SHARE_DEPTH, rules.KEY_DELIMITER)
 _SHARE_ROW_PREFIX: Final = RESERVE_ROW_PREFIX + b"share/"
 _BOUNDARY_ROW: Final = RESERVE_ROW_PREFIX + b"boundary"
 _SHARE_STRUCT: Final = Struct(">QQQ")
@@ -82,12 +67,16 @@ class SpaceReserve:
         keyspace = self._keyspace
         key, value = _conditional_put(request)
         size, old_size = len(key) + len(value), keyspace.size_of(key)
-        if size > MAX_WRITE_BYTES or not (old_size or key == COMPACTION_MARKER_KEY):
+        if size > rules.RESERVE_MAX_WRITE_BYTES or not (
+            old_size or key == rules.COMPACTION_MARKER_KEY
+        ):
             raise NoSpaceError
         number = _share_number(key)
         share = self._shares.get(number, _Share())
-        cost, growth = size + len(key) + _ROW_OVERHEAD_BYTES, max(0, size - old_size)
-        if sum(share) + cost > max(_GUARANTEED_SHARE_BYTES, POOL_BYTES - self.used_bytes):
+        cost, growth = size + len(key) + rules.RESERVE_ROW_OVERHEAD_BYTES, max(0, size - old_size)
+        if sum(share) + cost > max(
+            rules.RESERVE_GUARANTEED_SHARE_BYTES, rules.RESERVE_POOL_BYTES - self.used_bytes
+        ):
             raise NoSpaceError
         revision = keyspace.revision
         result = (
@@ -127,9 +116,9 @@ class SpaceReserve:
 
 
 def _share_number(key: bytes) -> int:
-    if key == COMPACTION_MARKER_KEY:
-        return _MARKER_SHARE
-    return crc32(_SHARE_GROUPING.group_of(key)[0]) % _MARKER_SHARE
+    if key == rules.COMPACTION_MARKER_KEY:
+        return rules.RESERVE_MARKER_SHARE
+    return crc32(_SHARE_GROUPING.group_of(key)[0]) % rules.RESERVE_MARKER_SHARE
 
 
 def _conditional_put(request: ParsedTxn) -> tuple[bytes, bytes]:

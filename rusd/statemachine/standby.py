@@ -10,7 +10,6 @@ from operator import attrgetter
 from typing import Final
 
 from rusd.auth.store import ROOT
-from rusd.mvcc import bulk_delete
 from rusd.mvcc.backend import CorruptBackendError, get
 from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.encoding import u32
@@ -21,6 +20,8 @@ from rusd.pb import standby_pb2 as pb
 from rusd.pb.auth_pb2 import User
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest
+from rusd.runtime import replicated_rules as rules
+from rusd.runtime.replicated_rules import FENCE_PREFIX, FENCE_RANDOM_BITS
 from rusd.statemachine.alarms import AlarmStore, FenceRejectedError
 from rusd.statemachine.apply_auth import AuthApplier
 from rusd.statemachine.lessor import Lessor
@@ -30,11 +31,6 @@ STATE_ROW: Final = b"standby/state"
 CHUNK_ROW_PREFIX: Final = b"standby/seed/"
 _CHUNK_ROWS_END: Final = b"standby/seed0"
 
-FENCE_RANDOM_BITS: Final = 44
-FENCE_PREFIX: Final = 0xFE4CE << FENCE_RANDOM_BITS
-"""The high bits of the member ID of a fence, the CORRUPT alarm with which a standby stops the
-writes on its source. They tell it from an alarm that reports corruption.
-"""
 
 _TRANSITIONS: Final[dict[int, tuple[int, ...]]] = {
     pb.PRIMARY: (pb.PRIMARY, pb.SEEDING, pb.FOLLOWING, pb.REPLAYING),
@@ -55,9 +51,6 @@ _TRANSITIONS_WITHIN_SESSION: Final = (
 FAILBACK_PHASES: Final = (pb.REPLAYING, pb.HANDING_OVER)
 PRIMARY_PHASES: Final = (pb.PRIMARY, *FAILBACK_PHASES)
 """The phases in which the cluster is not a standby."""
-_MAX_ABORTED_FENCES: Final = 8
-_MAX_SPENT_FENCES: Final = 8
-_MAX_FORMER_SOURCES: Final = 8
 
 _REVISION_OF_EVENT: Final = attrgetter("kv.mod_revision")
 _STALE: Final = pb.UpdateResult(is_stale=True).SerializeToString()
@@ -290,10 +283,10 @@ class StandbyState:
             if old.HasField("verification"):
                 new.verification.CopyFrom(old.verification)
         if old.phase == pb.PROMOTING and new.phase != pb.PRIMARY:
-            new.aborted_fences[:] = [*old.aborted_fences, old.fence][-_MAX_ABORTED_FENCES:]
+            new.aborted_fences[:] = [*old.aborted_fences, old.fence][-rules.MAX_ABORTED_FENCES :]
         if self.is_standby and new.phase == pb.PRIMARY:
             former = [each for each in old.former_source_ids if each != old.remote.cluster_id]
-            new.former_source_ids[:] = [*former, old.remote.cluster_id][-_MAX_FORMER_SOURCES:]
+            new.former_source_ids[:] = [*former, old.remote.cluster_id][-rules.MAX_FORMER_SOURCES :]
             new.replay_attempts = 0
         if old.phase == pb.INSTALLING:
             self._jump(old.seed.revision, old.seed.compacted_revision)
@@ -302,7 +295,7 @@ class StandbyState:
             self._keyspace.delete_state_rows(CHUNK_ROW_PREFIX, _CHUNK_ROWS_END)
             new.ClearField("seed")
         if old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
-            new.spent_fences[:] = [*old.spent_fences, *self.fences()][-_MAX_SPENT_FENCES:]
+            new.spent_fences[:] = [*old.spent_fences, *self.fences()][-rules.MAX_SPENT_FENCES :]
             self._disarm_fences()
         if transition.bump:
             bumped = self._keyspace.revision + transition.bump
@@ -346,7 +339,7 @@ class StandbyState:
             if revision <= keyspace.revision:
                 continue
             events = list(group)
-            if len(batch.events) == len(events) > bulk_delete.INCREMENTAL_THRESHOLD_KEYS:
+            if len(batch.events) == len(events) > rules.MAX_SMALL_REQUEST_KEYS:
                 return self._apply_large_revision(events, batch)
             if conflict := self._apply_revision(events, batch):
                 return keyspace.revision, conflict
@@ -382,7 +375,7 @@ class StandbyState:
                 body = self._apply_revision(events, batch)
                 return keyspace.revision, body
             keys.append(key)
-            if len(keys) % bulk_delete.INCREMENTAL_THRESHOLD_KEYS == 0:
+            if len(keys) % rules.MAX_SMALL_REQUEST_KEYS == 0:
                 yield
         deletion = yield from keyspace.stage_delete(keys)
         keyspace.bulk_delete(deletion)

@@ -11,8 +11,7 @@ from unittest.mock import patch
 
 import uvloop
 
-from rusd.mvcc import bulk_delete, tombstone_blocks, txn_executor
-from rusd.statemachine import apply
+from rusd.runtime import replicated_rules as rules
 from rusd.storage import wal
 from tests.fuzz.calls import CallGenerator, FuzzCall, ValuePool
 from tests.fuzz.member import FuzzFailureError, check_replay, fuzz_target
@@ -86,10 +85,9 @@ def _small_limits() -> Iterator[None]:
     """Lowers the thresholds for large data, so that a few keys and calls reach them."""
     with ExitStack() as stack:
         stack.enter_context(patch.object(wal, "SEGMENT_BYTES", 4 << 20))
-        for module in (bulk_delete, txn_executor, apply):
-            stack.enter_context(patch.object(module, "INCREMENTAL_THRESHOLD_KEYS", 6))
-        stack.enter_context(patch.object(bulk_delete, "_KEYS_PER_STEP", 4))
-        stack.enter_context(patch.object(tombstone_blocks, "MAX_BLOCK_KEYS", 3))
+        stack.enter_context(patch.object(rules, "MAX_SMALL_REQUEST_KEYS", 6))
+        stack.enter_context(patch.object(rules, "STAGED_KEYS_PER_STEP", 4))
+        stack.enter_context(patch.object(rules, "MAX_BLOCK_KEYS", 3))
         yield
 
 

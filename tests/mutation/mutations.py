@@ -1435,7 +1435,7 @@ MUTATIONS: Final = {
     ),
     "reserve-creates-keys": SourceMutation(
         "statemachine/space_reserve.py",
-        "not (old_size or key == COMPACTION_MARKER_KEY)",
+        "not (old_size or key == rules.COMPACTION_MARKER_KEY)",
         "False",
         (f"{_RESERVE}::test_reserve_accepts_only_small_conditional_overwrites",),
     ),

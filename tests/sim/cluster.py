@@ -18,15 +18,14 @@ from random import Random
 from typing import Any, Final
 
 from rusd.maintenance.archive_status import recovery_point_age
-from rusd.mvcc import bulk_delete, quota_requests, txn_executor
 from rusd.mvcc.backend import scan
 from rusd.mvcc.hashing import hash_history
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import CompactionRequest, MoveLeaderRequest, PutRequest
+from rusd.runtime import replicated_rules as rules
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.server.member import Member
-from rusd.statemachine import apply
 from rusd.storage.engine import Engine
 from rusd.storage.format_version import ensure_format
 from rusd.wire.grpc import Status
@@ -64,9 +63,8 @@ _UNDIALABLE_RUN_PERIOD: Final = 4
 _QUOTA_SLACK_BYTES: Final = 20_000
 """The amount by which the data may exceed the quota, before and after the NOSPACE alarm."""
 _SMALL_LIMITS: Final[tuple[Patch, ...]] = (
-    (txn_executor, "INCREMENTAL_THRESHOLD_KEYS", 3),
-    (apply, "INCREMENTAL_THRESHOLD_KEYS", 3),
-    (bulk_delete, "_KEYS_PER_STEP", 2),
+    (rules, "MAX_SMALL_REQUEST_KEYS", 3),
+    (rules, "STAGED_KEYS_PER_STEP", 2),
     *FAST_ARCHIVE_PATCHES,
 )
 """Patches that shrink production limits. With them, a range delete takes several steps."""
@@ -283,7 +281,7 @@ class SimulatedCluster(ClusterTestbed):
 
     def patches(self) -> list[Patch]:
         limits = [*super().patches(), *_SMALL_LIMITS] if self.schedule.has_small_limits else []
-        limits.append((quota_requests, "KEYS_PER_COUNT", 2))
+        limits.append((rules, "QUOTA_KEYS_PER_COUNT", 2))
         limits.append(slow_open_patch(self.world))
         if self.schedule.read_s:
             count = partial(self.count, "prefetched rows")

@@ -35,13 +35,13 @@ from rusd.archive.envelope import sign_and_serialize
 from rusd.archive.restore import TIME_RESOLUTION_MS, BackupChain, RecoveryPoint
 from rusd.cli import archive as command_line
 from rusd.maintenance.archive_status import recovery_point_age
-from rusd.mvcc import journal, txn_executor
+from rusd.mvcc import journal
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.archive_pb2 import Header
 from rusd.pb.auth_pb2 import Permission
 from rusd.raft.history import Epoch, History
+from rusd.runtime import replicated_rules as rules
 from rusd.server.member import Member
-from rusd.statemachine import apply
 from tests.sim.archive import (
     ARCHIVE_URL,
     FAST_ARCHIVE_PATCHES,
@@ -126,10 +126,7 @@ class ArchiveRun(ClusterTestbed):
             *((journal, "_RETAINED_ENTRIES", 60), (journal, "_TRUNCATION_STEP_ENTRIES", 8)),
             *((writer, "_SEGMENT_BYTES", 300), (writer, "_MAX_BLOCK_BYTES", 300)),
             *((writer, "_STEP_BYTES", 100), (writer, "_STEP_ROWS", 5)),
-            *(
-                (txn_executor, "INCREMENTAL_THRESHOLD_KEYS", 3),
-                (apply, "INCREMENTAL_THRESHOLD_KEYS", 3),
-            ),
+            (rules, "MAX_SMALL_REQUEST_KEYS", 3),
         )
         return [
             *super().patches(),

@@ -17,7 +17,6 @@ import pytest
 
 import rusd
 from rusd.auth.store import AuthIdentity
-from rusd.mvcc import bulk_delete, txn_executor
 from rusd.mvcc.backend import scan, scan_prefix
 from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.hashing import hash_history
@@ -50,7 +49,7 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
-from rusd.statemachine import apply
+from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.alarms import NoSpaceError
 from rusd.statemachine.apply import Applier, InternalError, RequestHandler
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode, encode_identity
@@ -291,9 +290,8 @@ def directory() -> Iterator[Path]:
 def test_exception_at_any_line_of_a_request_changes_no_state(
     large: int, stride: int, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", large)
-    monkeypatch.setattr(apply, "INCREMENTAL_THRESHOLD_KEYS", large)
-    monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 2)
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", large)
+    monkeypatch.setattr(rules, "STAGED_KEYS_PER_STEP", 2)
     first, second, other = members = [StandaloneStateMachine(directory / name) for name in "abc"]
     identity = RequestKind.IDENTITY, encode_identity(AuthIdentity("root", 99))
     before, after = (

@@ -11,7 +11,7 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from rusd.pb import rpc_pb2 as rpc
-from rusd.statemachine.standby import FENCE_PREFIX
+from rusd.runtime.replicated_rules import FENCE_PREFIX
 from tests.conftest import StartMember
 from tests.integration.cluster.test_doctor import doctor
 from tests.support.cluster.calls import call_member, status

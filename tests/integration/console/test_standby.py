@@ -4,7 +4,7 @@ from playwright.sync_api import expect
 
 import rusd.testing
 from rusd.pb import rpc_pb2 as rpc
-from rusd.statemachine.standby import FENCE_PREFIX
+from rusd.runtime.replicated_rules import FENCE_PREFIX
 from tests.conftest import StartMember
 from tests.integration.console.conftest import OpenPage
 from tests.support.cluster.calls import call_member

@@ -7,7 +7,7 @@ import pytest
 
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
-from rusd.statemachine.standby import FENCE_PREFIX
+from rusd.runtime.replicated_rules import FENCE_PREFIX
 from tests.support.cluster.calls import CONVERGENCE_TIMEOUT_S, call_any_member
 from tests.support.cluster.guards import rusd
 from tests.support.members import Member, rusd_command, wait_for

@@ -14,7 +14,8 @@ import pytest
 from rusd.client import Client, CompactedError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
-from rusd.statemachine.standby import FENCE_PREFIX, is_fence
+from rusd.runtime.replicated_rules import FENCE_PREFIX
+from rusd.statemachine.standby import is_fence
 from tests.support.client.proxy import FaultProxy
 from tests.support.cluster.calls import CONVERGENCE_TIMEOUT_S, REQUEST_TIMEOUT_S
 from tests.support.cluster.guards import rusd

@@ -27,13 +27,12 @@ from pathlib import Path
 from typing import Any, Final
 
 import rusd
-from rusd.mvcc.bulk_delete import INCREMENTAL_THRESHOLD_KEYS
-from rusd.mvcc.quota_requests import KEYS_PER_COUNT
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaListRequest
 from rusd.raft.confchange import ConfChange
 from rusd.raft.message import EntryKind
+from rusd.runtime import replicated_rules as rules
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.statemachine.entry import RequestKind, decode
 from rusd.statemachine.membership import MemberChange
@@ -204,7 +203,7 @@ def _try_call(member: Member, method: str, request: Any) -> bool:
 
 def _delete_many(member: Member) -> None:
     """Sets a quota on so many keys, and deletes them, that both are applied incrementally."""
-    count, size = max(INCREMENTAL_THRESHOLD_KEYS, KEYS_PER_COUNT) + 100, 100
+    count, size = max(rules.MAX_SMALL_REQUEST_KEYS, rules.QUOTA_KEYS_PER_COUNT) + 100, 100
     for start in range(0, count, size):
         puts = [rpc.PutRequest(key=b"many/%d" % each) for each in range(start, start + size)]
         operations = [rpc.RequestOp(request_put=each) for each in puts]

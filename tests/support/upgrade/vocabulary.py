@@ -1,6 +1,7 @@
 """Lists a release's vocabulary: each entry kind, message, row and field that members store or send.
 
-Each item is one line, with its number. `record_fixtures` records the list.
+It includes the replicated rules. Each item is one line, with its number or value. `record_fixtures`
+records the list.
 """
 
 from collections.abc import Iterator
@@ -31,6 +32,7 @@ from rusd.pb import (
 )
 from rusd.peers.protocol import ConnectionType, FrameKind, PeerMethod, RejectReason
 from rusd.raft.message import EntryKind, MessageKind
+from rusd.runtime import replicated_rules
 from rusd.statemachine import standby
 from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.entry import RequestKind
@@ -115,6 +117,9 @@ def vocabulary() -> Iterator[str]:
         yield from (f"{category} {each.name} = {each.value}" for each in numbers)
     yield from (f"table {name}" for name in (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE))
     yield from (f"row {name.decode()}" for name in STATE_ROWS)
+    for name, value in vars(replicated_rules).items():
+        if name.isupper():
+            yield f"rule {name} = {value!r}"
     visited: dict[str, None] = {}
     pending = [each.DESCRIPTOR for each in STORED_MESSAGES]
     for module in (peer_pb2, membership_pb2, archive_pb2):

@@ -9,7 +9,6 @@ import pytest
 
 from rusd.api import errors
 from rusd.api.prefetch_queue import PrefetchQueue, WaitingCall
-from rusd.mvcc.bulk_delete import INCREMENTAL_THRESHOLD_KEYS
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -18,6 +17,7 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from rusd.runtime import replicated_rules as rules
 from tests.support.inprocess_cluster import Trio
 from tests.support.inprocess_member import ResponseRecorder, running, until
 from tests.support.mvcc.slow_disk import SlowDisk
@@ -109,7 +109,7 @@ async def test_follower_loads_values_before_it_applies_an_entry(trio: Trio) -> N
         assert not disk.has_blocked
 
 
-@pytest.mark.parametrize("key_count", [1, INCREMENTAL_THRESHOLD_KEYS + 1])
+@pytest.mark.parametrize("key_count", [1, rules.MAX_SMALL_REQUEST_KEYS + 1])
 async def test_follower_that_cannot_start_a_thread_applies_the_same(
     trio: Trio, monkeypatch: pytest.MonkeyPatch, key_count: int
 ) -> None:

@@ -12,9 +12,10 @@ from rusd.archive import event_buffer
 from rusd.archive.event_buffer import EncodedEvents, EventBuffer, StoredEvents
 from rusd.archive.event_encoding import encode_events
 from rusd.archive.payload import decode_events, events_prefix
-from rusd.mvcc import bulk_delete, tombstone_blocks, txn_executor
+from rusd.mvcc import bulk_delete
 from rusd.mvcc.events import Record, read_records
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
+from rusd.runtime import replicated_rules as rules
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness, fresh_directory
 from tests.support.mvcc.requests import KEYS, LEASES, write_requests
 
@@ -22,10 +23,10 @@ from tests.support.mvcc.requests import KEYS, LEASES, write_requests
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(event_buffer, "_FLUSH_THRESHOLD_BYTES", 300)
-    monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 5)
-    monkeypatch.setattr(tombstone_blocks, "MAX_BLOCK_KEYS", 2)
-    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", 2)
-    monkeypatch.setattr(txn_executor, "_MAX_UNPREPARED_KEYS", 1)
+    monkeypatch.setattr(rules, "STAGED_KEYS_PER_STEP", 5)
+    monkeypatch.setattr(rules, "MAX_BLOCK_KEYS", 2)
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 2)
+    monkeypatch.setattr(rules, "MAX_UNPREPARED_KEYS", 1)
 
 
 def decode_captured(

@@ -8,7 +8,7 @@ from rusd.maintenance.standby_status import add_other_members
 from rusd.pb import overview_pb2 as pb
 from rusd.pb import standby_pb2
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmMember, HashKVResponse, Member
-from rusd.statemachine.standby import FENCE_PREFIX
+from rusd.runtime.replicated_rules import FENCE_PREFIX
 
 NOW = 1_800_000_000
 

@@ -11,14 +11,12 @@ from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st
 
 from rusd.mvcc import (
-    bulk_delete,
     hashing,
     key_history,
     key_usage,
     ranges,
     read_view,
     revision_delta,
-    tombstone_blocks,
     txn_executor,
 )
 from rusd.mvcc import state as state_module
@@ -37,6 +35,7 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from rusd.runtime import replicated_rules as rules
 from tests.support.mvcc import requests
 from tests.support.mvcc.history_checks import check_history_queries
 from tests.support.mvcc.keyspace_harness import (
@@ -66,9 +65,9 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("rusd.mvcc.rows.LARGE_KV_BYTES", 500)
     monkeypatch.setattr(state_module, "_CACHE_LOOKUP_BATCH_KEYS", 2)
     monkeypatch.setattr(state_module, "MAX_CACHE_MISSES_PER_BATCH", 1)
-    monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 5)
-    monkeypatch.setattr(tombstone_blocks, "MAX_BLOCK_KEYS", 2)
-    monkeypatch.setattr(txn_executor, "_MAX_UNPREPARED_KEYS", 1)
+    monkeypatch.setattr(rules, "STAGED_KEYS_PER_STEP", 5)
+    monkeypatch.setattr(rules, "MAX_BLOCK_KEYS", 2)
+    monkeypatch.setattr(rules, "MAX_UNPREPARED_KEYS", 1)
     monkeypatch.setattr(txn_executor, "_KEYS_PER_STEP", 2)
     monkeypatch.setattr(hashing, "_BYTES_PER_STEP", 800)
 
@@ -270,7 +269,7 @@ def test_keyspace_matches_model(script: list[Any], events_at_least: int, large: 
         closing(KeyspaceAndModel(directory)) as pair,
     ):
         monkeypatch.setattr(read_view, "_ALWAYS_SCANNED_REVISIONS", events_at_least)
-        monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", large)
+        monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", large)
         for step in script:
             run_step(pair, step)
         pair.check()

@@ -5,10 +5,9 @@ from typing import Any
 
 import pytest
 
-from rusd.mvcc import quota_requests
-from rusd.mvcc.bulk_delete import INCREMENTAL_THRESHOLD_KEYS
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaListRequest
+from rusd.runtime import replicated_rules as rules
 from rusd.wire.grpc import Code, Status
 from tests.support.inprocess_member import RunningMember, running, until
 from tests.support.mvcc.quota_recount import recount, tracked_usage
@@ -118,18 +117,18 @@ async def test_bulk_delete_frees_exactly_the_counted_keys(
 ) -> None:
     async with running(tmp_path) as member:
         await accept(member, rpc.LeaseGrantRequest(ID=7, TTL=60))
-        keys = [b"a/%d/%d" % (n % 3, n) for n in range(INCREMENTAL_THRESHOLD_KEYS + 1)]
+        keys = [b"a/%d/%d" % (n % 3, n) for n in range(rules.MAX_SMALL_REQUEST_KEYS + 1)]
         await member.request_all(*(put(key, lease=7) for key in keys))
         await accept(member, PrefixQuota(max_keys=1))
         member.stop_background_jobs()
-        monkeypatch.setattr(quota_requests, "KEYS_PER_COUNT", 1000)
+        monkeypatch.setattr(rules, "QUOTA_KEYS_PER_COUNT", 1000)
         await accept(member, PrefixQuota(prefix=b"a/", each_child=True, max_keys=1), delete)
 
 
 async def test_counting_continues_between_writes_and_after_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quota_requests, "KEYS_PER_COUNT", 2)
+    monkeypatch.setattr(rules, "QUOTA_KEYS_PER_COUNT", 2)
     async with running(tmp_path) as member:
         member.stop_background_jobs()
         await accept(member, txn(*(put(b"%d" % n) for n in range(9))), PrefixQuota(max_keys=9))
@@ -146,8 +145,6 @@ async def test_invalid_quota_changes_are_rejected(tmp_path: Path) -> None:
         for invalid in (PrefixQuota(prefix=b"a"), PrefixQuota(prefix=b"a" * 257, max_keys=1)):
             assert (await member.request(invalid)).code == Code.INVALID_ARGUMENT
         assert (await member.request(QuotaDeleteRequest(prefix=b"a"))).code == Code.NOT_FOUND
-        many = [
-            PrefixQuota(prefix=b"%d" % n, max_keys=1) for n in range(quota_requests.MAX_QUOTAS + 1)
-        ]
+        many = [PrefixQuota(prefix=b"%d" % n, max_keys=1) for n in range(rules.MAX_QUOTAS + 1)]
         assert (await member.request_all(*many))[-1].code == Code.INVALID_ARGUMENT
         await accept(member, PrefixQuota(prefix=b"0", max_keys=2**64 - 1), put(b"0"))

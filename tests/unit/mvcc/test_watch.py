@@ -9,13 +9,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.mvcc import txn_executor, watch, watch_events
-from rusd.mvcc.bulk_delete import INCREMENTAL_THRESHOLD_KEYS
+from rusd.mvcc import watch, watch_events
 from rusd.mvcc.encoding import range_end
 from rusd.mvcc.watch import Watcher, WatchHub
 from rusd.mvcc.watch_events import EventBatch, EventChunk, WatchFilter
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, WatchResponse
+from rusd.runtime import replicated_rules as rules
+from rusd.runtime.replicated_rules import MAX_SMALL_REQUEST_KEYS
 from tests.support.inprocess_member import until
 from tests.support.mvcc import requests
 from tests.support.mvcc.keyspace_harness import FEWER_EXAMPLES, KeyspaceHarness, fresh_directory
@@ -35,7 +36,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_events, "_MAX_CHUNK_BYTES", 60)
     monkeypatch.setattr(watch_events, "_MAX_LINEAR_SCAN_CHANGES", 2)
     monkeypatch.setattr(watch_events, "_MAX_FIRST_LINEAR_SCAN_CHANGES", 4)
-    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", 1)
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 1)
     monkeypatch.setattr(watch, "_WATCHERS_PER_STEP", 1)
     monkeypatch.setattr(watch, "_TIME_SLICE_S", 0)  # each time slice ends after one step
     monkeypatch.setattr(watch, "_MAX_QUEUED_BYTES", 1000)
@@ -423,16 +424,14 @@ async def test_failed_broadcast_loses_no_events(tmp_path: Path) -> None:
             assert [[each[0] for each in seen] for seen in client.received.values()] == [[2, 3]]
 
 
-@pytest.mark.parametrize(
-    "count", [INCREMENTAL_THRESHOLD_KEYS // 2, INCREMENTAL_THRESHOLD_KEYS * 3 // 2]
-)
+@pytest.mark.parametrize("count", [MAX_SMALL_REQUEST_KEYS // 2, MAX_SMALL_REQUEST_KEYS * 3 // 2])
 async def test_large_delete_is_delivered_incrementally(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
     """A response may have a million events with `prev_kv`. Those of a bulk delete are not in
     memory.
     """
-    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", INCREMENTAL_THRESHOLD_KEYS)
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", MAX_SMALL_REQUEST_KEYS)
 
     with closing(KeyspaceHarness(tmp_path)) as harness:
         hub, live, late = WatchHub(harness.keyspace), RecordingSink(), RecordingSink()
@@ -444,7 +443,7 @@ async def test_large_delete_is_delivered_incrementally(
         harness.execute(DeleteRangeRequest(key=b"\x00", range_end=b"\x00"))
         harness.keyspace.write()
         ((_, changes),) = harness.keyspace.undelivered_txns
-        assert isinstance(changes, list) == (count < INCREMENTAL_THRESHOLD_KEYS)
+        assert isinstance(changes, list) == (count < MAX_SMALL_REQUEST_KEYS)
         hub.notify()
         hub.add(Watcher(0, everything, first, late))
         iterations = 0
@@ -465,14 +464,14 @@ async def test_new_watcher_misses_no_event_after_bulk_delete(
     """Either there is no watcher, or the last one is removed while the delete's events are
     loaded.
     """
-    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", INCREMENTAL_THRESHOLD_KEYS)
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", MAX_SMALL_REQUEST_KEYS)
     monkeypatch.setattr(watch_events, "_MAX_RECENT_EVENTS_BYTES", 1 << 24)
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 1 << 20)
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_REVISIONS", 512)
 
     with closing(KeyspaceHarness(tmp_path)) as harness:
         hub, client = WatchHub(harness.keyspace), RecordingSink()
-        for number in range(INCREMENTAL_THRESHOLD_KEYS + 1):
+        for number in range(MAX_SMALL_REQUEST_KEYS + 1):
             harness.execute(PutRequest(key=b"k%04d" % number))
         first = harness.keyspace.revision + 1
         if was_watched:
@@ -492,7 +491,7 @@ async def test_new_watcher_misses_no_event_after_bulk_delete(
         hub.notify()
         await wait_until_synced(hub, client)
         revisions = [revision for revision, _ in client.received[watcher]]
-        assert revisions == [first] * (INCREMENTAL_THRESHOLD_KEYS + 1) + [first + 1, first + 2]
+        assert revisions == [first] * (MAX_SMALL_REQUEST_KEYS + 1) + [first + 1, first + 2]
 
 
 async def test_watcher_that_waits_for_the_disk_does_not_block_writes(tmp_path: Path) -> None:

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 import pytest
 
 from rusd.api import errors
-from rusd.mvcc import bulk_delete, txn_executor
 from rusd.mvcc.response_budget import ResponseBudget
 from rusd.mvcc.txn import TxnPlan
 from rusd.node import proposer
@@ -27,7 +26,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from rusd.statemachine import apply
+from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.entry import RequestKind, decode
 from rusd.statemachine.membership import LastVoterError, MemberAction, MemberChange
 from rusd.wire.grpc import Code, Status
@@ -168,9 +167,8 @@ async def test_failing_response_does_not_affect_other_requests(tmp_path: Path) -
 async def test_snapshot_interrupting_large_entry_times_out_its_callers(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (apply, bulk_delete, txn_executor):
-        monkeypatch.setattr(module, "INCREMENTAL_THRESHOLD_KEYS", 10)
-    monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 2)
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 10)
+    monkeypatch.setattr(rules, "STAGED_KEYS_PER_STEP", 2)
     async with running(tmp_path) as member:
         caller = ResponseRecorder()
         await member.request_all(*(PutRequest(key=b"%d" % number) for number in range(100)))
@@ -203,7 +201,7 @@ async def test_local_apply_error_stops_member(tmp_path: Path) -> None:
 async def test_error_for_an_oversized_response_says_that_the_write_was_applied(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large: int
 ) -> None:
-    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", large)
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", large)
 
     async with running(tmp_path) as member:
         member.keyspace.responses = ResponseBudget(8 * 5000)

@@ -9,7 +9,6 @@ from unittest.mock import Mock
 
 import pytest
 
-from rusd.mvcc import keyspace as keyspace_module
 from rusd.mvcc import ranges, txn, txn_executor
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.errors import (
@@ -32,6 +31,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.membership import Membership
@@ -76,13 +76,12 @@ class StateMachine(KeyspaceHarness):
 @pytest.fixture(autouse=True)
 def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ranges, "_SORT_BUFFER_BYTES", MEMORY_BYTES // 32)
-    for module in (keyspace_module, txn, txn_executor):
-        monkeypatch.setattr(module, "MAX_COPIED_BYTES", MEMORY_BYTES // 32)
+    monkeypatch.setattr(rules, "MAX_COPIED_BYTES", MEMORY_BYTES // 32)
 
 
 @pytest.fixture(params=[10**6, 1], ids=["one step", "incremental"])
 def both_paths(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", request.param)
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", request.param)
 
 
 @pytest.fixture
@@ -230,8 +229,8 @@ def test_transaction_that_keeps_too_many_values_is_rejected(member: StateMachine
 def test_rejected_transaction_leaves_no_staged_tombstones(
     member: StateMachine, other: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(txn_executor, "INCREMENTAL_THRESHOLD_KEYS", 1)
-    monkeypatch.setattr(txn_executor, "_MAX_REREAD_KEYS", 1)
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 1)
+    monkeypatch.setattr(rules, "MAX_REREAD_KEYS", 1)
     assert member.apply(transaction(DELETE_ALL, read_all()), PUT) == [TooManyKeysError]
     other.apply(PUT)
     assert member.hash() == other.hash()

@@ -7,9 +7,10 @@ import pytest
 from rusd.api import errors
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
+from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import LeaseExpireRequest
-from rusd.statemachine.revision_authors import RETAINED_AUTHOR_REVISIONS, RevisionAuthors, author_of
+from rusd.statemachine.revision_authors import RevisionAuthors, author_of
 from tests.support.inprocess_member import RunningMember, running
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness
 from tests.support.users import AuthUsers
@@ -79,7 +80,7 @@ def test_compaction_keeps_authors_of_last_million_revisions(tmp_path: Path) -> N
     for revision, user in ((10, "a"), (20, "b"), (30, "c")):
         keyspace.state.revision = revision - 1
         writers.record(user)
-    for compacted, first in ((5, "a"), (RETAINED_AUTHOR_REVISIONS + 25, "")):
+    for compacted, first in ((5, "a"), (rules.RETAINED_AUTHOR_REVISIONS + 25, "")):
         keyspace.compact(compacted)
         keyspace.write()
         writers.prune()

@@ -11,10 +11,9 @@ from rusd.api.errors import NO_SPACE
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2
 from rusd.pb.quota_pb2 import PrefixQuota
-from rusd.statemachine import space_reserve
+from rusd.runtime import replicated_rules as rules
+from rusd.runtime.replicated_rules import FENCE_PREFIX
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
-from rusd.statemachine.space_reserve import COMPACTION_MARKER_KEY, MAX_WRITE_BYTES
-from rusd.statemachine.standby import FENCE_PREFIX
 from tests.support.inprocess_member import RunningMember, running
 from tests.support.quota_requests import delete_prefix, if_exists, put, swap, txn
 
@@ -26,7 +25,7 @@ _CLEAR = rpc.AlarmRequest(action="DEACTIVATE", alarm="NOSPACE")
 
 @pytest.fixture(autouse=True)
 def _small_pool(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(space_reserve, "POOL_BYTES", _POOL_BYTES)
+    monkeypatch.setattr(rules, "RESERVE_POOL_BYTES", _POOL_BYTES)
 
 
 @asynccontextmanager
@@ -50,7 +49,7 @@ async def compact(member: RunningMember, revision: int = 0) -> None:
 
 async def test_reserve_accepts_only_small_conditional_overwrites(tmp_path: Path) -> None:
     async with full_member(tmp_path) as member:
-        largest = MAX_WRITE_BYTES - len(LEASE)
+        largest = rules.RESERVE_MAX_WRITE_BYTES - len(LEASE)
         for request in (
             put(LEASE),
             txn(put(LEASE)),
@@ -87,10 +86,12 @@ async def test_marker_can_be_created_when_the_pool_is_empty(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with full_member(tmp_path) as member:
-        monkeypatch.setattr(space_reserve, "POOL_BYTES", 0)
+        monkeypatch.setattr(rules, "RESERVE_POOL_BYTES", 0)
         assert await overwrite(member, [BUSY] * 20) < 20
-        compare = rpc.Compare(key=COMPACTION_MARKER_KEY, target="VERSION", version=0)
-        assert (await member.request(txn(put(COMPACTION_MARKER_KEY), compare=[compare]))).succeeded
+        compare = rpc.Compare(key=rules.COMPACTION_MARKER_KEY, target="VERSION", version=0)
+        assert (
+            await member.request(txn(put(rules.COMPACTION_MARKER_KEY), compare=[compare]))
+        ).succeeded
 
 
 async def test_compaction_refunds_only_compacted_history(tmp_path: Path) -> None:

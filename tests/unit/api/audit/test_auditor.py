@@ -12,8 +12,8 @@ from rusd.api.audit.fields import MAX_FIELD_BYTES
 from rusd.api.audit.methods import AUDIT_LEVELS, AuditLevel
 from rusd.api.method_permissions import AccessLevel, access_level_of
 from rusd.auth.simple_tokens import TokenRecord, secret_digest
-from rusd.mvcc.bulk_delete import INCREMENTAL_THRESHOLD_KEYS
 from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.service import RequestHeaders, UnaryMethod
 from tests.support.api.audit import REMOTE, audited_member, columns, read_lines
@@ -147,7 +147,7 @@ async def test_prefix_filter_keeps_overlapping_ranges_and_denials(tmp_path: Path
         assert columns(await audited.new_lines(), "key") == [("x1",), ("b",), ("x2",), ("x3",)]
 
 
-@pytest.mark.parametrize("count", [1, INCREMENTAL_THRESHOLD_KEYS + 1])
+@pytest.mark.parametrize("count", [1, rules.MAX_SMALL_REQUEST_KEYS + 1])
 async def test_keys_deleted_with_a_lease_are_recorded(tmp_path: Path, count: int) -> None:
     keys = sorted(b"m/%d" % number for number in range(count))
     flags = "--audit-log-prefixes=m/", f"--max-txn-ops={count + 1}"

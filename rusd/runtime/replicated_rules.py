@@ -1,0 +1,96 @@
+"""The constants that decide what a committed request does. They are not tuning.
+
+Members that disagree on one of them diverge, as during a rolling upgrade, or when a new release
+replays an old log. So they belong to feature level 1, and `test_feature_levels.py` fails if one
+changes. To change a rule, add a second constant with a new level in `FEATURE_MIN_LEVELS`, and let
+`FeatureLevel.number` choose between the two.
+
+Limits that are checked before a request is proposed, or that only shape its response, are local,
+and stay with their code. These are not Final, so that the simulator can lower them even for
+compiled modules, which read them as `rules.NAME`.
+"""
+
+# Which requests are large. Only those are checked against the limits on rereading and scanning,
+# and stage their deletes, which can change the order of their events.
+
+MAX_SMALL_REQUEST_KEYS = 2000
+"""A request that covers more keys runs in steps. Deleting this many takes less than 10 ms."""
+MAX_SMALL_TXN_SCANNED_BYTES = 8 << 20
+"""A transaction that compares, sorts or filters more stored bytes runs in steps."""
+MAX_SMALL_TXN_SCANS = 16
+"""So does one with more such operations, because each may also read the transaction's own puts."""
+MAX_UNPREPARED_KEYS = 100
+"""In a large transaction, a range or delete of more keys does its slow work beforehand."""
+
+# A transaction beyond one of these limits is rejected.
+
+MAX_TXN_KEYS = 5_000_000
+"""The keys in all its ranges. This many take seconds, during which other writes wait."""
+MAX_TXN_SCANNED_BYTES = 4 << 30
+"""The stored bytes that it compares, sorts or filters."""
+MAX_REREAD_KEYS = 200_000
+"""The keys that it reads from ranges that it has itself modified. Such reads cannot be split into
+steps, and this many keys block the event loop for 0.1 s.
+"""
+MAX_UNSLICED_SCAN_BYTES = 128 << 20
+"""The stored bytes that it sorts or filters in its last step."""
+MAX_COPIED_BYTES = 16 << 20
+"""The stored values that its puts with `ignore_value` copy. It also limits a write batch. All other
+values are part of their log entry, whose size is limited.
+"""
+
+# A bulk delete that is replayed after a crash must overwrite exactly the blocks that it had staged.
+
+STAGED_KEYS_PER_STEP = 4000
+"""The tombstones that are written at once: about 2 ms of work. No block spans two steps."""
+MAX_BLOCK_KEYS = 1000
+"""The most keys in one tombstone block."""
+MAX_BLOCK_KEY_BYTES = 1 << 20
+"""Approximate limit on the total size of the keys in one tombstone block."""
+
+# Prefix quotas.
+
+MAX_QUOTAS = 256
+"""Bounds the number of metric series, and the size of a list of the quotas."""
+MAX_QUOTA_PREFIX_BYTES = 256
+QUOTA_KEYS_PER_COUNT = 4000
+"""How many existing keys one request adds to a new quota's usage: a few milliseconds."""
+KEY_DELIMITER = b"/"
+"""Ends a child of a quota's prefix, and each level of `RESERVE_SHARE_DEPTH`."""
+
+# The space reserve under NOSPACE.
+
+RESERVE_MAX_WRITE_BYTES = 4096
+"""The largest key plus value. A Kubernetes Lease has less than 1 KiB."""
+RESERVE_ROW_OVERHEAD_BYTES = 128
+"""What a write is charged beyond its key and value."""
+RESERVE_POOL_BYTES = 48 << 20
+"""A share may hold as much of this as stays free, so one busy prefix gets at most half."""
+RESERVE_GUARANTEED_SHARE_BYTES = 64 << 10
+"""What a share may hold even if the pool is empty. With 256 shares, the reserve is 64 MiB."""
+RESERVE_SHARE_DEPTH = 3
+"""Keeps /registry/leases/kube-system/ apart from the nodes' leases and other resource types."""
+RESERVE_MARKER_SHARE = 255
+"""The share of `COMPACTION_MARKER_KEY`. All other keys are hashed to the shares below it."""
+COMPACTION_MARKER_KEY = b"compact_rev_key"
+"""kube-apiserver's marker. It may be created: a cluster can fill up before its first compaction."""
+
+# Standby clusters.
+
+FENCE_RANDOM_BITS = 44
+FENCE_PREFIX = 0xFE4CE << FENCE_RANDOM_BITS
+"""The high bits of the member ID of a fence, the CORRUPT alarm with which a standby stops the
+writes on its source. They tell it from an alarm that reports corruption.
+"""
+
+# How much the replicated state remembers.
+
+MAX_ABORTED_FENCES = 8
+MAX_SPENT_FENCES = 8
+MAX_FORMER_SOURCES = 8
+MAX_SUPERSEDED_MEMBERS = 64
+RETAINED_AUTHOR_REVISIONS = 1_000_000
+"""For how many revisions below the compacted revision the name of the user who wrote each is kept.
+
+Keys that still exist may have been written that long ago. The records take at most 30 MB.
+"""
