@@ -68,5 +68,6 @@ def compact_physically(keyspace: Keyspace, max_events: int = EVENTS_PER_STEP) ->
             keyspace.finish_physical_compaction(batch, target_revision)
             return
         backend.write(batch)
-        row = events[-1][0] + b"\0"
+        last_row, _ = events[-1]
+        row = last_row + b"\0"
         yield len(events) - reported

@@ -48,13 +48,13 @@ def _to_bucket_items(rows: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[byte
     # A backup reads every row twice, and each further layer of iterators costs a row 0.05 us.
     for revision, value in rows:
         if value[12] == _PUT_EVENT_TAG:
-            yield record_key(revision, False), _kv_of_put(value)
+            yield record_key(revision, is_tombstone=False), _kv_of_put(value)
         else:
             for row in expand_blocks([(revision, value)], b""):
-                yield record_key(row[0], True), _to_record(row)[2]
+                yield record_key(row[0], is_tombstone=True), _to_record(row)[2]
 
 
-def record_key(packed_revision: bytes, is_tombstone: bool) -> bytes:
+def record_key(packed_revision: bytes, *, is_tombstone: bool) -> bytes:
     """Returns the key of a record in etcd's `key` bucket."""
     key = packed_revision[:8] + b"_\0\0\0\0" + packed_revision[8:]
     return key + b"t" if is_tombstone else key

@@ -5,7 +5,7 @@ batch until `write` passes them to RocksDB or `rollback` discards them.
 """
 
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from itertools import filterfalse, repeat
 from time import monotonic
@@ -75,6 +75,18 @@ DISCARDED_CHANGES: Final[Iterable[KeyChange]] = ()
 """Stands for the changes of its revision and of all up to the next listed one, which were too large
 to keep in memory. Watchers must catch up from the backend.
 """
+
+
+def oldest_revision(transactions: Sequence[TxnChanges]) -> int:
+    """Returns the revision of the first of `transactions`."""
+    revision, _ = transactions[0]
+    return revision
+
+
+def newest_revision(transactions: Sequence[TxnChanges]) -> int:
+    """Returns the revision of the last of `transactions`."""
+    revision, _ = transactions[-1]
+    return revision
 
 
 class StoredChanges:
@@ -356,7 +368,7 @@ class Keyspace:
         if self.change_capture is not None:
             self.change_capture.add_delete(pending.revision, event_row, key)
 
-    def import_record(self, packed_revision: bytes, is_tombstone: bool, kv: KeyValue) -> None:
+    def import_record(self, packed_revision: bytes, kv: KeyValue, *, is_tombstone: bool) -> None:
         """Writes one record of a snapshot at its original revision. No transaction may be open.
 
         Unlike `put`, it keeps the record's create revision and version, because the key's earlier
@@ -615,7 +627,7 @@ class Keyspace:
         """Discards the changes kept for watchers once the current entry has copied many values."""
         self._entry_copied_bytes += self.state.pending.copied_bytes
         if self._entry_copied_bytes > rules.MAX_COPIED_BYTES and self.undelivered_txns:
-            self.undelivered_txns = [(self.undelivered_txns[0][0], DISCARDED_CHANGES)]
+            self.undelivered_txns = [(oldest_revision(self.undelivered_txns), DISCARDED_CHANGES)]
         if not self.consistent_index.requests:  # the entry is complete
             self._entry_copied_bytes = 0
 

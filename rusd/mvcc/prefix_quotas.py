@@ -184,7 +184,7 @@ class QuotaTable:
                 account.enforce(account.group_of(key), _key_delta(old_size, size), size - old_size)
 
     def predict(
-        self, changes: UsageChanges, key: bytes, size: int, only_counted: bool = False
+        self, changes: UsageChanges, key: bytes, size: int, *, only_counted: bool = False
     ) -> None:
         """Adds to `changes` the effect of giving `key` a new `size`. Call it once per key."""
         old_size = size_in_meta(self._index.get(key))

@@ -20,7 +20,7 @@ _IGNORE_VALUE_FIELD: Final = b"\x28\x01"
 class ReadSet:
     """The uncached keys whose values some requests would read if they ran now."""
 
-    def __init__(self, keyspace: Keyspace, builds_responses: bool = True) -> None:
+    def __init__(self, keyspace: Keyspace, *, builds_responses: bool = True) -> None:
         self.keys: list[bytes] = []
         self._state, self._builds_responses = keyspace.state, builds_responses
         self._remaining_visits = _MAX_VISITED_KEYS
@@ -33,13 +33,13 @@ class ReadSet:
                 if (0 if meta is None else u64_at(meta, 0)) != request.expected_mod_revision:
                     self._add_key(request.failure_read_key)
         elif isinstance(request, TxnPlan):
-            self._add_txn(request, request.read_only)
+            self._add_txn(request, is_read_only=request.read_only)
         elif type(request) is PutRequest:
-            self._add_operation(PUT, request, False)
+            self._add_operation(PUT, request, is_read_only=False)
         elif type(request) is DeleteRangeRequest:
-            self._add_operation(DELETE_RANGE, request, False)
+            self._add_operation(DELETE_RANGE, request, is_read_only=False)
         elif type(request) is RangeRequest:
-            self._add_operation(RANGE, request, True)
+            self._add_operation(RANGE, request, is_read_only=True)
 
     def add_serialized_txn(self, message: bytes) -> None:
         """Adds a TxnRequest, which is parsed only if it may read values. Raises DecodeError."""
@@ -54,7 +54,7 @@ class ReadSet:
         ):
             self.add(TxnPlan(TxnRequest.FromString(message)))
 
-    def _add_txn(self, plan: TxnPlan, is_read_only: bool) -> None:
+    def _add_txn(self, plan: TxnPlan, *, is_read_only: bool) -> None:
         if plan.value_scans:
             for compare in plan.compares:
                 if compare.target == Compare.VALUE:
@@ -62,11 +62,11 @@ class ReadSet:
         self._remaining_visits -= len(plan.compares) + len(plan.success) + len(plan.failure)
         if not plan.has_only_plain_puts:
             for kind, request in plan.success + plan.failure:
-                self._add_operation(kind, request, is_read_only)
+                self._add_operation(kind, request, is_read_only=is_read_only)
 
-    def _add_operation(self, kind: int, request: Any, is_read_only: bool) -> None:
+    def _add_operation(self, kind: int, request: Any, *, is_read_only: bool) -> None:
         if kind == TXN:
-            self._add_txn(request, is_read_only)
+            self._add_txn(request, is_read_only=is_read_only)
         elif kind == PUT:
             if request.ignore_value or (self._builds_responses and request.prev_kv):
                 self._add_key(request.key)

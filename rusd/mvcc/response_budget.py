@@ -35,7 +35,7 @@ class ResponseBudget:
         self._entry_remaining_bytes = self.max_txn_bytes
         self._is_awaited = self._is_building = True
 
-    def begin_entry(self, is_awaited: bool) -> None:
+    def begin_entry(self, *, is_awaited: bool) -> None:
         """Starts a log entry. `is_awaited` is whether this member's clients wait for it."""
         self._is_awaited, self._entry_remaining_bytes = is_awaited, self.max_txn_bytes
         self.read_error = None

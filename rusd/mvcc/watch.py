@@ -26,7 +26,13 @@ from rocksdict import DbClosedError
 
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.interval_tree import IntervalTree
-from rusd.mvcc.keyspace import DISCARDED_CHANGES, Keyspace, TxnChanges
+from rusd.mvcc.keyspace import (
+    DISCARDED_CHANGES,
+    Keyspace,
+    TxnChanges,
+    newest_revision,
+    oldest_revision,
+)
 from rusd.mvcc.watch_events import (
     CHANGE_OVERHEAD_BYTES,
     EventBatch,
@@ -216,7 +222,7 @@ class WatchHub:
         An unsynced watcher that has caught up to this revision becomes synced.
         """
         undispatched = self._queued_txns or self._keyspace.undelivered_txns
-        return undispatched[0][0] - 1 if undispatched else self._keyspace.revision
+        return oldest_revision(undispatched) - 1 if undispatched else self._keyspace.revision
 
     def watchers_of(self, key: bytes) -> Iterator[Watcher]:
         """Yields the synced watchers whose range contains `key`."""
@@ -369,7 +375,7 @@ class WatchHub:
             self._start_broadcast(transactions)
 
     def _start_broadcast(self, transactions: list[TxnChanges]) -> None:
-        self._revision_before_broadcast = transactions[0][0] - 1
+        self._revision_before_broadcast = oldest_revision(transactions) - 1
         if all_in_memory(transactions):
             batch = self._record_batch(transactions)
             groups = self._affected_groups(batch)
@@ -381,14 +387,14 @@ class WatchHub:
             # Until this batch is loaded, unsynced watchers read its events from the backend.
             self._event_history.clear()
             if any(changes is DISCARDED_CHANGES for _, changes in transactions):
-                self._mark_unsynced(transactions[0][0], self._synced_watchers())
+                self._mark_unsynced(oldest_revision(transactions), self._synced_watchers())
                 self._notify_broadcast_waiters()
                 return
             self._broadcast = self._deliver_large(transactions)
         self._continue_broadcast()
 
     def _record_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:
-        first, last = transactions[0][0], transactions[-1][0]
+        first, last = oldest_revision(transactions), newest_revision(transactions)
         batch = EventBatch(self._keyspace, first, last, transactions)
         self._event_history.add(batch)
         return batch
@@ -549,7 +555,9 @@ class WatchHub:
         """
         find = self._groups_by_range.find
         if batch.change_count == 1:
-            return find(batch.transactions[0][1][0][0])
+            _, changes = batch.transactions[0]
+            key, _, _ = changes[0]
+            return find(key)
         found: dict[_WatcherGroup, None] = {}
         lookups, max_lookups = 0, min(len(self._groups), _MAX_GROUP_LOOKUPS)
         for _, changes in batch.transactions:

@@ -18,7 +18,7 @@ from rusd.mvcc.encoding import (
     event_key,
     varint,
 )
-from rusd.mvcc.keyspace import Keyspace, TxnChanges
+from rusd.mvcc.keyspace import Keyspace, TxnChanges, newest_revision, oldest_revision
 from rusd.mvcc.ranges import run_to_completion
 from rusd.mvcc.state import KeyChange
 from rusd.mvcc.tombstone_blocks import scan_events
@@ -384,7 +384,7 @@ class EventHistory:
         A read from the backend yields to the event loop, and goes no further than the revision
         `last`.
         """
-        if self._newest_txns and self._newest_txns[0][0] <= revision:
+        if self._newest_txns and oldest_revision(self._newest_txns) <= revision:
             if self._newest_batch is None:
                 self._newest_batch = self._make_batch(self._newest_txns[:])
             return self._newest_batch
@@ -403,7 +403,7 @@ class EventHistory:
         return loaded
 
     def _make_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:
-        first, last = transactions[0][0], transactions[-1][0]
+        first, last = oldest_revision(transactions), newest_revision(transactions)
         return EventBatch(self._keyspace, first, last, transactions)
 
     def _load_batch(self, first: int, last: int) -> Generator[None, None, EventBatch]:
@@ -415,13 +415,14 @@ class EventHistory:
             scan_events(self._keyspace.backend.events, *bounds), 1
         ):
             revision = REVISION_STRUCT.unpack(row)[0]
-            if not transactions or revision != transactions[-1][0]:
+            if not transactions or revision != newest_revision(transactions):
                 if size > _HISTORY_BATCH_BYTES:
-                    last = transactions[-1][0]
+                    last = newest_revision(transactions)
                     break
                 transactions.append((revision, []))
             event = value[12:]
-            transactions[-1][1].append((event_key(event), event, value[:12]))
+            _, changes = transactions[-1]
+            changes.append((event_key(event), event, value[:12]))
             size += len(event) + CHANGE_OVERHEAD_BYTES
             if not number % _CHANGES_PER_STEP or time_slice.is_over():
                 yield from time_slice.pause()

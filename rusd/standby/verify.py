@@ -77,7 +77,9 @@ def etcd_hash(keyspace: Keyspace, revision: int, compacted: int) -> Generator[No
             yield from time_slice.pause()
     for row, is_tombstone, value in second_pass:
         if row >= kept_from or not (is_tombstone or row in replaced):
-            checksum = google_crc32c.extend(checksum, record_key(row, is_tombstone) + value)
+            checksum = google_crc32c.extend(
+                checksum, record_key(row, is_tombstone=is_tombstone) + value
+            )
         if (budget := budget - len(value) - _ROW_COST_BYTES) < 0 or time_slice.is_over():
             budget = _BYTES_PER_STEP
             yield from time_slice.pause()

@@ -146,6 +146,7 @@ class ApplyContext:
         requests: list[EntryRequest],
         data: bytes,
         applied_count: int = 0,
+        *,
         is_awaited: bool = True,
     ) -> None:
         """Prepares to apply the `requests` of the log entry at `log_index`, whose raw payload is
@@ -370,7 +371,7 @@ class Applier:
                 if self.keyspace.has_unwritten_changes:
                     self._write_partial_entry(context.log_index, context.applied_count)
                 yield
-        responses.begin_entry(context.is_awaited)
+        responses.begin_entry(is_awaited=context.is_awaited)
         if context.applied_count:
             self._restore_identity(requests[: context.applied_count])
         while (large_request := self._apply_requests(context)) is not None:
@@ -406,7 +407,7 @@ class Applier:
 
     def _uncached_keys(self, context: ApplyContext) -> list[bytes]:
         """Returns the uncached keys whose values an entry will probably read. Never raises."""
-        reads = ReadSet(self.keyspace, context.is_awaited)
+        reads = ReadSet(self.keyspace, builds_responses=context.is_awaited)
         try:
             for request in context.requests:
                 if request.parsed is not None:

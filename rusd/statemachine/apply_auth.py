@@ -68,7 +68,7 @@ class AuthApplier:
         self.tokens = tokens
 
     def replace(
-        self, enabled: bool, revision: int, users: Iterable[User], roles: Iterable[Role]
+        self, revision: int, users: Iterable[User], roles: Iterable[Role], *, enabled: bool
     ) -> None:
         """Replaces all users and roles with a copy of another cluster's, on a standby. Revokes the
         tokens of users who were deleted or have another password.

@@ -67,9 +67,8 @@ class SpaceReserve:
         keyspace = self._keyspace
         key, value = _conditional_put(request)
         size, old_size = len(key) + len(value), keyspace.size_of(key)
-        if size > rules.RESERVE_MAX_WRITE_BYTES or not (
-            old_size or key == rules.COMPACTION_MARKER_KEY
-        ):
+        is_new = not (old_size or key == rules.COMPACTION_MARKER_KEY)
+        if size > rules.RESERVE_MAX_WRITE_BYTES or is_new:
             raise NoSpaceError
         number = _share_number(key)
         share = self._shares.get(number, _Share())

@@ -66,7 +66,7 @@ def is_fence_alarm(kind: int, member: int, members: Container[int]) -> bool:
     return kind == CORRUPT and is_fence(member) and member not in members
 
 
-def _with_passwords(newest: pb.Auth, known: pb.Auth, may_be_revoked: bool) -> list[User]:
+def _with_passwords(newest: pb.Auth, known: pb.Auth, *, may_be_revoked: bool) -> list[User]:
     """Returns the `newest` users with the password hashes and options of those that are `known`.
 
     If the hashes `may_be_revoked`, a user who has gained a permission gets none, which also revokes
@@ -424,9 +424,13 @@ class StandbyState:
         is_complete = hashes_revision == newest.revision
         # A single change cannot both replace a password and grant a permission.
         may_be_revoked = newest.revision > hashes_revision + 1
-        users = hashes.users if is_complete else _with_passwords(newest, hashes, may_be_revoked)
+        users = (
+            hashes.users
+            if is_complete
+            else _with_passwords(newest, hashes, may_be_revoked=may_be_revoked)
+        )
         roles = hashes.roles if is_complete else newest.roles
-        self._auth.replace(newest.enabled, newest.revision, users, roles)
+        self._auth.replace(newest.revision, users, roles, enabled=newest.enabled)
         state.outdated_passwords_revision = 0 if is_complete else hashes_revision
         self._store()
 
@@ -453,7 +457,7 @@ class StandbyState:
             self._apply_auth(chunk.auth)
         self._apply_leases(chunk.leases)
         for record in chunk.records:
-            keyspace.import_record(record.revision, record.is_tombstone, record.kv)
+            keyspace.import_record(record.revision, record.kv, is_tombstone=record.is_tombstone)
         keyspace.set_state_row(CHUNK_ROW_PREFIX + u32(number), None)
         seed.installed_chunks += 1
         self._store()

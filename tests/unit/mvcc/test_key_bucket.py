@@ -18,6 +18,6 @@ async def test_key_bucket_has_puts_deletes_and_bulk_deletes(tmp_path: Path) -> N
         assert read_handles(backend.state)
         for last in (3, 4):
             assert list(read_key_bucket(backend, last)) == [
-                (record_key(revision, is_tombstone), kv)
+                (record_key(revision, is_tombstone=is_tombstone), kv)
                 for revision, is_tombstone, kv in read_records(backend, 0, last)
             ]
