@@ -47,6 +47,7 @@ _ROOT_PASSWORD: Final = "tests/unit/server/test_root_password.py"
 _SCALING: Final = "tests/unit/membership/test_scaling.py"
 _STATEFULSET: Final = "tests/sim/test_statefulset.py"
 _HOOK: Final = "tests/integration/helm/test_commands.py"
+_APPLY_STEPS: Final = "tests/unit/statemachine/test_apply_steps.py"
 _APPLY_MEMORY: Final = "tests/unit/statemachine/test_apply_memory.py"
 _ROLE: Final = "tests/unit/statemachine/test_standby.py"
 _FOLLOW: Final = "tests/integration/standby/test_follow.py"
@@ -218,6 +219,26 @@ MUTATIONS: Final = {
         "is_awaited=True",
         (f"{_APPLY_MEMORY}::test_large_response_is_dropped_and_its_write_is_applied",),
     ),
+    "apply-txn-depends-on-batch": SourceMutation(
+        "mvcc/txn_executor.py",
+        "in_next_batch(partial(apply_small_txn, keyspace, plan))",
+        "_execute(keyspace, plan, is_large=True)",
+        (f"{_APPLY_STEPS}::test_replay_from_any_step_writes_the_same_rows",),
+    ),
+    "apply-lease-depends-on-batch": SourceMutation(
+        "statemachine/apply.py",
+        "if len(lease.keys) > rules.MAX_SMALL_REQUEST_KEYS:",
+        "if not self.keyspace.has_room_for(len(lease.keys)):",
+        (f"{_APPLY_STEPS}::test_replay_from_any_step_writes_the_same_rows",),
+    ),
+    "apply-changed-rule": SourceMutation(
+        "runtime/replicated_rules.py",
+        "MAX_TXN_KEYS = 5_000_000",
+        "MAX_TXN_KEYS = 6_000_000",
+        (
+            "tests/unit/runtime/test_feature_levels.py::test_released_identifiers_keep_their_numbers",
+        ),
+    ),
     "apply-entry-budget": SourceMutation(
         "mvcc/response_budget.py",
         "self._entry_remaining_bytes -= len(part)",
@@ -250,7 +271,7 @@ MUTATIONS: Final = {
     ),
     "apply-discarded-changes": SourceMutation(
         "mvcc/watch.py",
-        "self._mark_unsynced(transactions[0][0], self._synced_watchers())",
+        "self._mark_unsynced(oldest_revision(transactions), self._synced_watchers())",
         "pass",
         (f"{_APPLY_MEMORY}::test_puts_that_keep_values_take_bounded_memory_and_reach_watchers",),
     ),

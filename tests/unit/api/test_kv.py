@@ -9,7 +9,6 @@ import pytest
 
 from rusd.api import errors
 from rusd.mvcc import ranges, read_view
-from rusd.mvcc.read_view import ReadView
 from rusd.mvcc.response_budget import ResponseBudget
 from rusd.pb.rpc_pb2 import (
     CompactionRequest,
@@ -242,18 +241,18 @@ async def test_linearizable_reads_survive_leader_change(trio: Trio) -> None:
 async def test_failing_read_does_not_affect_others_in_its_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    build_response, slices = ranges._build_response, 0
+    select_kvs, slices = ranges._select_kvs, 0
 
-    def fails_for_b(request: RangeRequest, view: ReadView, *more: Any) -> ranges.ReadSteps:
+    def fails_for_b(keyspace: Any, request: RangeRequest, *more: Any) -> Any:
         nonlocal slices
         if request.key == b"b":
             slices += 1
             if slices == 3:
                 yield
             raise ValueError("a bug")
-        return (yield from build_response(request, view, *more))
+        return (yield from select_kvs(keyspace, request, *more))
 
-    monkeypatch.setattr(ranges, "_build_response", fails_for_b)
+    monkeypatch.setattr(ranges, "_select_kvs", fails_for_b)
 
     reported: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))

@@ -259,7 +259,9 @@ def run_step(pair: KeyspaceAndModel, step: Any) -> None:
 
 
 @given(
-    st.lists(steps, min_size=5, max_size=40), st.sampled_from([0, 2000]), st.sampled_from([1, 2000])
+    st.lists(steps, min_size=5, max_size=40),
+    st.sampled_from([0, 2000]),
+    st.sampled_from([0, 1, 2000]),
 )
 def test_keyspace_matches_model(script: list[Any], events_at_least: int, large: int) -> None:
     """Covers both strategies for historical reads, and both one-step and incremental execution."""

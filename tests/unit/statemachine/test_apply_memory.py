@@ -179,7 +179,7 @@ def test_bug_in_a_read_for_the_response_does_not_undo_the_write(
     member: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The other members do not run the read, so they apply the write."""
-    monkeypatch.setattr(ranges, "_build_response", Mock(side_effect=ValueError))
+    monkeypatch.setattr(ranges, "_select_kvs", Mock(side_effect=ValueError))
     assert member.apply(transaction(PUT, read_all())) == [ResponseDroppedError]
     assert member.keyspace.get(PUT.key) is not None
     assert member.applier.internal_error_count == 1

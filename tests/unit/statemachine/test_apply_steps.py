@@ -1,0 +1,82 @@
+"""Small requests are applied at once, and no write batch boundary changes what an entry does."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from rusd.mvcc.backend import scan
+from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime import replicated_rules as rules
+from rusd.statemachine.apply import Applier
+from rusd.statemachine.entry import EntryRequest, RequestKind, encode
+from rusd.statemachine.membership import Membership
+from tests.support.mvcc.keyspace_harness import KeyspaceHarness
+from tests.support.quota_requests import put, txn
+
+_LEASE = 7
+_SMALL_KEYS = 6
+_DELETE = rpc.DeleteRangeRequest(key=b"k", range_end=b"l")
+_DELETES = {
+    "range": EntryRequest(RequestKind.DELETE_RANGE, _DELETE.SerializeToString()),
+    "txn": EntryRequest(RequestKind.TXN, txn(put(b"z"), _DELETE).SerializeToString()),
+    "lease": EntryRequest(
+        RequestKind.LEASE_REVOKE, rpc.LeaseRevokeRequest(ID=_LEASE).SerializeToString()
+    ),
+}
+_PUT = EntryRequest(RequestKind.PUT, put(b"a").SerializeToString())
+
+
+@pytest.fixture(autouse=True)
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", _SMALL_KEYS)
+    monkeypatch.setattr(rules, "MAX_UNPREPARED_KEYS", 1)
+
+
+def member_with(directory: Path, key_count: int) -> KeyspaceHarness:
+    member = KeyspaceHarness(directory, (_LEASE,))
+    for number in range(key_count):
+        member.execute(rpc.PutRequest(key=b"k%d" % number, lease=_LEASE))
+    member.keyspace.write()
+    return member
+
+
+def apply(member: KeyspaceHarness, *requests: EntryRequest) -> Iterator[object]:
+    applier = Applier(member.keyspace, member.leases, Membership(1, 1), lambda *_: None)
+    context = applier.decode_entry(1, 1, encode(list(requests), 1, 1))
+    yield from applier.apply(context)
+    assert not context.failures
+
+
+def stored_rows(member: KeyspaceHarness) -> list[list[tuple[bytes, bytes]]]:
+    return [list(scan(table, b"", None)) for table in member.keyspace.backend.by_name().values()]
+
+
+@pytest.mark.parametrize("name", _DELETES)
+@pytest.mark.parametrize("key_count", [_SMALL_KEYS, _SMALL_KEYS + 1])
+def test_only_a_large_request_yields(tmp_path: Path, name: str, key_count: int) -> None:
+    with closing(member_with(tmp_path, key_count)) as member:
+        assert bool(list(apply(member, _DELETES[name]))) == (key_count > _SMALL_KEYS)
+
+
+@pytest.mark.parametrize("name", _DELETES)
+@pytest.mark.parametrize("key_count", [_SMALL_KEYS, _SMALL_KEYS + 1])
+def test_replay_from_any_step_writes_the_same_rows(
+    tmp_path: Path, name: str, key_count: int
+) -> None:
+    """The first put leaves no room in the batch, but is not part of it in the replay."""
+    entry = _PUT, _DELETES[name], _PUT
+    crashes = []
+    with closing(member_with(tmp_path / "member", key_count)) as member:
+        for step, _ in enumerate(apply(member, *entry)):
+            directory = tmp_path / str(step)
+            directory.mkdir()
+            member.engine.checkpoint(directory / "keyspace")
+            crashes.append(directory)
+        expected = stored_rows(member)
+    assert crashes
+    for directory in crashes:
+        with closing(KeyspaceHarness(directory, (_LEASE,))) as restarted:
+            list(apply(restarted, *entry))
+            assert stored_rows(restarted) == expected
