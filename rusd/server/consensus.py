@@ -35,8 +35,7 @@ from rusd.node.wal_reader import WalReader
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import CommittedHistory, ConnectionType
 from rusd.raft.history import EPOCH_ID_BYTES
-from rusd.raft.message import InitialState
-from rusd.raft.message import RaftConfig as RaftConfig
+from rusd.raft.message import InitialState, RaftConfig
 from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
@@ -71,157 +70,207 @@ class Consensus:
         """`persisted` is the Raft state that was recovered with `storage`. `status_of` maps a
         request's error to its gRPC status. `on_failure` is called once if the member must stop.
         """
-        self._config, self._storage, self._log = config, storage, log
+        self._config = config
+        self._storage = storage
+        self._environment = environment
+        self._log = log
         self._loop = asyncio.get_running_loop()
         self.on_rejected_as_removed: list[Callable[[int], None]] = []
         """Called with the ID of a peer that has rejected a connection because this member was
         removed from the cluster.
         """
-        keyspace, membership, role = storage.keyspace, storage.membership, storage.role
-        data_dir, timeout = Path(config.data_dir), limits.request_timeout_s
+        timeout_s = limits.request_timeout_s
+        # Components subscribe to events when they are created, and are called in that order.
+        self._create_replica(config, storage, persisted, on_failure)
+        self._create_peer_transport(config, storage)
+        self._create_replication(storage)
+        self._create_write_path(storage, limits, status_of)
+        self._create_read_path(storage, timeout_s)
+        self._create_leadership(config, storage, timeout_s)
+        self._create_membership_changer(config, storage, timeout_s)
+        self._create_lease_handlers(config, storage, timeout_s)
+        self._connect_components(config, storage)
 
-        # Raft and the peer connections.
+    def _create_replica(
+        self,
+        config: Config,
+        storage: Storage,
+        persisted: InitialState,
+        on_failure: Callable[[Exception], None],
+    ) -> None:
         raft_config = RaftConfig(
-            membership.local_id,
-            new_epoch_id=partial(environment.random.randbytes, EPOCH_ID_BYTES),
+            storage.membership.local_id,
+            new_epoch_id=partial(self._environment.random.randbytes, EPOCH_ID_BYTES),
             election_ticks=_election_ticks(config),
             pre_vote=config.pre_vote,
             may_lose_entries=config.unsafe_no_fsync,
-            forgets_silent_leader=membership.is_read_replica,
-            random_ticks=environment.random.randrange,
+            forgets_silent_leader=storage.membership.is_read_replica,
+            random_ticks=self._environment.random.randrange,
         )
-        persisted = replace(persisted, divergence=quarantine.read_divergence(data_dir))
-        self.raw_node = raw = RawNode(raft_config, persisted)
-        tick = config.heartbeat_interval if environment.has_tick_timer else 0
-        self.replica = replica = Replica(raw, storage.wal, log, tick, on_failure, environment)
-        history: CommittedHistory = raw  # the factory's arguments are not type-checked
-        # The transport has no peers, and so calls nothing, until the end of this constructor.
-        self.peers = peers = environment.create_peer_transport(
-            membership.cluster_id,
-            membership.local_id,
-            replica.receive,
+        persisted = replace(persisted, divergence=quarantine.read_divergence(Path(config.data_dir)))
+        self.raw_node = RawNode(raft_config, persisted)
+        tick = config.heartbeat_interval if self._environment.has_tick_timer else 0
+        self.replica = Replica(
+            self.raw_node, storage.wal, self._log, tick, on_failure, self._environment
+        )
+
+    def _create_peer_transport(self, config: Config, storage: Storage) -> None:
+        history: CommittedHistory = self.raw_node  # the factory's arguments are not type-checked
+        # The transport has no peers, and so calls nothing, until `_connect_components`.
+        self.peers = self._environment.create_peer_transport(
+            storage.membership.cluster_id,
+            storage.membership.local_id,
+            self.replica.receive,
             self._on_peer_unreachable,
-            log,
+            self._log,
             on_removed=self._on_rejected_as_removed,
             on_connect=self._on_peer_connected,
-            on_end=replica.report_member_exited,
+            on_end=self.replica.report_member_exited,
             peer_urls=[url.text for url in config.initial_advertise_peer_urls],
             source=config.peer_source_address,
-            level=environment.max_feature_level,
+            level=self._environment.max_feature_level,
             history=history,
             limits=PeerLimits(
                 read_timeout=config.raft_read_timeout, write_timeout=config.raft_write_timeout
             ).for_memory(syscalls.memory_limit_bytes()),
         )
+
+    def _create_replication(self, storage: Storage) -> None:
         corruption = storage.corruption_reporter
         self.snapshot_sender = SnapshotSender(
-            keyspace,
+            storage.keyspace,
             storage.engine,
-            partial(peers.open_stream, purpose=ConnectionType.SNAPSHOT),
-            lambda message: not corruption.found and replica.wants_snapshot(message),
-            replica.report_snapshot,
-            log,
-            environment=environment,
+            partial(self.peers.open_stream, purpose=ConnectionType.SNAPSHOT),
+            lambda message: not corruption.found and self.replica.wants_snapshot(message),
+            self.replica.report_snapshot,
+            self._log,
+            environment=self._environment,
         )
         self.snapshot_receiver = SnapshotReceiver(
             storage.applier,
-            keyspace,
-            membership,
+            storage.keyspace,
+            storage.membership,
             storage.engine,
-            replica.wants_snapshot,
-            replica.receive_snapshot,
-            log,
-            environment=environment,
+            self.replica.wants_snapshot,
+            self.replica.receive_snapshot,
+            self._log,
+            environment=self._environment,
         )
-        self.raft_transport = transport = RaftTransport(replica, peers, self.snapshot_sender)
-        WalReader(replica, storage.wal, environment, log)
+        self.raft_transport = RaftTransport(self.replica, self.peers, self.snapshot_sender)
+        WalReader(self.replica, storage.wal, self._environment, self._log)
 
-        # Requests.
-        self.headers = headers = ResponseHeaderCache(
-            membership.cluster_id, membership.local_id, raw.term
+    def _create_write_path(
+        self, storage: Storage, limits: ProposalLimits, status_of: Callable[[Exception], Status]
+    ) -> None:
+        self.headers = ResponseHeaderCache(
+            storage.membership.cluster_id, storage.membership.local_id, self.raw_node.term
         )
-        replica.on_leader_change.append(lambda: headers.set_term(raw.term))
+        self.replica.on_leader_change.append(lambda: self.headers.set_term(self.raw_node.term))
         pending = PendingProposals()
-        self.proposer = proposer = Proposer(
-            replica,
+        self.proposer = Proposer(
+            self.replica,
             pending,
-            transport,
+            self.raft_transport,
             storage.authorizer.store,
             storage.feature_level,
-            role,
-            membership,
-            keyspace.consistent_index.term,
+            storage.role,
+            storage.membership,
+            storage.keyspace.consistent_index.term,
             status_of,
-            log,
+            self._log,
             limits,
-            environment.random,
+            self._environment.random,
         )
         self.entry_applier = EntryApplier(
             storage.applier,
-            raw,
+            self.raw_node,
             pending,
-            replica.notify_conf_change,
-            proposer.divert,
-            proposer.on_batch_applied,
-            headers,
+            self.replica.notify_conf_change,
+            self.proposer.divert,
+            self.proposer.on_batch_applied,
+            self.headers,
             status_of,
-            log,
+            self._log,
             limits,
-            environment.now,
-            environment.thread_time,
+            self._environment.now,
+            self._environment.thread_time,
         )
-        self.read_index = ReadIndexBatcher(replica, timeout, environment)
+
+    def _create_read_path(self, storage: Storage, timeout_s: float) -> None:
+        self.read_index = ReadIndexBatcher(self.replica, timeout_s, self._environment)
         """For jobs that confirm this cluster's own state. Services use `read_barrier`."""
-        self.read_barrier = ReadBarrier(replica, self.read_index, role)
-        self.leader_transfer = LeaderTransfer(replica, membership, timeout)
+        self.read_barrier = ReadBarrier(self.replica, self.read_index, storage.role)
+
+    def _create_leadership(self, config: Config, storage: Storage, timeout_s: float) -> None:
+        self.leader_transfer = LeaderTransfer(self.replica, storage.membership, timeout_s)
         """For the operator's transfers. `leadership` decides all others."""
-        self.remediation_log = RemediationLog(log, environment.time)
-        self.links = LinkMonitor(replica, peers, config.election_timeout)
+        self.remediation_log = RemediationLog(self._log, self._environment.time)
+        self.links = LinkMonitor(self.replica, self.peers, config.election_timeout)
         self.leadership = LeadershipPolicy(
-            replica,
-            peers,
+            self.replica,
+            self.peers,
             self.links,
             self.leader_transfer,
             config.leader_priority,
             self.remediation_log,
-            log,
-        )
-        self.membership_changer = MembershipChanger(
-            proposer,
-            replica,
-            membership,
-            peers,
-            timeout,
-            config.strict_reconfig_check,
-            config.max_learners,
-            environment.time,
-            environment.random,
-        )
-        self.lease_expirer = LeaseExpirer(
-            proposer,
-            replica,
-            membership,
-            storage.lessor,
-            role,
-            config.election_timeout,
-            environment.now,
-        )
-        self.lease_renewer = LeaseRenewer(
-            replica, self.read_barrier, peers, storage.lessor, self.lease_expirer, role, timeout
+            self._log,
         )
 
-        # Every component exists now, so events may flow.
-        peers.register_stream_handler(ConnectionType.SNAPSHOT, self.snapshot_receiver.receive)
-        self.snapshot_sender.on_sent.append(raw.report_snapshot_sent)
+    def _create_membership_changer(
+        self, config: Config, storage: Storage, timeout_s: float
+    ) -> None:
+        self.membership_changer = MembershipChanger(
+            self.proposer,
+            self.replica,
+            storage.membership,
+            self.peers,
+            timeout_s,
+            config.strict_reconfig_check,
+            config.max_learners,
+            self._environment.time,
+            self._environment.random,
+        )
+
+    def _create_lease_handlers(self, config: Config, storage: Storage, timeout_s: float) -> None:
+        self.lease_expirer = LeaseExpirer(
+            self.proposer,
+            self.replica,
+            storage.membership,
+            storage.lessor,
+            storage.role,
+            config.election_timeout,
+            self._environment.now,
+        )
+        self.lease_renewer = LeaseRenewer(
+            self.replica,
+            self.read_barrier,
+            self.peers,
+            storage.lessor,
+            self.lease_expirer,
+            storage.role,
+            timeout_s,
+        )
+
+    def _connect_components(self, config: Config, storage: Storage) -> None:
+        """Lets events flow. Every component must exist by now."""
+        self.peers.register_stream_handler(ConnectionType.SNAPSHOT, self.snapshot_receiver.receive)
+        self.snapshot_sender.on_sent.append(self.raw_node.report_snapshot_sent)
         self.snapshot_receiver.on_swap.append(storage.watchers.on_snapshot_installed)
         after_entry = self.entry_applier.after_entry
         after_entry.subscribe(AfterEntryPhase.NOTIFY_WATCHERS, storage.watchers.notify)
-        replica.on_divergence.append(
-            partial(report_divergence, proposer, self.read_index, raw.id, data_dir, log)
+        self.replica.on_divergence.append(
+            partial(
+                report_divergence,
+                self.proposer,
+                self.read_index,
+                self.raw_node.id,
+                Path(config.data_dir),
+                self._log,
+            )
         )
-        replica.on_conf_change.append(self._update_peers)
+        self.replica.on_conf_change.append(self._update_peers)
         storage.feature_level.on_change.append(self._on_feature_level_change)
-        replica.start(proposer, self.entry_applier, transport)
+        self.replica.start(self.proposer, self.entry_applier, self.raft_transport)
         self._update_peers()
         self._on_feature_level_change()
 

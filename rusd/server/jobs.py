@@ -43,7 +43,6 @@ from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.environment import Environment
 from rusd.node.log_truncation import LogTruncator
 from rusd.node.remediation_log import RemediationLog
-from rusd.raft.message import RaftConfig as RaftConfig
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundJob
 from rusd.server.consensus import Consensus
@@ -86,200 +85,256 @@ class BackgroundJobs:
         log: Logger,
     ) -> None:
         """`keyring` has the keys that encrypt the archive."""
-        self._config, self._role = config, storage.role
+        self._config = config
+        self._role = storage.role
         self._had_complete_copy = storage.role.has_complete_copy
-        loop = asyncio.get_running_loop()
-        keyspace, membership = storage.keyspace, storage.membership
-        proposer, replica, peers = consensus.proposer, consensus.replica, consensus.peers
-        membership_changer = consensus.membership_changer
+        self._shutdown_callbacks = shutdown_callbacks
+        self._environment = environment
+        self._log = log
+        self._loop = asyncio.get_running_loop()
         self.remediation_log = consensus.remediation_log
+        # Jobs subscribe to events when they are created, and are called in that order.
+        self._create_storage_jobs(config, storage, consensus)
+        self._create_compaction_jobs(config, storage, consensus)
+        self._create_space_quota_jobs(config, storage, consensus)
+        self._create_monitors(config, storage, consensus)
+        self._create_upgrade_finalizer(config, storage, consensus)
+        self._create_history_monitor(config, storage, consensus)
+        self._create_replacement_jobs(config, storage, consensus)
+        self._track_own_membership(config, storage, consensus)
+        self.archiver = _create_archiver(
+            config, storage, consensus, keyring, self.remediation_log, environment, log
+        )
+        self._jobs = self._jobs_in_start_order(config, storage, consensus)
+        """The jobs that `stop` stops, in start order."""
+        self._subscribe(storage, consensus)
 
-        # Maintenance of the log, the database and the disk.
+    def _create_storage_jobs(self, config: Config, storage: Storage, consensus: Consensus) -> None:
         self.scrubber = Scrubber(
             storage.engine,
-            lambda: keyspace.consistent_index.position,
+            lambda: storage.keyspace.consistent_index.position,
             storage.corruption_reporter,
             config.scrub_interval,
-            log,
-            environment,
+            self._log,
+            self._environment,
         )
         self.log_truncator = LogTruncator(
-            replica,
-            keyspace,
-            membership,
+            consensus.replica,
+            storage.keyspace,
+            storage.membership,
             storage.engine,
             storage.wal,
             consensus.raft_transport.is_reachable,
             storage.executor,
-            log,
+            self._log,
             config.snapshot_count,
         )
-        self.flusher = PeriodicFlusher(storage.engine, keyspace, storage.executor, environment, log)
+        self.flusher = PeriodicFlusher(
+            storage.engine, storage.keyspace, storage.executor, self._environment, self._log
+        )
+
+    def _create_compaction_jobs(
+        self, config: Config, storage: Storage, consensus: Consensus
+    ) -> None:
         self.compactor = Compactor(
-            keyspace,
+            storage.keyspace,
             config.compaction_sleep_interval,
-            log,
-            shutdown_callbacks.failed,
+            self._log,
+            self._shutdown_callbacks.failed,
             config.compaction_batch_limit,
-            environment,
+            self._environment,
         )
         storage.applier.on_compact.append(self.compactor.start)
         self.defragmenter = Defragmenter(
-            storage.engine, storage.corruption_reporter, storage.executor, log
+            storage.engine, storage.corruption_reporter, storage.executor, self._log
         )
-        policy = _compaction_policy(config, loop.time())
-        auto_compactor = (
+        policy = _compaction_policy(config, self._loop.time())
+        self._auto_compactor = (
             None
             if policy is None
-            else AutoCompactor(policy, proposer, replica, keyspace, storage.role, log)
+            else AutoCompactor(
+                policy,
+                consensus.proposer,
+                consensus.replica,
+                storage.keyspace,
+                storage.role,
+                self._log,
+            )
         )
+
+    def _create_space_quota_jobs(
+        self, config: Config, storage: Storage, consensus: Consensus
+    ) -> None:
         self.quota_monitor = QuotaMonitor(
-            proposer,
-            replica,
-            keyspace,
+            consensus.proposer,
+            consensus.replica,
+            storage.keyspace,
             storage.alarms,
             storage.engine.live_size,
             config.quota_backend_bytes,
-            log,
+            self._log,
         )
         exempt_staged_snapshots(storage.engine, storage.role, storage.executor)
         self._quota_recovery: QuotaRecovery | None = None
         if config.reclaim_space:
             self._quota_recovery = QuotaRecovery(
                 self.quota_monitor,
-                proposer,
-                replica,
+                consensus.proposer,
+                consensus.replica,
                 storage.alarms,
                 consensus.raft_transport,
                 self.defragmenter,
-                auto_compactor,
+                self._auto_compactor,
                 self.remediation_log,
-                log,
+                self._log,
             )
             self.compactor.on_finished.append(self._quota_recovery.defragment_if_needed)
+
+    def _create_monitors(self, config: Config, storage: Storage, consensus: Consensus) -> None:
         checks_compactions = COMPACT_HASH_CHECK in config.feature_gates
         self.corruption_checker = CorruptionChecker(
-            proposer,
-            replica,
-            keyspace,
-            membership,
+            consensus.proposer,
+            consensus.replica,
+            storage.keyspace,
+            storage.membership,
             storage.role,
             consensus.read_index,
-            peers,
+            consensus.peers,
             self.compactor,
             config.corrupt_check_time,
             config.compact_hash_check_time if checks_compactions else 0,
-            log,
+            self._log,
         )
         self.revision_times = RevisionTimeIndex(
             Path(config.data_dir, "member", "times"),
-            keyspace,
+            storage.keyspace,
             storage.executor,
-            environment.time,
+            self._environment.time,
         )
         self.disk_stall_monitor = DiskStallMonitor(
-            replica, consensus.leadership, config.election_timeout, self.remediation_log, log
+            consensus.replica,
+            consensus.leadership,
+            config.election_timeout,
+            self.remediation_log,
+            self._log,
         )
-        DiskFullHandler(proposer, replica, consensus.leadership, log)
+        DiskFullHandler(consensus.proposer, consensus.replica, consensus.leadership, self._log)
 
-        # Upgrades, history conflicts, and the replacement of members.
+    def _create_upgrade_finalizer(
+        self, config: Config, storage: Storage, consensus: Consensus
+    ) -> None:
         self.upgrade_finalizer = UpgradeFinalizer(
             Path(config.data_dir),
-            environment.max_feature_level,
+            self._environment.max_feature_level,
             config.upgrade_finalize,
-            proposer,
-            replica,
-            membership,
+            consensus.proposer,
+            consensus.replica,
+            storage.membership,
             storage.feature_level,
-            peers,
-            partial(loop.run_in_executor, storage.executor),
-            log,
+            consensus.peers,
+            partial(self._loop.run_in_executor, storage.executor),
+            self._log,
         )
-        health = DataHealth(storage.corruption_reporter, self.scrubber, self.revision_times)
-        flush = partial(loop.run_in_executor, storage.executor, storage.engine.flush)
-        resolutions = ResolutionStore(
-            Path(config.data_dir), membership, proposer, flush, environment
+
+    def _create_history_monitor(
+        self, config: Config, storage: Storage, consensus: Consensus
+    ) -> None:
+        self._data_health = DataHealth(
+            storage.corruption_reporter, self.scrubber, self.revision_times
         )
-        self.history_monitor = monitor = HistoryMonitor(
+        flush = partial(self._loop.run_in_executor, storage.executor, storage.engine.flush)
+        self._resolutions = ResolutionStore(
+            Path(config.data_dir), storage.membership, consensus.proposer, flush, self._environment
+        )
+        self.history_monitor = HistoryMonitor(
             config,
-            replica,
-            keyspace,
-            membership,
-            peers,
-            health,
-            resolutions,
-            shutdown_callbacks.restart,
-            environment,
-            log,
+            consensus.replica,
+            storage.keyspace,
+            storage.membership,
+            consensus.peers,
+            self._data_health,
+            self._resolutions,
+            self._shutdown_callbacks.restart,
+            self._environment,
+            self._log,
         )
+
+    def _create_replacement_jobs(
+        self, config: Config, storage: Storage, consensus: Consensus
+    ) -> None:
         RejoinServer(
-            membership_changer,
-            membership,
-            replica,
+            consensus.membership_changer,
+            storage.membership,
+            consensus.replica,
             consensus.read_index,
-            peers,
-            environment.call_peer,
+            consensus.peers,
+            self._environment.call_peer,
             self.remediation_log,
             config.auto_rejoin,
-            resolutions,
+            self._resolutions,
         )
-        promoter = LearnerPromoter(
-            membership_changer,
-            proposer,
-            membership,
+        self._promoter = LearnerPromoter(
+            consensus.membership_changer,
+            consensus.proposer,
+            storage.membership,
             storage.alarms,
-            replica,
-            resolutions,
+            consensus.replica,
+            self._resolutions,
             self.remediation_log,
         )
-        repair = CorruptionRepair(
+        self._repair = CorruptionRepair(
             config,
-            replica,
-            membership,
-            peers,
-            membership_changer,
+            consensus.replica,
+            storage.membership,
+            consensus.peers,
+            consensus.membership_changer,
             consensus.leadership,
-            health,
+            self._data_health,
             self.remediation_log,
-            environment,
-            log,
+            self._environment,
+            self._log,
         )
+
+    def _track_own_membership(self, config: Config, storage: Storage, consensus: Consensus) -> None:
         self._identity_file = IdentityFile(
-            config, monitor.data_summary, environment.create_executor(1, "identity"), log
+            config,
+            self.history_monitor.data_summary,
+            self._environment.create_executor(1, "identity"),
+            self._log,
         )
         consensus.entry_applier.on_epoch.append(self._identity_file.update)
-        replica.on_conf_change.append(self._identity_file.update)
+        consensus.replica.on_conf_change.append(self._identity_file.update)
         removal = RemovalHandler(
-            replica,
-            membership,
+            consensus.replica,
+            storage.membership,
             consensus.raft_transport,
-            monitor,
+            self.history_monitor,
             config.election_timeout,
-            shutdown_callbacks.removed,
-            log,
+            self._shutdown_callbacks.removed,
+            self._log,
         )
         consensus.on_rejected_as_removed.append(removal.on_rejected_as_removed)
 
-        self.archiver = _create_archiver(
-            config, storage, consensus, keyring, self.remediation_log, environment, log
-        )
-        self._jobs: list[BackgroundJob] = [
+    def _jobs_in_start_order(
+        self, config: Config, storage: Storage, consensus: Consensus
+    ) -> list[BackgroundJob]:
+        return [
             self.revision_times,
             consensus.leadership,
             self.disk_stall_monitor,
             self.scrubber,
             # Without fsync, a power loss would leave the backend ahead of the WAL.
             *(() if config.unsafe_no_fsync else (self.flusher,)),
-            *(() if auto_compactor is None else (auto_compactor,)),
-            create_quota_counter(proposer, replica, keyspace),
+            *(() if self._auto_compactor is None else (self._auto_compactor,)),
+            create_quota_counter(consensus.proposer, consensus.replica, storage.keyspace),
             self.upgrade_finalizer,
-            resolutions,
-            monitor,
-            promoter,
-            repair,
+            self._resolutions,
+            self.history_monitor,
+            self._promoter,
+            self._repair,
         ]
-        """The jobs that `stop` stops, in start order."""
 
+    def _subscribe(self, storage: Storage, consensus: Consensus) -> None:
         storage.role.on_change.append(self._forget_seeding_times)
         consensus.snapshot_sender.on_corrupt.append(self.scrubber.request_urgent_pass)
         consensus.snapshot_receiver.on_swap += [

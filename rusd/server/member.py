@@ -40,7 +40,6 @@ from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.proposer import ProposalLimits
 from rusd.node.recovery import recover
 from rusd.node.write_backlog import REQUEST_OVERHEAD_BYTES
-from rusd.raft.message import RaftConfig as RaftConfig
 from rusd.runtime.log import Logger
 from rusd.runtime.memory_plan import plan_memory
 from rusd.server.consensus import Consensus

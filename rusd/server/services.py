@@ -40,8 +40,10 @@ from rusd.node.after_entry import AfterEntryPhase
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
+from rusd.server.consensus import Consensus
 from rusd.server.member import Member
 from rusd.server.root_password import enable_auth
+from rusd.server.storage import Storage
 from rusd.standby.commands import StandbyCommands
 from rusd.standby.service import StandbyService
 from rusd.wire.dispatcher import BatchDispatcher, CallTracer
@@ -65,135 +67,177 @@ class Services:
         """Creates the gRPC services from the components of `member`. `tracer` traces unary calls;
         it is None without distributed tracing. `audit_writer` is None without `--audit-log`.
         """
-        storage, consensus, jobs = member.storage, member.consensus, member.jobs
-        proposer, reads, replica = consensus.proposer, consensus.read_barrier, consensus.replica
-        keyspace, membership, headers = storage.keyspace, storage.membership, consensus.headers
-        self._replica, self._member, self._log = replica, member, log
-        self._root_password = config.root_password
-        standby = member.standby
+        self._member = member
+        self._replica = member.consensus.replica
+        self._config = config
+        self._log = log
         timer = LatencyRecorder() if config.metrics == "extensive" else None
         dispatcher = BatchDispatcher((), standard_logger(log, "rusd.wire"), tracer, timer)
         self.local_channel = InProcessChannel(dispatcher, {})
         """The channel for calls to these services from within the process. Pass it to the `Server`,
         which registers the methods with it.
         """
+        storage = member.storage
+        consensus = member.consensus
+        self._connect_dispatcher(storage, consensus, dispatcher)
+        self._create_data_services(storage, consensus, dispatcher)
+        self._create_maintenance_services(storage, consensus)
+        self._create_insight_services(storage, consensus, dispatcher)
+        self.password_hasher = PasswordHasher(_bcrypt_cost(config, log))
+        self._locks = LockService(self.local_channel)
+        self._elections = ElectionService(self.local_channel)
+        self._auditor: Auditor | None = None
+        if audit_writer is not None:
+            self._create_auditor(storage, dispatcher, audit_writer)
+        self._create_health_checks(storage, consensus)
+        self._create_admission(storage, consensus, dispatcher)
+        self._create_standby_service(storage, consensus)
+        self._replica.on_divergence.append(self._on_divergence)
+        self.methods = self._collect_methods(storage, consensus)
+        """All gRPC methods: etcd's, those of the gRPC health service, and rusd's own."""
+
+    def _connect_dispatcher(
+        self, storage: Storage, consensus: Consensus, dispatcher: BatchDispatcher
+    ) -> None:
         consensus.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, dispatcher.flush)
         consensus.read_index.on_released.append(dispatcher.flush)
-        self.authenticator = authenticator = Authenticator(
+        self.authenticator = Authenticator(
             storage.authorizer,
             storage.auth_applier,
-            replica,
-            standby.availability,
+            self._replica,
+            self._member.standby.availability,
             dispatcher.requeue,
         )
-        dispatcher.user_of = authenticator.user_of
+        dispatcher.user_of = self.authenticator.user_of
+
+    def _create_data_services(
+        self, storage: Storage, consensus: Consensus, dispatcher: BatchDispatcher
+    ) -> None:
         self.kv = KVService(
-            proposer,
-            keyspace,
-            reads,
-            jobs.compactor,
-            headers,
-            SlowReadLog(config.warning_unary_request_duration, log),
-            config.max_request_bytes,
-            config.max_txn_ops,
-            authenticator,
+            consensus.proposer,
+            storage.keyspace,
+            consensus.read_barrier,
+            self._member.jobs.compactor,
+            consensus.headers,
+            SlowReadLog(self._config.warning_unary_request_duration, self._log),
+            self._config.max_request_bytes,
+            self._config.max_txn_ops,
+            self.authenticator,
             dispatcher.memory,
         )
         self.watch = WatchService(
-            keyspace,
+            storage.keyspace,
             storage.watchers,
-            headers,
-            config.max_request_bytes + GRPC_OVERHEAD_BYTES,
-            config.watch_progress_notify_interval,
-            authenticator,
+            consensus.headers,
+            self._config.max_request_bytes + GRPC_OVERHEAD_BYTES,
+            self._config.watch_progress_notify_interval,
+            self.authenticator,
             dispatcher.memory,
         )
         self.lease = LeaseService(
-            proposer,
-            keyspace,
-            reads,
-            standby.leases,
+            consensus.proposer,
+            storage.keyspace,
+            consensus.read_barrier,
+            self._member.standby.leases,
             storage.lessor,
             consensus.lease_expirer,
-            headers,
+            consensus.headers,
             consensus.min_lease_ttl,
-            authenticator,
+            self.authenticator,
             dispatcher.memory,
         )
+
+    def _create_maintenance_services(self, storage: Storage, consensus: Consensus) -> None:
         self.maintenance = MaintenanceService(
-            proposer,
-            replica,
-            keyspace,
-            membership,
+            consensus.proposer,
+            self._replica,
+            storage.keyspace,
+            storage.membership,
             storage.alarms,
-            standby.availability,
+            self._member.standby.availability,
             storage.engine,
-            jobs.compactor,
-            jobs.defragmenter,
+            self._member.jobs.compactor,
+            self._member.jobs.defragmenter,
             consensus.leader_transfer,
-            headers,
-            config.quota_backend_bytes,
+            consensus.headers,
+            self._config.quota_backend_bytes,
         )
-        sampler = RequestSampler(dispatcher, consensus.entry_applier.after_entry, keyspace)
-        self.insight = InsightService(
-            sampler,
-            keyspace,
-            reads,
-            jobs.revision_times,
-            self.watch,
-            headers,
-            authenticator,
-            dispatcher.memory,
-        )
-        backup_threads = member.environment.create_executor(MAX_OPEN_BACKUPS, "backup")
+        backup_threads = self._member.environment.create_executor(MAX_OPEN_BACKUPS, "backup")
         self.snapshot = SnapshotService(
             BackupProducer(storage.engine, backup_threads),
-            Path(config.data_dir, "member", "last-backup"),
-            log,
+            Path(self._config.data_dir, "member", "last-backup"),
+            self._log,
+        )
+
+    def _create_insight_services(
+        self, storage: Storage, consensus: Consensus, dispatcher: BatchDispatcher
+    ) -> None:
+        sampler = RequestSampler(dispatcher, consensus.entry_applier.after_entry, storage.keyspace)
+        self.insight = InsightService(
+            sampler,
+            storage.keyspace,
+            consensus.read_barrier,
+            self._member.jobs.revision_times,
+            self.watch,
+            consensus.headers,
+            self.authenticator,
+            dispatcher.memory,
         )
         self._yaml_service = YamlService()
-        queries = QueryClient(jobs.archiver, config.archive_key_file)
-        self._archive_query_service = ArchiveQueryService(queries, keyspace, headers, authenticator)
-        self.password_hasher = PasswordHasher(_bcrypt_cost(config, log))
-        self._locks, self._elections = (
-            LockService(self.local_channel),
-            ElectionService(self.local_channel),
+        queries = QueryClient(self._member.jobs.archiver, self._config.archive_key_file)
+        self._archive_query_service = ArchiveQueryService(
+            queries, storage.keyspace, consensus.headers, self.authenticator
         )
-        self._auditor: Auditor | None = None
-        if audit_writer is not None:
-            prefixes = [os.fsencode(prefix) for prefix in config.audit_log_prefixes]
-            finder = TargetFinder(prefixes, config.max_txn_ops, authenticator.store)
-            self._auditor = auditor = Auditor(audit_writer, finder, authenticator, log)
-            dispatcher.auditor = auditor.audit_calls
-            storage.applier.on_lease_deletion = auditor.record_lease_deletion
+
+    def _create_auditor(
+        self, storage: Storage, dispatcher: BatchDispatcher, audit_writer: AuditWriter
+    ) -> None:
+        prefixes = [os.fsencode(prefix) for prefix in self._config.audit_log_prefixes]
+        finder = TargetFinder(prefixes, self._config.max_txn_ops, self.authenticator.store)
+        self._auditor = auditor = Auditor(audit_writer, finder, self.authenticator, self._log)
+        dispatcher.auditor = auditor.audit_calls
+        storage.applier.on_lease_deletion = auditor.record_lease_deletion
+
+    def _create_health_checks(self, storage: Storage, consensus: Consensus) -> None:
         self._health = HealthService()
         self.health_checks = HealthChecks(
-            keyspace,
-            membership,
+            storage.keyspace,
+            storage.membership,
             storage.alarms,
-            replica,
-            reads,
+            self._replica,
+            consensus.read_barrier,
             storage.corruption_reporter,
-            lambda: jobs.history_monitor.blocking_problem,
-            standby.availability,
+            lambda: self._member.jobs.history_monitor.blocking_problem,
+            self._member.standby.availability,
             consensus.links,
         )
+
+    def _create_admission(
+        self, storage: Storage, consensus: Consensus, dispatcher: BatchDispatcher
+    ) -> None:
         self._admission = AdmissionInterceptor(
-            replica,
-            reads,
-            membership,
-            authenticator,
-            standby.availability,
+            self._replica,
+            consensus.read_barrier,
+            storage.membership,
+            self.authenticator,
+            self._member.standby.availability,
             dispatcher,
-            config.election_timeout,
+            self._config.election_timeout,
         )
         # The client listeners open before `wait_until_ready` returns if an operator is needed.
-        self._admission.require_auth(bool(config.root_password))
-        standby.availability.on_watches_invalid.append(self.watch.end_streams)
-        standby_commands = StandbyCommands(standby)
-        self._standby_service = StandbyService(standby_commands, keyspace, headers)
-        replica.on_divergence.append(self._on_divergence)
-        self.methods: Sequence[UnaryMethod | StreamMethod] = [
+        self._admission.require_auth(bool(self._config.root_password))
+
+    def _create_standby_service(self, storage: Storage, consensus: Consensus) -> None:
+        self._member.standby.availability.on_watches_invalid.append(self.watch.end_streams)
+        self._standby_commands = StandbyCommands(self._member.standby)
+        self._standby_service = StandbyService(
+            self._standby_commands, storage.keyspace, consensus.headers
+        )
+
+    def _collect_methods(
+        self, storage: Storage, consensus: Consensus
+    ) -> Sequence[UnaryMethod | StreamMethod]:
+        return [
             *self.kv.methods(),
             *self.watch.methods(),
             *self.lease.methods(),
@@ -204,35 +248,38 @@ class Services:
             *self._archive_query_service.methods(),
             *ClusterStatusService(
                 self.maintenance,
-                membership,
+                storage.membership,
                 consensus.peers,
-                headers,
-                jobs.upgrade_finalizer,
+                consensus.headers,
+                self._member.jobs.upgrade_finalizer,
                 storage.feature_level,
-                jobs.remediation_log,
-                member.diagnostics,
+                self._member.jobs.remediation_log,
+                self._member.diagnostics,
                 self.snapshot,
-                jobs.archiver,
-                standby_commands.local_status,
+                self._member.jobs.archiver,
+                self._standby_commands.local_status,
             ).methods(),
-            *ClusterService(consensus.membership_changer, reads, headers).methods(),
+            *ClusterService(
+                consensus.membership_changer, consensus.read_barrier, consensus.headers
+            ).methods(),
             *AuthService(
-                proposer,
-                keyspace,
-                reads,
-                standby.availability,
+                consensus.proposer,
+                storage.keyspace,
+                consensus.read_barrier,
+                self._member.standby.availability,
                 storage.auth_applier,
                 self.password_hasher,
-                headers,
-                log,
+                consensus.headers,
+                self._log,
             ).methods(),
-            *QuotaService(proposer, keyspace, reads, headers).methods(),
+            *QuotaService(
+                consensus.proposer, storage.keyspace, consensus.read_barrier, consensus.headers
+            ).methods(),
             *self._standby_service.methods(),
             *self._locks.methods(),
             *self._elections.methods(),
             *self._health.methods(),
         ]
-        """All gRPC methods: etcd's, those of the gRPC health service, and rusd's own."""
 
     def intercepted_methods(self) -> Sequence[UnaryMethod | StreamMethod]:
         """Returns all gRPC methods for the client port, with the streaming ones wrapped in
@@ -248,10 +295,12 @@ class Services:
         Raises the errors of `Member.wait_until_ready`.
         """
         await self._member.wait_until_ready()
-        if not self._root_password:
+        if not self._config.root_password:
             return
         if self._member.storage.role.is_writable:
-            await enable_auth(self._member, self.password_hasher, self._root_password, self._log)
+            await enable_auth(
+                self._member, self.password_hasher, self._config.root_password, self._log
+            )
         else:
             self._log.warn("the root password has no effect: a standby has its source's users")
         self._admission.require_auth(False)

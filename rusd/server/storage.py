@@ -6,7 +6,6 @@ from rusd.mvcc.disk_reader import READ_THREADS
 from rusd.mvcc.watch import WatchHub
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import CorruptionReporter
-from rusd.raft.message import RaftConfig as RaftConfig
 from rusd.runtime.log import Logger
 from rusd.server.change_log import log_administrative_changes
 from rusd.statemachine.apply import Applier

@@ -74,8 +74,8 @@ MUTATIONS: Final = {
     ),
     "root-password-serves-early": SourceMutation(
         "server/services.py",
-        "require_auth(bool(config.root_password))",
-        "require_auth(False)",
+        "bool(self._config.root_password)",
+        "False",
         (f"{_ROOT_PASSWORD}::test_calls_are_rejected_until_auth_is_enabled",),
     ),
     "starts-empty-above-etcd-data": SourceMutation(
