@@ -1,4 +1,10 @@
-"""Authentication and authorization errors, one class for each of etcd's."""
+"""Authentication and authorization errors: one class for each of etcd's, and one for flags."""
+
+from rusd.config import ConfigError
+
+
+class TokenOptionsError(ConfigError):
+    """The value of `--auth-token`, or a key file in it, cannot be used."""
 
 
 class AuthError(Exception):

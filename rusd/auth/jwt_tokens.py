@@ -14,10 +14,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.serialization import load_pem_private_key, load_pem_public_key
 from jwt.types import Options
 
-from rusd.auth.errors import InvalidAuthTokenError, VerifyOnlyError
+from rusd.auth.errors import InvalidAuthTokenError, TokenOptionsError, VerifyOnlyError
 from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S, TokenRecord
 from rusd.auth.store import AuthIdentity
-from rusd.auth.token_provider import TokenOptionsError
 from rusd.config.go_literals import parse_duration
 
 _HASH_BITS: Final = ("256", "384", "512")

@@ -4,13 +4,9 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from rusd.auth.errors import TokenOptionsError
 from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S, NoTokens, SimpleTokens, TokenProvider
 from rusd.auth.store import AuthStore
-from rusd.config import ConfigError
-
-
-class TokenOptionsError(ConfigError):
-    """The value of `--auth-token`, or a key file in it, cannot be used."""
 
 
 class TokenProviderFactory(NamedTuple):

@@ -1,7 +1,7 @@
 """`AsyncClient`, the asyncio client. The blocking `Client` is a thin wrapper around it."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Self, Unpack
+from typing import Protocol, Self, Unpack
 
 from rusd.client.admin import AsyncAuth, AsyncCluster, AsyncMaintenance
 from rusd.client.asyncio_runtime import AsyncioRuntime
@@ -16,11 +16,14 @@ from rusd.client.session import AsyncSession
 from rusd.client.store import ProcessConnections, Store
 from rusd.client.transport import Transport
 
-if TYPE_CHECKING:
-    from rusd.client.sync_client import Session
+
+class BlockingSession(Protocol):
+    """A `Session` of the blocking `Client`, which shares the methods of `AsyncClient`."""
+
+    _core: AsyncSession
 
 
-def _session_core(session: "Session | AsyncSession | None") -> AsyncSession | None:
+def _session_core(session: BlockingSession | AsyncSession | None) -> AsyncSession | None:
     return session if session is None or isinstance(session, AsyncSession) else session._core
 
 
@@ -67,7 +70,7 @@ class AsyncClient(Store):
         ttl: int = 10,
         *,
         timeout: float | None = None,
-        session: "Session | AsyncSession | None" = None,
+        session: BlockingSession | AsyncSession | None = None,
     ) -> AsyncLock:
         """Returns a distributed lock. Acquire it with a `with` statement or `acquire`.
 
@@ -87,7 +90,7 @@ class AsyncClient(Store):
         ttl: int = 10,
         *,
         timeout: float | None = None,
-        session: "Session | AsyncSession | None" = None,
+        session: BlockingSession | AsyncSession | None = None,
     ) -> AsyncSemaphore:
         """Returns a lock that up to `permits` holders can have at once. The other arguments are
         those of `lock`.
@@ -95,7 +98,7 @@ class AsyncClient(Store):
         return AsyncSemaphore(self, name, permits, ttl, timeout, _session_core(session))
 
     def election(
-        self, name: Data, ttl: int = 10, *, session: "Session | AsyncSession | None" = None
+        self, name: Data, ttl: int = 10, *, session: BlockingSession | AsyncSession | None = None
     ) -> AsyncElection:
         """Returns a leader election that uses all keys under `name + "/"`. A leader that has died
         is replaced after `ttl` seconds. `session` is as for `lock`.

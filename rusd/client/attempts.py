@@ -11,13 +11,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, Protocol, TypeVar
 
 from rusd.client import errors
 from rusd.client.clock import monotonic
 from rusd.client.errors import StatusError, UnavailableError, final_error
 from rusd.client.methods import AUTHENTICATE, Method
-from rusd.client.pool import NO_RESPONSE, REQUIRE_LEADER, MemberConnection
+from rusd.client.options import Options
+from rusd.client.pool import NO_RESPONSE, REQUIRE_LEADER, ConnectionPool, MemberConnection
 from rusd.client.runtime import (
     CHANNEL_CLOSED,
     Metadata,
@@ -25,9 +26,6 @@ from rusd.client.runtime import (
     Runtime,
     StreamingCall,
 )
-
-if TYPE_CHECKING:
-    from rusd.client.transport import Transport
 
 Call = TypeVar("Call", bound=PendingCall)
 
@@ -46,6 +44,29 @@ _HEDGE_SPACING: Final = 3
 """A hedge delays the next by this multiple of the oldest attempt's age. That limits their number,
 and the bandwidth that they take from a large response.
 """
+
+
+class AttemptTransport(Protocol):
+    """What attempts need of the `Transport` that makes them."""
+
+    options: Options
+    runtime: Runtime
+    pool: ConnectionPool
+
+    def check_open(self) -> None:
+        """Raises ClientError if no call can be made any more."""
+
+    def deadline_error(self) -> UnavailableError:
+        """Builds the error for a call that timed out."""
+
+    async def token(self, deadline: float, *, retry: bool) -> str:
+        """Returns the token for a call, and authenticates if there is none."""
+
+    def discard_token(self, token: str) -> bool:
+        """Discards a rejected token. Returns whether a new one can be obtained."""
+
+    def should_fail_over(self, status: StatusError) -> bool:
+        """Returns whether another member may succeed where one has failed with `status`."""
 
 
 class FirstResponse:
@@ -103,7 +124,7 @@ class AttemptRace(Generic[Call]):
 
     def __init__(
         self,
-        transport: "Transport",
+        transport: AttemptTransport,
         method: Method[Any, Any],
         start: Callable[[MemberConnection, Metadata, Callable[[], None]], Call],
         deadline: float,
@@ -189,7 +210,7 @@ class AttemptRace(Generic[Call]):
             return self._next_attempt_at
         token = ""
         if method.path != AUTHENTICATE.path:  # some etcd releases reject it with an expired token
-            token = await self._transport.token(self._deadline, self._retry)
+            token = await self._transport.token(self._deadline, retry=self._retry)
         max_silence = _MAX_SILENCE_BEFORE_WRITE_S if self._is_write else inf
         if (connection := pool.acquire(self._next_attempt_at - max_silence)) is None:
             return inf if self._retry or attempts else self._check_first_dial()

@@ -301,7 +301,7 @@ class Transport:
 
     # Authentication.
 
-    async def token(self, deadline: float, retry: bool = True) -> str:
+    async def token(self, deadline: float, *, retry: bool = True) -> str:
         """Returns the token for a call, and authenticates if there is none. Concurrent calls share
         one login, because a password hash costs the server up to 100 ms. Raises ClientError.
         """

@@ -18,7 +18,8 @@ import rusd
 from rusd.api.audit.writer import AuditWriter, open_audit_sink
 from rusd.api.errors import status_of
 from rusd.api.read_scheduler import drop_abandoned_reads
-from rusd.auth.token_provider import TokenOptionsError, parse_auth_token_flag
+from rusd.auth.errors import TokenOptionsError
+from rusd.auth.token_provider import parse_auth_token_flag
 from rusd.config import Config, ConfigError
 from rusd.maintenance.corruption_check import HashMismatchWithPeersError
 from rusd.membership.local import RestartRequest, restart_request_for

@@ -159,9 +159,16 @@ def test_services_leave_read_decisions_to_the_read_barrier(name: str) -> None:
     assert not packages & {"api", "insight", "console"}, "wait on rusd/node/read_barrier.py"
 
 
-def test_modules_have_no_import_cycle() -> None:
+PACKAGES_WITH_DEFERRED_CYCLES: Final = ("rusd.cli", "rusd.raft", "rusd.wire.http2")
+"""Only here may an import inside a function or under TYPE_CHECKING close a cycle."""
+
+
+@pytest.mark.parametrize("at_start", [True, False], ids=["at-import-time", "deferred"])
+def test_modules_have_no_import_cycle(at_start: bool) -> None:
     needed = {
-        module: set(imported_modules(tree, at_start=True)) for module, tree in MODULES.items()
+        module: set(imported_modules(tree, at_start=at_start))
+        for module, tree in MODULES.items()
+        if at_start or not module.startswith(PACKAGES_WITH_DEFERRED_CYCLES)
     }
     try:
         TopologicalSorter(needed).prepare()

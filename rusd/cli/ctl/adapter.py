@@ -79,7 +79,7 @@ class CtlClient:
         `CtlRequestError`.
         """
         with self.translate_errors():
-            return run(self.transport.token(self.transport.deadline(None), self._retry))
+            return run(self.transport.token(self.transport.deadline(None), retry=self._retry))
 
     def call(
         self, method: Method[Request, Response], request: Request, timeout_s: float | None = None

@@ -14,10 +14,9 @@ from cryptography import x509
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from rusd.auth.errors import VerifyOnlyError
+from rusd.auth.errors import TokenOptionsError, VerifyOnlyError
 from rusd.auth.jwt_tokens import SIGN_METHODS, JwtTokens
 from rusd.auth.store import AuthIdentity
-from rusd.auth.token_provider import TokenOptionsError
 from tests.support.auth.keys import private_key, write_private, write_public
 from tests.support.users import accepts_token
 

@@ -13,10 +13,10 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from rusd.auth.errors import InvalidAuthTokenError
+from rusd.auth.errors import InvalidAuthTokenError, TokenOptionsError
 from rusd.auth.jwt_tokens import SIGN_METHODS, JwtTokens
 from rusd.auth.store import AuthIdentity
-from rusd.auth.token_provider import TokenOptionsError, parse_auth_token_flag
+from rusd.auth.token_provider import parse_auth_token_flag
 from tests.support.auth.keys import private_key, public_pem, write_private, write_public
 from tests.support.timing import time_limit
 from tests.support.users import accepts_token

@@ -4,11 +4,11 @@ from pathlib import Path
 
 import pytest
 
-from rusd.auth.errors import AuthFailedError, InvalidAuthTokenError
+from rusd.auth.errors import AuthFailedError, InvalidAuthTokenError, TokenOptionsError
 from rusd.auth.jwt_tokens import JwtTokens
 from rusd.auth.simple_tokens import NoTokens, SimpleTokens, TokenRecord, secret_digest
 from rusd.auth.store import AuthIdentity, AuthStore
-from rusd.auth.token_provider import TokenOptionsError, parse_auth_token_flag
+from rusd.auth.token_provider import parse_auth_token_flag
 
 
 @pytest.mark.parametrize("ttl", [7, 0])
