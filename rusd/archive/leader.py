@@ -366,7 +366,9 @@ class ArchiveSession:
                 else result.last_restorable_segment.header
             )
             until = header.complete_until / 1000 - offsets.latest
-            status.set_recovery_point(header, until if header.complete_until else -inf, True)
+            status.set_recovery_point(
+                header, until if header.complete_until else -inf, may_go_back=True
+            )
             self._base_backup_requested.set()
         self.update_status()
 

@@ -44,7 +44,7 @@ class ArchiveStatus:
     test_restore_failed: bool = False
     needs_base_backup: bool = False
 
-    def set_recovery_point(self, header: Header, at: float, may_go_back: bool = False) -> None:
+    def set_recovery_point(self, header: Header, at: float, *, may_go_back: bool = False) -> None:
         """Records that the archive can be restored up to the end of the segment `header`, which
         includes all changes committed before the monotonic time `at`.
 

@@ -146,7 +146,7 @@ class AsyncAuth(_AdminApi):
         With `prefix=True` the permission covers all keys that start with `key`, and with `end` it
         covers the range [`key`, `end`).
         """
-        start, range_end = _NO_NAMESPACE_CODEC.key_range(key, prefix, end)
+        start, range_end = _NO_NAMESPACE_CODEC.key_range(key, prefix=prefix, end=end)
         permission = auth_pb2.Permission(permType=access, key=start, range_end=range_end)
         request = rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
         await self._call(methods.ROLE_GRANT, request, timeout)
@@ -163,7 +163,7 @@ class AsyncAuth(_AdminApi):
         """Revokes a role's permission on a key or range. `key`, `prefix` and `end` must select
         exactly the range that was granted.
         """
-        start, range_end = _NO_NAMESPACE_CODEC.key_range(key, prefix, end)
+        start, range_end = _NO_NAMESPACE_CODEC.key_range(key, prefix=prefix, end=end)
         request = rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=range_end)
         await self._call(methods.ROLE_REVOKE, request, timeout)
 

@@ -215,7 +215,7 @@ class AttemptRace(Generic[Call]):
         if (connection := pool.acquire(self._next_attempt_at - max_silence)) is None:
             return inf if self._retry or attempts else self._check_first_dial()
         try:
-            metadata = call_metadata(token, method.requires_leader)
+            metadata = call_metadata(token, requires_leader=method.requires_leader)
             call = self._start(connection, metadata, self._changed.notify)
         except BaseException:
             pool.release(connection)
@@ -269,7 +269,7 @@ class AttemptRace(Generic[Call]):
         self._next_attempt_at += self._pool.retry_delay_s(self._failures)
 
 
-def call_metadata(token: str, requires_leader: bool) -> Metadata:
+def call_metadata(token: str, *, requires_leader: bool) -> Metadata:
     """Returns the gRPC metadata of a call."""
     leader = REQUIRE_LEADER if requires_leader else ()
     return (("token", token), *leader) if token else leader

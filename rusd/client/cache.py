@@ -108,7 +108,7 @@ class RangeFollower:
             items = state.items | state.changes
             if state is self._state:
                 found = tuple(sorted(filter(None, items.values()), key=lambda item: item.key))
-                return RangeResult(found, len(found), False, state.revision)
+                return RangeResult(found, len(found), more=False, revision=state.revision)
 
     async def load(self, timeout: float | None) -> None:
         """Replaces the local copy with a paginated read of all tracked keys at one revision.
@@ -127,9 +127,9 @@ class RangeFollower:
                 self.last_change_revision = revision
             if revision < previous.revision:
                 self.lost_revisions = range(revision + 1, previous.revision + 1)
-        key, end = self._store._codec.key_range(self._prefix, True, None)
+        key, end = self._store._codec.key_range(self._prefix, prefix=True, end=None)
         request = rpc.WatchCreateRequest(key=key, range_end=end, start_revision=revision + 1)
-        subscription = Subscription(request, self.transport.condition(), True)
+        subscription = Subscription(request, self.transport.condition(), reports_progress=True)
         subscription.detect_rollbacks(revision, self._matches_cluster)
         subscription.on_change = self._on_change
         self._watches.add(subscription)

@@ -55,7 +55,7 @@ class Codec:
             raise ValueError("the key is empty")
         return self.namespace + encoded
 
-    def key_range(self, key: Data, prefix: bool, end: Data | None) -> tuple[bytes, bytes]:
+    def key_range(self, key: Data, *, prefix: bool, end: Data | None) -> tuple[bytes, bytes]:
         """Returns the `key` and `range_end` request fields for a single key, a prefix, or the range
         [`key`, `end`). The range is confined to the client's namespace.
         """
@@ -72,7 +72,7 @@ class Codec:
 
     def range_request(self, get: Get) -> rpc.RangeRequest:
         """Converts a `Get` to a `RangeRequest`."""
-        key, end = self.key_range(get.key, get.prefix, get.end)
+        key, end = self.key_range(get.key, prefix=get.prefix, end=get.end)
         request = rpc.RangeRequest(
             key=key,
             range_end=end,
@@ -108,7 +108,7 @@ class Codec:
 
     def delete_request(self, delete: Delete) -> rpc.DeleteRangeRequest:
         """Converts a `Delete` to a `DeleteRangeRequest`."""
-        key, end = self.key_range(delete.key, delete.prefix, delete.end)
+        key, end = self.key_range(delete.key, prefix=delete.prefix, end=delete.end)
         return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=delete.previous)
 
     def txn_request(self, txn: Txn) -> rpc.TxnRequest:
@@ -125,7 +125,7 @@ class Codec:
         if compare.target not in _COMPARE_TARGETS or compare.operator not in _COMPARE_OPERATORS:
             raise ValueError(f"cannot compare {compare.target!r} with {compare.operator!r}")
         codec = Codec(b"") if compare.absolute else self
-        key, end = codec.key_range(compare.key, compare.prefix, compare.end)
+        key, end = codec.key_range(compare.key, prefix=compare.prefix, end=compare.end)
         operand: Any = compare.operand
         if compare.target == "value":
             operand = to_bytes(operand)

@@ -25,7 +25,7 @@ class KeyGuard:
             start_revision=revision + 1,
             filters=["NOPUT"],
         )
-        subscription = Subscription(request, self._transport.condition(), False)
+        subscription = Subscription(request, self._transport.condition(), reports_progress=False)
         subscription.detect_rollbacks(revision, self._key_exists)
 
         def on_change() -> None:

@@ -51,11 +51,14 @@ async def _wait_for_deletion(
     """Waits until one of `keys` may have been deleted after `revision`, the session is lost, or
     `timeout` seconds have passed.
     """
-    watches, (key, end) = store._watches, store._codec.key_range(keys.key, keys.prefix, None)
+    watches, (key, end) = (
+        store._watches,
+        store._codec.key_range(keys.key, prefix=keys.prefix, end=None),
+    )
     request = WatchCreateRequest(
         key=key, range_end=end, start_revision=revision + 1, filters=["NOPUT"]
     )
-    subscription = Subscription(request, watches.transport.condition(), False)
+    subscription = Subscription(request, watches.transport.condition(), reports_progress=False)
     watches.add(subscription)
     unregister = session._on_loss(lambda: watches.unsubscribe(subscription))
     try:
@@ -66,7 +69,7 @@ async def _wait_for_deletion(
         watches.unsubscribe(subscription)
 
 
-def _wait_limit_s(blocking: bool, timeout: float | None, default: float | None) -> float:
+def _wait_limit_s(timeout: float | None, default: float | None, *, blocking: bool) -> float:
     """Returns how long `acquire` waits, by the rules of `threading.Lock.acquire`."""
     if not isinstance(blocking, bool) or isinstance(timeout, bool):
         raise TypeError("the arguments are acquire(blocking: bool, timeout: seconds)")
@@ -221,7 +224,9 @@ class AsyncLock:
             SessionLostError: The lease was lost while waiting, e.g. in an outage of `ttl` seconds.
             UnavailableError: The lock's key could not be written within the client's timeout.
         """
-        return await self._acquire(_wait_limit_s(blocking, timeout, self._timeout), is_block=False)
+        return await self._acquire(
+            _wait_limit_s(timeout, self._timeout, blocking=blocking), is_block=False
+        )
 
     async def _acquire(self, timeout: float, *, is_block: bool) -> bool:
         store, deadline = self._store, monotonic() + timeout
@@ -376,7 +381,9 @@ class AsyncLock:
             self._in_use.release()
 
     async def __aenter__(self) -> Self:
-        if not await self._acquire(_wait_limit_s(True, None, self._timeout), is_block=True):
+        if not await self._acquire(
+            _wait_limit_s(None, self._timeout, blocking=True), is_block=True
+        ):
             raise TimeoutError(f"the lock was not acquired within {self._timeout} s")
         return self
 

@@ -39,10 +39,13 @@ class MethodFactory:
         method: str,
         request: type[Request],
         response: type[Response],
+        *,
         repeatable: bool = False,
     ) -> Method[Request, Response]:
         path = f"/{self._name}/{method}"
-        return Method(path, request, response, repeatable, self._requires_leader)
+        return Method(
+            path, request, response, repeatable=repeatable, requires_leader=self._requires_leader
+        )
 
 
 PROBE_METHOD: Final = "/grpc.health.v1.Health/Check"
@@ -52,33 +55,37 @@ allow one every 5 s at most, and a member that has lost its peers still responds
 """
 
 _kv_method = MethodFactory("etcdserverpb.KV", requires_leader=True)
-RANGE: Final = _kv_method("Range", rpc.RangeRequest, rpc.RangeResponse, True)
-RANGE_STREAM: Final = _kv_method("RangeStream", rpc.RangeRequest, rpc.RangeStreamResponse, True)
+RANGE: Final = _kv_method("Range", rpc.RangeRequest, rpc.RangeResponse, repeatable=True)
+RANGE_STREAM: Final = _kv_method(
+    "RangeStream", rpc.RangeRequest, rpc.RangeStreamResponse, repeatable=True
+)
 PUT: Final = _kv_method("Put", rpc.PutRequest, rpc.PutResponse)
 DELETE_RANGE: Final = _kv_method("DeleteRange", rpc.DeleteRangeRequest, rpc.DeleteRangeResponse)
 TXN: Final = _kv_method("Txn", rpc.TxnRequest, rpc.TxnResponse)
 COMPACT: Final = _kv_method("Compact", rpc.CompactionRequest, rpc.CompactionResponse)
 
 _watch_method = MethodFactory("etcdserverpb.Watch", requires_leader=True)
-WATCH: Final = _watch_method("Watch", rpc.WatchRequest, rpc.WatchResponse, True)
+WATCH: Final = _watch_method("Watch", rpc.WatchRequest, rpc.WatchResponse, repeatable=True)
 
 _lease_method = MethodFactory("etcdserverpb.Lease", requires_leader=True)
 GRANT: Final = _lease_method("LeaseGrant", rpc.LeaseGrantRequest, rpc.LeaseGrantResponse)
 REVOKE: Final = _lease_method("LeaseRevoke", rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse)
 KEEP_ALIVE: Final = _lease_method(
-    "LeaseKeepAlive", rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse, True
+    "LeaseKeepAlive", rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse, repeatable=True
 )
 """The LeaseKeepAlive method. Each renewal is a stream of its own, with one request, so a response
 cannot be mistaken for that of a later request.
 """
 TIME_TO_LIVE: Final = _lease_method(
-    "LeaseTimeToLive", rpc.LeaseTimeToLiveRequest, rpc.LeaseTimeToLiveResponse, True
+    "LeaseTimeToLive", rpc.LeaseTimeToLiveRequest, rpc.LeaseTimeToLiveResponse, repeatable=True
 )
-LEASES: Final = _lease_method("LeaseLeases", rpc.LeaseLeasesRequest, rpc.LeaseLeasesResponse, True)
+LEASES: Final = _lease_method(
+    "LeaseLeases", rpc.LeaseLeasesRequest, rpc.LeaseLeasesResponse, repeatable=True
+)
 
 _cluster_method = MethodFactory("etcdserverpb.Cluster")
 MEMBER_LIST: Final = _cluster_method(
-    "MemberList", rpc.MemberListRequest, rpc.MemberListResponse, True
+    "MemberList", rpc.MemberListRequest, rpc.MemberListResponse, repeatable=True
 )
 MEMBER_ADD: Final = _cluster_method("MemberAdd", rpc.MemberAddRequest, rpc.MemberAddResponse)
 MEMBER_REMOVE: Final = _cluster_method(
@@ -92,12 +99,18 @@ MEMBER_PROMOTE: Final = _cluster_method(
 )
 
 _maintenance_method = MethodFactory("etcdserverpb.Maintenance")
-STATUS: Final = _maintenance_method("Status", rpc.StatusRequest, rpc.StatusResponse, True)
-HASH: Final = _maintenance_method("Hash", rpc.HashRequest, rpc.HashResponse, True)
-HASH_KV: Final = _maintenance_method("HashKV", rpc.HashKVRequest, rpc.HashKVResponse, True)
+STATUS: Final = _maintenance_method(
+    "Status", rpc.StatusRequest, rpc.StatusResponse, repeatable=True
+)
+HASH: Final = _maintenance_method("Hash", rpc.HashRequest, rpc.HashResponse, repeatable=True)
+HASH_KV: Final = _maintenance_method(
+    "HashKV", rpc.HashKVRequest, rpc.HashKVResponse, repeatable=True
+)
 ALARM: Final = _maintenance_method("Alarm", rpc.AlarmRequest, rpc.AlarmResponse)
 DEFRAGMENT: Final = _maintenance_method("Defragment", rpc.DefragmentRequest, rpc.DefragmentResponse)
-SNAPSHOT: Final = _maintenance_method("Snapshot", rpc.SnapshotRequest, rpc.SnapshotResponse, True)
+SNAPSHOT: Final = _maintenance_method(
+    "Snapshot", rpc.SnapshotRequest, rpc.SnapshotResponse, repeatable=True
+)
 MOVE_LEADER: Final = _maintenance_method(
     "MoveLeader", rpc.MoveLeaderRequest, rpc.MoveLeaderResponse
 )
@@ -106,13 +119,19 @@ DOWNGRADE: Final = _maintenance_method("Downgrade", rpc.DowngradeRequest, rpc.Do
 _auth_method = MethodFactory("etcdserverpb.Auth")
 AUTH_ENABLE: Final = _auth_method("AuthEnable", rpc.AuthEnableRequest, rpc.AuthEnableResponse)
 AUTH_DISABLE: Final = _auth_method("AuthDisable", rpc.AuthDisableRequest, rpc.AuthDisableResponse)
-AUTH_STATUS: Final = _auth_method("AuthStatus", rpc.AuthStatusRequest, rpc.AuthStatusResponse, True)
+AUTH_STATUS: Final = _auth_method(
+    "AuthStatus", rpc.AuthStatusRequest, rpc.AuthStatusResponse, repeatable=True
+)
 AUTHENTICATE: Final = _auth_method(
-    "Authenticate", rpc.AuthenticateRequest, rpc.AuthenticateResponse, True
+    "Authenticate", rpc.AuthenticateRequest, rpc.AuthenticateResponse, repeatable=True
 )
 USER_ADD: Final = _auth_method("UserAdd", rpc.AuthUserAddRequest, rpc.AuthUserAddResponse)
-USER_GET: Final = _auth_method("UserGet", rpc.AuthUserGetRequest, rpc.AuthUserGetResponse, True)
-USER_LIST: Final = _auth_method("UserList", rpc.AuthUserListRequest, rpc.AuthUserListResponse, True)
+USER_GET: Final = _auth_method(
+    "UserGet", rpc.AuthUserGetRequest, rpc.AuthUserGetResponse, repeatable=True
+)
+USER_LIST: Final = _auth_method(
+    "UserList", rpc.AuthUserListRequest, rpc.AuthUserListResponse, repeatable=True
+)
 USER_DELETE: Final = _auth_method(
     "UserDelete", rpc.AuthUserDeleteRequest, rpc.AuthUserDeleteResponse
 )
@@ -126,8 +145,12 @@ USER_REVOKE_ROLE: Final = _auth_method(
     "UserRevokeRole", rpc.AuthUserRevokeRoleRequest, rpc.AuthUserRevokeRoleResponse
 )
 ROLE_ADD: Final = _auth_method("RoleAdd", rpc.AuthRoleAddRequest, rpc.AuthRoleAddResponse)
-ROLE_GET: Final = _auth_method("RoleGet", rpc.AuthRoleGetRequest, rpc.AuthRoleGetResponse, True)
-ROLE_LIST: Final = _auth_method("RoleList", rpc.AuthRoleListRequest, rpc.AuthRoleListResponse, True)
+ROLE_GET: Final = _auth_method(
+    "RoleGet", rpc.AuthRoleGetRequest, rpc.AuthRoleGetResponse, repeatable=True
+)
+ROLE_LIST: Final = _auth_method(
+    "RoleList", rpc.AuthRoleListRequest, rpc.AuthRoleListResponse, repeatable=True
+)
 ROLE_DELETE: Final = _auth_method(
     "RoleDelete", rpc.AuthRoleDeleteRequest, rpc.AuthRoleDeleteResponse
 )

@@ -359,7 +359,7 @@ class Store:
         """
         if start_revision < 0:
             raise ValueError("start_revision must not be negative")
-        start, range_end = self._codec.key_range(key, prefix, end)
+        start, range_end = self._codec.key_range(key, prefix=prefix, end=end)
         excluded = {None: [], EventType.PUT: ["NODELETE"], EventType.DELETE: ["NOPUT"]}[only]
         request = rpc.WatchCreateRequest(
             key=start,

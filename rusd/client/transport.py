@@ -210,7 +210,7 @@ class Transport:
         """Makes one attempt, without the threads that connecting and hedging need."""
         if (connection := self.pool.current) is None:
             raise UnavailableError("cannot connect at interpreter shutdown", "UNAVAILABLE")
-        metadata = call_metadata(self._token or "", method.requires_leader)
+        metadata = call_metadata(self._token or "", requires_leader=method.requires_leader)
         try:
             return method.response.FromString(
                 await connection.channel.call(
@@ -255,7 +255,7 @@ class Transport:
                     raise self.deadline_error()
         finally:
             pool.remove_user(changed)
-        metadata = call_metadata(token, method.requires_leader)
+        metadata = call_metadata(token, requires_leader=method.requires_leader)
         stream = connection.channel.open(method.path, None, metadata)
         return OpenStream(stream, connection, token, partial(pool.release, connection))
 

@@ -69,7 +69,7 @@ class Subscription:
     """
 
     def __init__(
-        self, request: rpc.WatchCreateRequest, changed: Condition, reports_progress: bool
+        self, request: rpc.WatchCreateRequest, changed: Condition, *, reports_progress: bool
     ) -> None:
         self.request, self.changed = request, changed
         self.reports_progress = reports_progress
@@ -216,7 +216,7 @@ class WatchMultiplexer:
         """
         transport = self.transport
         transport.check_open()
-        subscription = Subscription(request, transport.condition(), not is_raw)
+        subscription = Subscription(request, transport.condition(), reports_progress=not is_raw)
         if not is_raw:
             subscription.detect_rollbacks(0)
         self.add(subscription)
@@ -734,7 +734,7 @@ class WatchMultiplexer:
         """Returns whether the member behind `stream` reports etcd 3.5.13 or later, whose progress
         notifications can be trusted. Returns None if the status request fails transiently.
         """
-        metadata, changed = call_metadata(stream.token, False), self._changed
+        metadata, changed = call_metadata(stream.token, requires_leader=False), self._changed
         try:
             call = stream.connection.channel.start(STATUS.path, b"", metadata, changed.notify)
             if not await changed.wait_for(lambda: call.is_done, self.transport.options.timeout):

@@ -308,7 +308,7 @@ class PeerConnection(asyncio.Protocol):
     def pause(self) -> None:
         """Stops reading and delivering frames until `resume` or `detach` is called."""
         self._is_delivering = False
-        self._set_reading(False)
+        self._set_reading(reading=False)
 
     def resume(self) -> None:
         """Resumes reading, and delivers frames to the current handler."""
@@ -479,7 +479,7 @@ class PeerConnection(asyncio.Protocol):
         if not self._is_delivering:
             return
         if self._write_paused and self._is_inbound:
-            self._set_reading(False)  # `resume_writing` continues
+            self._set_reading(reading=False)  # `resume_writing` continues
             return
         if self._reader.is_ready:
             self._is_throttled = True
@@ -503,9 +503,9 @@ class PeerConnection(asyncio.Protocol):
             elif self._has_partial_large_message:
                 self._has_partial_large_message = False
                 self._memory_budget.release(self)
-        self._set_reading(not self._is_throttled)
+        self._set_reading(reading=not self._is_throttled)
 
-    def _set_reading(self, reading: bool) -> None:
+    def _set_reading(self, *, reading: bool) -> None:
         if self._transport is not None and self._is_reading is not reading:
             self._is_reading = reading
             if reading:

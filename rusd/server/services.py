@@ -225,7 +225,7 @@ class Services:
             self._config.election_timeout,
         )
         # The client listeners open before `wait_until_ready` returns if an operator is needed.
-        self._admission.require_auth(bool(self._config.root_password))
+        self._admission.require_auth(required=bool(self._config.root_password))
 
     def _create_standby_service(self, storage: Storage, consensus: Consensus) -> None:
         self._member.standby.availability.on_watches_invalid.append(self.watch.end_streams)
@@ -303,7 +303,7 @@ class Services:
             )
         else:
             self._log.warn("the root password has no effect: a standby has its source's users")
-        self._admission.require_auth(False)
+        self._admission.require_auth(required=False)
 
     def _on_divergence(self, divergence: Divergence) -> None:
         if divergence.member == self._replica.id:

@@ -536,7 +536,7 @@ def _column_family_options(cache: Cache, arena_block_bytes: int = 0) -> Options:
     blocks = BlockBasedOptions()
     blocks.set_block_cache(cache)
     blocks.set_block_size(8 * 1024)
-    blocks.set_bloom_filter(10, False)
+    blocks.set_bloom_filter(bits_per_key=10, block_based=False)
     blocks.set_format_version(5)
     blocks.set_cache_index_and_filter_blocks(True)
     blocks.set_pin_l0_filter_and_index_blocks_in_cache(True)

@@ -109,40 +109,40 @@ def validate_tls_flags(config: Config) -> None:
 def client_tls_config(config: Config) -> TlsConfig:
     """Returns the TLS settings for `--listen-client-urls`."""
     return TlsConfig(
-        "client",
-        config.cert_file,
-        config.key_file,
-        config.client_cert_file,
-        config.client_key_file,
-        config.trusted_ca_file,
-        config.client_cert_auth,
-        config.client_crl_file,
-        (),
-        config.client_cert_allowed_hostname,
-        False,
-        config.cipher_suites,
-        config.tls_min_version,
-        config.tls_max_version,
+        endpoint="client",
+        cert_file=config.cert_file,
+        key_file=config.key_file,
+        dial_cert_file=config.client_cert_file,
+        dial_key_file=config.client_key_file,
+        trusted_ca_file=config.trusted_ca_file,
+        client_cert_auth=config.client_cert_auth,
+        crl_file=config.client_crl_file,
+        allowed_common_names=(),
+        allowed_hostnames=config.client_cert_allowed_hostname,
+        verify_client_address=False,
+        cipher_suites=config.cipher_suites,
+        min_version=config.tls_min_version,
+        max_version=config.tls_max_version,
     )
 
 
 def peer_tls_config(config: Config) -> TlsConfig:
     """Returns the TLS settings for peer connections, inbound and outbound."""
     return TlsConfig(
-        "peer",
-        config.peer_cert_file,
-        config.peer_key_file,
-        config.peer_client_cert_file,
-        config.peer_client_key_file,
-        config.peer_trusted_ca_file,
-        config.peer_client_cert_auth,
-        config.peer_crl_file,
-        config.peer_cert_allowed_cn,
-        config.peer_cert_allowed_hostname,
-        not config.peer_skip_client_san_verification,
-        config.cipher_suites,
-        config.tls_min_version,
-        config.tls_max_version,
+        endpoint="peer",
+        cert_file=config.peer_cert_file,
+        key_file=config.peer_key_file,
+        dial_cert_file=config.peer_client_cert_file,
+        dial_key_file=config.peer_client_key_file,
+        trusted_ca_file=config.peer_trusted_ca_file,
+        client_cert_auth=config.peer_client_cert_auth,
+        crl_file=config.peer_crl_file,
+        allowed_common_names=config.peer_cert_allowed_cn,
+        allowed_hostnames=config.peer_cert_allowed_hostname,
+        verify_client_address=not config.peer_skip_client_san_verification,
+        cipher_suites=config.cipher_suites,
+        min_version=config.tls_min_version,
+        max_version=config.tls_max_version,
     )
 
 

@@ -77,7 +77,8 @@ def _generate(
         .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
         .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
         .add_extension(
-            x509.SubjectAlternativeName([*map(_subject_alt_name, dict.fromkeys(hosts))]), False
+            x509.SubjectAlternativeName([*map(_subject_alt_name, dict.fromkeys(hosts))]),
+            critical=False,
         )
         .sign(private, SHA256())
     )

@@ -266,7 +266,8 @@ class S3Store:
 
     def _complete(self, upload: _MultipartUpload) -> None:
         parts = "".join(
-            f"<Part><PartNumber>{number}</PartNumber><ETag>{escape(etag, False)}</ETag></Part>"
+            f"<Part><PartNumber>{number}</PartNumber>"
+            f"<ETag>{escape(etag, quote=False)}</ETag></Part>"
             for number, etag in enumerate(upload.etags, 1)
         )
         body = f"<CompleteMultipartUpload {_XMLNS}>{parts}</CompleteMultipartUpload>".encode()

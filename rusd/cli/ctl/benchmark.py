@@ -193,7 +193,7 @@ def _clean_up(session: CommandSession, prefix: bytes, compact: bool, defrag: boo
             click.echo(f'Defragmented "{endpoint}"')
 
 
-def _print_pass_or_fail(passes: bool, pass_text: str, fail_text: str) -> bool:
+def _print_pass_or_fail(pass_text: str, fail_text: str, *, passes: bool) -> bool:
     """Prints a PASS or FAIL line, and returns `passes`."""
     word = click.style("PASS", fg="green") if passes else click.style("FAIL", fg="red")
     click.echo(f"{word}: {pass_text if passes else fail_text}")
@@ -251,7 +251,7 @@ def perf(
         bar.update(bar.length - bar.pos if bar.length else 0)
     _clean_up(session, key_prefix, auto_compact, auto_defrag)
     for text, count in results.errors.items():
-        _print_pass_or_fail(False, "", f"{count} writes failed: {text}")
+        _print_pass_or_fail("", f"{count} writes failed: {text}", passes=False)
     if not results.latencies_s:
         raise CommandError("nothing was written")
     throughput = len(results.latencies_s) / max(results.duration_s, 1e-9)
@@ -259,19 +259,19 @@ def perf(
     verdicts = (
         not results.errors,
         _print_pass_or_fail(
-            throughput >= _MIN_THROUGHPUT_RATIO * rate,
             f"Throughput is {throughput:.0f} writes/s",
             f"Throughput too low: {throughput:.0f} writes/s",
+            passes=throughput >= _MIN_THROUGHPUT_RATIO * rate,
         ),
         _print_pass_or_fail(
-            slowest <= _MAX_LATENCY_S,
             f"Slowest request took {slowest:.6f}s",
             f"Slowest request took too long: {slowest:.6f}s",
+            passes=slowest <= _MAX_LATENCY_S,
         ),
         _print_pass_or_fail(
-            deviation <= _MAX_LATENCY_STDDEV_S,
             f"Stddev is {deviation:.6f}s",
             f"Stddev too high: {deviation:.6f}s",
+            passes=deviation <= _MAX_LATENCY_STDDEV_S,
         ),
     )
     if not all(verdicts):
@@ -317,9 +317,11 @@ def datascale(
     _clean_up(session, key_prefix, auto_compact, auto_defrag)
     if results.errors:
         for text, count in results.errors.items():
-            _print_pass_or_fail(False, "", f"ERROR({text}) -> {count}")
+            _print_pass_or_fail("", f"ERROR({text}) -> {count}", passes=False)
         raise CommandError
-    _print_pass_or_fail(True, f"Approximate system memory used : {growth_bytes / 1e6:.2f} MB.", "")
+    _print_pass_or_fail(
+        f"Approximate system memory used : {growth_bytes / 1e6:.2f} MB.", "", passes=True
+    )
 
 
 def _resident_memory_bytes(session: CommandSession) -> float:

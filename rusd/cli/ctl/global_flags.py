@@ -21,7 +21,7 @@ GLOBAL_FLAGS: Final = (
     ),
     flag("discovery-srv", TEXT, "", "DNS domain whose SRV records list the endpoints.", short="d"),
     flag("discovery-srv-name", TEXT, "", "Suffix of the service name in the SRV records."),
-    switch("insecure-discovery", "Accept endpoints without TLS from SRV records.", True),
+    switch("insecure-discovery", "Accept endpoints without TLS from SRV records.", default=True),
     flag("dial-timeout", SECONDS, 2.0, "Timeout for establishing a connection."),
     flag("command-timeout", SECONDS, 5.0, "Timeout for each request."),
     flag("keepalive-time", SECONDS, 2.0, "Idle time after which a keepalive ping is sent."),
@@ -31,7 +31,11 @@ GLOBAL_FLAGS: Final = (
     flag("cacert", TEXT, "", "CA bundle that verifies the members' certificates."),
     flag("cert", TEXT, "", "Client certificate."),
     flag("key", TEXT, "", "Private key of --cert."),
-    switch("insecure-transport", "Connect without TLS, unless the endpoint is an https URL.", True),
+    switch(
+        "insecure-transport",
+        "Connect without TLS, unless the endpoint is an https URL.",
+        default=True,
+    ),
     switch(
         "insecure-skip-tls-verify",
         "Trust any unexpired server certificate that has a name. For tests only.",

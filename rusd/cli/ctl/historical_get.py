@@ -14,8 +14,12 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
 _SERVICE: Final = "/rusd.Insight"
-REVISION_AT_METHOD: Final = Method(f"{_SERVICE}/RevisionAt", pb.Moment, pb.RevisionAtResponse, True)
-KEYS_AT_METHOD: Final = Method(f"{_SERVICE}/KeysAt", pb.KeysAtRequest, pb.KeysAtResponse, True)
+REVISION_AT_METHOD: Final = Method(
+    f"{_SERVICE}/RevisionAt", pb.Moment, pb.RevisionAtResponse, repeatable=True
+)
+KEYS_AT_METHOD: Final = Method(
+    f"{_SERVICE}/KeysAt", pb.KeysAtRequest, pb.KeysAtResponse, repeatable=True
+)
 ARCHIVE_QUERY_TIMEOUT_S: Final = 1800.0
 """Timeout for a request that a member serves from the backup archive, used instead of
 --command-timeout.

@@ -23,13 +23,17 @@ from rusd.pb import insight_pb2 as pb
 from rusd.pb import kv_pb2 as kv
 
 _SERVICE: Final = "/rusd.Insight"
-USAGE_METHOD: Final = Method(f"{_SERVICE}/Usage", pb.UsageRequest, pb.UsageResponse, True)
-TOP_METHOD: Final = Method(f"{_SERVICE}/Top", pb.TopRequest, pb.TopResponse, True)
-HISTORY_METHOD: Final = Method(f"{_SERVICE}/History", pb.HistoryRequest, pb.HistoryResponse, True)
-ARCHIVED_HISTORY_METHOD: Final = Method(
-    f"{_SERVICE}/ArchivedHistory", pb.ArchivedHistoryRequest, pb.HistoryResponse, True
+USAGE_METHOD: Final = Method(
+    f"{_SERVICE}/Usage", pb.UsageRequest, pb.UsageResponse, repeatable=True
 )
-DIFF_METHOD: Final = Method(f"{_SERVICE}/Diff", pb.DiffRequest, pb.DiffResponse, True)
+TOP_METHOD: Final = Method(f"{_SERVICE}/Top", pb.TopRequest, pb.TopResponse, repeatable=True)
+HISTORY_METHOD: Final = Method(
+    f"{_SERVICE}/History", pb.HistoryRequest, pb.HistoryResponse, repeatable=True
+)
+ARCHIVED_HISTORY_METHOD: Final = Method(
+    f"{_SERVICE}/ArchivedHistory", pb.ArchivedHistoryRequest, pb.HistoryResponse, repeatable=True
+)
+DIFF_METHOD: Final = Method(f"{_SERVICE}/Diff", pb.DiffRequest, pb.DiffResponse, repeatable=True)
 _MAX_REVISIONS: Final = 1000
 
 

@@ -36,7 +36,7 @@ _PROGRESS_INTERVAL_S: Final = 30.0
     flag("dest-user", TEXT, "", "NAME[:PASSWORD] to authenticate as at the destination."),
     flag("dest-password", TEXT, "", "Password, if --dest-user has none."),
     flag("dest-prefix", TEXT, "", "Prefix that replaces --prefix at the destination."),
-    switch("dest-insecure-transport", "Connect to the destination without TLS.", True),
+    switch("dest-insecure-transport", "Connect to the destination without TLS.", default=True),
     switch("no-dest-prefix", "Strip --prefix from the keys at the destination."),
     flag("max-txn-ops", UINT, _DEFAULT_MAX_TXN_OPS, "Maximum number of writes in a transaction."),
     flag("rev", INT, 0, "Skip the initial copy, and mirror changes from this revision on."),

@@ -21,7 +21,9 @@ from rusd.pb.insight_pb2 import Grouping, UsageRequest
 
 _SET_METHOD: Final = Method("/rusd.Quota/Set", pb.PrefixQuota, pb.QuotaChangeResponse)
 _DELETE_METHOD: Final = Method("/rusd.Quota/Delete", pb.QuotaDeleteRequest, pb.QuotaChangeResponse)
-_LIST_METHOD: Final = Method("/rusd.Quota/List", pb.QuotaListRequest, pb.QuotaListResponse, True)
+_LIST_METHOD: Final = Method(
+    "/rusd.Quota/List", pb.QuotaListRequest, pb.QuotaListResponse, repeatable=True
+)
 _COUNT_POLL_S: Final = 0.2
 _WARNING_FULLNESS: Final = 0.8
 _UNIT_LETTERS: Final = "KMGT"

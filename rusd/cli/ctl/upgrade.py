@@ -18,7 +18,7 @@ from rusd.insight.upgrade_status import (
 from rusd.pb import overview_pb2 as pb
 
 MEMBERS_METHOD: Final = Method(
-    "/rusd.Overview/Members", pb.MembersRequest, pb.MembersResponse, True
+    "/rusd.Overview/Members", pb.MembersRequest, pb.MembersResponse, repeatable=True
 )
 _FINALIZE_METHOD: Final = Method("/rusd.Overview/Finalize", pb.FinalizeRequest, pb.FinalizeResponse)
 

@@ -15,7 +15,9 @@ from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 
 _INTERACTIVE_FLAG = switch(
-    "interactive", "Prompt for the password twice. With =false, read it from standard input.", True
+    "interactive",
+    "Prompt for the password twice. With =false, read it from standard input.",
+    default=True,
 )
 
 
