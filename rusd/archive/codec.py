@@ -111,7 +111,7 @@ class Keyring:
                 "it is not encrypted, so it cannot be authenticated. To trust a timeline that was "
                 "written without a key, omit --archive-key-file"
             )
-        if self.find(b"") is not None:
+        if self.find(PLAINTEXT.id) is not None:
             raise ArchiveKeyError("it is encrypted. Pass its secret key with --archive-key-file")
         raise ArchiveKeyError("it is encrypted with a key that --archive-key-file does not contain")
 

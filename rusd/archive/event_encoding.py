@@ -19,9 +19,9 @@ _REVISION_FIELD: Final = Struct(">QI")
 def encode_events(records: Iterable[Record]) -> bytes:
     """Encodes consecutive puts and deletes as one chunk."""
     parts: list[bytes] = []
-    previous = b""
+    previous: bytes | None = None
     for revision, is_tombstone, kv in records:
-        if not previous or revision != _implied_revision(previous, is_tombstone):
+        if previous is None or revision != _implied_revision(previous, is_tombstone):
             parts += REVISION_PREFIX, revision
         parts += DELETE_TAG if is_tombstone else _PUT_TAG, varint(len(kv)), kv
         previous = revision

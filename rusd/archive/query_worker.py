@@ -227,12 +227,18 @@ class ArchivedKeyRange:
     def time_of(self, revision: int) -> int:
         """Returns the Unix time at which a revision was written; 0 if that is not known."""
         at = bisect_left(self._revision_times, revision, key=itemgetter(0))
-        return self._revision_times[at][1] if 0 < at < len(self._revision_times) else 0
+        if not 0 < at < len(self._revision_times):
+            return 0
+        _, committed_at = self._revision_times[at]
+        return committed_at
 
     def author_of(self, revision: int) -> str:
         """Returns the user who wrote a revision; empty if that is not known."""
         at = bisect_right(self._revision_authors, revision, key=itemgetter(0))
-        return self._revision_authors[at - 1][1] if at else ""
+        if not at:
+            return ""
+        _, author = self._revision_authors[at - 1]
+        return author
 
 
 def _base_backups_with_ancestors(

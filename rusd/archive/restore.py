@@ -29,7 +29,7 @@ from rusd.archive.catalog import (
     format_time,
     read_base_backups,
 )
-from rusd.archive.codec import decompress, decrypt_and_decompress
+from rusd.archive.codec import PLAINTEXT, decompress, decrypt_and_decompress
 from rusd.archive.envelope import SegmentRange, copy_and_verify
 from rusd.archive.errors import (
     ArchiveError,
@@ -537,7 +537,7 @@ def _usable_bases(
     current: StoredTimeline | None = timeline
     while current is not None and current.name not in seen:
         seen.add(current.name)
-        if current.listing.is_encrypted and catalog.keyring.find(b"") is not None:
+        if current.listing.is_encrypted and catalog.keyring.find(PLAINTEXT.id) is not None:
             raise ArchiveKeyError(
                 f"timeline {current.name} is encrypted. Pass its secret key with --archive-key-file"
             )
@@ -701,7 +701,7 @@ def _live_records(history: Iterator[RecordBatch]) -> Iterator[RecordBatch]:
     deleted. If that drops the final revision, an empty placeholder record preserves its number.
     """
     live: dict[bytes, tuple[bytes, bytes]] = {}
-    last = b""
+    last: bytes | None = None
     for records in history:
         for row, is_tombstone, value, key in zip(*records, records.keys(), strict=True):
             if is_tombstone:
@@ -714,5 +714,6 @@ def _live_records(history: Iterator[RecordBatch]) -> Iterator[RecordBatch]:
     for start in range(0, len(ordered), _RECORDS_PER_BATCH):
         rows, values = map(list, zip(*ordered[start : start + _RECORDS_PER_BATCH], strict=True))
         yield RecordBatch(rows, [False] * len(rows), values)
-    if last and (not ordered or ordered[-1][0] != last):
+    last_live, _ = ordered[-1] if ordered else (None, None)
+    if last is not None and last != last_live:
         yield RecordBatch([last], [False], [b""])

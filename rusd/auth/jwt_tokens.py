@@ -140,7 +140,7 @@ def _parse_ttl(text: str | None) -> float:
 def _load_keys(method: str, public: str, private: str) -> _JwtKeys:
     """Loads a signing method's keys from the files `public` and `private`; "" means no file."""
     if method.startswith("HS"):
-        secret = _read_key_file("priv-key", private)
+        secret = _read_key_file("priv-key", private) if private else None
         if not secret:
             raise TokenOptionsError("--auth-token: priv-key: missing key data")
         # etcd accepts a short secret. PyJWT would warn of it with every token.
@@ -188,8 +188,6 @@ def _load_pem_key(option: str, path: str, parse: Callable[[bytes], Any]) -> Any:
 
 
 def _read_key_file(option: str, path: str) -> bytes:
-    if not path:
-        return b""
     try:
         with open(path, "rb") as file:
             return file.read()

@@ -115,7 +115,8 @@ class BackupReader:
         """Reads the whole file, and returns the hash, revision, key count and size that `etcdutl
         snapshot status` reports. Raises BboltError and SchemaError.
         """
-        crc, last = 0, b""
+        crc = 0
+        last: bytes | None = None
         live: set[bytes] = set()
         for name in self.database.buckets:
             crc = google_crc32c.extend(crc, name)
@@ -134,7 +135,7 @@ class BackupReader:
                         live.update(records.keys())
         return SnapshotStatus(
             crc,
-            schema.unpack_revision(last).main if last else 0,
+            0 if last is None else schema.unpack_revision(last).main,
             len(live),
             self.database.size,
             self.meta().get(schema.STORAGE_VERSION, b"").decode(errors="replace"),

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from rusd.client import errors
 from rusd.client.attempts import call_metadata
@@ -63,6 +63,11 @@ _PROGRESS_REQUEST: Final = rpc.WatchRequest(
 ).SerializeToString()
 
 
+class _BufferedResponse(NamedTuple):
+    response: rpc.WatchResponse
+    size: int
+
+
 class Subscription:
     """The client-side state of one watch: the revision to resume from, and the responses that its
     consumer has not read yet.
@@ -80,7 +85,7 @@ class Subscription:
         """Whether the consumer has explicitly requested a progress notification. If so, the next
         one is delivered even if the revision has not advanced.
         """
-        self.buffer: deque[tuple[rpc.WatchResponse, int]] = deque()
+        self.buffer: deque[_BufferedResponse] = deque()
         self.buffered_bytes = 0
         self.watcher: _Watcher | None = None
         self.is_established = False
@@ -462,9 +467,9 @@ class WatchMultiplexer:
     ) -> None:
         buffer = subscription.buffer
         # A response covers the progress before it, so a quiet watch does not fill its buffer.
-        if subscription.reports_progress and buffer and not buffer[-1][0].events:
-            subscription.buffered_bytes -= buffer.pop()[1]
-        buffer.append((response, size))
+        if subscription.reports_progress and buffer and not buffer[-1].response.events:
+            subscription.buffered_bytes -= buffer.pop().size
+        buffer.append(_BufferedResponse(response, size))
         subscription.buffered_bytes += size
         # Blocking the stream instead would stall the client's other watches, and so its locks.
         if subscription.buffered_bytes > MAX_BUFFER_BYTES:

@@ -119,7 +119,8 @@ def _resolve_url(url: Url) -> str:
     if address != "localhost":
         with suppress(OSError):  # a name that does not resolve equals only itself
             found = socket.getaddrinfo(url.host, url.port)
-            address = str(min(found, key=lambda each: each[0] != socket.AF_INET)[4][0])
+            hosts = [str(host) for *_, (host, *_) in found]
+            address = min(hosts, key=lambda host: ":" in host)  # prefers IPv4
     if ":" in address:
         address = f"[{address}]"
     return f"{url.scheme}://{address}:{url.port}"

@@ -5,7 +5,7 @@ revisions.
 import asyncio
 from collections import deque
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.proposal import ProposalWaiter
@@ -39,6 +39,11 @@ class CompactionPolicy(Protocol):
         """Records that a compaction at `revision` has succeeded."""
 
 
+class _RevisionSample(NamedTuple):
+    at: float
+    revision: int
+
+
 class PeriodicPolicy:
     """Retains the history of the last period (`--auto-compaction-mode=periodic`).
 
@@ -52,13 +57,13 @@ class PeriodicPolicy:
         """
         self.interval = min(period, _HOUR_S) / 10
         self._period_s, self._min_gap_s = period, min(period, _HOUR_S)
-        self._revision_samples: deque[tuple[float, int]] = deque()
+        self._revision_samples: deque[_RevisionSample] = deque()
         self._compacted_at, self._compacted_revision = now, 0
 
     def due_revision(self, now: float, revision: int) -> int:
         samples = self._revision_samples
-        samples.append((now, revision))
-        while len(samples) > 1 and samples[1][0] <= now - self._period_s:
+        samples.append(_RevisionSample(now, revision))
+        while len(samples) > 1 and samples[1].at <= now - self._period_s:
             samples.popleft()
         sampled_at, target = samples[0]
         if (

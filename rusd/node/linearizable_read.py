@@ -60,6 +60,25 @@ async def await_read(wait: Callable[[ReadCallback], None]) -> None:
     await confirmed
 
 
+class _Read:
+    """A read that has waited since a loop time."""
+
+    def __init__(self, queued_at: float, done: ReadCallback) -> None:
+        self.queued_at = queued_at
+        self.done = done
+
+
+class _Round:
+    """The reads that share one ReadIndex request."""
+
+    def __init__(self, context: int, sent_at: float, reads: list[_Read]) -> None:
+        self.context = context
+        self.sent_at = sent_at
+        self.reads = reads
+        self.index = 0
+        """The read index, once the round is confirmed."""
+
+
 class ReadIndexBatcher:
     """Batches a member's linearizable reads so that they share one ReadIndex request (a round).
 
@@ -73,16 +92,14 @@ class ReadIndexBatcher:
         """`timeout` is the maximum time that a read waits, in seconds."""
         self._replica, self._timeout = replica, timeout
         self._loop = replica.loop
-        self._queued_reads: list[tuple[float, ReadCallback]] = []
-        self._inflight_reads: list[tuple[int, float, list[tuple[float, ReadCallback]]]] = []
-        """The context, start time and reads of each unconfirmed round, oldest first."""
+        self._queued_reads: list[_Read] = []
+        self._inflight_reads: list[_Round] = []
+        """The unconfirmed rounds, oldest first."""
         self._retried_at = 0.0
         # Random, so that it is unique across members and restarts.
         self._read_index_context = environment.random.getrandbits(96)
-        self._reads_awaiting_apply: list[tuple[int, list[tuple[float, ReadCallback]]]] = []
-        """The reads that wait for this member to apply up to their confirmed read index, as pairs
-        of that index and its reads, oldest first.
-        """
+        self._reads_awaiting_apply: list[_Round] = []
+        """The confirmed rounds whose index this member has yet to apply, oldest first."""
         self._keyless_reads: set[ReadCallback] = set()
         """The pending reads that were queued by `wait_except_for_keys`."""
         self._scheduled_round: asyncio.Handle | None = None
@@ -108,11 +125,11 @@ class ReadIndexBatcher:
         """The number of reads that wait for confirmation, or for their index to be applied."""
         return sum(map(len, self._pending_batches()))
 
-    def _pending_batches(self) -> list[list[tuple[float, ReadCallback]]]:
+    def _pending_batches(self) -> list[list[_Read]]:
         return [
-            *[reads for _, _, reads in self._inflight_reads],
+            *[each.reads for each in self._inflight_reads],
             self._queued_reads,
-            *[reads for _, reads in self._reads_awaiting_apply],
+            *[each.reads for each in self._reads_awaiting_apply],
         ]
 
     def wait(self, done: ReadCallback) -> None:
@@ -120,7 +137,7 @@ class ReadIndexBatcher:
         if the read may be served from local state, or with an error.
         """
         now = self._loop.time()
-        self._queued_reads.append((now, done))
+        self._queued_reads.append(_Read(now, done))
         if self._scheduled_round is None:
             delay_s = self._next_round_delay_s(now)
             if delay_s > 0:
@@ -132,7 +149,7 @@ class ReadIndexBatcher:
         rounds = self._inflight_reads
         if not rounds:
             return 0.0
-        oldest_at, newest_at = rounds[0][1], rounds[-1][1]
+        oldest_at, newest_at = rounds[0].sent_at, rounds[-1].sent_at
         return newest_at + max(_MIN_ROUND_INTERVAL_S, (now - oldest_at) / _PIPELINE_DEPTH) - now
 
     def wait_except_for_keys(self, done: ReadCallback) -> None:
@@ -176,7 +193,7 @@ class ReadIndexBatcher:
             return
         reads, self._queued_reads = self._queued_reads, []
         self._read_index_context += 1
-        self._inflight_reads.append((self._read_index_context, self._loop.time(), reads))
+        self._inflight_reads.append(_Round(self._read_index_context, self._loop.time(), reads))
         self.round_sizes.observe(len(reads))
         self._request_read_index()
 
@@ -189,10 +206,12 @@ class ReadIndexBatcher:
     def _on_read_index(self, state: ReadState) -> None:
         """Confirms a round, and all earlier ones: their reads also arrived before it was sent."""
         rounds, context = self._inflight_reads, int.from_bytes(state.context, "big")
-        if not rounds or not rounds[0][0] <= context <= rounds[-1][0]:
+        if not rounds or not rounds[0].context <= context <= rounds[-1].context:
             return  # a duplicate, or a response to an earlier process
-        while rounds and rounds[0][0] <= context:
-            self._reads_awaiting_apply.append((state.index, rounds.pop(0)[2]))
+        while rounds and rounds[0].context <= context:
+            confirmed = rounds.pop(0)
+            confirmed.index = state.index
+            self._reads_awaiting_apply.append(confirmed)
         self._loop.call_soon(self._release_and_start_round)
 
     def _release_and_start_round(self) -> None:
@@ -205,24 +224,25 @@ class ReadIndexBatcher:
         keyless = self._keyless_reads
         if not keyless:
             return
-        for index, reads in list(self._reads_awaiting_apply):
-            if self._replica.lacks_only_key_writes(index):
-                released = [read for read in reads if read[1] in keyless]
-                reads[:] = [read for read in reads if read[1] not in keyless]
+        for confirmed in list(self._reads_awaiting_apply):
+            if self._replica.lacks_only_key_writes(confirmed.index):
+                reads = confirmed.reads
+                released = [read for read in reads if read.done in keyless]
+                reads[:] = [read for read in reads if read.done not in keyless]
                 self._complete_reads(released, None)
-        self._reads_awaiting_apply[:] = [each for each in self._reads_awaiting_apply if each[1]]
+        self._reads_awaiting_apply[:] = [each for each in self._reads_awaiting_apply if each.reads]
 
     def _release_applied(self) -> None:
         """Runs the callbacks of the reads whose confirmed read index this member has now
         applied.
         """
         waiting, index = self._reads_awaiting_apply, self._replica.applied_index
-        if not waiting or waiting[0][0] > index:
+        if not waiting or waiting[0].index > index:
             return
-        while waiting and waiting[0][0] <= index:
-            reads = waiting.pop(0)[1]
+        while waiting and waiting[0].index <= index:
+            reads = waiting.pop(0).reads
             if reads:  # empty if `_release_keyless` is releasing all of them
-                self.read_latency.observe(self._loop.time() - reads[0][0])
+                self.read_latency.observe(self._loop.time() - reads[0].queued_at)
             self._complete_reads(reads, None)
         for callback in self.on_released:
             callback()
@@ -234,7 +254,7 @@ class ReadIndexBatcher:
         reads instead, and its clients have to retry.
         """
         if self._replica.leader:
-            unconfirmed = [read for _, _, reads in self._inflight_reads for read in reads]
+            unconfirmed = [read for each in self._inflight_reads for read in each.reads]
             self._queued_reads, self._inflight_reads = unconfirmed + self._queued_reads, []
         self._start_round()
 
@@ -246,30 +266,28 @@ class ReadIndexBatcher:
         self._release_keyless()
         now = self._loop.time()
         cutoff = now - self._timeout
-        timed_out: list[tuple[float, ReadCallback]] = []
+        timed_out: list[_Read] = []
         for reads in self._pending_batches():
-            if reads and reads[0][0] < cutoff:
-                timed_out += [read for read in reads if read[0] < cutoff]
-                reads[:] = [read for read in reads if read[0] >= cutoff]
-        self._inflight_reads = [each for each in self._inflight_reads if each[2]]
-        self._reads_awaiting_apply = [each for each in self._reads_awaiting_apply if each[1]]
+            if reads and reads[0].queued_at < cutoff:
+                timed_out += [read for read in reads if read.queued_at < cutoff]
+                reads[:] = [read for read in reads if read.queued_at >= cutoff]
+        self._inflight_reads = [each for each in self._inflight_reads if each.reads]
+        self._reads_awaiting_apply = [each for each in self._reads_awaiting_apply if each.reads]
         self._complete_reads(timed_out, ReadTimeoutError())
         if not self._inflight_reads:
             self._start_round()
-        elif now - max(self._inflight_reads[0][1], self._retried_at) > _READ_INDEX_RETRY_S:
+        elif now - max(self._inflight_reads[0].sent_at, self._retried_at) > _READ_INDEX_RETRY_S:
             self._retried_at = now
             self.retried_rounds += 1
             self._request_read_index()
 
-    def _complete_reads(
-        self, reads: list[tuple[float, ReadCallback]], error: Exception | None
-    ) -> None:
+    def _complete_reads(self, reads: list[_Read], error: Exception | None) -> None:
         if error is not None:
             self.failed_reads += len(reads)
         if self._keyless_reads:
-            self._keyless_reads.difference_update([done for _, done in reads])
-        for _, done in reads:
-            release_read(self._loop, done, error)
+            self._keyless_reads.difference_update([read.done for read in reads])
+        for read in reads:
+            release_read(self._loop, read.done, error)
 
 
 def release_read(

@@ -13,7 +13,7 @@ WAL, as it is after a snapshot.
 
 from collections import deque
 from collections.abc import Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from rusd.raft.history import History, decode_epoch
 from rusd.raft.message import MAX_MESSAGE_ENTRIES, Entry, EntryKind, InitialState, Snapshot
@@ -24,6 +24,19 @@ _EPOCH: Final = EntryKind.EPOCH
 
 class LogError(Exception):
     """A caller violated an invariant of the Raft log, or the state on disk is inconsistent."""
+
+
+class _InflightWrite:
+    """The WAL write of a `Ready`. Once it is durable, the log is durable up to `index`."""
+
+    def __init__(self, ready_number: int, index: int) -> None:
+        self.ready_number = ready_number
+        self.index = index
+
+
+class _RetainedTerm(NamedTuple):
+    last_index: int
+    term: int
 
 
 class RaftLog:
@@ -64,8 +77,8 @@ class RaftLog:
         """The entries after this index and up to `compacted` are *retained*: only the WAL has them,
         for lagging followers. It never decreases.
         """
-        self._retained_terms: deque[tuple[int, int]] = deque()
-        """The last index and the number of each term that ends in `[released, compacted)`."""
+        self._retained_terms: deque[_RetainedTerm] = deque()
+        """The terms that end in `[released, compacted)`."""
         self._entries = entries
         """The entries from `compacted + 1` to `last_index`, without gaps. Their terms never
         decrease.
@@ -118,10 +131,8 @@ class RaftLog:
         """A snapshot that was accepted from the leader, but not yet handed out in a `Ready` for
         installation; otherwise None.
         """
-        self._inflight_writes: deque[list[int]] = deque()
-        """The WAL writes that are not yet fsynced, oldest first. Each is `[Ready number, index]`:
-        once that write is durable, the log is durable up to `index`.
-        """
+        self._inflight_writes: deque[_InflightWrite] = deque()
+        """The WAL writes that are not yet fsynced, oldest first."""
 
     # Queries.
 
@@ -284,7 +295,7 @@ class RaftLog:
         self.persisting = min(self.persisting, last)
         self.persisted = min(self.persisted, last)
         for write in self._inflight_writes:
-            write[1] = min(write[1], last)
+            write.index = min(write.index, last)
 
     def restore(self, snapshot: Snapshot) -> None:
         """Replaces all entries with a snapshot."""
@@ -296,7 +307,7 @@ class RaftLog:
         self.applied = self.applying = snapshot.index
         self.persisted = 0
         for write in self._inflight_writes:
-            write[1] = 0
+            write.index = 0
         self.snapshot = snapshot
 
     # Persisting.
@@ -314,7 +325,7 @@ class RaftLog:
         if entries or self.snapshot is not None:
             self.persisting = self.last_index
             self.snapshot = None
-            self._inflight_writes.append([number, self.last_index])
+            self._inflight_writes.append(_InflightWrite(number, self.last_index))
         return entries
 
     def mark_durable(self, number: int) -> bool:
@@ -322,8 +333,8 @@ class RaftLog:
         the `persisted` index advanced.
         """
         writes, before = self._inflight_writes, self.persisted
-        while writes and writes[0][0] <= number:
-            self.persisted = max(self.persisted, writes.popleft()[1])
+        while writes and writes[0].ready_number <= number:
+            self.persisted = max(self.persisted, writes.popleft().index)
         return self.persisted > before
 
     # Committing and applying.
@@ -392,7 +403,7 @@ class RaftLog:
             return
         for entry in self._entries[: index - self.compacted]:
             if entry.term != self.compacted_term:
-                self._retained_terms.append((entry.index - 1, self.compacted_term))
+                self._retained_terms.append(_RetainedTerm(entry.index - 1, self.compacted_term))
                 self.compacted_term = entry.term
         del self._entries[: index - self.compacted]
         self.compacted = index
@@ -400,5 +411,5 @@ class RaftLog:
     def release(self, index: int) -> None:
         """Stops retaining the compacted entries up to `index`."""
         self.released = max(self.released, min(index, self.compacted))
-        while self._retained_terms and self._retained_terms[0][0] < self.released:
+        while self._retained_terms and self._retained_terms[0].last_index < self.released:
             self._retained_terms.popleft()

@@ -18,6 +18,14 @@ class ProgressState(Enum):
     """The follower needs released entries, so the leader sends a snapshot and no entries."""
 
 
+class _InflightAppend:
+    """An unacknowledged APPEND message, whose entries have `size` bytes."""
+
+    def __init__(self, last_index: int, size: int) -> None:
+        self.last_index = last_index
+        self.size = size
+
+
 @dataclass(slots=True)
 class Inflights:
     """The unacknowledged APPEND messages to one follower, limited in number and in bytes."""
@@ -26,8 +34,8 @@ class Inflights:
     max_bytes: int
     bytes: int = 0
     """The total size of the entries in all unacknowledged APPEND messages."""
-    _messages: deque[tuple[int, int]] = field(default_factory=deque)
-    """The last entry index and the size of each message, in ascending order of index."""
+    _messages: deque[_InflightAppend] = field(default_factory=deque)
+    """The messages, in ascending order of index."""
 
     def __len__(self) -> int:
         return len(self._messages)
@@ -41,19 +49,19 @@ class Inflights:
 
     def add(self, last: int, size: int) -> None:
         """Records a sent message of `size` bytes whose last entry has the index `last`."""
-        self._messages.append((last, size))
+        self._messages.append(_InflightAppend(last, size))
         self.bytes += size
 
     def free_to(self, index: int) -> None:
         """Removes the messages whose entries are all at or below the acknowledged `index`."""
         messages = self._messages
-        while messages and messages[0][0] <= index:
-            self.bytes -= messages.popleft()[1]
+        while messages and messages[0].last_index <= index:
+            self.bytes -= messages.popleft().size
 
     def free_one(self, received: int) -> None:
         """Removes the oldest message if the follower has it, having `received` up to that index."""
-        if self._messages and self._messages[0][0] <= received:
-            self.bytes -= self._messages.popleft()[1]
+        if self._messages and self._messages[0].last_index <= received:
+            self.bytes -= self._messages.popleft().size
 
     def clear(self) -> None:
         """Removes all messages."""

@@ -26,6 +26,14 @@ from rusd.raft.progress import Progress
 T = TypeVar("T")
 
 
+class _InflightReady:
+    """The number of a `Ready` that is not yet durable, and the hard state as of then."""
+
+    def __init__(self, number: int, hard_state: HardState) -> None:
+        self.number = number
+        self.hard_state = hard_state
+
+
 class RawNode:
     """Raft without I/O, clocks or threads: method calls go in, and `Ready` values come out.
 
@@ -37,8 +45,7 @@ class RawNode:
         """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
         self._core = RaftCore(config, initial_state)
         self._ready_number = 0
-        self._inflight_writes: deque[tuple[int, HardState]] = deque()
-        """The number of each `Ready` that is not yet durable, and the hard state as of then."""
+        self._inflight_writes: deque[_InflightReady] = deque()
         self._emitted_hard_state = self._durable_hard_state = self._core.hard_state
 
     # Input.
@@ -159,7 +166,7 @@ class RawNode:
         if entries or snapshot is not None or self._must_write_hard_state():
             hard_state = self._changed_hard_state()
             if hard_state is not None or entries or snapshot is not None:
-                self._inflight_writes.append((number, self._emitted_hard_state))
+                self._inflight_writes.append(_InflightReady(number, self._emitted_hard_state))
         return Ready(
             number,
             _drain(core.messages),
@@ -196,8 +203,8 @@ class RawNode:
         durable.
         """
         writes = self._inflight_writes
-        while writes and writes[0][0] <= ready.number:
-            _, self._durable_hard_state = writes.popleft()
+        while writes and writes[0].number <= ready.number:
+            self._durable_hard_state = writes.popleft().hard_state
         self._core.mark_durable(ready.number, self._durable_hard_state)
 
     def applied_to(self, index: int) -> None:

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, closing, contextmanager
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 from rusd.client import methods
 from rusd.client.errors import StatusError, is_transient
@@ -103,6 +103,11 @@ async def check_source_before_bootstrap(config: Config, environment: Environment
         cluster.close()
 
 
+class _LagSample(NamedTuple):
+    revision: int
+    seen_at: float
+
+
 class RemoteMonitor:
     """Observes the cluster that the replicated state names, and remembers the results."""
 
@@ -124,7 +129,7 @@ class RemoteMonitor:
         self._is_rejected = False
         """Whether the source has rejected this member's credentials since it last accepted them."""
         self._responded_at, self._is_failing = self._now(), False
-        self._unreached: deque[tuple[int, float]] = deque()
+        self._unreached: deque[_LagSample] = deque()
         """Observed revisions that this member lacks, each with the time when it was first seen."""
 
     def close(self) -> None:
@@ -180,9 +185,9 @@ class RemoteMonitor:
         self.auth_version = max(self.auth_version, source.auth_version or self.auth_version)
         self._drop_reached()
         unreached = self._unreached
-        newest = unreached[-1][0] if unreached else context.keyspace.revision
+        newest = unreached[-1].revision if unreached else context.keyspace.revision
         if source.revision > newest and len(unreached) < _MAX_LAG_SAMPLES:
-            unreached.append((source.revision, self._responded_at))
+            unreached.append(_LagSample(source.revision, self._responded_at))
         self._notify()
         return source
 
@@ -223,7 +228,7 @@ class RemoteMonitor:
         self._context.wake()
 
     def _drop_reached(self) -> None:
-        while self._unreached and self._unreached[0][0] <= self._context.keyspace.revision:
+        while self._unreached and self._unreached[0].revision <= self._context.keyspace.revision:
             self._unreached.popleft()
 
     @property
@@ -268,5 +273,5 @@ class RemoteMonitor:
             return 0.0
         self._drop_reached()
         if self._unreached:
-            return self._now() - self._unreached[0][1]
+            return self._now() - self._unreached[0].seen_at
         return self.unreachable_s

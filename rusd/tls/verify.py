@@ -227,6 +227,6 @@ async def _address_matches_names(address: str, names: Sequence[str]) -> bool:
             found = await loop.getaddrinfo(name, None, type=socket.SOCK_STREAM)
         except (OSError, UnicodeError):
             continue
-        if any(ipaddress.ip_address(each[4][0]) == wanted for each in found):
+        if any(ipaddress.ip_address(host) == wanted for *_, (host, *_) in found):
             return True
     return False

@@ -1601,7 +1601,7 @@ MUTATIONS: Final = {
     ),
     "read-takes-a-response-to-an-earlier-process": SourceMutation(
         "node/linearizable_read.py",
-        "<= context <= rounds[-1][0]",
+        "<= context <= rounds[-1].context",
         "<= context",
         ("tests/unit/node/test_linearizable_read.py",),
     ),

@@ -85,14 +85,14 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
     ),
     "confirm-later-rounds-by-a-response": FunctionMutation(
         ReadIndexBatcher._on_read_index,
-        "while rounds and rounds[0][0] <= context",
+        "while rounds and rounds[0].context <= context",
         "while rounds",
         "follower-reads",
     ),
     "join-a-round-that-was-sent": FunctionMutation(
         ReadIndexBatcher.wait,
         "self._queued_reads.append",
-        "(self._inflight_reads[-1][2] if self._inflight_reads else self._queued_reads).append",
+        "(self._inflight_reads[-1].reads if self._inflight_reads else self._queued_reads).append",
         "follower-reads",
     ),
     "reuse-read-contexts-after-a-restart": FunctionMutation(

@@ -303,7 +303,8 @@ class LeadershipPolicy:
         hold_s = _RULES[reason].hold_s
         if tenure.reports[target].yielded_for == reason:
             hold_s = max(hold_s, _RELAPSE_HOLD_S)
-        is_backing_off = reason in tenure.retries and now < tenure.retries[reason][0]
+        retry_at, _ = tenure.retries.get(reason, (-inf, None))
+        is_backing_off = now < retry_at
         if now - tenure.intent.since >= hold_s and not is_backing_off:
             tenure.is_attempting = True
             self._tasks.start(self._attempt(tenure, reason))

@@ -105,7 +105,7 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
         RaftLog.take_committed, "self._last_to_apply()", "self.commit"
     ),
     "take-a-write-for-one-of-what-replaced-it": FunctionMutation(
-        RaftLog._truncate, "write[1] = min(write[1], last)", "pass"
+        RaftLog._truncate, "write.index = min(write.index, last)", "pass"
     ),
     "commit-with-half-of-the-voters": FunctionMutation(
         quorum.quorum_index, "(len(ordered) - 1) // 2", "len(ordered) // 2"
