@@ -11,7 +11,6 @@ module            job
 `follower`        the leader watches all keys, and proposes the events
 `metadata`        the leader copies what a watch lacks: leases and compactions
 `users`           the leader copies users and roles, and later their passwords
-`leadership`      a leader that cannot reach the source transfers the leadership
 `verify`          the leader compares the two clusters' data
 `promotion`       the leader fences the source, drains it, and makes this cluster the primary
 `source_leases`   the leader lets no lease expire that a client still renews on the fenced etcd
