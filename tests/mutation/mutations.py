@@ -1081,6 +1081,12 @@ MUTATIONS: Final = {
             "tests/sim/test_leadership.py::test_move_leader_is_undone_only_by_priority_after_cooldown",
         ),
     ),
+    "leader-yields-to-diverged-voter": SourceMutation(
+        "node/leadership/policy.py",
+        " or member in raw.divergences_by_member",
+        "",
+        ("tests/sim/test_leadership.py::test_leader_with_urgent_problem_avoids_diverged_voter",),
+    ),
     "leader-yields-to-lagging-voter": SourceMutation(
         "node/leadership/policy.py",
         " or report.is_lagging",

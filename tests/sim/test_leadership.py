@@ -264,6 +264,29 @@ def test_priority_waits_for_lagging_voter(bed: LeadershipTestbed) -> None:
     assert not bed.leaders
 
 
+@pytest.mark.parametrize("loses_entries", [False, True])
+def test_leader_with_urgent_problem_avoids_diverged_voter(
+    bed: LeadershipTestbed, loses_entries: bool
+) -> None:
+    bed.begin()
+    bed.report("m3", TransferReason.ARCHIVE_ACCESS, lambda: True)
+    old_disk = bed.save_disk("m2")
+    assert bed.accepts_write("m1")
+    bed.sleep(1)
+    if loses_entries:
+        bed.load_disk("m2", old_disk)
+        bed.members["m2"].flags.append("--auto-rejoin=false")
+        bed.start("m2")
+        raw = bed.members["m1"].opened.consensus.raw_node
+        bed.wait_for(lambda: raw.divergences_by_member, "the leader learns of the loss")
+        bed.sleep(3)
+    bed.report("m1", TransferReason.ARCHIVE_ACCESS, lambda: True)
+    bed.sleep(5)
+    assert bed.leaders == ([] if loses_entries else ["m2"])
+    # Even an attempt does harm: the leader holds back writes until the transfer times out.
+    assert bed.reasons("m1") == (set() if loses_entries else {"leader-archive-access"})
+
+
 @pytest.mark.parametrize("priorities", [(1, 0, -1), (1, -1, 0)])
 def test_stopping_leader_avoids_tie_breaker(
     bed: LeadershipTestbed, priorities: tuple[int, ...]
