@@ -14,7 +14,7 @@ CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rusd-tests
 
 .DEFAULT_GOAL := help
 .PHONY: help run cluster certs test slow lint debian protos chart-files helm-lab docs bench kubernetes suites matrix soak
-.PHONY: dist image lock clean
+.PHONY: coverage dist image lock clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 13
@@ -37,6 +37,13 @@ test: $(if $(PYTEST_ARGS),$(READY),$(TESTABLE))  ## run ruff and the quick tests
 slow: $(READY)  ## run `make lint` and the remaining tests: against etcd, with faults, compiled, with macOS emulated (ONLY=: these jobs)
 	@for version in 3.5 3.7; do tests/fetch-etcd $$version >/dev/null || true; done
 	VENV=$(VENV) $(BIN)/python -m tests.support.jobs slow $(ONLY)
+
+# Tracing slows the members, so a test may time out. The report is printed even then.
+coverage: export COVERAGE_FILE := $(abspath $(VENV))/coverage/data
+coverage: $(READY)  ## run the quick tests, and report branch coverage by package (PYTEST_ARGS=: of these tests)
+	rm -rf $(VENV)/coverage && mkdir $(VENV)/coverage
+	$(BIN)/coverage run -m pytest $(PYTEST_ARGS); status=$$?; \
+		$(BIN)/python -m tests.support.branch_coverage && exit $$status
 
 debian:  ## run `make run` and `make test` as an ordinary user in a minimal Debian 12 and 13; needs root and debootstrap (ONLY=trixie)
 	$(or $(PYTHON),python3) -m tests.e2e.containers.quick_start $(ONLY)

@@ -1,0 +1,80 @@
+"""`make coverage`: the report by package, and a coverage.py plugin that measures killed members.
+
+coverage.py saves its data when a process exits, but tests kill their members, and a member that
+stops gracefully ends by signalling itself. The plugin makes `os.kill` save the data first.
+"""
+
+import json
+import os
+import signal
+import time
+from collections import Counter, defaultdict
+from pathlib import Path
+from typing import Final
+
+from coverage import Coverage
+
+_SAVE_AND_DIE: Final = signal.SIGXCPU
+"""A signal that neither rusd nor the tests use."""
+_SAVE_TIMEOUT_S: Final = 5.0
+"""A process that is paused or blocked for this long is killed without its data."""
+_real_kill: Final = os.kill
+
+
+def coverage_init(_registry: object, _options: object) -> None:
+    """Installs the plugin. coverage.py calls this in every measured process."""
+    if "COVERAGE_FILE" not in os.environ:
+        return
+    directory = Path(os.environ["COVERAGE_FILE"]).parent
+
+    def unsaved_marker(pid: int) -> Path:
+        return directory / f"unsaved-{pid}"
+
+    def kill(pid: int, number: int, /) -> None:
+        marker = unsaved_marker(pid)
+        if pid == os.getpid():
+            if (coverage := Coverage.current()) is not None:
+                coverage.save()
+            marker.unlink(missing_ok=True)
+        elif number == signal.SIGKILL and marker.exists():
+            _real_kill(pid, _SAVE_AND_DIE)
+            deadline = time.monotonic() + _SAVE_TIMEOUT_S
+            while marker.exists() and time.monotonic() < deadline:
+                time.sleep(0.01)
+            if not marker.exists():
+                return
+        _real_kill(pid, number)
+
+    os.kill = kill
+    signal.signal(_SAVE_AND_DIE, lambda *_: kill(os.getpid(), signal.SIGKILL))
+    unsaved_marker(os.getpid()).touch()
+    os.register_at_fork(after_in_child=lambda: unsaved_marker(os.getpid()).touch())
+
+
+def main() -> None:
+    """Combines the data of all processes, and prints one row for each package of rusd."""
+    data_file = Path(os.environ["COVERAGE_FILE"])
+    report = data_file.with_name("report.json")
+    coverage = Coverage(data_suffix=False)
+    coverage.combine()
+    coverage.save()
+    coverage.json_report(outfile=str(report))
+    packages: defaultdict[str, Counter[str]] = defaultdict(Counter)
+    for path, file in sorted(json.loads(report.read_text())["files"].items()):
+        counts = {name: n for name, n in file["summary"].items() if isinstance(n, int)}
+        packages["/".join(Path(path).parent.parts[:2])].update(counts)
+    packages["total"] = sum(packages.values(), Counter())
+    print(f"{'package':20}{'lines':>20}{'branches':>20}")
+    for package, counts in packages.items():
+        lines = _share(counts["covered_lines"], counts["num_statements"])
+        branches = _share(counts["covered_branches"], counts["num_branches"])
+        print(f"{package:20}{lines:>20}{branches:>20}")
+    print(f"By file: coverage report --show-missing --data-file={data_file}")
+
+
+def _share(covered: int, total: int) -> str:
+    return f"{covered / total:.1%} of {total:6}" if total else "-"
+
+
+if __name__ == "__main__":
+    main()
