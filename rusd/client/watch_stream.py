@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final
+from typing import Final, NamedTuple
 
 from rusd.client import errors
 from rusd.client.attempts import call_metadata
@@ -63,13 +63,18 @@ _PROGRESS_REQUEST: Final = rpc.WatchRequest(
 ).SerializeToString()
 
 
+class _BufferedResponse(NamedTuple):
+    response: rpc.WatchResponse
+    size: int
+
+
 class Subscription:
     """The client-side state of one watch: the revision to resume from, and the responses that its
     consumer has not read yet.
     """
 
     def __init__(
-        self, request: rpc.WatchCreateRequest, changed: Condition, reports_progress: bool
+        self, request: rpc.WatchCreateRequest, changed: Condition, *, reports_progress: bool
     ) -> None:
         self.request, self.changed = request, changed
         self.reports_progress = reports_progress
@@ -80,7 +85,7 @@ class Subscription:
         """Whether the consumer has explicitly requested a progress notification. If so, the next
         one is delivered even if the revision has not advanced.
         """
-        self.buffer: deque[tuple[rpc.WatchResponse, int]] = deque()
+        self.buffer: deque[_BufferedResponse] = deque()
         self.buffered_bytes = 0
         self.watcher: _Watcher | None = None
         self.is_established = False
@@ -216,7 +221,7 @@ class WatchMultiplexer:
         """
         transport = self.transport
         transport.check_open()
-        subscription = Subscription(request, transport.condition(), not is_raw)
+        subscription = Subscription(request, transport.condition(), reports_progress=not is_raw)
         if not is_raw:
             subscription.detect_rollbacks(0)
         self.add(subscription)
@@ -462,9 +467,9 @@ class WatchMultiplexer:
     ) -> None:
         buffer = subscription.buffer
         # A response covers the progress before it, so a quiet watch does not fill its buffer.
-        if subscription.reports_progress and buffer and not buffer[-1][0].events:
-            subscription.buffered_bytes -= buffer.pop()[1]
-        buffer.append((response, size))
+        if subscription.reports_progress and buffer and not buffer[-1].response.events:
+            subscription.buffered_bytes -= buffer.pop().size
+        buffer.append(_BufferedResponse(response, size))
         subscription.buffered_bytes += size
         # Blocking the stream instead would stall the client's other watches, and so its locks.
         if subscription.buffered_bytes > MAX_BUFFER_BYTES:
@@ -734,7 +739,7 @@ class WatchMultiplexer:
         """Returns whether the member behind `stream` reports etcd 3.5.13 or later, whose progress
         notifications can be trusted. Returns None if the status request fails transiently.
         """
-        metadata, changed = call_metadata(stream.token, False), self._changed
+        metadata, changed = call_metadata(stream.token, requires_leader=False), self._changed
         try:
             call = stream.connection.channel.start(STATUS.path, b"", metadata, changed.notify)
             if not await changed.wait_for(lambda: call.is_done, self.transport.options.timeout):

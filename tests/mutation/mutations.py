@@ -75,8 +75,8 @@ MUTATIONS: Final = {
     ),
     "root-password-serves-early": SourceMutation(
         "server/services.py",
-        "require_auth(bool(config.root_password))",
-        "require_auth(False)",
+        "bool(self._config.root_password)",
+        "False",
         (f"{_ROOT_PASSWORD}::test_calls_are_rejected_until_auth_is_enabled",),
     ),
     "starts-empty-above-etcd-data": SourceMutation(
@@ -1102,6 +1102,12 @@ MUTATIONS: Final = {
             "tests/sim/test_leadership.py::test_move_leader_is_undone_only_by_priority_after_cooldown",
         ),
     ),
+    "leader-yields-to-diverged-voter": SourceMutation(
+        "node/leadership/policy.py",
+        " or member in raw.divergences_by_member",
+        "",
+        ("tests/sim/test_leadership.py::test_leader_with_urgent_problem_avoids_diverged_voter",),
+    ),
     "leader-yields-to-lagging-voter": SourceMutation(
         "node/leadership/policy.py",
         " or report.is_lagging",
@@ -1622,7 +1628,7 @@ MUTATIONS: Final = {
     ),
     "read-takes-a-response-to-an-earlier-process": SourceMutation(
         "node/linearizable_read.py",
-        "<= context <= rounds[-1][0]",
+        "<= context <= rounds[-1].context",
         "<= context",
         ("tests/unit/node/test_linearizable_read.py",),
     ),
