@@ -5,27 +5,25 @@ A password is hashed before it is proposed, and only if the caller may set it.
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from functools import partial
 from hashlib import sha256
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
+
+from google.protobuf.message import Message
 
 from rusd.api import errors
-from rusd.api.authenticator import identity_of
 from rusd.api.decode import parse_calls
+from rusd.api.pipeline import Call, Pipeline, Read
 from rusd.auth.errors import (
     AuthError,
     AuthFailedError,
     AuthNotEnabledError,
     NoPasswordUserError,
 )
-from rusd.auth.login_queue import LoginSource
-from rusd.auth.password_hasher import PasswordHasher, check_password_length
+from rusd.auth.password_hasher import LoginSource, PasswordHasher, check_password_length
 from rusd.auth.simple_tokens import TokenRecord, new_secret, secret_digest
 from rusd.auth.store import AuthIdentity
-from rusd.mvcc.keyspace import Keyspace
 from rusd.node.proposer import Proposer
-from rusd.node.read_barrier import ReadBarrier, ReadScope
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.read_barrier import ReadScope
 from rusd.node.role import RoleAvailability
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
@@ -56,12 +54,6 @@ entry.
 _Request = TypeVar("_Request")
 
 
-class _AuthResponse(Protocol):
-    """Any protobuf response message of the Auth service."""
-
-    def SerializeToString(self) -> bytes: ...  # noqa: N802 - protobuf's name
-
-
 class AuthService:
     """Implements `etcdserverpb.Auth`. Reads are linearizable, and changes go through the
     Raft log.
@@ -70,18 +62,17 @@ class AuthService:
     def __init__(
         self,
         proposer: Proposer,
-        keyspace: Keyspace,
-        reads: ReadBarrier,
+        pipeline: Pipeline,
         availability: RoleAvailability,
         auth_applier: AuthApplier,
         hasher: PasswordHasher,
-        headers: ResponseHeaderCache,
         log: Logger,
     ) -> None:
-        self._proposer, self._keyspace, self._reads = proposer, keyspace, reads
+        self._proposer = proposer
+        self._pipeline = pipeline
         self._auth_applier, self._availability = auth_applier, availability
         self._auth_store, self._hasher = auth_applier.store, hasher
-        self._headers, self._log = headers, log
+        self._log = log
         self._tasks = BackgroundTasks()
 
     def methods(self) -> list[UnaryMethod]:
@@ -127,28 +118,25 @@ class AuthService:
         self,
         name: str,
         parse: Callable[[bytes], _Request],
-        read: Callable[[AuthIdentity | None, _Request], _AuthResponse],
+        respond: Callable[[_Request], Message],
     ) -> UnaryMethod:
-        def respond(
-            caller: Responder, tag: int, request: _Request, read_error: Exception | None
-        ) -> None:
-            try:
-                if read_error is not None:
-                    raise read_error
-                response = read(identity_of(caller), request)
-            except errors.CLIENT_ERRORS as error:
-                caller.fail(tag, errors.status_of(error))
-            else:
-                header = self._headers.encode(self._keyspace.revision)
-                caller.reply(tag, header + response.SerializeToString())
+        read = Read(
+            parse=parse,
+            scope=self._scope_of,
+            authorize=self._authorize_read,
+            execute=lambda call: respond(call.request),
+            is_small=lambda _: True,
+        )
+        return self._pipeline.method(_SERVICE + name, read)
 
-        def handle(calls: list[UnaryCall]) -> None:
-            for connection, stream, _, request in parse_calls(calls, parse):
-                is_own = self._is_about_caller(identity_of(connection), request)
-                scope = ReadScope.CLUSTER if is_own else ReadScope.METADATA
-                self._reads.wait(scope, partial(respond, connection, stream, request))
+    def _scope_of(self, call: Call[Any]) -> ReadScope:
+        is_own = self._is_about_caller(call.identity, call.request)
+        return ReadScope.CLUSTER if is_own else ReadScope.METADATA
 
-        return UnaryMethod(_SERVICE + name, handle)
+    def _authorize_read(self, identity: AuthIdentity | None, request: object) -> None:
+        """Root may read everything, and others only what is about themselves."""
+        if not self._is_about_caller(identity, request):
+            self._auth_store.check_admin(identity)
 
     def _is_about_caller(self, identity: AuthIdentity | None, request: object) -> bool:
         """Returns whether a read concerns only the caller's own access to this cluster: whether it
@@ -161,9 +149,7 @@ class AuthService:
             return user is not None and request.role in user.roles
         return isinstance(request, rpc.AuthStatusRequest)
 
-    def _auth_status(
-        self, _: AuthIdentity | None, __: rpc.AuthStatusRequest
-    ) -> rpc.AuthStatusResponse:
+    def _auth_status(self, _: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
         """Handles AuthStatus: returns whether auth is enabled, and the auth revision. Any client
         may call it, as in etcd since 3.6.
         """
@@ -171,36 +157,16 @@ class AuthService:
             enabled=self._auth_store.enabled, authRevision=self._auth_store.revision
         )
 
-    def _user_get(
-        self, identity: AuthIdentity | None, request: rpc.AuthUserGetRequest
-    ) -> rpc.AuthUserGetResponse:
-        """Handles UserGet: returns a user's roles. Root may query any user; other users may query
-        only themselves.
-        """
-        if not self._is_about_caller(identity, request):
-            self._auth_store.check_admin(identity)
+    def _user_get(self, request: rpc.AuthUserGetRequest) -> rpc.AuthUserGetResponse:
         return rpc.AuthUserGetResponse(roles=self._auth_store.roles_of(request.name))
 
-    def _user_list(
-        self, identity: AuthIdentity | None, _: rpc.AuthUserListRequest
-    ) -> rpc.AuthUserListResponse:
-        self._auth_store.check_admin(identity)
+    def _user_list(self, _: rpc.AuthUserListRequest) -> rpc.AuthUserListResponse:
         return rpc.AuthUserListResponse(users=self._auth_store.users())
 
-    def _role_get(
-        self, identity: AuthIdentity | None, request: rpc.AuthRoleGetRequest
-    ) -> rpc.AuthRoleGetResponse:
-        """Handles RoleGet: returns a role's permissions. Root may query any role; other users may
-        query only the roles that they have.
-        """
-        if not self._is_about_caller(identity, request):
-            self._auth_store.check_admin(identity)
+    def _role_get(self, request: rpc.AuthRoleGetRequest) -> rpc.AuthRoleGetResponse:
         return rpc.AuthRoleGetResponse(perm=self._auth_store.permissions(request.role))
 
-    def _role_list(
-        self, identity: AuthIdentity | None, _: rpc.AuthRoleListRequest
-    ) -> rpc.AuthRoleListResponse:
-        self._auth_store.check_admin(identity)
+    def _role_list(self, _: rpc.AuthRoleListRequest) -> rpc.AuthRoleListResponse:
         return rpc.AuthRoleListResponse(roles=self._auth_store.roles())
 
     # Calls that wait for bcrypt.
@@ -265,8 +231,8 @@ class AuthService:
         This runs before the expensive hashing.
         """
         check_password_length(password)
-        await self._reads.confirm(ReadScope.CLUSTER)
-        self._auth_store.check_admin(identity_of(caller))
+        await self._pipeline.barrier.confirm(ReadScope.CLUSTER)
+        self._auth_store.check_admin(caller.identity)
 
     def _propose(
         self,
@@ -280,7 +246,7 @@ class AuthService:
     async def _authenticate(
         self, caller: Responder, tag: int, request: rpc.AuthenticateRequest
     ) -> None:
-        await self._reads.confirm(ReadScope.CLUSTER)
+        await self._pipeline.barrier.confirm(ReadScope.CLUSTER)
         name, tokens = request.name, self._auth_applier.tokens
         try:
             hashed, revision = await self._verify_password(
@@ -294,7 +260,7 @@ class AuthService:
             raise
         if tokens.signs_tokens:
             token = await asyncio.to_thread(tokens.sign, AuthIdentity(name, revision))
-            header = self._headers.encode(self._keyspace.revision)
+            header = self._pipeline.header()
             caller.reply(tag, header + rpc.AuthenticateResponse(token=token).SerializeToString())
             return
         secret = new_secret(revision if self._availability.are_passwords_outdated else 0)
@@ -303,9 +269,9 @@ class AuthService:
         self._proposer.propose(RequestKind.AUTHENTICATE, login.encode(), login, responder, tag)
 
     def _login_source(self, caller: Responder, name: str) -> LoginSource:
-        remote = getattr(caller, "remote", "")
         return LoginSource(
-            client_network(remote), name if self._auth_store.find_user(name) is not None else ""
+            client_network(caller.remote),
+            name if self._auth_store.find_user(name) is not None else "",
         )
 
     async def _verify_password(
@@ -345,14 +311,15 @@ class _LoginResponder:
     machine supplies only the index.
     """
 
-    identity: Final = None
+    identity = identify = None
     """The caller's identity for permission checks. Always None, because logging in requires no
     permission.
     """
 
     def __init__(self, caller: Responder, secret: str) -> None:
         self._caller, self._secret = caller, secret
-        self.remote = getattr(caller, "remote", "")
+        self.remote = caller.remote
+        self.is_awaiting = caller.is_awaiting
 
     def reply(self, tag: int, message: bytes, /) -> None:
         response = rpc.AuthenticateResponse.FromString(message)

@@ -41,7 +41,6 @@ _TOKEN_WAIT_TIMEOUT_S: Final = 1.0
 that created the token.
 """
 
-_PARKED_POLL_INTERVAL_S: Final = 0.01
 _MAX_TOKEN_AHEAD_ENTRIES: Final = 10_000
 """How far an auth token's log index may be beyond this member's last log index. A call whose token
 is further ahead is rejected instead of waiting for the member to catch up.
@@ -52,6 +51,7 @@ class AuthenticatedClient:
     """A client connection together with its identity, as services see it while auth is enabled."""
 
     __slots__ = (
+        "call_on_cancel",
         "common_name",
         "defer",
         "fail",
@@ -76,7 +76,8 @@ class AuthenticatedClient:
             connection.may_build_large_response,
             connection.defer,
         )
-        self.remote: str = getattr(connection, "remote", "")
+        self.remote: str = connection.remote
+        self.call_on_cancel = connection.call_on_cancel
         self.is_awaiting = connection.is_awaiting
         self.reply: Callable[[int, bytes], None] = connection.reply
         self.fail: Callable[[int, Status], None] = connection.fail
@@ -118,13 +119,6 @@ class StreamIdentity:
         return _TOKEN_HEADER in metadata or _AUTHORIZATION_HEADER in metadata
 
 
-def identity_of(caller: object) -> AuthIdentity | None:
-    """Returns the authenticated identity of an RPC's caller. Returns None if the caller is
-    anonymous, or if auth was disabled when the call arrived.
-    """
-    return getattr(caller, "identity", None)
-
-
 class Authenticator:
     """Authenticates gRPC calls and streams, and checks that the user may call the method.
 
@@ -147,10 +141,8 @@ class Authenticator:
         self._token_cache: dict[bytes, AuthIdentity] = {}
         self._permitted_reads: dict[AuthIdentity | None, set[bytes]] = {}
         self._token_cache_expires_at = 0.0
-        self._parked_calls: list[tuple[float, int, str, UnaryCall]] = []
-        """Calls that wait for this member to apply the log entry that issued their auth token. Each
-        item is (deadline, log index, gRPC method path, call).
-        """
+        self._parked_calls: dict[Callable[[AuthError | None], None], int] = {}
+        """The callbacks of `wait_for_token`, each with the log index that it waits for."""
         self._requeue = requeue
         """Callback that dispatches a waiting call again, once this member has applied the log entry
         that issued its auth token.
@@ -158,6 +150,7 @@ class Authenticator:
         self.on_stream_denied: list[Callable[[ServerStream, AuthError, object, str], None]] = []
         """Called with the arguments of `report_denial`."""
         store.on_change.append(self._clear_caches)
+        replica.on_applied_index.append(self._release_parked_calls)
 
     def report_denial(
         self, stream: ServerStream, error: AuthError, request: object = None, user: str = ""
@@ -328,13 +321,36 @@ class Authenticator:
             return None
         return self.store.identity(name)
 
-    def _park(self, path: str, call: UnaryCall, index: int) -> None:
+    def wait_for_token(self, index: int, done: Callable[[AuthError | None], None]) -> None:
+        """Calls `done` with None once the log entry `index`, which issued a token, is applied, or
+        with `InvalidAuthTokenError` if that takes too long.
+        """
         if len(self._parked_calls) >= _MAX_PARKED_CALLS or not self._is_index_plausible(index):
-            call[0].fail(call[1], errors.INVALID_AUTH_TOKEN)
-            return
+            done(InvalidAuthTokenError())
+        else:
+            self._parked_calls[done] = index
+            asyncio.get_running_loop().call_later(_TOKEN_WAIT_TIMEOUT_S, self._expire_parked, done)
+
+    def _release_parked_calls(self) -> None:
         if not self._parked_calls:
-            asyncio.get_running_loop().call_later(_PARKED_POLL_INTERVAL_S, self._poll_parked_calls)
-        self._parked_calls.append((monotonic() + _TOKEN_WAIT_TIMEOUT_S, index, path, call))
+            return
+        for done, index in list(self._parked_calls.items()):
+            if index <= self._replica.applied_index:
+                del self._parked_calls[done]
+                self._replica.loop.call_soon(done, None)
+
+    def _expire_parked(self, done: Callable[[AuthError | None], None]) -> None:
+        if self._parked_calls.pop(done, None) is not None:
+            done(InvalidAuthTokenError())
+
+    def _park(self, path: str, call: UnaryCall, index: int) -> None:
+        def done(error: AuthError | None) -> None:
+            if error is None:
+                self._requeue(path, call)
+            else:
+                call[0].fail(call[1], errors.status_of(error))
+
+        self.wait_for_token(index, done)
 
     def authorize_reads(
         self, path: str, calls: list[UnaryCall], check: Callable[[AuthIdentity | None, bytes], None]
@@ -385,20 +401,3 @@ class Authenticator:
         that waiting for it is worthwhile.
         """
         return index <= self._replica.raw.last_index + _MAX_TOKEN_AHEAD_ENTRIES
-
-    def _poll_parked_calls(self) -> None:
-        """Checks the calls that wait for the log entry that issued their auth token. Dispatches a
-        call again once its entry is applied, and fails it after its deadline.
-        """
-        now, applied = monotonic(), self._replica.applied_index
-        parked, self._parked_calls = self._parked_calls, []
-        for each in parked:
-            deadline, index, path, call = each
-            if index <= applied:
-                self._requeue(path, call)
-            elif deadline < now:
-                call[0].fail(call[1], errors.INVALID_AUTH_TOKEN)
-            else:
-                self._parked_calls.append(each)
-        if self._parked_calls:
-            asyncio.get_running_loop().call_later(_PARKED_POLL_INTERVAL_S, self._poll_parked_calls)

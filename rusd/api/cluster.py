@@ -6,13 +6,14 @@ from typing import Any, Final, Protocol, TypeVar
 
 from rusd.api import errors
 from rusd.api.decode import parse_calls
+from rusd.api.method_permissions import require_user
+from rusd.api.pipeline import Call, Pipeline, Read
 from rusd.membership.reconfiguration import (
     ADD_READ_REPLICA_METHOD,
     JOIN_METADATA_KEY,
     MembershipChanger,
 )
-from rusd.node.linearizable_read import ReadCallback
-from rusd.node.read_barrier import ReadBarrier, ReadScope
+from rusd.node.read_barrier import ReadScope
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.overview_pb2 import AddReadReplicaRequest
@@ -38,16 +39,23 @@ class ClusterService:
     """Implements `etcdserverpb.Cluster`, and the rusd method that adds a read replica."""
 
     def __init__(
-        self, reconfiguration: MembershipChanger, reads: ReadBarrier, headers: ResponseHeaderCache
+        self, reconfiguration: MembershipChanger, pipeline: Pipeline, headers: ResponseHeaderCache
     ) -> None:
-        self._reconfiguration, self._reads, self._headers = reconfiguration, reads, headers
+        self._reconfiguration, self._pipeline, self._headers = reconfiguration, pipeline, headers
         self._tasks = BackgroundTasks()
         self._change_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_CHANGES)
 
     def methods(self) -> list[UnaryMethod]:
         """Returns the service's gRPC methods."""
+        member_list = Read(
+            parse=rpc.MemberListRequest.FromString,
+            scope=lambda call: ReadScope.CLUSTER if call.request.linearizable else None,
+            authorize=require_user(self._pipeline.authenticator.authorizer),
+            execute=self._list_members,
+            is_small=lambda _: True,
+        )
         return [
-            UnaryMethod(_SERVICE + "MemberList", self.member_list),
+            self._pipeline.method(_SERVICE + "MemberList", member_list),
             UnaryMethod(_SERVICE + "MemberAdd", self._handle_member_add),
             UnaryMethod(
                 _SERVICE + "MemberRemove",
@@ -72,28 +80,11 @@ class ClusterService:
             chosen = [call for call in calls if (JOIN_METADATA_KEY in call[2].metadata) is joins]
             self._change_handler(rpc.MemberAddRequest.FromString, add)(chosen)
 
-    def member_list(self, calls: list[UnaryCall]) -> None:
-        """Handles MemberList calls, from local state unless `linearizable` is set."""
-        for connection, stream, _, request in parse_calls(calls, rpc.MemberListRequest.FromString):
-            if request.linearizable:
-                self._reads.wait(ReadScope.CLUSTER, self._member_list_callback(connection, stream))
-            else:
-                self._reply_with_members(connection, stream)
+    def _list_members(self, _call: Call[rpc.MemberListRequest]) -> bytes:
+        return self._encode(rpc.MemberListResponse(members=self._reconfiguration.members()))
 
-    def _member_list_callback(self, caller: Responder, tag: int) -> ReadCallback:
-        def done(error: Exception | None) -> None:
-            if error is None:
-                self._reply_with_members(caller, tag)
-            else:
-                caller.fail(tag, errors.status_of(error))
-
-        return done
-
-    def _reply_with_members(self, caller: Responder, tag: int) -> None:
-        self._reply(caller, tag, rpc.MemberListResponse(members=self._reconfiguration.members()))
-
-    def _reply(self, caller: Responder, tag: int, response: _ClusterResponse) -> None:
-        caller.reply(tag, self._headers.encode(_NO_REVISION) + response.SerializeToString())
+    def _encode(self, response: _ClusterResponse) -> bytes:
+        return self._headers.encode(_NO_REVISION, response.SerializeToString())
 
     def _change_handler(
         self,
@@ -109,7 +100,7 @@ class ClusterService:
             except errors.CLIENT_ERRORS as error:
                 caller.fail(tag, errors.status_of(error))
             else:
-                self._reply(caller, tag, response)
+                caller.reply(tag, self._encode(response))
 
         def handle(calls: list[UnaryCall]) -> None:
             for connection, stream, _, request in parse_calls(calls, parse):

@@ -243,9 +243,11 @@ class AdmissionInterceptor:
             return
         self._held.append((admit, reject))
         if self._hold_timer is None:
-            self._hold_timer = self._loop.call_later(HOLD_TIMEOUT_S, self._end_hold, False)
+            self._hold_timer = self._loop.call_later(
+                HOLD_TIMEOUT_S, partial(self._end_hold, is_released=False)
+            )
 
-    def _end_hold(self, is_released: bool) -> None:
+    def _end_hold(self, *, is_released: bool) -> None:
         if self._hold_timer is not None:
             self._hold_timer.cancel()
         held, self._held, self._hold_timer = self._held, [], None

@@ -1,6 +1,6 @@
 """The Lease service: grant, revoke, keep-alive, time-to-live and listing."""
 
-from collections.abc import Callable, Generator, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from functools import lru_cache, partial
 from random import SystemRandom
 from typing import Final
@@ -8,11 +8,13 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.authenticator import Authenticator, StreamIdentity, identity_of
+from rusd.api.authenticator import StreamIdentity
 from rusd.api.decode import parse_calls
-from rusd.api.read_scheduler import IncrementalRead, run_incremental_read, serve_with_memory
+from rusd.api.method_permissions import require_user
+from rusd.api.pipeline import Call, Pipeline, Read
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.encoding import signed_varint
+from rusd.mvcc.errors import ResponseTooLargeError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.lease_expiry import LeaseExpirer
 from rusd.node.lease_renewal import time_to_live
@@ -30,11 +32,18 @@ from rusd.pb.rpc_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
+from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import MAX_TTL_S, Lessor, NoSuchLeaseError
 from rusd.wire.grpc import Status
-from rusd.wire.memory_budget import MemoryBudget
-from rusd.wire.service import ServerStream, StreamMethod, UnaryCall, UnaryClient, UnaryMethod
+from rusd.wire.service import (
+    AuthIdentity,
+    Identify,
+    ServerStream,
+    StreamMethod,
+    UnaryCall,
+    UnaryMethod,
+)
 
 _SERVICE: Final = "/etcdserverpb.Lease/"
 _MAX_DEFERRED_RESPONSES: Final = 10_000
@@ -64,18 +73,18 @@ class LeaseService:
         expirer: LeaseExpirer,
         headers: ResponseHeaderCache,
         min_ttl: int,
-        authenticator: Authenticator,
-        memory: MemoryBudget,
+        pipeline: Pipeline,
     ) -> None:
         """`min_ttl` is the minimum lease TTL in seconds. A LeaseGrant that asks for less gets
         `min_ttl`.
         """
-        self.authenticator, self.authorizer = authenticator, authenticator.authorizer
+        self.authenticator = pipeline.authenticator
+        self.authorizer = self.authenticator.authorizer
         self.auth_store = self.authorizer.store
         self.lessor, self.expirer, self.renewer = lessor, expirer, renewer
         self._keyspace, self.reads = keyspace, reads
         self._proposer, self._headers, self._min_ttl = proposer, headers, min_ttl
-        self._memory = memory
+        self._pipeline = pipeline
         self.streams: set[KeepAliveStream] = set()
         self.auth_store.on_change.append(self._recheck_permissions)
 
@@ -91,11 +100,23 @@ class LeaseService:
 
     def methods(self) -> list[UnaryMethod | StreamMethod]:
         """Returns the service's gRPC methods."""
+        # They name no scope, because `PrimaryLeases` waits on the barrier where the leases are.
+        ttl_read: Read[LeaseTimeToLiveRequest] = Read(
+            parse=LeaseTimeToLiveRequest.FromString,
+            authorize=require_user(self.authorizer),
+            execute=self._time_to_live,
+            is_small=lambda request: not request.keys,
+        )
+        list_read: Read[LeaseLeasesRequest] = Read(
+            parse=LeaseLeasesRequest.FromString,
+            authorize=require_user(self.authorizer),
+            execute=self._list_leases,
+        )
         return [
             UnaryMethod(_SERVICE + "LeaseGrant", self.grant),
             UnaryMethod(_SERVICE + "LeaseRevoke", self.revoke),
-            UnaryMethod(_SERVICE + "LeaseTimeToLive", self.time_to_live),
-            UnaryMethod(_SERVICE + "LeaseLeases", self.list_leases),
+            self._pipeline.method(_SERVICE + "LeaseTimeToLive", ttl_read),
+            self._pipeline.method(_SERVICE + "LeaseLeases", list_read),
             StreamMethod(_SERVICE + "LeaseKeepAlive", self.open_keep_alive),
         ]
 
@@ -133,100 +154,30 @@ class LeaseService:
                 RequestKind.LEASE_REVOKE, message, request, connection, stream, keys
             )
 
-    def time_to_live(self, calls: list[UnaryCall]) -> None:
-        """Serves LeaseTimeToLive calls with the remaining TTL according to the leader."""
-        for connection, stream, _, request in parse_calls(calls, LeaseTimeToLiveRequest.FromString):
-            if request.keys:
-                self._reserve_for_keys(request.ID, connection, stream)
-            else:
-                self._query_time_to_live(request, stream, connection)
-
-    def _reserve_for_keys(self, lease: int, connection: UnaryClient, stream: int) -> None:
-        if not connection.may_build_large_response(stream):
-            connection.defer(stream, partial(self._reserve_for_keys, lease, connection, stream))
-            return
-        size = sum(map(len, self.lessor.get(lease).keys)) if lease in self.lessor else 0
-        if size > self._keyspace.responses.max_txn_bytes:
-            connection.fail(stream, errors.RESPONSE_TOO_LARGE)
-            return
-        request = LeaseTimeToLiveRequest(ID=lease, keys=True)
-        query = partial(self._query_time_to_live, request, stream)
-        serve_with_memory(self._memory, _KEY_LIST_COPIES * size, connection, stream, query)
-
-    def _query_time_to_live(
-        self, request: LeaseTimeToLiveRequest, stream: int, connection: UnaryClient
-    ) -> None:
+    def _time_to_live(self, call: Call[LeaseTimeToLiveRequest]) -> Steps[LeaseTimeToLiveResponse]:
+        """Returns the remaining TTL according to the leader."""
+        request = call.request
+        if request.keys and request.ID in self.lessor:
+            size = sum(map(len, self.lessor.get(request.ID).keys))
+            if size > self._keyspace.responses.max_txn_bytes:
+                raise ResponseTooLargeError
+            call.reservation.take(_KEY_LIST_COPIES * size)
         if self.reads.is_open:
-            self._reply_time_to_live(connection, stream, time_to_live(self.lessor, request))
+            response = time_to_live(self.lessor, request)
         else:
-            self.renewer.time_to_live(
-                request, partial(self._reply_time_to_live, connection, stream)
-            )
-
-    def _reply_time_to_live(
-        self, connection: UnaryClient, stream: int, response: LeaseTimeToLiveResponse | Exception
-    ) -> None:
-        if isinstance(response, Exception):
-            connection.fail(stream, errors.status_of(response))
-            return
-
-        def respond(_: None) -> None:
-            connection.reply(stream, self.header() + response.SerializeToString())
-
+            query = partial(self.renewer.time_to_live, request)
+            response = yield from self._pipeline.wait(call, query)
         if self.auth_store.enabled and response.keys:
-            self._authorize_keys(connection, stream, [response.keys], respond)
-        else:
-            respond(None)
+            yield from self.authorizer.check_lease_read(call.identity, [response.keys])
+        return response
 
-    def _authorize_keys(
-        self,
-        connection: UnaryClient,
-        stream: int,
-        keys: Iterable[Iterable[bytes]],
-        respond: Callable[[None], None],
-    ) -> None:
-        """Calls `respond` if the caller has read permission for all `keys`, which holds the
-        attached keys of each lease. Otherwise fails the call.
-        """
-        check = self.authorizer.check_lease_read(identity_of(connection), keys)
-        on_corruption = self._keyspace.report_corruption
-        IncrementalRead(lambda: check, connection, stream, respond, on_corruption, None).start()
-
-    def list_leases(self, calls: list[UnaryCall]) -> None:
-        """Serves LeaseLeases calls with a linearizable list of all lease IDs."""
-        for connection, stream, _, _ in parse_calls(calls, LeaseLeasesRequest.FromString):
-            self._list_leases(connection, stream)
-
-    def _list_leases(self, connection: UnaryClient, stream: int) -> None:
-        if connection.may_build_large_response(stream):
-            self.renewer.list_ids(partial(self._reply_leases, connection, stream))
-        else:  # it waits without its own copy of the IDs
-            connection.defer(stream, partial(self._list_leases, connection, stream))
-
-    def _reply_leases(
-        self, connection: UnaryClient, stream: int, ids: list[int] | Exception
-    ) -> None:
-        if isinstance(ids, Exception):
-            connection.fail(stream, errors.status_of(ids))
-            return
-        listed = ids
-
-        def reply(body: bytes) -> None:
-            connection.reply(stream, self.header() + body)
-
-        def respond(_: None) -> None:
-            run_incremental_read(
-                _encode_lease_list(listed),
-                connection,
-                stream,
-                reply,
-                self._keyspace.report_corruption,
-            )
-
+    def _list_leases(self, call: Call[LeaseLeasesRequest]) -> Steps[bytes]:
+        """Returns a linearizable list of all lease IDs."""
+        ids = yield from self._pipeline.wait(call, self.renewer.list_ids)
         if self.auth_store.enabled:
-            self._authorize_keys(connection, stream, self._attached_keys(ids), respond)
-        else:
-            respond(None)
+            yield from self.authorizer.check_lease_read(call.identity, self._attached_keys(ids))
+        body = yield from _encode_lease_list(ids)
+        return self.header() + body
 
     def _attached_keys(self, ids: list[int]) -> Iterator[tuple[bytes, ...]]:
         """Lazily yields the attached keys of each lease that still exists."""
@@ -250,13 +201,13 @@ def _encode_keep_alive_response(lease: int, ttl: int) -> bytes:
     return body + b"\x18" + signed_varint(ttl) if ttl else body
 
 
-def _encode_lease_list(ids: list[int]) -> Generator[None, None, bytes]:
+def _encode_lease_list(ids: list[int]) -> Steps[bytes]:
     parts: list[bytes] = []
     for begin in range(0, len(ids), _LEASES_PER_STEP):
         leases = [LeaseStatus(ID=lease) for lease in ids[begin : begin + _LEASES_PER_STEP]]
         parts.append(LeaseLeasesResponse(leases=leases).SerializeToString())
         if begin + _LEASES_PER_STEP < len(ids):
-            yield
+            yield None
     return b"".join(parts)
 
 
@@ -273,6 +224,10 @@ class KeepAliveStream:
 
     def __init__(self, service: LeaseService, stream: ServerStream) -> None:
         self._stream, self._streams = stream, service.streams
+        self.remote = stream.connection.remote
+        self.identity: AuthIdentity | None = None
+        """None, because the checkpoints that it proposes need no permission."""
+        self.identify: Identify | None = None
         self._expirer = service.expirer
         self._reads, self._renewer = service.reads, service.renewer
         self._encode_header: Callable[[], bytes] = service.header
@@ -330,6 +285,9 @@ class KeepAliveStream:
             self.finish(errors.LOGIN_EXPIRED)
 
     # From the proposer, once a checkpoint that restores a lease's full TTL is applied.
+
+    def is_awaiting(self, _tag: int, /) -> bool:
+        return not self._stream.closed
 
     def reply(self, tag: int, _message: bytes, /) -> None:
         """Continues renewing the lease with the ID `tag`. The proposer calls this once the lease

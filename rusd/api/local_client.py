@@ -40,9 +40,7 @@ class LocalClient:
         with every call made through `channel`.
         """
         self._channel, self._metadata = channel, stream.head.metadata
-        self._origin = InProcessPeer(
-            stream.connection.common_name, getattr(stream.connection, "remote", "")
-        )
+        self._origin = InProcessPeer(stream.connection.common_name, stream.connection.remote)
 
     async def _call(self, path: bytes, request: Message, response_type: type[M]) -> M:
         """Makes a unary call and returns its response."""

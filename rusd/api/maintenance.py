@@ -1,7 +1,6 @@
 """The Maintenance service: status, alarms, hashes, defragmentation and leader transfer."""
 
 import asyncio
-from collections.abc import Callable, Generator
 from functools import partial
 from time import monotonic
 from typing import Final
@@ -9,13 +8,12 @@ from typing import Final
 import rusd
 from rusd.api import errors
 from rusd.api.decode import parse_calls
-from rusd.api.read_scheduler import run_incremental_read
-from rusd.api.scan_limiter import ScanLimiter
+from rusd.api.method_permissions import require_root
+from rusd.api.pipeline import MAX_RUNNING_SCANS, Call, Pipeline, Read
 from rusd.maintenance.compactor import Compactor
 from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.quota import configured_quota
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
+from rusd.mvcc.hashing import hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.divergence import divergence_reason
 from rusd.node.errors import LeaderTransferError
@@ -25,14 +23,16 @@ from rusd.node.replica import Replica
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.node.role import RoleAvailability
 from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime.fair_semaphore import FairSemaphore
 from rusd.runtime.histogram import Histogram, exponential_buckets
+from rusd.runtime.steps import Steps
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.alarms import AlarmStore
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
 from rusd.wire.grpc import Code, Status
-from rusd.wire.service import Responder, UnaryCall, UnaryClient, UnaryMethod
+from rusd.wire.service import Responder, UnaryCall, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Maintenance/"
 _HASH_DURATION_BUCKETS_S: Final = exponential_buckets(0.01, 2, 15)
@@ -43,6 +43,7 @@ class MaintenanceService:
 
     def __init__(
         self,
+        pipeline: Pipeline,
         proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,
@@ -66,7 +67,7 @@ class MaintenanceService:
         self._quota_bytes = configured_quota(quota)
         self._leader_transfer = transfer
         self._transfer_tasks = BackgroundTasks()
-        self._hashes = ScanLimiter()
+        self._pipeline = pipeline
         self.hash_durations = Histogram(_HASH_DURATION_BUCKETS_S)
         """Duration of Hash calls in seconds, including the wait for physical compaction."""
         self.hash_kv_durations = Histogram(_HASH_DURATION_BUCKETS_S)
@@ -74,11 +75,23 @@ class MaintenanceService:
 
     def methods(self) -> list[UnaryMethod]:
         """Returns the service's gRPC methods."""
+        hash_read = Read(
+            parse=rpc.HashRequest.FromString,
+            authorize=require_root(self._pipeline.authenticator.authorizer),
+            execute=self._hash,
+            scan_slots=FairSemaphore(MAX_RUNNING_SCANS),
+        )
+        hash_kv_read = Read(
+            parse=rpc.HashKVRequest.FromString,
+            authorize=require_root(self._pipeline.authenticator.authorizer),
+            execute=self._hash_kv,
+            scan_slots=FairSemaphore(MAX_RUNNING_SCANS),
+        )
         return [
             UnaryMethod(_SERVICE + "Status", self.status),
             UnaryMethod(_SERVICE + "Alarm", self.alarm),
-            UnaryMethod(_SERVICE + "Hash", self.hash),
-            UnaryMethod(_SERVICE + "HashKV", self.hash_kv),
+            self._pipeline.method(_SERVICE + "Hash", hash_read),
+            self._pipeline.method(_SERVICE + "HashKV", hash_kv_read),
             UnaryMethod(_SERVICE + "Defragment", self.defragment),
             UnaryMethod(_SERVICE + "MoveLeader", self.move_leader),
             UnaryMethod(_SERVICE + "Downgrade", self.downgrade),
@@ -149,48 +162,25 @@ class MaintenanceService:
             else:
                 connection.fail(stream, errors.UNKNOWN_METHOD)
 
-    def hash(self, calls: list[UnaryCall]) -> None:
-        """Serves Hash calls: hashes all stored revisions, once physical compaction has finished.
-
-        etcd hashes its backend file instead.
+    def _hash(self, call: Call[rpc.HashRequest]) -> Steps[rpc.HashResponse]:
+        """Hashes all stored revisions, once physical compaction has finished. etcd hashes its
+        backend file instead.
         """
-        for connection, stream, _, _ in parse_calls(calls, rpc.HashRequest.FromString):
-            hash_steps = hash_history(self._keyspace, 0)
-            run = self._hash_runner(
-                hash_steps, connection, stream, _hash_response, self.hash_durations
-            )
-            self._compactor.call_when_finished(run, partial(_fail_corrupt, connection, stream))
+        yield from self._pipeline.wait(
+            call, lambda done: self._compactor.call_when_finished(done, done)
+        )
+        result = yield from hash_history(self._keyspace, 0)
+        self.hash_durations.observe(monotonic() - call.started_at)
+        return rpc.HashResponse(hash=result.hash)
 
-    def hash_kv(self, calls: list[UnaryCall]) -> None:
-        """Serves HashKV calls: hashes all keys at a revision. Compaction does not change the
-        result.
-        """
-        for connection, stream, _, request in parse_calls(calls, rpc.HashKVRequest.FromString):
-            hash_steps = hash_keys(self._keyspace, request.revision)
-            self._hash_runner(
-                hash_steps, connection, stream, _hash_kv_response, self.hash_kv_durations
-            )()
-
-    def _hash_runner(
-        self,
-        hash_steps: Generator[None, None, HashResult],
-        client: UnaryClient,
-        tag: int,
-        respond: Callable[[HashResult], rpc.HashResponse | rpc.HashKVResponse],
-        durations: Histogram,
-    ) -> Callable[[], None]:
-        """Returns a function that starts computing a hash incrementally, and then responds to the
-        call.
-        """
-        started_at = monotonic()
-
-        def done(result: HashResult) -> None:
-            durations.observe(monotonic() - started_at)
-            client.reply(tag, self._header() + respond(result).SerializeToString())
-
-        steps = self._hashes.run(hash_steps)
-        return partial(
-            run_incremental_read, steps, client, tag, done, self._keyspace.report_corruption
+    def _hash_kv(self, call: Call[rpc.HashKVRequest]) -> Steps[rpc.HashKVResponse]:
+        """Hashes all keys at a revision. Compaction does not change the result."""
+        result = yield from hash_keys(self._keyspace, call.request.revision)
+        self.hash_kv_durations.observe(monotonic() - call.started_at)
+        return rpc.HashKVResponse(
+            hash=result.hash,
+            compact_revision=result.compacted_revision,
+            hash_revision=result.revision,
         )
 
     def defragment(self, calls: list[UnaryCall]) -> None:
@@ -216,22 +206,6 @@ class MaintenanceService:
         else:
             # etcd sends no header here.
             caller.reply(tag, rpc.MoveLeaderResponse().SerializeToString())
-
-
-def _hash_response(result: HashResult) -> rpc.HashResponse:
-    return rpc.HashResponse(hash=result.hash)
-
-
-def _hash_kv_response(result: HashResult) -> rpc.HashKVResponse:
-    return rpc.HashKVResponse(
-        hash=result.hash,
-        compact_revision=result.compacted_revision,
-        hash_revision=result.revision,
-    )
-
-
-def _fail_corrupt(caller: Responder, tag: int, _: CorruptBackendError) -> None:
-    caller.fail(tag, errors.CORRUPT)
 
 
 def _on_defragment_done(caller: Responder, tag: int, future: "asyncio.Future[None]") -> None:

@@ -1,5 +1,6 @@
 """Who may call each gRPC method while auth is enabled. An unlisted method requires root."""
 
+from collections.abc import Callable
 from enum import Enum, auto
 from typing import Final
 
@@ -128,3 +129,13 @@ def check_access_level(
         authorizer.check_user(identity)
     elif access_level is AccessLevel.ROOT:
         authorizer.check_admin(identity)
+
+
+def require_user(authorizer: Authorizer) -> Callable[[AuthIdentity | None, object], None]:
+    """Returns the `Read.authorize` of an `ANY_USER` method."""
+    return lambda identity, _: authorizer.check_user(identity)
+
+
+def require_root(authorizer: Authorizer) -> Callable[[AuthIdentity | None, object], None]:
+    """Returns the `Read.authorize` of a `ROOT` method."""
+    return lambda identity, _: authorizer.check_admin(identity)

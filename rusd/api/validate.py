@@ -7,9 +7,10 @@ from sortedcontainers import SortedList
 
 from rusd.api import errors
 from rusd.mvcc.encoding import varint_at
+from rusd.mvcc.ranges import has_revision_filters
 from rusd.mvcc.txn import DELETE_RANGE, PUT, RANGE, TXN, TxnOp, TxnPlan
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
-from rusd.wire.grpc import Status
+from rusd.wire.grpc import Code, Status
 
 
 def check_range(request: RangeRequest) -> Status | None:
@@ -196,3 +197,27 @@ def _any_put_is_deleted(puts: set[bytes], deletes: list[tuple[bytes, bytes | Non
         for start, end in deletes
         if end is None or start < end
     )
+
+
+_STREAM_SORT_UNSUPPORTED: Final = Status(
+    Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders"
+)
+_STREAM_FILTER_UNSUPPORTED: Final = Status(
+    Code.UNIMPLEMENTED, "RangeStream does not support revision filters"
+)
+
+
+_STREAMABLE_SORT_ORDERS: Final = {
+    (RangeRequest.ASCEND, RangeRequest.KEY),
+    *((RangeRequest.NONE, target) for target in RangeRequest.SortTarget.values()),
+}
+
+
+def check_range_stream(request: RangeRequest) -> Status | None:
+    """Returns the error for an invalid or unsupported RangeStream request, or None."""
+    error = check_range(request)
+    if error is None and (request.sort_order, request.sort_target) not in _STREAMABLE_SORT_ORDERS:
+        error = _STREAM_SORT_UNSUPPORTED
+    if error is None and has_revision_filters(request):
+        error = _STREAM_FILTER_UNSUPPORTED
+    return error

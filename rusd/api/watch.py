@@ -144,7 +144,7 @@ class WatchStream:
     @property
     def client(self) -> tuple[str, str]:
         """The client's address with port, and its user name. Each is empty if unknown."""
-        return getattr(self._stream.connection, "remote", ""), self._user.user_name
+        return self._stream.connection.remote, self._user.user_name
 
     @property
     def watchers(self) -> list[Watcher]:
@@ -247,7 +247,7 @@ class WatchStream:
             user = self._user.user_name or self._service.authenticator.user_of(
                 connection, self._stream.head
             )
-            self._flow = user, getattr(connection, "remote", "")
+            self._flow = user, connection.remote
         if not self._service.watcher_memory.try_add(self._flow, size):
             return False
         self._watcher_bytes += size

@@ -1,6 +1,5 @@
 """Hashes a member's state, so that `verify` can compare a restored state with the cluster's."""
 
-from collections.abc import Generator
 from hashlib import sha256
 from itertools import chain
 from typing import Final
@@ -12,12 +11,13 @@ from rusd.mvcc.hashing import hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb.archive_pb2 import Digest
+from rusd.runtime.steps import Steps
 from rusd.statemachine.lessor import ROW_PREFIX
 
 _ROWS_PER_STEP: Final = 500
 
 
-def compute_digest(keyspace: Keyspace) -> Generator[None, None, Digest]:
+def compute_digest(keyspace: Keyspace) -> Steps[Digest]:
     """Hashes the member's keys, leases, users, roles, quotas and auth-enabled flag incrementally,
     and returns the `Digest`.
 
@@ -34,5 +34,5 @@ def compute_digest(keyspace: Keyspace) -> Generator[None, None, Digest]:
     for number, (name, row) in enumerate(rows, 1):
         digest.update(U64.pack(len(name) << 32 | len(row)) + name + row)
         if number % _ROWS_PER_STEP == 0:
-            yield
+            yield None
     return Digest(index=index, keys=keys.hash, state=digest.digest())

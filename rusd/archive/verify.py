@@ -33,9 +33,9 @@ from rusd.backup.restore import RevisionBump, restore
 from rusd.config import load
 from rusd.mvcc.backend import scan_prefix
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import run_to_completion
 from rusd.node.identity import bootstrap_identity
 from rusd.pb.archive_pb2 import Digest, Summary
+from rusd.runtime.steps import run_to_completion
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.storage.datadir import current_database
 from rusd.storage.engine import open_read_only

@@ -15,8 +15,20 @@ from typing import Any, Final, NamedTuple, cast
 
 from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import PasswordTooLongError
-from rusd.auth.login_queue import LoginQueue, LoginSource
+from rusd.runtime.fair_queue import FairQueue
 from rusd.runtime.worker_process import WorkerProcess
+
+
+class LoginSource(NamedTuple):
+    """A login's flow in the fair queue. Addresses are served equally, as are each one's users, so
+    password guessing from one address delays a login from another by only one hash.
+    """
+
+    client: str
+    """The client's address. Clients behind one gateway share it."""
+    user: str
+    """The user name. It is empty for every unknown user, so that guessing names gains no share."""
+
 
 MIN_BCRYPT_COST: Final = 4
 MAX_BCRYPT_COST: Final = 31
@@ -29,6 +41,7 @@ _MAX_JOBS_PER_THREAD: Final = 32
 
 One thread can finish this many at the default cost before clients time out.
 """
+_HASH_COST_S: Final = 0.05
 _ADMIN_SOURCE: Final = LoginSource("administrator", "")
 """The placeholder client on whose behalf a job that sets a password evicts a login from a full
 queue.
@@ -46,6 +59,7 @@ class _HashJob(NamedTuple):
 
     job_id: int
     line: bytes
+    source: LoginSource
 
 
 class PasswordHasher:
@@ -64,7 +78,7 @@ class PasswordHasher:
         """The futures of waiting callers, by job ID."""
         self._admin_jobs: deque[_HashJob] = deque()
         """Jobs for passwords that are being set. They take priority over logins."""
-        self._login_jobs: LoginQueue[_HashJob] = LoginQueue()
+        self._login_jobs: FairQueue[_HashJob] = FairQueue()
         self._idle_threads = 0
         self._worker: WorkerProcess | None = None
         self._worker_input: asyncio.StreamWriter | None = None
@@ -72,7 +86,7 @@ class PasswordHasher:
 
     def would_reject(self, source: LoginSource) -> bool:
         """Returns whether another login from `source` would be rejected with `HasherBusyError`."""
-        return self._is_full and self._login_jobs.eviction_candidate(source) is None
+        return self._is_full and not self._login_jobs.has_heavier(source)
 
     @property
     def _is_full(self) -> bool:
@@ -121,11 +135,12 @@ class PasswordHasher:
         if self._is_full:
             self._evict_login(source)
         job_id = next(self._job_ids)
-        job = _HashJob(job_id, json.dumps([job_id, password.hex(), hash_or_cost]).encode() + b"\n")
+        line = json.dumps([job_id, password.hex(), hash_or_cost]).encode() + b"\n"
+        job = _HashJob(job_id, line, source or _ADMIN_SOURCE)
         if source is None:
             self._admin_jobs.append(job)
         else:
-            self._login_jobs.add(source, job)
+            self._login_jobs.push(source, job)
         loop = asyncio.get_running_loop()
         future = self._futures[job_id] = loop.create_future()
         if self._worker_task is None:
@@ -142,10 +157,9 @@ class PasswordHasher:
 
         Raises `HasherBusyError` if no client has clearly more queued than `source`.
         """
-        evicted = self._login_jobs.eviction_candidate(source or _ADMIN_SOURCE)
-        if evicted is None:
+        if not self._login_jobs.has_heavier(source or _ADMIN_SOURCE):
             raise HasherBusyError
-        future = self._futures.pop(self._login_jobs.pop_newest(evicted).job_id, None)
+        future = self._futures.pop(self._login_jobs.shed().job_id, None)
         if future is not None and not future.done():
             future.set_exception(HasherBusyError())
 
@@ -171,12 +185,13 @@ class PasswordHasher:
     def _dispatch_jobs(self) -> None:
         while (
             self._idle_threads
-            and (self._admin_jobs or self._login_jobs)
+            and (self._admin_jobs or len(self._login_jobs))
             and self._worker_input is not None
             and not self._worker_input.is_closing()
         ):
             job = self._admin_jobs.popleft() if self._admin_jobs else self._login_jobs.pop()
             if job.job_id in self._futures:  # else the caller was cancelled
+                self._login_jobs.charge(job.source, _HASH_COST_S)
                 self._idle_threads -= 1
                 self._worker_input.write(job.line)
 
@@ -198,7 +213,7 @@ class PasswordHasher:
     def _fail_all(self, error: OSError) -> None:
         """Fails all waiting callers. The next job starts a new worker process."""
         self._admin_jobs.clear()
-        self._login_jobs.clear()
+        self._login_jobs = FairQueue()
         for future in self._futures.values():
             if not future.done():
                 future.set_exception(error)

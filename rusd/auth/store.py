@@ -6,7 +6,7 @@ Changes come from the Raft log and are deterministic. Each returns the state tab
 import struct
 from collections.abc import Callable, Iterable
 from enum import IntEnum
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, TypeVar
 
 from rocksdict import Rdict
 
@@ -14,6 +14,7 @@ from rusd.auth import errors
 from rusd.auth.permissions import UNBOUNDED_END, IntervalSet, is_valid_range
 from rusd.mvcc.backend import scan_prefix
 from rusd.pb.auth_pb2 import Permission, Role, User, UserAddOptions
+from rusd.wire.service import AuthIdentity as AuthIdentity
 
 M = TypeVar("M", User, Role)
 
@@ -58,15 +59,6 @@ _ACCESS_BY_PERMISSION_TYPE: Final = {
 
 
 _ALL_KEYS: Final = IntervalSet([(b"", UNBOUNDED_END)])
-
-
-class AuthIdentity(NamedTuple):
-    """The authenticated user of a request, and the auth revision at which the user was
-    authenticated.
-    """
-
-    user: str
-    revision: int
 
 
 class AuthStore:

@@ -4,22 +4,16 @@ and diffs, and searches for keys.
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterable
-from functools import partial
+from collections.abc import Iterable
+from contextlib import ExitStack
 from itertools import islice
 from time import monotonic
-from typing import Final
-
-from google.protobuf.message import Message
+from typing import Any, Final
 
 from rusd.api import errors
-from rusd.api.authenticator import Authenticator, identity_of
-from rusd.api.decode import parse_calls
-from rusd.api.read_scheduler import IncrementalRead, run_incremental_read
-from rusd.api.scan_limiter import ScanLimiter
+from rusd.api.method_permissions import require_user
+from rusd.api.pipeline import MAX_RUNNING_SCANS, Call, Pipeline, Read
 from rusd.api.watch import WatchService, WatchStream
-from rusd.auth.errors import AuthError
-from rusd.auth.simple_tokens import TokenAheadError
 from rusd.auth.store import AuthIdentity
 from rusd.insight.key_search import search_keys
 from rusd.insight.request_sampler import LoadSample, RequestSampler, SampleKind
@@ -27,17 +21,16 @@ from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.key_history import diff_revisions, read_key_history
 from rusd.mvcc.key_usage import PrefixGrouping, PrefixUsage, compute_usage
-from rusd.mvcc.keyspace import Keyspace
-from rusd.node.read_barrier import ReadBarrier, ReadScope
-from rusd.node.response_header import ResponseHeaderCache
+from rusd.node.read_barrier import ReadScope
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.ranges import KeyRange, key_range, prefix_range
-from rusd.runtime.fair_queue import flow_of
+from rusd.runtime.fair_semaphore import FairSemaphore
+from rusd.runtime.steps import Steps
 from rusd.statemachine.authorizer import READ
 from rusd.statemachine.revision_authors import author_of
-from rusd.wire.memory_budget import MemoryBudget, Reservation
-from rusd.wire.service import UnaryCall, UnaryClient, UnaryMethod
+from rusd.wire.grpc import Status
+from rusd.wire.service import UnaryMethod
 
 _SERVICE_PATH: Final = "/rusd.Insight/"
 _MAX_PREFIX_GROUPS: Final = 1000
@@ -69,7 +62,6 @@ _INITIAL_REVISION: Final = 1
 _PAGE_MEMORY_BYTES: Final = 8 << 20
 """Reserved for a call that reads values: its page of results, and its open iterators."""
 
-ComputePage = Callable[[Reservation], Generator[None, None, Message]]
 LoadsByName = defaultdict[bytes, pb.Load]
 
 
@@ -82,108 +74,79 @@ class InsightService:
 
     def __init__(
         self,
+        pipeline: Pipeline,
         sampler: RequestSampler,
-        keyspace: Keyspace,
-        reads: ReadBarrier,
         revision_times: RevisionTimeIndex,
         watch_service: WatchService,
-        headers: ResponseHeaderCache,
-        authenticator: Authenticator,
-        memory: MemoryBudget,
     ) -> None:
-        self._keyspace, self._reads, self._memory = keyspace, reads, memory
-        self._revision_times, self._watch_service, self._headers = (
-            revision_times,
-            watch_service,
-            headers,
-        )
-        self._authenticator, self._auth_store = authenticator, authenticator.store
+        self._pipeline = pipeline
+        self._keyspace = pipeline.keyspace
+        self._auth_store = pipeline.authenticator.store
         self.sampler = sampler
-        self._usages, self._searches = ScanLimiter(), ScanLimiter()
+        self._revision_times = revision_times
+        self._watch_service = watch_service
 
     def methods(self) -> list[UnaryMethod]:
         """Returns the gRPC methods of this service."""
-        return [
-            UnaryMethod(_SERVICE_PATH + "Usage", self.usage),
-            UnaryMethod(_SERVICE_PATH + "Top", self.top),
-            UnaryMethod(_SERVICE_PATH + "History", self.history),
-            UnaryMethod(_SERVICE_PATH + "Diff", self.diff),
-            UnaryMethod(_SERVICE_PATH + "Search", self.search),
-            UnaryMethod(_SERVICE_PATH + "RevisionAt", self.revision_at),
-        ]
+        authorizer = self._pipeline.authenticator.authorizer
+        reads: dict[str, Read[Any]] = {
+            "Usage": Read(
+                parse=pb.UsageRequest.FromString,
+                authorize=lambda user, request: self._check_prefix(user, request.grouping.prefix),
+                execute=self._usage,
+                scan_slots=FairSemaphore(MAX_RUNNING_SCANS),
+            ),
+            "Top": Read(
+                parse=pb.TopRequest.FromString,
+                authorize=lambda user, request: self._check_prefix(user, request.grouping.prefix),
+                execute=self._top,
+            ),
+            "History": Read(
+                parse=pb.HistoryRequest.FromString,
+                validate=_require_key,
+                scope=lambda call: None if call.request.serializable else ReadScope.KEYS,
+                authorize=lambda user, request: self._check(user, key_range(request.key)),
+                execute=self._history,
+            ),
+            "Diff": Read(
+                parse=pb.DiffRequest.FromString,
+                scope=lambda _: ReadScope.KEYS,
+                authorize=lambda user, request: self._check_prefix(user, request.prefix),
+                execute=self._diff,
+            ),
+            "Search": Read(
+                parse=pb.SearchRequest.FromString,
+                validate=_require_key,
+                authorize=lambda user, request: self._check(
+                    user, key_range(request.key, request.range_end)
+                ),
+                execute=self._search,
+                scan_slots=FairSemaphore(MAX_RUNNING_SCANS),
+            ),
+            "RevisionAt": Read(
+                parse=pb.Moment.FromString,
+                authorize=require_user(authorizer),
+                execute=self._revision_at,
+                is_small=lambda _: True,
+            ),
+        }
+        return [self._pipeline.method(_SERVICE_PATH + name, read) for name, read in reads.items()]
 
-    def _authorize_read(self, caller: UnaryClient, tag: int, keys: KeyRange) -> bool:
-        """Returns whether the caller may read all keys in the range `keys`. If not, it also fails
-        the RPC with the auth error.
-        """
-        try:
-            self._auth_store.check(identity_of(caller), READ, keys.start, keys.range_end)
-        except AuthError as error:
-            caller.fail(tag, errors.status_of(error))
-            return False
-        return True
+    def _check(self, identity: AuthIdentity | None, keys: KeyRange) -> None:
+        self._auth_store.check(identity, READ, keys.start, keys.range_end)
 
-    def _may_see_users(self, caller: UnaryClient) -> bool:
-        """Returns whether responses to the caller may include user names and client addresses. They
-        may if the caller is root, or auth is disabled.
-        """
-        return not self._auth_store.enabled or self._auth_store.is_root(identity_of(caller))
+    def _check_prefix(self, identity: AuthIdentity | None, prefix: bytes) -> None:
+        self._check(identity, prefix_range(prefix))
 
-    def _run_in_time_slices(
-        self, caller: UnaryClient, tag: int, steps: Generator[None, None, Message]
-    ) -> None:
-        """Runs the generator `steps` in time slices, so that it does not block the event loop, and
-        sends its result to the caller. The response header has the revision at completion.
-        """
-        reply = partial(self._reply, caller, tag)
-        run_incremental_read(steps, caller, tag, reply, self._keyspace.report_corruption)
-
-    def _reply(self, caller: UnaryClient, tag: int, response: Message) -> None:
-        header = self._headers.encode(self._keyspace.revision)
-        caller.reply(tag, header + response.SerializeToString())
-
-    def _read_page(
-        self, caller: UnaryClient, tag: int, keys: KeyRange, compute: ComputePage
-    ) -> None:
-        """Like `_run_in_time_slices`, but waits for memory. The call fails if the caller has
-        meanwhile lost the permission to read `keys`.
-        """
-        if not caller.may_build_large_response(tag):
-            caller.defer(tag, partial(self._read_page, caller, tag, keys, compute))
-            return
-        reservation = Reservation(self._memory, flow_of(caller))
-
-        def begin() -> Generator[None, None, Message]:
-            self._auth_store.check(identity_of(caller), READ, keys.start, keys.range_end)
-            reservation.take(_PAGE_MEMORY_BYTES)
-            return compute(reservation)
-
-        reply, on_corruption = partial(self._reply, caller, tag), self._keyspace.report_corruption
-        IncrementalRead(begin, caller, tag, reply, on_corruption, reservation).start()
-
-    def _run_linearizable(
-        self, caller: UnaryClient, tag: int, keys: KeyRange, compute: ComputePage
-    ) -> None:
-        """Waits on the read barrier, and then calls `_read_page`."""
-
-        def on_released(error: Exception | None) -> None:
-            if error is not None:
-                caller.fail(tag, errors.status_of(error))
-            else:
-                self._read_page(caller, tag, keys, compute)
-
-        self._reads.wait(ReadScope.KEYS, on_released)
+    def _may_see_users(self, call: Call[Any]) -> bool:
+        """Returns whether the response may include user names and client addresses."""
+        return not self._auth_store.enabled or self._auth_store.is_root(call.identity)
 
     # Usage.
 
-    def usage(self, calls: list[UnaryCall]) -> None:
-        """Handles Insight.Usage, which returns key counts and sizes by prefix."""
-        for caller, tag, _, request in parse_calls(calls, pb.UsageRequest.FromString):
-            if self._authorize_read(caller, tag, prefix_range(request.grouping.prefix)):
-                steps = self._usages.run(self._compute_usage(request))
-                self._run_in_time_slices(caller, tag, steps)
-
-    def _compute_usage(self, request: pb.UsageRequest) -> Generator[None, None, pb.UsageResponse]:
+    def _usage(self, call: Call[pb.UsageRequest]) -> Steps[pb.UsageResponse]:
+        """Returns key counts and sizes by prefix."""
+        request = call.request
         grouping, limit = _parse_grouping(request.grouping)
         by_prefix = yield from compute_usage(self._keyspace, grouping, keys_only=request.keys_only)
         groups = sorted(by_prefix.items())
@@ -203,40 +166,29 @@ class InsightService:
 
     # Top.
 
-    def top(self, calls: list[UnaryCall]) -> None:
-        """Handles Insight.Top, which samples requests for an interval and returns the busiest
-        prefixes and clients.
-        """
-        for caller, tag, _, request in parse_calls(calls, pb.TopRequest.FromString):
-            if self._authorize_read(caller, tag, prefix_range(request.grouping.prefix)):
-                interval_ms = request.milliseconds or 1000
-                seconds = max(_MIN_TOP_INTERVAL_MS, min(interval_ms, _MAX_TOP_INTERVAL_MS)) / 1000
-                self.sampler.acquire()
-                finish = partial(self._finish_sampling, caller, tag, request, monotonic())
-                asyncio.get_running_loop().call_later(seconds, finish)
-
-    def _finish_sampling(
-        self, caller: UnaryClient, tag: int, request: pb.TopRequest, since: float
-    ) -> None:
-        """Ends the sampling interval of an Insight.Top call, and responds with the load measured
-        since the monotonic time `since`.
-        """
-        # Copy the weights now: they double whenever the sampler drops samples.
-        samples = [
-            (sample, sample.weight) for sample in self.sampler.samples if sample.taken_at >= since
-        ]
-        self.sampler.release()
-        self._run_in_time_slices(
-            caller, tag, self._compute_top(request, since, samples, self._may_see_users(caller))
-        )
+    def _top(self, call: Call[pb.TopRequest]) -> Steps[pb.TopResponse]:
+        """Samples requests for an interval, and returns the busiest prefixes and clients."""
+        interval_ms = call.request.milliseconds or 1000
+        seconds = max(_MIN_TOP_INTERVAL_MS, min(interval_ms, _MAX_TOP_INTERVAL_MS)) / 1000
+        call.started_at += seconds  # the interval does not make the call slow
+        since = monotonic()
+        loop = asyncio.get_running_loop()
+        with ExitStack() as sampling:
+            self.sampler.acquire()
+            sampling.callback(self.sampler.release)
+            yield from self._pipeline.wait(
+                call, lambda done: sampling.callback(loop.call_later(seconds, done).cancel)
+            )
+            # Copy the weights now: they double whenever the sampler drops samples.
+            samples = [
+                (each, each.weight) for each in self.sampler.samples if each.taken_at >= since
+            ]
+        return (yield from self._compute_top(call, since, samples))
 
     def _compute_top(
-        self,
-        request: pb.TopRequest,
-        since: float,
-        samples: list[tuple[LoadSample, float]],
-        shows_clients: bool,
-    ) -> Generator[None, None, pb.TopResponse]:
+        self, call: Call[pb.TopRequest], since: float, samples: list[tuple[LoadSample, float]]
+    ) -> Steps[pb.TopResponse]:
+        request = call.request
         response = pb.TopResponse(milliseconds=round((monotonic() - since) * 1000))
         grouping, limit = _parse_grouping(request.grouping)
         prefixes, clients, users = LoadsByName(pb.Load), LoadsByName(pb.Load), LoadsByName(pb.Load)
@@ -247,13 +199,13 @@ class InsightService:
 
         for index, (sample, weight) in enumerate(samples):
             if index % _SAMPLES_PER_YIELD == _SAMPLES_PER_YIELD - 1:
-                yield
+                yield None
             if not sample.key.startswith(grouping.prefix):
                 continue
             group = prefixes[grouping.group_of(sample.key)[0]]
             if sample.client is not None and sample.head is not None:
-                user = self._user_name_of(sample)
-                remote = getattr(sample.client, "remote", "")  # internal calls have none
+                user = self._pipeline.authenticator.user_of(sample.client, sample.head).encode()
+                remote = sample.client.remote
                 _add_sample(sample, weight, (total, group, clients[address(remote)], users[user]))
                 continue
             watchers = self._watch_service.hub.watchers_of(sample.key)
@@ -273,7 +225,7 @@ class InsightService:
             for watcher in stream.watchers:
                 index += 1
                 if index % _SAMPLES_PER_YIELD == 0:
-                    yield
+                    yield None
                 start = watcher.event_filter.start
                 if start.startswith(grouping.prefix):
                     remote, name = stream.client
@@ -285,42 +237,18 @@ class InsightService:
                     ):
                         load.watchers += 1
         response.prefixes.extend(_top_loads(prefixes, limit))
-        if shows_clients:
+        if self._may_see_users(call):
             response.clients.extend(_top_loads(clients, limit))
             response.users.extend(_top_loads(users, limit))
         return response
 
-    def _user_name_of(self, sample: LoadSample) -> bytes:
-        """Returns the user name of a sampled request; empty if auth is disabled or the request is
-        unauthenticated.
-        """
-        assert sample.client is not None
-        assert sample.head is not None
-        if not self._auth_store.enabled:
-            return b""
-        try:
-            identity: AuthIdentity | None = self._authenticator.identify_call(
-                sample.client, sample.head
-            )
-        except (AuthError, TokenAheadError):
-            return b""
-        return identity.user.encode() if identity is not None else b""
-
     # History.
 
-    def history(self, calls: list[UnaryCall]) -> None:
-        """Handles Insight.History, which returns a key's revisions, newest first."""
-        for caller, tag, _, request in parse_calls(calls, pb.HistoryRequest.FromString):
-            if not request.key:
-                caller.fail(tag, errors.EMPTY_KEY)
-            elif self._authorize_read(caller, tag, keys := key_range(request.key)):
-                run = self._read_page if request.serializable else self._run_linearizable
-                run(caller, tag, keys, partial(self._compute_history, request, caller))
-
-    def _compute_history(
-        self, request: pb.HistoryRequest, caller: UnaryClient, _reservation: Reservation
-    ) -> Generator[None, None, pb.HistoryResponse]:
-        shows_users = self._may_see_users(caller)
+    def _history(self, call: Call[pb.HistoryRequest]) -> Steps[pb.HistoryResponse]:
+        """Returns a key's revisions, newest first."""
+        call.reservation.take(_PAGE_MEMORY_BYTES)
+        request = call.request
+        shows_users = self._may_see_users(call)
         keyspace, limit = (
             self._keyspace,
             min(request.limit or _DEFAULT_HISTORY_LIMIT, _MAX_HISTORY_LIMIT),
@@ -331,7 +259,7 @@ class InsightService:
         response = pb.HistoryResponse(more=page.more, compact_revision=compacted)
         for index, event in enumerate(map(Event.FromString, page.events)):
             if index % _AUTHOR_LOOKUPS_PER_YIELD == _AUTHOR_LOOKUPS_PER_YIELD - 1:
-                yield
+                yield None
             revision = event.kv.mod_revision
             user = author_of(keyspace.backend.state, revision) if shows_users else ""
             created = event.kv.create_revision
@@ -347,17 +275,11 @@ class InsightService:
 
     # Diff.
 
-    def diff(self, calls: list[UnaryCall]) -> None:
-        """Handles Insight.Diff, which returns the keys that differ between two revisions
-        or times.
-        """
-        for caller, tag, _, request in parse_calls(calls, pb.DiffRequest.FromString):
-            if self._authorize_read(caller, tag, keys := prefix_range(request.prefix)):
-                self._run_linearizable(caller, tag, keys, partial(self._compute_diff, request))
-
-    def _compute_diff(
-        self, request: pb.DiffRequest, reservation: Reservation
-    ) -> Generator[None, None, pb.DiffResponse]:
+    def _diff(self, call: Call[pb.DiffRequest]) -> Steps[pb.DiffResponse]:
+        """Returns the keys that differ between two revisions or times."""
+        reservation = call.reservation
+        reservation.take(_PAGE_MEMORY_BYTES)
+        request = call.request
         revisions = (
             self._resolve_start_revision(request.before),
             self._resolve_revision(request.after),
@@ -391,19 +313,10 @@ class InsightService:
 
     # Search.
 
-    def search(self, calls: list[UnaryCall]) -> None:
-        """Handles Insight.Search, which finds keys by substrings."""
-        for caller, tag, _, request in parse_calls(calls, pb.SearchRequest.FromString):
-            keys = key_range(request.key, request.range_end)
-            if not request.key:
-                caller.fail(tag, errors.EMPTY_KEY)
-            elif self._authorize_read(caller, tag, keys):
-                steps = self._searches.run(self._compute_search(request, keys))
-                self._run_in_time_slices(caller, tag, steps)
-
-    def _compute_search(
-        self, request: pb.SearchRequest, keys: KeyRange
-    ) -> Generator[None, None, pb.SearchResponse]:
+    def _search(self, call: Call[pb.SearchRequest]) -> Steps[pb.SearchResponse]:
+        """Finds keys by substrings."""
+        request = call.request
+        keys = key_range(request.key, request.range_end)
         limit = min(request.limit or _DEFAULT_SEARCH_LIMIT, _MAX_SEARCH_LIMIT)
         parts = request.parts[:_MAX_SEARCH_TERMS]
         page = yield from search_keys(
@@ -413,16 +326,8 @@ class InsightService:
 
     # RevisionAt.
 
-    def revision_at(self, calls: list[UnaryCall]) -> None:
-        """Handles Insight.RevisionAt, which maps a time to a revision."""
-        for caller, tag, _, request in parse_calls(calls, pb.Moment.FromString):
-            try:
-                response = pb.RevisionAtResponse(revision=self._resolve_revision(request))
-            except UnknownTimeError as error:
-                caller.fail(tag, errors.status_of(error))
-            else:
-                header = self._headers.encode(self._keyspace.revision)
-                caller.reply(tag, header + response.SerializeToString())
+    def _revision_at(self, call: Call[pb.Moment]) -> pb.RevisionAtResponse:
+        return pb.RevisionAtResponse(revision=self._resolve_revision(call.request))
 
     def _resolve_revision(self, point: pb.Moment) -> int:
         """Returns the revision for `point`, which holds either a time or a revision (0 for the
@@ -431,6 +336,10 @@ class InsightService:
         if point.WhichOneof("moment") == "time":
             return self._revision_times.revision_at(point.time)
         return point.revision if point.revision > 0 else self._keyspace.revision
+
+
+def _require_key(request: pb.HistoryRequest | pb.SearchRequest) -> Status | None:
+    return None if request.key else errors.EMPTY_KEY
 
 
 def _parse_grouping(requested: pb.Grouping) -> tuple[PrefixGrouping, int]:

@@ -1,10 +1,11 @@
 """Finds keys by substrings. All live keys are in memory, so a search does not read the disk."""
 
-from collections.abc import Collection, Generator
+from collections.abc import Collection
 from itertools import islice
 from typing import Final, NamedTuple
 
 from rusd.mvcc.keyspace import Keyspace
+from rusd.runtime.steps import Steps
 
 _CHUNK_KEYS: Final = 1000
 _CHUNK_BYTES: Final = 1 << 20
@@ -33,7 +34,7 @@ def search_keys(
     substrings: Collection[bytes],
     limit: int,
     max_scanned: int,
-) -> Generator[None, None, SearchPage]:
+) -> Steps[SearchPage]:
     """Returns the live keys in [start, end) that contain all `substrings`, ignoring ASCII case.
 
     The page ends after `limit` matches, or once `max_scanned` keys have been scanned. The generator
@@ -59,5 +60,5 @@ def search_keys(
         scanned += len(chunk)
         if scanned >= max_scanned:
             return SearchPage(matches, start)
-        yield
+        yield None
     return SearchPage(matches, b"")

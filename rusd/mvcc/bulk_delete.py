@@ -7,9 +7,9 @@ the same request again after its restart, and writes the same blocks.
 """
 
 from collections import deque
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from itertools import count, islice
-from typing import Final, TypeVar
+from typing import Final
 
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import new_batch
@@ -18,12 +18,7 @@ from rusd.mvcc.rows import KEY_META_BYTES
 from rusd.mvcc.sorted_keys import merge_sorted_runs
 from rusd.mvcc.state import KeyspaceState
 from rusd.runtime import replicated_rules as rules
-
-T = TypeVar("T")
-
-Steps = Generator[None, None, T]
-"""A long computation as a generator, which yields wherever the event loop may run other work."""
-
+from rusd.runtime.steps import Steps
 
 _NO_LEASE: Final = bytes(8)
 
@@ -146,7 +141,7 @@ def stage_tombstones(
         if keyspace_state.quotas.is_active:
             for key in step:
                 keyspace_state.quotas.predict(deletion.usage_changes, key, 0, only_counted=True)
-        yield
+        yield None
     return deletion
 
 
@@ -174,7 +169,7 @@ def sort_live_keys(keyspace_state: KeyspaceState, keys: set[bytes]) -> Steps[Ite
     runs: deque[list[bytes]] = deque()
     while run := sorted(islice(remaining, rules.STAGED_KEYS_PER_STEP)):
         runs.append(run)
-        yield
+        yield None
     return (yield from merge_sorted_runs(runs))
 
 

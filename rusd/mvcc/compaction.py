@@ -11,11 +11,11 @@ from itertools import islice
 from typing import Final
 
 from rusd.mvcc.backend import new_batch
-from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import DELETE_EVENT_TAG, NO_REVISION, REVISION_STRUCT, event_key
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.rows import escape_key
 from rusd.mvcc.tombstone_blocks import scan_events
+from rusd.runtime.steps import TimeSlice
 
 EVENTS_PER_STEP: Final = 500
 """How many events physical compaction processes before it yields to the event loop: about 1 ms of

@@ -1,27 +1,27 @@
-"""Keeps the event loop from waiting for a slow disk (decision 0089).
+"""Keeps the event loop from waiting for a slow disk (decision 0022).
 
 A read from the kernel's page cache is cheaper than a thread switch, so reads run on the event loop
 and are timed. While they are slow, threads fetch rows into a cache before they are needed. That is
 only a hint: each request still reads on the event loop, and sees its errors there.
 """
 
-from collections.abc import Callable, Generator
-from concurrent.futures import Executor, wait
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
 from contextlib import suppress
+from functools import partial
 from typing import Any, Final
 
 from rocksdict import Rdict, Snapshot
 
 from rusd.mvcc.backend import get, get_many, require_from_snapshot
+from rusd.runtime.steps import Steps
 
 READ_THREADS: Final = 16
 MAX_FETCHED_ROWS: Final = 128
 MAX_FETCHED_BYTES: Final = 1 << 20
 """With `MAX_FETCHED_ROWS`, about how much a caller of `DiskReader.fetch` may request at once."""
 
-_STEP_DURATION_S: Final = 0.001
-_POLL_TIMEOUT_S: Final = 0.0003
-"""How long a step waits for the threads. Without a wait, the event loop would spin."""
 _FAST_READ_S: Final = 0.00006
 """A read from the page cache takes 10 to 30 us, and one from a local SSD about 100."""
 _MAX_EXCESS_S: Final = 0.004
@@ -85,8 +85,8 @@ class DiskReader:
 
     def fetch(
         self, table: Rdict, rows: list[bytes], values: dict[bytes, bytes] | None = None
-    ) -> Generator[None, None, None]:
-        """Reads `rows` into RocksDB's block cache on the threads, and yields until they are done.
+    ) -> Steps[None]:
+        """Reads `rows` into RocksDB's block cache on the threads, and waits until they are done.
 
         The rows that exist and are readable are also added to `values`.
         """
@@ -107,9 +107,20 @@ class DiskReader:
             # retry would leave another job in the pool's queue.
             self.stop()
             return
-        yield
-        while wait(jobs, _POLL_TIMEOUT_S).not_done:
-            yield
+        try:
+            yield None
+            for job in reversed(jobs):
+                if not job.done():
+                    yield partial(_call_when_done, job)
+                    yield None  # what follows belongs in the scheduler's time
+        finally:
+            for job in jobs:
+                job.cancel()  # or cancelled calls could fill the pool's queue
+
+
+def _call_when_done(job: "Future[None]", resume: Callable[[], None]) -> None:
+    loop = asyncio.get_running_loop()
+    job.add_done_callback(lambda _: loop.is_closed() or loop.call_soon_threadsafe(resume))
 
 
 def _is_in_memory(table: Rdict, row: bytes) -> bool:
@@ -123,23 +134,3 @@ def _read_rows(table: Rdict, rows: list[bytes], values: dict[bytes, bytes] | Non
             value = get_many(table, [row])[0]  # rocksdict's only read that releases the GIL
             if value is not None and values is not None:
                 values[row] = value
-
-
-class TimeSlice:
-    """Tells a scan when to yield. A count of rows cannot, because any row may wait for the disk."""
-
-    def __init__(self, now: Callable[[], float]) -> None:
-        self._now, self._deadline = now, now() + _STEP_DURATION_S
-
-    def is_over(self) -> bool:
-        """Returns whether the caller must `pause`."""
-        return self._now() > self._deadline
-
-    def restart(self) -> None:
-        """Starts the next slice."""
-        self._deadline = self._now() + _STEP_DURATION_S
-
-    def pause(self) -> Generator[None, None, None]:
-        """Yields to the event loop, and starts the next slice."""
-        yield
-        self.restart()

@@ -6,7 +6,7 @@ revisions. It detects more differences, but is comparable only between members w
 compacted revision.
 """
 
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from itertools import chain
 from typing import Final, NamedTuple
 from zlib import crc32
@@ -14,11 +14,11 @@ from zlib import crc32
 from rocksdict import Snapshot
 
 from rusd.mvcc.backend import require_from_snapshot, scan
-from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.rows import KEY_META_BYTES
 from rusd.mvcc.tombstone_blocks import scan_events
+from rusd.runtime.steps import Steps, TimeSlice
 
 _BYTES_PER_STEP: Final = 1 << 18
 """How many bytes are hashed before yielding to the event loop: about 0.5 ms of work.
@@ -39,7 +39,7 @@ class HashResult(NamedTuple):
     compacted_revision: int
 
 
-def hash_keys(keyspace: Keyspace, revision: int) -> Generator[None, None, HashResult]:
+def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     """Incrementally hashes all keys and values visible at `revision` (0 or less: the latest).
 
     The first step fixes the state that is hashed, and raises `CompactedError` or
@@ -116,7 +116,7 @@ def _replaced_kvs(
         )
 
 
-def hash_history(keyspace: Keyspace, revision: int) -> Generator[None, None, HashResult]:
+def hash_history(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     """Incrementally computes the CRC-32 of all uncompacted events up to `revision`.
 
     A revision of 0 or less means the latest. Physical compaction must have finished before the

@@ -1,13 +1,12 @@
 """Reads the revision history of a key, and diffs the keyspace between two revisions."""
 
 from bisect import bisect_left
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from heapq import merge
 from typing import Final, NamedTuple
 
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import get, get_from_snapshot, require_from_snapshot, scan_reverse
-from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT, U64, delete_event
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.read_view import Reserve, decode_kv, open_historical_view
@@ -16,6 +15,7 @@ from rusd.mvcc.rows import KEY_META_BYTES, escape_key
 from rusd.mvcc.state import KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.ranges import prefix_range
+from rusd.runtime.steps import Steps, TimeSlice
 
 _MAX_PAGE_BYTES: Final = 2 << 20
 """The soft size limit of one page of key history or diff results. The item that exceeds it is the
@@ -42,7 +42,7 @@ class KeyHistoryPage(NamedTuple):
 
 def read_key_history(
     keyspace: Keyspace, key: bytes, before_revision: int, limit: int
-) -> Generator[None, None, KeyHistoryPage]:
+) -> Steps[KeyHistoryPage]:
     """Returns up to `limit` put and delete events of `key` with revisions below `before_revision`,
     newest first.
 
@@ -96,9 +96,7 @@ def _replaced_event_rows(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tu
         yield row[-8:] + value[8:], U64.unpack_from(value)[0]
 
 
-def _range_deleted_event_rows(
-    state: KeyspaceState, key: bytes
-) -> Generator[None, None, list[tuple[bytes, int]]]:
+def _range_deleted_event_rows(state: KeyspaceState, key: bytes) -> Steps[list[tuple[bytes, int]]]:
     """Finds the versions of `key` that large range deletes removed, which are recorded in tombstone
     blocks instead of the history table. Returns (row key in the events table, revision of the
     delete) pairs, newest first.
@@ -116,7 +114,7 @@ def _range_deleted_event_rows(
                 rows.append(
                     (metas[index * KEY_META_BYTES :][: REVISION_STRUCT.size], block.revision)
                 )
-            yield
+            yield None
     return rows
 
 
@@ -135,7 +133,7 @@ def diff_revisions(
     revisions: tuple[int, int],
     limit: int,
     reserve: Reserve | None = None,
-) -> Generator[None, None, tuple[list[KeyDiff], bool]]:
+) -> Steps[tuple[list[KeyDiff], bool]]:
     """Returns the keys under `prefix` whose value or lease differs between two revisions.
 
     The result has up to `limit` keys greater than `after_key`, and a flag that is set if there are
@@ -184,7 +182,7 @@ def diff_revisions(
 
 def _keys_changed_since(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, reserve: Reserve | None
-) -> Generator[None, None, ChangedKeys]:
+) -> Steps[ChangedKeys]:
     """Returns the keys in [start, end) that were modified after `revision`."""
     keyspace.check_revision(revision)
     if revision >= keyspace.revision:

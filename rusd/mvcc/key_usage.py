@@ -6,7 +6,7 @@ estimated from samples (decision 0027).
 
 from bisect import bisect_left
 from collections import defaultdict
-from collections.abc import Callable, Generator, Iterator, Sequence, Sized
+from collections.abc import Callable, Iterator, Sequence, Sized
 from dataclasses import dataclass
 from itertools import islice
 from random import randrange
@@ -19,6 +19,7 @@ from rusd.mvcc.errors import TooManyGroupsError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.rows import KEY_META_BYTES, history_range, unescape_key
 from rusd.pb.ranges import prefix_end, prefix_range
+from rusd.runtime.steps import Steps
 
 _ROWS_PER_CHUNK: Final = 1000
 """How many keys or history rows the usage scan processes before yielding to the event loop. That
@@ -118,7 +119,7 @@ def compute_usage(
     *,
     keys_only: bool = False,
     random_below: Callable[[int], int] = randrange,
-) -> Generator[None, None, dict[bytes, PrefixUsage]]:
+) -> Steps[dict[bytes, PrefixUsage]]:
     """Returns the storage used by the keys under `grouping.prefix`, broken down by sub-prefix.
     Concurrent writes may be missed.
 
@@ -187,16 +188,16 @@ def _add_old_revisions(totals: PrefixUsage, count: int, size: float) -> None:
     totals.old_size += size
 
 
-def _check_limit_and_yield(groups: Sized) -> Generator[None, None, None]:
+def _check_limit_and_yield(groups: Sized) -> Steps[None]:
     """Raises TooManyGroupsError if the usage scan has found too many distinct key prefixes, and
     otherwise yields to the event loop.
     """
     if len(groups) > _MAX_PREFIX_GROUPS:
         raise TooManyGroupsError
-    yield
+    yield None
 
 
-def _live_key_sizes(tables: Backend, keys: list[bytes]) -> Generator[None, None, list[int]]:
+def _live_key_sizes(tables: Backend, keys: list[bytes]) -> Steps[list[int]]:
     """Returns the size in bytes of each live key's encoded KeyValue."""
     sizes: list[int] = []
     for first in range(0, len(keys), _READS_PER_YIELD):
@@ -209,11 +210,11 @@ def _live_key_sizes(tables: Backend, keys: list[bytes]) -> Generator[None, None,
             next(events) if len(row) == KEY_META_BYTES else max(0, len(row) - KEY_META_BYTES)
             for row in metas
         ]
-        yield
+        yield None
     return sizes
 
 
-def _event_sizes(tables: Backend, events: list[bytes]) -> Generator[None, None, list[int]]:
+def _event_sizes(tables: Backend, events: list[bytes]) -> Steps[list[int]]:
     """Returns the size in bytes of each event, given its row key; 0 if a compaction just removed
     it.
     """
@@ -221,7 +222,7 @@ def _event_sizes(tables: Backend, events: list[bytes]) -> Generator[None, None, 
     for first in range(0, len(events), _READS_PER_YIELD):
         values = get_many(tables.events, events[first : first + _READS_PER_YIELD])
         sizes += [len(event or NO_REVISION) - REVISION_STRUCT.size for event in values]
-        yield
+        yield None
     return sizes
 
 

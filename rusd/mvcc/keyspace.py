@@ -17,7 +17,6 @@ from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import Backend, CorruptBackendError
 from rusd.mvcc.bulk_delete import (
     BulkDelete,
-    Steps,
     discard_staged_tombstones,
     sort_live_keys,
     stage_tombstones,
@@ -67,6 +66,7 @@ from rusd.mvcc.state import KeyChange, KeyMeta, KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.runtime import replicated_rules as rules
 from rusd.runtime.memory_plan import plan_memory
+from rusd.runtime.steps import Steps
 
 TxnChanges = tuple[int, Iterable[KeyChange]]
 """A revision and its changes in order: a list, or `StoredChanges` for a very large transaction."""

@@ -1,24 +1,24 @@
-"""Loads values into a cache before they are read (decision 0089).
+"""Loads values into a cache before they are read (decision 0022).
 
 A transaction cannot pause once it has begun. Nothing here affects a request's result, so a wrong
 prediction only costs time.
 """
 
-from collections.abc import Generator
 from contextlib import suppress
 from itertools import islice
 from typing import Final
 
-from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS, TimeSlice
+from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
 from rusd.mvcc.encoding import event_key
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.rows import LARGE_KV_BYTES, size_in_meta
+from rusd.runtime.steps import Steps, TimeSlice
 
 _MIN_LARGE_BYTES: Final = LARGE_KV_BYTES - 64
 """From this size of key and value on, their KeyValue may be stored only in the events table."""
 
 
-def load_values(keyspace: Keyspace, keys: list[bytes]) -> Generator[None, None, None]:
+def load_values(keyspace: Keyspace, keys: list[bytes]) -> Steps[None]:
     """Loads the current values of `keys` into the value cache, as far as they fit. Yields only if
     that takes time. Unreadable values are skipped.
     """
@@ -51,13 +51,11 @@ def load_values(keyspace: Keyspace, keys: list[bytes]) -> Generator[None, None, 
         yield from _fetch_values(keyspace, keys_by_row)
 
 
-def _fetch_values(
-    keyspace: Keyspace, keys_by_row: dict[bytes, bytes]
-) -> Generator[None, None, None]:
+def _fetch_values(keyspace: Keyspace, keys_by_row: dict[bytes, bytes]) -> Steps[None]:
     state = keyspace.state
     values: dict[bytes, bytes] = {}
     yield from keyspace.disk.fetch(state.backend.events, list(keys_by_row), values)
-    for row, value in values.items():
+    for row, value in values.copy().items():  # the threads still run if the wait was skipped
         state.cache_event(keys_by_row[row], row, value)
 
 
@@ -68,7 +66,7 @@ class RangeSlice(TimeSlice):
         super().__init__(keyspace.now)
         self._keyspace, self.reads_values, self._fetched_key = keyspace, reads_values, b""
 
-    def pause_after(self, encoded_kv: bytes, remaining: int) -> Generator[None, None, None]:
+    def pause_after(self, encoded_kv: bytes, remaining: int) -> Steps[None]:
         """Pauses after `encoded_kv`, the scan's last result. If the disk is slow, fetches the
         large values of the next keys meanwhile, of which the scan needs `remaining`.
         """

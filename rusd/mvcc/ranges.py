@@ -4,10 +4,10 @@ A read is a generator. It yields periodically so that the event loop can run oth
 the body of a RangeResponse. It sees the keyspace as of its first step.
 """
 
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from io import BytesIO
 from itertools import islice
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import ResponseTooLargeError
@@ -26,11 +26,7 @@ from rusd.mvcc.read_view import (
 )
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import RangeRequest
-
-ReadSteps = Generator[None, None, bytes]
-"""An incremental read: a generator that yields between steps and returns a response body."""
-
-T = TypeVar("T")
+from rusd.runtime.steps import Steps
 
 _KEYS_PER_STEP: Final = 1000
 """The most keys that a range read processes before it yields to the event loop: about 0.5 ms of
@@ -49,8 +45,10 @@ _FIRST_RESERVATION_BYTES: Final = 16 << 10
 """How much of a response is read before its size is extrapolated and reserved."""
 
 
-SendChunk = Callable[[bytes], None]
-"""Sends the body of a RangeResponse that has only `kvs`, as one message of a RangeStream."""
+SendChunk = Callable[[bytes], Steps[None]]
+"""Sends the body of a RangeResponse that has only `kvs`, as one message of a RangeStream, and
+pauses until the client can take the next.
+"""
 
 
 class ResponseBuffer(ReadMemory):
@@ -95,7 +93,7 @@ def read_range(
     header: bytes = b"",
     reserve: Reserve | None = None,
     send: SendChunk | None = None,
-) -> ReadSteps:
+) -> Steps[bytes]:
     """Serves a Range, and returns the RangeResponse, which starts with `header`. Raises the errors
     of `execute_range`. It is counted when it ends, so a read that begins again counts once.
 
@@ -113,7 +111,7 @@ def read_range(
 
 def execute_range(
     keyspace: Keyspace, request: RangeRequest, buffer: ResponseBuffer, view: ReadView | None = None
-) -> ReadSteps:
+) -> Steps[bytes]:
     """The general Range executor. Reads `view`, or else the keyspace at the request's revision.
 
     The first step raises `CompactedError` or `FutureRevisionError`. Any step raises
@@ -165,7 +163,7 @@ _SORT_KEY_BY_TARGET: Final[dict[int, Callable[[KeyValue], Any]]] = {
 
 def _select_kvs(
     keyspace: Keyspace, request: RangeRequest, view: ReadView, buffer: ResponseBuffer
-) -> Generator[None, None, tuple[list[bytes], bool]]:
+) -> Steps[tuple[list[bytes], bool]]:
     """Applies a Range request's filters, sort order and limit. Returns the encoded KeyValues that
     it has not passed to `buffer`, and the response's `more` flag.
     """
@@ -231,16 +229,16 @@ def _send_chunks(
     send: SendChunk,
     time_slice: RangeSlice,
     keyspace: Keyspace,
-) -> Generator[None, None, list[bytes]]:
+) -> Steps[list[bytes]]:
     """Sends the first `count` KeyValues, one chunk per step, and returns the last chunk unsent."""
     chunk: list[bytes] = []
     size = 0
     for number, encoded_kv in enumerate(islice(encoded_kvs, count)):
         if size > _STREAM_CHUNK_BYTES or len(chunk) == _KEYS_PER_STEP:
-            send(b"".join(chunk))
+            yield from send(b"".join(chunk))
             chunk = []
             size = 0
-            yield from time_slice.pause()
+            time_slice.restart()
         chunk.append(encoded_kv)
         size += len(encoded_kv)
         if keyspace.disk.is_slow and time_slice.is_over():
@@ -255,7 +253,7 @@ def _collect_kvs(
     time_slice: RangeSlice,
     *,
     are_small: bool,
-) -> Generator[None, None, list[bytes]]:
+) -> Steps[list[bytes]]:
     """Reads up to `limit` KeyValues from an iterator into a list, yielding to the event loop about
     once per millisecond. Returns those that it has not moved to `buffer`. Raises
     `ResponseTooLargeError`.
@@ -301,7 +299,7 @@ _PART_BYTES: Final = 50
 
 def _sorted_and_filtered(
     request: RangeRequest, view: ReadView, buffer: ResponseBuffer, time_slice: RangeSlice
-) -> Generator[None, None, list[bytes]]:
+) -> Steps[list[bytes]]:
     """Returns the KeyValues that pass the filters in request order, up to one beyond the limit,
     which shows that there are more.
 
@@ -365,13 +363,3 @@ def _candidate_bytes(encoded_kv: bytes) -> int:
 
 _SORT_BUFFER_BYTES: Final = 16 << 20
 """The memory that a sorted or filtered read may use even if its response must be smaller."""
-
-
-def run_to_completion(steps: Generator[None, None, T]) -> T:
-    """Runs an incremental computation to completion without yielding, and returns its result."""
-    try:
-        while True:
-            next(steps)
-    except StopIteration as finished:
-        result: T = finished.value
-        return result

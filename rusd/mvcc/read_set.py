@@ -97,3 +97,10 @@ class ReadSet:
     def _add_key(self, key: bytes) -> None:
         if not self._state.is_cached(key) and key in self._state.index:
             self.keys.append(key)
+
+
+def uncached_keys(keyspace: Keyspace, request: object) -> list[bytes]:
+    """Returns the `ReadSet` of one parsed request whose client waits on this member."""
+    reads = ReadSet(keyspace)
+    reads.add(request)
+    return reads.keys

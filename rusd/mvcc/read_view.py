@@ -8,7 +8,7 @@ first page's revision, so the changes are cached for the next page.
 
 from abc import ABC, abstractmethod
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice, starmap
 from operator import itemgetter
 from typing import Final, cast
@@ -17,7 +17,7 @@ from rocksdict import Snapshot
 
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import require_from_snapshot, scan, scan_values
-from rusd.mvcc.disk_reader import DiskReader, TimeSlice
+from rusd.mvcc.disk_reader import DiskReader
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT, U64, encode_kv, event_key, u64_at
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.revision_delta import CHANGED_KEY_BYTES, ChangedKeys
@@ -30,6 +30,7 @@ from rusd.mvcc.rows import (
 )
 from rusd.mvcc.state import KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
+from rusd.runtime.steps import Steps, TimeSlice
 
 _ROWS_PER_STEP: Final = 1000
 """How many rows a read at an old revision scans before it yields to the event loop: about 0.5 ms of
@@ -315,7 +316,7 @@ def open_historical_view(
     end: bytes | None,
     revision: int,
     reserve: Reserve | None = None,
-) -> Generator[None, None, HistoricalView]:
+) -> Steps[HistoricalView]:
     """Incrementally builds the view of [start, end) at an earlier revision.
 
     It reserves the memory that it holds between steps, which is unrelated to the response's size.
@@ -330,7 +331,7 @@ def open_historical_view(
             keyspace_state.backend.events, keyspace_state.revision, TimeSlice(keyspace.now)
         ):
             memory.expect(_PAUSED_SCAN_BYTES + changes.held_bytes)
-            yield
+            yield None
         changed, live = changes.changes_in_range(start, end)
         keyspace_state.delta_cache.put(revision, changes)
     else:
@@ -349,7 +350,7 @@ def _scan_range_history(
     revision: int,
     events: Snapshot,
     memory: ReadMemory,
-) -> Generator[None, None, tuple[ChangedKeys, int]]:
+) -> Steps[tuple[ChangedKeys, int]]:
     """Finds the keys in [start, end) that changed after `revision`, by scanning the old versions of
     the keys in that range.
 
@@ -390,7 +391,7 @@ def _scan_range_history(
                 changed[keys[number]] = mod
                 held_bytes += len(keys[number]) + CHANGED_KEY_BYTES
         memory.expect(held_bytes)
-        yield
+        yield None
     found = sorted(changed)
     return ChangedKeys(found, list(map(changed.__getitem__, found))), live
 

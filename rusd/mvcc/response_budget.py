@@ -1,14 +1,15 @@
-"""Decides which responses a member builds, and how much memory they may take (decision 0073).
+"""Decides which responses a member builds, and how much memory they may take (decision 0022).
 
 Only the member with the waiting client reads keys and values for the response to a write. Its
 limits depend on its own memory. So neither exceeding them nor a bug in such a read may change what
 the write does: the response is dropped, and the write is applied as on every other member.
 """
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 from typing import Final
 
 from rusd.mvcc.errors import ResponseDroppedError, ResponseTooLargeError
+from rusd.runtime.steps import Steps
 
 MAX_RESPONSE_BYTES: Final = (1 << 31) - 1
 """The largest response that gRPC can carry."""
@@ -61,9 +62,7 @@ class ResponseBudget:
                 self._drop(error)
         return b""
 
-    def build_incrementally(
-        self, read: Generator[None, None, bytes]
-    ) -> Generator[None, None, bytes]:
+    def build_incrementally(self, read: Steps[bytes]) -> Steps[bytes]:
         """Like `build`, for a read that yields to the event loop."""
         if self._is_building:
             try:

@@ -6,16 +6,15 @@ cached for the next.
 
 from bisect import bisect_left
 from collections import OrderedDict, deque
-from collections.abc import Generator
 from itertools import islice
 from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
-from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import DELETE_EVENT_TAG, REVISION_STRUCT, event_key
 from rusd.mvcc.sorted_keys import merge_sorted_runs
 from rusd.mvcc.tombstone_blocks import scan_events
+from rusd.runtime.steps import Steps, TimeSlice
 
 _EVENTS_PER_STEP: Final = 1000
 """How many events are scanned before yielding to the event loop: about 0.5 ms of work."""
@@ -68,9 +67,7 @@ class RevisionDelta:
     def key_count(self) -> int:
         return len(self._keys)
 
-    def advance_to(
-        self, events: Rdict, revision: int, time_slice: TimeSlice
-    ) -> Generator[None, None, None]:
+    def advance_to(self, events: Rdict, revision: int, time_slice: TimeSlice) -> Steps[None]:
         """Extends the delta with the events up to `revision`, yielding to the event loop in
         between.
 

@@ -1,9 +1,11 @@
 """The sorted in-memory list of live keys."""
 
 from collections import deque
-from collections.abc import Callable, Generator
+from collections.abc import Callable
 
 from sortedcontainers import SortedList
+
+from rusd.runtime.steps import Steps
 
 
 class SortedKeys(SortedList[bytes]):
@@ -34,9 +36,9 @@ class SortedKeys(SortedList[bytes]):
         del self._index[:]
 
 
-def merge_sorted_runs(runs: deque[list[bytes]]) -> Generator[None, None, list[bytes]]:
+def merge_sorted_runs(runs: deque[list[bytes]]) -> Steps[list[bytes]]:
     """Merges sorted lists incrementally, two per step. Ten times as fast as `heapq.merge`."""
     while len(runs) > 1:
         runs.append(sorted(runs.popleft() + runs.popleft()))
-        yield
+        yield None
     return runs[0]

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Any, Final, NamedTuple, TypeAlias
 
-from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import (
     CompactedError,
@@ -26,11 +25,9 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.prefetch import load_values
 from rusd.mvcc.prefix_quotas import UsageChanges, enforce_limits, exceeds_limits
 from rusd.mvcc.ranges import (
-    ReadSteps,
     ResponseBuffer,
     execute_range,
     key_bounds,
-    run_to_completion,
     sorts_or_filters,
 )
 from rusd.mvcc.read_view import TxnView, kv_value
@@ -44,6 +41,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.runtime import replicated_rules as rules
+from rusd.runtime.steps import Steps, run_to_completion
 
 RANGE: Final = 1
 PUT: Final = 2
@@ -531,7 +529,7 @@ def _encode_prev_kvs(keyspace: Keyspace, keys: list[bytes], max_bytes: int) -> b
     return b"".join(parts)
 
 
-def read_prev_kvs(keyspace: Keyspace, keys: list[bytes], max_bytes: int) -> ReadSteps:
+def read_prev_kvs(keyspace: Keyspace, keys: list[bytes], max_bytes: int) -> Steps[bytes]:
     """Incrementally encodes live keys as DeleteRangeResponse.prev_kvs. Raises
     `ResponseTooLargeError` beyond `max_bytes`.
     """

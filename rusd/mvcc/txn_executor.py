@@ -12,7 +12,6 @@ from typing import Final
 from rusd.mvcc import txn
 from rusd.mvcc.bulk_delete import (
     BulkDelete,
-    Steps,
     stage_tombstones,
 )
 from rusd.mvcc.encoding import range_end, varint
@@ -20,11 +19,9 @@ from rusd.mvcc.errors import ResponseTooLargeError, TooManyKeysError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.prefetch import load_values
 from rusd.mvcc.ranges import (
-    ReadSteps,
     ResponseBuffer,
     execute_range,
     pin_view,
-    run_to_completion,
     sorts_or_filters,
 )
 from rusd.mvcc.read_view import ReadView, Reserve
@@ -45,6 +42,7 @@ from rusd.mvcc.txn import (
 )
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest
 from rusd.runtime import replicated_rules as rules
+from rusd.runtime.steps import Steps, run_to_completion
 
 _KEYS_PER_STEP: Final = 500
 """How many values a large transaction reads before it yields to the event loop."""
@@ -126,7 +124,7 @@ def _delete_large_range(keyspace: Keyspace, request: DeleteRangeRequest) -> Step
 
 def read_only_txn(
     keyspace: Keyspace, plan: TxnPlan, header: bytes = b"", reserve: Reserve | None = None
-) -> ReadSteps:
+) -> Steps[bytes]:
     """Serves a read-only transaction without `has_large_compares`, and returns the TxnResponse,
     which starts with `header`. It is counted like `read_range`, and raises the same errors.
 
@@ -313,7 +311,7 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
             operations[index] = kind, PreparedOp(finish)
 
 
-def _read_ahead(keyspace: Keyspace, request: RangeRequest) -> ReadSteps:
+def _read_ahead(keyspace: Keyspace, request: RangeRequest) -> Steps[bytes]:
     keyspace.counters.ranges += 1
     buffer = ResponseBuffer(keyspace.responses.remaining_bytes)
     return (yield from execute_range(keyspace, request, buffer))
@@ -323,11 +321,11 @@ def _limit_steps(read: Steps[bytes], allowance: Iterator[int]) -> Steps[bytes]:
     """Runs `read` with one item of `allowance` for each step. Raises `ResponseTooLargeError`."""
     for _ in allowance:
         try:
-            next(read)
+            wait = next(read)
         except StopIteration as finished:
             body: bytes = finished.value
             return body
-        yield None
+        yield wait
     raise ResponseTooLargeError
 
 

@@ -15,8 +15,9 @@ A watcher uses memory only for its own state. Its undelivered events stay in the
 
 import asyncio
 from collections import OrderedDict, defaultdict, deque
-from collections.abc import Callable, Collection, Generator, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain
 from operator import attrgetter
 from time import monotonic
@@ -44,9 +45,8 @@ from rusd.mvcc.watch_events import (
     all_in_memory,
     load_transactions,
 )
+from rusd.runtime.steps import LoopShare, Steps
 
-_TIME_SLICE_S: Final = 0.002
-"""How long delivery runs before it yields to the event loop."""
 _WATCHERS_PER_STEP: Final = 256
 """How many watchers get their events between two checks of whether to yield to the event loop."""
 _REMOVED_REVISION: Final = 1 << 64
@@ -152,7 +152,7 @@ class WatchHub:
         self._groups_by_range: IntervalTree[_WatcherGroup] = IntervalTree()
         self._event_history = EventHistory(keyspace)
 
-        self._broadcast: Iterator[None] | None = None
+        self._broadcast: Steps[None] | None = None
         """The generator that is delivering one batch of events to the synced watchers, or None if
         no delivery is in progress.
         """
@@ -175,7 +175,7 @@ class WatchHub:
         """The watch streams that have unsynced watchers and were not under backpressure when last
         checked, in round-robin order.
         """
-        self._catch_up_in_progress: Iterator[None] | None = None
+        self._catch_up_in_progress: Steps[None] | None = None
         """The suspended generator that sends missed events to unsynced watchers, if it ran out of
         time in its last event loop iteration.
         """
@@ -277,19 +277,25 @@ class WatchHub:
 
         If that takes more than one time slice, it continues in the next event loop iteration.
         """
-        if not self._run_time_slice(self._purge_removed_steps()):
-            self._schedule(self._purge_removed)
+        self._advance(self._purge_removed_steps(), self._purge_removed)
 
-    def _purge_removed_steps(self) -> Iterator[None]:
+    def _purge_removed_steps(self) -> Steps[None]:
         while self._removed_watchers:
             self._leave_group(self._removed_watchers.popleft())
-            yield
+            yield None
 
-    def _run_time_slice(self, work: Iterator[None]) -> bool:
-        """Advances `work` for one time slice, and returns whether it has finished."""
-        deadline = self._now() + _TIME_SLICE_S
-        for _ in work:  # noqa: SIM110 - all() takes 0.4 us more for each event
-            if self._now() > deadline:
+    def _advance(self, work: Steps[None], proceed: Callable[[], None]) -> bool:
+        """Runs `work` for one `LoopShare`, and returns whether it has finished. If not, `proceed`
+        is called when it can continue.
+        """
+        share = LoopShare(self._now())
+        for wait in work:
+            if wait is not None:
+                self._scheduled_callbacks.add(proceed)
+                wait(partial(self._run_scheduled, proceed))
+                return False
+            if share.is_over(self._now()):
+                self._schedule(proceed)
                 return False
         return True
 
@@ -410,8 +416,7 @@ class WatchHub:
         try:
             if not may_yield:
                 deque(self._broadcast, maxlen=0)
-            elif not self._run_time_slice(self._broadcast):
-                self._schedule(self._continue_broadcast)
+            elif not self._advance(self._broadcast, self._continue_broadcast):
                 return
         except Exception as error:
             self._abandon_broadcast()
@@ -437,14 +442,14 @@ class WatchHub:
             for sink in waiters:
                 sink.on_caught_up()
 
-    def _deliver_large(self, transactions: list[TxnChanges]) -> Iterator[None]:
+    def _deliver_large(self, transactions: list[TxnChanges]) -> Steps[None]:
         """Loads the events of transactions that were too large to keep in memory, then delivers all
         `transactions` to the synced watchers.
         """
         batch = self._record_batch((yield from load_transactions(transactions)))
         yield from self._deliver(batch, self._affected_groups(batch))
 
-    def _deliver(self, batch: EventBatch, groups: Iterable[_WatcherGroup]) -> Iterator[None]:
+    def _deliver(self, batch: EventBatch, groups: Iterable[_WatcherGroup]) -> Steps[None]:
         """Incrementally delivers a batch to the synced watchers in `groups`."""
         served = 0
         for group in groups:
@@ -463,12 +468,12 @@ class WatchHub:
                 while len(recipients) > _WATCHERS_PER_STEP:
                     self._send_chunks(batch, event_filter, chunks, recipients[:_WATCHERS_PER_STEP])
                     del recipients[:_WATCHERS_PER_STEP]
-                    yield
+                    yield None
                 self._send_chunks(batch, event_filter, chunks, recipients)
                 served += 1 + len(recipients)
             if served > _WATCHERS_PER_STEP:
                 served = 0
-                yield
+                yield None
 
     def _send_chunks(
         self,
@@ -610,13 +615,12 @@ class WatchHub:
             self._catch_up_in_progress or self._catch_up_steps(),
             None,
         )
-        if not self._run_time_slice(work):
+        if not self._advance(work, self._sync_watchers):
             self._catch_up_in_progress = work
-            self._schedule(self._sync_watchers)
         elif not self._unsynced:
             self._event_history.drop_loaded_batches()
 
-    def _catch_up_steps(self) -> Iterator[None]:
+    def _catch_up_steps(self) -> Steps[None]:
         while self._writable_sinks:
             sink, _ = self._writable_sinks.popitem(last=False)
             if sink not in self._unsynced or sink.congested:
@@ -634,9 +638,9 @@ class WatchHub:
                     sink.on_caught_up()
             if sink in self._unsynced:
                 self._writable_sinks[sink] = None
-            yield
+            yield None
 
-    def _sync_one_batch(self, watcher: Watcher) -> Generator[None, None, bool]:
+    def _sync_one_batch(self, watcher: Watcher) -> Steps[bool]:
         """Delivers one batch to an unsynced watcher, and returns whether it is still unsynced."""
         keyspace = self._keyspace
         if watcher.next_revision < keyspace.compacted_revision:

@@ -5,11 +5,11 @@ Recent batches are cached in memory up to a limit. Older ones are read from the 
 
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict, deque
-from collections.abc import Generator, Iterator
+from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final, NamedTuple, TypeGuard
 
-from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS, TimeSlice
+from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
 from rusd.mvcc.encoding import (
     DELETE_EVENT_TAG,
     NO_REVISION,
@@ -19,9 +19,9 @@ from rusd.mvcc.encoding import (
     varint,
 )
 from rusd.mvcc.keyspace import Keyspace, TxnChanges, newest_revision, oldest_revision
-from rusd.mvcc.ranges import run_to_completion
 from rusd.mvcc.state import KeyChange
 from rusd.mvcc.tombstone_blocks import scan_events
+from rusd.runtime.steps import Steps, TimeSlice, run_to_completion
 
 _MAX_CHUNK_BYTES: Final = 512 << 10
 """The target size of the events in one WatchResponse. A response ends with the first transaction
@@ -109,7 +109,7 @@ def all_in_memory(transactions: list[TxnChanges]) -> TypeGuard[list[InMemoryTxn]
     return True
 
 
-def load_transactions(transactions: list[TxnChanges]) -> Generator[None, None, list[InMemoryTxn]]:
+def load_transactions(transactions: list[TxnChanges]) -> Steps[list[InMemoryTxn]]:
     """Incrementally loads the changes of very large transactions into memory."""
     found: list[InMemoryTxn] = []
     for revision, changes in transactions:
@@ -117,7 +117,7 @@ def load_transactions(transactions: list[TxnChanges]) -> Generator[None, None, l
         for change in changes:
             loaded.append(change)
             if not len(loaded) % _CHANGES_PER_STEP:
-                yield
+                yield None
         found.append((revision, loaded))
     return found
 
@@ -176,7 +176,7 @@ class EventBatch:
 
     def chunks_incrementally(
         self, event_filter: WatchFilter, since: int = 0
-    ) -> Generator[None, None, list[EventChunk]]:
+    ) -> Steps[list[EventChunk]]:
         """Returns the encoded events that match `event_filter` from revision `since` on, like
         `chunks`, but yields to the event loop in between.
 
@@ -220,9 +220,7 @@ class EventBatch:
             self._single_event = [EventChunk(self.last_revision, _encode_event_field(event), 1)]
         return self._single_event
 
-    def _build_chunks(
-        self, event_filter: WatchFilter, since: int
-    ) -> Generator[None, None, list[EventChunk]]:
+    def _build_chunks(self, event_filter: WatchFilter, since: int) -> Steps[list[EventChunk]]:
         start, end, puts, deletes, prev_kv = event_filter
         # The first filter may be the only one, and then an index is not worth building.
         if self.change_count <= (
@@ -245,7 +243,7 @@ class EventBatch:
         size = last_revision = prev_kv_bytes = fetched_end = 0
         for number, (revision, (_, event, replaced)) in enumerate(found):
             if not number % _CHANGES_PER_STEP:
-                yield
+                yield None
             if size > _MAX_CHUNK_BYTES and revision != last_revision:
                 chunks.append(EventChunk(last_revision, b"".join(parts), len(parts) // 3))
                 parts, size = [], 0
@@ -292,17 +290,17 @@ class _ChangesByKey(NamedTuple):
         return [self.changes[position] for position in sorted(self.positions[first:last])]
 
 
-def _index_by_key(transactions: list[InMemoryTxn]) -> Generator[None, None, _ChangesByKey]:
+def _index_by_key(transactions: list[InMemoryTxn]) -> Steps[_ChangesByKey]:
     found: list[tuple[int, KeyChange]] = []
     for revision, changes in transactions:
         for first in range(0, len(changes), _CHANGES_PER_STEP):
             if first:
-                yield
+                yield None
             found += [(revision, change) for change in changes[first : first + _CHANGES_PER_STEP]]
-    yield
+    yield None
     keys = [key for _, (key, _, _) in found]
     positions = sorted(range(len(keys)), key=keys.__getitem__)
-    yield
+    yield None
     return _ChangesByKey(found, positions, [keys[position] for position in positions])
 
 
@@ -377,7 +375,7 @@ class EventHistory:
         self._recent_batches.append(batch)
         self._recent_bytes += batch.size_bytes
 
-    def batch_at(self, revision: int, last: int) -> Generator[None, None, EventBatch]:
+    def batch_at(self, revision: int, last: int) -> Steps[EventBatch]:
         """Returns the batch of events that contains `revision`, from the cache or else from the
         backend.
 
@@ -406,7 +404,7 @@ class EventHistory:
         first, last = oldest_revision(transactions), newest_revision(transactions)
         return EventBatch(self._keyspace, first, last, transactions)
 
-    def _load_batch(self, first: int, last: int) -> Generator[None, None, EventBatch]:
+    def _load_batch(self, first: int, last: int) -> Steps[EventBatch]:
         last = min(first - first % _HISTORY_BATCH_REVISIONS + _HISTORY_BATCH_REVISIONS - 1, last)
         transactions: list[InMemoryTxn] = []
         size, time_slice = 0, TimeSlice(self._keyspace.now)

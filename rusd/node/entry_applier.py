@@ -6,10 +6,9 @@
 
 from collections.abc import Callable
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from rusd.config.go_literals import format_duration
-from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.metadata import DurableLogPosition
 from rusd.node.after_entry import AfterEntryHooks
 from rusd.node.pending import PendingProposals, ProposedBatch
@@ -21,12 +20,14 @@ from rusd.raft.message import Entry, EntryKind
 from rusd.raft.raw_node import RawNode
 from rusd.runtime.histogram import REQUEST_LATENCY_BUCKETS_S, Histogram, exponential_buckets
 from rusd.runtime.log import Logger
+from rusd.runtime.steps import Steps
 from rusd.statemachine.alarms import NotPrimaryError
 from rusd.statemachine.apply import Applier, ApplyContext, InternalError
 from rusd.statemachine.entry import EntryRequest, RequestKind
 from rusd.statemachine.epochs import epoch_row
 from rusd.statemachine.membership import MemberChange
 from rusd.wire.grpc import Status
+from rusd.wire.service import Responder
 
 _APPLY_DURATION_BUCKETS_S: Final = exponential_buckets(0.0001, 2, 16)
 
@@ -156,7 +157,7 @@ class EntryApplier:
             except Exception as error:
                 self._report_response_error(caller, tag, error)
 
-    def _report_response_error(self, caller: Any, tag: int, error: Exception) -> None:
+    def _report_response_error(self, caller: Responder, tag: int, error: Exception) -> None:
         """Logs that a response could not be built or sent, and fails the RPC with an internal
         error. The request itself has been applied.
         """
@@ -212,7 +213,7 @@ class EntryApplier:
             )
 
 
-def _find_request(context: ApplyContext, caller: Any, tag: int) -> EntryRequest:
+def _find_request(context: ApplyContext, caller: Responder, tag: int) -> EntryRequest:
     for request in context.requests:
         if request.caller is caller and request.tag == tag:
             return request

@@ -13,7 +13,7 @@ import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from math import inf
-from typing import Any, Final
+from typing import Final
 
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import Proposer
@@ -23,6 +23,7 @@ from rusd.pb.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import Lease, Lessor
 from rusd.statemachine.membership import Membership
+from rusd.wire.service import Responder
 
 EXPIRY_CHECK_INTERVAL_S: Final = 0.2
 """The interval between expiry checks. A lease may be revoked up to this much late."""
@@ -120,7 +121,7 @@ class LeaseExpirer:
         if self._is_expiring:
             self._checkpoint(self._lessor)
 
-    def restore_full_ttl(self, lease: Lease, caller: Any) -> None:
+    def restore_full_ttl(self, lease: Lease, caller: Responder) -> None:
         """Proposes a lease checkpoint that resets the persisted remaining TTL to the full TTL, for
         a renewal.
 
@@ -218,7 +219,7 @@ class LeaseExpirer:
                     lease.pending_checkpoints += 1
 
     def _propose_checkpoints(
-        self, checkpoints: list[LeaseCheckpoint], caller: Any, tag: int
+        self, checkpoints: list[LeaseCheckpoint], caller: Responder, tag: int
     ) -> bool:
         request = LeaseCheckpointRequest(checkpoints=checkpoints)
         return self._proposer.propose(

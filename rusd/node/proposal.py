@@ -7,36 +7,42 @@ from typing import Final
 
 from rusd.auth.store import AuthIdentity
 from rusd.statemachine.entry import MEMBER_IDENTITY
+from rusd.wire.grpc import Status
 
 
-class _IgnoringCaller:
+class InternalCaller:
     """Stands in for a client's RPC in a request that the member itself proposes, and discards the
     outcome.
     """
 
-    identity: Final = MEMBER_IDENTITY
+    identity: AuthIdentity | None = MEMBER_IDENTITY
+    identify = None
+    remote = ""
+
+    def is_awaiting(self, _tag: int, /) -> bool:
+        return True
 
     def reply(self, _tag: int, _message: bytes, /) -> None:
         pass
 
-    def fail(self, _tag: int, _status: object, /) -> None:
+    def fail(self, _tag: int, _status: Status, /) -> None:
         pass
 
 
-MEMBER_CALLER: Final = _IgnoringCaller()
+MEMBER_CALLER: Final = InternalCaller()
 """The `caller` to pass to `Proposer.propose` for an internal request whose outcome is not
 needed.
 """
 
 
-class ProposalWaiter:
+class ProposalWaiter(InternalCaller):
     """Lets the member await the outcome of an internal request. Pass it as the `caller` of
     `Proposer.propose`.
     """
 
     def __init__(self, identity: AuthIdentity | None = MEMBER_IDENTITY) -> None:
         """With the `identity` None, the request has the permissions of an anonymous client."""
-        self.identity: Final = identity
+        self.identity = identity
         self.failure: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         """Resolves to None once the request is applied, or to the gRPC status of its failure."""
 

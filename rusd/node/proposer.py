@@ -49,6 +49,7 @@ from rusd.statemachine.entry import (
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import MemberChange, Membership
 from rusd.wire.grpc import Status
+from rusd.wire.service import Responder
 
 
 class ProposalLimits(NamedTuple):
@@ -160,7 +161,13 @@ class Proposer:
     # Accepting requests.
 
     def propose(
-        self, kind: int, message: bytes, request: Any, caller: Any, tag: int, key_count: int = 0
+        self,
+        kind: int,
+        message: bytes,
+        request: Any,
+        caller: Responder,
+        tag: int,
+        key_count: int = 0,
     ) -> bool:
         """Queues a write request for the next Raft entry. Returns False if it is rejected
         immediately.
@@ -241,7 +248,7 @@ class Proposer:
         else:
             self._route_write(request)
 
-    def _reject(self, caller: Any, tag: int, error: Exception) -> bool:
+    def _reject(self, caller: Responder, tag: int, error: Exception) -> bool:
         self.failed_requests += 1
         caller.fail(tag, self._status_of(error))
         return False
@@ -650,7 +657,7 @@ def _with_identities(batch: list[EntryRequest]) -> list[EntryRequest]:
     last_message = b""
     for request in batch:
         # A request accepted before auth was enabled carries no identity: treat it as anonymous.
-        identity = getattr(request.caller, "identity", None)
+        identity = request.caller.identity
         if identity is not last or not last_message:
             last, message = identity, encode_identity(identity)
             if message != last_message:

@@ -34,7 +34,6 @@ from functools import partial
 from itertools import islice
 from typing import Final, Protocol
 
-from rusd.mvcc.bulk_delete import Steps
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.snapshot.staging import StagedSnapshot
 from rusd.node.wal_writer import WalJob, WalWriter
@@ -53,6 +52,8 @@ from rusd.raft.message import (
 from rusd.raft.raw_node import RawNode
 from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
+from rusd.runtime.steps import LoopShare, Steps
+from rusd.runtime.tasks import run_steps
 from rusd.statemachine.alarms import ActiveAlarm
 from rusd.statemachine.entry import read_batch_header, writes_only_keys
 from rusd.storage.errors import WalDiskFullError
@@ -71,8 +72,8 @@ for it.
 
 _MAX_INSPECTED_ENTRIES: Final = 256
 
-_APPLY_SLICE_S: Final = 0.005
-"""How long to apply entries before yielding to the event loop."""
+_CAMPAIGN_RETRY_S: Final = 0.005
+"""How often a sole voter checks at startup whether it can campaign, or has won."""
 
 
 class ProposalSource(Protocol):
@@ -309,7 +310,7 @@ class Replica:
         while not self.is_only_voter and self.raw.conf_state.voters == (self.id,):
             if self.raw.role == Role.FOLLOWER:
                 self.campaign()
-            await asyncio.sleep(_APPLY_SLICE_S)
+            await asyncio.sleep(_CAMPAIGN_RETRY_S)
 
     def advance_ticks(self, ticks: int) -> None:
         """Advances the core's clock by `ticks` at startup, to shorten the wait for the first
@@ -424,7 +425,7 @@ class Replica:
 
         Call it after giving the core any input. It never recurses: if a callback calls it, it
         returns at once and the outer call does the work. Applying continues in a later event loop
-        iteration after `_APPLY_SLICE_S` seconds, or when an entry is large.
+        iteration when its `LoopShare` is over, or when an entry is large.
         """
         self._run_requested = True
         if self._running:
@@ -611,11 +612,9 @@ class Replica:
         return bool(self._entries_to_apply) and not is_paused
 
     def _apply_committed(self) -> None:
-        """The apply loop: applies committed entries in order, for up to `_APPLY_SLICE_S`
-        seconds.
-        """
+        """The apply loop: applies committed entries in order, for one `LoopShare`."""
         committed, proposer, machine = self._entries_to_apply, self._proposer, self._state_machine
-        deadline = self._now() + _APPLY_SLICE_S
+        share = LoopShare(self._now())
         applied = None
         try:
             while committed and not self._stopped:
@@ -632,7 +631,7 @@ class Replica:
                     )
                     break
                 applied = entry
-                if committed and self._now() > deadline:
+                if committed and share.is_over(self._now()):
                     self._next_slice_scheduled = True
                     self.loop.call_soon(self._apply_next_slice)
                     break
@@ -657,8 +656,7 @@ class Replica:
     async def _apply_large_entry(self, entry: Entry, steps: Steps[None]) -> None:
         """Applies the rest of a large entry, one step per event loop iteration."""
         try:
-            for _ in steps:
-                await asyncio.sleep(0)
+            await run_steps(steps)
             self._large_entry_task = self._large_entry = None
             self._record_applied(entry)
         except Exception as error:

@@ -1,15 +1,16 @@
 """Estimates what writes cost to apply, and orders those that do not fit into the next entry.
 
 The log is first in, first out, so this is the last place where one client's writes can overtake
-another's (decision 0084). Nothing here affects what an entry does.
+another's (decision 0022). Nothing here affects what an entry does.
 """
 
 from collections.abc import Callable
 from typing import Final
 
-from rusd.runtime.fair_queue import FairQueue, Flow, flow_of
+from rusd.runtime.fair_queue import FairQueue, Flow
 from rusd.statemachine.apply import REQUEST_PARSERS
 from rusd.statemachine.entry import MEMBER_IDENTITY, EntryRequest, RequestKind
+from rusd.wire.service import flow_of
 
 _REQUEST_COST_S: Final = 5e-6
 _BYTE_COST_S: Final = 3e-9
@@ -41,10 +42,7 @@ def _cost_s(request: EntryRequest) -> float:
 
 
 def _flow(request: EntryRequest) -> Flow:
-    if (
-        request.kind == RequestKind.LEASE_CHECKPOINT
-        or getattr(request.caller, "identity", None) is MEMBER_IDENTITY
-    ):
+    if request.kind == RequestKind.LEASE_CHECKPOINT or request.caller.identity is MEMBER_IDENTITY:
         return _MEMBER_FLOW
     return flow_of(request.caller)
 

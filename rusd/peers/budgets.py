@@ -12,6 +12,10 @@ from typing import Final, Protocol
 
 from rusd.wire.round_robin import RoundRobinScheduler, Schedulable
 
+PEER_FRAME_TIME_S: Final = 0.002
+"""How long peer frames are handled at a stretch. It is not part of the `LoopShare`s' budget, so
+that client work cannot reduce Raft's time.
+"""
 _MIN_PAUSE_S: Final = 0.002
 """Minimum pause between two turns of frame processing for untrusted connections (`LoopTimeBudget`).
 It lets the tasks that one turn started run before the next.
@@ -76,7 +80,7 @@ class FrameScheduler:
         self._batch_started_at = now = monotonic()
         if now > self._period_started_at + _ACCOUNTING_PERIOD_S:
             self._period_started_at, self._spent_s = now, 0.0
-        return self._spent_s < RoundRobinScheduler.TIME_SLICE_S
+        return self._spent_s < PEER_FRAME_TIME_S
 
     def charge_time(self) -> None:
         """Adds the time since the last `has_time` call to the time spent on peer frames. Call this

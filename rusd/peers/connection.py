@@ -3,7 +3,7 @@
 A `FrameHandler` processes the frames, and is replaced after the handshake. Nothing here blocks, and
 all buffers are bounded:
 
-* One event loop iteration handles a connection's frames for at most `_TIME_SLICE_S`, and all
+* One event loop iteration handles a connection's frames for at most `PEER_FRAME_TIME_S`, and all
   connections share one time budget. Reading pauses until the buffered frames have been handled.
 * Outgoing frames are queued up to a limit. An inbound connection is not read while its responses
   are blocked.
@@ -22,7 +22,12 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Final, Protocol, cast
 
-from rusd.peers.budgets import FrameScheduler, LoopTimeBudget, ReceiveMemoryBudget
+from rusd.peers.budgets import (
+    PEER_FRAME_TIME_S,
+    FrameScheduler,
+    LoopTimeBudget,
+    ReceiveMemoryBudget,
+)
 from rusd.peers.errors import PeerProtocolError
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import (
@@ -50,10 +55,6 @@ _WRITE_LOW_WATER_BYTES: Final = 64 << 10
 _MAX_COALESCED_BYTES: Final = 64 << 10
 _LINGER_S: Final = 1.0
 """Time that a closing connection gets to send its remaining bytes."""
-_TIME_SLICE_S: Final = 0.002
-"""Maximum seconds spent parsing one peer connection's frames per event loop iteration. The Raft
-messages parsed in that time are delivered as one batch.
-"""
 
 
 class FrameHandler(Protocol):
@@ -447,7 +448,7 @@ class PeerConnection(asyncio.Protocol):
         return False
 
     def process_frames(self) -> None:
-        """Delivers buffered frames to the handler for up to `_TIME_SLICE_S`."""
+        """Delivers buffered frames to the handler for up to `PEER_FRAME_TIME_S`."""
         self._is_throttled = False
         reader, time_budget, handler = self._reader, self._time_budget, None
         try:
@@ -459,7 +460,7 @@ class PeerConnection(asyncio.Protocol):
                 and time_budget is self._time_budget
             ):
                 handler = self._handler
-                handler.handle_frames(self, reader.frames(_TIME_SLICE_S))
+                handler.handle_frames(self, reader.frames(PEER_FRAME_TIME_S))
         except PeerProtocolError as error:
             self.abort(str(error))
         if (

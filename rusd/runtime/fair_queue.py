@@ -1,4 +1,4 @@
-"""A queue that serves users equally, and each user's connections equally (decision 0084).
+"""A queue that serves users equally, and each user's connections equally (decision 0022).
 
 This is hierarchical start-time fair queuing (Goyal, Vin and Cheng, SIGCOMM 1996): the next item
 comes from the flow that was charged least. Costs are in seconds, and may be charged after the work.
@@ -20,12 +20,6 @@ _IDLE_CREDIT_S: Final = 0.004
 _MIN_PAUSE_S: Final = 0.0002
 _MAX_IDLE_SHARES: Final = 1024
 """About how many idle users, or idle connections of a user, have their charges remembered."""
-
-
-def flow_of(caller: object) -> Flow:
-    """Returns the flow of an RPC's caller, from its `identity` and `remote` if it has those."""
-    identity = getattr(caller, "identity", None)
-    return "" if identity is None else identity.user, getattr(caller, "remote", "")
 
 
 class StepTimer:
@@ -127,7 +121,8 @@ class FairQueue(Generic[T]):
 
     def peek(self) -> T:
         """Returns the item that `pop` would. Raises IndexError if there is none."""
-        item: T = self._root.first().first().items[0][0]
+        item: T
+        item, _ = self._root.first().first().items[0]
         return item
 
     def pop(self) -> T:
@@ -144,6 +139,20 @@ class FairQueue(Generic[T]):
         user = self._root.charge(flow[0], cost_s)
         if user is not None:
             user.charge(flow[1], cost_s)
+
+    def has_heavier(self, flow: Flow) -> bool:
+        """Returns whether `shed` would take from a user with more than `flow`'s would have after
+        another item of size 1, or from such a connection of the same user.
+        """
+        share = self._root
+        for key in list(flow):
+            if not share.count:
+                break
+            own = share.children.get(key)
+            share = share.largest()
+            if share is not own:
+                return share.size_bytes > 1 + (0 if own is None else own.size_bytes)
+        return False
 
     def shed(self) -> T:
         """Removes the newest item of the largest connection of the user with the most bytes."""

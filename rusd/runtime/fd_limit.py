@@ -12,7 +12,7 @@ hard limit.
 _DATABASE_FD_RANGE: Final = (20, 16_384)
 """Minimum and maximum number of files that one RocksDB database keeps open.
 
-A gigabyte has about 250 files, and reopening one takes several reads (decision 0089).
+A gigabyte has about 250 files, and reopening one takes several reads (decision 0022).
 """
 
 

@@ -1,4 +1,4 @@
-"""Divides a member's memory among everything whose size clients control (decision 0083).
+"""Divides a member's memory among everything whose size clients control (decision 0022).
 
 The rest is for the interpreter, the key index, RocksDB's memtables and the Raft log.
 """
@@ -22,8 +22,6 @@ class MemoryPlan:
     """Watchers. They have their own share because they stay, so that waiting would not help."""
     write_queue_bytes: int
     """The messages of the writes that wait for a log entry."""
-    prefetch_queue_bytes: int
-    """The calls that wait for values from the disk."""
     value_cache_bytes: int
     block_cache_bytes: int
 
@@ -36,7 +34,6 @@ def plan_memory() -> MemoryPlan:
         transfer_bytes=total * 5 // 16,
         watcher_bytes=total // 8,
         write_queue_bytes=min(total // 16, 256 * _MIB),
-        prefetch_queue_bytes=min(total // 64, 128 * _MIB),
         value_cache_bytes=min(total // 16, 128 * _MIB),
         block_cache_bytes=min(total // 32, 32 * _MIB),
     )

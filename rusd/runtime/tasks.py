@@ -2,8 +2,10 @@
 
 import asyncio
 import inspect
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol, TypeVar
+
+from rusd.runtime.steps import Steps
 
 T = TypeVar("T")
 
@@ -96,12 +98,17 @@ class PeriodicTask:
             await asyncio.sleep(self._interval_s)
 
 
-async def run_steps(steps: Generator[None, None, T]) -> T:
+async def run_steps(steps: Steps[T]) -> T:
     """Runs an incremental computation, with one event loop iteration between its steps."""
     while True:
         try:
-            next(steps)
+            wait = next(steps)
         except StopIteration as finished:
             result: T = finished.value
             return result
-        await asyncio.sleep(0)
+        if wait is None:
+            await asyncio.sleep(0)
+        else:
+            resumed = asyncio.Event()
+            wait(resumed.set)
+            await resumed.wait()

@@ -17,7 +17,6 @@ import uvloop
 import rusd
 from rusd.api.audit.writer import AuditWriter, open_audit_sink
 from rusd.api.errors import status_of
-from rusd.api.read_scheduler import drop_abandoned_reads
 from rusd.auth.errors import TokenOptionsError
 from rusd.auth.token_provider import parse_auth_token_flag
 from rusd.config import Config, ConfigError
@@ -118,8 +117,6 @@ def _run_once(
         ):
             raise
         return next_restart
-    finally:
-        drop_abandoned_reads()
 
 
 def _open_log(config: Config) -> Logger:

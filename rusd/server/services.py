@@ -18,8 +18,8 @@ from rusd.api.kv import KVService
 from rusd.api.lease import LeaseService
 from rusd.api.lock import LockService
 from rusd.api.maintenance import MaintenanceService
+from rusd.api.pipeline import Pipeline
 from rusd.api.quota import QuotaService
-from rusd.api.slow_log import SlowReadLog
 from rusd.api.snapshot import SnapshotService
 from rusd.api.watch import WatchService
 from rusd.archive.query_client import QueryClient
@@ -113,17 +113,22 @@ class Services:
     def _create_data_services(
         self, storage: Storage, consensus: Consensus, dispatcher: BatchDispatcher
     ) -> None:
-        self.kv = KVService(
+        self.pipeline = Pipeline(
             consensus.proposer,
             storage.keyspace,
             consensus.read_barrier,
-            self._member.jobs.compactor,
             consensus.headers,
-            SlowReadLog(self._config.warning_unary_request_duration, self._log),
-            self._config.max_request_bytes,
-            self._config.max_txn_ops,
             self.authenticator,
             dispatcher.memory,
+            self._config.warning_unary_request_duration,
+            self._log,
+        )
+        self.kv = KVService(
+            self.pipeline,
+            consensus.proposer,
+            self._member.jobs.compactor,
+            self._config.max_request_bytes,
+            self._config.max_txn_ops,
         )
         self.watch = WatchService(
             storage.keyspace,
@@ -143,12 +148,12 @@ class Services:
             consensus.lease_expirer,
             consensus.headers,
             consensus.min_lease_ttl,
-            self.authenticator,
-            dispatcher.memory,
+            self.pipeline,
         )
 
     def _create_maintenance_services(self, storage: Storage, consensus: Consensus) -> None:
         self.maintenance = MaintenanceService(
+            self.pipeline,
             consensus.proposer,
             self._replica,
             storage.keyspace,
@@ -174,20 +179,11 @@ class Services:
     ) -> None:
         sampler = RequestSampler(dispatcher, consensus.entry_applier.after_entry, storage.keyspace)
         self.insight = InsightService(
-            sampler,
-            storage.keyspace,
-            consensus.read_barrier,
-            self._member.jobs.revision_times,
-            self.watch,
-            consensus.headers,
-            self.authenticator,
-            dispatcher.memory,
+            self.pipeline, sampler, self._member.jobs.revision_times, self.watch
         )
         self._yaml_service = YamlService()
         queries = QueryClient(self._member.jobs.archiver, self._config.archive_key_file)
-        self._archive_query_service = ArchiveQueryService(
-            queries, storage.keyspace, consensus.headers, self.authenticator
-        )
+        self._archive_query_service = ArchiveQueryService(self.pipeline, queries)
 
     def _create_auditor(
         self, storage: Storage, dispatcher: BatchDispatcher, audit_writer: AuditWriter
@@ -260,21 +256,17 @@ class Services:
                 self._standby_commands.local_status,
             ).methods(),
             *ClusterService(
-                consensus.membership_changer, consensus.read_barrier, consensus.headers
+                consensus.membership_changer, self.pipeline, consensus.headers
             ).methods(),
             *AuthService(
                 consensus.proposer,
-                storage.keyspace,
-                consensus.read_barrier,
+                self.pipeline,
                 self._member.standby.availability,
                 storage.auth_applier,
                 self.password_hasher,
-                consensus.headers,
                 self._log,
             ).methods(),
-            *QuotaService(
-                consensus.proposer, storage.keyspace, consensus.read_barrier, consensus.headers
-            ).methods(),
+            *QuotaService(self.pipeline, consensus.proposer).methods(),
             *self._standby_service.methods(),
             *self._locks.methods(),
             *self._elections.methods(),
@@ -326,6 +318,7 @@ class Services:
 
     def close(self) -> None:
         """Stops the services' workers for password hashing, YAML and archive queries."""
+        self.pipeline.close()
         if self._auditor is not None:
             self._auditor.close()
         self.password_hasher.stop()

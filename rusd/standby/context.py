@@ -5,7 +5,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Final, TypeVar
+from typing import Any, TypeVar
 
 from rusd.config import Config
 from rusd.maintenance.quota import configured_quota
@@ -13,6 +13,7 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import Environment
 from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
+from rusd.node.proposal import InternalCaller
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb import standby_pb2 as pb
@@ -23,7 +24,7 @@ from rusd.runtime.log import Logger
 from rusd.standby.circuit_breaker import CircuitBreaker
 from rusd.standby.errors import HistoryConflictError, NoQuorumError, StaleStateError, StandbyError
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.entry import MEMBER_IDENTITY, RequestKind
+from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.standby import StandbyState
 from rusd.storage.engine import Engine
 from rusd.wire.grpc import Status
@@ -34,10 +35,8 @@ AuthVersion = tuple[int, bool]
 """An auth revision, and whether auth is enabled. Every auth change makes the pair greater."""
 
 
-class _UpdateWaiter:
+class _UpdateWaiter(InternalCaller):
     """The `caller` of a proposed update, which keeps the response."""
-
-    identity: Final = MEMBER_IDENTITY
 
     def __init__(self) -> None:
         self.outcome: asyncio.Future[bytes | Status] = asyncio.get_running_loop().create_future()

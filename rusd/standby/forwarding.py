@@ -7,7 +7,7 @@ write is sent again only after a response that proves that it was not applied.
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from rusd.auth.errors import AuthError
 from rusd.client import errors, methods
@@ -34,6 +34,7 @@ from rusd.statemachine.alarms import CorruptError
 from rusd.statemachine.entry import MEMBER_IDENTITY, EntryRequest, RequestKind
 from rusd.statemachine.standby import StandbyState
 from rusd.wire.grpc import Code, Status
+from rusd.wire.service import Responder
 
 MAX_SWITCHOVER_S: Final = 60.0
 """The longest timeout of a switchover, and so the longest that it holds a call."""
@@ -115,7 +116,7 @@ class WriteRouter:
 
     def route(self, request: EntryRequest) -> None:
         """Proposes, forwards or fails a write as soon as the cluster's role allows one of those."""
-        if getattr(request.caller, "identity", None) is MEMBER_IDENTITY:
+        if request.caller.identity is MEMBER_IDENTITY:
             request.caller.fail(request.tag, NOT_FORWARDED)
         elif len(self._tasks) >= _MAX_PENDING_WRITES or self._pending_bytes > _MAX_PENDING_BYTES:
             request.caller.fail(request.tag, self._status_of(OverloadedError()))
@@ -139,10 +140,10 @@ class WriteRouter:
     async def _find_primary(self, request: EntryRequest) -> bytes | Status | None:
         """Returns the write's response or error, or None once it has been proposed here."""
         context, role, now = self._context, self._context.role, self._context.environment.now
-        caller: Any = request.caller
+        caller: Responder = request.caller
         arrived_at = waiting_since = now()
         must_check_auth, backoff = False, Backoff(RETRY_INTERVAL_S, MAX_RETRY_INTERVAL_S)
-        while not hasattr(caller, "is_awaiting") or caller.is_awaiting(request.tag):
+        while caller.is_awaiting(request.tag):
             if role.is_writable:
                 context.proposer.propose(
                     request.kind,
@@ -200,8 +201,8 @@ class WriteRouter:
             return None
         if context.auth_version[1]:
             # The token was accepted before this member knew of the source's latest auth change.
-            identify = getattr(request.caller, "identify", None)
-            identity = identify() if identify else getattr(request.caller, "identity", None)
+            identify = request.caller.identify
+            identity = identify() if identify else request.caller.identity
             context.applier.permission_checks[request.kind](identity, request.parsed)
         try:
             with monitor.writing_to(member):

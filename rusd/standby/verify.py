@@ -9,7 +9,7 @@ compaction, because a second hash would do the same.
 
 import asyncio
 from bisect import bisect_right
-from collections.abc import Generator, Sequence
+from collections.abc import Sequence
 from dataclasses import replace
 from itertools import accumulate, zip_longest
 from typing import Final, NamedTuple
@@ -19,7 +19,6 @@ import google_crc32c
 from rusd.backup import schema
 from rusd.client import methods
 from rusd.client.errors import StatusError
-from rusd.mvcc.disk_reader import TimeSlice
 from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.events import read_events, read_records, record_key
@@ -29,6 +28,7 @@ from rusd.mvcc.ranges import read_range
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.kv_pb2 import KeyValue
+from rusd.runtime.steps import Steps, TimeSlice
 from rusd.runtime.tasks import run_steps
 from rusd.standby.circuit_breaker import CircuitBreaker
 from rusd.standby.context import StandbyContext
@@ -54,7 +54,7 @@ _MAX_BUSY_FRACTION: Final = 0.02
 _END_OF_KEYS: Final = b"\0"
 
 
-def etcd_hash(keyspace: Keyspace, revision: int, compacted: int) -> Generator[None, None, int]:
+def etcd_hash(keyspace: Keyspace, revision: int, compacted: int) -> Steps[int]:
     """Incrementally computes the HashKV that etcd has at `revision`, if it is `compacted` there.
 
     That is the CRC-32C of the `key` bucket's items up to `revision`. Of the items up to

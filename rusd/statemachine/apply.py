@@ -21,9 +21,6 @@ from rusd.auth.errors import AuthError, PermissionDeniedError, UserEmptyError
 from rusd.auth.store import AuthIdentity, AuthStore
 from rusd.mvcc import quota_requests, txn, txn_executor
 from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.bulk_delete import (
-    Steps,
-)
 from rusd.mvcc.errors import (
     CompactedError,
     FutureRevisionError,
@@ -53,6 +50,7 @@ from rusd.pb.rpc_pb2 import (
 from rusd.raft.message import ConfState
 from rusd.runtime import replicated_rules as rules
 from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
+from rusd.runtime.steps import Steps
 from rusd.statemachine import apply_auth
 from rusd.statemachine.alarms import (
     AlarmError,
@@ -367,10 +365,10 @@ class Applier:
         if keys := self._uncached_keys(context):
             # Only here may the local cache decide to yield. Between requests, it would decide when
             # the batch is written, and `_undo_request` could not repeat that.
-            for _ in load_values(self.keyspace, keys):
+            for wait in load_values(self.keyspace, keys):
                 if self.keyspace.has_unwritten_changes:
                     self._write_partial_entry(context.log_index, context.applied_count)
-                yield
+                yield wait
         responses.begin_entry(is_awaited=context.is_awaited)
         if context.applied_count:
             self._restore_identity(requests[: context.applied_count])
@@ -619,7 +617,7 @@ class Applier:
             remaining = iter(lease.keys)
             while keys := list(islice(remaining, _REPORTED_KEYS_PER_STEP)):
                 self._report_lease_deletion(lease, keys, is_expiry=is_expiry)
-                yield
+                yield None
         deletion = yield from self.keyspace.stage_delete(lease.keys)
         self.lessor.revoke(lease.id)
         self.keyspace.bulk_delete(deletion)

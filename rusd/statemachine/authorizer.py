@@ -2,7 +2,7 @@
 auth is enabled.
 """
 
-from collections.abc import Generator, Iterable
+from collections.abc import Iterable
 from typing import Final, Protocol
 
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError, UserEmptyError
@@ -10,6 +10,7 @@ from rusd.auth.store import AccessType, AuthIdentity, AuthStore
 from rusd.mvcc.fast_path import ParsedTxn
 from rusd.mvcc.txn import DELETE_RANGE, PUT, PlainPut, RequiredPermission, permissions_for_op
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
+from rusd.runtime.steps import Steps
 from rusd.statemachine.lessor import Lease, Lessor
 
 _KEYS_PER_STEP: Final = 2000
@@ -124,7 +125,7 @@ class Authorizer:
 
     def check_lease_read(
         self, identity: AuthIdentity | None, keys: Iterable[Iterable[bytes]]
-    ) -> Generator[None, None, None]:
+    ) -> Steps[None]:
         """Raises `AuthError` unless the user may read every key of the leases to be listed. `keys`
         has one iterable per lease.
 
@@ -142,7 +143,7 @@ class Authorizer:
                 budget -= 1
                 if budget <= 0:
                     budget = _KEYS_PER_STEP
-                    yield
+                    yield None
 
     def _check_attach(self, identity: AuthIdentity | None, lease: int, key: bytes) -> None:
         """Raises `AuthError` unless the user may write all keys already attached to `lease`, which

@@ -11,7 +11,6 @@ from typing import Final
 
 from rusd.auth.store import ROOT
 from rusd.mvcc.backend import CorruptBackendError, get
-from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.encoding import u32
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.replication import find_conflict
@@ -22,6 +21,7 @@ from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest
 from rusd.runtime import replicated_rules as rules
 from rusd.runtime.replicated_rules import FENCE_PREFIX, FENCE_RANDOM_BITS
+from rusd.runtime.steps import Steps
 from rusd.statemachine.alarms import AlarmStore, FenceRejectedError
 from rusd.statemachine.apply_auth import AuthApplier
 from rusd.statemachine.lessor import Lessor
@@ -376,7 +376,7 @@ class StandbyState:
                 return keyspace.revision, body
             keys.append(key)
             if len(keys) % rules.MAX_SMALL_REQUEST_KEYS == 0:
-                yield
+                yield None
         deletion = yield from keyspace.stage_delete(keys)
         keyspace.bulk_delete(deletion)
         return keyspace.end_txn(), b""

@@ -5,7 +5,7 @@ iteration schedules one callback. That callback passes each method its batch, an
 responses with one write per connection.
 
 Clients control how many requests arrive in an iteration. Each phase (frame parsing, unary calls,
-stream messages) therefore has a time slice, and work that does not fit waits for the next
+stream messages) therefore has a `LoopShare`, and work that does not fit waits for the next
 iteration.
 """
 
@@ -16,6 +16,7 @@ from time import monotonic
 from typing import Final, Protocol
 
 from rusd.runtime.memory_plan import plan_memory
+from rusd.runtime.steps import ITERATION_BUDGET_S, LoopShare
 from rusd.wire.call_stats import CallStats
 from rusd.wire.grpc import Code, Status
 from rusd.wire.latency import LatencyRecorder
@@ -61,7 +62,7 @@ class _MethodQueue:
         self.calls: list[UnaryCall] = []
         self.max_batch_size = 4 * _MIN_BATCH_SIZE_LIMIT
         """Maximum calls passed to the service in one batch. It is adjusted from the duration of
-        earlier batches, so that a batch takes about `BatchDispatcher.TIME_SLICE_S`.
+        earlier batches, so that a batch fits `ITERATION_BUDGET_S`.
         """
 
 
@@ -71,11 +72,6 @@ _MIN_BATCH_SIZE_LIMIT: Final = 32
 
 class BatchDispatcher:
     """Dispatches unary calls in batches and flushes connections, once per event loop iteration."""
-
-    TIME_SLICE_S: Final = 0.004
-    """Maximum seconds per event loop iteration spent on passing unary calls to their services.
-    Remaining calls wait for the next iteration.
-    """
 
     def __init__(
         self,
@@ -213,17 +209,18 @@ class BatchDispatcher:
             self.flush()
 
     def _dispatch_queued(self) -> bool:
-        """Passes queued unary calls to their services for up to `TIME_SLICE_S`. Returns False if
+        """Passes queued unary calls to their services for one `LoopShare`. Returns False if
         some calls remain queued.
         """
-        deadline, has_backlog = 0.0, False
+        share: LoopShare | None = None
+        has_backlog = False
         for index, batch in enumerate(self._queues):
             if not batch.calls:
                 continue
             now = monotonic()
-            if not deadline:
-                deadline = now + self.TIME_SLICE_S
-            elif now >= deadline:
+            if share is None:
+                share = LoopShare(now)
+            elif share.is_over(now):
                 # Start the next iteration with the methods that were skipped in this one.
                 self._queues = self._queues[index:] + self._queues[:index]
                 has_backlog = True
@@ -232,7 +229,7 @@ class BatchDispatcher:
             del batch.calls[: batch.max_batch_size]
             self._dispatch_batch(batch.method, calls)
             if len(calls) >= _MIN_BATCH_SIZE_LIMIT:
-                calls_per_slice = int(len(calls) * self.TIME_SLICE_S / (monotonic() - now + 1e-6))
+                calls_per_slice = int(len(calls) * ITERATION_BUDGET_S / (monotonic() - now + 1e-6))
                 batch.max_batch_size = max(
                     _MIN_BATCH_SIZE_LIMIT, min(calls_per_slice, 2 * batch.max_batch_size)
                 )
@@ -310,3 +307,5 @@ class BatchDispatcher:
                     # Keep going, so that the other connections are still flushed.
                     self._log.exception("connection failed")
                     connection.abort()
+        if self.memory.is_contended:
+            self.memory.on_usage_changed()

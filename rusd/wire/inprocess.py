@@ -160,7 +160,9 @@ class _InProcessCall(InProcessPeer):
     responds to it exactly as to a network connection.
     """
 
-    __slots__ = ("_deadline_timer", "_on_response", "_path", "_stats")
+    __slots__ = ("_deadline_timer", "_on_cancel", "_on_response", "_path", "_stats")
+
+    identity = identify = None
 
     def __init__(
         self,
@@ -174,6 +176,7 @@ class _InProcessCall(InProcessPeer):
         self._path, self._stats = path, stats
         stats.open_in_process_calls[path] += 1
         self._on_response: ResponseCallback | None = on_response
+        self._on_cancel: Callable[[], None] | None = None
         self._deadline_timer: asyncio.TimerHandle | None = None
 
     def expire_in(self, seconds: float) -> None:
@@ -187,6 +190,12 @@ class _InProcessCall(InProcessPeer):
 
     def is_awaiting(self, _stream_id: int) -> bool:
         return self._on_response is not None
+
+    def call_on_cancel(self, _stream_id: int, cancel: Callable[[], None]) -> None:
+        if self._on_response is None:
+            cancel()
+        else:
+            self._on_cancel = cancel
 
     def defer(self, _stream_id: int, retry: Callable[[], None]) -> None:
         retry()
@@ -210,6 +219,9 @@ class _InProcessCall(InProcessPeer):
         if on_response is not None:
             self._stats.open_in_process_calls[self._path] -= 1
             self._stats.record_finished(self._path, code)
+            if self._on_cancel is not None:
+                self._on_cancel()
+                self._on_cancel = None
             on_response(response)
 
 

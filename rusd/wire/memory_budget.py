@@ -1,7 +1,7 @@
 """The memory for all requests and responses in transit, and the work that waits for it.
 
 Large allocations are reserved first. Small ones, and the connections' buffers, are only measured
-now and then, so that an ordinary call pays nothing (decision 0083). As the budget fills up:
+now and then, so that an ordinary call pays nothing (decision 0022). As the budget fills up:
 
 1. Reservations wait, in fair order. Nothing waits while it holds one.
 2. Streams pause: first those of connections with a backlog, and then all.
@@ -22,9 +22,9 @@ UNRESERVED_BYTES: Final = 32 << 10
 
 _MEASUREMENTS_PER_BUDGET: Final = 16
 """The connections are measured whenever they have buffered 1/N of the budget."""
-_POLL_INTERVAL_S: Final = 0.002
-_POLL_INTERVAL_PER_CONNECTION_S: Final = 20e-6
-"""While work waits, measuring takes at most about a tenth of the event loop's time."""
+_RECHECK_DELAY_S: Final = 0.002
+_RECHECK_DELAY_PER_CONNECTION_S: Final = 20e-6
+"""Changes within this delay share one measurement, which so takes at most a tenth of the time."""
 _TRIM_INTERVAL_S: Final = 0.1
 _BUDGET_COST_S: Final = 0.1
 """What reserving the whole budget costs in the fair queue."""
@@ -65,6 +65,7 @@ class Reservation:
     def __init__(self, budget: "MemoryBudget", flow: Flow) -> None:
         self._budget, self.flow = budget, flow
         self.size_bytes = 0
+        self.is_waiting = False
         self._needed_bytes = 0
 
     def take(self, size: int) -> None:
@@ -83,19 +84,20 @@ class Reservation:
             raise MemoryUnavailableError
         self.resize(needed)
 
-    def wait(self, resume: Callable[[], None], is_wanted: Callable[[], bool]) -> None:
+    def wait(self, resume: Callable[[], None]) -> None:
         """Waits for the memory that `take` has failed to get, so that the same calls of `take`
-        then succeed. `resume` is called once: with the memory, or after `is_wanted` became false.
+        then succeed. `resume` is called with the memory, unless `release` ends the wait first.
         """
         needed, self._needed_bytes = self._needed_bytes, 0
-        self._budget.enqueue(_Waiter(self, needed, resume, is_wanted))
+        self.is_waiting = True
+        self._budget.enqueue(_Waiter(self, needed, resume))
 
     def resize(self, size: int) -> None:
         """Sets the size unconditionally, for memory that is already allocated."""
         self._budget.add_reserved(size - self.size_bytes)
         self.size_bytes = size
 
-    def set_client_paced(self, is_paced: bool) -> None:
+    def set_client_paced(self, *, is_paced: bool) -> None:
         """Sets whether the release depends on the client sending or reading. If so, the memory
         counts against its connection if that is slow.
         """
@@ -105,22 +107,19 @@ class Reservation:
             self._budget.client_paced.discard(self)
 
     def release(self) -> None:
-        """Returns the memory to the budget. Does nothing if it holds none."""
-        self.set_client_paced(False)
+        """Returns the memory to the budget, or stops waiting for it."""
+        self.set_client_paced(is_paced=False)
         if self.size_bytes:
             self.resize(0)
+        if self.is_waiting:
+            self.is_waiting = False
+            self._budget.on_usage_changed()  # the next waiter may fit
 
 
 class _Waiter:
-    def __init__(
-        self,
-        reservation: Reservation,
-        size: int,
-        resume: Callable[[], None],
-        is_wanted: Callable[[], bool],
-    ) -> None:
+    def __init__(self, reservation: Reservation, size: int, resume: Callable[[], None]) -> None:
         self.reservation, self.size = reservation, size
-        self.resume, self.is_wanted = resume, is_wanted
+        self.resume = resume
         self.checks_as_first = 0
 
 
@@ -137,11 +136,13 @@ class MemoryBudget:
         """Whether over half is used, so that a connection with a backlog may buffer no more."""
         self.is_exhausted = False
         """Whether all is used, so that every stream must pause. Reservations never cause it."""
+        self.is_contended = False
+        """Whether work may be waiting, so that `on_usage_changed` must be called."""
         self.closed_connections = 0
         self._measured_bytes = self._unmeasured_bytes = 0
         self._waiters: FairQueue[_Waiter] = FairQueue()
         self._paused_streams: dict[object, Callable[[], None]] = {}
-        self._is_polling = False
+        self._is_recheck_scheduled = False
         self._next_trim_at = 0.0
         self._progress: dict[MemoryConsumer, tuple[int, int, int]] = {}
         """By connection, at the last check: bytes held, bytes transferred, slow checks in a row."""
@@ -174,6 +175,7 @@ class MemoryBudget:
         """Changes the total of the reservations. For `Reservation` only."""
         self.reserved_bytes += size
         self._update_pressure()
+        self.on_usage_changed()
 
     def enqueue(self, waiter: _Waiter) -> None:
         """Queues a reservation. For `Reservation` only."""
@@ -181,17 +183,19 @@ class MemoryBudget:
         self._waiters.push(flow, waiter)
         # Charged in advance, so that others overtake it until they have had as much.
         self._waiters.charge(flow, _BUDGET_COST_S * waiter.size / self.capacity_bytes)
-        self._schedule_poll()
+        self.is_contended = True
+        self.on_usage_changed()
 
     def pause(self, stream: object, resume: Callable[[], None]) -> None:
         """Calls `resume`, once for each `stream`, when `is_exhausted` has become false."""
         self._paused_streams[stream] = resume
 
     def record_buffered(self, size: int) -> None:
-        """Records that a connection has buffered `size` more bytes."""
+        """Records that a connection has buffered `size` more bytes, or with 0, has sent some."""
         self._unmeasured_bytes += size
         if self._unmeasured_bytes * _MEASUREMENTS_PER_BUDGET >= self.capacity_bytes:
             self._measure()
+        self.on_usage_changed()
 
     def _measure(self) -> None:
         self._measured_bytes = sum(each.buffered_bytes for each in self.connections)
@@ -207,17 +211,18 @@ class MemoryBudget:
             self._next_trim_at = self._loop.time() + _TRIM_INTERVAL_S
             trim_heap(2 * self.capacity_bytes)
         if self.is_exhausted:
-            self._schedule_poll()
+            self.is_contended = True
 
-    def _schedule_poll(self) -> None:
-        if not self._is_polling:
-            self._is_polling = True
-            delay = _POLL_INTERVAL_S + _POLL_INTERVAL_PER_CONNECTION_S * len(self.connections)
-            self._loop.call_later(delay, self._poll)
+    def on_usage_changed(self) -> None:
+        """Lets waiting work continue soon, if there is room for it by then."""
+        if self.is_contended and not self._is_recheck_scheduled:
+            self._is_recheck_scheduled = True
+            delay = _RECHECK_DELAY_S + _RECHECK_DELAY_PER_CONNECTION_S * len(self.connections)
+            self._loop.call_later(delay, self._recheck)
 
-    def _poll(self) -> None:
+    def _recheck(self) -> None:
         """Resumes the work for which there is room now."""
-        self._is_polling = False
+        self._is_recheck_scheduled = False
         self._measure()
         excess = self.used_bytes - self.capacity_bytes * 5 // 4
         if excess > 0:
@@ -228,18 +233,20 @@ class MemoryBudget:
                 self._loop.call_soon(resume)
         while self.waiting_count:
             waiter = self._waiters.peek()
-            if waiter.is_wanted():
+            if waiter.reservation.is_waiting:
                 if self.used_bytes > self._max_used_beside(waiter.size):
-                    self._schedule_poll()
                     return
                 waiter.reservation.resize(waiter.size)
-            self._loop.call_soon(self._waiters.pop().resume)
+                waiter.reservation.is_waiting = False
+                self._loop.call_soon(waiter.resume)
+            self._waiters.pop()
+        self.is_contended = self.is_exhausted or bool(self._paused_streams)
 
     def check_slow_clients(self) -> None:
         """Closes slow clients' connections if they keep other work waiting. Runs every second."""
         self._measure()
-        for waiter in self._waiters.remove(lambda each: not each.is_wanted()):
-            self._loop.call_soon(waiter.resume)
+        self.on_usage_changed()  # a transport does not report sending its last bytes
+        self._waiters.remove(lambda waiter: not waiter.reservation.is_waiting)
         previous, self._progress = self._progress, {}
         if self.used_bytes <= self.capacity_bytes // 8:
             return
@@ -267,7 +274,8 @@ class MemoryBudget:
         """Returns the bytes that closing each connection would free."""
         paced: dict[object, int] = {}
         for reservation in self.client_paced:
-            paced[reservation.flow[1]] = paced.get(reservation.flow[1], 0) + reservation.size_bytes
+            _, peer = reservation.flow
+            paced[peer] = paced.get(peer, 0) + reservation.size_bytes
         return [(each.buffered_bytes + paced.get(each.peer, 0), each) for each in self.connections]
 
     def _close_largest(self, holdings: list[tuple[int, MemoryConsumer]], excess: int) -> None:

@@ -1,4 +1,4 @@
-"""Fair scheduling of one kind of work, within a time slice per event loop iteration."""
+"""Fair scheduling of one kind of work, within its share of each event loop iteration."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from time import monotonic
 from typing import Final, Protocol
 
 from rusd.runtime.fair_queue import FairQueue, StepTimer
+from rusd.runtime.steps import STEP_DURATION_S, LoopShare
 
 _INPUT_BYTE_COST_S: Final = 1e-7
 _MAX_BURST_SLICES: Final = 4
@@ -27,20 +28,14 @@ class RoundRobinScheduler:
     the items of each user, weighted by the time that their steps take.
     """
 
-    TIME_SLICE_S: Final = 0.002
-    """Seconds per event loop iteration during which newly arrived work may run immediately. Queued
-    work gets a separate time slice of equal length.
-    """
-
     def __init__(self, wake: Callable[[], None]) -> None:
         """Creates an empty scheduler. It calls `wake` to request that `run` be called in this event
         loop iteration or the next.
         """
         self._wake = wake
-        self._slice_deadline = 0.0
-        """The monotonic time until which new work may run immediately instead of being queued, or 0
-        if no work has arrived since the last `run`.
-        """
+        self._share: LoopShare | None = None
+        """The time in which new work runs immediately; None if none has arrived since `run`."""
+        self._is_exhausted = False
         self._items: dict[Schedulable, tuple[str, int]] = {}
         """The queued items in order of arrival, with the arguments of `enqueue`."""
         self._backlog_slices = 0
@@ -51,9 +46,11 @@ class RoundRobinScheduler:
         """Returns whether this event loop iteration's time slice has time left, so that new work
         may run immediately. If not, the caller must `enqueue` the work.
         """
-        if self._slice_deadline:
-            return monotonic() < self._slice_deadline
-        self._slice_deadline = monotonic() + self.TIME_SLICE_S
+        if self._is_exhausted:
+            return False
+        if self._share is not None:
+            return not self._share.is_over(monotonic())
+        self._share = LoopShare(monotonic())
         self._wake()
         return True
 
@@ -71,23 +68,24 @@ class RoundRobinScheduler:
     def _push(self, queue: FairQueue[Schedulable], item: Schedulable) -> None:
         user, input_bytes = self._items[item]
         queue.push((user, id(item)), item)  # by ID, so that it can be freed when idle
-        queue.charge((user, id(item)), min(input_bytes * _INPUT_BYTE_COST_S, self.TIME_SLICE_S / 2))
+        queue.charge((user, id(item)), min(input_bytes * _INPUT_BYTE_COST_S, STEP_DURATION_S))
 
     def exhaust_slice(self) -> None:
         """Marks the time slice as used up, so that new work is queued until the next `run`."""
-        self._slice_deadline = -1.0
+        self._is_exhausted = True
 
     def run(self) -> None:
         """Runs queued work for one time slice."""
-        self._slice_deadline = 0.0
+        self._share = None
+        self._is_exhausted = False
         if not self._items:
             return
         self._backlog_slices += 1
         try:
             if self._backlog_slices <= _MAX_BURST_SLICES:
-                self._run_in_turn(monotonic() + self.TIME_SLICE_S)
+                self._run_in_turn(LoopShare(monotonic()))
             else:
-                self._run_fairly(monotonic() + self.TIME_SLICE_S)
+                self._run_fairly(LoopShare(monotonic()))
         finally:
             if not self._items:
                 self._fair_queue, self._backlog_slices = None, 0
@@ -96,16 +94,16 @@ class RoundRobinScheduler:
                     self.exhaust_slice()  # or more connections would buy more immediate work
                 self._wake()
 
-    def _run_in_turn(self, deadline: float) -> None:
+    def _run_in_turn(self, share: LoopShare) -> None:
         while self._items:
             item = next(iter(self._items))
             arguments = self._items.pop(item)
             if item.run_step():
                 self._items[item] = arguments
-            if monotonic() >= deadline:
+            if share.is_over(monotonic()):
                 return
 
-    def _run_fairly(self, deadline: float) -> None:
+    def _run_fairly(self, share: LoopShare) -> None:
         queue = self._fair_queue
         if queue is None:
             queue = self._fair_queue = FairQueue()
@@ -119,5 +117,5 @@ class RoundRobinScheduler:
             queue.charge((user, id(item)), timer.lap(monotonic()))
             if has_more:
                 self.enqueue(item, user)
-            if timer.now >= deadline:
+            if share.is_over(timer.now):
                 return

@@ -207,6 +207,7 @@ class Server:
     def remove_connection(self, connection: _AnyConnection) -> None:
         """Unregisters a closed connection."""
         self._connections.discard(connection)
+        self.dispatcher.memory.on_usage_changed()
         if not self._connections:
             self._all_connections_closed.set()
 

@@ -10,13 +10,41 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol, TypeAlias
 
+from rusd.runtime.fair_queue import Flow
 from rusd.wire.grpc import Status
+
+
+class AuthIdentity(NamedTuple):
+    """The authenticated user of a request, and the auth revision at which the user was
+    authenticated.
+    """
+
+    user: str
+    revision: int
+
+
+Identify: TypeAlias = Callable[[], AuthIdentity | None]
 
 
 class Responder(Protocol):
     """The interface through which a service responds to unary gRPC calls. Each call is identified
     by an integer `tag`, which for HTTP/2 is its stream ID.
     """
+
+    @property
+    def remote(self) -> str:
+        """The client's address and port, or "" if unknown."""
+
+    @property
+    def identity(self) -> AuthIdentity | None:
+        """The caller's user. None if it is anonymous, or was not authenticated on arrival."""
+
+    @property
+    def identify(self) -> Identify | None:
+        """Authenticates the caller again. None if it was not authenticated on arrival."""
+
+    def is_awaiting(self, tag: int, /) -> bool:
+        """Returns whether the client is still waiting for the response to the call `tag`."""
 
     def reply(self, tag: int, message: bytes, /) -> None:
         """Completes the call `tag` successfully, with a serialized response message."""
@@ -25,8 +53,18 @@ class Responder(Protocol):
         """Completes the call `tag` with an error status."""
 
 
+def flow_of(caller: Responder) -> Flow:
+    """Returns whose share a caller's work is in."""
+    identity = caller.identity
+    return "" if identity is None else identity.user, caller.remote
+
+
 class ClientIdentity(Protocol):
-    """The TLS identity of the client that made a call."""
+    """The address and TLS identity of the client that made a call."""
+
+    @property
+    def remote(self) -> str:
+        """The client's address and port, or "" if unknown."""
 
     @property
     def common_name(self) -> str | None:
@@ -42,8 +80,11 @@ class UnaryClient(Responder, ClientIdentity, Protocol):
         call `defer` and wait.
         """
 
-    def is_awaiting(self, tag: int, /) -> bool:
-        """Returns whether the client is still waiting for the response to the call `tag`."""
+    def call_on_cancel(self, tag: int, cancel: Callable[[], None], /) -> None:
+        """Declares that the call `tag` waits in its service, so that its memory counts against the
+        connection. `cancel` is called if the client stops waiting, or at once if it already has.
+        It may also be called after the response.
+        """
 
     def defer(self, tag: int, retry: Callable[[], None], /) -> None:
         """Postpones the call `tag` after `may_build_large_response` returned False. `retry` is
@@ -56,19 +97,20 @@ class ObservedClient:
     forwarding it to the real client. Used for latency metrics and tracing.
     """
 
-    __slots__ = ("_client", "_observe")
+    __slots__ = ("_client", "_observe", "identify", "identity", "remote")
 
     def __init__(self, client: UnaryClient, observe: Callable[[bytes | Status], None]) -> None:
         self._client, self._observe = client, observe
+        self.remote = client.remote
+        self.identity = client.identity
+        self.identify = client.identify
 
     @property
     def common_name(self) -> str | None:
         return self._client.common_name
 
-    @property
-    def remote(self) -> str:
-        """The client's address and port, or "" if unknown."""
-        return getattr(self._client, "remote", "")
+    def call_on_cancel(self, tag: int, cancel: Callable[[], None]) -> None:
+        self._client.call_on_cancel(tag, cancel)
 
     def may_build_large_response(self, tag: int) -> bool:
         return self._client.may_build_large_response(tag)

@@ -267,7 +267,7 @@ MUTATIONS: Final = {
         "mvcc/state.py",
         "if meta is not None and meta.startswith(row):",
         "if True:",
-        ("tests/unit/api/test_prefetch_queue.py::test_prefetch_discards_values_that_changed",),
+        ("tests/unit/api/test_prefetch.py::test_prefetch_discards_values_that_changed",),
     ),
     "apply-discarded-changes": SourceMutation(
         "mvcc/watch.py",
@@ -1675,10 +1675,16 @@ MUTATIONS: Final = {
         ("tests/unit/wire/test_memory_budget.py",),
     ),
     "waiting-read-keeps-permission": SourceMutation(
-        "api/kv.py",
-        "store.enabled and store.revision != authorized_at",
-        "False",
+        "api/pipeline.py",
+        "self._authorize(call)  # after the last wait",
+        "pass  # after the last wait",
         ("tests/unit/api/test_response_memory.py",),
+    ),
+    "semaphore-leaks-capacity": SourceMutation(
+        "runtime/fair_semaphore.py",
+        "self.free += weight",
+        "pass",
+        ("tests/unit/runtime/test_fair_semaphore.py",),
     ),
     "early-renewal": SourceMutation(
         "node/lease_renewal.py",

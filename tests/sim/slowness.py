@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from concurrent.futures import wait
 from dataclasses import dataclass, replace
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
@@ -153,15 +152,4 @@ def slow_read_patches(world: World, read_s: float, on_prefetch: Callable[[], Non
         slowed("get_many", on_prefetch),
         (keyspace, "plan_memory", lambda: plan),
         (disk_reader, "_is_in_memory", lambda *_: False),  # RocksDB's caches differ between runs
-        (disk_reader, "wait", _poller(world)),
     ]
-
-
-def _poller(world: World) -> Callable[..., Any]:
-    """Returns `concurrent.futures.wait` in simulated time."""
-
-    def poll(jobs: Any, timeout_s: float) -> Any:
-        world.now += timeout_s
-        return wait(jobs, 0)
-
-    return poll

@@ -18,11 +18,9 @@ import pytest
 import rusd
 from rusd.auth.store import AuthIdentity
 from rusd.mvcc.backend import scan, scan_prefix
-from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import ConsistentIndex
-from rusd.mvcc.ranges import run_to_completion
 from rusd.mvcc.txn import WriteOutcome, WriteResult
 from rusd.pb.auth_pb2 import Permission
 from rusd.pb.membership_pb2 import Resolution
@@ -50,6 +48,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.runtime import replicated_rules as rules
+from rusd.runtime.steps import Steps, run_to_completion
 from rusd.statemachine.alarms import NoSpaceError
 from rusd.statemachine.apply import Applier, InternalError, RequestHandler
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode, encode_identity

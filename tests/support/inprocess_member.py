@@ -24,7 +24,7 @@ from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from rusd.wire.limits import ServerLimits
 from rusd.wire.server import Server
-from rusd.wire.service import RequestHeaders, UnaryCall, UnaryMethod
+from rusd.wire.service import AuthIdentity, RequestHeaders, UnaryCall, UnaryMethod
 from tests.support.files import copy_consistently
 from tests.support.methods import UNARY_METHODS
 
@@ -53,6 +53,12 @@ class ResponseRecorder:
         self._arrived = asyncio.Event()
 
     common_name: str | None = None
+    remote = ""
+    identity: AuthIdentity | None = None
+    identify = None
+
+    def call_on_cancel(self, _tag: int, _cancel: Callable[[], None], /) -> None:
+        pass
 
     def may_build_large_response(self, _tag: int, /) -> bool:
         return True

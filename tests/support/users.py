@@ -46,8 +46,6 @@ def accepts_token(tokens: TokenProvider, token: str) -> bool:
 class IdentifiedClient(ResponseRecorder):
     """A test client with a user's identity, or anonymous if that is None."""
 
-    remote = ""
-
     def __init__(self, identity: AuthIdentity | None) -> None:
         super().__init__()
         self.identity = identity

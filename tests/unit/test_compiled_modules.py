@@ -92,7 +92,7 @@ def test_no_compiled_object_has_a_weak_reference() -> None:
         for file in compiled_modules()
     }
     assert {name: uses for name, uses in found.items() if uses} == {
-        "read_scheduler.py": ["from weakref import WeakKeyDictionary"],  # its keys are event loops
+        "steps.py": ["from weakref import WeakKeyDictionary"],  # its keys are event loops
     }
 
 

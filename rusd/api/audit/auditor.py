@@ -107,7 +107,9 @@ class Auditor:
             if targets := self._finder.lease_deletes(deletion.lease, deletion.keys):
                 name = "Lease.Expired" if deletion.is_expiry else "Lease.Revoked"
                 caller = text_field(b"user", deletion.user) + text_field(b"operation", name)
-                self._writer.add(caller, targets, _success_fields(deletion.revision), True)
+                self._writer.add(
+                    caller, targets, _success_fields(deletion.revision), is_change=True
+                )
         except Exception as error:
             self._log.error("failed to audit the end of a lease", error=error)
 
@@ -133,7 +135,7 @@ class Auditor:
             outcome = b',"deleted":%d%b' % (second_field_of(response, 0, len(response)), outcome)
         elif client.path == "/etcdserverpb.Lease/LeaseGrant":
             outcome = id_field(b"lease", second_field_of(response, 0, len(response))) + outcome
-        self._writer.add(client.caller, applied, outcome, True)
+        self._writer.add(client.caller, applied, outcome, is_change=True)
 
     def record_failure(
         self, client: "AuditedClient", request: Targets | bytes, status: Status
@@ -151,16 +153,18 @@ class Auditor:
         elif status.code in _REJECTION_CODES or status in _OTHER_REJECTIONS or path == _LOGIN_PATH:
             self._add_rejection(caller, request.audited, _failure_fields("failed", status))
         else:
-            self._writer.add(caller, request.audited, _failure_fields("unknown", status), True)
+            self._writer.add(
+                caller, request.audited, _failure_fields("unknown", status), is_change=True
+            )
 
     def _add_rejection(self, caller: bytes, targets: list[bytes], outcome: bytes) -> None:
         if len(targets) > MAX_REJECTED_TARGETS:
             outcome += b',"omitted":%d' % (len(targets) - MAX_REJECTED_TARGETS)
-        self._writer.add(caller, targets[:MAX_REJECTED_TARGETS], outcome, False)
+        self._writer.add(caller, targets[:MAX_REJECTED_TARGETS], outcome, is_change=False)
 
     def _open_stream(self, method: StreamMethod, stream: ServerStream) -> StreamHandler:
         caller = self._identify(method.path, stream.connection, stream.head)
-        self._writer.add(caller, [b""], b',"outcome":"started"', True)
+        self._writer.add(caller, [b""], b',"outcome":"started"', is_change=True)
         return method.open(stream)
 
     def _record_denied_stream(
@@ -174,13 +178,15 @@ class Auditor:
         self, path: str, connection: ClientIdentity, head: RequestHeaders, user: str = ""
     ) -> bytes:
         user = user or self._authenticator.user_of(connection, head)
-        return _caller_fields(path, user, getattr(connection, "remote", ""), connection.common_name)
+        return _caller_fields(path, user, connection.remote, connection.common_name)
 
 
 class AuditedClient:
     """A `UnaryClient` wrapper that records the outcomes of adjacent calls with the same headers."""
 
     __slots__ = ("__weakref__", "_auditor", "caller", "connection", "head", "path", "pending")
+
+    identity = identify = None  # calls are wrapped before they are authenticated
 
     def __init__(
         self, auditor: Auditor, path: str, connection: UnaryClient, head: RequestHeaders
@@ -198,13 +204,16 @@ class AuditedClient:
     @property
     def remote(self) -> str:
         """The client's address and port, or "" if unknown."""
-        return getattr(self.connection, "remote", "")
+        return self.connection.remote
 
     def may_build_large_response(self, tag: int) -> bool:
         return self.connection.may_build_large_response(tag)
 
     def is_awaiting(self, tag: int) -> bool:
         return self.connection.is_awaiting(tag)
+
+    def call_on_cancel(self, tag: int, cancel: Callable[[], None]) -> None:
+        self.connection.call_on_cancel(tag, cancel)
 
     def defer(self, tag: int, retry: Callable[[], None]) -> None:
         self.connection.defer(tag, retry)

@@ -58,7 +58,9 @@ class AuditWriter:
         """The number of lines that were lost, because the queue was full or a write failed."""
         return self._overflowed_lines + self._sink.dropped_lines
 
-    def add(self, caller: bytes, targets: Sequence[bytes], outcome: bytes, is_change: bool) -> None:
+    def add(
+        self, caller: bytes, targets: Sequence[bytes], outcome: bytes, *, is_change: bool
+    ) -> None:
         """Queues a line for each target, or counts them as dropped. The arguments are encoded
         fields (`fields.py`). Call it only on the event loop.
         """

@@ -87,8 +87,9 @@ def _field_runs(message: memoryview) -> dict[int, list[list[int]]]:
             value, payload = _read_varint(message, payload)
             end = payload + value if tag & 7 == _LENGTH_DELIMITED else payload
         runs = fields.setdefault(tag >> 3, [])
-        if runs and runs[-1][2] == start and end - runs[-1][0] <= _RUN_BYTES:
-            runs[-1][2] = end
+        run_start, run_payload, run_end = runs[-1] if runs else [0, 0, 0]
+        if runs and run_end == start and end - run_start <= _RUN_BYTES:
+            runs[-1] = [run_start, run_payload, end]
         else:
             runs.append([start, payload, end])
         start = end

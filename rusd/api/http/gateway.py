@@ -17,6 +17,7 @@ from rusd.api.http.decode import BadJsonError, decode_first_request, decode_requ
 from rusd.api.http.encode import dumps, error_json, to_json, to_json_chunks, to_json_line
 from rusd.api.http.routes import ROUTES, GatewayRoute
 from rusd.api.http.status import HTTP_STATUS
+from rusd.runtime.steps import TimeSlice
 from rusd.wire.grpc import Code, Status, parse_timeout
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.inprocess import CallHandle, InProcessChannel, InProcessPeer, InProcessStream
@@ -135,9 +136,6 @@ class RequestBodyParser:
     slices, because a streaming request may contain a million messages.
     """
 
-    TIME_SLICE_S: Final = 0.001
-    """How long one call of `parse_more` runs."""
-
     def __init__(
         self, descriptor: Descriptor, body: bytes, max_message_bytes: int, *, client_streaming: bool
     ) -> None:
@@ -159,7 +157,7 @@ class RequestBodyParser:
 
     def parse_more(self) -> None:
         """Parses further messages for one time slice. May run on another thread."""
-        deadline = monotonic() + self.TIME_SLICE_S
+        time_slice = TimeSlice(monotonic)
         try:
             for message in self._unparsed:
                 if len(message) > self._max_message_bytes:
@@ -169,7 +167,7 @@ class RequestBodyParser:
                     )
                     break
                 self.messages.append(message)
-                if monotonic() >= deadline:
+                if time_slice.is_over():
                     return
         except BadJsonError as error:
             self.error = Status(Code.INVALID_ARGUMENT, f"invalid JSON: {error}")
@@ -247,7 +245,7 @@ class _UnaryResponder:
                 len(result), partial(to_json, self._response_type, result), self._send_ok
             )
             return
-        self._reservation.set_client_paced(True)
+        self._reservation.set_client_paced(is_paced=True)
         self._exchange.begin(200, (_JSON_CONTENT_TYPE_HEADER, *_OK_HEADERS))
         self._chunks = to_json_chunks(self._response_type, result)
         self.writable()

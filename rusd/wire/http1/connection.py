@@ -260,6 +260,7 @@ class Http1Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         """Resumes the streamed response and request handling after the write buffer has drained."""
         self.write_paused = False
+        self._owner.on_buffered(0)
         exchange = self._exchange
         if exchange is not None and exchange.listener is not None:
             exchange.listener.writable()
@@ -342,7 +343,7 @@ class Http1Connection(asyncio.Protocol):
 
     def _reject_request(self, response: HttpResponse) -> None:
         self._unparsed_input = b""
-        exchange = Http1Exchange(self, ParsedRequest(HttpRequest("", ""), "1", False))
+        exchange = Http1Exchange(self, ParsedRequest(HttpRequest("", ""), "1", keep_alive=False))
         self._exchange = exchange
         exchange.respond(response)
         self._close_lingering()

@@ -42,11 +42,10 @@ class BackpressureQueue:
         """Unary calls whose dispatch is delayed because the client has too many unread responses,
         each with its request size in bytes.
         """
-        self.deferred_calls: dict[int, tuple[Callable[[], None], int]] = {}
+        self.deferred_calls: dict[int, Callable[[], None]] = {}
         """Calls whose service is waiting for permission to build a large response: the callback
-        that resumes each one and the bytes that it holds, by stream ID.
+        that resumes each one, by stream ID.
         """
-        self.deferred_bytes = 0
         self._large_response_stream_ids: set[int] = set()
         """Stream IDs of the calls for which a large response is being built. Completed calls are
         removed lazily, by `_has_build_capacity`.
@@ -121,16 +120,9 @@ class BackpressureQueue:
         if self.deferred_calls and self._has_build_capacity():
             stream_id = next(iter(self.deferred_calls))
             self._large_response_stream_ids.add(stream_id)
-            self.pop_deferred(stream_id)()
-
-    def pop_deferred(self, stream_id: int) -> Callable[[], None]:
-        """Removes a deferred call, and returns the callback that would resume it."""
-        retry, size = self.deferred_calls.pop(stream_id)
-        self.deferred_bytes -= size
-        return retry
+            self.deferred_calls.pop(stream_id)()
 
     def clear(self) -> None:
         """Drops all delayed calls, because the connection is closing."""
         self.held_calls.clear()
         self.deferred_calls.clear()
-        self.deferred_bytes = 0

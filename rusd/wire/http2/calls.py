@@ -48,6 +48,7 @@ from rusd.wire.http2.streams import (
     Stream,
     StreamTable,
 )
+from rusd.wire.service import AuthIdentity, Identify
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -58,7 +59,8 @@ if TYPE_CHECKING:
 
 _STREAM_OVERHEAD_BYTES: Final = 3072
 """Estimated memory of a `Stream` object and its handler, excluding its messages."""
-_DEFERRED_CALL_BYTES: Final = 1024
+_WAITING_CALL_BYTES: Final = 512
+"""Added to the size of a waiting request. With its `Stream`, such a call takes 3.6 kB."""
 _USUAL_HEADER_BLOCK_BYTES: Final = 512
 _HEADER_EXPANSION: Final = 4
 """About how many times larger than its block a decoded header list is."""
@@ -153,6 +155,8 @@ class CallTable:
         """The transport, or None before the connection is made and after it is lost."""
         self.remote = ""
         """The client's address and port, or "" if unknown."""
+        self.identity: AuthIdentity | None = None
+        self.identify: Identify | None = None
         self.outbound = outbound = OutboundFlow(
             mark_dirty, self._send_trailers, limits.max_send_bytes_per_iteration, on_buffered
         )
@@ -282,16 +286,23 @@ class CallTable:
         """Postpones a call after `may_build_large_response` returned False. `retry` is called once
         the client has read enough of its other responses.
         """
-        call, backpressure = self._calls.get(stream_id), self.backpressure
-        if self.transport is None or call is None:
+        call = self._calls.get(stream_id)
+        if self.transport is None or call is None or call.state != DISPATCHED:
             return
-        size = call.request_bytes + _DEFERRED_CALL_BYTES
-        if backpressure.deferred_bytes + size > self.inbound.max_buffered_bytes:
+        self.inbound.retain(stream_id, call.request_bytes + _WAITING_CALL_BYTES)
+        if self.inbound.retains_too_much:
             self.fail(stream_id, _TOO_MANY_DEFERRED)
-            return
-        backpressure.deferred_calls[stream_id] = retry, size
-        backpressure.deferred_bytes += size
-        self._memory.record_buffered(size)
+        else:
+            self.backpressure.deferred_calls[stream_id] = retry
+
+    def call_on_cancel(self, stream_id: int, cancel: Callable[[], None]) -> None:
+        """Counts the memory of a unary call that waits, and calls `cancel` once it is closed."""
+        call = self._calls.get(stream_id)
+        if self.transport is None or call is None or call.state != DISPATCHED:
+            cancel()
+        else:
+            self._ensure_stream(stream_id, call).on_cancel = cancel
+            self.inbound.retain(stream_id, call.request_bytes + _WAITING_CALL_BYTES)
 
     @property
     def common_name(self) -> str | None:
@@ -648,7 +659,7 @@ class CallTable:
         CVE-2023-44487).
         """
         if stream_id in self.backpressure.deferred_calls:
-            self.backpressure.pop_deferred(stream_id)
+            del self.backpressure.deferred_calls[stream_id]
             self.inbound.forget(stream_id)
             return  # the service deferred the call, so no work is in flight
         streams = self.streams
@@ -689,9 +700,11 @@ class CallTable:
         else:
             self.inbound.forget(stream.id)
         handler, stream.handler = stream.handler, None
-        if handler is not None:
+        on_closed = stream.on_cancel if handler is None else handler.closed
+        stream.on_cancel = None
+        if on_closed is not None:
             try:
-                handler.closed()
+                on_closed()
             except Exception:
                 self._log_failure(stream)
 
@@ -800,7 +813,7 @@ class CallTable:
             + self._large_header_bytes * min(self._large_header_count, len(self._calls))
         )
         responses = self.outbound.queued_bytes + self.outbound.pinned_bytes + self.unsent_bytes
-        return requests + self.backpressure.deferred_bytes + responses + streams
+        return requests + responses + streams
 
     @property
     def is_over_share(self) -> bool:

@@ -262,10 +262,11 @@ class Http2Connection:
                     call = open_calls[stream_id] = OpenCall(route, HEADERS_RECEIVED)
                     free_streams -= 1
                     calls.last_route = route
-                    if route[0][2] is not None:
-                        calls.set_deadline(self._last_received_at + route[0][2], call)
+                    head = route[0]  # by position, which is faster (decision 0055)
+                    if (timeout_s := head[2]) is not None:
+                        calls.set_deadline(self._last_received_at + timeout_s, call)
                 else:
-                    self._open_stream(stream_id, route, False)
+                    self._open_stream(stream_id, route, end_stream=False)
                     budget -= self.STREAM_OPEN_COST_FRAMES
                     free_streams = streams.remaining_stream_capacity()
                 continue
@@ -387,7 +388,7 @@ class Http2Connection:
                 block
             )
             self.calls.count_header_block(len(block))
-            self._open_stream(stream_id, route, end_stream)
+            self._open_stream(stream_id, route, end_stream=end_stream)
             return
         fields = self._header_decoder.decode_fields(block)
         stream = self.calls.stream_for_request_frame(stream_id)
@@ -399,7 +400,7 @@ class Http2Connection:
                 )
             self.calls.end_request(stream)
 
-    def _open_stream(self, stream_id: int, route: RouteResult, end_stream: bool) -> None:
+    def _open_stream(self, stream_id: int, route: RouteResult, *, end_stream: bool) -> None:
         """Starts the call that a request's headers were routed to, or rejects the request."""
         streams, calls, rejection = self._streams, self.calls, route.rejection
         streams.last_stream_id = stream_id
@@ -564,6 +565,7 @@ class Http2Connection:
     def resume_writing(self) -> None:
         """Resumes reading and sending after the transport's buffer has drained."""
         self._outbound_flow.write_paused = False
+        self._owner.on_buffered(0)
         self._resume_reading()
         self._outbound_flow.send_blocked_streams()
         self.calls.notify_writable()

@@ -137,20 +137,14 @@ class InboundFlow:
             try:
                 reservation.take(_REQUEST_COPIES * (reader.buffered_bytes + reader.missing_bytes))
             except MemoryUnavailableError:
-                reservation.wait(
-                    partial(self._on_reserved, stream, reservation),
-                    partial(self._is_current, stream, reservation),
-                )
+                reservation.wait(partial(self._on_reserved, stream, reservation))
         if reservation.size_bytes:
             self._on_reserved(stream, reservation)
 
-    def _is_current(self, stream: Stream, reservation: Reservation) -> bool:
-        return self.reservations.get(stream.id) is reservation
-
     def _on_reserved(self, stream: Stream, reservation: Reservation) -> None:
         missing = stream.reader.missing_bytes
-        if self._is_current(stream, reservation) and missing > stream.receive_window.available:
-            reservation.set_client_paced(True)
+        if reservation.size_bytes and missing > stream.receive_window.available:
+            reservation.set_client_paced(is_paced=True)
             self._extend_stream_window(stream, missing)
 
     def on_dispatched(self, stream: Stream) -> None:
@@ -158,16 +152,20 @@ class InboundFlow:
         until `release`, so that further uploads wait instead of overflowing the service's queue.
         """
         if reservation := self.reservations.get(stream.id):
-            reservation.set_client_paced(False)
+            reservation.set_client_paced(is_paced=False)
 
     def retain(self, stream_id: int, size: int) -> None:
-        """Counts a request of `size` bytes that its service keeps, until `forget`. Call it at most
-        once for a stream.
-        """
+        """Counts a request of `size` bytes that its service keeps, until `forget`."""
+        self.forget(stream_id)
         size *= _RETAINED_COPIES
         self._retained[stream_id] = size
         self.retained_bytes += size
         self._on_buffered(size)
+
+    @property
+    def retains_too_much(self) -> bool:
+        """Whether the requests that services keep exceed `max_buffered_bytes`."""
+        return self.retained_bytes > _RETAINED_COPIES * self.max_buffered_bytes
 
     def forget(self, stream_id: int) -> None:
         """Takes a stream's request out of `retained_bytes`, if it is in there."""

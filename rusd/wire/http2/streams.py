@@ -7,6 +7,7 @@ All other calls get a full `Stream`.
 from __future__ import annotations
 
 from collections import OrderedDict
+from collections.abc import Callable
 from struct import Struct
 from typing import TYPE_CHECKING, Final
 
@@ -91,6 +92,7 @@ class Stream(OpenCall):
         "is_plain_http",
         "messages_received",
         "messages_sent",
+        "on_cancel",
         "reader",
         "receive_window",
         "remote_closed",
@@ -137,6 +139,8 @@ class Stream(OpenCall):
         """How many of this stream's buffered request bytes are included in the connection's total,
         `InboundFlow.buffered_bytes`.
         """
+        self.on_cancel: Callable[[], None] | None = None
+        """Ends the wait of a unary call in its service. Called when the stream closes."""
         self.body_bytes = 0
         self.request: bytes | None = None
         """The request message of a unary call, until it is dispatched."""

@@ -54,7 +54,7 @@ class AuditedMember:
     async def new_lines(self) -> list[dict[str, Any]]:
         """Returns all lines that were recorded since the last call."""
         first = self._read_count
-        self._writer.add(b',"marker":%d' % first, [b""], b"", True)
+        self._writer.add(b',"marker":%d' % first, [b""], b"", is_change=True)
         await until(lambda: b'"marker":%d}\n' % first in self.path.read_bytes(), "it is written")
         lines = read_lines(self.path)
         self._read_count = columns(lines, "marker").index((first,)) + 1

@@ -3,7 +3,7 @@
 import logging
 from typing import Any, Final, cast
 
-from rusd.api.authenticator import Authenticator, identity_of
+from rusd.api.authenticator import Authenticator
 from rusd.api.interceptors import AdmissionInterceptor
 from rusd.wire.dispatcher import BatchDispatcher
 from rusd.wire.service import (
@@ -64,7 +64,7 @@ class InterceptorHarness:
     @staticmethod
     def _handle(calls: list[UnaryCall]) -> None:
         for connection, tag, _, _ in calls:
-            identity = identity_of(connection)
+            identity = connection.identity
             connection.reply(tag, SERVED if identity is None else identity.user.encode())
 
     def _open(self, _: ServerStream) -> StreamHandler:

@@ -13,7 +13,7 @@ from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import StoreMetadata
-from rusd.mvcc.ranges import read_range, run_to_completion
+from rusd.mvcc.ranges import read_range
 from rusd.node.identity import MemberIdentity
 from rusd.node.recovery import recover
 from rusd.pb.kv_pb2 import KeyValue
@@ -31,6 +31,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.runtime.log import Logger
+from rusd.runtime.steps import run_to_completion
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import Lessor

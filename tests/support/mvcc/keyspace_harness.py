@@ -14,7 +14,7 @@ from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.fast_path import parse_fast_path_txn
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import read_range, run_to_completion
+from rusd.mvcc.ranges import SendChunk, read_range
 from rusd.mvcc.txn import TxnPlan
 from rusd.pb.rpc_pb2 import (
     DeleteRangeRequest,
@@ -26,6 +26,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from rusd.runtime.steps import Steps, run_to_completion
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 
@@ -165,3 +166,13 @@ def final_result(steps: Generator[Any, None, Any]) -> Any:
             next(steps)
         except StopIteration as end:
             return end.value
+
+
+def sending_to(chunks: list[bytes]) -> SendChunk:
+    """Returns the `send` of a RangeStream whose client keeps up."""
+
+    def send(chunk: bytes) -> Steps[None]:
+        chunks.append(chunk)
+        yield None
+
+    return send

@@ -44,6 +44,7 @@ class SlowDisk(Executor):
     def submit(self, fn: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
         fn(*args, **kwargs)
         job = Future[Any]()
+        job.set_running_or_notify_cancel()
         self.held.append(job)
         if self._is_released:
             self.release()

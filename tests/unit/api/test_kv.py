@@ -24,6 +24,7 @@ from rusd.pb.rpc_pb2 import (
 from rusd.raft.message import MessageKind
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
+from rusd.wire.service import StreamMethod
 from tests.support.api.fakes import RecordedStream
 from tests.support.inprocess_cluster import Trio, TrioMember, put_revision
 from tests.support.inprocess_member import (
@@ -46,7 +47,8 @@ LIMIT_FLAGS = (
 def open_stream(member: RunningMember, request: Any) -> tuple[RecordedStream, Any]:
     """Opens a RangeStream, and returns the client's side and the service's handler."""
     client = RecordedStream()
-    handler = member.services.kv._open_range_stream(client.stream)
+    (method,) = [each for each in member.services.kv.methods() if isinstance(each, StreamMethod)]
+    handler = method.open(client.stream)
     handler.message(request if isinstance(request, bytes) else request.SerializeToString())
     return client, handler
 

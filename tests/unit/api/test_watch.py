@@ -92,7 +92,8 @@ async def test_progress_response_waits_for_pending_events(
 ) -> None:
     """Even during a broadcast, no revision is reported before its events are delivered."""
     monkeypatch.setattr(watch, "_WATCHERS_PER_STEP", 1)
-    monkeypatch.setattr(watch, "_TIME_SLICE_S", 0)
+    monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", 0.0)
+    monkeypatch.setattr("rusd.runtime.steps.ITERATION_BUDGET_S", 0.0)
 
     async with watch_service(tmp_path) as harness:
         for number in range(50):

@@ -12,8 +12,7 @@ import pytest
 
 from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import PasswordTooLongError
-from rusd.auth.login_queue import LoginSource
-from rusd.auth.password_hasher import HasherBusyError, PasswordHasher
+from rusd.auth.password_hasher import HasherBusyError, LoginSource, PasswordHasher
 
 CHEAP_COST = 4
 TIMEOUT_S = 60.0

@@ -2,8 +2,8 @@
 
 from collections.abc import Sequence
 from pathlib import Path
-from time import monotonic
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 from google.protobuf.message import Message
@@ -22,6 +22,7 @@ from tests.support.inprocess_member import (
     in_process_server,
     running,
     unary_call,
+    until,
 )
 from tests.support.users import USER_PERMISSIONS, AuthUsers, IdentifiedClient
 
@@ -35,7 +36,7 @@ async def test_insight_enforces_read_permissions(tmp_path: Path) -> None:
         await users.set_up()
         for key in (b"a", b"pq", b"z"):
             await users.request("root", RequestKind.PUT, PutRequest(key=key, value=key))
-        insight = member.services.insight
+        insight = handlers(member)
 
         async def is_allowed(user: str | None, method: Any, request: Any) -> bool:
             caller = IdentifiedClient(users.identity(user))
@@ -48,9 +49,12 @@ async def test_insight_enforces_read_permissions(tmp_path: Path) -> None:
         for user in (None, *USER_PERMISSIONS, "root"):
             can_read_p, is_root = user in ("reader", "both", "root"), user == "root"
             assert (
-                await is_allowed(user, insight.history, pb.HistoryRequest(key=b"a")) is can_read_p
+                await is_allowed(user, insight["History"], pb.HistoryRequest(key=b"a"))
+                is can_read_p
             )
-            assert await is_allowed(user, insight.history, pb.HistoryRequest(key=b"z")) is is_root
+            assert (
+                await is_allowed(user, insight["History"], pb.HistoryRequest(key=b"z")) is is_root
+            )
             for prefix, allowed in (
                 (b"p", can_read_p),
                 (b"pq", can_read_p),
@@ -59,17 +63,18 @@ async def test_insight_enforces_read_permissions(tmp_path: Path) -> None:
             ):
                 grouping = pb.Grouping(prefix=prefix)
                 assert (
-                    await is_allowed(user, insight.usage, pb.UsageRequest(grouping=grouping))
+                    await is_allowed(user, insight["Usage"], pb.UsageRequest(grouping=grouping))
                     is allowed
                 )
                 assert (
-                    await is_allowed(user, insight.diff, pb.DiffRequest(prefix=prefix)) is allowed
+                    await is_allowed(user, insight["Diff"], pb.DiffRequest(prefix=prefix))
+                    is allowed
                 )
                 searched = pb.SearchRequest(key=prefix or b"\0", range_end=prefix_end(prefix))
-                assert await is_allowed(user, insight.search, searched) is allowed
+                assert await is_allowed(user, insight["Search"], searched) is allowed
         for user, writer in (("reader", ""), ("root", "root")):
             caller = IdentifiedClient(users.identity(user))
-            insight.history([unary_call(caller, 1, pb.HistoryRequest(key=b"a"))])
+            insight["History"]([unary_call(caller, 1, pb.HistoryRequest(key=b"a"))])
             payload = await caller.wait_response()
             assert isinstance(payload, bytes)
             (revision,) = pb.HistoryResponse.FromString(payload).revisions
@@ -79,7 +84,7 @@ async def test_insight_enforces_read_permissions(tmp_path: Path) -> None:
         top = pb.TopRequest(grouping=pb.Grouping(prefix=b"p"), milliseconds=500)
         callers = [IdentifiedClient(users.identity(user)) for user in ("reader", "root")]
         for caller in callers:
-            insight.top([unary_call(caller, 1, top)])
+            insight["Top"]([unary_call(caller, 1, top)])
         client = ResponseRecorder()
         client.common_name = "root"
         await dispatch_batch(
@@ -103,18 +108,11 @@ async def test_diff_can_start_before_first_write(tmp_path: Path) -> None:
         await member.request_all(PutRequest(key=b"a"), PutRequest(key=b"b"))
         early = pb.Moment(time=1)
 
-        async def call_diff(request: pb.DiffRequest) -> object:
-            caller = ResponseRecorder()
-            member.services.insight.diff([unary_call(caller, 1, request)])
-            return await caller.wait_response()
-
-        payload = await call_diff(pb.DiffRequest(before=early))
-        assert isinstance(payload, bytes)
-        response = pb.DiffResponse.FromString(payload)
+        response = await member.request(pb.DiffRequest(before=early))
         assert [each.after.key for each in response.changes] == [b"a", b"b"]
-        assert isinstance(await call_diff(pb.DiffRequest(after=early)), Status)
+        assert isinstance(await member.request(pb.DiffRequest(after=early)), Status)
         member.services.insight._revision_times.reset()  # as after installing a snapshot
-        assert isinstance(await call_diff(pb.DiffRequest(before=early)), Status)
+        assert isinstance(await member.request(pb.DiffRequest(before=early)), Status)
 
 
 async def test_search_paginates_and_ignores_case(tmp_path: Path) -> None:
@@ -128,11 +126,7 @@ async def test_search_paginates_and_ignores_case(tmp_path: Path) -> None:
             pages = []
             request = pb.SearchRequest(key=b"\0", range_end=b"\0", parts=parts, limit=limit)
             while request.key:
-                caller = ResponseRecorder()
-                member.services.insight.search([unary_call(caller, 1, request)])
-                payload = await caller.wait_response()
-                assert isinstance(payload, bytes)
-                response = pb.SearchResponse.FromString(payload)
+                response = await member.request(request)
                 pages.append(list(response.keys))
                 request.key = response.next_key
             return pages
@@ -156,8 +150,11 @@ async def test_top_estimates_load_from_bounded_samples(tmp_path: Path) -> None:
             ResponseRecorder(),
         )
         hooks_before = member.consensus.entry_applier.after_entry.callbacks.copy()
-        caller, started_at = ResponseRecorder(), monotonic()
-        insight.sampler.acquire()
+        caller = ResponseRecorder()
+        with patch("rusd.insight.insight_service.asyncio") as timers:
+            handlers(member)["Top"]([unary_call(caller, 1, pb.TopRequest())])
+            await until(lambda: dispatcher.observers, "sampling starts")
+        _, end_interval = timers.get_running_loop().call_later.call_args.args
         puts = [
             PutRequest(key=b"/%d/x" % (number % 4 == 0), value=b"v" * 90) for number in range(50)
         ]
@@ -166,9 +163,7 @@ async def test_top_estimates_load_from_bounded_samples(tmp_path: Path) -> None:
             await dispatch_batch(dispatcher, client, PUT, puts)
             await dispatch_batch(dispatcher, client, RANGE, reads)
         assert len(insight.sampler.samples) <= 1000
-        insight._finish_sampling(
-            caller, 1, pb.TopRequest(), started_at
-        )  # as `top` does after its interval
+        end_interval()
         response = await caller.wait_response()
         assert isinstance(response, bytes)
         top_response = pb.TopResponse.FromString(response)
@@ -181,6 +176,11 @@ async def test_top_estimates_load_from_bounded_samples(tmp_path: Path) -> None:
             [],
             hooks_before,
         )
+
+
+def handlers(member: RunningMember) -> dict[str, Any]:
+    """Returns the handlers of the Insight service, by method name."""
+    return {each.path.rpartition("/")[2]: each.handle for each in member.services.insight.methods()}
 
 
 def sampled_dispatcher(member: RunningMember) -> BatchDispatcher:

@@ -12,11 +12,13 @@ from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.hashing import hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.prefetch import load_values
-from rusd.mvcc.ranges import read_range, run_to_completion
+from rusd.mvcc.ranges import read_range
 from rusd.mvcc.txn import read_prev_kvs
 from rusd.mvcc.watch_events import EventHistory, WatchFilter
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
-from tests.support.mvcc.keyspace_harness import KeyspaceHarness
+from rusd.runtime.steps import Steps, run_to_completion
+from rusd.runtime.tasks import run_steps
+from tests.support.mvcc.keyspace_harness import KeyspaceHarness, sending_to
 from tests.support.mvcc.slow_disk import SlowDisk, TickingClock
 
 KEYS = [b"k%02d" % number for number in range(40)]
@@ -42,7 +44,7 @@ def listing(read: Any = read_range, **options: Any) -> Scan:
     return lambda keyspace: read(keyspace, RangeRequest(key=b"k", range_end=b"l", **options))
 
 
-def catch_up(keyspace: Keyspace) -> Generator[None, None, Any]:
+def catch_up(keyspace: Keyspace) -> Steps[Any]:
     batch = yield from EventHistory(keyspace).batch_at(LOADED_REVISION + 1, keyspace.revision)
     return (yield from batch.chunks_incrementally(WatchFilter(b"", None, prev_kv=True)))
 
@@ -52,19 +54,19 @@ FETCHING_SCANS: dict[str, Scan] = {
     "sorted": listing(sort_order=RangeRequest.DESCEND),
     "historical": listing(revision=LOADED_REVISION),
     "historical-keys": listing(revision=LOADED_REVISION, keys_only=True),
-    "stream": listing(partial(read_range, send=lambda _: None)),
+    "stream": listing(partial(read_range, send=sending_to([]))),
     "watch": catch_up,
     "delete": lambda keyspace: read_prev_kvs(keyspace, KEYS, 1 << 20),
 }
 
 
-def test_disk_is_slow_for_a_while_after_repeated_delays(harness: KeyspaceHarness) -> None:
+async def test_disk_is_slow_for_a_while_after_repeated_delays(harness: KeyspaceHarness) -> None:
     keyspace, disk = harness.keyspace, harness.keyspace.disk
     disk.start(ThreadPoolExecutor(2))
     disk.now = clock = TickingClock(0.01)
     keyspace.get(KEYS[0])
     verdicts = [disk.is_slow]
-    run_to_completion(load_values(keyspace, KEYS))
+    await run_steps(load_values(keyspace, KEYS))
     assert all(map(keyspace.state.is_cached, KEYS))
     assert disk.total_s == pytest.approx(0.03), "the threads read all but three"
     verdicts.append(disk.is_slow)

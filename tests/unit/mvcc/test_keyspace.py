@@ -1,7 +1,6 @@
 """The keyspace agrees with its model across all kinds of request, compactions and restarts."""
 
 import sys
-from collections.abc import Generator
 from contextlib import closing
 from pathlib import Path
 from typing import Any, cast
@@ -24,7 +23,7 @@ from rusd.mvcc.backend import CorruptBackendError, scan_values
 from rusd.mvcc.bulk_delete import stage_tombstones
 from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.errors import KeyspaceError
-from rusd.mvcc.ranges import read_range, run_to_completion
+from rusd.mvcc.ranges import read_range
 from rusd.mvcc.rows import KEY_META_BYTES
 from rusd.pb.rpc_pb2 import (
     Compare,
@@ -36,6 +35,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.runtime import replicated_rules as rules
+from rusd.runtime.steps import Steps, run_to_completion
 from tests.support.mvcc import requests
 from tests.support.mvcc.history_checks import check_history_queries
 from tests.support.mvcc.keyspace_harness import (
@@ -44,6 +44,7 @@ from tests.support.mvcc.keyspace_harness import (
     ResponseOrErrorType,
     final_result,
     fresh_directory,
+    sending_to,
 )
 from tests.support.mvcc.model import KeyspaceModel
 from tests.support.mvcc.requests import KEYS, LEASES, write_requests
@@ -107,7 +108,7 @@ def read_streamed(harness: KeyspaceHarness, request: RangeRequest) -> ResponseOr
     """
     chunks: list[bytes] = []
     try:
-        last = run_to_completion(read_range(harness.keyspace, request, send=chunks.append))
+        last = run_to_completion(read_range(harness.keyspace, request, send=sending_to(chunks)))
     except KeyspaceError as error:
         return type(error)
     body = b""
@@ -126,7 +127,7 @@ class KeyspaceAndModel:
     def __init__(self, directory: Path) -> None:
         self.model = KeyspaceModel(set(LEASES))
         self.harness = KeyspaceHarness(directory, LEASES, cache=10_000)
-        self.reads: list[tuple[Generator[None, None, bytes], ResponseOrErrorType]] = []
+        self.reads: list[tuple[Steps[bytes], ResponseOrErrorType]] = []
         self.physical_compaction: Any = None
 
     def execute(self, request: Any) -> None:

@@ -10,7 +10,7 @@ from rusd.mvcc.read_view import Reserve
 from rusd.mvcc.txn import TxnPlan
 from rusd.mvcc.txn_executor import read_only_txn
 from rusd.pb.rpc_pb2 import RangeRequest
-from tests.support.mvcc.keyspace_harness import KeyspaceHarness
+from tests.support.mvcc.keyspace_harness import KeyspaceHarness, sending_to
 from tests.support.quota_requests import put, txn
 
 _LIST = RangeRequest(key=b"a", range_end=b"b")
@@ -28,7 +28,7 @@ def test_restarted_read_is_counted_once(tmp_path: Path, name: str, ranges: int, 
             plan = TxnPlan(txn(RangeRequest(key=b"a"), _LIST))
             list(read_only_txn(keyspace, plan, reserve=reserve))
         else:
-            send = (lambda _: None) if name == "stream" else None
+            send = sending_to([]) if name == "stream" else None
             list(read_range(keyspace, _LIST, reserve=reserve, send=send))
 
     with closing(KeyspaceHarness(tmp_path)) as harness:

@@ -38,7 +38,8 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_events, "_MAX_FIRST_LINEAR_SCAN_CHANGES", 4)
     monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 1)
     monkeypatch.setattr(watch, "_WATCHERS_PER_STEP", 1)
-    monkeypatch.setattr(watch, "_TIME_SLICE_S", 0)  # each time slice ends after one step
+    monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", 0.0)
+    monkeypatch.setattr("rusd.runtime.steps.ITERATION_BUDGET_S", 0.0)
     monkeypatch.setattr(watch, "_MAX_QUEUED_BYTES", 1000)
 
 

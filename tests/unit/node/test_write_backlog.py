@@ -7,12 +7,12 @@ from typing import Any
 import pytest
 
 from rusd.api import errors
-from rusd.mvcc.bulk_delete import Steps
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import ProposalLimits
 from rusd.node.read_barrier import ReadScope
 from rusd.node.write_backlog import WriteBacklog
 from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import EntryRequest, RequestKind, decode, encode
 from tests.support.inprocess_cluster import running_trio
 from tests.support.inprocess_member import (
@@ -104,7 +104,7 @@ async def test_renewal_passes_long_key_write_but_no_revocation(
 
         def delete_slowly(_: Any) -> Steps[tuple[int, bytes]]:
             while not is_finished.is_set():
-                yield
+                yield None
             return 1, b""
 
         await leader.request(rpc.LeaseGrantRequest(ID=7, TTL=10))

@@ -62,3 +62,20 @@ def test_shed_takes_newest_item_of_largest_user() -> None:
     assert [queue.shed(), queue.shed()] == [1, 3]
     assert queue.remove(lambda item: item == 0) == [0]
     assert (queue.pop(), len(queue)) == (2, 0)
+
+
+def test_equal_costs_give_round_robin_on_both_levels() -> None:
+    """This is how logins are ordered, by address and user."""
+    queue: FairQueue[tuple[Flow, str]] = FairQueue()
+    assert not queue.has_heavier(("c", "ann"))
+    for source, jobs in (("a", "root"), "123"), (("b", "ann"), "45"), (("a", "ann"), "67"):
+        for job in jobs:
+            queue.push(source, (source, job))
+    sources = ("a", "root"), ("a", "ann"), ("a", "bob"), ("b", "ann")
+    assert [queue.has_heavier(each) for each in sources] == [False, False, True, True]
+    order = ""
+    while len(queue):
+        flow, job = queue.pop()
+        queue.charge(flow, 0.05)
+        order += job
+    assert order == "1465273"

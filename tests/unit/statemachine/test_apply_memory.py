@@ -18,7 +18,7 @@ from rusd.mvcc.errors import (
     ResponseTooLargeError,
     TooManyKeysError,
 )
-from rusd.mvcc.ranges import read_range, run_to_completion
+from rusd.mvcc.ranges import read_range
 from rusd.mvcc.response_budget import ResponseBudget
 from rusd.mvcc.watch import Watcher, WatchHub
 from rusd.mvcc.watch_events import WatchFilter
@@ -32,6 +32,7 @@ from rusd.pb.rpc_pb2 import (
     TxnResponse,
 )
 from rusd.runtime import replicated_rules as rules
+from rusd.runtime.steps import run_to_completion
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.membership import Membership

@@ -14,6 +14,7 @@ from typing import Any
 
 import pytest
 
+from rusd.runtime.steps import ITERATION_BUDGET_S, STEP_DURATION_S
 from rusd.tls.acceptor import HandshakeLimits, TlsAcceptor
 from rusd.tls.config import TlsConfig
 from rusd.tls.context import dial_context, server_context
@@ -114,7 +115,7 @@ async def test_acceptor_spreads_handshake_burst_over_loop_iterations(
     monkeypatch.setattr(
         round_robin,
         "monotonic",
-        count(1.0, round_robin.RoundRobinScheduler.TIME_SLICE_S / 4).__next__,
+        count(1.0, (STEP_DURATION_S + ITERATION_BUDGET_S) / 4).__next__,
     )
     settings = certs.peer_config()
     hello = ssl.MemoryBIO()

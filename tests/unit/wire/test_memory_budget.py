@@ -78,7 +78,7 @@ def waiting(budget: MemoryBudget, user: str, size: int) -> Reservation:
     reservation = Reservation(budget, (user, ""))
     with pytest.raises(MemoryUnavailableError):
         reservation.take(size)
-    reservation.wait(lambda: None, lambda: True)
+    reservation.wait(lambda: None)
     return reservation
 
 
@@ -100,6 +100,7 @@ async def test_only_slow_client_is_closed_and_only_for_waiting_work() -> None:
     assert check() == [True, False]
     assert not large.size_bytes
     prompt.buffered_bytes = 0
+    budget.on_usage_changed()
     await until(lambda: large.size_bytes, "the large reservation is granted")
 
 

@@ -18,7 +18,9 @@ class Connection:
 
 
 @pytest.mark.parametrize(("user", "input_bytes"), [("many", 100), ("one", 10_000)])
-def test_light_connection_or_user_overtakes_even_after_a_pause(user: str, input_bytes: int) -> None:
+async def test_light_connection_or_user_overtakes_even_after_a_pause(
+    user: str, input_bytes: int
+) -> None:
     scheduler, order = RoundRobinScheduler(lambda: None), list[str]()
     for _ in range(2000):
         scheduler.enqueue(Connection(order, "flood"), "many", 10_000)

@@ -29,13 +29,14 @@ class FakeTransport(asyncio.Transport):
     def __init__(self) -> None:
         super().__init__()
         self.written = bytearray()
+        self.extra_info: dict[str, object] = {"peername": ("192.0.2.1", 99)}
         self.unread = 0
         self.stalled = False
         self.closed = False
         self.reading = True
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        return ("192.0.2.1", 99) if name == "peername" else default
+        return self.extra_info.get(name, default)
 
     def write(self, data: bytes | bytearray | memoryview) -> None:
         self.written += data
@@ -119,7 +120,8 @@ class InMemoryConnection:
 
     def headers(self, stream_id: int, method: str, *more: tuple[str, str]) -> bytes:
         """Returns the HEADERS frame of a call."""
-        fields = [*PSEUDO_HEADERS, (":path", f"/test.Test/{method}"), *GRPC_HEADERS, *more]
+        path = method if method.startswith("/") else f"/test.Test/{method}"
+        fields = [*PSEUDO_HEADERS, (":path", path), *GRPC_HEADERS, *more]
         return frames.encode_frame(1, 4, stream_id, self._encoder.encode(fields))
 
     def call(

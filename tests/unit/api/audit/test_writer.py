@@ -48,7 +48,9 @@ def test_stalled_output_drops_rejections_first_and_counts_them(
 def test_rotation_loses_no_line(tmp_path: Path) -> None:
     sink = open_audit_sink(str(tmp_path / "audit.log"), RotationConfig(maxsize=1))
     with closing(AuditWriter(sink, NULL_LOGGER)) as writer:
-        writer.add(_PADDING, [b',"number":%d' % number for number in range(5000)], b"", True)
+        writer.add(
+            _PADDING, [b',"number":%d' % number for number in range(5000)], b"", is_change=True
+        )
     files = sorted(tmp_path.glob("audit*"))
     assert len(files) > 1
     lines = [line for path in files for line in read_lines(path)]

@@ -89,7 +89,7 @@ class GatewayHarness:
 
     def put(self, calls: list[UnaryCall]) -> None:
         for connection, stream, head, message in calls:
-            assert getattr(connection, "remote", "") == RecordingExchange.remote
+            assert connection.remote == RecordingExchange.remote
             request = PutRequest.FromString(message)
             if request.key == b"fail":
                 connection.fail(stream, Status(Code.UNAUTHENTICATED, "who?"))

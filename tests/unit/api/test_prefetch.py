@@ -7,8 +7,7 @@ from typing import Any
 
 import pytest
 
-from rusd.api import errors
-from rusd.api.prefetch_queue import PrefetchQueue, WaitingCall
+from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -19,7 +18,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.runtime import replicated_rules as rules
 from tests.support.inprocess_cluster import Trio
-from tests.support.inprocess_member import ResponseRecorder, running, until
+from tests.support.inprocess_member import ResponseRecorder, running, unary_call, until
 from tests.support.mvcc.slow_disk import SlowDisk
 
 VALUE = b"stored value"
@@ -71,24 +70,26 @@ async def test_prefetch_discards_values_that_changed(tmp_path: Path) -> None:
         assert [[kv.value for kv in each.kvs] for each in await gets] == [[b"new"], []]
 
 
-async def test_prefetch_queue_is_bounded_and_fair(tmp_path: Path) -> None:
+async def test_prefetch_is_bounded_and_fair_and_regains_its_capacity(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        client, light = ResponseRecorder(), 400
-        calls = [
-            WaitingCall(
-                client, tag, b"", ("", tag == light), [b"a"], partial(client.reply, tag, b"")
-            )
-            for tag in range(light + 1)
-        ]
-        queue = PrefetchQueue(member.keyspace, 300 * calls[0].size_bytes)
-        for call in calls:
-            queue.add(call)
-        assert client.responses == dict.fromkeys(
-            range(299, light), errors.REQUEST_TOO_MANY_REQUESTS
-        )
-        client.responses.clear()
-        await until(lambda: len(client.responses) == 300, "all other calls are resumed")
-        assert light in list(client.responses)[:2]
+        keys = [b"%d" % number for number in range(4 * MAX_FETCHED_ROWS)]
+        await member.request_all(*INITIAL_PUTS, *[PutRequest(key=key) for key in keys])
+        disk = SlowDisk(member.keyspace)
+        heavy = ResponseRecorder()
+        light = ResponseRecorder()
+        light.remote = "another address"
+        light.responses = heavy.responses
+        calls = [unary_call(heavy, tag, RangeRequest(key=key)) for tag, key in enumerate(keys)]
+        member.services.kv.range(calls)
+        await until(member.services.pipeline.scheduler.has_time, "all wait for the disk")
+        member.services.kv.range([unary_call(light, -1, GET.request_range)])
+        assert len(disk.held) == MAX_FETCHED_ROWS
+        disk.release()
+        await until(lambda: len(heavy.responses) > len(keys), "all are served")
+        assert all(isinstance(response, bytes) for response in heavy.responses.values())
+        assert list(heavy.responses).index(-1) < 2 * MAX_FETCHED_ROWS
+        assert member.services.pipeline.disk_slots.free == MAX_FETCHED_BYTES
+        assert not disk.has_blocked
 
 
 async def test_follower_loads_values_before_it_applies_an_entry(trio: Trio) -> None:

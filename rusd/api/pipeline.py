@@ -1,0 +1,410 @@
+"""The general path of a request: every wait between its service and its response, in order.
+
+`Pipeline._serve_read` and `Pipeline._serve_write` are that path. They are generators
+(`runtime/steps.py`), and a call that need not wait runs through them without pausing. Decision 0022
+gives the reasons.
+
+Before a call gets here, `wire/` has parsed and dispatched it within its connection's share of the
+event loop's time, and `api/interceptors.py` has admitted it. Afterwards, its response counts
+towards the memory budget until the client has read it. A client that reads so slowly that others
+lack memory is disconnected.
+"""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from time import monotonic
+from typing import Any, Final, Generic, TypeAlias, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from rusd.api import errors
+from rusd.api.authenticator import Authenticator
+from rusd.auth.errors import AuthError
+from rusd.auth.simple_tokens import TokenAheadError
+from rusd.config.go_literals import format_duration
+from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
+from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.prefetch import load_values
+from rusd.mvcc.read_set import uncached_keys
+from rusd.mvcc.txn import TxnPlan
+from rusd.mvcc.write_estimate import EstimatedWrite, estimate_write
+from rusd.node.proposer import Proposer
+from rusd.node.read_barrier import ReadBarrier, ReadScope
+from rusd.node.response_header import ResponseHeaderCache
+from rusd.pb.rpc_pb2 import RangeRequest
+from rusd.runtime.fair_semaphore import FairSemaphore
+from rusd.runtime.log import Logger
+from rusd.runtime.steps import Scheduler, Steps, Task, wait_for
+from rusd.statemachine.apply import REQUEST_PARSERS
+from rusd.wire.grpc import Status
+from rusd.wire.memory_budget import (
+    UNRESERVED_BYTES,
+    MemoryBudget,
+    MemoryUnavailableError,
+    Reservation,
+)
+from rusd.wire.service import (
+    AuthIdentity,
+    ObservedClient,
+    StreamMethod,
+    UnaryCall,
+    UnaryMethod,
+)
+from rusd.wire.streamed_call import StreamedCall
+
+R = TypeVar("R")
+
+Response: TypeAlias = bytes | Message
+"""A serialized response, or a message that lacks only the header of the current revision."""
+
+MAX_RUNNING_SCANS: Final = 4
+"""The capacity of `Read.scan_slots`."""
+_WRITE_RESPONSE_COPIES: Final = 3
+"""How often a write's response is in memory while it is built."""
+
+
+class RejectedError(Exception):
+    """Fails a call with `status`."""
+
+    def __init__(self, status: Status) -> None:
+        self.status = status
+
+
+class Call(Generic[R]):
+    """One call in the pipeline, whose request has the type `R`."""
+
+    def __init__(
+        self, call: UnaryCall, request: R, parse: Callable[[bytes], R], reservation: Reservation
+    ) -> None:
+        self.client, self.tag, self.head, self.message = call
+        self.reservation = reservation
+        """Its memory. Call `take` before a large allocation."""
+        self.flow = reservation.flow
+        self.started_at = monotonic()
+        self.identity = self.client.identity
+        """The user, as of the last permission check."""
+        self.authorize: Callable[[AuthIdentity | None, R], None] | None = None
+        self.authorized_revision: int | None = None
+        self._request: R | None = request
+        self._parse = parse
+
+    @property
+    def request(self) -> R:
+        if self._request is None:
+            self._request = self._parse(self.message)
+        return self._request
+
+    def drop_request(self) -> None:
+        """Frees the parsed request before a long wait, because only `message` is accounted for."""
+        self._request = None
+
+    def send(self, *parts: bytes) -> Steps[None]:
+        """Sends a message of a `stream_method`, and pauses until the next one may be built."""
+        assert isinstance(self.client, StreamedCall)
+        self.client.stream.send(*parts)
+        yield None
+        yield from self.wait_for_stream()
+
+    def wait_for_stream(self) -> Steps[None]:
+        """Pauses while a stream's client is behind. Its connection is charged the reservation."""
+        while isinstance(self.client, StreamedCall) and self.client.stream.congested:
+            self.reservation.set_client_paced(is_paced=True)
+            yield partial(self.client.defer, self.tag)
+            self.reservation.set_client_paced(is_paced=False)
+            yield None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Read(Generic[R]):
+    """What an RPC supplies to have its reads served."""
+
+    parse: Callable[[bytes], R]
+    validate: Callable[[R], Status | None] = lambda _: None
+    scope: Callable[[Call[R]], ReadScope | None] = lambda _: None
+    """Whose writes the call must see. None serves this member's state as it is."""
+    authorize: Callable[[AuthIdentity | None, R], None]
+    """Raises `AuthError`. It is called only while auth is enabled."""
+    execute: Callable[[Call[R]], Steps[Response] | Response]
+    """Computes the response. It is started again if `Reservation.take` has raised."""
+    is_small: Callable[[R], bool] = lambda _: False
+    """Whether the response may overtake the connection's large ones."""
+    scan_slots: FairSemaphore | None = None
+    """Bounds scans that can take minutes, for which others would wait if they reserved memory."""
+
+
+class Pipeline:
+    """Serves all reads and writes that no shortcut takes."""
+
+    def __init__(
+        self,
+        proposer: Proposer,
+        keyspace: Keyspace,
+        barrier: ReadBarrier,
+        headers: ResponseHeaderCache,
+        authenticator: Authenticator,
+        memory: MemoryBudget,
+        slow_request_s: float,
+        log: Logger,
+    ) -> None:
+        """`slow_request_s` is --warning-unary-request-duration."""
+        self._proposer = proposer
+        self.keyspace = keyspace
+        self.barrier = barrier
+        self.headers = headers
+        self.authenticator = authenticator
+        self.memory = memory
+        self._slow_request_s = slow_request_s
+        self._log = log
+        self.scheduler = Scheduler()
+        self.disk_slots = FairSemaphore(MAX_FETCHED_BYTES)
+        self.waiting: dict[Call[Any], Task] = {}
+        """The calls that have paused and are not finished."""
+
+    # The path.
+
+    def _serve_read(self, call: Call[R], read: Read[R]) -> Steps[bytes]:
+        # 1. A linearizable read waits until this member has applied all acknowledged writes.
+        if (scope := read.scope(call)) is not None:
+            yield from wait_for(partial(self.barrier.wait, scope))
+
+        # 2. A caller without permission is rejected before it can occupy a queue.
+        try:
+            self._authorize(call)
+        except TokenAheadError as ahead:
+            yield from wait_for(partial(self.authenticator.wait_for_token, ahead.index))
+            self._authorize(call)
+
+        # 3. A client gets only a few large responses at a time, and none while it does not read.
+        if not read.is_small(call.request):
+            yield from self._wait_for_client(call)
+
+        # 4. Values that it reads in one step are cached first. A long list fetches as it goes.
+        yield from self._wait_for_time(call)
+        yield from self._prefetch(call)
+
+        # 5. It runs in steps, and reserves memory as it finds out its size. If there is too little,
+        # it drops what it has built, waits in fair order until that much is reserved, and starts
+        # again at a later revision. So nothing waits for memory while it holds some.
+        while True:
+            try:
+                if read.scan_slots is None:
+                    return (yield from self._execute(call, read))
+                return (yield from read.scan_slots.run(call.flow, self._execute(call, read)))
+            except MemoryUnavailableError:
+                call.drop_request()
+            yield call.reservation.wait
+
+    def _execute(self, call: Call[R], read: Read[R]) -> Steps[bytes]:
+        yield from self._wait_for_time(call)
+        yield from call.wait_for_stream()
+        self._authorize(call)  # after the last wait, at the revision that is read
+        response = read.execute(call)
+        if not isinstance(response, (bytes, Message)):
+            response = yield from response
+        if isinstance(response, bytes):
+            return response
+        return self.header() + response.SerializeToString()
+
+    def _serve_write(self, call: Call[EstimatedWrite], kind: int) -> Steps[None]:
+        """A write waits before it is proposed, because in the log it would delay all later ones.
+        The state machine checks its permissions when it applies it.
+        """
+        # 1. The values that it reads are cached.
+        yield from self._prefetch(call)
+
+        # 2. A large response is reserved, until the client's connection has it.
+        client = call.client
+        key_count, size = estimate_write(self.keyspace, call.request)
+        if size > UNRESERVED_BYTES:
+            reservation = call.reservation
+            if not self.memory.has_room(size * _WRITE_RESPONSE_COPIES):
+                yield from self._wait_for_client(call)
+                key_count, size = estimate_write(self.keyspace, call.request)
+            try:
+                reservation.take(size * _WRITE_RESPONSE_COPIES)
+            except MemoryUnavailableError:
+                yield reservation.wait
+            client = ObservedClient(client, lambda _: reservation.release())
+
+        # 3. The proposer takes the call over, and logs it if the rest is slow.
+        if self.waiting.pop(call, None) is not None:
+            self._log_if_slow(call, response_bytes=size)
+        self._proposer.propose(kind, call.message, call.request, client, call.tag, key_count)
+
+    # Its steps.
+
+    def _authorize(self, call: Call[R]) -> None:
+        store = self.authenticator.store
+        if store.enabled and call.authorize and call.authorized_revision != store.revision:
+            if call.identity is None or call.identity.revision < store.revision:
+                identity = self.authenticator.identify_call(call.client, call.head)
+                call.identity = identity or call.identity
+            call.authorize(call.identity, call.request)
+            call.authorized_revision = store.revision
+
+    def _wait_for_client(self, call: Call[R]) -> Steps[None]:
+        if not call.client.may_build_large_response(call.tag):
+            call.drop_request()
+            yield partial(call.client.defer, call.tag)
+
+    def _wait_for_time(self, call: Call[R]) -> Steps[None]:
+        if not self.scheduler.has_time():
+            call.drop_request()
+            yield None
+
+    def _prefetch(self, call: Call[R]) -> Steps[None]:
+        """Loads the call's uncached values in rounds, on threads if the disk is slow."""
+        keys = uncached_keys(self.keyspace, call.request)
+        for loaded in range(0, len(keys), MAX_FETCHED_ROWS):
+            if loaded:
+                yield None
+                keys = uncached_keys(self.keyspace, call.request)
+            del keys[MAX_FETCHED_ROWS:]  # a waiting call must stay small
+            if self.disk_slots.free <= 0:
+                call.drop_request()
+            size = sum(map(self.keyspace.size_of, keys))
+            weight = max(size, MAX_FETCHED_BYTES * len(keys) // MAX_FETCHED_ROWS)
+            yield from self.disk_slots.run(call.flow, self._load(call, keys), weight)
+
+    def _load(self, call: Call[R], keys: list[bytes]) -> Steps[None]:
+        yield from self._wait_for_time(call)
+        yield from load_values(self.keyspace, keys)
+
+    # Its start and its end.
+
+    def _start(self, call: Call[R], steps: Steps[bytes | None]) -> None:
+        task = Task(self.scheduler, call.flow, self._respond(call, steps))
+        task.run_step()
+        if not task.is_done:
+            self.waiting[call] = task
+            call.client.call_on_cancel(call.tag, partial(self._cancel, call, errors.CANCELED))
+
+    def _respond(self, call: Call[R], steps: Steps[bytes | None]) -> Steps[None]:
+        try:
+            if (response := (yield from steps)) is not None:
+                self._finish(call, response)
+        except Exception as error:
+            status = self._status_of(call, error)
+        else:
+            return
+        if call in self.waiting:
+            yield from self._wait_for_time(call)  # the barrier can fail thousands at once
+        self._finish(call, status)
+
+    def _cancel(self, call: Call[R], status: Status) -> None:
+        """Unwinds a call from whichever wait it is in."""
+        if (task := self.waiting.get(call)) is not None:
+            task.cancel()
+            self._finish(call, status)
+
+    def _finish(self, call: Call[R], outcome: bytes | Status) -> None:
+        self.waiting.pop(call, None)
+        call.reservation.release()
+        if isinstance(outcome, bytes):
+            call.client.reply(call.tag, outcome)
+            self._log_if_slow(call, response_bytes=len(outcome))
+        else:
+            call.client.fail(call.tag, outcome)
+            self._log_if_slow(call, response_bytes=0)
+
+    def _status_of(self, call: Call[R], error: Exception) -> Status:
+        if isinstance(error, AuthError) and isinstance(call.client, StreamedCall):
+            self.authenticator.report_denial(call.client.stream, error, call.request)
+        if isinstance(error, errors.CLIENT_ERRORS):
+            # The barrier gives one error to many calls, whose frames it would keep alive.
+            return errors.status_of(error.with_traceback(None))
+        if isinstance(error, RejectedError):
+            return error.status
+        if isinstance(error, TokenAheadError):
+            return errors.INVALID_AUTH_TOKEN
+        if isinstance(error, CorruptBackendError):
+            self.keyspace.report_corruption(error)
+            return errors.CORRUPT
+        context = {"message": "a read failed", "exception": error}
+        asyncio.get_running_loop().call_exception_handler(context)
+        return errors.INTERNAL
+
+    def _log_if_slow(self, call: Call[R], *, response_bytes: int) -> None:
+        took_s = monotonic() - call.started_at
+        if took_s > self._slow_request_s:
+            # An unknown client must not fill the log with its keys.
+            is_known = call.identity is not None or not self.authenticator.store.enabled
+            self._log.warn(
+                "request stats",
+                took=format_duration(took_s),
+                expected_duration=format_duration(self._slow_request_s),
+                method=call.head.path,
+                remote=call.client.remote,
+                response_size=response_bytes,
+                **_log_fields(call.request if is_known else None),
+            )
+
+    # For the services.
+
+    def method(self, path: str, read: Read[R]) -> UnaryMethod:
+        """Returns a gRPC method whose calls are all served as `read`."""
+
+        def handle(calls: list[UnaryCall]) -> None:
+            for call in calls:
+                self.read(read, call)
+
+        return UnaryMethod(path, handle)
+
+    def stream_method(self, path: str, read: Read[R]) -> StreamMethod:
+        """Like `method`, for a read that may `Call.send` messages before its last one."""
+        return StreamMethod(path, partial(StreamedCall, partial(self.read, read)))
+
+    def read(self, read: Read[R], unary: UnaryCall, request: R | None = None) -> None:
+        """Validates and serves a read. `request` is its message, if that is already parsed."""
+        client, tag, _, message = unary
+        try:
+            request = read.parse(message) if request is None else request
+        except DecodeError:
+            client.fail(tag, errors.MALFORMED_REQUEST)
+            return
+        if (rejection := read.validate(request)) is not None:
+            client.fail(tag, rejection)
+            return
+        call = Call(unary, request, read.parse, self._new_reservation(unary))
+        call.authorize = read.authorize
+        self._start(call, self._serve_read(call, read))
+
+    def write(self, kind: int, unary: UnaryCall, request: EstimatedWrite) -> None:
+        """Proposes a valid request of a `RequestKind` whose cost depends on the stored keys."""
+        call = Call(unary, request, REQUEST_PARSERS[kind], self._new_reservation(unary))
+        self._start(call, self._serve_write(call, kind))
+
+    def _new_reservation(self, unary: UnaryCall) -> Reservation:
+        client, _, head, _ = unary
+        identity = client.identity
+        user = self.authenticator.user_of(client, head) if identity is None else identity.user
+        return Reservation(self.memory, (user, client.remote))
+
+    def wait(self, call: Call[R], start: Callable[[Callable[..., None]], object]) -> Steps[Any]:
+        """`wait_for` within `Read.execute`, after which the permissions are checked again."""
+        result = yield from wait_for(start)
+        yield from self._wait_for_time(call)
+        self._authorize(call)
+        return result
+
+    def header(self) -> bytes:
+        """Returns the encoded response header at the current revision."""
+        return self.headers.encode(self.keyspace.revision)
+
+    def close(self) -> None:
+        """Fails the unfinished calls, whose open reads would keep the database locked."""
+        for call in list(self.waiting):
+            self._cancel(call, errors.STOPPED)
+
+
+def _log_fields(request: object) -> dict[str, Any]:
+    if isinstance(request, RangeRequest):
+        names = "key", "range_end", "limit", "revision", "count_only"
+        return {name: getattr(request, name) for name in names}
+    if isinstance(request, TxnPlan) and (ranges := request.required_permissions()):
+        _, key, range_end, _ = ranges[0]
+        return {"key": key, "range_end": range_end, "ranges": len(ranges)}
+    return {}

@@ -1,0 +1,114 @@
+"""The shortcut for a Range of one key, which is most reads. It parses no protobuf, which saves a
+third of the cost, and creates no object for a call.
+"""
+
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from rusd.api import errors
+from rusd.api.pipeline import Pipeline, Read
+from rusd.mvcc.backend import CorruptBackendError
+from rusd.node.read_barrier import ReadScope
+from rusd.pb.rpc_pb2 import RangeRequest
+from rusd.runtime.steps import ITERATION_BUDGET_S
+from rusd.statemachine.authorizer import READ
+from rusd.wire.service import AuthIdentity, UnaryCall
+
+_RANGE_PATH: Final = "/etcdserverpb.KV/Range"
+
+# A serialized RangeRequest that has only a key of 1 to 127 bytes is: _KEY_FIELD_TAG, the key's
+# length in one byte, and the key. _SERIALIZABLE_FIELD follows if that option is set too.
+_KEY_FIELD_TAG: Final = 0x0A
+_MAX_KEY_BYTES: Final = 127
+_SERIALIZABLE_FIELD: Final = b"\x38\x01"
+_COUNT_OF_ONE_FIELD: Final = b"\x20\x01"
+
+_MAX_SMALL_BYTES: Final = 8 << 10
+_MAX_LARGE_BYTES_PER_BATCH: Final = 4 << 20
+"""The total of the values over `_MAX_SMALL_BYTES` that a batch returns without a reservation."""
+
+
+class PointGets:
+    """Serves point gets in batches. One that must wait for the disk or for memory continues in the
+    pipeline, as `general` would after the read barrier.
+    """
+
+    def __init__(self, pipeline: Pipeline, general: Read[RangeRequest]) -> None:
+        self._pipeline = pipeline
+        self._keyspace = pipeline.keyspace
+        self._barrier = pipeline.barrier
+        self._memory = pipeline.memory
+        self._headers = pipeline.headers
+        self._auth_store = pipeline.authenticator.store
+        self._declined = replace(general, scope=lambda _: None, is_small=self._is_small)
+
+    def serve(self, calls: list[UnaryCall]) -> list[UnaryCall]:
+        """Takes over the point gets among Range calls, and returns the others untouched."""
+        ready: list[UnaryCall] = []
+        linearizable = ready if self._barrier.is_open else []
+        others: list[UnaryCall] = []
+        for call in calls:
+            message = call[3]
+            size = len(message)
+            if size <= 2 or message[0] != _KEY_FIELD_TAG:
+                others.append(call)
+            elif message[1] == size - 2 <= _MAX_KEY_BYTES:
+                linearizable.append(call)
+            elif (
+                0 < message[1] == size - 4 <= _MAX_KEY_BYTES and message[-2:] == _SERIALIZABLE_FIELD
+            ):
+                ready.append(call)
+            else:
+                others.append(call)
+        if linearizable and linearizable is not ready:
+            self._barrier.wait(ReadScope.KEYS, partial(self._on_barrier, linearizable))
+        if ready:
+            self._read(ready)
+        return others
+
+    def _on_barrier(self, calls: list[UnaryCall], error: Exception | None) -> None:
+        if error is None:
+            self._read(calls)
+        else:
+            for client, tag, _, _ in calls:
+                client.fail(tag, errors.status_of(error))
+
+    def _read(self, calls: list[UnaryCall]) -> None:
+        if self._auth_store.enabled:
+            calls = self._pipeline.authenticator.authorize_reads(
+                _RANGE_PATH, calls, self._authorize
+            )
+        keyspace = self._keyspace
+        header = self._headers.encode(keyspace.revision)
+        max_disk_s = keyspace.disk.total_s + ITERATION_BUDGET_S
+        large_bytes = 0
+        for call in calls:
+            client, tag, _, message = call
+            key = message[2 : 2 + message[1]]
+            encoded_kv = keyspace.get_cached(key)
+            if encoded_kv is None and keyspace.is_live(key):
+                if keyspace.disk.is_slow or keyspace.disk.total_s > max_disk_s:
+                    self._pipeline.read(self._declined, call)
+                    continue
+                try:
+                    encoded_kv = keyspace.get(key)
+                except CorruptBackendError as error:
+                    keyspace.report_corruption(error)
+                    client.fail(tag, errors.CORRUPT)
+                    continue
+            if encoded_kv is not None and len(encoded_kv) > _MAX_SMALL_BYTES:
+                large_bytes += len(encoded_kv)
+                if large_bytes > _MAX_LARGE_BYTES_PER_BATCH or self._memory.is_tight:
+                    self._pipeline.read(self._declined, call)
+                    continue
+            keyspace.counters.ranges += 1
+            client.reply(
+                tag, header if encoded_kv is None else header + encoded_kv + _COUNT_OF_ONE_FIELD
+            )
+
+    def _authorize(self, identity: AuthIdentity | None, message: bytes) -> None:
+        self._auth_store.check(identity, READ, message[2 : 2 + message[1]], b"")
+
+    def _is_small(self, request: RangeRequest) -> bool:
+        return self._keyspace.size_of(request.key) <= _MAX_SMALL_BYTES

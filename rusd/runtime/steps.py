@@ -1,0 +1,215 @@
+"""Long work on the event loop: how it yields, how it waits, and how much time it gets.
+
+Long work is a generator, `Steps`. Yielding None lets other work run. Yielding a `Wait` suspends it
+until an event, so nothing polls. `Scheduler` runs the steps of client calls, and `run_steps` those
+of an asyncio task. Unlike such a task, steps that never yield cost no event loop iteration.
+"""
+
+import asyncio
+from collections.abc import Callable, Generator
+from time import monotonic
+from typing import Any, Final, TypeAlias, TypeVar
+from weakref import WeakKeyDictionary
+
+from rusd.runtime.fair_queue import FairQueue, Flow, StepTimer
+
+T = TypeVar("T")
+
+Wait: TypeAlias = Callable[[Callable[[], None]], object]
+"""Is given a function that resumes the work, and has it called once, on the event loop."""
+Steps: TypeAlias = Generator[Wait | None, None, T]
+"""A long computation that returns a `T`."""
+
+# These two are not Final, so that tests can lower them even in a compiled module.
+STEP_DURATION_S = 0.001
+"""How long work runs between two chances to yield."""
+ITERATION_BUDGET_S = 0.004
+"""The time per event loop iteration that all kinds of work share, beyond one step each."""
+
+
+class TimeSlice:
+    """Tells a scan when to yield. A count of rows cannot, because any row may wait for the disk."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        """`now` is a monotonic clock in seconds."""
+        self._now = now
+        self._deadline = now() + STEP_DURATION_S
+
+    def is_over(self) -> bool:
+        """Returns whether the caller must `pause`."""
+        return self._now() > self._deadline
+
+    def restart(self) -> None:
+        """Starts the next slice."""
+        self._deadline = self._now() + STEP_DURATION_S
+
+    def pause(self) -> Steps[None]:
+        """Yields to the event loop, and starts the next slice."""
+        yield None
+        self.restart()
+
+
+class LoopShare:
+    """The time that one kind of work gets in one event loop iteration.
+
+    Each kind, such as parsing frames, long reads, watch events or applying entries, gets one step
+    in any case, so none can starve another. Those that need more divide `ITERATION_BUDGET_S`
+    equally. Times are monotonic seconds.
+    """
+
+    def __init__(self, now: float) -> None:
+        self._deadline = now + STEP_DURATION_S
+        self._has_claimed = False
+
+    def is_over(self, now: float) -> bool:
+        """Returns whether the remaining work must wait for the next iteration."""
+        if now >= self._deadline and not self._has_claimed:
+            self._has_claimed = True
+            self._deadline += _BUDGETS.setdefault(asyncio.get_running_loop(), _Budget()).claim()
+        return now >= self._deadline
+
+
+class _Budget:
+    """Divides `ITERATION_BUDGET_S`, expecting as many claims as the previous iteration had."""
+
+    def __init__(self) -> None:
+        self._claims = 0
+        self._previous_claims = 0
+
+    def claim(self) -> float:
+        if not self._claims and not self._previous_claims:
+            asyncio.get_running_loop().call_soon(self._end_iteration)
+        self._claims += 1
+        return ITERATION_BUDGET_S / max(self._claims, self._previous_claims)
+
+    def _end_iteration(self) -> None:
+        self._previous_claims = self._claims
+        self._claims = 0
+        if self._previous_claims:
+            asyncio.get_running_loop().call_soon(self._end_iteration)
+
+
+_BUDGETS: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, _Budget]] = WeakKeyDictionary()
+
+
+class Scheduler:
+    """Runs the steps of `Task`s within one `LoopShare`, which users share equally, as do the
+    connections of each user. A task that is alone takes one step per iteration.
+    """
+
+    def __init__(self) -> None:
+        self._loop = asyncio.get_running_loop()
+        self._ready: FairQueue[Task] = FairQueue()
+        self._share: LoopShare | None = None
+        """The current iteration's time. `_run` is scheduled unless it is None."""
+        self._is_running = False
+
+    def has_time(self) -> bool:
+        """Returns whether the current task may do a step of work without yielding first."""
+        if self._is_running:
+            return True
+        return not len(self._ready) and not self._current_share().is_over(monotonic())
+
+    def enqueue(self, task: "Task") -> None:
+        """Schedules a task's next step."""
+        self._ready.push(task.flow, task)
+        self._current_share()
+
+    def _current_share(self) -> LoopShare:
+        if self._share is None:
+            self._share = LoopShare(monotonic())
+            self._loop.call_soon(self._run)
+        return self._share
+
+    def _run(self) -> None:
+        self._share = None
+        if not len(self._ready):
+            return
+        share = self._current_share()
+        timer = StepTimer(monotonic())
+        self._is_running = True
+        try:
+            for _ in range(len(self._ready)):
+                task = self._ready.pop()
+                task.run_step()
+                self._ready.charge(task.flow, timer.lap(monotonic()))
+                if share.is_over(timer.now):
+                    break
+        finally:
+            self._is_running = False
+
+
+class Task:
+    """Steps that a `Scheduler` runs for one flow.
+
+    At its start and after a `Wait`, a task runs at once, outside the scheduler's time. So before
+    costly work, it must yield unless `Scheduler.has_time`.
+    """
+
+    def __init__(self, scheduler: Scheduler, flow: Flow, steps: Steps[None]) -> None:
+        self.flow = flow
+        self.is_done = False
+        self._scheduler = scheduler
+        self._steps = steps
+        self._is_running = False
+
+    def run_step(self) -> None:
+        """Runs the task until it yields or ends. Does nothing after `cancel`."""
+        wait: Wait | None = None
+        self._is_running = True
+        try:
+            wait = next(self._steps)
+        except StopIteration:
+            self.is_done = True
+        self._is_running = False
+        if self.is_done:
+            self._steps.close()  # it may have been cancelled during this step
+        elif wait is None:
+            self._scheduler.enqueue(self)
+        else:
+            wait(self.run_step)
+
+    def cancel(self) -> None:
+        """Unwinds the task from its `yield`, which runs its `finally` clauses."""
+        self.is_done = True
+        if not self._is_running:
+            self._steps.close()
+
+
+class _Outcome:
+    """The result of an operation, which may arrive before anything waits for it."""
+
+    def __init__(self) -> None:
+        self.results: list[Any] = []
+        self._resume: Callable[[], None] | None = None
+
+    def set(self, result: object = None) -> None:
+        self.results.append(result)
+        if self._resume is not None:
+            self._resume()
+
+    def wait(self, resume: Callable[[], None]) -> None:
+        self._resume = resume
+
+
+def wait_for(start: Callable[[Callable[..., None]], object]) -> Steps[Any]:
+    """Calls `start` with a callback, and waits for that to be called. Returns the callback's
+    argument, if any, or raises it if it is an exception.
+    """
+    outcome = _Outcome()
+    start(outcome.set)
+    if not outcome.results:
+        yield outcome.wait
+    if isinstance(outcome.results[0], Exception):
+        raise outcome.results.pop()
+    return outcome.results.pop()
+
+
+def run_to_completion(steps: Steps[T]) -> T:
+    """Runs `steps` without pausing. They may wait only for a prefetch, which can be skipped."""
+    try:
+        while True:
+            next(steps)
+    except StopIteration as finished:
+        result: T = finished.value
+        return result

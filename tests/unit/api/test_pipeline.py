@@ -1,0 +1,204 @@
+"""Every RPC that waits does so alike: for permissions, cancellation, metrics and the slow log."""
+
+import asyncio
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, Final
+from unittest.mock import patch
+
+import pytest
+
+from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES
+from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime.steps import Steps
+from rusd.statemachine.entry import RequestKind
+from rusd.wire.grpc import Code
+from rusd.wire.http2 import frames
+from rusd.wire.memory_budget import Reservation
+from tests.support.inprocess_member import RunningMember, in_process_server, running, until
+from tests.support.methods import METHODS
+from tests.support.mvcc.slow_disk import SlowDisk
+from tests.support.tls.certificates import CapturedLog
+from tests.support.users import AuthUsers
+from tests.support.wire.http2.in_memory import MAX_WINDOW_UPDATE, InMemoryConnection
+
+LIST: Final = {"key": b"a", "range_end": b"b"}
+READ: Final = {"request_range": LIST}
+WAITING_CALLS: Final[list[tuple[str, dict[str, Any], str]]] = [
+    ("KV/Range", LIST, "barrier time disk memory"),
+    ("KV/Range", {"key": b"a"}, "disk memory"),
+    ("KV/RangeStream", LIST, "barrier time disk memory"),
+    ("KV/Txn", {"success": [READ]}, "barrier time disk memory"),
+    ("KV/Txn", {"success": [READ, {"request_put": {"key": b"z"}}]}, "disk memory"),
+    ("KV/Put", {"key": b"a", "prev_kv": True}, "disk memory"),
+    ("KV/DeleteRange", {"key": b"a", "prev_kv": True}, "disk memory"),
+    ("Lease/LeaseTimeToLive", {"ID": 1, "keys": True}, "time memory"),
+    ("Lease/LeaseLeases", {}, "time"),
+    ("Cluster/MemberList", {"linearizable": True}, "barrier time"),
+    ("Maintenance/Hash", {}, "time"),
+    ("Maintenance/HashKV", {}, "time"),
+    ("Quota/List", {}, "barrier time"),
+    ("Auth/AuthStatus", {}, "barrier time"),
+    ("Auth/UserGet", {"name": "reader"}, "barrier time"),
+    ("Auth/UserList", {}, "barrier time"),
+    ("Auth/RoleGet", {"role": "reader"}, "barrier time"),
+    ("Auth/RoleList", {}, "barrier time"),
+    ("Insight/Usage", {}, "time"),
+    ("Insight/Top", {"milliseconds": 1}, "time"),
+    ("Insight/History", {"key": b"a"}, "barrier time memory"),
+    ("Insight/Diff", {}, "barrier time memory"),
+    ("Insight/Search", LIST, "time"),
+    ("Insight/RevisionAt", {}, "time"),
+    ("Insight/KeysAt", LIST, "archive"),
+    ("Insight/ArchivedHistory", {"key": b"a"}, "archive"),
+]
+"""Each method of the pipeline, with a request and the waits in which the test holds it."""
+OTHER_METHODS: Final = {
+    "the state machine authorizes them, and a proposal cannot be cancelled": """
+        KV/Compact Lease/LeaseGrant Lease/LeaseRevoke Maintenance/Alarm Quota/Set Quota/Delete
+        Auth/AuthEnable Auth/AuthDisable Auth/Authenticate Auth/UserAdd Auth/UserDelete
+        Auth/UserChangePassword Auth/UserGrantRole Auth/UserRevokeRole Auth/RoleAdd Auth/RoleDelete
+        Auth/RoleGrantPermission Auth/RoleRevokePermission""",
+    "an operator's command is authorized when it starts": """
+        Cluster/MemberAdd Cluster/MemberRemove Cluster/MemberUpdate Cluster/MemberPromote
+        Maintenance/Defragment Maintenance/MoveLeader Maintenance/Downgrade Maintenance/Snapshot
+        Overview/Finalize Overview/AddReadReplica
+        Standby/Promote Standby/Failback Standby/Abort Standby/Follow""",
+    "these streams never finish, and follow each auth change": "Watch/Watch Lease/LeaseKeepAlive",
+    "they call KV, Lease and Watch as their user": """
+        Lock/Lock Lock/Unlock
+        Election/Campaign Election/Proclaim Election/Leader Election/Observe Election/Resign""",
+    "they return no stored data": """
+        Maintenance/Status Overview/Members Standby/Status Insight/Yaml
+        Health/Check Health/Watch""",
+}
+"""The methods outside the pipeline, by reason."""
+BY_NAME: Final = {path.rpartition(".")[2]: method for path, method in METHODS.items()}
+
+
+@contextmanager
+def holding(member: RunningMember, wait: str) -> Iterator[Callable[[], object]]:
+    """Keeps calls in one kind of wait. Yields a function that tells whether one has reached it."""
+    pipeline = member.services.pipeline
+    if wait == "memory":
+        hog = Reservation(pipeline.memory, ("", "hog"))
+        hog.resize(pipeline.memory.capacity_bytes)
+        yield lambda: pipeline.memory.waiting_count
+        hog.release()
+    elif wait == "disk":
+        disk = SlowDisk(member.keyspace)
+        yield lambda: disk.held
+        disk.release()
+    elif wait == "barrier":
+        with patch.object(pipeline, "barrier") as barrier:
+            yield lambda: barrier.wait.called
+        pipeline.barrier.wait(*barrier.wait.call_args.args)
+    elif wait == "archive":
+        payload = asyncio.Future[bytes]()
+        with patch.object(member.services._archive_query_service, "_query_client") as archive:
+            archive.query.return_value = payload
+            yield lambda: archive.query.called
+        payload.set_result(b"")
+    else:
+        is_busy = True
+
+        def wait_for_time(_call: object) -> Steps[None]:
+            while is_busy:
+                yield None
+
+        with patch.object(pipeline, "_wait_for_time", wait_for_time):
+            yield lambda: pipeline.waiting
+        is_busy = False
+
+
+class Lab:
+    """A member on which every call is slow, and an HTTP/2 connection of the user `admin`."""
+
+    def __init__(self, member: RunningMember, log: CapturedLog) -> None:
+        self.member = member
+        self.log = log
+        self.users = AuthUsers(member)
+        self.dispatcher = in_process_server(member.services, log.log).dispatcher
+        service = SimpleNamespace(methods=member.services.intercepted_methods)
+        self.server: Any = SimpleNamespace(service=service, dispatcher=self.dispatcher)
+
+    async def as_root(self, kind: int, request: object) -> None:
+        await self.users.request("root", kind, request)
+
+    def logged(self, path: str) -> int:
+        return sum(entry.get("method") == path for entry in self.log.entries("warn"))
+
+    async def check(self, name: str, fields: dict[str, Any], wait: str, event: str) -> None:
+        member = self.member
+        method = BY_NAME[name]
+        pipeline = member.services.pipeline
+        if self.users.store.find_user("admin") is None:
+            await self.users.add("admin")
+            grant = rpc.AuthUserGrantRoleRequest(user="admin", role="root")
+            await self.as_root(RequestKind.USER_GRANT_ROLE, grant)
+        if member.keyspace.size_of(b"a") < 50_000:
+            await self.as_root(RequestKind.PUT, rpc.PutRequest(key=b"a", value=bytes(50_000)))
+        client = InMemoryConnection(beside=self.server, window=1 << 20)
+        client.transport.extra_info["common_name"] = "admin"
+        stats = self.dispatcher.stats
+        finished_before = stats.counts([], {}).finished
+        ranges_before = member.keyspace.counters.ranges
+        logged_before = self.logged(method.path)
+
+        def assert_all_is_free() -> None:
+            assert not pipeline.waiting
+            assert pipeline.disk_slots.free == MAX_FETCHED_BYTES
+            assert not client.calls.inbound.retained_bytes
+            assert not self.dispatcher.observers
+
+        with holding(member, wait) as is_held:
+            request = method.request(**fields).SerializeToString()
+            await client.feed(MAX_WINDOW_UPDATE, client.call(1, request, method.path))
+            await until(is_held, "the call waits")
+            assert client.calls.inbound.retained_bytes, "its connection is charged for it"
+            if event == "revoked":
+                await self.users.delete("admin")
+            elif event == "cancelled":
+                await client.feed(frames.encode_rst_stream(1, frames.ErrorCode.CANCEL))
+            elif event == "disconnected":
+                client.connection.connection_lost(None)
+            if event in ("cancelled", "disconnected"):
+                await until(lambda: not client.calls.streams.calls, "it ends before its wait")
+                assert_all_is_free()
+        await until(lambda: not client.calls.streams.calls, "the call ends")
+        await until(lambda: not pipeline.memory.waiting_count, "nothing waits for memory")
+        assert_all_is_free()
+        assert not pipeline.memory.reserved_bytes
+
+        ((_, code),) = (stats.counts([], {}).finished - finished_before).elements()
+        if event == "served" or (event, name) == ("revoked", "Auth/AuthStatus"):
+            assert code == Code.OK
+        elif event == "revoked":  # a write is told that the auth revision has changed
+            is_write = "prev_kv" in fields or len(fields.get("success", ())) > 1
+            assert code == (Code.INVALID_ARGUMENT if is_write else Code.PERMISSION_DENIED)
+        else:
+            assert code == Code.CANCELLED
+        has_read = code == Code.OK and name in ("KV/Range", "KV/RangeStream", "KV/Txn")
+        assert member.keyspace.counters.ranges - ranges_before == has_read
+        await until(lambda: self.logged(method.path) == logged_before + 1, "it is logged once")
+
+
+@pytest.mark.parametrize("event", ["served", "revoked", "cancelled", "disconnected"])
+async def test_every_rpc_that_waits_is_treated_alike(tmp_path: Path, event: str) -> None:
+    log = CapturedLog(tmp_path / "log")
+    flag = "--warning-unary-request-duration=1us"
+    async with running(tmp_path / "data", flag, log=log.log) as member:
+        listed = {name for name, _, _ in WAITING_CALLS}.union(
+            *map(str.split, OTHER_METHODS.values())
+        )
+        assert listed == {method.path.rpartition(".")[2] for method in member.services.methods}
+        lab = Lab(member, log)
+        await member.request(rpc.LeaseGrantRequest(ID=1, TTL=1000))
+        await member.request(rpc.PutRequest(key=b"k" * 20_000, lease=1))
+        await lab.users.set_up()
+        for name, fields, waits in WAITING_CALLS:
+            for wait in waits.split():
+                print(name, fields, wait)
+                await lab.check(name, fields, wait, event)
