@@ -383,11 +383,11 @@ MISSED_GOAL_NOTES: Final[dict[str, str]] = {
     ),
     "objects-get": (
         "One event loop serves all gets, and each cache miss copies and verifies a RocksDB block. "
-        "etcd reads mapped memory on both cores (decision 0089)."
+        "etcd reads mapped memory on both cores (decision 0022)."
     ),
     "10m-get": (
         "At a restart, etcd reads its whole file, but rusd not its events table. If the kernel has "
-        "evicted that, the gets read the disk. Decision 0089 has figures for both cases."
+        "evicted that, the gets read the disk. Decision 0022 has figures for both cases."
     ),
     "10m-snapshot": _SNAPSHOT_NOTE,
     "10m-snapshot-put": _SNAPSHOT_NOTE,
