@@ -325,7 +325,8 @@ class Authenticator:
         """Calls `done` with None once the log entry `index`, which issued a token, is applied, or
         with `InvalidAuthTokenError` if that takes too long.
         """
-        if len(self._parked_calls) >= _MAX_PARKED_CALLS or not self._is_index_plausible(index):
+        max_index = self._replica.raw.last_index + _MAX_TOKEN_AHEAD_ENTRIES
+        if len(self._parked_calls) >= _MAX_PARKED_CALLS or index > max_index:
             done(InvalidAuthTokenError())
         else:
             self._parked_calls[done] = index
@@ -395,9 +396,3 @@ class Authenticator:
                 self._permitted_reads.clear()
             permitted = self._permitted_reads[identity] = set()
         return permitted
-
-    def _is_index_plausible(self, index: int) -> bool:
-        """Returns whether an auth token's log index is close enough to the end of this member's log
-        that waiting for it is worthwhile.
-        """
-        return index <= self._replica.raw.last_index + _MAX_TOKEN_AHEAD_ENTRIES

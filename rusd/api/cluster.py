@@ -2,7 +2,9 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, TypeVar
+
+from google.protobuf.message import Message
 
 from rusd.api import errors
 from rusd.api.decode import parse_calls
@@ -14,7 +16,6 @@ from rusd.membership.reconfiguration import (
     MembershipChanger,
 )
 from rusd.node.read_barrier import ReadScope
-from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.overview_pb2 import AddReadReplicaRequest
 from rusd.runtime.tasks import BackgroundTasks
@@ -29,19 +30,12 @@ _MAX_CONCURRENT_CHANGES: Final = 16
 _Request = TypeVar("_Request")
 
 
-class _ClusterResponse(Protocol):
-    """Any protobuf response message of the Cluster service."""
-
-    def SerializeToString(self) -> bytes: ...  # noqa: N802 - protobuf's name
-
-
 class ClusterService:
     """Implements `etcdserverpb.Cluster`, and the rusd method that adds a read replica."""
 
-    def __init__(
-        self, reconfiguration: MembershipChanger, pipeline: Pipeline, headers: ResponseHeaderCache
-    ) -> None:
-        self._reconfiguration, self._pipeline, self._headers = reconfiguration, pipeline, headers
+    def __init__(self, reconfiguration: MembershipChanger, pipeline: Pipeline) -> None:
+        self._reconfiguration = reconfiguration
+        self._pipeline = pipeline
         self._tasks = BackgroundTasks()
         self._change_semaphore = asyncio.Semaphore(_MAX_CONCURRENT_CHANGES)
 
@@ -83,13 +77,13 @@ class ClusterService:
     def _list_members(self, _call: Call[rpc.MemberListRequest]) -> bytes:
         return self._encode(rpc.MemberListResponse(members=self._reconfiguration.members()))
 
-    def _encode(self, response: _ClusterResponse) -> bytes:
-        return self._headers.encode(_NO_REVISION, response.SerializeToString())
+    def _encode(self, response: Message) -> bytes:
+        return self._pipeline.headers.encode(_NO_REVISION, response.SerializeToString())
 
     def _change_handler(
         self,
         parse: Callable[[bytes], _Request],
-        change: Callable[[_Request], Coroutine[Any, Any, _ClusterResponse]],
+        change: Callable[[_Request], Coroutine[Any, Any, Message]],
     ) -> Callable[[list[UnaryCall]], None]:
         """Returns a handler that runs a membership change, and responds once it is applied."""
 

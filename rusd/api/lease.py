@@ -15,12 +15,9 @@ from rusd.api.pipeline import Call, Pipeline, Read
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.errors import ResponseTooLargeError
-from rusd.mvcc.keyspace import Keyspace
 from rusd.node.lease_expiry import LeaseExpirer
 from rusd.node.lease_renewal import time_to_live
 from rusd.node.proposer import Proposer
-from rusd.node.read_barrier import ReadBarrier
-from rusd.node.response_header import ResponseHeaderCache
 from rusd.node.role import PrimaryLeases
 from rusd.pb.rpc_pb2 import (
     LeaseGrantRequest,
@@ -66,12 +63,9 @@ class LeaseService:
     def __init__(
         self,
         proposer: Proposer,
-        keyspace: Keyspace,
-        reads: ReadBarrier,
         renewer: PrimaryLeases,
         lessor: Lessor,
         expirer: LeaseExpirer,
-        headers: ResponseHeaderCache,
         min_ttl: int,
         pipeline: Pipeline,
     ) -> None:
@@ -82,8 +76,8 @@ class LeaseService:
         self.authorizer = self.authenticator.authorizer
         self.auth_store = self.authorizer.store
         self.lessor, self.expirer, self.renewer = lessor, expirer, renewer
-        self._keyspace, self.reads = keyspace, reads
-        self._proposer, self._headers, self._min_ttl = proposer, headers, min_ttl
+        self._keyspace, self.reads = pipeline.keyspace, pipeline.barrier
+        self._proposer, self._headers, self._min_ttl = proposer, pipeline.headers, min_ttl
         self._pipeline = pipeline
         self.streams: set[KeepAliveStream] = set()
         self.auth_store.on_change.append(self._recheck_permissions)

@@ -14,13 +14,11 @@ from rusd.maintenance.compactor import Compactor
 from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.quota import configured_quota
 from rusd.mvcc.hashing import hash_history, hash_keys
-from rusd.mvcc.keyspace import Keyspace
 from rusd.node.divergence import divergence_reason
 from rusd.node.errors import LeaderTransferError
 from rusd.node.leader_transfer import LeaderTransfer
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
-from rusd.node.response_header import ResponseHeaderCache
 from rusd.node.role import RoleAvailability
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.fair_semaphore import FairSemaphore
@@ -46,7 +44,6 @@ class MaintenanceService:
         pipeline: Pipeline,
         proposer: Proposer,
         replica: Replica,
-        keyspace: Keyspace,
         membership: Membership,
         alarms: AlarmStore,
         availability: RoleAvailability,
@@ -54,16 +51,15 @@ class MaintenanceService:
         compactor: Compactor,
         defragmentation: Defragmenter,
         transfer: LeaderTransfer,
-        headers: ResponseHeaderCache,
         quota: int,
     ) -> None:
         """`quota` is the backend size limit in bytes (--quota-backend-bytes), which Status reports.
         0 selects the default.
         """
         self._proposer, self._replica, self._availability = proposer, replica, availability
-        self._keyspace, self._membership, self._alarms = keyspace, membership, alarms
+        self._keyspace, self._membership, self._alarms = pipeline.keyspace, membership, alarms
         self._engine, self._compactor = engine, compactor
-        self._defragmenter, self._headers = defragmentation, headers
+        self._defragmenter = defragmentation
         self._quota_bytes = configured_quota(quota)
         self._leader_transfer = transfer
         self._transfer_tasks = BackgroundTasks()
@@ -97,9 +93,6 @@ class MaintenanceService:
             UnaryMethod(_SERVICE + "Downgrade", self.downgrade),
         ]
 
-    def _header(self) -> bytes:
-        return self._headers.encode(self._keyspace.revision)
-
     @property
     def revision(self) -> int:
         return self._keyspace.revision
@@ -130,7 +123,7 @@ class MaintenanceService:
 
     def status(self, calls: list[UnaryCall]) -> None:
         """Serves Status calls from local state."""
-        response = self._header() + self.status_response().SerializeToString()
+        response = self._pipeline.header() + self.status_response().SerializeToString()
         for connection, stream, _, _ in parse_calls(calls, rpc.StatusRequest.FromString):
             connection.reply(stream, response)
 
@@ -146,7 +139,9 @@ class MaintenanceService:
         """
         for connection, stream, message, request in parse_calls(calls, rpc.AlarmRequest.FromString):
             if request.action == rpc.AlarmRequest.GET:
-                connection.reply(stream, self._header() + self.encode_alarms(request.alarm))
+                connection.reply(
+                    stream, self._pipeline.header() + self.encode_alarms(request.alarm)
+                )
             else:
                 self._proposer.propose(RequestKind.ALARM, message, request, connection, stream)
 

@@ -141,12 +141,9 @@ class Services:
         )
         self.lease = LeaseService(
             consensus.proposer,
-            storage.keyspace,
-            consensus.read_barrier,
             self._member.standby.leases,
             storage.lessor,
             consensus.lease_expirer,
-            consensus.headers,
             consensus.min_lease_ttl,
             self.pipeline,
         )
@@ -156,7 +153,6 @@ class Services:
             self.pipeline,
             consensus.proposer,
             self._replica,
-            storage.keyspace,
             storage.membership,
             storage.alarms,
             self._member.standby.availability,
@@ -164,7 +160,6 @@ class Services:
             self._member.jobs.compactor,
             self._member.jobs.defragmenter,
             consensus.leader_transfer,
-            consensus.headers,
             self._config.quota_backend_bytes,
         )
         backup_threads = self._member.environment.create_executor(MAX_OPEN_BACKUPS, "backup")
@@ -255,9 +250,7 @@ class Services:
                 self._member.jobs.archiver,
                 self._standby_commands.local_status,
             ).methods(),
-            *ClusterService(
-                consensus.membership_changer, self.pipeline, consensus.headers
-            ).methods(),
+            *ClusterService(consensus.membership_changer, self.pipeline).methods(),
             *AuthService(
                 consensus.proposer,
                 self.pipeline,
