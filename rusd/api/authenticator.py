@@ -312,6 +312,11 @@ class Authenticator:
             return ""
         return "" if identity is None else identity.user
 
+    def has_invalid_token(self, connection: ClientIdentity, head: RequestHeaders) -> bool:
+        """Returns whether auth is enabled and this member does not know a call's token."""
+        has_token = _TOKEN_HEADER in head.metadata or _AUTHORIZATION_HEADER in head.metadata
+        return self.store.enabled and has_token and not self.user_of(connection, head)
+
     def _identify_certificate(
         self, connection: ClientIdentity, metadata: Mapping[bytes, bytes]
     ) -> AuthIdentity | None:

@@ -359,13 +359,17 @@ class Pipeline:
 
     def read(self, read: Read[R], unary: UnaryCall, request: R | None = None) -> None:
         """Validates and serves a read. `request` is its message, if that is already parsed."""
-        client, tag, _, message = unary
+        client, tag, head, message = unary
         try:
             request = read.parse(message) if request is None else request
         except DecodeError:
             client.fail(tag, errors.MALFORMED_REQUEST)
             return
         if (rejection := read.validate(request)) is not None:
+            # As in etcd, an invalid token comes first. Only Range's was not checked on arrival.
+            is_unary = not isinstance(client, StreamedCall)
+            if is_unary and self.authenticator.has_invalid_token(client, head):
+                rejection = errors.INVALID_AUTH_TOKEN
             client.fail(tag, rejection)
             return
         call = Call(unary, request, read.parse, self._new_reservation(unary))
@@ -387,6 +391,9 @@ class Pipeline:
         """`wait_for` within `Read.execute`, after which the permissions are checked again."""
         result = yield from wait_for(start)
         yield from self._wait_for_time(call)
+        if call.identity is not None and call.identity.revision == call.authorized_revision:
+            # Like a stream, a call that has begun may outlive its token, but not its permissions.
+            call.identity = self.authenticator.store.identity(call.identity.user)
         self._authorize(call)
         return result
 
