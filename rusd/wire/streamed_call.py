@@ -60,5 +60,5 @@ class StreamedCall:
 
     def fail(self, _tag: int, status: Status | None) -> None:
         self._on_cancel = self._on_writable = None  # breaks the reference cycles
-        if not self._is_closed:  # else whoever closed it sets the status
+        if not self._is_closed:  # else the caller of `closed` sets the status
             self.stream.finish(status)

@@ -147,3 +147,17 @@ async def test_request_counts_while_its_service_keeps_it(method: str) -> None:
         assert client.connection.buffered_bytes > MIB
         client.calls.reply(1, b"")
     assert client.connection.buffered_bytes < 1000
+
+
+async def test_waiter_is_woken_by_a_client_that_reads_and_not_by_polling() -> None:
+    client = InMemoryConnection(window=4 * MIB)
+    budget = client.dispatcher.memory
+    budget.capacity_bytes = 2 * MIB
+    budget.connections = [client.connection]
+    await client.feed(client.call(1, b"1500000", "Large"))
+    budget.check_slow_clients()
+    reservation = waiting(budget, "a", MIB)
+    await until(lambda: not budget._is_recheck_scheduled, "no timer remains")
+    assert reservation.is_waiting
+    await client.feed(frames.encode_window_update(0, 4 * MIB))
+    await until(lambda: reservation.size_bytes, "the reservation is granted")
