@@ -95,7 +95,25 @@ class StandbyCommands:
     # Promotion.
 
     async def promote(self, request: pb.PromoteRequest) -> pb.PlanResponse:
-        """Makes this standby the primary, or with `dry_run` only checks that it can."""
+        """Makes this standby the primary, or with `dry_run` only checks that it can.
+
+        Without a timeout, it starts again if an election in this cluster has interrupted it.
+        """
+        while True:
+            term = self._context.replica.raw.term
+            before = self._context.state()
+            try:
+                return await self._try_promotion(request)
+            except StandbyError as error:
+                is_interrupted = isinstance(error, NoQuorumError)
+                if self._role.state.aborted_fences != before.aborted_fences:
+                    # Any other abort is final, above all an operator's.
+                    is_interrupted = self._role.state.reason.endswith(NO_FENCE)
+                has_new_term = term != self._context.replica.raw.term
+                if request.timeout_ms or not (is_interrupted and has_new_term):
+                    raise
+
+    async def _try_promotion(self, request: pb.PromoteRequest) -> pb.PlanResponse:
         context, timeout_ms = self._context, _timeout_ms(request.timeout_ms)
         state = await self._context.current_state()
         if state.phase == pb.PROMOTING and not request.force:
@@ -139,12 +157,7 @@ class StandbyCommands:
         state.version += 1
         outcome = await self._wait_for_outcome(state)
         if self._role.is_standby:
-            unfenced = await self._confirm_unfenced()
-            # Slow disks cause leader transfers, and a later leader does not raise the fence.
-            has_new_leader = outcome.term != context.replica.raw.term
-            if has_new_leader and outcome.reason.endswith(NO_FENCE) and not request.timeout_ms:
-                return await self.promote(request)
-            raise StandbyError(f"{outcome.reason}. {unfenced}")
+            raise StandbyError(f"{outcome.reason}. {await self._confirm_unfenced()}")
         await self._wait_for_deferred_leases()
         plan.result = f"This cluster is the primary since revision {outcome.switch_revision}. " + (
             "The former source is becoming its standby."

@@ -224,7 +224,7 @@ def test_only_root_logs_in_with_outdated_passwords_and_no_source(lab: Lab, etcd:
     wait_status(standby, lambda status: status.state.outdated_passwords_revision, "root")
     etcd.kill()
     wait_status(standby, lambda status: not status.endpoint, "root")
-    assert not is_accepted(standby, _LOCAL_READ, "app")
+    assert not is_accepted(standby, rpc.AuthenticateRequest(name="app", password="app"))
     assert not is_accepted(standby, _LOCAL_READ, "root", "wrong")
     call(standby, pb.PromoteRequest(force=True), "root")
 
