@@ -22,7 +22,8 @@ from tests.support.requirements import QUICK_RUN_VARIABLE, forbid_in_quick_run, 
 
 _TESTS: Final = Path(__file__).parent
 _QUICK_DIRECTORIES: Final = (_TESTS / "unit", _TESTS / "sim")
-_QUICK_MARKERS: Final = "not slow and not soak"
+_QUICK_MARKERS: Final = "not (slow or soak)"
+"""The default of `-m`, from pyproject.toml."""
 _FETCHING_FIXTURES: Final = {"etcd_programs", "etcd37_command", "helm"}
 _MAX_WORKERS: Final = 12
 """Each worker reserves one of the 16 port ranges of `free_ports`."""
@@ -63,10 +64,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     """Selects the markers, unless the command line does, and raises the limit on open files."""
     raise_limit()  # the usual 1024 are too few for the members that run in this process
-    if not config.option.markexpr:
-        config.option.markexpr = "not soak" if config.option.file_or_dir else _QUICK_MARKERS
     if config.option.markexpr == _QUICK_MARKERS:
-        os.environ[QUICK_RUN_VARIABLE] = "1"
+        if config.option.file_or_dir:
+            config.option.markexpr = "not soak"
+        else:
+            os.environ[QUICK_RUN_VARIABLE] = "1"
 
 
 def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
