@@ -33,8 +33,11 @@ def test_failover_from_a_killed_leader_precedes_the_election_timeout(tmp_path: P
         # Its disk is replaced by the old copy, after it has acknowledged more.
         leader.start()
         put = rpc.PutRequest(key=b"k", value=b"new")
+        (third,) = (member for member in cluster.members if member not in (successor, leader))
+        third.pause()  # so that the quorum needs that acknowledgement
         for member in (successor, leader):
             call_member(member, put, rpc.PutResponse, seconds=20)
+        third.resume()
         leader.kill()
         shutil.rmtree(leader.data_dir)
         shutil.move(old, leader.data_dir)

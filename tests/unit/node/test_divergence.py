@@ -81,6 +81,9 @@ async def test_member_with_an_old_copy_of_its_disk_serves_no_clients(tmp_path: P
         copy = trio[2].crash_copy(tmp_path / "copy")
         await put(trio[1], b"new-1", b"new-2", b"new-3")
         await trio.wait_until_synced()
+        # A member can apply entries before its own fsync. Only what it acknowledged counts as lost.
+        raw = trio[1].raw_node
+        await until(lambda: raw.progress()[2].match == raw.last_index, "2 has acknowledged all")
         member = await trio.restart(2, copy)
         assert (await wait_for_divergence(member, trio[1])).is_loss
         await assert_rejects_clients(member)
