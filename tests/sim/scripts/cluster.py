@@ -393,6 +393,8 @@ class ClusterScripts(SimulatedCluster):
     @script("load-quotas-as-fully-counted", "keep-deleted-keys-in-the-quota", snapshot_count=20)
     def quota_is_counted_across_crash_and_snapshot(self) -> None:
         leader, follower, other = self._roles()
+        for _key in KEYS:
+            self._put(leader)
         self._lag_behind_log(follower, leader)
         self._grant_lease(leader)
         QuotaWorkload(self).send(leader, PrefixQuota(each_child=True, max_keys=100))
