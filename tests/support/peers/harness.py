@@ -186,10 +186,13 @@ async def send_raw(node: Node, *chunks: bytes) -> bytes:
 async def force_reconnect(one: Node, other: Node) -> None:
     """Aborts the links from `one` to `other`, and waits until they have reconnected."""
     peer = one.peers._peers[other.member]
-    for lane in (peer.control, peer.bulk):
-        assert lane.connection is not None
-        lane.connection.abort("by the test")
-    await eventually(lambda: not one.is_connected_to(other))
+    lanes = (peer.control, peer.bulk)
+    aborted = [lane.connection for lane in lanes]
+    for connection in aborted:
+        assert connection is not None
+        connection.abort("by the test")
+    # The disconnected state may begin and end between two polls.
+    await eventually(lambda: all(lane.connection not in (None, *aborted) for lane in lanes))
     await eventually(lambda: one.is_connected_to(other))
 
 
