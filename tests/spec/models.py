@@ -52,7 +52,8 @@ INVARIANTS {" ".join(properties)}
 MODELS: Final = {
     "elections": Model(voters="abc", terms=3, entries=2),
     "one-crashes": Model(voters="abc", slow="a", terms=2, entries=2),
-    "all-crash": Model(voters="abc", slow="abc", terms=1, entries=2, writes=1),
+    "all-crash": Model(voters="abc", slow="abc", terms=1, entries=1),
+    "writes": Model(voters="abc", slow="a", terms=1, entries=2, writes=1),
     "changes": Model(voters="abc", terms=2, entries=3, changes=2),
     "changes-and-crashes": Model(voters="a", learners="b", slow="a", terms=2, entries=4, changes=2),
     "reads": Model(voters="abc", readers="abc", terms=2, entries=2, writes=1),
@@ -108,7 +109,9 @@ REMOVED_GUARDS: Final = {
     "learn-the-commit-of-another-entry": RemovedGuard(
         "elections", "StateMachineSafety", "Matches(n.log, committed, i)"
     ),
-    "several-changes-at-a-time": RemovedGuard("changes", "Durability", "~HasPendingChange(n)"),
+    "several-changes-at-a-time": RemovedGuard(
+        "changes-and-crashes", "ElectionSafety", "~HasPendingChange(n)"
+    ),
     "campaign-with-an-unapplied-change": RemovedGuard(
         "changes-and-crashes",
         "ElectionSafety",
