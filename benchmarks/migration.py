@@ -25,7 +25,6 @@ from typing import Final
 import grpc
 
 from benchmarks.machine import threads
-from cluster.tls.__main__ import write_certificates
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from tests.support.certificates import Certificates
@@ -268,8 +267,7 @@ def main() -> None:
     sizes = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="rusd-migration-") as name:
         directory, command = Path(name), [str(sizes.programs / "etcd")]
-        write_certificates(directory / "certificates")
-        certificates = Certificates(directory / "certificates", "user-root")
+        certificates = Certificates.generate(directory / "certificates", client="user-root")
         # Verification has its own row, so it must not run during the others.
         standby_flags = (*_FLAGS, "--standby-verify-interval=2h")
         with (

@@ -24,10 +24,14 @@ class Certificates:
 
     @classmethod
     def generate(
-        cls, directory: Path, hosts: Sequence[str] = (), client: str = "client"
+        cls,
+        directory: Path,
+        hosts: Sequence[str] = (),
+        client: str = "client",
+        users: Sequence[str] = (),
     ) -> "Certificates":
         """Generates valid and invalid certificates. `hosts` are additional member addresses."""
-        authority = write_certificates(directory, tuple(hosts))
+        authority = write_certificates(directory, tuple(hosts), users=tuple(users))
         all_hosts = tuple(dict.fromkeys((*LOCAL_HOSTS, *hosts)))
         authority.issue("expired", all_hosts, days=-1).write(directory, "expired")
         revoked = authority.issue("revoked", all_hosts)

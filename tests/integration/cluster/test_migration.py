@@ -9,7 +9,6 @@ from pathlib import Path
 
 import pytest
 
-from cluster.tls.__main__ import write_certificates
 from rusd.pb import auth_pb2
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
@@ -92,8 +91,9 @@ def _assert_user_and_lease(cluster: Cluster) -> None:
 
 @pytest.fixture(params=["etcd_command", "etcd37_command"], ids=["3.5", "3.7"])
 def migration(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[_Migration]:
-    write_certificates(tmp_path / "certificates", users=(_USER,))
-    certificates = Certificates(tmp_path / "certificates", "user-root")
+    certificates = Certificates.generate(
+        tmp_path / "certificates", client="user-root", users=(_USER,)
+    )
     command = request.getfixturevalue(request.param)
     with ExitStack() as stack:
         etcd = stack.enter_context(running_cluster(command, tmp_path / "etcd", 3, (), certificates))
