@@ -6,7 +6,7 @@ from typing import Final
 
 from rusd.auth import errors as auth
 from rusd.auth.password_hasher import HasherBusyError
-from rusd.mvcc import errors as mvcc
+from rusd.mvcc.store import errors as mvcc
 from rusd.node import errors as node
 from rusd.statemachine import membership
 from rusd.statemachine.alarms import CorruptError, DiskFullError, FenceRejectedError, NoSpaceError

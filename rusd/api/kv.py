@@ -24,12 +24,12 @@ from rusd.api.validate import (
     has_too_many_fields,
 )
 from rusd.maintenance.compactor import Compactor
-from rusd.mvcc.encoding import varint
-from rusd.mvcc.fast_path import CompareAndPut, parse_fast_path_txn
-from rusd.mvcc.ranges import read_range
-from rusd.mvcc.read_set import uncached_keys
-from rusd.mvcc.txn import PlainPut, TxnPlan
-from rusd.mvcc.txn_executor import has_large_compares, read_only_txn
+from rusd.mvcc.execution.fast_path import CompareAndPut, parse_fast_path_txn
+from rusd.mvcc.execution.ranges import read_range
+from rusd.mvcc.execution.read_set import uncached_keys
+from rusd.mvcc.execution.txn import PlainPut, TxnPlan
+from rusd.mvcc.execution.txn_executor import has_large_compares, read_only_txn
+from rusd.mvcc.store.encoding import varint
 from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadScope
 from rusd.pb.rpc_pb2 import (

@@ -13,8 +13,8 @@ from rusd.api.decode import parse_calls
 from rusd.api.method_permissions import require_user
 from rusd.api.pipeline import Call, Pipeline, Read
 from rusd.auth.errors import AuthError, PermissionDeniedError
-from rusd.mvcc.encoding import signed_varint
-from rusd.mvcc.errors import ResponseTooLargeError
+from rusd.mvcc.store.encoding import signed_varint
+from rusd.mvcc.store.errors import ResponseTooLargeError
 from rusd.node.lease_expiry import LeaseExpirer
 from rusd.node.lease_renewal import time_to_live
 from rusd.node.proposer import Proposer

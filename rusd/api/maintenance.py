@@ -13,7 +13,7 @@ from rusd.api.pipeline import MAX_RUNNING_SCANS, Call, Pipeline, Read
 from rusd.maintenance.compactor import Compactor
 from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.quota import configured_quota
-from rusd.mvcc.hashing import hash_history, hash_keys
+from rusd.mvcc.store.hashing import hash_history, hash_keys
 from rusd.node.divergence import divergence_reason
 from rusd.node.errors import LeaderTransferError
 from rusd.node.leader_transfer import LeaderTransfer

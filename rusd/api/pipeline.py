@@ -24,13 +24,13 @@ from rusd.api.authenticator import Authenticator
 from rusd.auth.errors import AuthError
 from rusd.auth.simple_tokens import TokenAheadError
 from rusd.config.go_literals import format_duration
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.prefetch import load_values
-from rusd.mvcc.read_set import uncached_keys
-from rusd.mvcc.txn import TxnPlan
-from rusd.mvcc.write_estimate import EstimatedWrite, estimate_write
+from rusd.mvcc.execution.prefetch import load_values
+from rusd.mvcc.execution.read_set import uncached_keys
+from rusd.mvcc.execution.txn import TxnPlan
+from rusd.mvcc.execution.write_estimate import EstimatedWrite, estimate_write
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.response_header import ResponseHeaderCache

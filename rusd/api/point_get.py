@@ -8,7 +8,7 @@ from typing import Final
 
 from rusd.api import errors
 from rusd.api.pipeline import Pipeline, Read
-from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.node.read_barrier import ReadScope
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.runtime.steps import ITERATION_BUDGET_S

@@ -7,7 +7,7 @@ from typing import Final
 from rusd.api.decode import parse_calls
 from rusd.api.method_permissions import require_root
 from rusd.api.pipeline import Call, Pipeline, Read
-from rusd.mvcc.prefix_quotas import MAX_REPORTED_PREFIX_BYTES, QuotaAccount
+from rusd.mvcc.store.prefix_quotas import MAX_REPORTED_PREFIX_BYTES, QuotaAccount
 from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadScope
 from rusd.pb import quota_pb2 as pb

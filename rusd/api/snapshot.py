@@ -12,7 +12,7 @@ from google.protobuf.message import DecodeError
 from rusd.api import errors
 from rusd.backup.producer import BackupError, BackupProducer, OpenBackup, TooManyBackupsError
 from rusd.backup.schema import SCHEMA_VERSION
-from rusd.mvcc.encoding import varint
+from rusd.mvcc.store.encoding import varint
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger

@@ -6,9 +6,9 @@ from typing import Any, Final
 from sortedcontainers import SortedList
 
 from rusd.api import errors
-from rusd.mvcc.encoding import varint_at
-from rusd.mvcc.ranges import has_revision_filters
-from rusd.mvcc.txn import DELETE_RANGE, PUT, RANGE, TXN, TxnOp, TxnPlan
+from rusd.mvcc.execution.ranges import has_revision_filters
+from rusd.mvcc.execution.txn import DELETE_RANGE, PUT, RANGE, TXN, TxnOp, TxnPlan
+from rusd.mvcc.store.encoding import varint_at
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from rusd.wire.grpc import Code, Status
 

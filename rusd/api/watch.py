@@ -11,10 +11,10 @@ from rusd.api import errors
 from rusd.api.authenticator import Authenticator, StreamIdentity
 from rusd.api.watcher_memory import WatcherMemory, watcher_bytes
 from rusd.auth.errors import AuthError, PermissionDeniedError
-from rusd.mvcc.encoding import signed_varint
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.watch import Watcher, WatchHub
-from rusd.mvcc.watch_events import EventChunk, WatchFilter, split_into_fragments
+from rusd.mvcc.store.encoding import signed_varint
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.watch.hub import Watcher, WatchHub
+from rusd.mvcc.watch.watch_events import EventChunk, WatchFilter, split_into_fragments
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from rusd.runtime.fair_queue import Flow

@@ -27,7 +27,7 @@ from rusd.archive.settings import (
 from rusd.archive.status import ArchiveStatus
 from rusd.config import Config, ConfigError
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
-from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.node.leader_forward import call_leader
 from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.leadership.ranking import TransferReason

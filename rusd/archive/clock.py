@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 
 _MAX_COMMIT_INTERVALS: Final = 20_000
 """How many `CommitInterval` records (commit time bounds for a range of log entries) are kept in

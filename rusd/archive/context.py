@@ -12,7 +12,7 @@ from rusd.archive.clock import CommitTimes
 from rusd.archive.errors import ArchiveError
 from rusd.archive.objectstore.interface import ObjectStore, StoreError
 from rusd.auth.store import AuthStore
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import Environment
 from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposal import ProposalWaiter

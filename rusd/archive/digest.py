@@ -5,11 +5,11 @@ from itertools import chain
 from typing import Final
 
 from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
-from rusd.mvcc.backend import get, scan_prefix
-from rusd.mvcc.encoding import U64
-from rusd.mvcc.hashing import hash_keys
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.prefix_quotas import QUOTA_ROW_PREFIX
+from rusd.mvcc.store.backend import get, scan_prefix
+from rusd.mvcc.store.encoding import U64
+from rusd.mvcc.store.hashing import hash_keys
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb.archive_pb2 import Digest
 from rusd.runtime.steps import Steps
 from rusd.statemachine.lessor import ROW_PREFIX

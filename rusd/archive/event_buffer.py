@@ -5,9 +5,9 @@ from io import BytesIO
 from typing import Final, NamedTuple
 
 from rusd.archive.event_encoding import DELETE_TAG, REVISION_PREFIX
-from rusd.mvcc.change_capture import ChangeCapture
-from rusd.mvcc.encoding import encode_field
-from rusd.mvcc.events import Record, encode_tombstone
+from rusd.mvcc.store.change_capture import ChangeCapture
+from rusd.mvcc.store.encoding import encode_field
+from rusd.mvcc.store.events import Record, encode_tombstone
 
 _FLUSH_THRESHOLD_BYTES: Final = 4 << 20
 """Captured events are passed to the consumer once the buffer exceeds this size.

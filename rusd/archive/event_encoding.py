@@ -6,8 +6,8 @@ from collections.abc import Iterable, Iterator
 from struct import Struct
 from typing import Final
 
-from rusd.mvcc.encoding import varint, varint_at
-from rusd.mvcc.events import Record
+from rusd.mvcc.store.encoding import varint, varint_at
+from rusd.mvcc.store.events import Record
 
 REVISION_PREFIX: Final = b"\x0a\x0c"
 """The tag and the length of the field that holds an event's revision and sub-revision."""

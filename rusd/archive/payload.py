@@ -13,8 +13,8 @@ from google.protobuf.message import DecodeError
 
 from rusd.archive.errors import ArchiveError, InvalidObjectError
 from rusd.archive.event_encoding import decode_chunk
-from rusd.mvcc.encoding import varint, varint_at
-from rusd.mvcc.events import Record
+from rusd.mvcc.store.encoding import varint, varint_at
+from rusd.mvcc.store.events import Record
 from rusd.pb.archive_pb2 import Changes
 
 _CHANGES_TAG, _EVENTS_TAG = b"\x0a", b"\x1a"

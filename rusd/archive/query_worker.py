@@ -40,7 +40,7 @@ from rusd.archive.restore import (
     no_progress,
     recovery_point_at_end,
 )
-from rusd.mvcc.encoding import REVISION_STRUCT, U64
+from rusd.mvcc.store.encoding import REVISION_STRUCT, U64
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.ranges import key_range

@@ -48,10 +48,10 @@ from rusd.backup.reader import BackupReader, ProgressCallback
 from rusd.backup.records import RecordBatch
 from rusd.backup.schema import SchemaError
 from rusd.backup.writer import leases_from_rows
-from rusd.mvcc.encoding import U64
-from rusd.mvcc.events import Record
-from rusd.mvcc.metadata import COMPACTED_ROW
-from rusd.mvcc.prefix_quotas import QUOTA_ROW_PREFIX
+from rusd.mvcc.store.encoding import U64
+from rusd.mvcc.store.events import Record
+from rusd.mvcc.store.metadata import COMPACTED_ROW
+from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb import archive_pb2 as pb
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember

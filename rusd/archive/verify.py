@@ -31,8 +31,8 @@ from rusd.archive.restore import (
 from rusd.auth.store import AuthStore
 from rusd.backup.restore import RevisionBump, restore
 from rusd.config import load
-from rusd.mvcc.backend import scan_prefix
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.backend import scan_prefix
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.identity import bootstrap_identity
 from rusd.pb.archive_pb2 import Digest, Summary
 from rusd.runtime.steps import run_to_completion

@@ -2,7 +2,7 @@
 
 Key-value events are captured in memory while the writer keeps up, and read from the backend
 when it starts or has fallen behind. Lease and auth changes come from the journal
-(`rusd.mvcc.journal`). No client request waits for the writer.
+(`rusd.mvcc.store.journal`). No client request waits for the writer.
 """
 
 import asyncio
@@ -24,8 +24,8 @@ from rusd.archive.event_buffer import EncodedEvents, EventBuffer, StoredEvents
 from rusd.archive.event_encoding import decode_chunk, encode_events
 from rusd.archive.payload import encode_changes, events_prefix
 from rusd.archive.spool import Upload, UploadSpool
-from rusd.mvcc.events import Record, read_records
-from rusd.mvcc.journal import JournalMark, StateChange, mark_at, read_journal
+from rusd.mvcc.store.events import Record, read_records
+from rusd.mvcc.store.journal import JournalMark, StateChange, mark_at, read_journal
 from rusd.pb import archive_pb2 as pb
 from rusd.statemachine.revision_authors import latest_author_row
 

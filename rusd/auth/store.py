@@ -12,7 +12,7 @@ from rocksdict import Rdict
 
 from rusd.auth import errors
 from rusd.auth.permissions import UNBOUNDED_END, IntervalSet, is_valid_range
-from rusd.mvcc.backend import scan_prefix
+from rusd.mvcc.store.backend import scan_prefix
 from rusd.pb.auth_pb2 import Permission, Role, User, UserAddOptions
 from rusd.wire.service import AuthIdentity as AuthIdentity
 

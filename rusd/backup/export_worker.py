@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from rusd.backup.writer import ExportError, export
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.encoding import U64
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.encoding import U64
 
 SIZE_PREFIX: Final = U64
 """The encoding of the snapshot's size in bytes, which precedes the snapshot on stdout."""

@@ -16,7 +16,7 @@ from rusd.backup.bbolt.check import PageUsageChecker
 from rusd.backup.bbolt.reader import BucketItem, PageVisitor
 from rusd.backup.records import RecordBatch
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.prefix_quotas import QUOTA_ROW_PREFIX
+from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.quota_pb2 import PrefixQuota

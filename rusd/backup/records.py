@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.encoding import REVISION_STRUCT, varint_at
+from rusd.mvcc.store.encoding import REVISION_STRUCT, varint_at
 from rusd.pb.kv_pb2 import KeyValue
 
 KeyValueFields = tuple[int, int, int]
@@ -19,7 +19,7 @@ class RecordBatch(NamedTuple):
     """
 
     revisions: list[bytes]
-    """The main revision and sub-revision of each record: 12 bytes, as in `rusd.mvcc.encoding`."""
+    """The main revision and sub-revision of each record: 12 bytes, as in `mvcc.store.encoding`."""
     are_tombstones: list[bool]
     values: list[bytes]
     """The serialized `mvccpb.KeyValue` of each record."""

@@ -14,10 +14,10 @@ from rusd.backup import schema
 from rusd.backup.reader import BackupReader, ProgressCallback
 from rusd.backup.schema import SchemaError
 from rusd.backup.sst_builder import SstBuilder
-from rusd.mvcc.backend import KEY_TABLES, new_batch
-from rusd.mvcc.encoding import U64
-from rusd.mvcc.events import read_events
-from rusd.mvcc.metadata import ConsistentIndex, StoreMetadata
+from rusd.mvcc.store.backend import KEY_TABLES, new_batch
+from rusd.mvcc.store.encoding import U64
+from rusd.mvcc.store.events import read_events
+from rusd.mvcc.store.metadata import ConsistentIndex, StoreMetadata
 from rusd.node.identity import MemberIdentity, initial_membership
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.pb.rpc_pb2 import AlarmResponse

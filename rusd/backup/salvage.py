@@ -1,7 +1,7 @@
 """Writes the readable data of a corrupt data directory to a snapshot file, and lists what is lost.
 
 1. Copy the readable rows into a temporary database.
-2. Repair the state table, and rebuild unverified keys from their history (`rusd.mvcc.repair`).
+2. Repair the state table, and rebuild unverified keys from their history (`mvcc.store.repair`).
 3. Apply the WAL entries that the tables lack, as far as their results are certain.
 4. If revisions are missing, drop the history: reads at old revisions would be silently wrong.
 5. Export the temporary database like any backup.
@@ -24,19 +24,19 @@ from rusd.backup.download import atomic_output_file
 from rusd.backup.reader import ProgressCallback
 from rusd.backup.wal_replay import replay_wal
 from rusd.backup.writer import export
-from rusd.mvcc.backend import (
+from rusd.mvcc.store.backend import (
     KEY_TABLES,
     Backend,
     CorruptBackendError,
     get,
     scan_prefix,
 )
-from rusd.mvcc.metadata import (
+from rusd.mvcc.store.metadata import (
     CONSISTENT_INDEX_ROW,
     read_store_metadata,
 )
-from rusd.mvcc.prefix_quotas import QUOTA_ROW_PREFIX
-from rusd.mvcc.repair import KeyspaceRepair, quote_key
+from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
+from rusd.mvcc.store.repair import KeyspaceRepair, quote_key
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL, release_for_level
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor

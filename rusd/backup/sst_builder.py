@@ -13,8 +13,8 @@ from rusd.backup.process_pool import ProcessPool
 from rusd.backup.reader import BackupReader, ProgressCallback
 from rusd.backup.records import RecordBatch, format_revision
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.bulk_load import BulkLoader, SortedRows
-from rusd.mvcc.encoding import NO_REVISION, U64, encode_field, varint
+from rusd.mvcc.store.bulk_load import BulkLoader, SortedRows
+from rusd.mvcc.store.encoding import NO_REVISION, U64, encode_field, varint
 from rusd.runtime import syscalls
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import SstWriter

@@ -6,10 +6,10 @@ from collections.abc import Iterator, Mapping
 from itertools import chain, count, takewhile
 from pathlib import Path
 
-from rusd.mvcc.backend import Backend, CorruptBackendError, scan_prefix
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import read_consistent_index
-from rusd.mvcc.repair import quote_key
+from rusd.mvcc.store.backend import Backend, CorruptBackendError, scan_prefix
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.metadata import read_consistent_index
+from rusd.mvcc.store.repair import quote_key
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from rusd.raft.message import Entry, EntryKind
 from rusd.statemachine.apply import Applier

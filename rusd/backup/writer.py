@@ -11,11 +11,11 @@ import rusd
 from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
 from rusd.backup.bbolt import BucketItems, Buckets, measure, write
-from rusd.mvcc.backend import Backend, scan_prefix
-from rusd.mvcc.encoding import U64
-from rusd.mvcc.events import read_key_bucket
-from rusd.mvcc.metadata import StoreMetadata, read_store_metadata
-from rusd.mvcc.prefix_quotas import QUOTA_ROW_PREFIX
+from rusd.mvcc.store.backend import Backend, scan_prefix
+from rusd.mvcc.store.encoding import U64
+from rusd.mvcc.store.events import read_key_bucket
+from rusd.mvcc.store.metadata import StoreMetadata, read_store_metadata
+from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmResponse, Member
 from rusd.statemachine.alarms import AlarmStore

@@ -18,9 +18,9 @@ from rusd.auth.store import AuthIdentity
 from rusd.insight.key_search import search_keys
 from rusd.insight.request_sampler import LoadSample, RequestSampler, SampleKind
 from rusd.maintenance.revision_times import RevisionTimeIndex
-from rusd.mvcc.errors import UnknownTimeError
-from rusd.mvcc.key_history import diff_revisions, read_key_history
-from rusd.mvcc.key_usage import PrefixGrouping, PrefixUsage, compute_usage
+from rusd.mvcc.store.errors import UnknownTimeError
+from rusd.mvcc.store.key_history import diff_revisions, read_key_history
+from rusd.mvcc.store.key_usage import PrefixGrouping, PrefixUsage, compute_usage
 from rusd.node.read_barrier import ReadScope
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event

@@ -4,7 +4,7 @@ from collections.abc import Collection
 from itertools import islice
 from typing import Final, NamedTuple
 
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.runtime.steps import Steps
 
 _CHUNK_KEYS: Final = 1000

@@ -7,7 +7,7 @@ from collections import deque
 from functools import partial
 from typing import Final, NamedTuple, Protocol
 
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.proposal import ProposalWaiter
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica

@@ -5,9 +5,9 @@ background.
 import asyncio
 from collections.abc import Callable, Iterator
 
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.compaction import EVENTS_PER_STEP, compact_physically
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.compaction import EVENTS_PER_STEP, compact_physically
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger

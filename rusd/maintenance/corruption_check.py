@@ -13,10 +13,10 @@ from functools import partial
 from typing import Final
 
 from rusd.maintenance.compactor import Compactor
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.errors import KeyspaceError
-from rusd.mvcc.hashing import HashResult, hash_history
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import KeyspaceError
+from rusd.mvcc.store.hashing import HashResult, hash_history
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica

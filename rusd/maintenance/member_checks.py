@@ -15,8 +15,8 @@ from rusd.config.url import Url
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity, display_name
 from rusd.maintenance.quota import NEAR_QUOTA_FRACTION, QuotaMonitor
 from rusd.maintenance.revision_times import RevisionTimeIndex
-from rusd.mvcc.errors import UnknownTimeError
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.errors import UnknownTimeError
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.divergence import divergence_advice as divergence_remedy
 from rusd.node.divergence import divergence_reason
 from rusd.node.error_reporter import CORRUPTION_ADVICE, CorruptionReporter

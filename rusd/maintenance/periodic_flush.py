@@ -8,7 +8,7 @@ import asyncio
 from concurrent.futures import Executor
 from typing import Final
 
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import Environment
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Final
 
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.node.role import ClusterRole

@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.proposal import ProposalWaiter
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica

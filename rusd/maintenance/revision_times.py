@@ -13,8 +13,8 @@ from operator import lt
 from pathlib import Path
 from typing import Final
 
-from rusd.mvcc.errors import UnknownTimeError
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.errors import UnknownTimeError
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.runtime.tasks import PeriodicTask
 
 _SAMPLE_INTERVAL_S: Final = 1.0

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.runtime.log import Logger

@@ -14,7 +14,7 @@ from typing import Final
 
 from rusd.config import Config
 from rusd.membership.probe import PeerUrls, sorted_peer_urls
-from rusd.mvcc.metadata import read_store_metadata
+from rusd.mvcc.store.metadata import read_store_metadata
 from rusd.node.error_reporter import is_corruption
 from rusd.node.errors import BootstrapError
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT

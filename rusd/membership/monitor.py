@@ -35,7 +35,7 @@ from rusd.membership.probe import (
     sorted_peer_urls,
 )
 from rusd.membership.resolution import ResolutionStore
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.node.replica import Replica

@@ -9,7 +9,7 @@ from contextlib import suppress
 from typing import Final
 
 from rusd.config.go_literals import format_duration
-from rusd.mvcc.metadata import DurableLogPosition
+from rusd.mvcc.store.metadata import DurableLogPosition
 from rusd.node.after_entry import AfterEntryHooks
 from rusd.node.pending import PendingProposals, ProposedBatch
 from rusd.node.proposer import ProposalLimits

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.pb.fields import is_repeated

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.recovery import CATCH_UP_ENTRY_BYTES
 from rusd.node.replica import Replica
 from rusd.raft.progress import ProgressState

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final, NamedTuple
 
-from rusd.mvcc.backend import scan_prefix
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import ConsistentIndex
+from rusd.mvcc.store.backend import scan_prefix
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.metadata import ConsistentIndex
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.node.error_reporter import InternalErrorReporter
 from rusd.node.errors import BootstrapError, CorruptDataDirError

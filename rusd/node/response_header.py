@@ -1,6 +1,6 @@
 """Encodes etcd's ResponseHeader: the cluster ID, member ID, revision and Raft term."""
 
-from rusd.mvcc.encoding import varint
+from rusd.mvcc.store.encoding import varint
 
 
 class ResponseHeaderCache:

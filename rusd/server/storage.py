@@ -2,8 +2,8 @@
 
 import asyncio
 
-from rusd.mvcc.disk_reader import READ_THREADS
-from rusd.mvcc.watch import WatchHub
+from rusd.mvcc.store.disk_reader import READ_THREADS
+from rusd.mvcc.watch.hub import WatchHub
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.runtime.log import Logger

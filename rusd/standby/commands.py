@@ -12,7 +12,7 @@ from typing import Final
 from rusd.client import errors, standby_methods
 from rusd.client.errors import StatusError
 from rusd.client.options import resolve_options
-from rusd.mvcc.errors import KeyspaceError
+from rusd.mvcc.store.errors import KeyspaceError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.peers.protocol import PeerMethod

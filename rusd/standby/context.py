@@ -9,7 +9,7 @@ from typing import Any, TypeVar
 
 from rusd.config import Config
 from rusd.maintenance.quota import configured_quota
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import Environment
 from rusd.node.leadership.policy import LeadershipPolicy
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher

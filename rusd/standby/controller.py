@@ -7,7 +7,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
-from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.node.errors import BootstrapError
 from rusd.node.leadership.ranking import TransferReason
 from rusd.node.lease_renewal import LeaseRenewer

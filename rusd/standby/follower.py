@@ -10,8 +10,8 @@ from typing import Final, NamedTuple
 
 from rusd.client import errors, methods
 from rusd.client.errors import StatusError
-from rusd.mvcc.events import read_events
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.events import read_events
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.kv_pb2 import Event

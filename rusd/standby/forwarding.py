@@ -12,8 +12,8 @@ from typing import Final
 from rusd.auth.errors import AuthError
 from rusd.client import errors, methods
 from rusd.client.errors import StatusError, is_transient
-from rusd.mvcc.encoding import varint_at
-from rusd.mvcc.txn import TxnPlan
+from rusd.mvcc.execution.txn import TxnPlan
+from rusd.mvcc.store.encoding import varint_at
 from rusd.node.errors import ConnectionLostError, OverloadedError, TimedOutError
 from rusd.node.lease_renewal import NOT_PRIMARY_TTL, LeaseRenewer
 from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, await_read

@@ -16,8 +16,8 @@ from rusd.client.errors import StatusError
 from rusd.config import Config
 from rusd.config.url import parse_url
 from rusd.maintenance.diagnostics import display_name
-from rusd.mvcc.encoding import varint
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.encoding import varint
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.standby.context import StandbyContext

@@ -5,9 +5,9 @@ from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from rusd.client import methods
-from rusd.mvcc.encoding import U64
-from rusd.mvcc.events import read_events
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.encoding import U64
+from rusd.mvcc.store.events import read_events
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event
 from rusd.standby.errors import SwitchoverError

@@ -14,8 +14,8 @@ from typing import Final
 
 from rusd.backup import schema
 from rusd.backup.reader import BackupReader
-from rusd.mvcc.encoding import REVISION_STRUCT, U64
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.encoding import REVISION_STRUCT, U64
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.standby.context import StandbyContext

@@ -8,7 +8,7 @@ from rusd.api import errors
 from rusd.api.decode import parse_calls
 from rusd.client import standby_methods
 from rusd.client.methods import Method
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import standby_pb2 as pb
 from rusd.runtime.tasks import BackgroundTasks

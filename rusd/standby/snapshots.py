@@ -17,7 +17,7 @@ from rusd.backup.download import atomic_output_file
 from rusd.backup.producer import BackupError, BackupProducer
 from rusd.backup.reader import BackupReader, DigestError
 from rusd.client import methods
-from rusd.mvcc.encoding import U64
+from rusd.mvcc.store.encoding import U64
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.auth_pb2 import Role, User

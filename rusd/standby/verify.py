@@ -19,12 +19,12 @@ import google_crc32c
 from rusd.backup import schema
 from rusd.client import methods
 from rusd.client.errors import StatusError
-from rusd.mvcc.encoding import NO_REVISION, REVISION_STRUCT
-from rusd.mvcc.errors import KeyspaceError
-from rusd.mvcc.events import read_events, read_records, record_key
-from rusd.mvcc.hashing import hash_keys
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import read_range
+from rusd.mvcc.execution.ranges import read_range
+from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT
+from rusd.mvcc.store.errors import KeyspaceError
+from rusd.mvcc.store.events import read_events, read_records, record_key
+from rusd.mvcc.store.hashing import hash_keys
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.kv_pb2 import KeyValue

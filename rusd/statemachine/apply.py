@@ -19,21 +19,21 @@ from typing import Any, Final, TypeVar
 
 from rusd.auth.errors import AuthError, PermissionDeniedError, UserEmptyError
 from rusd.auth.store import AuthIdentity, AuthStore
-from rusd.mvcc import quota_requests, txn, txn_executor
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.errors import (
+from rusd.mvcc.execution import quota_requests, txn, txn_executor
+from rusd.mvcc.execution.fast_path import ParsedTxn, parse_fast_path_txn, parse_plain_put
+from rusd.mvcc.execution.prefetch import load_values
+from rusd.mvcc.execution.read_set import ReadSet
+from rusd.mvcc.execution.txn import PlainPut, TxnPlan, WriteOutcome, WriteResult
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import (
     CompactedError,
     FutureRevisionError,
     KeyspaceError,
     ResponseDroppedError,
     TooManyKeysError,
 )
-from rusd.mvcc.fast_path import ParsedTxn, parse_fast_path_txn, parse_plain_put
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import ConsistentIndex
-from rusd.mvcc.prefetch import load_values
-from rusd.mvcc.read_set import ReadSet
-from rusd.mvcc.txn import PlainPut, TxnPlan, WriteOutcome, WriteResult
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.metadata import ConsistentIndex
 from rusd.pb import quota_pb2, rpc_pb2, standby_pb2
 from rusd.pb.membership_pb2 import Resolution
 from rusd.pb.rpc_pb2 import (

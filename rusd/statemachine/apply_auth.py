@@ -9,8 +9,8 @@ from typing import Any, Final
 from rusd.auth.errors import AuthFailedError, AuthNotEnabledError, PermissionNotGivenError
 from rusd.auth.simple_tokens import NoTokens, TokenProvider, TokenRecord
 from rusd.auth.store import AuthStore, RowWrites
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.txn import WriteResult
+from rusd.mvcc.execution.txn import WriteResult
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb import rpc_pb2
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.auth_pb2 import Role, User

@@ -7,9 +7,9 @@ The values are opaque here; `protos/archive.proto` defines them.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from rusd.mvcc.backend import get
-from rusd.mvcc.journal import Journal, mark_at
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.backend import get
+from rusd.mvcc.store.journal import Journal, mark_at
+from rusd.mvcc.store.keyspace import Keyspace
 
 SETTINGS_ROW: Final = b"archive/settings"
 """The name of the state table row with the backup archive's settings. The row exists only while

@@ -7,8 +7,14 @@ from typing import Final, Protocol
 
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError, UserEmptyError
 from rusd.auth.store import AccessType, AuthIdentity, AuthStore
-from rusd.mvcc.fast_path import ParsedTxn
-from rusd.mvcc.txn import DELETE_RANGE, PUT, PlainPut, RequiredPermission, permissions_for_op
+from rusd.mvcc.execution.fast_path import ParsedTxn
+from rusd.mvcc.execution.txn import (
+    DELETE_RANGE,
+    PUT,
+    PlainPut,
+    RequiredPermission,
+    permissions_for_op,
+)
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from rusd.runtime.steps import Steps
 from rusd.statemachine.lessor import Lease, Lessor

@@ -10,8 +10,8 @@ from typing import Final
 
 from rocksdict import Rdict
 
-from rusd.mvcc.backend import scan_prefix
-from rusd.mvcc.encoding import U64
+from rusd.mvcc.store.backend import scan_prefix
+from rusd.mvcc.store.encoding import U64
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch, decode_epoch
 
 EPOCH_PREFIX: Final = b"epoch/"

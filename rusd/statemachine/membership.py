@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
-from rusd.mvcc.backend import scan_prefix
+from rusd.mvcc.store.backend import scan_prefix
 from rusd.pb.membership_pb2 import Resolution, Superseded
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import ConfChange, ConfChangeKind

@@ -8,9 +8,9 @@ from typing import Final
 
 from rocksdict import Rdict
 
-from rusd.mvcc.backend import scan_reverse
-from rusd.mvcc.encoding import U64
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.backend import scan_reverse
+from rusd.mvcc.store.encoding import U64
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.runtime import replicated_rules as rules
 
 AUTHOR_ROW_PREFIX: Final = b"writer/"

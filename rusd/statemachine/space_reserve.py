@@ -8,13 +8,13 @@ from struct import Struct
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from rusd.mvcc.backend import get, scan_prefix
-from rusd.mvcc.encoding import U64
-from rusd.mvcc.fast_path import CompareAndPut, ParsedTxn
-from rusd.mvcc.key_usage import PrefixGrouping
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.txn import PUT, RANGE, TxnPlan, WriteResult
-from rusd.mvcc.txn_executor import apply_small_txn
+from rusd.mvcc.execution.fast_path import CompareAndPut, ParsedTxn
+from rusd.mvcc.execution.txn import PUT, RANGE, TxnPlan, WriteResult
+from rusd.mvcc.execution.txn_executor import apply_small_txn
+from rusd.mvcc.store.backend import get, scan_prefix
+from rusd.mvcc.store.encoding import U64
+from rusd.mvcc.store.key_usage import PrefixGrouping
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.alarms import NoSpaceError
 

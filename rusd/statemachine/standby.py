@@ -10,11 +10,11 @@ from operator import attrgetter
 from typing import Final
 
 from rusd.auth.store import ROOT
-from rusd.mvcc.backend import CorruptBackendError, get
-from rusd.mvcc.encoding import u32
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.replication import find_conflict
-from rusd.mvcc.txn import WriteOutcome, WriteResult
+from rusd.mvcc.execution.txn import WriteOutcome, WriteResult
+from rusd.mvcc.store.backend import CorruptBackendError, get
+from rusd.mvcc.store.encoding import u32
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.replication import find_conflict
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.auth_pb2 import User
 from rusd.pb.kv_pb2 import Event

@@ -35,7 +35,7 @@ from rocksdict import (
     SstFileWriter,
 )
 
-from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, KEY_TABLES, LATEST_TABLE, Backend
+from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, KEY_TABLES, LATEST_TABLE, Backend
 from rusd.runtime.fd_limit import max_database_files
 from rusd.runtime.memory_plan import plan_memory
 from rusd.storage.datadir import current_database, make_directory, temporary_checkpoint_dir

@@ -15,8 +15,8 @@ from typing import Final
 
 import google_crc32c
 
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.encoding import varint_at
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.encoding import varint_at
 
 STATE_COLUMN_FAMILY: Final = "default"
 """The name of the RocksDB column family that holds metadata, such as the applied index, members and

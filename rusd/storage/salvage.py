@@ -12,8 +12,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.repair import infer_table, needs_range_deletions
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.repair import infer_table, needs_range_deletions
 from rusd.storage.manifest import KEY_SUFFIX_BYTES, LiveFile
 from rusd.storage.sst import (
     PROPERTIES_BLOCK,

@@ -26,8 +26,8 @@ from typing import Final, NamedTuple
 import lz4.block
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.encoding import varint, varint_at
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.encoding import varint, varint_at
 
 RANGE_DELETIONS_BLOCK: Final = b"rocksdb.range_del"
 PROPERTIES_BLOCK: Final = b"rocksdb.properties"

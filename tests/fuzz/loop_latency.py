@@ -23,7 +23,7 @@ from rusd.api.errors import status_of
 from rusd.api.http.routes import ROUTES
 from rusd.auth.token_provider import parse_auth_token_flag
 from rusd.config import load
-from rusd.mvcc.encoding import varint
+from rusd.mvcc.store.encoding import varint
 from rusd.peers.protocol import (
     PING_FRAME,
     ConnectionType,

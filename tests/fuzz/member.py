@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from rusd.api import errors
 from rusd.auth.password_hasher import PasswordHasher
 from rusd.auth.simple_tokens import SimpleTokens
-from rusd.mvcc.hashing import hash_history
+from rusd.mvcc.store.hashing import hash_history
 from rusd.node.environment import Environment
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import AlarmResponse

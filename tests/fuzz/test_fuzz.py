@@ -6,9 +6,9 @@ from itertools import count
 import pytest
 from google.protobuf.message import Message
 
-from rusd.mvcc import txn
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.txn import WriteResult
+from rusd.mvcc.execution import txn
+from rusd.mvcc.execution.txn import WriteResult
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb.rpc_pb2 import DeleteRangeRequest
 from rusd.statemachine.lessor import Lessor
 from tests.fuzz.calls import METHODS, CallGenerator, FuzzCall, ValuePool, nested_fields

@@ -40,7 +40,7 @@ _RESTORE: Final = "tests/unit/archive/test_restore.py"
 _FINALIZATION: Final = "tests/unit/membership/test_finalization_guards.py"
 _ALARMS: Final = "tests/unit/maintenance/test_alarm_guards.py"
 _RESERVE: Final = "tests/unit/statemachine/test_space_reserve.py"
-_QUOTAS: Final = "tests/unit/mvcc/test_prefix_quotas.py"
+_QUOTAS: Final = "tests/unit/mvcc/store/test_prefix_quotas.py"
 _STORE: Final = "tests/integration/cluster/test_object_store.py"
 _DIRECTORY: Final = "tests/unit/archive/objectstore/test_directory.py"
 _ROOT_PASSWORD: Final = "tests/unit/server/test_root_password.py"
@@ -220,7 +220,7 @@ MUTATIONS: Final = {
         (f"{_APPLY_MEMORY}::test_large_response_is_dropped_and_its_write_is_applied",),
     ),
     "apply-txn-depends-on-batch": SourceMutation(
-        "mvcc/txn_executor.py",
+        "mvcc/execution/txn_executor.py",
         "in_next_batch(partial(apply_small_txn, keyspace, plan))",
         "_execute(keyspace, plan, is_large=True)",
         (f"{_APPLY_STEPS}::test_replay_from_any_step_writes_the_same_rows",),
@@ -240,13 +240,13 @@ MUTATIONS: Final = {
         ),
     ),
     "apply-entry-budget": SourceMutation(
-        "mvcc/response_budget.py",
+        "mvcc/store/response_budget.py",
         "self._entry_remaining_bytes -= len(part)",
         "pass",
         (f"{_APPLY_MEMORY}::test_large_response_is_dropped_and_its_write_is_applied",),
     ),
     "apply-unchecked-range": SourceMutation(
-        "mvcc/txn.py",
+        "mvcc/execution/txn.py",
         "    _check_ranges(keyspace, branch)\n",
         "",
         (f"{_APPLY_MEMORY}::test_unreadable_revision_rejects_its_transaction_on_every_member",),
@@ -258,19 +258,19 @@ MUTATIONS: Final = {
         (f"{_APPLY_MEMORY}::test_rejected_transaction_leaves_no_staged_tombstones",),
     ),
     "apply-cache-growth": SourceMutation(
-        "mvcc/state.py",
+        "mvcc/store/state.py",
         "if self.pending.changed_keys and self._is_young_cache_full():",
         "if False:",
         (f"{_APPLY_MEMORY}::test_compare_of_values_does_not_keep_them",),
     ),
     "prefetch-stale-value": SourceMutation(
-        "mvcc/state.py",
+        "mvcc/store/state.py",
         "if meta is not None and meta.startswith(row):",
         "if True:",
         ("tests/unit/api/test_prefetch.py::test_prefetch_discards_values_that_changed",),
     ),
     "apply-discarded-changes": SourceMutation(
-        "mvcc/watch.py",
+        "mvcc/watch/hub.py",
         "self._mark_unsynced(oldest_revision(transactions), self._synced_watchers())",
         "pass",
         (f"{_APPLY_MEMORY}::test_puts_that_keep_values_take_bounded_memory_and_reach_watchers",),
@@ -1485,7 +1485,7 @@ MUTATIONS: Final = {
         (f"{_RESERVE}::test_reserve_is_closed_unless_the_cluster_is_writable",),
     ),
     "quota-credits-a-delete-twice": SourceMutation(
-        "mvcc/txn.py",
+        "mvcc/execution/txn.py",
         "key > last and ",
         "",
         (f"{_QUOTAS}::test_quota_rejects_every_form_of_write_atomically",),

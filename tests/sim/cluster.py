@@ -18,8 +18,8 @@ from random import Random
 from typing import Any, Final
 
 from rusd.maintenance.archive_status import recovery_point_age
-from rusd.mvcc.backend import scan
-from rusd.mvcc.hashing import hash_history
+from rusd.mvcc.store.backend import scan
+from rusd.mvcc.store.hashing import hash_history
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import CompactionRequest, MoveLeaderRequest, PutRequest

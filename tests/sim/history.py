@@ -13,8 +13,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from rusd.mvcc.encoding import REVISION_STRUCT
-from rusd.mvcc.tombstone_blocks import scan_events
+from rusd.mvcc.store.encoding import REVISION_STRUCT
+from rusd.mvcc.store.tombstone_blocks import scan_events
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from rusd.server.member import Member

@@ -11,8 +11,8 @@ from rusd.auth.store import AuthStore
 from rusd.maintenance.disk_full import DiskFullHandler
 from rusd.maintenance.quota import QuotaMonitor
 from rusd.membership.upgrade_finalizer import UpgradeFinalizer
-from rusd.mvcc.prefix_quotas import QuotaTable
-from rusd.mvcc.watch import WatchHub
+from rusd.mvcc.store.prefix_quotas import QuotaTable
+from rusd.mvcc.watch.hub import WatchHub
 from rusd.node.lease_expiry import LeaseExpirer
 from rusd.node.lease_renewal import LeaseRenewer
 from rusd.node.linearizable_read import ReadIndexBatcher

@@ -35,7 +35,7 @@ from rusd.archive.envelope import sign_and_serialize
 from rusd.archive.restore import TIME_RESOLUTION_MS, BackupChain, RecoveryPoint
 from rusd.cli import archive as command_line
 from rusd.maintenance.archive_status import recovery_point_age
-from rusd.mvcc import journal
+from rusd.mvcc.store import journal
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.archive_pb2 import Header
 from rusd.pb.auth_pb2 import Permission

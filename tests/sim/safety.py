@@ -13,8 +13,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from rusd.mvcc.backend import CorruptBackendError, scan
-from rusd.mvcc.encoding import REVISION_STRUCT
+from rusd.mvcc.store.backend import CorruptBackendError, scan
+from rusd.mvcc.store.encoding import REVISION_STRUCT
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import Event
 from rusd.server.member import Member

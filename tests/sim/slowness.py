@@ -7,7 +7,7 @@ from dataclasses import dataclass, replace
 from random import Random
 from typing import TYPE_CHECKING, Any, Final
 
-from rusd.mvcc import disk_reader, keyspace
+from rusd.mvcc.store import disk_reader, keyspace
 from rusd.node.snapshot.staging import StagingDir
 from rusd.pb.rpc_pb2 import DeleteRangeRequest
 from rusd.runtime.memory_plan import plan_memory

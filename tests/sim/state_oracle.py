@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 from rusd.backup import schema
 from rusd.backup.reader import BackupReader
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.raft.history import Epoch, History

@@ -17,11 +17,11 @@ import pytest
 
 import rusd
 from rusd.auth.store import AuthIdentity
-from rusd.mvcc.backend import scan, scan_prefix
-from rusd.mvcc.hashing import hash_history
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import ConsistentIndex
-from rusd.mvcc.txn import WriteOutcome, WriteResult
+from rusd.mvcc.execution.txn import WriteOutcome, WriteResult
+from rusd.mvcc.store.backend import scan, scan_prefix
+from rusd.mvcc.store.hashing import hash_history
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.metadata import ConsistentIndex
 from rusd.pb.auth_pb2 import Permission
 from rusd.pb.membership_pb2 import Resolution
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest

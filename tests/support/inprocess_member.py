@@ -12,7 +12,7 @@ from typing import Any, Self
 from rusd.api.audit.writer import AuditWriter
 from rusd.api.errors import status_of
 from rusd.config import Config, load
-from rusd.mvcc.backend import Backend
+from rusd.mvcc.store.backend import Backend
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import DefragmentResponse, PutRequest

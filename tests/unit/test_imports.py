@@ -35,7 +35,9 @@ LAYERS: Final = """
     wire
     storage
     config
-    raft mvcc
+    mvcc.execution
+    mvcc.watch
+    raft mvcc mvcc.store
     runtime pb
 """
 """The packages by layer, from the top down. Packages on one line may import each other."""
@@ -177,7 +179,7 @@ def test_modules_have_no_import_cycle(at_start: bool) -> None:
 
 
 MVCC_PRIVATE_MODULES: Final = {
-    f"rusd.mvcc.{name}"
+    f"rusd.mvcc.store.{name}"
     for name in (
         "rows",
         "tombstone_blocks",
@@ -215,14 +217,14 @@ def test_only_mvcc_knows_the_row_layout_and_the_key_index() -> None:
         for name in mvcc_internals(tree)
     }
     tuning = {("rusd.storage.engine", name) for name in KEY_TABLE_NAMES}  # RocksDB's options
-    assert found - tuning == set(), "use Keyspace or rusd.mvcc.events"
+    assert found - tuning == set(), "use Keyspace or rusd.mvcc.store.events"
 
 
 @pytest.mark.parametrize(
     "code",
     [
-        "from rusd.mvcc import rows",
-        "from rusd.mvcc.backend import EVENTS_TABLE",
+        "from rusd.mvcc.store import rows",
+        "from rusd.mvcc.store.backend import EVENTS_TABLE",
         "self._keyspace.state.index",
         "keyspace.backend.events",
     ],

@@ -15,8 +15,8 @@ from google.protobuf.message_factory import GetMessageClass
 from rusd.api.audit.fields import id_field, key_field, range_fields, request_fields, text_field
 from rusd.api.validate import SMALL_TXN_BYTES, has_too_many_fields
 from rusd.auth.store import AuthStore
-from rusd.mvcc.encoding import varint_at
-from rusd.mvcc.txn import DELETE_RANGE, PUT, TXN, PlainPut, TxnOp, TxnPlan
+from rusd.mvcc.execution.txn import DELETE_RANGE, PUT, TXN, PlainPut, TxnOp, TxnPlan
+from rusd.mvcc.store.encoding import varint_at
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.pool import POOL
 from rusd.pb.ranges import key_range, prefix_range

@@ -9,7 +9,7 @@ from urllib.parse import parse_qs
 
 from rusd.api import errors
 from rusd.api.http.router import get_only
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.error_reporter import CorruptionReporter
 from rusd.node.leadership.links import LinkMonitor
 from rusd.node.read_barrier import ReadBarrier, ReadScope

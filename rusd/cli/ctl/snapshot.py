@@ -183,7 +183,7 @@ def salvage(
     written but is incomplete.
     """
     from rusd.backup.salvage import salvage as write_snapshot
-    from rusd.mvcc.backend import CorruptBackendError
+    from rusd.mvcc.store.backend import CorruptBackendError
 
     if len(args) != 1 or not data_dir:
         raise bad_arguments_error("snapshot salvage requires --data-dir and exactly one argument")

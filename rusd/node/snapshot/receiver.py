@@ -8,8 +8,8 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.snapshot import protocol
 from rusd.node.snapshot.channel import CONNECTION_ERRORS, SnapshotChannel

@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import read_consistent_index
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.metadata import read_consistent_index
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.snapshot import protocol
 from rusd.node.snapshot.channel import CONNECTION_ERRORS, SnapshotChannel

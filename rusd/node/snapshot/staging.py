@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from rusd.mvcc.backend import new_batch, scan_prefix
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import DURABLE_LOG_POSITION_ROW, ConsistentIndex
+from rusd.mvcc.store.backend import new_batch, scan_prefix
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.metadata import DURABLE_LOG_POSITION_ROW, ConsistentIndex
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.snapshot.protocol import FileInfo, SnapshotError
 from rusd.peers.errors import PeerProtocolError

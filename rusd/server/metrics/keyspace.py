@@ -4,8 +4,8 @@ from rusd.api.maintenance import MaintenanceService
 from rusd.api.watch import WatchService
 from rusd.auth.store import AuthStore
 from rusd.maintenance.compactor import Compactor
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.watch import WatchHub
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.watch.hub import WatchHub
 from rusd.server.metrics.family import MetricFamily, counter, gauge, histogram
 from rusd.server.metrics.quotas import quota_families
 from rusd.statemachine.lessor import Lessor

@@ -4,8 +4,8 @@ which clients choose.
 
 from collections.abc import Iterator
 
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.prefix_quotas import format_prefix
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.prefix_quotas import format_prefix
 from rusd.server.metrics.family import MetricFamily, counter, gauge
 
 

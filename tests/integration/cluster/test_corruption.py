@@ -11,7 +11,7 @@ from random import Random
 import grpc
 import pytest
 
-from rusd.mvcc.backend import EVENTS_TABLE, LATEST_TABLE
+from rusd.mvcc.store.backend import EVENTS_TABLE, LATEST_TABLE
 from rusd.pb import rpc_pb2 as rpc
 from rusd.storage.engine import Engine
 from tests.support.cluster.calls import MemberChannel, call_member, wait_promoted

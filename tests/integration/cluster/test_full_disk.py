@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.backend import scan
+from rusd.mvcc.store.backend import scan
 from rusd.storage.engine import Engine
 from tests.support.cluster.child import HelperProcessError
 from tests.support.cluster.disk import FaultyDisk
@@ -20,7 +20,7 @@ from tests.support.cluster.disk import FaultyDisk
 FLUSH_SCRIPT = """
 import os, sys, time
 from pathlib import Path
-from rusd.mvcc.backend import new_batch
+from rusd.mvcc.store.backend import new_batch
 from rusd.storage.engine import Engine
 
 engine = Engine(Path(sys.argv[1]))

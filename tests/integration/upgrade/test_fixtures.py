@@ -17,7 +17,7 @@ from typing import Any, Final
 import pytest
 
 from rusd.membership.local import DataDirState, LocalState
-from rusd.mvcc.backend import Backend, scan
+from rusd.mvcc.store.backend import Backend, scan
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind

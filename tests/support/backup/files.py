@@ -9,11 +9,11 @@ from rusd.backup import schema
 from rusd.backup.reader import BackupReader
 from rusd.backup.restore import RevisionBump, restore
 from rusd.backup.writer import export
-from rusd.mvcc.compaction import compact_physically
-from rusd.mvcc.hashing import hash_history
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import StoreMetadata
-from rusd.mvcc.ranges import read_range
+from rusd.mvcc.execution.ranges import read_range
+from rusd.mvcc.store.compaction import compact_physically
+from rusd.mvcc.store.hashing import hash_history
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.metadata import StoreMetadata
 from rusd.node.identity import MemberIdentity
 from rusd.node.recovery import recover
 from rusd.pb.kv_pb2 import KeyValue

@@ -3,9 +3,9 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
-from rusd.mvcc.key_history import diff_revisions, read_key_history
-from rusd.mvcc.key_usage import PrefixGrouping, PrefixUsage, compute_usage
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.key_history import diff_revisions, read_key_history
+from rusd.mvcc.store.key_usage import PrefixGrouping, PrefixUsage, compute_usage
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import RangeResponse
 from tests.support.mvcc.keyspace_harness import final_result

@@ -8,14 +8,14 @@ from typing import Any
 
 from hypothesis import settings
 
-from rusd.mvcc import txn, txn_executor
-from rusd.mvcc.compaction import compact_physically
-from rusd.mvcc.errors import KeyspaceError
-from rusd.mvcc.fast_path import parse_fast_path_txn
-from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import SendChunk, read_range
-from rusd.mvcc.txn import TxnPlan
+from rusd.mvcc.execution import txn, txn_executor
+from rusd.mvcc.execution.fast_path import parse_fast_path_txn
+from rusd.mvcc.execution.ranges import SendChunk, read_range
+from rusd.mvcc.execution.txn import TxnPlan
+from rusd.mvcc.store.compaction import compact_physically
+from rusd.mvcc.store.errors import KeyspaceError
+from rusd.mvcc.store.hashing import HashResult, hash_history, hash_keys
+from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb.rpc_pb2 import (
     DeleteRangeRequest,
     DeleteRangeResponse,

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Any
 
-from rusd.mvcc.errors import (
+from rusd.mvcc.store.errors import (
     CompactedError,
     FutureRevisionError,
     KeyNotFoundError,

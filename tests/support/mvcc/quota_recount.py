@@ -3,7 +3,7 @@
 import re
 from collections.abc import Iterable
 
-from rusd.mvcc.prefix_quotas import QuotaAccount
+from rusd.mvcc.store.prefix_quotas import QuotaAccount
 from rusd.pb.kv_pb2 import KeyValue
 
 Usage = dict[bytes, tuple[int, int]]

@@ -3,7 +3,7 @@
 from hypothesis import strategies as st
 
 from rusd.api.validate import check_txn
-from rusd.mvcc.txn import TxnPlan
+from rusd.mvcc.execution.txn import TxnPlan
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,

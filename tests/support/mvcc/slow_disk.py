@@ -4,7 +4,7 @@ from collections.abc import Callable
 from concurrent.futures import Executor, Future
 from typing import Any
 
-from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.store.keyspace import Keyspace
 
 
 class TickingClock:

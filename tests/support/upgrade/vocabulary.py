@@ -9,16 +9,16 @@ from typing import Final
 
 from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.auth.store import AUTH_REVISION_ROW as AUTH_REVISION_ROW
-from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE
-from rusd.mvcc.journal import JOURNAL_PREFIX
-from rusd.mvcc.metadata import (
+from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE
+from rusd.mvcc.store.journal import JOURNAL_PREFIX
+from rusd.mvcc.store.metadata import (
     COMPACTED_ROW,
     CONSISTENT_INDEX_ROW,
     DURABLE_LOG_POSITION_ROW,
     PHYSICALLY_COMPACTED_ROW,
     REVISION_ROW,
 )
-from rusd.mvcc.prefix_quotas import QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX
+from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX
 from rusd.node.snapshot.protocol import RefusalCode, SnapshotFrame
 from rusd.pb import (
     archive_pb2,

@@ -8,8 +8,9 @@ from typing import Any
 import pytest
 
 from rusd.api import errors
-from rusd.mvcc import ranges, read_view
-from rusd.mvcc.response_budget import ResponseBudget
+from rusd.mvcc.execution import ranges
+from rusd.mvcc.store import read_view
+from rusd.mvcc.store.response_budget import ResponseBudget
 from rusd.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,

@@ -10,7 +10,7 @@ from unittest.mock import patch
 
 import pytest
 
-from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES
+from rusd.mvcc.store.disk_reader import MAX_FETCHED_BYTES
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import RequestKind

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from rusd.mvcc.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
+from rusd.mvcc.store.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,

@@ -7,7 +7,7 @@ import pytest
 from google.protobuf.message import Message
 
 from rusd.api import errors
-from rusd.mvcc.response_budget import ResponseBudget
+from rusd.mvcc.store.response_budget import ResponseBudget
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Status

@@ -5,7 +5,7 @@ from rusd.api.validate import (
     check_txn,
     has_too_many_fields,
 )
-from rusd.mvcc.txn import TxnPlan
+from rusd.mvcc.execution.txn import TxnPlan
 from rusd.pb.rpc_pb2 import (
     Compare,
     PutRequest,

@@ -12,8 +12,8 @@ import rusd.api.watch
 from rusd.api import errors
 from rusd.api.watch import WatchStream
 from rusd.api.watcher_memory import WatcherMemory
-from rusd.mvcc import watch
-from rusd.mvcc.response_budget import ResponseBudget
+from rusd.mvcc.store.response_budget import ResponseBudget
+from rusd.mvcc.watch import hub as watch
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import (
     DeleteRangeRequest,

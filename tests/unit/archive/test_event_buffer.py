@@ -12,8 +12,8 @@ from rusd.archive import event_buffer
 from rusd.archive.event_buffer import EncodedEvents, EventBuffer, StoredEvents
 from rusd.archive.event_encoding import encode_events
 from rusd.archive.payload import decode_events, events_prefix
-from rusd.mvcc import bulk_delete
-from rusd.mvcc.events import Record, read_records
+from rusd.mvcc.store import bulk_delete
+from rusd.mvcc.store.events import Record, read_records
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from rusd.runtime import replicated_rules as rules
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness, fresh_directory

@@ -15,7 +15,7 @@ import pytest
 from rusd.archive import archiver, leader
 from rusd.archive.layout import segment_object_name
 from rusd.maintenance.archive_status import recovery_point_age
-from rusd.mvcc import journal
+from rusd.mvcc.store import journal
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from tests.support.archive.harness import (
     ArchiveHarness,

@@ -10,7 +10,7 @@ from rusd.archive import payload
 from rusd.archive.errors import ArchiveError, InvalidObjectError
 from rusd.archive.event_encoding import decode_chunk, encode_events
 from rusd.archive.payload import decode_changes, decode_events, encode_changes, events_prefix
-from rusd.mvcc.encoding import REVISION_STRUCT, encode_kv
+from rusd.mvcc.store.encoding import REVISION_STRUCT, encode_kv
 from rusd.pb.archive_pb2 import Changes, Object, Row
 from rusd.pb.kv_pb2 import KeyValue
 

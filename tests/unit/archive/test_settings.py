@@ -7,8 +7,8 @@ import pytest
 
 from rusd.archive.settings import agreed_settings
 from rusd.config import ConfigError
-from rusd.mvcc.backend import scan_prefix
-from rusd.mvcc.journal import JOURNAL_PREFIX
+from rusd.mvcc.store.backend import scan_prefix
+from rusd.mvcc.store.journal import JOURNAL_PREFIX
 from rusd.pb.archive_pb2 import Settings
 from rusd.pb.rpc_pb2 import PutRequest
 from tests.support.archive.harness import ArchiveHarness

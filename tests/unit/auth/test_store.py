@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from rusd.auth import errors
 from rusd.auth.store import AccessType, AuthStore, RowWrites
-from rusd.mvcc.backend import new_batch
+from rusd.mvcc.store.backend import new_batch
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.storage.engine import Engine
 from tests.support.mvcc.keyspace_harness import fresh_directory

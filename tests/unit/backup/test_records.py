@@ -4,7 +4,7 @@ import random
 
 from rusd.backup.records import RecordBatch
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.encoding import REVISION_STRUCT
+from rusd.mvcc.store.encoding import REVISION_STRUCT
 from rusd.pb.kv_pb2 import KeyValue
 
 

@@ -10,7 +10,7 @@ from rusd.backup import reader, schema, sst_builder
 from rusd.backup.reader import BackupReader, DigestError
 from rusd.backup.restore import RevisionBump
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.encoding import encode_field
+from rusd.mvcc.store.encoding import encode_field
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember

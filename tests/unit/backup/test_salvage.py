@@ -17,10 +17,10 @@ from rusd.backup import schema
 from rusd.backup.reader import BackupReader
 from rusd.backup.restore import RevisionBump, restore
 from rusd.backup.salvage import SalvageReport, salvage
-from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, scan_prefix
-from rusd.mvcc.compaction import compact_physically
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.repair import quote_key
+from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, scan_prefix
+from rusd.mvcc.store.compaction import compact_physically
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.repair import quote_key
 from rusd.node.identity import MemberIdentity
 from rusd.node.recovery import recover
 from rusd.pb import rpc_pb2 as rpc

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from rusd.mvcc.backend import Backend
+from rusd.mvcc.store.backend import Backend
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from rusd.statemachine.entry import RequestKind
 from tests.support.inprocess_member import running, until

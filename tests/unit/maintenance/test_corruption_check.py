@@ -13,7 +13,7 @@ from rusd.maintenance.corruption_check import (
     HashMismatchWithPeersError,
     find_corrupt_members,
 )
-from rusd.mvcc.backend import scan
+from rusd.mvcc.store.backend import scan
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmResponse, CompactionRequest
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import CorruptError

@@ -13,7 +13,7 @@ from rusd.config import load
 from rusd.config.url import parse_urls
 from rusd.maintenance import member_checks
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
-from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.store.backend import CorruptBackendError
 from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
 from tests.support.inprocess_member import RunningMember, running
 

@@ -7,7 +7,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from rusd.maintenance.quota import exempt_staged_snapshots
-from rusd.mvcc.backend import new_batch
+from rusd.mvcc.store.backend import new_batch
 from rusd.pb.rpc_pb2 import NOSPACE, PutRequest, RequestOp, TxnRequest
 from rusd.storage.engine import Engine
 from tests.support.inprocess_member import running, until

@@ -9,7 +9,7 @@ import pytest
 
 from rusd.maintenance import revision_times
 from rusd.maintenance.revision_times import RevisionTimeIndex
-from rusd.mvcc.errors import UnknownTimeError
+from rusd.mvcc.store.errors import UnknownTimeError
 from rusd.pb.rpc_pb2 import PutRequest
 from tests.support.inprocess_member import ManualClock
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness

@@ -9,8 +9,8 @@ from unittest.mock import Mock
 import pytest
 
 from rusd.api import errors
-from rusd.mvcc.response_budget import ResponseBudget
-from rusd.mvcc.txn import TxnPlan
+from rusd.mvcc.execution.txn import TxnPlan
+from rusd.mvcc.store.response_budget import ResponseBudget
 from rusd.node import proposer
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import ProposalLimits

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.metadata import ConsistentIndex, DurableLogPosition
+from rusd.mvcc.store.metadata import ConsistentIndex, DurableLogPosition
 from rusd.node import recovery
 from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.node.identity import MemberIdentity

@@ -9,19 +9,19 @@ from unittest.mock import Mock
 
 import pytest
 
-from rusd.mvcc import ranges, txn, txn_executor
-from rusd.mvcc.backend import CorruptBackendError
-from rusd.mvcc.errors import (
+from rusd.mvcc.execution import ranges, txn, txn_executor
+from rusd.mvcc.execution.ranges import read_range
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.errors import (
     CompactedError,
     FutureRevisionError,
     ResponseDroppedError,
     ResponseTooLargeError,
     TooManyKeysError,
 )
-from rusd.mvcc.ranges import read_range
-from rusd.mvcc.response_budget import ResponseBudget
-from rusd.mvcc.watch import Watcher, WatchHub
-from rusd.mvcc.watch_events import WatchFilter
+from rusd.mvcc.store.response_budget import ResponseBudget
+from rusd.mvcc.watch.hub import Watcher, WatchHub
+from rusd.mvcc.watch.watch_events import WatchFilter
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.backend import scan
+from rusd.mvcc.store.backend import scan
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.apply import Applier

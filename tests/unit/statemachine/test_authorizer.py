@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from rusd.api import errors
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError
 from rusd.auth.store import AuthStore
-from rusd.mvcc.fast_path import CompareAndPut
-from rusd.mvcc.txn import TxnPlan
+from rusd.mvcc.execution.fast_path import CompareAndPut
+from rusd.mvcc.execution.txn import TxnPlan
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.auth_pb2 import Permission, UserAddOptions

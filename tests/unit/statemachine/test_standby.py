@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 
-from rusd.mvcc.encoding import REVISION_STRUCT
+from rusd.mvcc.store.encoding import REVISION_STRUCT
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.backend import Backend, new_batch, scan
+from rusd.mvcc.store.backend import Backend, new_batch, scan
 from rusd.storage.engine import (
     Engine,
     destroy_database,
@@ -267,7 +267,7 @@ def test_scan_does_not_trigger_file_rewrites(engine: Engine) -> None:
 FAILING_FLUSH = """
 import os, resource, sys
 from pathlib import Path
-from rusd.mvcc.backend import new_batch
+from rusd.mvcc.store.backend import new_batch
 from rusd.storage.engine import Engine
 
 engine = Engine(Path(sys.argv[1]))
@@ -305,7 +305,7 @@ def test_failed_flush_raises_on_every_attempt(tmp_path: Path) -> None:
 FAILING_DEFRAGMENTATION = """
 import os, resource, sys
 from pathlib import Path
-from rusd.mvcc.backend import new_batch
+from rusd.mvcc.store.backend import new_batch
 from rusd.storage.engine import Engine
 
 engine = Engine(Path(sys.argv[1]))
@@ -332,7 +332,7 @@ def test_defragmentation_on_full_disk_raises(tmp_path: Path) -> None:
 FAILING_CLOSE = """
 import os, resource, sys
 from pathlib import Path
-from rusd.mvcc.backend import new_batch
+from rusd.mvcc.store.backend import new_batch
 from rusd.storage.engine import Engine
 
 def write(number):

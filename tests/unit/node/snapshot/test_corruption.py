@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.backend import EVENTS_TABLE, LATEST_TABLE
+from rusd.mvcc.store.backend import EVENTS_TABLE, LATEST_TABLE
 from rusd.node.snapshot import protocol
 from rusd.storage.manifest import STATE_COLUMN_FAMILY
 from tests.support.inprocess_member import until

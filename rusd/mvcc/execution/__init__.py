@@ -1,0 +1,1 @@
+"""Executes requests on the store: ranges, puts, deletes, transactions and quotas."""

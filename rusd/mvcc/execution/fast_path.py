@@ -1,0 +1,255 @@
+"""Fast paths for the three kinds of write that make up nearly all traffic.
+
+These are a put with only key and value, Kubernetes' compare-and-put transaction, and a transaction
+of only puts. They are parsed directly from the wire bytes, without the protobuf library.
+"""
+
+from functools import partial
+from typing import Final
+
+from rusd.mvcc.execution.txn import (
+    PUT,
+    RANGE,
+    PlainPut,
+    RequiredPermission,
+    TxnPlan,
+    WriteResult,
+    encode_response_op,
+    end_write,
+    read_key,
+)
+from rusd.mvcc.store.encoding import u64_at, varint, varint_at
+from rusd.mvcc.store.errors import LeaseNotFoundError
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.prefix_quotas import UsageChanges, enforce_limits
+
+
+def parse_plain_put(message: bytes) -> PlainPut | None:
+    """Parses a PutRequest that has only a key and a value, four times as fast as protobuf.
+
+    Returns None for any other request, including one without a key.
+    """
+    try:
+        if message[0] != 0x0A:
+            return None
+        size, position = varint_at(message, 1)
+        key = message[position : position + size]
+        position += size
+        if not key or message[position] != 0x12:
+            return None
+        size, position = varint_at(message, position + 1)
+    except IndexError:
+        return None
+    return PlainPut(key, message[position:]) if position + size == len(message) else None
+
+
+class CompareAndPut:
+    """A fast path for Kubernetes' update transaction: put if a key's mod revision matches, else
+    optionally get.
+
+    It gives the same result as the general path (`TxnPlan`), and is about twice as fast.
+    """
+
+    __slots__ = (
+        "compare_key",
+        "expected_mod_revision",
+        "failure_read_key",
+        "key",
+        "lease",
+        "value",
+    )
+
+    has_puts: Final = True
+
+    def __init__(
+        self,
+        compare_key: bytes,
+        mod_revision: int,
+        key: bytes,
+        value: bytes,
+        lease: int,
+        failure_read_key: bytes,
+    ) -> None:
+        self.compare_key, self.expected_mod_revision = compare_key, mod_revision
+        """The key to compare, and its expected mod revision."""
+        self.key, self.value, self.lease = key, value, lease
+        self.failure_read_key = failure_read_key
+        """The key to read if the compare fails; empty for none."""
+
+    def required_permissions(self) -> list[RequiredPermission]:
+        """Returns the permissions that the transaction requires, like
+        `TxnPlan.required_permissions`.
+        """
+        required = [(False, self.compare_key, b"", 0), (True, self.key, b"", self.lease)]
+        return (
+            required
+            if self.failure_read_key in (b"", self.compare_key)
+            else [*required, (False, self.failure_read_key, b"", 0)]
+        )
+
+    def apply(self, keyspace: Keyspace) -> WriteResult:
+        """Applies the transaction. If it raises `LeaseNotFoundError` or `QuotaExceededError`, it
+        writes nothing.
+        """
+        content = keyspace.state
+        keyspace.counters.txns += 1
+        row = content.index.get(self.compare_key)
+        if (0 if row is None else u64_at(row, 0)) == self.expected_mod_revision:
+            if self.lease and self.lease not in keyspace.leases:
+                raise LeaseNotFoundError
+            if content.quotas.is_active:
+                content.quotas.check_put(self.key, len(self.key) + len(self.value))
+            keyspace.put(self.key, self.value, self.lease)
+            revision = keyspace.end_txn()
+            revision_varint = varint(revision)
+            return revision, _PUT_RESPONSE_PREFIXES[len(revision_varint)] + revision_varint
+        if not self.failure_read_key:
+            return content.revision, b""
+        keyspace.responses.begin_request()
+        body = keyspace.responses.build(partial(read_key, keyspace, self.failure_read_key))
+        parts = encode_response_op(RANGE, keyspace.txn_op_header(), body)
+        return end_write(keyspace, b"".join(parts))
+
+
+_PUT_RESPONSE_PREFIXES: Final = [
+    b"\x10\x01\x1a" + bytes((size + 5, 0x12, size + 3, 0x0A, size + 1, 0x18)) for size in range(11)
+]
+"""Pre-encoded TxnResponse bodies for one successful put, complete except for the final revision
+varint.
+
+The list is indexed by the length of that varint.
+"""
+
+
+class MultiPut:
+    """A fast path for a transaction that has no compares, and only puts to distinct keys.
+
+    It gives the same result as the general path (`TxnPlan`), and is twice as fast.
+    """
+
+    __slots__ = ("puts",)
+
+    has_puts: Final = True
+
+    def __init__(self, requests: list[tuple[bytes, bytes, int]]) -> None:
+        self.puts = requests
+        """Key, value and lease ID of each put."""
+
+    def required_permissions(self) -> list[RequiredPermission]:
+        """Returns the permissions that the transaction requires, like
+        `TxnPlan.required_permissions`.
+        """
+        return [(True, key, b"", lease) for key, _, lease in self.puts]
+
+    def apply(self, keyspace: Keyspace) -> WriteResult:
+        """Applies all puts as one revision. If it raises `LeaseNotFoundError` or
+        `QuotaExceededError`, it writes nothing.
+        """
+        requests, leases = self.puts, keyspace.leases
+        keyspace.counters.txns += 1
+        for _, _, lease in requests:
+            if lease and lease not in leases:
+                raise LeaseNotFoundError
+        if keyspace.state.quotas.is_active:
+            changes: UsageChanges = {}
+            for key, value, _lease in requests:
+                keyspace.state.quotas.predict(changes, key, len(key) + len(value))
+            enforce_limits(changes)
+        for key, value, lease in requests:
+            keyspace.put(key, value, lease)
+        put_response = b"".join(encode_response_op(PUT, keyspace.txn_op_header(), b""))
+        return keyspace.end_txn(), b"\x10\x01" + put_response * len(requests)
+
+
+ParsedTxn = TxnPlan | CompareAndPut | MultiPut
+"""A parsed transaction in any of its forms, ready to be applied."""
+
+
+def parse_fast_path_txn(message: bytes, max_puts: int = 1 << 62) -> CompareAndPut | MultiPut | None:
+    """Parses a serialized TxnRequest by hand, if it is a compare-and-put or consists only of puts.
+
+    Returns None for any other field layout, or for more than `max_puts` puts. This is ten times as
+    fast as protobuf and `TxnPlan`.
+    """
+    try:
+        return (
+            _parse_compare_and_put(message)
+            if message[0] == 0x0A
+            else _parse_multi_put(message, max_puts)
+        )
+    except IndexError:
+        return None
+
+
+def _parse_multi_put(message: bytes, max_puts: int) -> MultiPut | None:
+    requests: list[tuple[bytes, bytes, int]] = []
+    position = 0
+    while position < len(message):
+        if message[position] != 0x12 or len(requests) == max_puts:
+            return None
+        key, value, lease, position = _parse_put_op(message, position + 1)
+        requests.append((key, value, lease))
+    if len({request[0] for request in requests}) < len(requests):
+        return None
+    return MultiPut(requests)
+
+
+def _parse_put_op(message: bytes, position: int) -> tuple[bytes, bytes, int, int]:
+    """Parses a RequestOp that holds a put, starting at its length prefix.
+
+    Returns key, value, lease ID and the position after the RequestOp. Raises IndexError for
+    anything but a simple put.
+    """
+    size, position = varint_at(message, position)
+    end = position + size
+    if end > len(message) or message[position] != 0x12:
+        raise IndexError
+    size, position = varint_at(message, position + 1)
+    if position + size != end or message[position] != 0x0A:
+        raise IndexError
+    size, position = varint_at(message, position + 1)
+    key = message[position : position + size]
+    position += size
+    value, lease = b"", 0
+    if position < end and message[position] == 0x12:
+        size, position = varint_at(message, position + 1)
+        value = message[position : position + size]
+        position += size
+    if position < end and message[position] == 0x18:
+        lease, position = varint_at(message, position + 1)
+    if position != end or not key:
+        raise IndexError
+    return key, value, lease, end
+
+
+def _parse_compare_and_put(message: bytes) -> CompareAndPut | None:
+    # Compare: target MOD, key, mod revision.
+    size, position = varint_at(message, 1)
+    end = position + size
+    if message[0] != 0x0A or message[position] != 0x10 or message[position + 1] != 2:
+        return None
+    if message[position + 2] != 0x1A:
+        return None
+    size, position = varint_at(message, position + 3)
+    compare_key = message[position : position + size]
+    position += size
+    if not compare_key or message[position] != 0x30:
+        return None
+    mod_revision, position = varint_at(message, position + 1)
+    if position != end or message[end] != 0x12:
+        return None
+    key, value, lease, end = _parse_put_op(message, end + 1)
+    failure_read_key = b""
+    if end < len(message):
+        # The failure branch: a RequestOp with a range that has only a key.
+        size, position = varint_at(message, end + 1)
+        if message[end] != 0x1A or position + size != len(message) or message[position] != 0x0A:
+            return None
+        size, position = varint_at(message, position + 1)
+        if position + size != len(message) or message[position] != 0x0A:
+            return None
+        size, position = varint_at(message, position + 1)
+        failure_read_key = message[position:]
+        if not size or size != len(failure_read_key):
+            return None
+    return CompareAndPut(compare_key, mod_revision, key, value, lease, failure_read_key)

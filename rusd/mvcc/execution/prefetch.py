@@ -1,0 +1,87 @@
+"""Loads values into a cache before they are read (decision 0022).
+
+A transaction cannot pause once it has begun. Nothing here affects a request's result, so a wrong
+prediction only costs time.
+"""
+
+from contextlib import suppress
+from itertools import islice
+from typing import Final
+
+from rusd.mvcc.store.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
+from rusd.mvcc.store.encoding import event_key
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.rows import LARGE_KV_BYTES, size_in_meta
+from rusd.runtime.steps import Steps, TimeSlice
+
+_MIN_LARGE_BYTES: Final = LARGE_KV_BYTES - 64
+"""From this size of key and value on, their KeyValue may be stored only in the events table."""
+
+
+def load_values(keyspace: Keyspace, keys: list[bytes]) -> Steps[None]:
+    """Loads the current values of `keys` into the value cache, as far as they fit. Yields only if
+    that takes time. Unreadable values are skipped.
+    """
+    state, disk = keyspace.state, keyspace.disk
+    time_slice, room_bytes = TimeSlice(keyspace.now), state.generation_bytes
+    keys_by_row: dict[bytes, bytes] = {}
+    fetched_bytes = 0
+    for key in keys:
+        if keyspace.state is not state:
+            return  # a snapshot has replaced it
+        meta = state.index.get(key)
+        if meta is None or state.is_cached(key):
+            continue
+        room_bytes -= size_in_meta(meta)
+        if room_bytes < 0:
+            break
+        if disk.is_slow:
+            keys_by_row[meta[:12]] = key
+            fetched_bytes += size_in_meta(meta)
+            if len(keys_by_row) == MAX_FETCHED_ROWS or fetched_bytes > MAX_FETCHED_BYTES:
+                yield from _fetch_values(keyspace, keys_by_row)
+                keys_by_row, fetched_bytes = {}, 0
+                time_slice.restart()
+        else:
+            with suppress(Exception):
+                state.get(key)
+            if time_slice.is_over():
+                yield from time_slice.pause()
+    if keys_by_row:
+        yield from _fetch_values(keyspace, keys_by_row)
+
+
+def _fetch_values(keyspace: Keyspace, keys_by_row: dict[bytes, bytes]) -> Steps[None]:
+    state = keyspace.state
+    values: dict[bytes, bytes] = {}
+    yield from keyspace.disk.fetch(state.backend.events, list(keys_by_row), values)
+    for row, value in values.copy().items():  # the threads still run if the wait was skipped
+        state.cache_event(keys_by_row[row], row, value)
+
+
+class RangeSlice(TimeSlice):
+    """The time slices of a scan in key order, for which each large value is a separate read."""
+
+    def __init__(self, keyspace: Keyspace, reads_values: bool) -> None:
+        super().__init__(keyspace.now)
+        self._keyspace, self.reads_values, self._fetched_key = keyspace, reads_values, b""
+
+    def pause_after(self, encoded_kv: bytes, remaining: int) -> Steps[None]:
+        """Pauses after `encoded_kv`, the scan's last result. If the disk is slow, fetches the
+        large values of the next keys meanwhile, of which the scan needs `remaining`.
+        """
+        state, disk = self._keyspace.state, self._keyspace.disk
+        last = event_key(encoded_kv)
+        if self.reads_values and disk.is_slow and last >= self._fetched_key:
+            rows: list[bytes] = []
+            size = 0
+            following = state.live_keys(last + b"\0", None)
+            for key in islice(following, max(0, min(remaining, MAX_FETCHED_ROWS))):
+                meta, self._fetched_key = state.index.get(key), key
+                if meta is not None and size_in_meta(meta) >= _MIN_LARGE_BYTES:
+                    rows.append(meta[:12])
+                    size += size_in_meta(meta)
+                    if size > MAX_FETCHED_BYTES:
+                        break
+            yield from disk.fetch(state.backend.events, rows)
+        yield from self.pause()

@@ -1,0 +1,365 @@
+"""Serves Range requests: filters, sorts, limits and counts the keys that `read_view` provides.
+
+A read is a generator. It yields periodically so that the event loop can run other work, and returns
+the body of a RangeResponse. It sees the keyspace as of its first step.
+"""
+
+from collections.abc import Callable, Iterator
+from io import BytesIO
+from itertools import islice
+from typing import Any, Final
+
+from rusd.mvcc.execution.prefetch import RangeSlice
+from rusd.mvcc.store.encoding import range_end, varint
+from rusd.mvcc.store.errors import ResponseTooLargeError
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.read_view import (
+    CurrentView,
+    HistoricalView,
+    PinnedView,
+    ReadMemory,
+    ReadView,
+    Reserve,
+    decode_kv,
+    open_historical_view,
+    without_value,
+)
+from rusd.pb.kv_pb2 import KeyValue
+from rusd.pb.rpc_pb2 import RangeRequest
+from rusd.runtime.steps import Steps
+
+_KEYS_PER_STEP: Final = 1000
+"""The most keys that a range read processes before it yields to the event loop: about 0.5 ms of
+work.
+"""
+
+_STREAM_CHUNK_BYTES: Final = 512 << 10
+"""The target size of one RangeStream message. A message ends with the first KeyValue that exceeds
+it.
+"""
+
+
+_MAX_JOINED_BYTES: Final = 8 << 20
+"""A longer response is written to one growing buffer. Joining it would need twice the memory."""
+_FIRST_RESERVATION_BYTES: Final = 16 << 10
+"""How much of a response is read before its size is extrapolated and reserved."""
+
+
+SendChunk = Callable[[bytes], Steps[None]]
+"""Sends the body of a RangeResponse that has only `kvs`, as one message of a RangeStream, and
+pauses until the client can take the next.
+"""
+
+
+class ResponseBuffer(ReadMemory):
+    """A RangeResponse under construction, and the memory that is reserved for it."""
+
+    def __init__(
+        self,
+        max_bytes: int,
+        reserve: Reserve | None = None,
+        header: bytes = b"",
+        send: SendChunk | None = None,
+    ) -> None:
+        super().__init__(reserve)
+        self.max_bytes = max_bytes
+        self._header = header
+        self.send = send
+        self.spool: BytesIO | None = None
+
+    def move(self, parts: list[bytes]) -> BytesIO:
+        """Appends `parts` to the response, and empties the list."""
+        if self.spool is None:
+            self.spool = BytesIO()
+            self.spool.write(self._header)
+        self.spool.writelines(parts)
+        parts.clear()
+        return self.spool
+
+    def finish(self, parts: list[bytes]) -> bytes:
+        """Returns the response that ends with `parts`."""
+        if self.spool is not None:
+            return self.move(parts).getvalue()  # which does not copy
+        parts.insert(0, self._header)
+        response = b"".join(parts)
+        if self.send is None:
+            self.expect(len(response))  # short or cached: measuring the parts would cost more
+        return response
+
+
+def read_range(
+    keyspace: Keyspace,
+    request: RangeRequest,
+    header: bytes = b"",
+    reserve: Reserve | None = None,
+    send: SendChunk | None = None,
+) -> Steps[bytes]:
+    """Serves a Range, and returns the RangeResponse, which starts with `header`. Raises the errors
+    of `execute_range`. It is counted when it ends, so a read that begins again counts once.
+
+    With `send`, it serves a RangeStream: each step sends at most one chunk, and `reserve` is called
+    only before the first. The result has the last `kvs`, `more` and `count`. These must arrive
+    together, because Kubernetes stops reading at its limit and still needs both fields.
+    """
+    if send is not None and reserve is not None:
+        reserve(3 * _STREAM_CHUNK_BYTES)
+    buffer = ResponseBuffer(keyspace.responses.max_range_bytes, reserve, header, send)
+    response = yield from execute_range(keyspace, request, buffer)
+    keyspace.counters.ranges += 1
+    return response
+
+
+def execute_range(
+    keyspace: Keyspace, request: RangeRequest, buffer: ResponseBuffer, view: ReadView | None = None
+) -> Steps[bytes]:
+    """The general Range executor. Reads `view`, or else the keyspace at the request's revision.
+
+    The first step raises `CompactedError` or `FutureRevisionError`. Any step raises
+    `ResponseTooLargeError` instead of holding far more KeyValues than `buffer` allows.
+    """
+    if view is None:
+        keyspace.check_revision(request.revision)
+        start, end = key_bounds(request)
+        if end is not None and end <= start:
+            return buffer.finish([])
+        if 0 < request.revision < keyspace.revision:
+            reserve = buffer.reserve
+            if reserve is not None and request.keys_only and keyspace.state.has_large_values:
+                reserve(_BYTES_PER_STEP)  # this view reads the values too
+            view = yield from open_historical_view(keyspace, start, end, request.revision, reserve)
+        else:
+            view = CurrentView(keyspace, start, end)
+    parts: list[bytes] = []
+    more = False
+    if not request.count_only:
+        parts, more = yield from _select_kvs(keyspace, request, view, buffer)
+    if more:
+        parts.append(b"\x18\x01")
+    if view.count:
+        parts.append(b"\x20" + varint(view.count))
+    return buffer.finish(parts)
+
+
+def key_bounds(request: RangeRequest) -> tuple[bytes, bytes | None]:
+    """Returns a request's keys as [start, end). An `end` of None is unbounded."""
+    start = request.key
+    return start, range_end(request.range_end) if request.range_end else start + b"\x00"
+
+
+def pin_view(keyspace: Keyspace, request: RangeRequest) -> ReadView:
+    """Fixes what a later read of several keys will see, without reading values."""
+    start, end = key_bounds(request)
+    return PinnedView(CurrentView(keyspace, start, end), keys_only=_needs_only_keys(request))
+
+
+_SORT_KEY_BY_TARGET: Final[dict[int, Callable[[KeyValue], Any]]] = {
+    RangeRequest.KEY: lambda kv: kv.key,
+    RangeRequest.VERSION: lambda kv: kv.version,
+    RangeRequest.CREATE: lambda kv: kv.create_revision,
+    RangeRequest.MOD: lambda kv: kv.mod_revision,
+    RangeRequest.VALUE: lambda kv: kv.value,
+}
+
+
+def _select_kvs(
+    keyspace: Keyspace, request: RangeRequest, view: ReadView, buffer: ResponseBuffer
+) -> Steps[tuple[list[bytes], bool]]:
+    """Applies a Range request's filters, sort order and limit. Returns the encoded KeyValues that
+    it has not passed to `buffer`, and the response's `more` flag.
+    """
+    keys_only = _needs_only_keys(request)
+    time_slice = RangeSlice(
+        keyspace, reads_values=not keys_only or isinstance(view, HistoricalView)
+    )
+    selected: list[bytes] | None = None
+    count = view.count
+    if sorts_or_filters(request):
+        selected = yield from _sorted_and_filtered(request, view, buffer, time_slice)
+        count = len(selected)
+    more = 0 < request.limit < count
+    if more:
+        count = request.limit
+    if buffer.send is not None:
+        encoded_kvs = _scan(request, view) if selected is None else iter(selected)
+        selected = yield from _send_chunks(encoded_kvs, count, buffer.send, time_slice, keyspace)
+    elif selected is not None:
+        del selected[count:]
+    elif not keys_only:
+        selected = view.from_cache(count, min(buffer.max_bytes, _MAX_JOINED_BYTES))
+    if selected is None:
+        are_small = view.is_known_to_fit(_NORMAL_BATCH_KEYS, _BYTES_PER_STEP)
+        selected = yield from _collect_kvs(
+            _scan(request, view), count, buffer, time_slice, are_small=are_small
+        )
+        if not keys_only and buffer.spool is None:
+            view.fill_cache(selected)
+    return selected, more
+
+
+def _scan(request: RangeRequest, view: ReadView) -> Iterator[bytes]:
+    return view.keys_only_kvs() if _needs_only_keys(request) else view.encoded_kvs()
+
+
+def sorts_or_filters(request: RangeRequest) -> bool:
+    """Returns whether a range may read more KeyValues than it returns."""
+    return (
+        request.sort_order == RangeRequest.DESCEND
+        or request.sort_target != RangeRequest.KEY
+        or has_revision_filters(request)
+    )
+
+
+def has_revision_filters(request: RangeRequest) -> bool:
+    """Returns whether a range limits the create or mod revisions of its keys."""
+    return bool(
+        request.min_mod_revision
+        or request.max_mod_revision
+        or request.min_create_revision
+        or request.max_create_revision
+    )
+
+
+def _needs_only_keys(request: RangeRequest) -> bool:
+    return request.keys_only and request.sort_target != RangeRequest.VALUE
+
+
+def _send_chunks(
+    encoded_kvs: Iterator[bytes],
+    count: int,
+    send: SendChunk,
+    time_slice: RangeSlice,
+    keyspace: Keyspace,
+) -> Steps[list[bytes]]:
+    """Sends the first `count` KeyValues, one chunk per step, and returns the last chunk unsent."""
+    chunk: list[bytes] = []
+    size = 0
+    for number, encoded_kv in enumerate(islice(encoded_kvs, count)):
+        if size > _STREAM_CHUNK_BYTES or len(chunk) == _KEYS_PER_STEP:
+            yield from send(b"".join(chunk))
+            chunk = []
+            size = 0
+            time_slice.restart()
+        chunk.append(encoded_kv)
+        size += len(encoded_kv)
+        if keyspace.disk.is_slow and time_slice.is_over():
+            yield from time_slice.pause_after(encoded_kv, count - number - 1)
+    return chunk
+
+
+def _collect_kvs(
+    encoded_kvs: Iterator[bytes],
+    limit: int,
+    buffer: ResponseBuffer,
+    time_slice: RangeSlice,
+    *,
+    are_small: bool,
+) -> Steps[list[bytes]]:
+    """Reads up to `limit` KeyValues from an iterator into a list, yielding to the event loop about
+    once per millisecond. Returns those that it has not moved to `buffer`. Raises
+    `ResponseTooLargeError`.
+    """
+    collected: list[bytes] = []
+    size = moved = 0
+    expected = min(_FIRST_RESERVATION_BYTES, buffer.max_bytes)
+    step = min(_INITIAL_BATCH_KEYS, _KEYS_PER_STEP)
+    while True:
+        if size + (moved + len(collected)) * _PART_BYTES > _MAX_JOINED_BYTES:
+            moved += len(collected)
+            buffer.move(collected)
+        before, step_end = len(collected), min(size + _BYTES_PER_STEP, expected)
+        batch = islice(encoded_kvs, min(limit - moved - before, step))
+        if are_small:  # interpreted, the loop below makes a scan a fifth slower
+            collected += batch
+            size += sum(map(len, collected[before:]))
+        else:
+            for encoded_kv in batch:
+                size += len(encoded_kv)
+                collected.append(encoded_kv)
+                if size > step_end or (time_slice.reads_values and time_slice.is_over()):
+                    break
+        if size > expected:
+            if size > buffer.max_bytes:
+                raise ResponseTooLargeError
+            expected = min(size * limit // (moved + len(collected)) * 9 // 8, buffer.max_bytes)
+            buffer.expect(expected + min(limit * _PART_BYTES, _MAX_JOINED_BYTES))
+        if len(collected) in (before, limit - moved):
+            return collected
+        step = min(_NORMAL_BATCH_KEYS, _KEYS_PER_STEP)
+        if time_slice.is_over() or len(collected) - before == _KEYS_PER_STEP:
+            yield from time_slice.pause_after(collected[-1], limit - moved - len(collected))
+
+
+_INITIAL_BATCH_KEYS, _NORMAL_BATCH_KEYS = 16, 128
+"""Small KeyValues read between two clock checks: initially, and later."""
+
+_BYTES_PER_STEP: Final = 2 << 20
+_PART_BYTES: Final = 50
+"""The memory of an encoded KeyValue in a list, beyond its length."""
+
+
+def _sorted_and_filtered(
+    request: RangeRequest, view: ReadView, buffer: ResponseBuffer, time_slice: RangeSlice
+) -> Steps[list[bytes]]:
+    """Returns the KeyValues that pass the filters in request order, up to one beyond the limit,
+    which shows that there are more.
+
+    Raises `ResponseTooLargeError` if the candidates, with their sort keys or their copy in the
+    response, exceed both the limit of `buffer` and the sort buffer.
+    """
+    max_keys = request.limit + 1 if request.limit > 0 else view.count
+    encoded_kvs = _scan(request, view)
+    if request.sort_order == RangeRequest.NONE and not has_revision_filters(request):
+        # With a sort target and no sort order, etcd applies the limit before it sorts.
+        encoded_kvs = islice(encoded_kvs, min(max_keys, view.count))
+    field = _SORT_KEY_BY_TARGET[request.sort_target]
+    min_mod, max_mod = request.min_mod_revision, request.max_mod_revision
+    min_create, max_create = request.min_create_revision, request.max_create_revision
+    selected: list[tuple[Any, bytes]] = []
+    size = expected = step_bytes = 0
+
+    def keep_first() -> None:
+        if request.sort_order == RangeRequest.DESCEND or request.sort_target != RangeRequest.KEY:
+            # Stable, so that ties keep ascending key order both ways.
+            reverse = request.sort_order == RangeRequest.DESCEND
+            selected.sort(key=lambda pair: pair[0], reverse=reverse)
+        del selected[max_keys:]
+
+    for number, encoded_kv in enumerate(encoded_kvs):
+        kv = decode_kv(encoded_kv)
+        if (
+            (not min_mod or kv.mod_revision >= min_mod)
+            and (not max_mod or kv.mod_revision <= max_mod)
+            and (not min_create or kv.create_revision >= min_create)
+            and (not max_create or kv.create_revision <= max_create)
+        ):
+            selected.append((field(kv), encoded_kv))
+            size += _candidate_bytes(encoded_kv)
+            if size > expected:
+                if len(selected) > 2 * max_keys:
+                    keep_first()
+                    size = sum(_candidate_bytes(encoded_kv) for _, encoded_kv in selected)
+                elif size > max(buffer.max_bytes, _SORT_BUFFER_BYTES):
+                    raise ResponseTooLargeError
+                expected = max(expected, size * 9 // 8, _FIRST_RESERVATION_BYTES)
+                buffer.expect(expected)
+        step_bytes += len(encoded_kv)
+        if (
+            number % _KEYS_PER_STEP == _KEYS_PER_STEP - 1
+            or step_bytes > _BYTES_PER_STEP
+            or time_slice.is_over()
+        ):
+            step_bytes = 0
+            buffer.expect(expected + _candidate_bytes(encoded_kv))  # even if it is filtered out
+            yield from time_slice.pause_after(encoded_kv, view.count - number - 1)
+    keep_first()
+    if request.keys_only and not _needs_only_keys(request):
+        return [without_value(encoded_kv) for _, encoded_kv in selected]
+    return [encoded_kv for _, encoded_kv in selected]
+
+
+def _candidate_bytes(encoded_kv: bytes) -> int:
+    return 2 * len(encoded_kv) + 3 * _PART_BYTES
+
+
+_SORT_BUFFER_BYTES: Final = 16 << 20
+"""The memory that a sorted or filtered read may use even if its response must be smaller."""

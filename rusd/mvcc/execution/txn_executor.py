@@ -1,0 +1,423 @@
+"""The general executor of transactions and deletes. `fast_path` has the shortcuts.
+
+A small request runs all its steps at once. Between the steps of a large one the event loop runs,
+but no other request is applied. Whether a request is large depends only on the request and the live
+keys, so it is the same on every member and in every replay.
+"""
+
+from collections.abc import Iterable, Iterator
+from functools import partial
+from typing import Final
+
+from rusd.mvcc.execution import txn
+from rusd.mvcc.execution.prefetch import load_values
+from rusd.mvcc.execution.ranges import (
+    ResponseBuffer,
+    execute_range,
+    pin_view,
+    sorts_or_filters,
+)
+from rusd.mvcc.execution.txn import (
+    DELETE_RANGE,
+    PUT,
+    RANGE,
+    TXN,
+    PreparedOp,
+    TxnBranch,
+    TxnOp,
+    TxnPlan,
+    WriteOutcome,
+    WriteResult,
+    count_keys_in,
+    in_next_batch,
+)
+from rusd.mvcc.store.bulk_delete import (
+    BulkDelete,
+    stage_tombstones,
+)
+from rusd.mvcc.store.encoding import range_end, varint
+from rusd.mvcc.store.errors import ResponseTooLargeError, TooManyKeysError
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.read_view import ReadView, Reserve
+from rusd.mvcc.store.state import KeyspaceState
+from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest
+from rusd.runtime import replicated_rules as rules
+from rusd.runtime.steps import Steps, run_to_completion
+
+_KEYS_PER_STEP: Final = 500
+"""How many values a large transaction reads before it yields to the event loop."""
+
+
+# Not Final, so that tests can lower it even in a compiled module.
+MAX_HISTORY_STEPS = 5000
+"""The steps, of about 1 ms, after which a write's reads at past revisions give up and its response
+is dropped. The key index cannot tell their cost beforehand.
+"""
+
+
+def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
+    """Applies a transaction as one revision. Raises `KeyspaceError` if it is rejected, and
+    `ResponseDroppedError`.
+    """
+    key_count = _total_keys(keyspace.state, plan.multi_key_requests)
+    if key_count > rules.MAX_TXN_KEYS:
+        raise TooManyKeysError
+    if (
+        plan.reads_at_revision
+        or key_count > rules.MAX_SMALL_REQUEST_KEYS
+        or len(plan.value_scans) > rules.MAX_SMALL_TXN_SCANS
+    ):
+        return _execute(keyspace, plan, is_large=True)
+    size = run_to_completion(_stored_bytes(keyspace, plan.value_scans)) if plan.value_scans else 0
+    if size > rules.MAX_SMALL_TXN_SCANNED_BYTES:
+        return _execute(keyspace, plan, is_large=True)
+    if not keyspace.has_room_for(key_count):
+        return in_next_batch(partial(apply_small_txn, keyspace, plan))
+    size_as_keys = size * rules.MAX_SMALL_REQUEST_KEYS // rules.MAX_SMALL_TXN_SCANNED_BYTES
+    keyspace.state.pending.visited_keys += key_count + size_as_keys
+    return apply_small_txn(keyspace, plan)
+
+
+def apply_small_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
+    """Like `apply_txn`, for a transaction that is known to cover few keys and no past revision."""
+    return run_to_completion(_execute(keyspace, plan, is_large=False))
+
+
+def _execute(keyspace: Keyspace, plan: TxnPlan, *, is_large: bool) -> Steps[WriteResult]:
+    """Chooses a branch, validates it, prepares its slow operations, and then executes all its
+    operations in the last step. Until then, readers see no change.
+    """
+    if is_large:
+        yield None
+        scanned_bytes = yield from _stored_bytes(keyspace, plan.value_scans)
+        if scanned_bytes > rules.MAX_TXN_SCANNED_BYTES:
+            raise TooManyKeysError
+    keyspace.counters.txns += 1
+    branch = yield from _choose_branch(keyspace, plan, is_large=is_large)
+    txn.check_branch(keyspace, branch)
+    if keyspace.state.quotas.is_active:
+        yield from txn.check_quotas(keyspace, branch)
+    keyspace.responses.begin_request()
+    if is_large:
+        yield from _prepare_slow_operations(keyspace, branch)
+    return txn.end_write(keyspace, txn.execute_branch(keyspace, branch))
+
+
+def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteOutcome:
+    """Applies a DeleteRangeRequest. Raises `ResponseDroppedError`."""
+    key_count = count_keys_in(keyspace.state, request)
+    if key_count > rules.MAX_SMALL_REQUEST_KEYS:
+        return _delete_large_range(keyspace, request)
+    if key_count and not keyspace.has_room_for(key_count):
+        return in_next_batch(partial(txn.delete_range, keyspace, request))
+    return txn.delete_range(keyspace, request)
+
+
+def _delete_large_range(keyspace: Keyspace, request: DeleteRangeRequest) -> Steps[WriteResult]:
+    yield None
+    keys = txn.keys_in(keyspace.state, request)
+    keyspace.responses.begin_request()
+    deletion, body = yield from _stage_delete(keyspace, request, keys, [], 0)
+    keyspace.bulk_delete(deletion)
+    return txn.end_write(keyspace, body)
+
+
+def read_only_txn(
+    keyspace: Keyspace, plan: TxnPlan, header: bytes = b"", reserve: Reserve | None = None
+) -> Steps[bytes]:
+    """Serves a read-only transaction without `has_large_compares`, and returns the TxnResponse,
+    which starts with `header`. It is counted like `read_range`, and raises the same errors.
+
+    Writes continue between its steps. So the first step evaluates the compares, and reads or pins
+    every range at the current revision. Only one long range is read at a time.
+    """
+    branch = run_to_completion(_choose_branch(keyspace, plan, is_large=False))
+    txn.check_branch(keyspace, branch)
+    operation_header = keyspace.txn_op_header()
+    bodies = _RangeBodies(keyspace, reserve)
+    unfinished: list[Steps[None]] = []
+    for number, (_, request) in enumerate(branch.operations):
+        if txn.is_point_read(request):
+            bodies.add(number, txn.point_response(keyspace, request.key))
+        elif unfinished and request.revision > 0:
+            unfinished.append(bodies.read(number, request))
+        elif unfinished and count_keys_in(keyspace.state, request) > 1:
+            unfinished.append(bodies.read(number, request, pin_view(keyspace, request)))
+        else:
+            read = bodies.read(number, request)
+            next(read, None)  # its first step fixes what it sees
+            if number not in bodies.by_number:
+                unfinished.append(read)
+    for read in unfinished:
+        yield from read
+    parts = [header, b"\x10\x01" if branch.succeeded else b""]
+    for number in range(len(branch.operations)):
+        parts += txn.encode_response_op(RANGE, operation_header, bodies.by_number[number])
+    keyspace.counters.txns += 1
+    keyspace.counters.ranges += len(branch.operations)
+    return b"".join(parts)
+
+
+class _RangeBodies:
+    """The responses to the ranges of a read-only transaction, which share one size limit."""
+
+    def __init__(self, keyspace: Keyspace, reserve: Reserve | None) -> None:
+        self._keyspace = keyspace
+        self._reserve = reserve
+        self._remaining_bytes = keyspace.responses.max_txn_bytes
+        self.by_number: dict[int, bytes] = {}
+
+    def read(self, number: int, request: RangeRequest, view: ReadView | None = None) -> Steps[None]:
+        buffer = ResponseBuffer(self._remaining_bytes, self._reserve)
+        body = yield from execute_range(self._keyspace, request, buffer, view)
+        self.add(number, body)
+
+    def add(self, number: int, body: bytes) -> None:
+        self._remaining_bytes = txn.subtract_size(self._remaining_bytes, body)
+        if self._reserve is not None:
+            self._reserve(len(body))  # for its copy in the response
+        self.by_number[number] = body
+
+
+def has_large_compares(keyspace: Keyspace, plan: TxnPlan) -> bool:
+    """Returns whether the compares of a read-only transaction cover many keys or bytes.
+
+    Such a transaction must be applied like a write, so that no key changes between its steps.
+    """
+    if _total_keys(keyspace.state, plan.compares) > rules.MAX_SMALL_REQUEST_KEYS:
+        return True
+    compares = [each for each in plan.value_scans if isinstance(each, Compare)]
+    return run_to_completion(_stored_bytes(keyspace, compares)) > rules.MAX_SMALL_TXN_SCANNED_BYTES
+
+
+def _stored_bytes(keyspace: Keyspace, requests: Iterable[txn.KeyRangeMessage]) -> Steps[int]:
+    """Returns the total size of the live keys and values of `requests`, without reading them."""
+    size = count = 0
+    for request in requests:
+        for key in txn.keys_in(keyspace.state, request):
+            size += keyspace.size_of(key)
+            count += 1
+            if count % _KEYS_PER_STEP == 0:
+                yield None
+    return size
+
+
+def _total_keys(keyspace_state: KeyspaceState, requests: Iterable[txn.KeyRangeMessage]) -> int:
+    """Returns the total number of live keys in the ranges of `requests`."""
+    return sum(count_keys_in(keyspace_state, request) for request in requests)
+
+
+def _choose_branch(keyspace: Keyspace, plan: TxnPlan, *, is_large: bool) -> Steps[TxnBranch]:
+    """Evaluates all compares, nested ones too, before any operation takes effect. Returns a copy of
+    the chosen branch. Yields only if `is_large`.
+    """
+    succeeded = yield from _evaluate_compares(keyspace, plan.compares, is_large=is_large)
+    operations = list(plan.success if succeeded else plan.failure)
+    if plan.has_nested_txn:
+        for index, (kind, request) in enumerate(operations):
+            if kind == TXN:
+                nested = yield from _choose_branch(keyspace, request, is_large=is_large)
+                operations[index] = kind, nested
+    return TxnBranch(succeeded, operations)
+
+
+def _evaluate_compares(
+    keyspace: Keyspace, compares: list[Compare], *, is_large: bool
+) -> Steps[bool]:
+    """Returns whether each compare is true for its key, or for every live key in its range."""
+    size = 0
+    for compare in compares:
+        keys = txn.keys_in(keyspace.state, compare)
+        if not keys and not txn.evaluate_compare(keyspace.state, compare, None):
+            return False
+        for number, key in enumerate(keys):
+            if is_large and (
+                number % _KEYS_PER_STEP == 0 or size > rules.MAX_SMALL_TXN_SCANNED_BYTES
+            ):
+                size = 0
+                yield None
+            if is_large and compare.target == Compare.VALUE:
+                size += keyspace.size_of(key)
+                if keyspace.disk.is_slow and not keyspace.state.is_cached(key):
+                    yield from load_values(keyspace, keys[number : number + _KEYS_PER_STEP])
+            if not txn.evaluate_compare(keyspace.state, compare, key):
+                return False
+    return True
+
+
+def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
+    """Does the slow work of a transaction's large ranges and deletes ahead of time, yielding to the
+    event loop.
+
+    Each such operation in `branch` is replaced with a `PreparedOp` that completes it. Nothing
+    becomes visible to readers yet.
+    """
+    keyspace_state, responses = keyspace.state, keyspace.responses
+    # The keys that the operations so far put, and those that they delete.
+    put_keys: set[bytes] = set()
+    deleted: set[bytes] = set()
+    deletes: list[DeleteRangeRequest] = []
+    changes = reread_keys = prefetched_bytes = put_bytes = unsliced_bytes = 0
+    history_steps = iter(range(MAX_HISTORY_STEPS))
+    for operations, index in _walk_operations(branch):
+        kind, request = operations[index]
+        finish = None
+        if kind == PUT:
+            put_keys.add(request.key)
+            put_bytes += len(request.key) + len(request.value)
+            changes += 1
+        elif kind == DELETE_RANGE:
+            deletes.append(request)
+            keys = txn.keys_in(keyspace_state, request)
+            keys_put_in_txn = sorted(key for key in put_keys if _contains_key(request, key))
+            if put_keys or deleted:
+                keys = [key for key in keys if key not in put_keys and key not in deleted]
+            if len(keys) > rules.MAX_UNPREPARED_KEYS:
+                staged = yield from _stage_delete(keyspace, request, keys, keys_put_in_txn, changes)
+                finish = partial(_finish_delete, keyspace, request, *staged)
+            changes += len(keys) + len(keys_put_in_txn)
+            put_keys.difference_update(keys_put_in_txn)
+            deleted.update(keys, keys_put_in_txn)
+        else:
+            key_count = count_keys_in(keyspace_state, request)
+            is_unsliced = request.revision <= 0 and (
+                key_count <= rules.MAX_UNPREPARED_KEYS
+                or _overlaps_earlier_writes(request, put_keys, deletes)
+            )
+            if is_unsliced and sorts_or_filters(request):
+                stored_bytes = yield from _stored_bytes(keyspace, [request])
+                unsliced_bytes += stored_bytes + put_bytes
+                if unsliced_bytes > rules.MAX_UNSLICED_SCAN_BYTES:
+                    raise TooManyKeysError
+            if is_unsliced and key_count > rules.MAX_UNPREPARED_KEYS:
+                reread_keys += key_count
+                if reread_keys > rules.MAX_REREAD_KEYS:
+                    raise TooManyKeysError
+                prefetched: dict[bytes, bytes] = {}
+                max_bytes = responses.remaining_bytes - prefetched_bytes
+                yield from responses.build_incrementally(
+                    _prefetch_range(keyspace, request, put_keys, max_bytes, prefetched)
+                )
+                prefetched_bytes += sum(map(len, prefetched.values()))
+                finish = partial(txn.read_in_txn, keyspace, request, prefetched)
+            elif not is_unsliced:
+                read = _read_ahead(keyspace, request)
+                if request.revision > 0:
+                    read = _limit_steps(read, history_steps)
+                body = yield from responses.build_incrementally(read)
+                finish = partial(bytes, body)
+                yield None  # a short read does not, and there may be thousands
+        if finish is not None:
+            operations[index] = kind, PreparedOp(finish)
+
+
+def _read_ahead(keyspace: Keyspace, request: RangeRequest) -> Steps[bytes]:
+    keyspace.counters.ranges += 1
+    buffer = ResponseBuffer(keyspace.responses.remaining_bytes)
+    return (yield from execute_range(keyspace, request, buffer))
+
+
+def _limit_steps(read: Steps[bytes], allowance: Iterator[int]) -> Steps[bytes]:
+    """Runs `read` with one item of `allowance` for each step. Raises `ResponseTooLargeError`."""
+    for _ in allowance:
+        try:
+            wait = next(read)
+        except StopIteration as finished:
+            body: bytes = finished.value
+            return body
+        yield wait
+    raise ResponseTooLargeError
+
+
+def _walk_operations(branch: TxnBranch) -> Iterator[tuple[list[TxnOp], int]]:
+    """Yields (containing list, index) for each operation of a branch in execution order, descending
+    into nested transactions.
+
+    The caller can use the pair to replace the operation.
+    """
+    for index, (kind, request) in enumerate(branch.operations):
+        if kind == TXN:
+            yield from _walk_operations(request)
+        else:
+            yield branch.operations, index
+
+
+def _overlaps_earlier_writes(
+    request: RangeRequest, put_keys: set[bytes], deletes: list[DeleteRangeRequest]
+) -> bool:
+    """Returns whether a read overlaps earlier puts or deletes of its transaction."""
+    end = range_end(request.range_end)
+    return any(_contains_key(request, key) for key in put_keys) or any(
+        (end is None or delete.key < end)
+        and (_contains_key(delete, request.key) or delete.key >= request.key)
+        for delete in deletes
+    )
+
+
+def _contains_key(request: RangeRequest | DeleteRangeRequest, key: bytes) -> bool:
+    """Returns whether a request's key or range contains `key`."""
+    if not request.range_end:
+        return key == request.key
+    end = range_end(request.range_end)
+    return key >= request.key and (end is None or key < end)
+
+
+def _prefetch_range(
+    keyspace: Keyspace,
+    request: RangeRequest,
+    put_keys: set[bytes],
+    max_bytes: int,
+    encoded_kvs: dict[bytes, bytes],
+) -> Steps[bytes]:
+    """Reads about `max_bytes` of a range into `encoded_kvs`, ahead of its transaction's execution.
+    Returns b"", because it adds nothing to the response yet.
+
+    It omits `put_keys`, which the transaction overwrites before it reads the range.
+    """
+    keys = txn.keys_in(keyspace.state, request)
+    for number, key in enumerate(keys, 1):
+        if max_bytes <= 0:
+            break
+        if key not in put_keys:
+            if keyspace.disk.is_slow and not keyspace.state.is_cached(key):
+                yield from load_values(keyspace, keys[number - 1 : number + _KEYS_PER_STEP])
+            encoded_kv = keyspace.get(key)
+            assert encoded_kv is not None
+            encoded_kvs[key] = encoded_kv
+            max_bytes -= len(encoded_kv)
+        if number % _KEYS_PER_STEP == 0:
+            yield None
+    yield None
+    return b""
+
+
+def _stage_delete(
+    keyspace: Keyspace,
+    request: DeleteRangeRequest,
+    keys: list[bytes],
+    keys_put_in_txn: list[bytes],
+    earlier_changes: int,
+) -> Steps[tuple[BulkDelete, bytes]]:
+    """Prepares a large delete by writing the tombstones of `keys`, which readers cannot see yet.
+
+    Returns the prepared delete and the response body, which still lacks the previous values of
+    `keys_put_in_txn`. `earlier_changes` is the number of changes that precede the delete in its
+    transaction.
+    """
+    keyspace_state = keyspace.state
+    keyspace.counters.deletes += len(keys)
+    parts = [b"\x10" + varint(len(keys) + len(keys_put_in_txn))]
+    if request.prev_kv:
+        read = txn.read_prev_kvs(keyspace, keys, keyspace.responses.remaining_bytes)
+        prev_kvs = yield from keyspace.responses.build_incrementally(read)
+        parts.append(prev_kvs)
+    deletion = yield from stage_tombstones(keyspace_state, keys, earlier_changes)
+    deletion.add_keys_put_in_txn(keys_put_in_txn)
+    return deletion, b"".join(parts)
+
+
+def _finish_delete(
+    keyspace: Keyspace, request: DeleteRangeRequest, deletion: BulkDelete, body: bytes
+) -> bytes:
+    keyspace.bulk_delete(deletion)
+    return body + txn.delete_keys(keyspace, deletion.keys_put_in_txn, prev_kv=request.prev_kv)

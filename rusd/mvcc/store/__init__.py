@@ -1,0 +1,1 @@
+"""The multi-version store: its rows, key index, caches, history and compaction."""

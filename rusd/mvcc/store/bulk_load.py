@@ -1,0 +1,67 @@
+"""Builds the rows of a restored keyspace in key order, for SST files that RocksDB ingests."""
+
+from collections.abc import Callable
+from operator import itemgetter
+
+from rusd.mvcc.store.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE
+from rusd.mvcc.store.encoding import NO_REVISION, delete_event, u64_at
+from rusd.mvcc.store.rows import history_row, latest_value, pack_meta
+
+SortedRows = list[tuple[bytes, bytes | None]]
+"""Rows in key order. A value of None deletes the row that an earlier loader has written."""
+
+
+class BulkLoader:
+    """Converts consecutive puts and deletes to the rows that `Keyspace` would write for them.
+
+    `revision` is an event's packed revision, and `replaced` that of its key's previous version, or
+    `NO_REVISION`.
+    """
+
+    def __init__(self, write: Callable[[str, SortedRows], None]) -> None:
+        """`write` is called with a table's name and one or more rows to append to it."""
+        self._write = write
+        self._events: SortedRows = []
+        self._latest: dict[bytes, bytes | None] = {}
+        self._history: dict[bytes, bytes | None] = {}
+
+    def put(
+        self,
+        revision: bytes,
+        replaced: bytes,
+        key: bytes,
+        encoded_kv: bytes,
+        create: int,
+        version: int,
+        lease: int,
+    ) -> None:
+        """Adds a put. `lease` must be 0 or an existing lease ID."""
+        self._add_event(revision, replaced, key, encoded_kv)
+        meta = pack_meta(revision, encoded_kv, create, version, lease)
+        self._latest[key] = latest_value(meta, encoded_kv)
+
+    def delete(self, revision: bytes, replaced: bytes, key: bytes) -> None:
+        """Adds a delete."""
+        self._add_event(revision, replaced, key, delete_event(key, u64_at(revision, 0)))
+        if replaced != NO_REVISION:
+            self._latest[key] = None
+
+    def _add_event(self, revision: bytes, replaced: bytes, key: bytes, event: bytes) -> None:
+        self._events.append((revision, replaced + event))
+        if replaced != NO_REVISION:
+            row, value = history_row(key, replaced, revision)
+            self._history[row] = value
+
+    def flush(self) -> None:
+        """Writes the rows that are already in order, to free their memory."""
+        if self._events:
+            self._write(EVENTS_TABLE, self._events)
+            self._events = []
+
+    def finish(self) -> None:
+        """Writes all remaining rows."""
+        self.flush()
+        for name, table in ((LATEST_TABLE, self._latest), (HISTORY_TABLE, self._history)):
+            if table:
+                # Comparing keys is three times as fast as comparing whole items.
+                self._write(name, sorted(table.items(), key=itemgetter(0)))

@@ -1,0 +1,73 @@
+"""Physical compaction: deletes the backend rows that a compaction has made unreachable.
+
+Every event refers to the event that it replaced. So the events up to the compacted revision
+identify exactly which rows to delete: the replaced events and the tombstones. Tombstones at the
+compacted revision itself stay until the next compaction, since a watcher may start there. No other
+surviving row is visited twice.
+"""
+
+from collections.abc import Iterator
+from itertools import islice
+from typing import Final
+
+from rusd.mvcc.store.backend import new_batch
+from rusd.mvcc.store.encoding import DELETE_EVENT_TAG, NO_REVISION, REVISION_STRUCT, event_key
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.rows import escape_key
+from rusd.mvcc.store.tombstone_blocks import scan_events
+from rusd.runtime.steps import TimeSlice
+
+EVENTS_PER_STEP: Final = 500
+"""How many events physical compaction processes before it yields to the event loop: about 1 ms of
+work.
+"""
+_MAX_STEP_BYTES: Final = 1 << 20
+"""Physical compaction yields to the event loop after reading this many bytes of events, however few
+they are.
+
+Values may be large and not cached.
+"""
+
+
+def compact_physically(keyspace: Keyspace, max_events: int = EVENTS_PER_STEP) -> Iterator[int]:
+    """Physically compacts the backend up to the compacted revision, `max_events` per step.
+
+    Yields the number of events visited in each step but the last.
+    """
+    backend = keyspace.backend
+    target_revision = keyspace.compacted_revision
+    row, end = (
+        REVISION_STRUCT.pack(max(0, keyspace.physically_compacted_revision), 0),
+        REVISION_STRUCT.pack(target_revision + 1, 0),
+    )
+    last = REVISION_STRUCT.pack(target_revision, 0)
+    while True:
+        events: list[tuple[bytes, bytes]] = []
+        remaining_bytes = _MAX_STEP_BYTES
+        time_slice, reported = TimeSlice(keyspace.now), 0
+        for event in islice(scan_events(backend.events, row, end), max_events):
+            if events and time_slice.is_over():
+                yield len(events) - reported
+                reported = len(events)
+                time_slice.restart()
+            events.append(event)
+            remaining_bytes -= len(event[1])
+            if remaining_bytes <= 0:
+                break
+        keyspace.counters.compacted_events += len(events)
+        batch = new_batch()
+        for revision, value in events:
+            replaced = value[:12]
+            if replaced != NO_REVISION:
+                key = escape_key(event_key(value[12:]))
+                batch.delete(replaced, backend.events_family)
+                batch.delete(key + replaced[:8], backend.history_family)
+            if value[12] == DELETE_EVENT_TAG and revision < last:
+                batch.delete(revision, backend.events_family)
+        if len(events) < max_events and remaining_bytes > 0:
+            keyspace.finish_physical_compaction(batch, target_revision)
+            return
+        backend.write(batch)
+        last_row, _ = events[-1]
+        row = last_row + b"\0"
+        yield len(events) - reported

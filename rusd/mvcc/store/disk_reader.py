@@ -1,0 +1,136 @@
+"""Keeps the event loop from waiting for a slow disk (decision 0022).
+
+A read from the kernel's page cache is cheaper than a thread switch, so reads run on the event loop
+and are timed. While they are slow, threads fetch rows into a cache before they are needed. That is
+only a hint: each request still reads on the event loop, and sees its errors there.
+"""
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from rocksdict import Rdict, Snapshot
+
+from rusd.mvcc.store.backend import get, get_many, require_from_snapshot
+from rusd.runtime.steps import Steps
+
+READ_THREADS: Final = 16
+MAX_FETCHED_ROWS: Final = 128
+MAX_FETCHED_BYTES: Final = 1 << 20
+"""With `MAX_FETCHED_ROWS`, about how much a caller of `DiskReader.fetch` may request at once."""
+
+_FAST_READ_S: Final = 0.00006
+"""A read from the page cache takes 10 to 30 us, and one from a local SSD about 100."""
+_MAX_EXCESS_S: Final = 0.004
+"""The disk is slow once recent reads have taken this much longer than fast ones would."""
+_SLOW_PERIOD_RATIO: Final = 200
+"""The disk counts as slow for this multiple of the last slow read. Then it is timed again."""
+_MAX_SLOW_PERIOD_S: Final = 10.0
+
+
+class DiskReader:
+    """Times the event loop's backend reads, and runs reads on threads."""
+
+    def __init__(self, now: Callable[[], float]) -> None:
+        """`now` is a monotonic clock in seconds."""
+        self.now = now
+        self.total_s = 0.0
+        """The time that the event loop has spent in `get` and `require`."""
+        self._excess_s = self._slow_until = 0.0
+        self._threads: Executor | None = None
+
+    def start(self, threads: Executor) -> None:
+        """Takes over a pool of `READ_THREADS` threads. Without one, the disk is never slow."""
+        self._threads = threads
+
+    def stop(self) -> None:
+        """Waits for the threads to finish. Call it before the backend is closed."""
+        threads, self._threads, self._slow_until = self._threads, None, 0.0
+        if threads is not None:
+            threads.shutdown()
+
+    @property
+    def is_slow(self) -> bool:
+        """Whether uncached rows should be fetched before they are read."""
+        if self._slow_until and self.now() >= self._slow_until:
+            self._slow_until = 0.0
+        return self._slow_until != 0.0
+
+    def _record(self, started_at: float) -> None:
+        """Records that the event loop has been reading one row since `started_at`."""
+        duration_s = self.now() - started_at
+        self.total_s += duration_s
+        # Capped, because a single delay may be the CPU scheduler's.
+        excess_s = self._excess_s + min(duration_s - _FAST_READ_S, _MAX_EXCESS_S * 0.4)
+        self._excess_s = max(0.0, min(excess_s, _MAX_EXCESS_S))
+        if excess_s > _MAX_EXCESS_S and self._threads is not None:
+            self._slow_until = self.now() + min(duration_s * _SLOW_PERIOD_RATIO, _MAX_SLOW_PERIOD_S)
+
+    def get(self, table: Rdict, row: bytes) -> bytes | None:
+        """Reads a row now, and returns None if it is missing. Raises `CorruptBackendError`."""
+        started_at = self.now()
+        value = get(table, row)
+        self._record(started_at)
+        return value
+
+    def require(self, snapshot: Snapshot, row: bytes) -> bytes:
+        """Reads a row that must exist in a snapshot. Raises `CorruptBackendError`."""
+        started_at = self.now()
+        value = require_from_snapshot(snapshot, row)
+        self._record(started_at)
+        return value
+
+    def fetch(
+        self, table: Rdict, rows: list[bytes], values: dict[bytes, bytes] | None = None
+    ) -> Steps[None]:
+        """Reads `rows` into RocksDB's block cache on the threads, and waits until they are done.
+
+        The rows that exist and are readable are also added to `values`.
+        """
+        threads = self._threads
+        if values is None:
+            rows = [row for row in rows if not _is_in_memory(table, row)]
+        if threads is None or not rows:
+            return
+        rows = sorted(set(rows))  # neighbours often share a block
+        share = (len(rows) + READ_THREADS - 1) // READ_THREADS
+        try:
+            jobs = [
+                threads.submit(_read_rows, table, rows[first : first + share], values)
+                for first in range(0, len(rows), share)
+            ]
+        except RuntimeError:
+            # No thread could be started. Raising would undo a write on this member alone, and each
+            # retry would leave another job in the pool's queue.
+            self.stop()
+            return
+        try:
+            yield None
+            for job in reversed(jobs):
+                if not job.done():
+                    yield partial(_call_when_done, job)
+                    yield None  # what follows belongs in the scheduler's time
+        finally:
+            for job in jobs:
+                job.cancel()  # or cancelled calls could fill the pool's queue
+
+
+def _call_when_done(job: "Future[None]", resume: Callable[[], None]) -> None:
+    loop = asyncio.get_running_loop()
+    job.add_done_callback(lambda _: loop.is_closed() or loop.call_soon_threadsafe(resume))
+
+
+def _is_in_memory(table: Rdict, row: bytes) -> bool:
+    found: Any = table.key_may_exist(row, True)  # which reads no file
+    return not found[0] or found[1] is not None
+
+
+def _read_rows(table: Rdict, rows: list[bytes], values: dict[bytes, bytes] | None) -> None:
+    for row in rows:
+        with suppress(Exception):  # corrupt, or closed since a snapshot replaced the backend
+            value = get_many(table, [row])[0]  # rocksdict's only read that releases the GIL
+            if value is not None and values is not None:
+                values[row] = value

@@ -1,0 +1,196 @@
+"""Reads the revision history of a key, and diffs the keyspace between two revisions."""
+
+from bisect import bisect_left
+from collections.abc import Iterator
+from heapq import merge
+from typing import Final, NamedTuple
+
+from rusd.mvcc.store import tombstone_blocks
+from rusd.mvcc.store.backend import get, get_from_snapshot, require_from_snapshot, scan_reverse
+from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT, U64, delete_event
+from rusd.mvcc.store.keyspace import Keyspace
+from rusd.mvcc.store.read_view import Reserve, decode_kv, open_historical_view
+from rusd.mvcc.store.revision_delta import ChangedKeys
+from rusd.mvcc.store.rows import KEY_META_BYTES, escape_key
+from rusd.mvcc.store.state import KeyspaceState
+from rusd.pb.kv_pb2 import KeyValue
+from rusd.pb.ranges import prefix_range
+from rusd.runtime.steps import Steps, TimeSlice
+
+_MAX_PAGE_BYTES: Final = 2 << 20
+"""The soft size limit of one page of key history or diff results. The item that exceeds it is the
+last of the page.
+"""
+_EVENTS_PER_YIELD: Final = 20
+"""How many stored events are read before yielding to the event loop. That many take 1 to 2 ms if
+they are not cached.
+"""
+
+
+_NOT_REPLACED: Final = 0
+"""Stands in for the revision at which a key's value was overwritten or deleted, when the value is
+still current.
+"""
+
+
+class KeyHistoryPage(NamedTuple):
+    """A page of a key's serialized events, newest first. `more` is set if older events exist."""
+
+    events: list[bytes]
+    more: bool
+
+
+def read_key_history(
+    keyspace: Keyspace, key: bytes, before_revision: int, limit: int
+) -> Steps[KeyHistoryPage]:
+    """Returns up to `limit` put and delete events of `key` with revisions below `before_revision`,
+    newest first.
+
+    The generator yields between batches of reads. Compacted revisions are omitted.
+    """
+    content = keyspace.state
+    tables, current_revision, compacted = (
+        content.backend,
+        content.revision,
+        content.compacted_revision,
+    )
+    # Both read a snapshot, so writes and compactions between the yields do not affect them.
+    events, start = tables.events.snapshot(), escape_key(key)
+    replaced = scan_reverse(tables.history, start, start + U64.pack(before_revision - 1))
+    live = content.index.get(key)
+    newest = [] if live is None else [(live[: REVISION_STRUCT.size], _NOT_REPLACED)]
+    deleted = yield from _range_deleted_event_rows(content, key)
+    page: list[bytes] = []
+    size = newer_revision = 0
+    time_slice = TimeSlice(keyspace.now)
+    for row, replaced_at in merge(newest, _replaced_event_rows(replaced), deleted, reverse=True):
+        main = REVISION_STRUCT.unpack(row)[0]
+        # A large range delete in progress may have written rows for a future revision.
+        if main >= before_revision or replaced_at > current_revision:
+            continue
+        if replaced_at != _NOT_REPLACED and replaced_at <= compacted:
+            break
+        row_events = [require_from_snapshot(events, row)[REVISION_STRUCT.size :]]
+        if (
+            replaced_at != _NOT_REPLACED
+            and replaced_at != newer_revision
+            and replaced_at < before_revision
+        ):
+            row_events.insert(0, delete_event(key, replaced_at))
+        newer_revision = main
+        for event in row_events:
+            if len(page) == limit or size > _MAX_PAGE_BYTES:
+                return KeyHistoryPage(page, more=True)
+            page.append(event)
+            size += len(event)
+        if len(page) % _EVENTS_PER_YIELD == 0 or time_slice.is_over():
+            yield from time_slice.pause()
+    return KeyHistoryPage(page, more=False)
+
+
+def _replaced_event_rows(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
+    """Yields (row key in the events table, revision at which it was overwritten or deleted) for
+    each old version of a key in `replaced`, a scan of the history table.
+    """
+    for row, value in replaced:
+        yield row[-8:] + value[8:], U64.unpack_from(value)[0]
+
+
+def _range_deleted_event_rows(state: KeyspaceState, key: bytes) -> Steps[list[tuple[bytes, int]]]:
+    """Finds the versions of `key` that large range deletes removed, which are recorded in tombstone
+    blocks instead of the history table. Returns (row key in the events table, revision of the
+    delete) pairs, newest first.
+    """
+    rows = []
+    events = state.backend.events
+    for block in reversed(state.tombstone_blocks):
+        if block.first_key <= key <= block.last_key:
+            row = get(events, block.row)
+            keys, metas = (
+                tombstone_blocks.decode_block(row) if row is not None else ([], b"")
+            )  # just removed by a compaction
+            index = bisect_left(keys, key)
+            if keys[index : index + 1] == [key]:
+                rows.append(
+                    (metas[index * KEY_META_BYTES :][: REVISION_STRUCT.size], block.revision)
+                )
+            yield None
+    return rows
+
+
+class KeyDiff(NamedTuple):
+    """A key's KeyValue at two revisions; None where the key did not exist."""
+
+    key: bytes
+    before: KeyValue | None
+    after: KeyValue | None
+
+
+def diff_revisions(
+    keyspace: Keyspace,
+    prefix: bytes,
+    after_key: bytes,
+    revisions: tuple[int, int],
+    limit: int,
+    reserve: Reserve | None = None,
+) -> Steps[tuple[list[KeyDiff], bool]]:
+    """Returns the keys under `prefix` whose value or lease differs between two revisions.
+
+    The result has up to `limit` keys greater than `after_key`, and a flag that is set if there are
+    more. Raises CompactedError and FutureRevisionError.
+    """
+    older, newer = sorted(revisions)
+    keyspace.check_revision(newer)
+    start, end = prefix_range(prefix)
+    start = max(start, after_key and after_key + b"\0")
+    tables = keyspace.backend
+    latest, events = tables.latest.snapshot(), tables.events.snapshot()
+    since_newer = dict(
+        zip(*(yield from _keys_changed_since(keyspace, start, end, newer, reserve)), strict=True)
+    )
+    since_older = dict(
+        zip(*(yield from _keys_changed_since(keyspace, start, end, older, reserve)), strict=True)
+    )
+    diffs: list[KeyDiff] = []
+    size, time_slice = 0, TimeSlice(keyspace.now)
+    # A key that existed neither at a revision nor now may be absent from that revision's changes.
+    for index, key in enumerate(sorted(since_older.keys() | since_newer.keys())):
+        if index % _EVENTS_PER_YIELD == _EVENTS_PER_YIELD - 1 or time_slice.is_over():
+            yield from time_slice.pause()
+        older_row = since_older.get(key, NO_REVISION)
+        # For keys unchanged since the newer revision, the snapshot has the row.
+        newer_row = (
+            since_newer.get(key)
+            or (get_from_snapshot(latest, key) or NO_REVISION)[: REVISION_STRUCT.size]
+        )
+        if older_row == newer_row:
+            continue
+        items = [
+            None
+            if each == NO_REVISION
+            else decode_kv(require_from_snapshot(events, each)[REVISION_STRUCT.size :])
+            for each in (older_row, newer_row)
+        ]
+        if _same_value_and_lease(*items):
+            continue
+        if len(diffs) == limit or size > _MAX_PAGE_BYTES:
+            return diffs, True
+        size += sum(len(each.value) for each in items if each is not None)
+        diffs.append(KeyDiff(key, *(items if revisions[0] == older else reversed(items))))
+    return diffs, False
+
+
+def _keys_changed_since(
+    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, reserve: Reserve | None
+) -> Steps[ChangedKeys]:
+    """Returns the keys in [start, end) that were modified after `revision`."""
+    keyspace.check_revision(revision)
+    if revision >= keyspace.revision:
+        return ChangedKeys([], [])
+    return (yield from open_historical_view(keyspace, start, end, revision, reserve)).changed
+
+
+def _same_value_and_lease(left: KeyValue | None, right: KeyValue | None) -> bool:
+    if left is None or right is None:
+        return left is right
+    return left.value == right.value and left.lease == right.lease

@@ -1,0 +1,687 @@
+"""Delivers events to watchers: each gets every event in its range exactly once, in revision order.
+
+Changes arrive in batches, normally the transactions of one applied entry. As in etcd, a watcher
+that has seen every batch is *synced*, and gets each new batch right after it is applied. A watcher
+that starts at an earlier revision, or whose stream is congested, is *unsynced*. It catches up batch
+by batch whenever its stream is writable.
+
+A *broadcast* is the delivery of one batch to all synced watchers. With many watchers it takes
+several time slices, with other work in between. Transactions applied meanwhile are queued and form
+the next batch. So when writes arrive faster than they can be delivered individually, each watcher
+gets fewer and larger messages.
+
+A watcher uses memory only for its own state. Its undelivered events stay in the backend.
+"""
+
+import asyncio
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Callable, Collection, Iterable, Iterator
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
+from operator import attrgetter
+from time import monotonic
+from typing import Final, Protocol
+
+from rocksdict import DbClosedError
+
+from rusd.mvcc.store.backend import CorruptBackendError
+from rusd.mvcc.store.keyspace import (
+    DISCARDED_CHANGES,
+    Keyspace,
+    TxnChanges,
+    newest_revision,
+    oldest_revision,
+)
+from rusd.mvcc.watch.interval_tree import IntervalTree
+from rusd.mvcc.watch.watch_events import (
+    CHANGE_OVERHEAD_BYTES,
+    EventBatch,
+    EventChunk,
+    EventHistory,
+    EventsTooLargeError,
+    InMemoryTxn,
+    WatchFilter,
+    all_in_memory,
+    load_transactions,
+)
+from rusd.runtime.steps import LoopShare, Steps
+
+_WATCHERS_PER_STEP: Final = 256
+"""How many watchers get their events between two checks of whether to yield to the event loop."""
+_REMOVED_REVISION: Final = 1 << 64
+"""The `next_revision` of a removed watcher, which makes a delivery in progress skip it."""
+_MAX_GROUP_LOOKUPS: Final = 2000
+"""The most lookups spent on finding the watched key ranges that a batch of events affects.
+
+Beyond it, every watched range is checked instead, which can be done incrementally.
+"""
+_MAX_QUEUED_BYTES: Final = 16 << 20
+"""The most bytes of events that may queue up while an earlier batch is still being sent to
+watchers.
+
+Beyond it, that batch is finished without yielding to the event loop, which applies backpressure to
+writes.
+"""
+
+
+_MAX_MULTICAST_BYTES: Final = 1024
+"""The largest chunk of events that is sent to many watchers of one stream in a single call.
+
+Backpressure is checked only once for up to `_WATCHERS_PER_STEP` copies, so the chunk must be small.
+"""
+_GET_NEXT_REVISION: Final = attrgetter("next_revision")
+
+
+class WatchSink(Protocol):
+    """The destination of watchers' events: a client's watch stream. Watchers may share a sink."""
+
+    @property
+    def congested(self) -> bool:
+        """Whether the watch stream is under backpressure and accepts no more events.
+
+        The stream calls `WatchHub.on_writable` when it accepts events again.
+        """
+
+    def deliver(self, watcher: "Watcher", chunk: EventChunk, /) -> None:
+        """Sends a chunk of events to a watcher. The chunk's revision goes into the response
+        header.
+        """
+
+    def multicast(self, watchers: "list[Watcher]", chunk: EventChunk, /) -> None:
+        """Sends the same small chunk of events to several watchers."""
+
+    def on_compacted(self, watcher: "Watcher", revision: int, /) -> None:
+        """Reports that a watcher was removed because its next revision is below the compacted
+        `revision`.
+        """
+
+    def on_corruption(self, watcher: "Watcher", /) -> None:
+        """Reports that a watcher was removed because its events are corrupt in the backend."""
+
+    def on_too_large(self, watcher: "Watcher", /) -> None:
+        """Reports that a watcher was removed because one revision's events exceed the memory."""
+
+    def on_caught_up(self) -> None:
+        """Called when the stream's last unsynced watcher has caught up or been removed.
+
+        It is also called when a delivery that the stream awaits with
+        `WatchHub.notify_after_broadcast` has finished.
+        """
+
+
+@dataclass(slots=True, eq=False)
+class Watcher:
+    """One watch on a stream: its filter, options and position."""
+
+    id: int
+    event_filter: WatchFilter
+    next_revision: int
+    """The first revision that has not been delivered yet; initially the start revision."""
+    sink: WatchSink
+    fragment: bool = False
+    progress_notify: bool = False
+    synced: bool = False
+    sent_since_progress: bool = False
+    """Whether the watcher was sent events since the last progress notification."""
+
+
+@dataclass(slots=True, eq=False)
+class _WatcherGroup:
+    """The synced watchers of one key range, by filter."""
+
+    watchers: dict[WatchFilter, dict[Watcher, None]] = field(default_factory=dict)
+
+
+class WatchHub:
+    """Tracks a member's synced and unsynced watchers, and delivers events to them.
+
+    It corresponds to etcd's `watchableStore`.
+    """
+
+    def __init__(self, keyspace: Keyspace, now: Callable[[], float] = monotonic) -> None:
+        """`now` is a monotonic clock in seconds, which bounds the time slices."""
+        self._keyspace, self._now = keyspace, now
+        self._loop = asyncio.get_running_loop()
+        self._watcher_count = 0
+        self.events_delivered = 0
+        """The total number of events sent to watchers. An event sent to two watchers
+        counts twice.
+        """
+        self._groups: dict[tuple[bytes, bytes | None], _WatcherGroup] = {}
+        self._groups_by_range: IntervalTree[_WatcherGroup] = IntervalTree()
+        self._event_history = EventHistory(keyspace)
+
+        self._broadcast: Steps[None] | None = None
+        """The generator that is delivering one batch of events to the synced watchers, or None if
+        no delivery is in progress.
+        """
+        self._revision_before_broadcast = 0
+        """The revision just before the batch of events that is being delivered to the synced
+        watchers.
+        """
+        self._queued_txns: list[TxnChanges] = []
+        """Applied transactions whose events wait until the previous batch has been delivered to the
+        synced watchers.
+        """
+        self._queued_bytes = 0
+        self._broadcast_waiters: dict[WatchSink, None] = {}
+        """The watch streams to notify, through `on_caught_up`, once the batch being delivered has
+        reached all synced watchers.
+        """
+
+        self._unsynced: dict[WatchSink, OrderedDict[Watcher, None]] = {}
+        self._writable_sinks: OrderedDict[WatchSink, None] = OrderedDict()
+        """The watch streams that have unsynced watchers and were not under backpressure when last
+        checked, in round-robin order.
+        """
+        self._catch_up_in_progress: Steps[None] | None = None
+        """The suspended generator that sends missed events to unsynced watchers, if it ran out of
+        time in its last event loop iteration.
+        """
+
+        self._removed_watchers: deque[Watcher] = deque()
+        """Watchers of closed streams that have yet to be taken out of the index of synced
+        watchers.
+        """
+        self._scheduled_callbacks: set[Callable[[], None]] = set()
+        """Callbacks that are already scheduled on the event loop."""
+
+    def __len__(self) -> int:
+        return self._watcher_count
+
+    @property
+    def unsynced_count(self) -> int:
+        """The number of unsynced watchers."""
+        return sum(map(len, self._unsynced.values()))
+
+    def has_unsynced(self, sink: WatchSink) -> bool:
+        """Returns whether the watch stream `sink` has any unsynced watcher."""
+        return sink in self._unsynced
+
+    @property
+    def is_broadcasting(self) -> bool:
+        """Whether a batch of events is being delivered, so that some synced watchers may not have
+        received it yet.
+        """
+        return self._broadcast is not None
+
+    @property
+    def synced_revision(self) -> int:
+        """The revision up to which every synced watcher has received its events."""
+        return (
+            self._dispatched_revision
+            if self._broadcast is None
+            else self._revision_before_broadcast
+        )
+
+    @property
+    def _dispatched_revision(self) -> int:
+        """The last revision whose delivery to the synced watchers has started.
+
+        An unsynced watcher that has caught up to this revision becomes synced.
+        """
+        undispatched = self._queued_txns or self._keyspace.undelivered_txns
+        return oldest_revision(undispatched) - 1 if undispatched else self._keyspace.revision
+
+    def watchers_of(self, key: bytes) -> Iterator[Watcher]:
+        """Yields the synced watchers whose range contains `key`."""
+        for group in self._groups_by_range.find(key):
+            yield from chain.from_iterable(group.watchers.values())
+
+    def notify_after_broadcast(self, sink: WatchSink) -> None:
+        """Arranges a call of `sink.on_caught_up` once the batch of events being delivered has
+        reached all synced watchers.
+        """
+        self._broadcast_waiters[sink] = None
+
+    def add(self, watcher: Watcher) -> None:
+        """Registers a watcher, which starts at its `next_revision`."""
+        self._watcher_count += 1
+        self._keyspace.has_watchers = True
+        if watcher.next_revision > self._dispatched_revision:
+            self._add_synced(watcher)
+        else:
+            self._add_unsynced(watcher)
+
+    def remove(self, watcher: Watcher) -> None:
+        """Removes a watcher. It receives no further events."""
+        watcher.next_revision = _REMOVED_REVISION
+        if watcher.synced:
+            self._leave_group(watcher)
+        else:
+            sink = watcher.sink
+            unsynced = self._unsynced.get(sink)
+            if unsynced is not None and watcher in unsynced:
+                del unsynced[watcher]
+                if not unsynced:
+                    del self._unsynced[sink]
+                    sink.on_caught_up()
+        self._decrease_watcher_count(1)
+
+    def remove_all(self, sink: WatchSink, watchers: Collection[Watcher]) -> None:
+        """Removes `watchers`, which are all the watchers of the closed watch stream `sink`."""
+        self._unsynced.pop(sink, None)
+        self._writable_sinks.pop(sink, None)
+        self._broadcast_waiters.pop(sink, None)
+        for watcher in watchers:
+            watcher.next_revision = _REMOVED_REVISION
+            if watcher.synced:
+                self._removed_watchers.append(watcher)
+        self._decrease_watcher_count(len(watchers))
+        if self._purge_removed not in self._scheduled_callbacks:
+            self._purge_removed()
+
+    def _purge_removed(self) -> None:
+        """Takes the watchers of closed streams out of the index of synced watchers.
+
+        If that takes more than one time slice, it continues in the next event loop iteration.
+        """
+        self._advance(self._purge_removed_steps(), self._purge_removed)
+
+    def _purge_removed_steps(self) -> Steps[None]:
+        while self._removed_watchers:
+            self._leave_group(self._removed_watchers.popleft())
+            yield None
+
+    def _advance(self, work: Steps[None], proceed: Callable[[], None]) -> bool:
+        """Runs `work` for one `LoopShare`, and returns whether it has finished. If not, `proceed`
+        is called when it can continue.
+        """
+        share = LoopShare(self._now())
+        for wait in work:
+            if wait is not None:
+                self._scheduled_callbacks.add(proceed)
+                wait(partial(self._run_scheduled, proceed))
+                return False
+            if share.is_over(self._now()):
+                self._schedule(proceed)
+                return False
+        return True
+
+    def _schedule(self, work: Callable[[], None]) -> None:
+        """Schedules `work` for the next event loop iteration, unless it is already scheduled."""
+        if work not in self._scheduled_callbacks:
+            self._scheduled_callbacks.add(work)
+            self._loop.call_soon(self._run_scheduled, work)
+
+    def _run_scheduled(self, work: Callable[[], None]) -> None:
+        self._scheduled_callbacks.discard(work)
+        work()
+
+    def _decrease_watcher_count(self, count: int) -> None:
+        """Decreases the watcher count, and drops all buffered events when it reaches zero."""
+        self._watcher_count -= count
+        if not self._watcher_count:
+            self._keyspace.has_watchers = False
+            self._keyspace.undelivered_txns.clear()
+            self._queued_txns, self._queued_bytes = [], 0
+            self._event_history.clear()
+
+    def on_writable(self, sink: WatchSink) -> None:
+        """Resumes sending missed events to the unsynced watchers of the watch stream `sink`, whose
+        backpressure has ended.
+        """
+        if sink in self._unsynced:
+            self._writable_sinks[sink] = None
+            self._schedule(self._sync_watchers)
+
+    def on_snapshot_installed(self, previous_revision: int) -> None:
+        """Resynchronizes the watchers after a snapshot has replaced the keyspace's state.
+
+        `previous_revision` is the revision before the snapshot. Watchers get later events from the
+        new backend, or are canceled if those were compacted.
+        """
+        waiters, self._broadcast_waiters = self._broadcast_waiters, {}
+        while self._broadcast is not None or self._queued_txns:
+            # The new backend may no longer have these events.
+            self._continue_broadcast(may_yield=False)
+            self._broadcast_queued()
+        self._event_history.clear()
+        if previous_revision < self._keyspace.revision:
+            self._mark_unsynced(previous_revision + 1, self._synced_watchers())
+        self._broadcast_waiters = waiters
+        self._notify_broadcast_waiters()
+
+    # Synced watchers.
+
+    def notify(self) -> None:
+        """Sends the events of the transactions applied since the last call to the synced watchers.
+
+        They are queued if an earlier batch is still being delivered. Must be called after every
+        applied log entry.
+        """
+        transactions = self._keyspace.undelivered_txns
+        if not transactions:
+            return
+        self._keyspace.undelivered_txns = []
+        if not self._watcher_count:
+            return
+        if self._broadcast is None and not self._queued_txns:
+            self._start_broadcast(transactions)
+            return
+        self._queued_txns += transactions
+        for _, changes in transactions:
+            if isinstance(changes, list):  # very large transactions stay in the backend
+                self._queued_bytes += sum(
+                    CHANGE_OVERHEAD_BYTES + len(event) for _, event, _ in changes
+                )
+        if self._queued_bytes > _MAX_QUEUED_BYTES:
+            if self._broadcast is not None and self._keyspace.disk.is_slow:
+                self._abandon_broadcast()  # it may have thousands of previous values to read
+            self._continue_broadcast(may_yield=False)
+            self._broadcast_queued()
+
+    def _broadcast_queued(self) -> None:
+        """Starts delivering the queued transactions to the synced watchers, unless an earlier batch
+        is still being delivered.
+        """
+        if self._broadcast is None and self._queued_txns:
+            transactions, self._queued_txns, self._queued_bytes = self._queued_txns, [], 0
+            self._start_broadcast(transactions)
+
+    def _start_broadcast(self, transactions: list[TxnChanges]) -> None:
+        self._revision_before_broadcast = oldest_revision(transactions) - 1
+        if all_in_memory(transactions):
+            batch = self._record_batch(transactions)
+            groups = self._affected_groups(batch)
+            if not groups:
+                self._notify_broadcast_waiters()
+                return
+            self._broadcast = self._deliver(batch, groups)
+        else:
+            # Until this batch is loaded, unsynced watchers read its events from the backend.
+            self._event_history.clear()
+            if any(changes is DISCARDED_CHANGES for _, changes in transactions):
+                self._mark_unsynced(oldest_revision(transactions), self._synced_watchers())
+                self._notify_broadcast_waiters()
+                return
+            self._broadcast = self._deliver_large(transactions)
+        self._continue_broadcast()
+
+    def _record_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:
+        first, last = oldest_revision(transactions), newest_revision(transactions)
+        batch = EventBatch(self._keyspace, first, last, transactions)
+        self._event_history.add(batch)
+        return batch
+
+    def _continue_broadcast(self, may_yield: bool = True) -> None:
+        """Continues delivering the current batch of events to the synced watchers.
+
+        It runs for one time slice and reschedules itself, or runs to the end if `may_yield` is
+        false.
+        """
+        if self._broadcast is None:
+            return
+        try:
+            if not may_yield:
+                deque(self._broadcast, maxlen=0)
+            elif not self._advance(self._broadcast, self._continue_broadcast):
+                return
+        except Exception as error:
+            self._abandon_broadcast()
+            if not isinstance(error, (CorruptBackendError, DbClosedError, EventsTooLargeError)):
+                raise
+        else:
+            self._finish_broadcast()
+
+    def _abandon_broadcast(self) -> None:
+        # No event is lost: each watcher becomes unsynced and resumes from its own position.
+        self._mark_unsynced(self._revision_before_broadcast + 1, self._synced_watchers())
+        self._finish_broadcast()
+
+    def _finish_broadcast(self) -> None:
+        self._broadcast = None
+        if self._queued_txns:
+            self._schedule(self._broadcast_queued)
+        self._notify_broadcast_waiters()
+
+    def _notify_broadcast_waiters(self) -> None:
+        if self._broadcast_waiters:
+            waiters, self._broadcast_waiters = self._broadcast_waiters, {}
+            for sink in waiters:
+                sink.on_caught_up()
+
+    def _deliver_large(self, transactions: list[TxnChanges]) -> Steps[None]:
+        """Loads the events of transactions that were too large to keep in memory, then delivers all
+        `transactions` to the synced watchers.
+        """
+        batch = self._record_batch((yield from load_transactions(transactions)))
+        yield from self._deliver(batch, self._affected_groups(batch))
+
+    def _deliver(self, batch: EventBatch, groups: Iterable[_WatcherGroup]) -> Steps[None]:
+        """Incrementally delivers a batch to the synced watchers in `groups`."""
+        served = 0
+        for group in groups:
+            for event_filter, watchers in list(group.watchers.items()):
+                try:
+                    if batch.change_count == 1 and not (
+                        event_filter.prev_kv and self._keyspace.disk.is_slow
+                    ):
+                        chunks = batch.chunks(event_filter)
+                    else:
+                        chunks = yield from batch.chunks_incrementally(event_filter)
+                except (CorruptBackendError, EventsTooLargeError):
+                    self._mark_unsynced(batch.first_revision, list(watchers))
+                    continue
+                recipients = list(watchers) if chunks else []
+                while len(recipients) > _WATCHERS_PER_STEP:
+                    self._send_chunks(batch, event_filter, chunks, recipients[:_WATCHERS_PER_STEP])
+                    del recipients[:_WATCHERS_PER_STEP]
+                    yield None
+                self._send_chunks(batch, event_filter, chunks, recipients)
+                served += 1 + len(recipients)
+            if served > _WATCHERS_PER_STEP:
+                served = 0
+                yield None
+
+    def _send_chunks(
+        self,
+        batch: EventBatch,
+        event_filter: WatchFilter,
+        chunks: list[EventChunk],
+        watchers: list[Watcher],
+    ) -> None:
+        if len(watchers) > 1 and len(chunks) == 1 and len(chunks[0].events) <= _MAX_MULTICAST_BYTES:
+            watchers = self._multicast(batch, chunks[0], watchers)
+        delivered = 0
+        for watcher in watchers:
+            wanted = chunks
+            if watcher.next_revision > batch.first_revision:
+                wanted = batch.chunks(event_filter, watcher.next_revision)
+            sink = watcher.sink
+            for chunk in wanted:
+                if sink.congested:
+                    self._mark_unsynced(batch.first_revision, [watcher])
+                    break
+                sink.deliver(watcher, chunk)
+                delivered += chunk.event_count
+                watcher.next_revision = chunk.revision + 1
+                watcher.sent_since_progress = True
+        self.events_delivered += delivered
+
+    def _multicast(
+        self, batch: EventBatch, chunk: EventChunk, watchers: list[Watcher]
+    ) -> list[Watcher]:
+        """Sends a small chunk of events to `watchers` with one call per watch stream. Returns the
+        watchers that must be served individually.
+
+        Those are the watchers of any stream that has only one of them, is under backpressure, or
+        has one that is already past the batch's first revision.
+        """
+        skipped: list[Watcher] = []
+        by_sink: defaultdict[WatchSink, list[Watcher]] = defaultdict(list)
+        for watcher in watchers:
+            by_sink[watcher.sink].append(watcher)
+        first, next_revision = batch.first_revision, chunk.revision + 1
+        for sink, sink_watchers in by_sink.items():
+            if (
+                len(sink_watchers) == 1
+                or sink.congested
+                or max(map(_GET_NEXT_REVISION, sink_watchers)) > first
+            ):
+                skipped += sink_watchers
+                continue
+            sink.multicast(sink_watchers, chunk)
+            for watcher in sink_watchers:
+                watcher.next_revision = next_revision
+                watcher.sent_since_progress = True
+            self.events_delivered += chunk.event_count * len(sink_watchers)
+        return skipped
+
+    def _synced_watchers(self) -> list[Watcher]:
+        """Returns all synced watchers, including those of closed streams that have not been purged
+        yet.
+        """
+        return [
+            watcher
+            for group in self._groups.values()
+            for watchers in group.watchers.values()
+            for watcher in watchers
+        ]
+
+    def _mark_unsynced(self, revision: int, watchers: list[Watcher]) -> None:
+        """Moves synced `watchers` to the unsynced set, from where they catch up starting no earlier
+        than `revision`.
+
+        A watcher that is already past every revision sent so far stays synced.
+        """
+        for watcher in watchers:
+            if watcher.next_revision <= self._dispatched_revision:
+                watcher.next_revision = max(watcher.next_revision, revision)
+                self._leave_group(watcher)
+                self._add_unsynced(watcher)
+
+    def _affected_groups(self, batch: EventBatch) -> Collection[_WatcherGroup]:
+        """Returns the groups of synced watchers whose key range contains a key that `batch`
+        changed.
+
+        If finding them would take too many lookups, returns all groups.
+        """
+        find = self._groups_by_range.find
+        if batch.change_count == 1:
+            _, changes = batch.transactions[0]
+            key, _, _ = changes[0]
+            return find(key)
+        found: dict[_WatcherGroup, None] = {}
+        lookups, max_lookups = 0, min(len(self._groups), _MAX_GROUP_LOOKUPS)
+        for _, changes in batch.transactions:
+            for key, _, _ in changes:
+                groups = find(key)
+                found.update(dict.fromkeys(groups))
+                lookups += 1 + len(groups)
+                if lookups > max_lookups:
+                    # From here on it is cheaper to check every group incrementally.
+                    return list(self._groups.values())
+        return found
+
+    def _add_synced(self, watcher: Watcher) -> None:
+        start, end = watcher.event_filter.start, watcher.event_filter.end
+        group = self._groups.get((start, end))
+        if group is None:
+            group = self._groups[start, end] = _WatcherGroup()
+            self._groups_by_range.add(start, end, group)
+        group.watchers.setdefault(watcher.event_filter, {})[watcher] = None
+        watcher.synced = True
+
+    def _leave_group(self, watcher: Watcher) -> None:
+        event_filter = watcher.event_filter
+        group = self._groups[event_filter.start, event_filter.end]
+        watchers = group.watchers[event_filter]
+        del watchers[watcher]
+        watcher.synced = False
+        if not watchers:
+            del group.watchers[event_filter]
+            if not group.watchers:
+                del self._groups[event_filter.start, event_filter.end]
+                self._groups_by_range.remove(event_filter.start, event_filter.end)
+
+    # Unsynced watchers.
+
+    def _add_unsynced(self, watcher: Watcher) -> None:
+        sink = watcher.sink
+        if sink not in self._unsynced:
+            self._unsynced[sink] = OrderedDict()
+        self._unsynced[sink][watcher] = None
+        if not sink.congested:
+            self._writable_sinks[sink] = None
+            self._schedule(self._sync_watchers)
+
+    def _sync_watchers(self) -> None:
+        """Sends missed events to unsynced watchers for one time slice, round-robin over watch
+        streams and their watchers.
+        """
+        work, self._catch_up_in_progress = (
+            self._catch_up_in_progress or self._catch_up_steps(),
+            None,
+        )
+        if not self._advance(work, self._sync_watchers):
+            self._catch_up_in_progress = work
+        elif not self._unsynced:
+            self._event_history.drop_loaded_batches()
+
+    def _catch_up_steps(self) -> Steps[None]:
+        while self._writable_sinks:
+            sink, _ = self._writable_sinks.popitem(last=False)
+            if sink not in self._unsynced or sink.congested:
+                continue
+            watcher = next(iter(self._unsynced[sink]))
+            still_unsynced = yield from self._sync_one_batch(watcher)
+            # The watcher may have been removed meanwhile, alone or with its whole sink.
+            unsynced = self._unsynced.get(sink)
+            if unsynced is not None and watcher in unsynced:
+                del unsynced[watcher]
+                if still_unsynced:
+                    unsynced[watcher] = None
+                elif not unsynced:
+                    del self._unsynced[sink]
+                    sink.on_caught_up()
+            if sink in self._unsynced:
+                self._writable_sinks[sink] = None
+            yield None
+
+    def _sync_one_batch(self, watcher: Watcher) -> Steps[bool]:
+        """Delivers one batch to an unsynced watcher, and returns whether it is still unsynced."""
+        keyspace = self._keyspace
+        if watcher.next_revision < keyspace.compacted_revision:
+            self._decrease_watcher_count(1)
+            watcher.sink.on_compacted(watcher, keyspace.compacted_revision)
+            return False
+        if watcher.next_revision <= self._dispatched_revision:
+            try:
+                batch = yield from self._event_history.batch_at(
+                    watcher.next_revision, self._dispatched_revision
+                )
+                chunks = yield from batch.chunks_incrementally(
+                    watcher.event_filter, watcher.next_revision
+                )
+                last_revision = batch.last_revision
+            except EventsTooLargeError as too_large:
+                chunks = too_large.chunks
+                last_revision = chunks[-1].revision if chunks else 0
+            except CorruptBackendError as error:
+                if watcher.next_revision != _REMOVED_REVISION:
+                    keyspace.report_corruption(error)
+                    self._decrease_watcher_count(1)
+                    watcher.sink.on_corruption(watcher)
+                return False
+            if watcher.next_revision == _REMOVED_REVISION:
+                return False
+            if not last_revision:
+                self._decrease_watcher_count(1)
+                watcher.sink.on_too_large(watcher)
+                return False
+            for chunk in chunks:
+                if watcher.sink.congested:
+                    return True
+                # As in etcd, the header of a catch-up response has the revision being caught up to,
+                # so header revisions never decrease. Clients resume after the last event.
+                watcher.sink.deliver(watcher, chunk._replace(revision=self._dispatched_revision))
+                self.events_delivered += chunk.event_count
+                watcher.next_revision = chunk.revision + 1
+                watcher.sent_since_progress = True
+            watcher.next_revision = last_revision + 1
+        if watcher.next_revision > self._dispatched_revision:
+            self._add_synced(watcher)
+            return False
+        return True

@@ -1,0 +1,55 @@
+"""A transaction's work is bounded by the bytes that it reads, even if it covers few keys."""
+
+from pathlib import Path
+
+import pytest
+
+from rusd.api import errors
+from rusd.mvcc.execution import txn_executor
+from rusd.mvcc.execution.txn import TxnPlan
+from rusd.mvcc.execution.txn_executor import apply_txn, has_large_compares
+from rusd.pb import rpc_pb2 as rpc
+from tests.support.inprocess_member import running
+from tests.support.quota_requests import put, txn
+
+_PUTS = [put(b"a%d" % number, 1 << 20) for number in range(10)]
+_COMPARE = rpc.Compare(key=b"a", range_end=b"b", target="VALUE", result="NOT_EQUAL", value=b"x")
+_FILTER = rpc.RangeRequest(key=b"a", range_end=b"b", min_mod_revision=1000)
+
+
+async def test_compares_of_large_values_run_in_steps(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await member.request_all(*_PUTS)
+        request = txn(compare=[_COMPARE] * 5)
+        assert has_large_compares(member.keyspace, TxnPlan(request))
+        steps = apply_txn(member.keyspace, TxnPlan(request))
+        assert not isinstance(steps, tuple)
+        assert len(list(steps)) >= 10
+        assert (await member.request(request)).succeeded
+
+
+async def test_txn_that_scans_too_many_bytes_changes_nothing(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await member.request_all(*_PUTS)
+        revision = member.keyspace.revision
+        own_put = rpc.RangeRequest(key=b"z", min_mod_revision=1000)
+        for request in (
+            txn(put(b"z"), *[_FILTER] * 13),
+            txn(put(b"z", 1_400_000), *[own_put] * 100),
+            txn(put(b"z"), *[txn(compare=[_COMPARE] * 100)] * 5),
+        ):
+            assert await member.request(request) == errors.TOO_MANY_OPS
+        assert member.keyspace.revision == revision
+        assert (await member.request(txn(put(b"z"), _FILTER))).succeeded
+
+
+async def test_write_that_reads_too_much_history_is_applied_without_a_response(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(txn_executor, "MAX_HISTORY_STEPS", 10)
+    async with running(tmp_path) as member:
+        await member.request(put(b"a"))
+        past = rpc.RangeRequest(key=b"a", revision=2)
+        assert (await member.request(txn(put(b"z"), past))).succeeded
+        status = await member.request(txn(put(b"z"), *[past] * 11))
+        assert "applied at revision 4" in status.message

@@ -1,0 +1,77 @@
+"""The journal has every entry since the archive was turned on, up to a limit."""
+
+from pathlib import Path
+
+import pytest
+
+from rusd.mvcc.store import journal
+from rusd.mvcc.store.journal import JournalMark, StateChange, mark_at, read_journal
+from rusd.node.proposal import ProposalWaiter
+from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
+from rusd.statemachine.archive import SETTINGS_ROW, ArchiveUpdate
+from rusd.statemachine.entry import RequestKind
+from tests.support.inprocess_member import RunningMember, running
+
+_SETTINGS = b"\x28\x01"
+"""Archive settings without a URL, so that nothing is archived."""
+
+
+async def update_settings(member: RunningMember, expected: bytes, value: bytes) -> int:
+    """Updates the archive settings, and returns the index of the log entry."""
+    update, proposal = ArchiveUpdate(SETTINGS_ROW, expected, value), ProposalWaiter()
+    member.proposer.propose(RequestKind.ARCHIVE, update.encode(), update, proposal, 0)
+    assert await proposal.failure is None
+    return member.keyspace.consistent_index.position
+
+
+def journal_rows(member: RunningMember) -> list[JournalMark | StateChange]:
+    return list(read_journal(member.keyspace.backend.state, 0, 1 << 60))
+
+
+async def test_journal_orders_lease_changes_among_revisions(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await member.request(PutRequest(key=b"unrecorded"))
+        start = await update_settings(member, b"", _SETTINGS)
+        await member.request(LeaseGrantRequest(ID=7, TTL=100))
+        await member.request(PutRequest(key=b"k", lease=7))
+        await member.request(LeaseRevokeRequest(ID=7))
+        rows = [
+            (
+                row.entry - start,
+                row.revision if isinstance(row, JournalMark) else -row.next_revision,
+            )
+            for row in journal_rows(member)
+        ]
+        assert rows == [(0, 2), (1, -3), (1, 2), (2, 3), (3, -4), (3, 4)]
+
+
+async def test_replay_after_a_crash_gives_the_same_journal(tmp_path: Path) -> None:
+    async with running(tmp_path / "data") as member:
+        await update_settings(member, b"", _SETTINGS)
+        await member.request(PutRequest(key=b"flushed"))
+        member.engine.flush()
+        await member.request(PutRequest(key=b"replayed"))
+        expected = journal_rows(member)
+        member.crash_copy(tmp_path / "crashed")
+    async with running(tmp_path / "crashed") as member:
+        assert journal_rows(member)[: len(expected)] == expected
+    assert len({row.checksum for row in expected if isinstance(row, JournalMark)}) == len(expected)
+
+
+async def test_stale_settings_update_keeps_the_journal(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        index = await update_settings(member, b"", _SETTINGS)
+        await update_settings(member, b"stale", b"")
+        assert mark_at(member.keyspace.backend.state, index) is not None
+        await update_settings(member, _SETTINGS, b"")
+        assert not journal_rows(member)
+
+
+async def test_journal_is_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(journal, "_RETAINED_ENTRIES", 10)
+    monkeypatch.setattr(journal, "_TRUNCATION_STEP_ENTRIES", 4)
+    async with running(tmp_path) as member:
+        await update_settings(member, b"", _SETTINGS)
+        for _ in range(40):
+            await member.request(PutRequest(key=b"k"))
+        assert 10 < len(journal_rows(member)) <= 14

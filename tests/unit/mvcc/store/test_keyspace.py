@@ -1,0 +1,541 @@
+"""The keyspace agrees with its model across all kinds of request, compactions and restarts."""
+
+import sys
+from contextlib import closing
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from hypothesis import HealthCheck, given, note, settings
+from hypothesis import strategies as st
+
+from rusd.mvcc.execution import ranges, txn_executor
+from rusd.mvcc.execution.ranges import read_range
+from rusd.mvcc.store import hashing, key_history, key_usage, read_view, revision_delta
+from rusd.mvcc.store import state as state_module
+from rusd.mvcc.store.backend import CorruptBackendError, scan_values
+from rusd.mvcc.store.bulk_delete import stage_tombstones
+from rusd.mvcc.store.compaction import compact_physically
+from rusd.mvcc.store.errors import KeyspaceError
+from rusd.mvcc.store.rows import KEY_META_BYTES
+from rusd.pb.rpc_pb2 import (
+    Compare,
+    DeleteRangeRequest,
+    PutRequest,
+    RangeRequest,
+    RangeResponse,
+    RequestOp,
+    TxnRequest,
+)
+from rusd.runtime import replicated_rules as rules
+from rusd.runtime.steps import Steps, run_to_completion
+from tests.support.mvcc import requests
+from tests.support.mvcc.history_checks import check_history_queries
+from tests.support.mvcc.keyspace_harness import (
+    FEWER_EXAMPLES,
+    KeyspaceHarness,
+    ResponseOrErrorType,
+    final_result,
+    fresh_directory,
+    sending_to,
+)
+from tests.support.mvcc.model import KeyspaceModel
+from tests.support.mvcc.requests import KEYS, LEASES, write_requests
+
+RANGE_ALL_KEYS = RangeRequest(key=b"\x00", range_end=b"\x00")
+
+
+@pytest.fixture(autouse=True)
+def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Lowers all step sizes, so that short tests yield often."""
+    monkeypatch.setattr(ranges, "_STREAM_CHUNK_BYTES", 200)
+    monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 3)
+    monkeypatch.setattr(key_usage, "_ROWS_PER_CHUNK", 3)
+    monkeypatch.setattr(key_usage, "_TOMBSTONE_STRIDE", 1)
+    monkeypatch.setattr(ranges, "_KEYS_PER_STEP", 2)
+    monkeypatch.setattr(read_view, "_ROWS_PER_STEP", 2)
+    monkeypatch.setattr(revision_delta, "_EVENTS_PER_STEP", 2)
+    monkeypatch.setattr(key_history, "_EVENTS_PER_YIELD", 2)
+    monkeypatch.setattr("rusd.mvcc.store.rows.LARGE_KV_BYTES", 500)
+    monkeypatch.setattr(state_module, "_CACHE_LOOKUP_BATCH_KEYS", 2)
+    monkeypatch.setattr(state_module, "MAX_CACHE_MISSES_PER_BATCH", 1)
+    monkeypatch.setattr(rules, "STAGED_KEYS_PER_STEP", 5)
+    monkeypatch.setattr(rules, "MAX_BLOCK_KEYS", 2)
+    monkeypatch.setattr(rules, "MAX_UNPREPARED_KEYS", 1)
+    monkeypatch.setattr(txn_executor, "_KEYS_PER_STEP", 2)
+    monkeypatch.setattr(hashing, "_BYTES_PER_STEP", 800)
+
+
+def execute_on_model(model: KeyspaceModel, request: Any) -> ResponseOrErrorType:
+    try:
+        match request:
+            case RangeRequest():
+                return model.range(request)
+            case PutRequest():
+                return model.put(request)
+            case DeleteRangeRequest():
+                return model.delete_range(request)
+        return model.txn(request)
+    except KeyspaceError as error:
+        return type(error)
+
+
+def can_be_streamed(request: Any) -> bool:
+    """Returns whether RangeStream accepts a request."""
+    return isinstance(request, RangeRequest) and not any(
+        (
+            request.sort_order,
+            request.min_mod_revision,
+            request.max_mod_revision,
+            request.min_create_revision,
+            request.max_create_revision,
+        )
+    )
+
+
+def read_streamed(harness: KeyspaceHarness, request: RangeRequest) -> ResponseOrErrorType:
+    """Returns the merged response of a streamed range, or the type of its error.
+
+    The final chunk must hold the last keys, because a client stops reading when it reaches its
+    limit.
+    """
+    chunks: list[bytes] = []
+    try:
+        last = run_to_completion(read_range(harness.keyspace, request, send=sending_to(chunks)))
+    except KeyspaceError as error:
+        return type(error)
+    body = b""
+    for chunk in chunks:
+        response = RangeResponse.FromString(chunk)
+        assert not response.count
+        assert not response.more
+        body += chunk
+    assert RangeResponse.FromString(last).kvs or not body
+    return RangeResponse.FromString(body + last)
+
+
+class KeyspaceAndModel:
+    """A keyspace and its model, which receive the same requests."""
+
+    def __init__(self, directory: Path) -> None:
+        self.model = KeyspaceModel(set(LEASES))
+        self.harness = KeyspaceHarness(directory, LEASES, cache=10_000)
+        self.reads: list[tuple[Steps[bytes], ResponseOrErrorType]] = []
+        self.physical_compaction: Any = None
+
+    def execute(self, request: Any) -> None:
+        expected = execute_on_model(self.model, request)
+        assert self.harness.execute(request) == expected, request
+        if can_be_streamed(request):
+            assert read_streamed(self.harness, request) == expected, request
+        keyspace = self.harness.keyspace
+        assert keyspace.revision == self.model.revision
+        for key in KEYS:
+            item, live = keyspace.get(key), self.model.live.get(key)
+            if live is None:
+                assert item is None
+            else:
+                assert RangeResponse.FromString(item or b"").kvs[0] == live
+
+    def begin_read(self, request: RangeRequest) -> None:
+        """Runs the first step of a read, whose result must not reflect later changes."""
+        self.harness.keyspace.write()
+        read = read_range(self.harness.keyspace, request)
+        expected = execute_on_model(self.model, request)
+        self.reads.append((read, expected))
+        self.resume_read(len(self.reads) - 1)
+
+    def resume_read(self, number: int) -> None:
+        read, expected = self.reads[number]
+        try:
+            next(read)
+        except StopIteration as finished:
+            found: ResponseOrErrorType = RangeResponse.FromString(finished.value)
+        except KeyspaceError as error:
+            found = type(error)
+        else:
+            return
+        del self.reads[number]
+        assert found == expected
+
+    def compact(self, revision: int) -> None:
+        try:
+            self.model.compact(revision)
+        except KeyspaceError:
+            return
+        self.harness.compact(revision)
+
+    def physical_compaction_step(self) -> None:
+        keyspace = self.harness.keyspace
+        if (
+            self.physical_compaction is None
+            and keyspace.physically_compacted_revision < keyspace.compacted_revision
+        ):
+            self.physical_compaction = compact_physically(keyspace, 3)
+        if self.physical_compaction is not None and next(self.physical_compaction, self) is self:
+            self.physical_compaction = None
+
+    def reopen(self) -> None:
+        while self.reads:
+            self.resume_read(0)
+        self.physical_compaction = None
+        directory = self.harness.engine.path.parent
+        self.harness.close()
+        self.harness = KeyspaceHarness(directory, LEASES, cache=10_000)
+
+    def install_snapshot(self, script: list[Any]) -> None:
+        """Installs a snapshot of a keyspace that is ahead by `script`. Reads in progress
+        continue.
+        """
+        ahead = self.harness.copy()
+        for request in script:
+            assert ahead.execute(request) == execute_on_model(self.model, request)
+        self.physical_compaction = None
+        self.harness.install_snapshot(ahead)
+
+    def close(self) -> None:
+        self.reads.clear()
+        self.physical_compaction = None
+        self.harness.close()
+
+    def check(self) -> None:
+        while self.reads:
+            self.resume_read(0)
+        keyspace, model = self.harness.keyspace, self.model
+        assert (keyspace.revision, keyspace.compacted_revision) == (model.revision, model.compacted)
+        for revision in range(max(1, model.compacted), model.revision + 1):
+            self.execute(RangeRequest(key=b"\x00", range_end=b"\x00", revision=revision))
+        for lease in self.harness.leases:
+            assert lease.keys == model.keys_of_lease(lease.id)
+        assert len(keyspace.state) == len(model.live)
+        self.physical_compaction = None
+        self.harness.compact_physically()
+        check_history_queries(keyspace, model)
+
+
+steps = st.one_of(
+    write_requests,
+    write_requests,
+    write_requests,
+    requests.any_ranges,
+    st.tuples(st.just("write")),
+    st.tuples(st.just("begin_read"), requests.any_ranges),
+    st.tuples(st.just("resume_read"), st.integers(0, 9)),
+    st.tuples(st.just("compact"), st.integers(0, 4)),
+    st.tuples(st.just("compaction_step")),
+    st.tuples(st.just("abandon_compaction")),
+    st.tuples(st.just("reopen")),
+    st.tuples(st.just("snapshot"), st.lists(write_requests, max_size=5)),
+)
+
+
+def run_step(pair: KeyspaceAndModel, step: Any) -> None:
+    match step:
+        case ("write",):
+            pair.harness.keyspace.write()
+        case ("begin_read", request):
+            pair.begin_read(request)
+        case ("resume_read", number):
+            if pair.reads:
+                pair.resume_read(number % len(pair.reads))
+        case ("compact", back):
+            pair.compact(pair.model.revision - back)
+        case ("compaction_step",):
+            pair.physical_compaction_step()
+        case ("abandon_compaction",):
+            pair.physical_compaction = None
+        case ("reopen",):
+            pair.reopen()
+        case ("snapshot", ahead):
+            pair.install_snapshot(ahead)
+        case _:
+            pair.execute(step)
+
+
+@given(
+    st.lists(steps, min_size=5, max_size=40),
+    st.sampled_from([0, 2000]),
+    st.sampled_from([0, 1, 2000]),
+)
+def test_keyspace_matches_model(script: list[Any], events_at_least: int, large: int) -> None:
+    """Covers both strategies for historical reads, and both one-step and incremental execution."""
+    with (
+        pytest.MonkeyPatch.context() as monkeypatch,
+        fresh_directory() as directory,
+        closing(KeyspaceAndModel(directory)) as pair,
+    ):
+        monkeypatch.setattr(read_view, "_ALWAYS_SCANNED_REVISIONS", events_at_least)
+        monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", large)
+        for step in script:
+            run_step(pair, step)
+        pair.check()
+        pair.reopen()
+        pair.check()
+
+
+def test_hash_ignores_staged_tombstones(tmp_path: Path) -> None:
+    harness = KeyspaceHarness(tmp_path)
+    for number in range(20):
+        harness.execute(PutRequest(key=b"%d" % number))
+    expected = [harness.hash_keys(), harness.hash_keys(10), harness.hash()]
+    steps = stage_tombstones(harness.keyspace.state, list(harness.keyspace.state.keys), 0)
+    next(steps)
+    assert [harness.hash_keys(), harness.hash_keys(10), harness.hash()] == expected
+    harness.close()
+
+
+def test_hash_differs_for_different_histories(tmp_path: Path) -> None:
+    """That includes swapped values, and the order of puts within a transaction."""
+
+    def both(*puts: PutRequest) -> TxnRequest:
+        return TxnRequest(success=[RequestOp(request_put=each) for each in puts])
+
+    a1, a2 = PutRequest(key=b"a", value=b"1"), PutRequest(key=b"a", value=b"2")
+    b1, b2 = PutRequest(key=b"b", value=b"1"), PutRequest(key=b"b", value=b"2")
+    large = [PutRequest(key=b"a", value=b"v" * 5000 + last) for last in (b"1", b"2")]
+    scripts: list[list[Any]] = [
+        [],
+        [a1],
+        [a2],
+        [PutRequest(key=b"a", value=b"1", lease=7)],
+        [both(a1, b2)],
+        [both(a2, b1)],
+        [both(b2, a1)],
+        *([each] for each in large),
+        [a1, a1],
+        [a1, DeleteRangeRequest(key=b"a")],
+        [a1, DeleteRangeRequest(key=b"a"), a1],
+        [a2, b1, a1],
+    ]
+    key_hashes, history_hashes = set(), set()
+    for number, script in enumerate(scripts):
+        with closing(KeyspaceHarness(tmp_path / str(number), LEASES)) as harness:
+            for request in script:
+                harness.execute(request)
+            key_hashes.add(harness.hash_keys())
+            history_hashes.add(harness.hash().hash)
+    assert len(key_hashes) == len(history_hashes) == len(scripts)
+
+
+@pytest.mark.parametrize("take", [hashing.hash_history, hashing.hash_keys])
+@pytest.mark.parametrize("back", [0, 10])
+def test_hash_is_isolated_from_concurrent_writes(tmp_path: Path, take: Any, back: int) -> None:
+    harness = KeyspaceHarness(tmp_path)
+    for number in range(20):
+        harness.execute(PutRequest(key=b"%d" % (number % 7), value=b"%d" % number * 300))
+    harness.keyspace.write()
+    revision = harness.keyspace.revision - back
+    expected = final_result(take(harness.keyspace, revision))
+    hash_steps = take(harness.keyspace, revision)
+    next(hash_steps)
+    harness.execute(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
+    harness.execute(PutRequest(key=b"0"))
+    harness.compact(harness.keyspace.revision)
+    harness.compact_physically()
+    assert final_result(hash_steps) == expected
+    harness.close()
+
+
+def test_physical_compaction_keeps_only_readable_rows(tmp_path: Path) -> None:
+    """Each key keeps its newest event up to the compacted revision, and all later ones.
+
+    A tombstone stays only while a watcher may start at it.
+    """
+    harness = KeyspaceHarness(tmp_path)
+    for number in range(50):
+        harness.execute(PutRequest(key=b"kept", value=b"%d" % number))
+        harness.execute(PutRequest(key=b"gone", value=b"%d" % number))
+    deleted = harness.keyspace.revision + 1
+    harness.execute(DeleteRangeRequest(key=b"gone"))
+    harness.execute(PutRequest(key=b"later"))
+    tables = harness.engine.tables
+    for compacted, events in ((deleted - 1, 4), (deleted, 3), (deleted + 1, 2)):
+        harness.compact(compacted)
+        harness.compact_physically()
+        assert len(list(tables.events.keys())) == events
+        assert len(list(tables.history.keys())) == (1 if compacted < deleted else 0)
+    harness.close()
+
+
+def test_physical_compaction_step_is_bounded_in_bytes(tmp_path: Path) -> None:
+    """The values may have to be read from disk, which blocks the event loop."""
+    harness = KeyspaceHarness(tmp_path)
+    for _ in range(10):
+        harness.execute(PutRequest(key=b"k", value=bytes(300_000)))
+    harness.compact(harness.keyspace.revision)
+    assert list(compact_physically(harness.keyspace)) == [4, 4]
+    assert len(list(harness.engine.tables.events.keys())) == 1
+    harness.close()
+
+
+def test_range_does_not_cache_stale_values(tmp_path: Path) -> None:
+    harness = KeyspaceHarness(tmp_path)
+    keys = [b"a", b"b", b"c"]
+    for key in keys:
+        harness.execute(PutRequest(key=key, value=b"old"))
+    harness.close()
+    harness = KeyspaceHarness(tmp_path)
+    assert harness.keyspace.state.cached_range(b"a", 3, 1 << 20) is None
+    read = read_range(harness.keyspace, RANGE_ALL_KEYS)
+    next(read)
+    harness.execute(PutRequest(key=b"a", value=b"new"))
+    harness.keyspace.write()
+    assert [kv.value for kv in RangeResponse.FromString(run_to_completion(read)).kvs] == [
+        b"old"
+    ] * 3
+    for _ in range(2):
+        found = harness.execute(RANGE_ALL_KEYS)
+        assert [kv.value for kv in found.kvs] == [b"new", b"old", b"old"]
+        assert harness.keyspace.state.cached_range(b"a", 3, 1 << 20) is not None
+    harness.close()
+
+
+def test_limit_and_count_only_read_no_extra_values(tmp_path: Path) -> None:
+    harness = KeyspaceHarness(tmp_path)
+    for number in range(1000):
+        harness.keyspace.put(b"%04d" % number, b"v" * 100, 0)
+    harness.keyspace.end_txn()
+    harness.keyspace.write()
+    pauses = sum(
+        1 for _ in read_range(harness.keyspace, RangeRequest(key=b"0", range_end=b"1", limit=8))
+    )
+    assert pauses == 3, "four steps of two keys"
+    counted = RangeRequest(key=b"0", range_end=b"1", count_only=True)
+    assert sum(1 for _ in read_range(harness.keyspace, counted)) == 0
+    harness.close()
+
+
+def test_get_raises_if_backend_lacks_an_indexed_key(tmp_path: Path) -> None:
+    harness = KeyspaceHarness(tmp_path, cache=0)
+    harness.execute(PutRequest(key=b"a"))
+    harness.close()
+    harness = KeyspaceHarness(tmp_path)
+    harness.engine.tables.events.delete_range(b"", b"\xff")
+    assert harness.keyspace.get(b"a"), "a small value has a second copy"
+    harness.keyspace.state.young_cache.clear()
+    harness.engine.tables.latest.delete(b"a")
+    with pytest.raises(CorruptBackendError, match="lacks b'a'"):
+        harness.keyspace.get(b"a")
+    harness.close()
+
+
+def test_large_value_is_stored_once(tmp_path: Path) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        for number in range(6):
+            harness.execute(
+                PutRequest(key=b"k%d" % number, value=b"v" * (1000 if number % 2 else 100))
+            )
+        harness.keyspace.write()
+        sizes = [len(row) for row in scan_values(harness.keyspace.backend.latest, b"", None, 6)]
+        assert sizes == [sizes[0], KEY_META_BYTES] * 3
+
+
+def test_compare_with_unknown_target_counts_as_equal(tmp_path: Path) -> None:
+    harness = KeyspaceHarness(tmp_path)
+    harness.execute(PutRequest(key=b"a"))
+    for key in (b"a", b"missing"):
+        holds = []
+        for result in Compare.CompareResult.values():
+            compare = Compare(key=key, result=cast(Any, result), target=cast(Any, 99), version=7)
+            holds.append(harness.execute(TxnRequest(compare=[compare])).succeeded)
+        assert holds == [True, False, False, False]
+    harness.close()
+
+
+@FEWER_EXAMPLES
+@given(st.lists(write_requests, min_size=10, max_size=40), st.data())
+def test_history_hash_is_independent_of_physical_compaction_timing(
+    script: list[Any], data: st.DataObject
+) -> None:
+    """Members compact at the same revisions, but physically compact and restart independently."""
+    with (
+        fresh_directory() as one,
+        fresh_directory() as two,
+        closing(KeyspaceAndModel(one)) as pair,
+        closing(KeyspaceHarness(two, LEASES)) as others,
+    ):
+        compactions: list[int] = []
+        for request in script:
+            pair.execute(request)
+            others.execute(request)
+            for _ in range(data.draw(st.integers(0, 2))):
+                pair.physical_compaction_step()
+            match data.draw(st.integers(0, 9)):
+                case 0:
+                    compactions.append(pair.model.revision - data.draw(st.integers(0, 3)))
+                    pair.compact(compactions[-1])
+                    others.compact(compactions[-1])
+                case 1:
+                    pair.physical_compaction = None
+                case 2:
+                    pair.reopen()
+        pair.physical_compaction = None
+        revision = pair.model.revision
+        note(f"compactions at {compactions}, up to {revision}")
+        hashes = [pair.harness.hash(at) for at in (0, revision, -1)]
+        assert hashes == [others.hash()] * 3
+        assert hashes[0][1:] == (revision, pair.model.compacted)
+        pair.reopen()
+        assert pair.harness.hash() == hashes[0]
+
+
+def reads_at_revision(request: Any) -> bool:
+    """Returns whether a request reads at a given revision, so that a compaction may make
+    it fail.
+    """
+    return isinstance(request, TxnRequest) and any(
+        op.request_range.revision or reads_at_revision(op.request_txn)
+        for op in (*request.success, *request.failure)
+    )
+
+
+@settings(
+    FEWER_EXAMPLES,
+    suppress_health_check=[HealthCheck.filter_too_much, *FEWER_EXAMPLES.suppress_health_check],
+)
+@given(
+    st.lists(
+        write_requests.filter(lambda each: not reads_at_revision(each)), min_size=10, max_size=40
+    ),
+    st.data(),
+)
+def test_key_hash_is_independent_of_compaction(script: list[Any], data: st.DataObject) -> None:
+    """The hash covers only readable data, so two members agree even if one never compacts."""
+    with (
+        fresh_directory() as one,
+        fresh_directory() as two,
+        closing(KeyspaceAndModel(one)) as pair,
+        closing(KeyspaceHarness(two, LEASES)) as other,
+    ):
+        first = {1: pair.harness.hash_keys()}
+        for request in script:
+            pair.execute(request)
+            other.execute(request)
+            first.setdefault(pair.model.revision, pair.harness.hash_keys())
+            match data.draw(st.integers(0, 9)):
+                case 0:
+                    pair.compact(pair.model.revision - data.draw(st.integers(0, 3)))
+                case 1:
+                    pair.physical_compaction = None
+                case 2:
+                    pair.reopen()
+                case _:
+                    pair.physical_compaction_step()
+            revision = data.draw(st.sampled_from(sorted(first)))
+            if revision >= pair.model.compacted:
+                assert pair.harness.hash_keys(revision) == first[revision]
+        assert {at: other.hash_keys(at) for at in first} == first
+        assert len(set(first.values())) == len(first)
+
+
+def test_value_cache_stays_bounded_with_tiny_values(tmp_path: Path) -> None:
+    harness = KeyspaceHarness(tmp_path, cache=1 << 18)
+    keyspace, content = harness.keyspace, harness.keyspace.state
+    for number in range(10_000):
+        keyspace.put(b"%d" % number, b"", 0)
+        keyspace.end_txn()
+        keyspace.write()
+    parts = content.young_cache, content.old_cache
+    held = [*parts, *(each for part in parts for pair in part.items() for each in pair)]
+    harness.engine.close()
+    assert sum(map(sys.getsizeof, held)) < 1 << 18
