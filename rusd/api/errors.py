@@ -148,11 +148,11 @@ RESPONSE_DROPPED: Final = Status(
 """The error for a committed write without a response. Its code is UNKNOWN, which clients neither
 retry nor take for a rejection. `status_of` inserts the revision into the message.
 """
-QUOTA_EXCEEDED: Final = Status(
+PREFIX_QUOTA_EXCEEDED: Final = Status(
     Code.RESOURCE_EXHAUSTED,
     "rusd: prefix quota exceeded: {}; delete keys there, or raise the limit with `rusd quota set`",
 )
-INVALID_QUOTA: Final = Status(Code.INVALID_ARGUMENT, "rusd: cannot set the prefix quota: {}")
+INVALID_PREFIX_QUOTA: Final = Status(Code.INVALID_ARGUMENT, "rusd: cannot set the prefix quota: {}")
 INTERNAL: Final = Status(Code.INTERNAL, "internal error")
 MALFORMED_REQUEST: Final = Status(
     Code.INTERNAL, "grpc: error unmarshalling request: malformed message"
@@ -167,9 +167,9 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
         Code.RESOURCE_EXHAUSTED,
         "rusd: too many groups; use a longer prefix or a smaller depth",
     ),
-    mvcc.QuotaExceededError: QUOTA_EXCEEDED,
-    mvcc.InvalidQuotaError: INVALID_QUOTA,
-    mvcc.QuotaNotFoundError: Status(
+    mvcc.PrefixQuotaExceededError: PREFIX_QUOTA_EXCEEDED,
+    mvcc.InvalidPrefixQuotaError: INVALID_PREFIX_QUOTA,
+    mvcc.PrefixQuotaNotFoundError: Status(
         Code.NOT_FOUND, "rusd: no quota has this prefix; `rusd quota list` shows the quotas"
     ),
     mvcc.UnknownTimeError: UNKNOWN_TIME,
@@ -275,6 +275,6 @@ CLIENT_ERRORS: Final = tuple(_STATUS_BY_EXCEPTION)
 def status_of(error: Exception) -> Status:
     """Returns the gRPC status for an exception whose type is in `CLIENT_ERRORS`."""
     status = _STATUS_BY_EXCEPTION[type(error)]
-    if status in (UNKNOWN_TIME, RESPONSE_DROPPED, QUOTA_EXCEEDED, INVALID_QUOTA):
+    if status in (UNKNOWN_TIME, RESPONSE_DROPPED, PREFIX_QUOTA_EXCEEDED, INVALID_PREFIX_QUOTA):
         return Status(status.code, status.message.format(error))
     return status

@@ -12,7 +12,7 @@ from rusd.api.method_permissions import require_root
 from rusd.api.pipeline import MAX_RUNNING_SCANS, Call, Pipeline, Read
 from rusd.maintenance.compactor import Compactor
 from rusd.maintenance.defrag import Defragmenter
-from rusd.maintenance.quota import configured_quota
+from rusd.maintenance.space_quota import configured_space_quota
 from rusd.mvcc.store.hashing import hash_history, hash_keys
 from rusd.node.divergence import divergence_reason
 from rusd.node.errors import LeaderTransferError
@@ -60,7 +60,7 @@ class MaintenanceService:
         self._keyspace, self._membership, self._alarms = pipeline.keyspace, membership, alarms
         self._engine, self._compactor = engine, compactor
         self._defragmenter = defragmentation
-        self._quota_bytes = configured_quota(quota)
+        self._quota_bytes = configured_space_quota(quota)
         self._leader_transfer = transfer
         self._transfer_tasks = BackgroundTasks()
         self._pipeline = pipeline

@@ -654,8 +654,10 @@ class PointInTimeBackup(BackupReader):
     def roles(self) -> Iterator[BucketItem]:
         return self._with_changes_applied(super().roles(), ROLE_PREFIX)
 
-    def quota_rows(self) -> Iterator[BucketItem]:
-        kept = [row for row in super().quota_rows() if row[0] not in self._changed_state_rows]
+    def prefix_quota_rows(self) -> Iterator[BucketItem]:
+        kept = [
+            row for row in super().prefix_quota_rows() if row[0] not in self._changed_state_rows
+        ]
         return iter(sorted(kept + self._existing_rows(QUOTA_ROW_PREFIX)))
 
     def auth(self) -> dict[bytes, bytes]:

@@ -188,9 +188,9 @@ class BackupReader:
         """Yields each role's name and serialized `Role`. Raises SchemaError for an invalid one."""
         return map(_check_role, self.database.items(schema.AUTH_ROLES))
 
-    def quota_rows(self) -> Iterator[BucketItem]:
+    def prefix_quota_rows(self) -> Iterator[BucketItem]:
         """Yields the prefix quotas' state table rows. Raises SchemaError for an invalid one."""
-        return map(_check_quota, self.database.items(schema.QUOTAS))
+        return map(_check_prefix_quota, self.database.items(schema.QUOTAS))
 
     def auth(self) -> dict[bytes, bytes]:
         """Returns the contents of the `auth` bucket: the enabled flag and the auth revision."""
@@ -265,7 +265,7 @@ def _check_role(item: BucketItem) -> BucketItem:
     return _check_name(schema.AUTH_ROLES, item, role.name)
 
 
-def _check_quota(item: BucketItem) -> BucketItem:
+def _check_prefix_quota(item: BucketItem) -> BucketItem:
     quota = _parse_message(PrefixQuota, schema.QUOTAS, *item)
     assert isinstance(quota, PrefixQuota)
     if item[0] != QUOTA_ROW_PREFIX + quota.prefix:
@@ -293,6 +293,6 @@ _VALIDATORS_BY_BUCKET: Final[dict[bytes, Callable[[BucketItem], object]]] = {
     schema.ALARM: _parse_alarm,
     schema.AUTH_USERS: _check_user,
     schema.AUTH_ROLES: _check_role,
-    schema.QUOTAS: _check_quota,
+    schema.QUOTAS: _check_prefix_quota,
     schema.META: _check_compaction_revision,
 }

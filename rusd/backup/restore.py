@@ -137,7 +137,7 @@ def populate_member_dir(
             *_lease_rows(lessor),
             *_alarm_rows(backup),
             *_auth_rows(backup),
-            *backup.quota_rows(),
+            *backup.prefix_quota_rows(),
         )
         state = sorted((name, row) for name, row in content if row is not None)
         events = ((at, event) for at, _, event in read_events(engine.tables, 0, last_revision))

@@ -12,7 +12,7 @@ SUBCOMMANDS: Final = {
     "archive": "rusd.cli.archive:archive",
     "ctl": "rusd.cli.ctl:ctl",
     "check": "rusd.cli.ctl:check",
-    "quota": "rusd.cli.ctl.quota:quota",
+    "quota": "rusd.cli.ctl.prefix_quotas:quota",
     "upgrade": "rusd.cli.ctl.upgrade:upgrade",
     "standby": "rusd.cli.ctl.standby:standby",
     "doctor": "rusd.cli.ctl.doctor:doctor",

@@ -13,8 +13,8 @@ from rusd.config import Config
 from rusd.config.flags import DEFAULTS
 from rusd.config.url import Url
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity, display_name
-from rusd.maintenance.quota import NEAR_QUOTA_FRACTION, QuotaMonitor
 from rusd.maintenance.revision_times import RevisionTimeIndex
+from rusd.maintenance.space_quota import NEAR_QUOTA_FRACTION, SpaceQuotaMonitor
 from rusd.mvcc.store.errors import UnknownTimeError
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.divergence import divergence_advice as divergence_remedy
@@ -105,7 +105,7 @@ def check_disk(config: Config, fsyncs: Histogram) -> Iterator[Finding]:
         )
 
 
-def check_quota(quota: QuotaMonitor, role: ClusterRole) -> Iterator[Finding]:
+def check_space_quota(quota: SpaceQuotaMonitor, role: ClusterRole) -> Iterator[Finding]:
     """Reports a database that is near or over its quota."""
     size = quota.db_size()
     if size <= NEAR_QUOTA_FRACTION * quota.quota_bytes:

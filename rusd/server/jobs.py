@@ -23,11 +23,11 @@ from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.disk_full import DiskFullHandler
 from rusd.maintenance.disk_stall import DiskStallMonitor
 from rusd.maintenance.periodic_flush import PeriodicFlusher
-from rusd.maintenance.quota import QuotaMonitor, exempt_staged_snapshots
-from rusd.maintenance.quota_counter import create_quota_counter
-from rusd.maintenance.quota_recovery import QuotaRecovery
+from rusd.maintenance.prefix_quota_counter import create_prefix_quota_counter
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.scrub import Scrubber
+from rusd.maintenance.space_quota import SpaceQuotaMonitor, exempt_staged_snapshots
+from rusd.maintenance.space_quota_recovery import SpaceQuotaRecovery
 from rusd.membership.local import (
     IdentityFile,
     RestartRequest,
@@ -165,7 +165,7 @@ class BackgroundJobs:
     def _create_space_quota_jobs(
         self, config: Config, storage: Storage, consensus: Consensus
     ) -> None:
-        self.quota_monitor = QuotaMonitor(
+        self.space_quota_monitor = SpaceQuotaMonitor(
             consensus.proposer,
             consensus.replica,
             storage.keyspace,
@@ -175,10 +175,10 @@ class BackgroundJobs:
             self._log,
         )
         exempt_staged_snapshots(storage.engine, storage.role, storage.executor)
-        self._quota_recovery: QuotaRecovery | None = None
+        self._space_quota_recovery: SpaceQuotaRecovery | None = None
         if config.reclaim_space:
-            self._quota_recovery = QuotaRecovery(
-                self.quota_monitor,
+            self._space_quota_recovery = SpaceQuotaRecovery(
+                self.space_quota_monitor,
                 consensus.proposer,
                 consensus.replica,
                 storage.alarms,
@@ -188,7 +188,7 @@ class BackgroundJobs:
                 self.remediation_log,
                 self._log,
             )
-            self.compactor.on_finished.append(self._quota_recovery.defragment_if_needed)
+            self.compactor.on_finished.append(self._space_quota_recovery.defragment_if_needed)
 
     def _create_monitors(self, config: Config, storage: Storage, consensus: Consensus) -> None:
         checks_compactions = COMPACT_HASH_CHECK in config.feature_gates
@@ -326,7 +326,7 @@ class BackgroundJobs:
             # Without fsync, a power loss would leave the backend ahead of the WAL.
             *(() if config.unsafe_no_fsync else (self.flusher,)),
             *(() if self._auto_compactor is None else (self._auto_compactor,)),
-            create_quota_counter(consensus.proposer, consensus.replica, storage.keyspace),
+            create_prefix_quota_counter(consensus.proposer, consensus.replica, storage.keyspace),
             self.upgrade_finalizer,
             self._resolutions,
             self.history_monitor,
@@ -343,7 +343,7 @@ class BackgroundJobs:
         ]
         after_entry = consensus.entry_applier.after_entry
         after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.log_truncator.truncate_if_due)
-        after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.quota_monitor.check)
+        after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.space_quota_monitor.check)
 
     def start(self) -> None:
         """Starts the jobs that need no leader."""
@@ -357,8 +357,8 @@ class BackgroundJobs:
 
         Raises HashMismatchWithPeersError if the initial corruption check fails.
         """
-        if self._quota_recovery is not None:
-            self._start_and_register_job(self._quota_recovery)
+        if self._space_quota_recovery is not None:
+            self._start_and_register_job(self._space_quota_recovery)
         if INITIAL_CORRUPT_CHECK in self._config.feature_gates:
             await self.corruption_checker.check_before_serving()
         self._start_and_register_job(self.corruption_checker)

@@ -307,7 +307,7 @@ def _finding_sources(
         partial(member_checks.check_checksums, storage.corruption_reporter),
         partial(member_checks.check_quarantine, config),
         partial(member_checks.check_disk, config, storage.wal.fsync_seconds),
-        partial(member_checks.check_quota, jobs.quota_monitor, storage.role),
+        partial(member_checks.check_space_quota, jobs.space_quota_monitor, storage.role),
         partial(
             member_checks.check_compaction,
             config,

@@ -19,7 +19,7 @@ from rusd.api.lease import LeaseService
 from rusd.api.lock import LockService
 from rusd.api.maintenance import MaintenanceService
 from rusd.api.pipeline import Pipeline
-from rusd.api.quota import QuotaService
+from rusd.api.prefix_quotas import PrefixQuotaService
 from rusd.api.snapshot import SnapshotService
 from rusd.api.watch import WatchService
 from rusd.archive.query_client import QueryClient
@@ -259,7 +259,7 @@ class Services:
                 self.password_hasher,
                 self._log,
             ).methods(),
-            *QuotaService(self.pipeline, consensus.proposer).methods(),
+            *PrefixQuotaService(self.pipeline, consensus.proposer).methods(),
             *self._standby_service.methods(),
             *self._locks.methods(),
             *self._elections.methods(),

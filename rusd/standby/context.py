@@ -8,7 +8,7 @@ from functools import cached_property
 from typing import Any, TypeVar
 
 from rusd.config import Config
-from rusd.maintenance.quota import configured_quota
+from rusd.maintenance.space_quota import configured_space_quota
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.node.environment import Environment
 from rusd.node.leadership.policy import LeadershipPolicy
@@ -89,7 +89,7 @@ class StandbyContext:
         """Returns this member's size and limits."""
         return pb.Limits(
             size=self.engine.live_size(),
-            quota=configured_quota(self.config.quota_backend_bytes),
+            quota=configured_space_quota(self.config.quota_backend_bytes),
             max_request_bytes=self.config.max_request_bytes,
             max_txn_ops=self.config.max_txn_ops,
         )

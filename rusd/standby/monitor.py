@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 from rusd.client import methods
 from rusd.client.errors import StatusError, is_transient
 from rusd.config import Config
-from rusd.maintenance.quota import configured_quota
+from rusd.maintenance.space_quota import configured_space_quota
 from rusd.node.environment import Environment
 from rusd.node.errors import BootstrapError
 from rusd.pb import rpc_pb2 as rpc
@@ -82,7 +82,7 @@ def check_seedable(config: Config, state: pb.State, source: Observation) -> None
     """Raises StandbyError if a snapshot of the source must not, or cannot, be copied."""
     if reason := why_not_primary(state, source):
         raise StandbyError(reason)
-    quota = configured_quota(config.quota_backend_bytes)
+    quota = configured_space_quota(config.quota_backend_bytes)
     if 0 < quota < source.size:
         raise StandbyError(
             f"the source has {source.size} bytes of data, more than this cluster's"

@@ -19,7 +19,7 @@ from typing import Any, Final, TypeVar
 
 from rusd.auth.errors import AuthError, PermissionDeniedError, UserEmptyError
 from rusd.auth.store import AuthIdentity, AuthStore
-from rusd.mvcc.execution import quota_requests, txn, txn_executor
+from rusd.mvcc.execution import prefix_quota_requests, txn, txn_executor
 from rusd.mvcc.execution.fast_path import ParsedTxn, parse_fast_path_txn, parse_plain_put
 from rusd.mvcc.execution.prefetch import load_values
 from rusd.mvcc.execution.read_set import ReadSet
@@ -290,9 +290,9 @@ class Applier:
             RequestKind.LEVEL: self._raise_feature_level,
             RequestKind.ARCHIVE: self._update_archive,
             RequestKind.STANDBY: self._update_standby,
-            RequestKind.QUOTA_SET: partial(quota_requests.set_quota, keyspace),
-            RequestKind.QUOTA_DELETE: partial(quota_requests.delete_quota, keyspace),
-            RequestKind.QUOTA_COUNT: partial(quota_requests.count_keys, keyspace),
+            RequestKind.QUOTA_SET: partial(prefix_quota_requests.set_quota, keyspace),
+            RequestKind.QUOTA_DELETE: partial(prefix_quota_requests.delete_quota, keyspace),
+            RequestKind.QUOTA_COUNT: partial(prefix_quota_requests.count_keys, keyspace),
             **self.auth_applier.handlers,
             RequestKind.AUTH_ENABLE: partial(self._enable_or_disable_auth, RequestKind.AUTH_ENABLE),
             RequestKind.AUTH_DISABLE: partial(

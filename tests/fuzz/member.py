@@ -40,7 +40,7 @@ from tests.support.inprocess_member import (
     until,
 )
 from tests.support.mvcc.keyspace_harness import final_result
-from tests.support.mvcc.quota_recount import tracked_usage
+from tests.support.mvcc.prefix_quota_recount import tracked_usage
 
 _MEMBER_FLAGS: Final = (
     "--compaction-sleep-interval=0s",
@@ -143,7 +143,9 @@ class FuzzTarget:
         member.consensus.entry_applier.after_entry.unsubscribe(
             member.jobs.log_truncator.truncate_if_due
         )
-        member.consensus.entry_applier.after_entry.unsubscribe(member.jobs.quota_monitor.check)
+        member.consensus.entry_applier.after_entry.unsubscribe(
+            member.jobs.space_quota_monitor.check
+        )
         # Time passes only in `advance_clock`.
         member.consensus.lease_expirer.stop()
         applier.auth_applier.activate_tokens(

@@ -40,7 +40,7 @@ _RESTORE: Final = "tests/unit/archive/test_restore.py"
 _FINALIZATION: Final = "tests/unit/membership/test_finalization_guards.py"
 _ALARMS: Final = "tests/unit/maintenance/test_alarm_guards.py"
 _RESERVE: Final = "tests/unit/statemachine/test_space_reserve.py"
-_QUOTAS: Final = "tests/unit/mvcc/store/test_prefix_quotas.py"
+_PREFIX_QUOTAS: Final = "tests/unit/mvcc/store/test_prefix_quotas.py"
 _STORE: Final = "tests/integration/cluster/test_object_store.py"
 _DIRECTORY: Final = "tests/unit/archive/objectstore/test_directory.py"
 _ROOT_PASSWORD: Final = "tests/unit/server/test_root_password.py"
@@ -396,7 +396,7 @@ MUTATIONS: Final = {
         "if False:",
         (f"{_FOLLOW}::test_standby_does_not_leave_a_primary_for_a_copy_of_it",),
     ),
-    "standby-fence-near-quota": SourceMutation(
+    "standby-fence-near-space-quota": SourceMutation(
         "standby/fence.py",
         "headroom < _MIN_QUOTA_HEADROOM_BYTES",
         "False",
@@ -432,11 +432,11 @@ MUTATIONS: Final = {
         "if False:",
         (f"{_ROLE}::test_planned_promotion_is_refused_under_an_alarm",),
     ),
-    "standby-switchover-near-quota": SourceMutation(
+    "standby-switchover-near-space-quota": SourceMutation(
         "standby/limits.py",
         "limits.quota < limits.size:",
         "limits.quota < 0:",
-        (f"{_PREFLIGHT}::test_promotion_is_refused_if_any_member_is_near_its_quota",),
+        (f"{_PREFLIGHT}::test_promotion_is_refused_if_any_member_is_near_its_space_quota",),
     ),
     "standby-switchover-with-oversized-key": SourceMutation(
         "standby/limits.py",
@@ -1426,26 +1426,26 @@ MUTATIONS: Final = {
     ),
     # Alarms and automatic compaction.
     "foreign-alarm": SourceMutation(
-        "maintenance/quota_recovery.py",
+        "maintenance/space_quota_recovery.py",
         "if self._quota.has_raised_alarm and self._has_own_alarm():",
         "if self._has_own_alarm():",
         (f"{_ALARMS}::test_alarms_raised_by_an_operator_are_not_cleared",),
     ),
     "disarm-when-full": SourceMutation(
-        "maintenance/quota_recovery.py",
+        "maintenance/space_quota_recovery.py",
         "if self._quota.excess_bytes():\n            if self._needs_defrag:",
         "if self._quota.excess_bytes() and self._needs_defrag:\n            if self._needs_defrag:",
         (
-            f"{_ALARMS}::test_exceeded_quota_keeps_its_alarm_and_the_retained_history",
-            "tests/unit/maintenance/test_quota_recovery.py::test_quota_recovery_logs_how_much_space_must_be_freed",
+            f"{_ALARMS}::test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history",
+            "tests/unit/maintenance/test_space_quota_recovery.py::test_quota_recovery_logs_how_much_space_must_be_freed",
         ),
     ),
     "disarm-without-margin": SourceMutation(
-        "maintenance/quota.py",
+        "maintenance/space_quota.py",
         "int(_CLEAR_ALARM_FRACTION * self.quota_bytes)",
         "self.quota_bytes",
         (
-            "tests/unit/maintenance/test_quota_recovery.py::test_quota_recovery_logs_how_much_space_must_be_freed",
+            "tests/unit/maintenance/test_space_quota_recovery.py::test_quota_recovery_logs_how_much_space_must_be_freed",
         ),
     ),
     "disarm-when-disabled": SourceMutation(
@@ -1484,14 +1484,14 @@ MUTATIONS: Final = {
         "_refuse_as_not_primary))\n",
         (f"{_RESERVE}::test_reserve_is_closed_unless_the_cluster_is_writable",),
     ),
-    "quota-credits-a-delete-twice": SourceMutation(
+    "prefix-quota-credits-a-delete-twice": SourceMutation(
         "mvcc/execution/txn.py",
         "key > last and ",
         "",
-        (f"{_QUOTAS}::test_quota_rejects_every_form_of_write_atomically",),
+        (f"{_PREFIX_QUOTAS}::test_quota_rejects_every_form_of_write_atomically",),
     ),
     "disarm-connected-member": SourceMutation(
-        "maintenance/quota_recovery.py",
+        "maintenance/space_quota_recovery.py",
         "alarm == NOSPACE and is_down and",
         "alarm == NOSPACE and",
         (
@@ -1500,7 +1500,7 @@ MUTATIONS: Final = {
         ),
     ),
     "disarm-restarting-member": SourceMutation(
-        "maintenance/quota_recovery.py",
+        "maintenance/space_quota_recovery.py",
         "is_unreachable_for(member, _MEMBER_DOWN_TIMEOUT_S)",
         "is_unreachable_for(member, 0)",
         (
@@ -1509,7 +1509,7 @@ MUTATIONS: Final = {
         ),
     ),
     "disarm-by-follower": SourceMutation(
-        "maintenance/quota_recovery.py",
+        "maintenance/space_quota_recovery.py",
         " and is_down and self._replica.is_ready_leader:",
         " and is_down:",
         (
@@ -1529,17 +1529,17 @@ MUTATIONS: Final = {
         "pass",
         ("tests/unit/api/test_full_disk.py",),
     ),
-    "quota-compacts-past-retention": SourceMutation(
+    "space-quota-compacts-past-retention": SourceMutation(
         "maintenance/auto_compaction.py",
         "self._policy.max_compactable_revision(now, keyspace.revision)",
         "keyspace.revision",
-        (f"{_ALARMS}::test_exceeded_quota_compacts_no_further_than_the_retention",),
+        (f"{_ALARMS}::test_exceeded_space_quota_compacts_no_further_than_the_retention",),
     ),
-    "quota-compacts-within-period": SourceMutation(
+    "space-quota-compacts-within-period": SourceMutation(
         "maintenance/auto_compaction.py",
         " in self._revision_samples if at <= now - self._period_s]",
         " in self._revision_samples]",
-        (f"{_ALARMS}::test_exceeded_quota_keeps_its_alarm_and_the_retained_history",),
+        (f"{_ALARMS}::test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history",),
     ),
     # Log truncation.
     "truncate-after-failed-flush": SourceMutation(

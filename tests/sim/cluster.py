@@ -39,7 +39,7 @@ from tests.sim.history import KeyspaceHistory
 from tests.sim.machines import Machine
 from tests.sim.members import SimulatedMember
 from tests.sim.operator import SimulatedOperator
-from tests.sim.quota_clients import QuotaWorkload, check_quota_usage
+from tests.sim.prefix_quota_clients import PrefixQuotaWorkload, check_prefix_quota_usage
 from tests.sim.runner import FEATURE_PREFIX
 from tests.sim.slowness import Slowness, SlownessCheck, slow_open_patch, slow_read_patches
 from tests.sim.testbed import ClusterTestbed, DiskImage, Patch, initial_cluster, join_flag, peer_url
@@ -468,7 +468,7 @@ class SimulatedCluster(ClusterTestbed):
         before = history.revision
         seen = self._checked_revisions[simulated.name]
         self._checked_revisions[simulated.name] = history.observe(member, seen, self.world.now)
-        check_quota_usage(simulated, history)
+        check_prefix_quota_usage(simulated, history)
         for revision in range(before + 1, history.revision + 1):
             for change in history.changes[revision]:
                 key = change.event.kv.key
@@ -489,7 +489,7 @@ class SimulatedCluster(ClusterTestbed):
         for number in range(schedule.auth_clients):
             world.call_later(world.rng.random(), AuthWorkload(self, f"guest{number}").create_user)
         if schedule.has_prefix_quotas:
-            world.call_later(world.rng.random(), QuotaWorkload(self).send_next_request)
+            world.call_later(world.rng.random(), PrefixQuotaWorkload(self).send_next_request)
         self._watchers = [
             WatchWorkload(
                 self, f"watcher{number}", *world.rng.choice(((b"\0", b"\xff"), KEYS[1:3]))
@@ -961,7 +961,9 @@ class SimulatedCluster(ClusterTestbed):
         require(revisions == {self.history.revision}, "revisions differ:", self.describe())
         auth_states = {_describe_auth_state(each.member) for each in members if each.member}
         require(len(auth_states) == 1, "the users' permissions differ:", auth_states)
-        require(world.run_until(self._have_same_quotas, 30), "the quotas differ or are uncounted")
+        require(
+            world.run_until(self._have_same_prefix_quotas, 30), "the quotas differ or are uncounted"
+        )
         hashes = {
             final_result(hash_history(each.member.storage.keyspace, 0))
             for each in members
@@ -1037,7 +1039,7 @@ class SimulatedCluster(ClusterTestbed):
             check.require_failover(is_machine_lost=rng.random() < 0.5)
             check.require_join(start_join)
 
-    def _have_same_quotas(self) -> bool:
+    def _have_same_prefix_quotas(self) -> bool:
         tables = [
             each.opened.storage.keyspace.quotas for each in self.members.values() if each.member
         ]

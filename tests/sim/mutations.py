@@ -9,9 +9,9 @@ from typing import Final
 from rusd.api.audit.auditor import Auditor
 from rusd.auth.store import AuthStore
 from rusd.maintenance.disk_full import DiskFullHandler
-from rusd.maintenance.quota import QuotaMonitor
+from rusd.maintenance.space_quota import SpaceQuotaMonitor
 from rusd.membership.upgrade_finalizer import UpgradeFinalizer
-from rusd.mvcc.store.prefix_quotas import QuotaTable
+from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
 from rusd.mvcc.watch.hub import WatchHub
 from rusd.node.lease_expiry import LeaseExpirer
 from rusd.node.lease_renewal import LeaseRenewer
@@ -185,20 +185,20 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
     "measure-leases-by-the-time-of-day": FunctionMutation(
         Member.open, "Lessor(environment.lease_clock)", "Lessor(environment.time)", "clock-jumps"
     ),
-    "raise-no-alarm-when-the-quota-is-used-up": FunctionMutation(
-        QuotaMonitor._raise_alarm,
+    "raise-no-alarm-when-the-space-quota-is-used-up": FunctionMutation(
+        SpaceQuotaMonitor._raise_alarm,
         "self._proposer.raise_alarm(NOSPACE, self._replica.id)",
         "pass",
-        "quota-exceeded",
+        "space-quota-exceeded",
     ),
-    "load-quotas-as-fully-counted": FunctionMutation(
-        QuotaTable.__init__,
+    "load-prefix-quotas-as-fully-counted": FunctionMutation(
+        PrefixQuotaTable.__init__,
         "account.uncounted_from = uncounted_from",
         "account.uncounted_from = None",
         "prefix-quotas",
     ),
-    "keep-deleted-keys-in-the-quota": FunctionMutation(
-        QuotaTable.record, "if size != old_size:", "if size:", "prefix-quotas"
+    "keep-deleted-keys-in-the-prefix-quota": FunctionMutation(
+        PrefixQuotaTable.record, "if size != old_size:", "if size:", "prefix-quotas"
     ),
     "refuse-writes-when-the-disk-has-room-again": FunctionMutation(
         DiskFullHandler._on_disk_space_change,

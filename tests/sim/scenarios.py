@@ -21,7 +21,7 @@ REQUIRED_EVENTS: Final[Mapping[str, tuple[str, ...]]] = {
     "clock-jumps": ("clock jumps", "renewals"),
     "upgrade-and-rollback": ("rollbacks",),
     "member-replaced-during-upgrade": ("rollbacks", "added"),
-    "quota-exceeded": ("rejected",),
+    "space-quota-exceeded": ("rejected",),
     "prefix-quotas": ("over a prefix quota", "kill", "snapshots"),
     "full-disk": ("disk is full", "errors"),
     "outdated-disk": ("diverged",),
@@ -184,7 +184,7 @@ SCENARIOS: Final[Mapping[str, Mapping[str, Any]]] = {
         **_UPGRADE_SCHEDULE,
         "faults": ("upgrade or roll back", "upgrade or roll back", "replace"),
     },
-    "quota-exceeded": {
+    "space-quota-exceeded": {
         **BASE_SCHEDULE,
         "faults": ("kill",),
         "members": 1,

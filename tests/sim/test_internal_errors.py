@@ -56,8 +56,8 @@ from rusd.statemachine.lessor import ROW_PREFIX, LeaseExpireRequest, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
 from tests.support.mvcc.keyspace_harness import fresh_directory
-from tests.support.mvcc.quota_recount import tracked_usage
-from tests.support.quota_requests import if_exists
+from tests.support.mvcc.prefix_quota_recount import tracked_usage
+from tests.support.prefix_quota_requests import if_exists
 
 TRACED_PATH_PREFIXES: Final = tuple(
     f"{Path(rusd.__file__).parent}/{path}"

@@ -13,8 +13,8 @@ from rusd import COMPILE_REMEDY
 from rusd.cli.ctl.adapter import DEADLINE_EXCEEDED_TEXT, CtlClient
 from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import CommandError, CtlRequestError, unsupported_format_error
+from rusd.cli.ctl.prefix_quotas import check_prefix_quotas, describe_largest_prefix
 from rusd.cli.ctl.printers import encode_go_json
-from rusd.cli.ctl.quota import check_prefix_quotas, describe_largest_prefix
 from rusd.cli.ctl.session import CommandSession, connect_client, resolve_credentials
 from rusd.cli.ctl.standby import describe_status
 from rusd.cli.ctl.upgrade import MEMBERS_METHOD

@@ -88,8 +88,8 @@ class CompareAndPut:
         )
 
     def apply(self, keyspace: Keyspace) -> WriteResult:
-        """Applies the transaction. If it raises `LeaseNotFoundError` or `QuotaExceededError`, it
-        writes nothing.
+        """Applies the transaction. If it raises `LeaseNotFoundError` or
+        `PrefixQuotaExceededError`, it writes nothing.
         """
         content = keyspace.state
         keyspace.counters.txns += 1
@@ -143,7 +143,7 @@ class MultiPut:
 
     def apply(self, keyspace: Keyspace) -> WriteResult:
         """Applies all puts as one revision. If it raises `LeaseNotFoundError` or
-        `QuotaExceededError`, it writes nothing.
+        `PrefixQuotaExceededError`, it writes nothing.
         """
         requests, leases = self.puts, keyspace.leases
         keyspace.counters.txns += 1

@@ -205,7 +205,7 @@ class PlainPut:
 
 def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> WriteOutcome:
     """Applies a put as one revision. Raises `LeaseNotFoundError`, `KeyNotFoundError` or
-    `QuotaExceededError`.
+    `PrefixQuotaExceededError`.
     """
     quotas = keyspace.state.quotas
     if isinstance(request, PlainPut):
@@ -338,8 +338,8 @@ def _check_ranges(keyspace: Keyspace, branch: TxnBranch) -> None:
             _check_ranges(keyspace, request)
 
 
-def check_quotas(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
-    """Raises `QuotaExceededError` if the net effect of a valid branch exceeds a prefix quota.
+def check_prefix_quotas(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
+    """Raises `PrefixQuotaExceededError` if the net effect of a valid branch exceeds a prefix quota.
 
     The deletes are examined, incrementally, only if the puts alone do not fit.
     """

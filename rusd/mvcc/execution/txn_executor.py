@@ -96,7 +96,7 @@ def _execute(keyspace: Keyspace, plan: TxnPlan, *, is_large: bool) -> Steps[Writ
     branch = yield from _choose_branch(keyspace, plan, is_large=is_large)
     txn.check_branch(keyspace, branch)
     if keyspace.state.quotas.is_active:
-        yield from txn.check_quotas(keyspace, branch)
+        yield from txn.check_prefix_quotas(keyspace, branch)
     keyspace.responses.begin_request()
     if is_large:
         yield from _prepare_slow_operations(keyspace, branch)

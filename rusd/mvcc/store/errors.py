@@ -27,15 +27,15 @@ class TooManyKeysError(KeyspaceError):
     """
 
 
-class QuotaExceededError(KeyspaceError):
+class PrefixQuotaExceededError(KeyspaceError):
     """A write would grow a prefix beyond its quota. The message names the prefix and the limit."""
 
 
-class InvalidQuotaError(KeyspaceError):
+class InvalidPrefixQuotaError(KeyspaceError):
     """A prefix quota cannot be set. The message says what to change."""
 
 
-class QuotaNotFoundError(KeyspaceError):
+class PrefixQuotaNotFoundError(KeyspaceError):
     """No quota has the given prefix."""
 
 

@@ -50,7 +50,7 @@ from rusd.mvcc.store.metadata import (
     ConsistentIndex,
     DurableLogPosition,
 )
-from rusd.mvcc.store.prefix_quotas import QuotaTable
+from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
 from rusd.mvcc.store.response_budget import ResponseBudget
 from rusd.mvcc.store.rows import (
     KEY_META_BYTES,
@@ -252,7 +252,7 @@ class Keyspace:
         return len(self.state)
 
     @property
-    def quotas(self) -> QuotaTable:
+    def quotas(self) -> PrefixQuotaTable:
         """The prefix quotas. A snapshot or a rollback replaces this object."""
         return self.state.quotas
 

@@ -12,7 +12,7 @@ from typing import Final
 from rocksdict import Rdict
 
 from rusd.mvcc.store.backend import get, scan_prefix
-from rusd.mvcc.store.errors import QuotaExceededError
+from rusd.mvcc.store.errors import PrefixQuotaExceededError
 from rusd.mvcc.store.key_index import KeyIndex
 from rusd.mvcc.store.rows import size_in_meta
 from rusd.mvcc.store.sorted_keys import SortedKeys
@@ -23,12 +23,12 @@ from rusd.runtime import replicated_rules as rules
 QUOTA_ROW_PREFIX: Final = b"quota/"
 """Followed by a key prefix, names the row with its `PrefixQuota`."""
 UNCOUNTED_ROW_PREFIX: Final = b"uncounted/"
-"""Followed by a key prefix, names the row with its `QuotaAccount.uncounted_from`."""
+"""Followed by a key prefix, names the row with its `PrefixQuotaAccount.uncounted_from`."""
 MAX_REPORTED_PREFIX_BYTES: Final = 512
 """Errors and reports cut a child's name off at this length, because clients choose it."""
 
 
-class QuotaAccount:
+class PrefixQuotaAccount:
     """One quota with its usage by group. A group is the prefix or, with `each_child`, a child."""
 
     def __init__(self, quota: PrefixQuota) -> None:
@@ -82,11 +82,13 @@ class QuotaAccount:
         return ""
 
     def enforce(self, group: bytes, keys: int, size: int) -> None:
-        """Raises `QuotaExceededError` if such a change exceeds a limit, unless that only warns."""
+        """Raises `PrefixQuotaExceededError` if such a change exceeds a limit, unless that only
+        warns.
+        """
         if limit := self.exceeded_limit(group, keys, size):
             self.exceeded_writes += 1
             if not self.quota.warn_only:
-                raise QuotaExceededError(f'"{format_prefix(group)}" is limited to {limit}')
+                raise PrefixQuotaExceededError(f'"{format_prefix(group)}" is limited to {limit}')
 
     def fullness(self, keys: int, size: int) -> float:
         """Returns which fraction of the nearer limit a group with this usage has used."""
@@ -101,17 +103,17 @@ def format_prefix(prefix: bytes) -> str:
     return prefix[:MAX_REPORTED_PREFIX_BYTES].decode("latin-1").encode("unicode_escape").decode()
 
 
-UsageChanges = dict[tuple[QuotaAccount, bytes], tuple[int, int]]
+UsageChanges = dict[tuple[PrefixQuotaAccount, bytes], tuple[int, int]]
 """For an account and one of its groups, the change in the number of keys and of bytes."""
 
 
-class QuotaTable:
+class PrefixQuotaTable:
     """All quotas of a keyspace. A size of 0 stands for a key that is not live."""
 
     def __init__(self, state: Rdict, index: KeyIndex, keys: SortedKeys) -> None:
         """Loads the quotas from the state table, and counts their usage in the key index."""
         self._index = index
-        self.accounts: dict[bytes, QuotaAccount] = {}
+        self.accounts: dict[bytes, PrefixQuotaAccount] = {}
         """By prefix. Only this class may change it."""
         self.is_active = False
         """Whether there is any quota. Writes test this first, and otherwise pay nothing."""
@@ -123,13 +125,13 @@ class QuotaTable:
             self._count(account, keys.irange(account.prefix, end, inclusive=(True, False)))
             account.uncounted_from = uncounted_from
 
-    def set(self, quota: PrefixQuota) -> QuotaAccount:
+    def set(self, quota: PrefixQuota) -> PrefixQuotaAccount:
         """Adds or replaces a quota in memory. Its usage is kept if its groups stay the same."""
         account = self.accounts.get(quota.prefix)
         if account is not None and account.each_child == quota.each_child:
             account.set_limits(quota)
         else:
-            account = self.accounts[quota.prefix] = QuotaAccount(quota)
+            account = self.accounts[quota.prefix] = PrefixQuotaAccount(quota)
             self._index_prefixes()
         return account
 
@@ -142,12 +144,12 @@ class QuotaTable:
         self._prefix_lengths = sorted({len(prefix) for prefix in self.accounts})
         self.is_active = bool(self.accounts)
 
-    def next_uncounted(self) -> QuotaAccount | None:
+    def next_uncounted(self) -> PrefixQuotaAccount | None:
         """Returns the account with the lowest prefix among those that have uncounted keys."""
         found = [each.prefix for each in self.accounts.values() if each.uncounted_from is not None]
         return self.accounts[min(found)] if found else None
 
-    def count_more(self, account: QuotaAccount, keys: SortedKeys, max_keys: int) -> None:
+    def count_more(self, account: PrefixQuotaAccount, keys: SortedKeys, max_keys: int) -> None:
         """Counts up to `max_keys` more of the live `keys`, if the account has uncounted ones."""
         if account.uncounted_from is not None:
             end = prefix_range(account.prefix).end
@@ -155,11 +157,11 @@ class QuotaTable:
             self._count(account, islice(remaining, max_keys))
             account.uncounted_from = next(remaining, None)
 
-    def _count(self, account: QuotaAccount, keys: Iterable[bytes]) -> None:
+    def _count(self, account: PrefixQuotaAccount, keys: Iterable[bytes]) -> None:
         for key in keys:
             account.add(account.group_of(key), 1, size_in_meta(self._index.get(key)))
 
-    def _accounts_of(self, key: bytes) -> list[QuotaAccount]:
+    def _accounts_of(self, key: bytes) -> list[PrefixQuotaAccount]:
         found = []
         for length in self._prefix_lengths:
             if length > len(key):
@@ -177,7 +179,7 @@ class QuotaTable:
                     account.add(account.group_of(key), _key_delta(old_size, size), size - old_size)
 
     def check_put(self, key: bytes, size: int) -> None:
-        """Raises `QuotaExceededError` unless `key` and its value may take `size` bytes."""
+        """Raises `PrefixQuotaExceededError` unless `key` and its value may take `size` bytes."""
         old_size = size_in_meta(self._index.get(key))
         if size > old_size:
             for account in self._accounts_of(key):
@@ -208,6 +210,8 @@ def exceeds_limits(changes: UsageChanges) -> bool:
 
 
 def enforce_limits(changes: UsageChanges) -> None:
-    """Raises `QuotaExceededError` if the changes would grow a group beyond an enforced limit."""
+    """Raises `PrefixQuotaExceededError` if the changes would grow a group beyond an enforced
+    limit.
+    """
     for (account, group), (keys, size) in changes.items():
         account.enforce(group, keys, size)

@@ -16,7 +16,7 @@ from rusd.mvcc.store.disk_reader import DiskReader
 from rusd.mvcc.store.encoding import varint
 from rusd.mvcc.store.key_index import KeyIndex
 from rusd.mvcc.store.metadata import read_durable_log_position, read_store_metadata
-from rusd.mvcc.store.prefix_quotas import QuotaTable
+from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
 from rusd.mvcc.store.revision_delta import RevisionDeltaCache
 from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, NO_LEASE
 from rusd.mvcc.store.sorted_keys import SortedKeys
@@ -122,7 +122,7 @@ class KeyspaceState:
             if len(value) == KEY_META_BYTES:
                 self.has_large_values = True
         self.keys = SortedKeys(keys)
-        self.quotas = QuotaTable(backend.state, self.index, self.keys)
+        self.quotas = PrefixQuotaTable(backend.state, self.index, self.keys)
         self.delta_cache = RevisionDeltaCache()
         self.young_cache: dict[bytes, bytes] = {}
         """The young generation of the value cache. When it is full, it becomes the old
@@ -332,7 +332,7 @@ class KeyspaceState:
         changed key, and counts the keys under prefix quotas again.
         """
         self._rollback_keys()
-        self.quotas = QuotaTable(self.backend.state, self.index, self.keys)
+        self.quotas = PrefixQuotaTable(self.backend.state, self.index, self.keys)
 
     def _rollback_keys(self) -> None:
         changed, has_bulk_delete = set(self.pending.changed_keys), self.pending.has_bulk_delete

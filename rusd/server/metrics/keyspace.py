@@ -7,7 +7,7 @@ from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.watch.hub import WatchHub
 from rusd.server.metrics.family import MetricFamily, counter, gauge, histogram
-from rusd.server.metrics.quotas import quota_families
+from rusd.server.metrics.prefix_quotas import prefix_quota_families
 from rusd.statemachine.lessor import Lessor
 
 
@@ -71,7 +71,7 @@ def keyspace_families(
         ),
         *_watch_families(watchers, watch),
         *_lease_families(lessor),
-        *quota_families(keyspace),
+        *prefix_quota_families(keyspace),
         *_compaction_families(keyspace, compactor),
     ]
 

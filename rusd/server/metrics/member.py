@@ -5,7 +5,7 @@ from typing import Final
 
 import rusd
 from rusd.config.feature_gates import IMPLEMENTED_GATES
-from rusd.maintenance.quota import configured_quota
+from rusd.maintenance.space_quota import configured_space_quota
 from rusd.membership.conflicts import ConflictVerdict
 from rusd.membership.monitor import HistoryMonitor
 from rusd.membership.reconfiguration import MembershipChanger
@@ -90,7 +90,7 @@ def member_families(
         gauge(
             "etcd_server_quota_backend_bytes",
             "The space quota in bytes: --quota-backend-bytes, or its default if that is 0.",
-            lambda: configured_quota(quota),
+            lambda: configured_space_quota(quota),
         ),
         gauge(
             "etcd_debugging_server_alarms",

@@ -295,7 +295,7 @@ def test_read_replicas_join_and_have_a_service_of_their_own(render: Render) -> N
 @pytest.mark.parametrize(
     "feature", ["archive.url=s3://a/b", "standby.enabled=true,standby.endpoints={http://a:2379}"]
 )
-def test_read_replicas_have_the_voters_quota(render: Render, feature: str) -> None:
+def test_read_replicas_have_the_voters_space_quota(render: Render, feature: str) -> None:
     quota = '--set-json=extraEnvVars=[{"name": "ETCD_QUOTA_BACKEND_BYTES", "value": 8589934592}]'
     resources = render("readReplicas.replicaCount=1", quota, feature)
     for pod in ("db-rusd-0", "db-rusd-replica-0"):

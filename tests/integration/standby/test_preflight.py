@@ -27,7 +27,7 @@ from tests.support.standby.harness import (
 _DRY_RUN = pb.PromoteRequest(dry_run=True)
 
 
-def test_promotion_is_refused_if_any_member_is_near_its_quota(lab: Lab, etcd: Member) -> None:
+def test_promotion_is_refused_if_any_member_is_near_its_space_quota(lab: Lab, etcd: Member) -> None:
     standby = lab.cluster(rusd_command(), f"--standby-of={etcd.client_url}")
     first, _, small = standby.members
     fill(etcd, 2)
@@ -41,7 +41,9 @@ def test_promotion_is_refused_if_any_member_is_near_its_quota(lab: Lab, etcd: Me
     assert not call(first, pb.StatusRequest()).state.fence
 
 
-def test_promotion_is_aborted_if_the_last_revisions_fill_the_quota(lab: Lab, etcd: Member) -> None:
+def test_promotion_is_aborted_if_the_last_revisions_fill_the_space_quota(
+    lab: Lab, etcd: Member
+) -> None:
     with closing(FaultProxy("127.0.0.1", etcd.port)) as link, ThreadPoolExecutor() as threads:
         flags = f"--standby-of=http://{link.endpoint}", f"--quota-backend-bytes={2 << 20}"
         standby = lab.member(rusd_command(), *flags).start()

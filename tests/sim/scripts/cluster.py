@@ -15,7 +15,7 @@ from tests.sim.clients import KEYS, KVWorkload, LeaseWorkload, WatchWorkload
 from tests.sim.cluster import SimulatedCluster
 from tests.sim.gray_links import GrayFault
 from tests.sim.members import SimulatedMember
-from tests.sim.quota_clients import QuotaWorkload
+from tests.sim.prefix_quota_clients import PrefixQuotaWorkload
 from tests.sim.scenarios import BASE_SCHEDULE
 from tests.sim.scripts.script import Script, script
 from tests.sim.slowness import Slowness, SlownessCheck
@@ -349,8 +349,8 @@ class ClusterScripts(SimulatedCluster):
 
     # Disks, the object store and read replicas.
 
-    @script("raise-no-alarm-when-the-quota-is-used-up", members=1, quota_bytes=10_000)
-    def quota_exceeded(self) -> None:
+    @script("raise-no-alarm-when-the-space-quota-is-used-up", members=1, quota_bytes=10_000)
+    def space_quota_exceeded(self) -> None:
         self._put_until(self._roles()[0], lambda: self.rejected_values, "a put is rejected", 500)
 
     @script("refuse-writes-when-the-disk-has-room-again", members=1)
@@ -390,14 +390,18 @@ class ClusterScripts(SimulatedCluster):
         self._isolate_read_replica(replica, inf)
         self.wait_for(lambda: self.counts["leaders forgotten"], "the partition outlasts the limit")
 
-    @script("load-quotas-as-fully-counted", "keep-deleted-keys-in-the-quota", snapshot_count=20)
-    def quota_is_counted_across_crash_and_snapshot(self) -> None:
+    @script(
+        "load-prefix-quotas-as-fully-counted",
+        "keep-deleted-keys-in-the-prefix-quota",
+        snapshot_count=20,
+    )
+    def prefix_quota_is_counted_across_crash_and_snapshot(self) -> None:
         leader, follower, other = self._roles()
         for _key in KEYS:
             self._put(leader)
         self._lag_behind_log(follower, leader)
         self._grant_lease(leader)
-        QuotaWorkload(self).send(leader, PrefixQuota(each_child=True, max_keys=100))
+        PrefixQuotaWorkload(self).send(leader, PrefixQuota(each_child=True, max_keys=100))
         self.wait_for(other.opened.storage.keyspace.quotas.next_uncounted, "counting has begun")
         other.opened.storage.engine.flush()
         self.crash(other.name)

@@ -86,7 +86,7 @@ async def test_status_fills_every_field(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("quota", [-1, 12345])
-async def test_status_reports_configured_quota(tmp_path: Path, quota: int) -> None:
+async def test_status_reports_configured_space_quota(tmp_path: Path, quota: int) -> None:
     async with maintenance_service(tmp_path, f"--quota-backend-bytes={quota}") as service:
         assert (await service.status()).dbSizeQuota == quota
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rusd.api.errors import NO_SPACE
-from rusd.maintenance import quota_recovery
+from rusd.maintenance import space_quota_recovery
 from rusd.membership import promotion
 from rusd.pb.rpc_pb2 import (
     CORRUPT,
@@ -19,14 +19,14 @@ from rusd.pb.rpc_pb2 import (
 from rusd.statemachine.entry import RequestKind
 from tests.support.inprocess_cluster import running_trio, stop_member, wait_until_member_ready
 from tests.support.inprocess_member import MEMBER_ID, RunningMember, running, until
-from tests.unit.maintenance.test_quota_recovery import QUOTA_FLAG, overwrite_key
+from tests.unit.maintenance.test_space_quota_recovery import QUOTA_FLAG, overwrite_key
 
 POLL_S = 0.01
 
 
 @pytest.fixture(autouse=True)
 def _poll_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quota_recovery, "_POLL_INTERVAL_S", POLL_S)
+    monkeypatch.setattr(space_quota_recovery, "_POLL_INTERVAL_S", POLL_S)
     monkeypatch.setattr(promotion, "_POLL_INTERVAL_S", POLL_S)
 
 
@@ -54,7 +54,7 @@ async def test_alarms_raised_by_an_operator_are_not_cleared(tmp_path: Path, memb
 
 
 @pytest.mark.parametrize("rule", [(), ("--auto-compaction-retention=1h",)])
-async def test_exceeded_quota_keeps_its_alarm_and_the_retained_history(
+async def test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history(
     tmp_path: Path, rule: tuple[str, ...]
 ) -> None:
     async with running(tmp_path) as member:
@@ -65,7 +65,7 @@ async def test_exceeded_quota_keeps_its_alarm_and_the_retained_history(
         assert isinstance(await member.request(RangeRequest(key=b"a", revision=1)), RangeResponse)
 
 
-async def test_exceeded_quota_compacts_no_further_than_the_retention(tmp_path: Path) -> None:
+async def test_exceeded_space_quota_compacts_no_further_than_the_retention(tmp_path: Path) -> None:
     rule = "--auto-compaction-mode=revision", "--auto-compaction-retention=1000"
     async with running(tmp_path, QUOTA_FLAG, *rule) as member:
         assert await overwrite_key(member, 100) == NO_SPACE
@@ -84,7 +84,7 @@ async def test_alarm_is_not_cleared_with_reclaim_space_disabled(tmp_path: Path) 
 async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(space_quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
     async with running_trio(tmp_path) as trio:
         leader, follower = trio[1], trio[2]
         for member in (leader, follower):
@@ -95,7 +95,7 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
         both = {(3, NOSPACE), (3, CORRUPT)}
         assert await alarms_after_polls(leader) == both, "the member is connected"
 
-        monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 3600.0)
+        monkeypatch.setattr(space_quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 3600.0)
         await stop_member(trio.members.pop(3))
         await until(
             lambda: not any(each.consensus.raft_transport.is_reachable(3) for each in trio),
@@ -105,7 +105,7 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
 
         with monkeypatch.context() as patch:
             patch.setattr(leader.consensus.raft_transport, "is_unreachable_for", lambda *_: False)
-            monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
+            monkeypatch.setattr(space_quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
             assert await alarms_after_polls(follower) == both, "only a follower has lost it"
 
         await until(lambda: NOSPACE not in leader.applier.alarms, "the NOSPACE alarm is cleared")

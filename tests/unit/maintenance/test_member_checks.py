@@ -28,7 +28,7 @@ async def test_default_member_reports_only_missing_compaction(tmp_path: Path) ->
         assert found == [(DoctorCheck.COMPACTION, Severity.WARNING)]
 
 
-async def test_quota_check_reports_usage_and_then_the_excess(tmp_path: Path) -> None:
+async def test_space_quota_check_reports_usage_and_then_the_excess(tmp_path: Path) -> None:
     async with running(tmp_path, "--quota-backend-bytes=1000000") as member:
 
         async def written(size: int) -> str:

@@ -10,12 +10,12 @@ def test_hooks_are_ordered_by_phase_and_then_by_subscription() -> None:
         return lambda: None
 
     hooks = AfterEntryHooks()
-    flush, truncate, check_quota, observe, notify = (new_callback() for _ in range(5))
+    flush, truncate, check_space_quota, observe, notify = (new_callback() for _ in range(5))
     hooks.subscribe(AfterEntryPhase.FLUSH, flush)
     hooks.subscribe(AfterEntryPhase.MAINTAIN, truncate)
-    hooks.subscribe(AfterEntryPhase.MAINTAIN, check_quota)
+    hooks.subscribe(AfterEntryPhase.MAINTAIN, check_space_quota)
     hooks.subscribe(AfterEntryPhase.OBSERVE, observe)
-    assert hooks.callbacks == [observe, truncate, check_quota, flush]
+    assert hooks.callbacks == [observe, truncate, check_space_quota, flush]
     hooks.unsubscribe(observe)
     hooks.subscribe(AfterEntryPhase.NOTIFY_WATCHERS, notify)
-    assert hooks.callbacks == [truncate, check_quota, notify, flush]
+    assert hooks.callbacks == [truncate, check_space_quota, notify, flush]

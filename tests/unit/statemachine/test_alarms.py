@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from rusd.api import errors
-from rusd.maintenance.quota import QuotaMonitor
+from rusd.maintenance.space_quota import SpaceQuotaMonitor
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.rpc_pb2 import (
     CORRUPT,
@@ -74,19 +74,21 @@ def alarm_request(action: "AlarmRequest.AlarmAction", kind: int) -> AlarmRequest
     return request
 
 
-async def test_quota_raises_cleared_alarm_again_on_next_put(
+async def test_space_quota_raises_cleared_alarm_again_on_next_put(
     tmp_path: Path,
 ) -> None:
     """Requests that free space may come in between, and raise no alarm."""
     async with running(tmp_path) as member:
         size = 100
 
-        def quota_of(most: int) -> QuotaMonitor:
+        def quota_of(most: int) -> SpaceQuotaMonitor:
             parts = member.proposer, member.replica, member.keyspace, member.alarms
-            return QuotaMonitor(*parts, lambda: size, most, member.log)
+            return SpaceQuotaMonitor(*parts, lambda: size, most, member.log)
 
         assert [quota_of(most).quota_bytes for most in (-1, 0)] == [sys.maxsize, 2 << 30]
-        member.consensus.entry_applier.after_entry.unsubscribe(member.jobs.quota_monitor.check)
+        member.consensus.entry_applier.after_entry.unsubscribe(
+            member.jobs.space_quota_monitor.check
+        )
         member.consensus.entry_applier.after_entry.subscribe(
             AfterEntryPhase.MAINTAIN, quota_of(1000).check
         )
@@ -123,7 +125,7 @@ async def test_quota_raises_cleared_alarm_again_on_next_put(
 
 
 @pytest.mark.parametrize("most", [50_000, 1 << 20])
-async def test_small_quota_is_enforced(tmp_path: Path, most: int) -> None:
+async def test_small_space_quota_is_enforced(tmp_path: Path, most: int) -> None:
     """With a 50 KB quota, etcd accepts 4 to 30 puts of 4 KB, depending on how quickly they
     arrive.
 

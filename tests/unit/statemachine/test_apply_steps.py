@@ -13,7 +13,7 @@ from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from rusd.statemachine.membership import Membership
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness
-from tests.support.quota_requests import put, txn
+from tests.support.prefix_quota_requests import put, txn
 
 _LEASE = 7
 _SMALL_KEYS = 6

@@ -15,7 +15,7 @@ from rusd.runtime import replicated_rules as rules
 from rusd.runtime.replicated_rules import FENCE_PREFIX
 from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from tests.support.inprocess_member import RunningMember, running
-from tests.support.quota_requests import delete_prefix, if_exists, put, swap, txn
+from tests.support.prefix_quota_requests import delete_prefix, if_exists, put, swap, txn
 
 LEASE, BUSY = b"/registry/leases/kube-system/scheduler", b"/registry/reports/default/1"
 _POOL_BYTES = 400_000

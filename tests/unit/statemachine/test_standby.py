@@ -220,7 +220,7 @@ def large_put(revision: int) -> Event:
     return event
 
 
-async def test_replicated_events_count_against_the_quota(tmp_path: Path) -> None:
+async def test_replicated_events_count_against_the_space_quota(tmp_path: Path) -> None:
     async with primary(tmp_path, QUOTA_FLAG) as member:
         standby = await seed(member)
         for revision in range(2, 50):
@@ -229,11 +229,11 @@ async def test_replicated_events_count_against_the_quota(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize(("count", "is_too_large"), [(30, False), (48, True)])
-async def test_installed_keys_count_against_the_quota_but_their_staged_copy_does_not(
+async def test_installed_keys_count_against_the_space_quota_but_their_staged_copy_does_not(
     tmp_path: Path, count: int, is_too_large: bool
 ) -> None:
     async with primary(tmp_path, QUOTA_FLAG) as member:
-        standby, quota = member.standby.context, member.jobs.quota_monitor
+        standby, quota = member.standby.context, member.jobs.space_quota_monitor
         await standby.transition(standby.state(), pb.SEEDING)
         for number in range(count):
             kv = large_put(2 + number).kv

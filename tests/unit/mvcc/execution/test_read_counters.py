@@ -11,7 +11,7 @@ from rusd.mvcc.execution.txn_executor import read_only_txn
 from rusd.mvcc.store.read_view import Reserve
 from rusd.pb.rpc_pb2 import RangeRequest
 from tests.support.mvcc.keyspace_harness import KeyspaceHarness, sending_to
-from tests.support.quota_requests import put, txn
+from tests.support.prefix_quota_requests import put, txn
 
 _LIST = RangeRequest(key=b"a", range_end=b"b")
 

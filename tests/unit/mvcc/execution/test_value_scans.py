@@ -10,7 +10,7 @@ from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.txn_executor import apply_txn, has_large_compares
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.inprocess_member import running
-from tests.support.quota_requests import put, txn
+from tests.support.prefix_quota_requests import put, txn
 
 _PUTS = [put(b"a%d" % number, 1 << 20) for number in range(10)]
 _COMPARE = rpc.Compare(key=b"a", range_end=b"b", target="VALUE", result="NOT_EQUAL", value=b"x")

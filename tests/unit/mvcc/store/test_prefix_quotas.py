@@ -10,8 +10,8 @@ from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest, QuotaListRequest
 from rusd.runtime import replicated_rules as rules
 from rusd.wire.grpc import Code, Status
 from tests.support.inprocess_member import RunningMember, running, until
-from tests.support.mvcc.quota_recount import recount, tracked_usage
-from tests.support.quota_requests import delete_prefix, if_exists, put, swap, txn
+from tests.support.mvcc.prefix_quota_recount import recount, tracked_usage
+from tests.support.prefix_quota_requests import delete_prefix, if_exists, put, swap, txn
 
 _READ_AT_REVISION = rpc.RangeRequest(key=b"x", revision=1)
 """Makes a transaction run incrementally."""

@@ -3,20 +3,20 @@
 import re
 from collections.abc import Iterable
 
-from rusd.mvcc.store.prefix_quotas import QuotaAccount
+from rusd.mvcc.store.prefix_quotas import PrefixQuotaAccount
 from rusd.pb.kv_pb2 import KeyValue
 
 Usage = dict[bytes, tuple[int, int]]
 """Keys and bytes by group."""
 
 
-def tracked_usage(account: QuotaAccount) -> Usage:
+def tracked_usage(account: PrefixQuotaAccount) -> Usage:
     """Returns the usage that a member has in memory."""
     groups = account.key_counts.keys() | account.sizes.keys()
     return {group: (account.key_counts[group], account.sizes[group]) for group in sorted(groups)}
 
 
-def recount(account: QuotaAccount, live: Iterable[KeyValue]) -> Usage:
+def recount(account: PrefixQuotaAccount, live: Iterable[KeyValue]) -> Usage:
     """Returns the usage that the account must have with these live keys."""
     child = b"(.[^/]*/)?" if account.quota.each_child else b""
     pattern, end = re.compile(re.escape(account.prefix) + child, re.DOTALL), account.uncounted_from

@@ -12,7 +12,7 @@ from tests.sim.clients import LEASED_KEY_PREFIX
 from tests.sim.history import KeyspaceHistory
 from tests.sim.violation import require
 from tests.support.methods import UNARY_METHODS
-from tests.support.mvcc.quota_recount import recount, tracked_usage
+from tests.support.mvcc.prefix_quota_recount import recount, tracked_usage
 
 if TYPE_CHECKING:
     from tests.sim.cluster import SimulatedCluster
@@ -25,7 +25,7 @@ _KEYS: Final = [b"tenant/%b%d" % (child, n) for child in (b"", b"a/", b"b/") for
 _MEAN_PAUSE_S: Final = 0.2
 
 
-def check_quota_usage(member: SimulatedMember, history: KeyspaceHistory) -> None:
+def check_prefix_quota_usage(member: SimulatedMember, history: KeyspaceHistory) -> None:
     """Requires that each quota's usage equals a recount of the history at the member's revision."""
     keyspace = member.opened.storage.keyspace
     if keyspace.quotas.accounts:
@@ -35,7 +35,7 @@ def check_quota_usage(member: SimulatedMember, history: KeyspaceHistory) -> None
             require(tracked == expected, member, "counts", tracked, "for", prefix, "not", expected)
 
 
-class QuotaWorkload:
+class PrefixQuotaWorkload:
     """A client that sets and deletes quotas, and sends transactions that may exceed them."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:

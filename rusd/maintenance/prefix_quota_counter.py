@@ -12,7 +12,9 @@ from rusd.statemachine.entry import RequestKind
 _POLL_INTERVAL_S: Final = 0.5
 
 
-def create_quota_counter(proposer: Proposer, replica: Replica, keyspace: Keyspace) -> PeriodicTask:
+def create_prefix_quota_counter(
+    proposer: Proposer, replica: Replica, keyspace: Keyspace
+) -> PeriodicTask:
     """Returns the job that proposes one QUOTA_COUNT at a time while this member is the leader.
 
     The progress is replicated, so a new leader continues where the last one stopped.

@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 
-from rusd.maintenance.quota import exempt_staged_snapshots
+from rusd.maintenance.space_quota import exempt_staged_snapshots
 from rusd.mvcc.store.backend import new_batch
 from rusd.pb.rpc_pb2 import NOSPACE, PutRequest, RequestOp, TxnRequest
 from rusd.storage.engine import Engine

@@ -16,7 +16,7 @@ from typing import Final
 
 from rusd.maintenance.auto_compaction import AutoCompactor
 from rusd.maintenance.defrag import Defragmenter
-from rusd.maintenance.quota import NEAR_QUOTA_FRACTION, QuotaMonitor
+from rusd.maintenance.space_quota import NEAR_QUOTA_FRACTION, SpaceQuotaMonitor
 from rusd.node.proposer import Proposer
 from rusd.node.raft_transport import RaftTransport
 from rusd.node.remediation_log import RemediationLog
@@ -38,12 +38,12 @@ _COOLDOWN_SPACE_FRACTION: Final = 0.25
 """The cool-down ends early when writes have used this fraction of the remaining quota."""
 
 
-class QuotaRecovery:
+class SpaceQuotaRecovery:
     """Compacts and defragments when the database nears its quota, then clears the NOSPACE alarm."""
 
     def __init__(
         self,
-        quota: QuotaMonitor,
+        quota: SpaceQuotaMonitor,
         proposer: Proposer,
         replica: Replica,
         alarms: AlarmStore,

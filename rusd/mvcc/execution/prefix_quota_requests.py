@@ -1,22 +1,24 @@
 """Applies the log requests that set, delete and count prefix quotas."""
 
 from rusd.mvcc.execution.txn import WriteResult
-from rusd.mvcc.store.errors import InvalidQuotaError, QuotaNotFoundError
+from rusd.mvcc.store.errors import InvalidPrefixQuotaError, PrefixQuotaNotFoundError
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX, QuotaAccount
+from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX, PrefixQuotaAccount
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest
 from rusd.runtime import replicated_rules as rules
 
 
 def set_quota(keyspace: Keyspace, quota: PrefixQuota) -> WriteResult:
-    """Adds or replaces a quota, and counts its first keys. Raises `InvalidQuotaError`."""
+    """Adds or replaces a quota, and counts its first keys. Raises `InvalidPrefixQuotaError`."""
     quotas = keyspace.quotas
     if not (quota.HasField("max_bytes") or quota.HasField("max_keys")):
-        raise InvalidQuotaError("set a limit on its bytes or its keys")
+        raise InvalidPrefixQuotaError("set a limit on its bytes or its keys")
     if len(quota.prefix) > rules.MAX_QUOTA_PREFIX_BYTES:
-        raise InvalidQuotaError(f"use a prefix of at most {rules.MAX_QUOTA_PREFIX_BYTES} bytes")
+        raise InvalidPrefixQuotaError(
+            f"use a prefix of at most {rules.MAX_QUOTA_PREFIX_BYTES} bytes"
+        )
     if quota.prefix not in quotas.accounts and len(quotas.accounts) >= rules.MAX_QUOTAS:
-        raise InvalidQuotaError(
+        raise InvalidPrefixQuotaError(
             f"there are {rules.MAX_QUOTAS} already; delete one, or use --each-child"
         )
     quota.DiscardUnknownFields()
@@ -26,9 +28,9 @@ def set_quota(keyspace: Keyspace, quota: PrefixQuota) -> WriteResult:
 
 
 def delete_quota(keyspace: Keyspace, request: QuotaDeleteRequest) -> WriteResult:
-    """Removes a quota. Raises `QuotaNotFoundError`."""
+    """Removes a quota. Raises `PrefixQuotaNotFoundError`."""
     if request.prefix not in keyspace.quotas.accounts:
-        raise QuotaNotFoundError
+        raise PrefixQuotaNotFoundError
     keyspace.quotas.delete(request.prefix)
     keyspace.set_state_row(QUOTA_ROW_PREFIX + request.prefix, None)
     keyspace.set_state_row(UNCOUNTED_ROW_PREFIX + request.prefix, None)
@@ -42,6 +44,6 @@ def count_keys(keyspace: Keyspace, _: bytes) -> WriteResult:
     return keyspace.revision, b""
 
 
-def _count(keyspace: Keyspace, account: QuotaAccount) -> None:
+def _count(keyspace: Keyspace, account: PrefixQuotaAccount) -> None:
     keyspace.quotas.count_more(account, keyspace.state.keys, rules.QUOTA_KEYS_PER_COUNT)
     keyspace.set_state_row(UNCOUNTED_ROW_PREFIX + account.prefix, account.uncounted_from)

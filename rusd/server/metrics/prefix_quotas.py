@@ -9,7 +9,7 @@ from rusd.mvcc.store.prefix_quotas import format_prefix
 from rusd.server.metrics.family import MetricFamily, counter, gauge
 
 
-def quota_families(keyspace: Keyspace) -> list[MetricFamily]:
+def prefix_quota_families(keyspace: Keyspace) -> list[MetricFamily]:
     """Returns the usage, the limits and the violations of each prefix quota."""
 
     def limits() -> Iterator[tuple[tuple[str, ...], int, dict[bytes, int]]]:

@@ -20,7 +20,7 @@ from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import AlarmStore
 from rusd.storage.engine import Engine
 
-DEFAULT_QUOTA_BYTES: Final = 2 << 30
+DEFAULT_SPACE_QUOTA_BYTES: Final = 2 << 30
 """etcd's default for `--quota-backend-bytes`."""
 NEAR_QUOTA_FRACTION: Final = 0.8
 """Fraction of the quota above which the member starts to reclaim space."""
@@ -37,9 +37,9 @@ _REMAINING_SPACE_DIVISOR` bytes have been written.
 """
 
 
-def configured_quota(flag_bytes: int) -> int:
+def configured_space_quota(flag_bytes: int) -> int:
     """Returns the quota in bytes that `--quota-backend-bytes` selects; negative if unlimited."""
-    return flag_bytes or DEFAULT_QUOTA_BYTES
+    return flag_bytes or DEFAULT_SPACE_QUOTA_BYTES
 
 
 def exempt_staged_snapshots(engine: Engine, role: ClusterRole, executor: Executor) -> None:
@@ -64,7 +64,7 @@ def exempt_staged_snapshots(engine: Engine, role: ClusterRole, executor: Executo
     role.on_change.append(on_role_change)
 
 
-class QuotaMonitor:
+class SpaceQuotaMonitor:
     """Checks the database size as entries are applied, and raises the NOSPACE alarm when it exceeds
     the quota.
     """
@@ -84,7 +84,7 @@ class QuotaMonitor:
         """
         self._proposer, self._replica, self.db_size, self._log = proposer, replica, db_size, log
         self._alarms, self._counters = alarms, keyspace.counters
-        self.quota_bytes = sys.maxsize if quota_bytes < 0 else configured_quota(quota_bytes)
+        self.quota_bytes = sys.maxsize if quota_bytes < 0 else configured_space_quota(quota_bytes)
         self.has_raised_alarm = False
         """Whether this member has raised a NOSPACE alarm because its database exceeded the quota.
         An alarm that a client raised through the Alarm RPC does not count.

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from rusd.api.errors import NO_SPACE
-from rusd.maintenance import defrag, quota_recovery
+from rusd.maintenance import defrag, space_quota_recovery
 from rusd.pb.rpc_pb2 import (
     NOSPACE,
     CompactionRequest,
@@ -89,9 +89,9 @@ async def test_defragmentation_of_a_large_database_waits_for_the_cooldown(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, ended_by: str
 ) -> None:
     monkeypatch.setattr(defrag, "SMALL_DATABASE_BYTES", 0)
-    monkeypatch.setattr(quota_recovery, "_COOLDOWN_FACTOR", 10**9)
+    monkeypatch.setattr(space_quota_recovery, "_COOLDOWN_FACTOR", 10**9)
     async with running(tmp_path, QUOTA_FLAG) as member:
-        defragmenter, recovery = member.jobs.defragmenter, member.jobs._quota_recovery
+        defragmenter, recovery = member.jobs.defragmenter, member.jobs._space_quota_recovery
         assert recovery is not None
         for number in range(35):
             await member.request(PutRequest(key=b"%d" % number, value=secrets.token_bytes(100_000)))
@@ -175,7 +175,7 @@ async def test_quota_recovery_logs_how_much_space_must_be_freed(tmp_path: Path) 
 async def test_leader_clears_the_alarm_of_a_member_that_is_down(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
+    monkeypatch.setattr(space_quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
     async with running_trio(tmp_path) as trio:
         leader = trio[1]
         leader.proposer.raise_alarm(NOSPACE, 3)

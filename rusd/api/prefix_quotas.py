@@ -7,7 +7,7 @@ from typing import Final
 from rusd.api.decode import parse_calls
 from rusd.api.method_permissions import require_root
 from rusd.api.pipeline import Call, Pipeline, Read
-from rusd.mvcc.store.prefix_quotas import MAX_REPORTED_PREFIX_BYTES, QuotaAccount
+from rusd.mvcc.store.prefix_quotas import MAX_REPORTED_PREFIX_BYTES, PrefixQuotaAccount
 from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadScope
 from rusd.pb import quota_pb2 as pb
@@ -21,7 +21,7 @@ _CHILDREN_PER_STEP: Final = 1000
 """How many children a list ranks before it yields to the event loop: about a millisecond."""
 
 
-class QuotaService:
+class PrefixQuotaService:
     """Serves `rusd quota`. Quotas belong to one cluster, so a standby does not forward them."""
 
     def __init__(self, pipeline: Pipeline, proposer: Proposer) -> None:
@@ -53,7 +53,7 @@ class QuotaService:
         return response
 
 
-def _read_status(account: QuotaAccount) -> Steps[pb.QuotaStatus]:
+def _read_status(account: PrefixQuotaAccount) -> Steps[pb.QuotaStatus]:
     """Incrementally finds a quota's fullest groups. Writes may be applied between the steps."""
     status = pb.QuotaStatus(quota=account.quota, is_counting=account.uncounted_from is not None)
     groups = list(account.sizes) or [account.prefix]
