@@ -135,7 +135,8 @@ def fresh_testbed(
         stack.callback(testbed.close)
         group.configure(testbed)
         testbed.start()
-        started_at, background = time.monotonic(), InterferenceMeter()
+        started_at = time.monotonic()
+        background = InterferenceMeter()
         group.prepare(testbed)
         testbed.prepare_seconds = time.monotonic() - started_at
         testbed.prepare_interference = background.share()

@@ -14,13 +14,15 @@ from tests.support.members import Cluster
 
 
 def _require_mutual_tls(testbed: BenchmarkTestbed) -> None:
-    first, directory = testbed.member, testbed.member.directory
+    first = testbed.member
+    directory = testbed.member.directory
     certificates = Certificates.generate(directory / "certificates")
     testbed.members = Cluster(first.command, directory, 3, first.flags, certificates).members
 
 
 def _measure(testbed: BenchmarkTestbed) -> Mapping[str, float]:
-    programs, member = built_programs(), testbed.member
+    programs = built_programs()
+    member = testbed.member
     version = command_output([str(programs / "kube-apiserver"), "--version"])
     testbed.versions["kube-apiserver"] = version.split()[-1]
     assert member.certificates is not None

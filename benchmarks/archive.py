@@ -211,7 +211,8 @@ def _has_base(testbed: BenchmarkTestbed) -> bool:
 
 def measure_restore(directory: Path, keys: int, changes: int) -> None:
     """Prints the time to restore `keys` keys followed by `changes` updates."""
-    generators, url = LoadGenerators(directory), f"file://{directory / 'store'}"
+    generators = LoadGenerators(directory)
+    url = f"file://{directory / 'store'}"
     with _running_testbed(
         generators, directory / "filled", ["--quota-backend-bytes=8589934592"]
     ) as testbed:

@@ -30,7 +30,8 @@ Throughputs = dict[str, tuple[float, float]]
 
 @contextmanager
 def _measure(throughputs: Throughputs, name: str, count: int) -> Iterator[None]:
-    started_at, cpu = time.perf_counter(), time.process_time()
+    started_at = time.perf_counter()
+    cpu = time.process_time()
     yield
     throughputs[name] = (
         count / (time.perf_counter() - started_at),

@@ -72,7 +72,8 @@ class DataSet:
 
     def restore(self, testbed: BenchmarkTestbed) -> float:
         """Replaces the member's data with a backup. Returns the seconds to restore and start."""
-        member, file = testbed.member, _backup_file(testbed)
+        member = testbed.member
+        file = _backup_file(testbed)
         if not file.exists():
             save_backup(testbed)
         member.kill()
@@ -93,7 +94,8 @@ class DataSet:
             put = txn.success.add().request_put
             put.key = requests.key(KEY_GROUP, requests.RUNNING_NUMBER)
             put.value = requests.RANDOM * size
-        body, count = requests.framed(txn), puts // len(self.value_sizes)
+        body = requests.framed(txn)
+        count = puts // len(self.value_sizes)
         testbed.generators.closed_loop(testbed.port, _TXN, body, 16, 4, *options, count=count)
 
     def _check_complete(self, testbed: BenchmarkTestbed) -> None:
@@ -131,7 +133,8 @@ def _backup_file(testbed: BenchmarkTestbed) -> Path:
 
 def download_snapshot(member: Member, file: Path) -> int:
     """Downloads a snapshot to `file` and returns its size. Raises LoadError if it is truncated."""
-    size, remaining = 0, -1
+    size = 0
+    remaining = -1
     with member.channel() as channel, file.open("wb") as target:
         stream = METHODS["/etcdserverpb.Maintenance/Snapshot"].bind(channel)
         for chunk in stream(rpc.SnapshotRequest(), timeout=_BACKUP_TIMEOUT_S, wait_for_ready=True):

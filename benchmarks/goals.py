@@ -223,7 +223,8 @@ THREE_MEMBERS: tuple[BenchmarkRow, ...] = (
 def _network_rows(
     round_trip_ms: int, put_goal: RatioGoal | None = None, get_goal: AbsoluteGoal | None = None
 ) -> tuple[BenchmarkRow, ...]:
-    name, link = f"rtt{round_trip_ms}", f"{round_trip_ms} ms round trip"
+    name = f"rtt{round_trip_ms}"
+    link = f"{round_trip_ms} ms round trip"
     gets = f"{link}: 500 gets/s of one cached key"
     return (
         _cost_row(f"{name}-put", f"{link}: 500 puts/s to the leader, p50", "ms", put_goal),

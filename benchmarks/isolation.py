@@ -152,7 +152,9 @@ class _GoodClient:
     """Alternates puts and gets, watches its key, and renews a lease of 3 s, on one connection."""
 
     def __init__(self, channel: grpc.Channel, outcome: Outcome, stop: threading.Event) -> None:
-        self._channel, self._outcome, self._stop = channel, outcome, stop
+        self._channel = channel
+        self._outcome = outcome
+        self._stop = stop
 
     def _timed(self, call: Callable[[], object]) -> None:
         started_at = time.monotonic()
@@ -212,7 +214,8 @@ def measure(
     """Runs both clients against the leader of a new cluster. Like a cgroup, it kills a member whose
     anonymous memory exceeds the limit.
     """
-    outcome, stop = Outcome(), threading.Event()
+    outcome = Outcome()
+    stop = threading.Event()
     with tempfile.TemporaryDirectory() as directory:
         members = new_members(command, Path(directory), (f"--quota-backend-bytes={8 << 30}",), 3)
         for member in members:

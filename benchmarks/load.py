@@ -247,7 +247,8 @@ class LoadGenerators:
 
     @contextmanager
     def _track_cpu(self) -> Iterator[None]:
-        begin, before = time.monotonic(), resource.getrusage(resource.RUSAGE_CHILDREN)
+        begin = time.monotonic()
+        before = resource.getrusage(resource.RUSAGE_CHILDREN)
         yield
         after = resource.getrusage(resource.RUSAGE_CHILDREN)
         used = after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime

@@ -23,11 +23,13 @@ _MIN_INTERVAL_S = 0.2  # the kernel counts CPU time in 10 ms ticks
 
 def filesystem(directory: Path) -> str:
     """Returns the type of the file system that contains a directory, such as ext4."""
-    best, kind = -1, "unknown"
+    best = -1
+    kind = "unknown"
     for line in Path("/proc/mounts").read_text().splitlines():
         _, mount, type_, *_ = line.split()
         if directory.resolve().is_relative_to(mount) and len(mount) > best:
-            best, kind = len(mount), type_
+            best = len(mount)
+            kind = type_
     return kind
 
 
@@ -36,7 +38,8 @@ def fsyncs_per_second(directory: Path) -> float:
     file = directory / "syncs"
     descriptor = os.open(file, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     try:
-        started_at, count = time.monotonic(), 0
+        started_at = time.monotonic()
+        count = 0
         while time.monotonic() - started_at < 0.5:
             os.write(descriptor, bytes(350))
             syscalls.sync_data(descriptor)
@@ -76,7 +79,8 @@ class RequestCpuMeter:
     """
 
     def __init__(self, port: int, pid: int) -> None:
-        self._port, self.pid = port, pid
+        self._port = port
+        self.pid = pid
         self._before = self._sample()
 
     def cpu_per_request(self) -> tuple[float, float] | None:

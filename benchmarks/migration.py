@@ -68,7 +68,8 @@ def _cpu_s(cluster: Cluster) -> float:
 @contextmanager
 def _probing(cluster: Cluster, interval_s: float) -> Iterator[_Samples]:
     """Times one put after another during the block."""
-    samples, must_stop = _Samples(), Event()
+    samples = _Samples()
+    must_stop = Event()
 
     def probe() -> None:
         with cluster.members[0].channel() as channel:
@@ -134,12 +135,16 @@ def _load(
 
 class _Benchmark:
     def __init__(self, etcd: Cluster, standby: Cluster, sizes: argparse.Namespace) -> None:
-        self._etcd, self._standby, self._sizes = etcd, standby, sizes
+        self._etcd = etcd
+        self._standby = standby
+        self._sizes = sizes
         self._source = etcd.leader()
 
     def load(self) -> None:
         """Fills etcd. Half of its leases have a key."""
-        source, sizes, count = self._source, self._sizes, 0
+        source = self._source
+        sizes = self._sizes
+        count = 0
         while call(source, rpc.StatusRequest()).dbSize < sizes.megabytes * 10**6:
             _load(source, b"data", range(count, count + _KEYS_PER_BATCH), sizes.value_bytes)
             count += _KEYS_PER_BATCH
@@ -159,7 +164,8 @@ class _Benchmark:
     @contextmanager
     def _measuring(self, event: str) -> Iterator[None]:
         """Prints etcd's costs until the standby has copied the event, for at least --seconds."""
-        started_at, cpu_before_s = time.monotonic(), _cpu_s(self._etcd)
+        started_at = time.monotonic()
+        cpu_before_s = _cpu_s(self._etcd)
         with _probing(self._etcd, _PUT_INTERVAL_S) as samples:
             yield
             self._wait_for_copy()
@@ -187,7 +193,8 @@ class _Benchmark:
 
     def run_events(self, new_user: str) -> None:
         """Measures the steady state, a mass delete, a mass lease expiry and a user change."""
-        source, sizes = self._source, self._sizes
+        source = self._source
+        sizes = self._sizes
         with self._measuring("none"):
             pass
         _load(source, b"deleted", range(sizes.deleted_keys))
@@ -266,7 +273,8 @@ def main() -> None:
         parser.add_argument(f"--{name}", type=int, default=default, help=text)
     sizes = parser.parse_args()
     with tempfile.TemporaryDirectory(prefix="rusd-migration-") as name:
-        directory, command = Path(name), [str(sizes.programs / "etcd")]
+        directory = Path(name)
+        command = [str(sizes.programs / "etcd")]
         certificates = Certificates.generate(directory / "certificates", client="user-root")
         # Verification has its own row, so it must not run during the others.
         standby_flags = (*_FLAGS, "--standby-verify-interval=2h")

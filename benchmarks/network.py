@@ -18,7 +18,8 @@ def median_latency_ms(
     testbed: BenchmarkTestbed, port: int, path: str, body: bytes, rate: int
 ) -> float:
     """Returns the p50 latency of requests that are sent at `rate` per second."""
-    file, seconds = testbed.generators.directory / "paced", testbed.sizes.paced_seconds
+    file = testbed.generators.directory / "paced"
+    seconds = testbed.sizes.paced_seconds
     options = ("--seconds", str(seconds), "--warm-up", str(seconds / 6), "--records", file)
     testbed.generators.open_loop(port, path, body, 8, rate, *options)
     return statistics.median(read_durations_ms(file))
@@ -37,8 +38,10 @@ def _group(round_trip_ms: int, max_rounds: int) -> WorkloadGroup:
         for member in testbed.members:
             testbed.resources.enter_context(delayed_peer_link(member, round_trip_ms / 1e3))
 
-    name, get = f"rtt{round_trip_ms}", requests.get("one", 0)
-    leader, follower = BenchmarkTestbed.leader, BenchmarkTestbed.follower
+    name = f"rtt{round_trip_ms}"
+    get = requests.get("one", 0)
+    leader = BenchmarkTestbed.leader
+    follower = BenchmarkTestbed.follower
     return WorkloadGroup(
         name,
         put_one_key,

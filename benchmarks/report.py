@@ -199,7 +199,8 @@ _COMPARISON_HEADINGS = ("| workload | etcd | rusd | ratio |", "| --- | --- | ---
 
 def _cells(results: BenchmarkResults, row: BenchmarkRow) -> tuple[str, ...]:
     """Returns the table cells of one benchmark row."""
-    etcd, rusd = results.combined(row, "etcd"), results.combined(row, "rusd")
+    etcd = results.combined(row, "etcd")
+    rusd = results.combined(row, "rusd")
     ratio = row.ratio(etcd, rusd) if etcd is not None and rusd is not None else None
     met = row.meets_goal(etcd, rusd) if rusd is not None else None
     return (
@@ -215,7 +216,8 @@ def _cells(results: BenchmarkResults, row: BenchmarkRow) -> tuple[str, ...]:
 
 def _cpu_time_cell(results: BenchmarkResults, row: BenchmarkRow) -> str:
     """Formats the CPU time per request, in µs: etcd's, rusd's, and that of rusd's event loop."""
-    etcd, rusd = results.cpu_per_request(row, "etcd"), results.cpu_per_request(row, "rusd")
+    etcd = results.cpu_per_request(row, "etcd")
+    rusd = results.cpu_per_request(row, "rusd")
     cells = [f"{etcd[0]:.0f}"] if etcd else []
     return "; ".join([*cells, f"{rusd[0]:.1f} ({rusd[1]:.1f})"] if rusd else cells)
 
@@ -246,10 +248,12 @@ def _missed_goals(results: BenchmarkResults, rows: Sequence[BenchmarkRow]) -> li
     """Returns Markdown lines that list the missed goals, grouped by their explanation."""
     reasons: dict[str, list[str]] = {}
     for row in rows:
-        etcd, rusd = results.combined(row, "etcd"), results.combined(row, "rusd")
+        etcd = results.combined(row, "etcd")
+        rusd = results.combined(row, "rusd")
         if rusd is not None and row.meets_goal(etcd, rusd) is False:
             reasons.setdefault(MISSED_GOAL_NOTES.get(row.name, _UNEXPLAINED), []).append(row.title)
-        times, goal_us = results.cpu_per_request(row, "rusd"), EVENT_LOOP_GOALS_US.get(row.name)
+        times = results.cpu_per_request(row, "rusd")
+        goal_us = EVENT_LOOP_GOALS_US.get(row.name)
         if times and goal_us and times[1] > goal_us:
             work = f"{row.title}, {times[1]:.1f} µs of event loop time (goal: {goal_us:g})"
             reasons.setdefault(EVENT_LOOP_NOTE, []).append(work)

@@ -33,8 +33,11 @@ from tests.support.members import rusd_command
 _REPORTED_PUTS: Final = 100
 _SYSTEM_CALL: Final = re.compile(rb"_sys_(\w+)")
 _IDLE_SYSCALLS: Final = ("futex", "epoll_pwait", "epoll_wait")
-_WRITTEN, _DISCARDED, _SECTOR = 6, 13, 512
-"""Columns of a block device's `stat`, and their unit in bytes."""
+# Columns of a block device's `stat`, and their unit in bytes.
+_WRITTEN = 6
+_DISCARDED = 13
+_SECTOR = 512
+
 
 _OPERATIONS: Final[dict[str, Callable[[BenchmarkTestbed], object]]] = {
     "nothing": lambda _: time.sleep(30),
@@ -57,7 +60,8 @@ class Sample(NamedTuple):
 
 
 def _samples(testbed: BenchmarkTestbed, is_done: Callable[[], bool]) -> Iterator[Sample]:
-    pid, device = testbed.member.pid, testbed.member.data_dir.stat().st_dev
+    pid = testbed.member.pid
+    device = testbed.member.data_dir.stat().st_dev
     with ExitStack() as files:
 
         def opened(path: str) -> int:
@@ -94,7 +98,8 @@ def _stalls(calls: Sequence[tuple[int, int]]) -> list[tuple[int, int, list[int]]
 
 def _format_activity(samples: Sequence[Sample]) -> str:
     """Formats the thread and disk activity between the first and the last sample."""
-    first, last = samples[0], samples[-1]
+    first = samples[0]
+    last = samples[-1]
 
     def increase(before: bytes, after: bytes, column: int) -> float:
         return (int(after.split()[column]) - int(before.split()[column])) / 1e6
@@ -135,7 +140,8 @@ def trace(testbed: BenchmarkTestbed, work: Callable[[BenchmarkTestbed], object],
     print("second puts slowest loop ran   queued  unseen   written    freed  waits of threads")
     for begin, end, durations in _stalls(sorted(calls, key=itemgetter(1))[-_REPORTED_PUTS:]):
         first, last = (bisect_left(samples, at, key=attrgetter("time_ns")) for at in (begin, end))
-        second, during = (begin - samples[0].time_ns) / 1e9, samples[first - 1 : last + 1]
+        second = (begin - samples[0].time_ns) / 1e9
+        during = samples[first - 1 : last + 1]
         print(
             f"{second:6.2f} {len(durations):4} "
             f"{max(durations) / 1e6:7.1f}{_format_activity(during)}"

@@ -38,19 +38,22 @@ def _put(testbed: BenchmarkTestbed) -> float:
 
 
 def _time_to_catch_up(source: Member, standby: Member) -> float:
-    started_at, revision = time.monotonic(), status_of(source).header.revision
+    started_at = time.monotonic()
+    revision = status_of(source).header.revision
     wait_for(lambda: status_of(standby).header.revision >= revision, _DRAIN_TIMEOUT_S, "the copy")
     return time.monotonic() - started_at
 
 
 def _measure(testbed: BenchmarkTestbed) -> Mapping[str, float]:
-    source, to_us_per_put = testbed.member, 1e6 / testbed.sizes.keys
+    source = testbed.member
+    to_us_per_put = 1e6 / testbed.sizes.keys
     flags = (*source.flags, f"--standby-of={source.client_url}")
     with closing(Member(rusd_command(), source.directory.with_name("standby"), flags)) as standby:
         testbed.members.append(standby)
         standby.start()
         call(standby, rpc.RangeRequest(key=b"any"))
-        source_before, standby_before = _cpu_seconds(source), _cpu_seconds(standby)
+        source_before = _cpu_seconds(source)
+        standby_before = _cpu_seconds(standby)
         rate = _put(testbed)
         copied, revision = (status_of(each).header.revision for each in (standby, source))
         drain_s = _time_to_catch_up(source, standby)

@@ -83,7 +83,8 @@ def _wait_until_idle(pid: int) -> None:
     """Waits for a limited time until a member has finished its background work."""
     used_s = -1.0
     for _ in range(_MAX_SETTLE_S):
-        before_s, used_s = used_s, sum(cpu_s for _, _, cpu_s in threads(pid))
+        before_s = used_s
+        used_s = sum(cpu_s for _, _, cpu_s in threads(pid))
         if used_s - before_s < _IDLE_CORES:
             return
         time.sleep(1)
@@ -115,7 +116,9 @@ def _snapshot(testbed: BenchmarkTestbed) -> Mapping[str, float]:
 def _slow_disk(testbed: BenchmarkTestbed) -> Mapping[str, float]:
     testbed.member.environment = slow_disk_environment(testbed.member.directory)
     testbed.restart()
-    port, keys, put = testbed.port, _ON_SLOW_DISK.keys(testbed), requests.put("beside")
+    port = testbed.port
+    keys = _ON_SLOW_DISK.keys(testbed)
+    put = requests.put("beside")
     with testbed.generators.background_load(port, _RANGE, _GET, 1, streams=256, keys=keys) as gets:
         begin = time.monotonic_ns()
         latency_ms = median_latency_ms(testbed, port, _PUT, put, _BACKGROUND_PUTS_PER_S)

@@ -112,7 +112,8 @@ class BenchmarkTestbed(ProcessCluster[Member]):
 
     def __init__(self, members: list[Member], generators: LoadGenerators, sizes: Sizes) -> None:
         super().__init__(members)
-        self.generators, self.sizes = generators, sizes
+        self.generators = generators
+        self.sizes = sizes
         self.start_seconds = 0.0
         self.prepare_seconds = 0.0
         """The time taken to load the group's initial data."""

@@ -149,7 +149,8 @@ def _failover(testbed: BenchmarkTestbed) -> float:
 
 
 def _one_failover(testbed: BenchmarkTestbed) -> float:
-    leader, request = testbed.leader(), rpc.PutRequest(key=b"failover")
+    leader = testbed.leader()
+    request = rpc.PutRequest(key=b"failover")
     with testbed.follower().channel() as channel:
         put = UNARY_METHODS[rpc.PutRequest].bind(channel)
 

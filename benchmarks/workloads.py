@@ -73,7 +73,9 @@ def _compacted_puts(name: str, value_bytes: int) -> WorkloadGroup:
             requests.put(name, number, randbytes(value_bytes))
             for number in range(_OVERWRITTEN_KEYS)
         ]
-        seconds, compacted, previous = 3 * testbed.sizes.seconds, 0, 0
+        seconds = 3 * testbed.sizes.seconds
+        compacted = 0
+        previous = 0
         with ThreadPoolExecutor(1) as thread:
             load = thread.submit(
                 testbed.generators.closed_loop,
@@ -168,7 +170,9 @@ def _historical_page_rate(testbed: BenchmarkTestbed) -> float:
     """Returns the pages per second of four clients that each list at a past revision,
     during puts.
     """
-    keys, clients, lists = testbed.sizes.keys, 4, 20
+    keys = testbed.sizes.keys
+    clients = 4
+    lists = 20
     pages = keys // _PAGE_SIZE
     puts = [requests.put("range", number * 7919 % keys) for number in range(2 * _PUTS_PER_S)]
     with testbed.generators.background_load(

@@ -42,13 +42,18 @@ class LocalClusterMember(MemberProcess):
         flags: Sequence[str],
     ) -> None:
         """Prepares the member without starting it. `flags` are appended to its command line."""
-        self.name, self.port, self.peer_port, self._scheme = name, port, port + 1, scheme
-        self.data_dir, self.log_file = directory / f"{name}.etcd", directory / f"{name}.log"
+        self.name = name
+        self.port = port
+        self.peer_port = port + 1
+        self._scheme = scheme
+        self.data_dir = directory / f"{name}.etcd"
+        self.log_file = directory / f"{name}.log"
         self.pid_file = directory / f"{self.endpoint}.pid"
         """Contains the process ID only while the process runs, so that `kill` cannot hit another
         one.
         """
-        self.command, self.flags = command, flags
+        self.command = command
+        self.flags = flags
         self.exit_reported = False
         """Whether the exit of the process has been printed."""
 
@@ -205,9 +210,11 @@ def main(
     """
     directory = data.absolute()
     certificates = directory / "certificates" if tls else None
-    server, scheme = shlex.split(command), "http"
+    server = shlex.split(command)
+    scheme = "http"
     if certificates is not None:
-        scheme, flags = "https", (*member_flags(certificates), *flags)
+        scheme = "https"
+        flags = (*member_flags(certificates), *flags)
     members = [
         LocalClusterMember(f"infra{number}", port, directory, scheme, server, flags)
         for number, port in enumerate(client_ports, 1)

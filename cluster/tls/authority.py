@@ -59,7 +59,8 @@ class Credential:
 
     def write(self, directory: Path, name: str) -> tuple[Path, Path]:
         """Writes `name`.crt and `name`.key into `directory`, and returns both paths."""
-        certificate, key = directory / f"{name}.crt", directory / f"{name}.key"
+        certificate = directory / f"{name}.crt"
+        key = directory / f"{name}.key"
         certificate.write_bytes(self.certificate_pem)
         descriptor = os.open(key, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(descriptor, "wb") as file:
@@ -85,7 +86,8 @@ class CertificateAuthority:
 
     def create_intermediate(self, name: str, days: float = 3650) -> "CertificateAuthority":
         """Creates an intermediate CA, signed by this one."""
-        key, issuer = ec.generate_private_key(ec.SECP256R1()), self.credential
+        key = ec.generate_private_key(ec.SECP256R1())
+        issuer = self.credential
         subject = issuer.certificate.subject
         return CertificateAuthority(
             Credential(

@@ -73,7 +73,9 @@ class _CallTask:
         bind_handler: Callable[[bytes, SendResponse], BoundHandler],
         on_closed: "Callable[[_CallTask], None]",
     ) -> None:
-        self._stream, self._bind_handler, self._on_closed = stream, bind_handler, on_closed
+        self._stream = stream
+        self._bind_handler = bind_handler
+        self._on_closed = on_closed
         self._task: asyncio.Task[None] | None = None
         self._writable_event = asyncio.Event()
 

@@ -70,8 +70,10 @@ class AuthService:
     ) -> None:
         self._proposer = proposer
         self._pipeline = pipeline
-        self._auth_applier, self._availability = auth_applier, availability
-        self._auth_store, self._hasher = auth_applier.store, hasher
+        self._auth_applier = auth_applier
+        self._availability = availability
+        self._auth_store = auth_applier.store
+        self._hasher = hasher
         self._log = log
         self._tasks = BackgroundTasks()
 
@@ -247,7 +249,8 @@ class AuthService:
         self, caller: Responder, tag: int, request: rpc.AuthenticateRequest
     ) -> None:
         await self._pipeline.barrier.confirm(ReadScope.CLUSTER)
-        name, tokens = request.name, self._auth_applier.tokens
+        name = request.name
+        tokens = self._auth_applier.tokens
         try:
             hashed, revision = await self._verify_password(
                 name, request.password, self._login_source(caller, name)
@@ -317,7 +320,8 @@ class _LoginResponder:
     """
 
     def __init__(self, caller: Responder, secret: str) -> None:
-        self._caller, self._secret = caller, secret
+        self._caller = caller
+        self._secret = secret
         self.remote = caller.remote
         self.is_awaiting = caller.is_awaiting
 

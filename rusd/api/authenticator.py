@@ -71,11 +71,10 @@ class AuthenticatedClient:
     ) -> None:
         self.identify = identify
         """Repeats `Authenticator.identify_call`, for a write that a standby is about to forward."""
-        self.identity, self.common_name = identity, connection.common_name
-        self.may_build_large_response, self.defer = (
-            connection.may_build_large_response,
-            connection.defer,
-        )
+        self.identity = identity
+        self.common_name = connection.common_name
+        self.may_build_large_response = connection.may_build_large_response
+        self.defer = connection.defer
         self.remote: str = connection.remote
         self.call_on_cancel = connection.call_on_cancel
         self.is_awaiting = connection.is_awaiting
@@ -91,7 +90,8 @@ class StreamIdentity:
     __slots__ = ("_authenticator", "_stream", "user_name")
 
     def __init__(self, authenticator: "Authenticator", stream: ServerStream) -> None:
-        self._authenticator, self._stream = authenticator, stream
+        self._authenticator = authenticator
+        self._stream = stream
         self.user_name = ""
         """The name of the stream's user; empty until the stream has been authenticated."""
 
@@ -136,7 +136,8 @@ class Authenticator:
     ) -> None:
         self.authorizer = authorizer
         self.store = store = self.authorizer.store
-        self._auth_applier, self._replica = auth_applier, replica
+        self._auth_applier = auth_applier
+        self._replica = replica
         self._availability = availability
         self._token_cache: dict[bytes, AuthIdentity] = {}
         self._permitted_reads: dict[AuthIdentity | None, set[bytes]] = {}
@@ -199,7 +200,8 @@ class Authenticator:
                 caller = AuthenticatedClient(
                     connection, identity, partial(self.identify_call, connection, head)
                 )
-                last, last_head = connection, head
+                last = connection
+                last_head = head
                 admitted.append((caller, stream, head, message))
         return admitted
 
@@ -378,7 +380,8 @@ class Authenticator:
                 if connection is not last or head is not last_head:
                     identity = self.identify_call(connection, head)
                     permitted = self._permitted_reads_of(identity)
-                    last, last_head = connection, head
+                    last = connection
+                    last_head = head
                 if message not in permitted:
                     check(identity, message)
                     if (

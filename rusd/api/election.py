@@ -98,7 +98,8 @@ class ElectionService:
         prefix = queue_prefix(request.name)
         while True:
             response = await client.range(oldest_key_request(prefix))
-            header, leader = response.header, next(iter(response.kvs), None)
+            header = response.header
+            leader = next(iter(response.kvs), None)
             after_revision = header.revision
             if leader is None:
                 create = rpc.WatchCreateRequest(
@@ -109,7 +110,8 @@ class ElectionService:
                 first = await wait_for_event(client, Event.PUT, create)
                 if first is None:
                     continue
-                header, leader = first[0], first[1].kv
+                header = first[0]
+                leader = first[1].kv
                 # The header may have a later revision, and further events up to it may follow.
                 after_revision = leader.mod_revision
             await send(pb.LeaderResponse(header=header, kv=leader))

@@ -64,7 +64,8 @@ class _HealthWatchStream:
     """The handler of one Health.Watch stream."""
 
     def __init__(self, health: HealthService, stream: ServerStream) -> None:
-        self._health, self._stream = health, stream
+        self._health = health
+        self._stream = stream
         self._is_known_service = False
 
     def message(self, data: bytes) -> None:

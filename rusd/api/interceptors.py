@@ -102,13 +102,16 @@ class AdmissionInterceptor:
         """Subscribes to leader, membership and auth changes, which determine what is checked.
         `election_timeout` is in seconds.
         """
-        self._replica, self._membership = replica, membership
-        self._authenticator, self._reads = authenticator, reads
+        self._replica = replica
+        self._membership = membership
+        self._authenticator = authenticator
+        self._reads = reads
         self._catching_up_streams: set[_PendingStream] = set()
         """Streams that wait for this member to apply the log entries that issued their auth tokens.
         Afterwards they move to `_pending_streams`, from which they are admitted.
         """
-        self._dispatcher, self._availability = dispatcher, availability
+        self._dispatcher = dispatcher
+        self._availability = availability
         self._held: list[tuple[Callable[[], None], Callable[[], None]]] = []
         """The calls and streams that wait until the cluster's role allows them. Each is a
         function that admits it again, and one that rejects it.
@@ -116,10 +119,8 @@ class AdmissionInterceptor:
         self._hold_timer: asyncio.TimerHandle | None = None
         self._requires_auth = False
         self._loop = asyncio.get_running_loop()
-        self._no_leader_timeout_s, self._leader_grace_period_s = (
-            _MAX_ELECTION_TIMEOUTS_WITHOUT_LEADER * election_timeout,
-            election_timeout,
-        )
+        self._no_leader_timeout_s = _MAX_ELECTION_TIMEOUTS_WITHOUT_LEADER * election_timeout
+        self._leader_grace_period_s = election_timeout
         self._pending_streams: WeakSet[_PendingStream] = WeakSet()
         self._leader_grace_timer: asyncio.TimerHandle | None = None
         """A timer that runs for one election timeout after the leader is lost. Meanwhile, new
@@ -250,7 +251,9 @@ class AdmissionInterceptor:
     def _end_hold(self, *, is_released: bool) -> None:
         if self._hold_timer is not None:
             self._hold_timer.cancel()
-        held, self._held, self._hold_timer = self._held, [], None
+        held = self._held
+        self._held = []
+        self._hold_timer = None
         for admit, reject in held:
             self._loop.call_soon(admit if is_released else reject)
 
@@ -338,7 +341,8 @@ class _RequireLeaderStream:
     """
 
     def __init__(self, stream: ServerStream, handler: StreamHandler) -> None:
-        self._stream, self._handler = stream, handler
+        self._stream = stream
+        self._handler = handler
 
     def message(self, data: bytes) -> None:
         self._handler.message(data)
@@ -372,7 +376,9 @@ class _PendingStream:
         """`on_release` is called if the stream's wait for admission succeeds, and `on_abandon` if
         it fails. At most one is called, and it returns the handler that takes over the stream.
         """
-        self.stream, self._on_release, self._on_abandon = stream, on_release, on_abandon
+        self.stream = stream
+        self._on_release = on_release
+        self._on_abandon = on_abandon
         self._handler: StreamHandler | None = None
         self._messages: list[bytes] = []
         self._remaining_buffer_bytes = _MAX_PENDING_STREAM_BYTES
@@ -413,7 +419,8 @@ class _PendingStream:
         self._replay_to_handler(self._on_abandon)
 
     def _replay_to_handler(self, open_handler: Callable[[], StreamHandler]) -> None:
-        messages, self._messages = self._messages, []
+        messages = self._messages
+        self._messages = []
         if self._handler is not None or not _is_open(self.stream):
             return
         try:

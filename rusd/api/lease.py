@@ -75,9 +75,14 @@ class LeaseService:
         self.authenticator = pipeline.authenticator
         self.authorizer = self.authenticator.authorizer
         self.auth_store = self.authorizer.store
-        self.lessor, self.expirer, self.renewer = lessor, expirer, renewer
-        self._keyspace, self.reads = pipeline.keyspace, pipeline.barrier
-        self._proposer, self._headers, self._min_ttl = proposer, pipeline.headers, min_ttl
+        self.lessor = lessor
+        self.expirer = expirer
+        self.renewer = renewer
+        self._keyspace = pipeline.keyspace
+        self.reads = pipeline.barrier
+        self._proposer = proposer
+        self._headers = pipeline.headers
+        self._min_ttl = min_ttl
         self._pipeline = pipeline
         self.streams: set[KeepAliveStream] = set()
         self.auth_store.on_change.append(self._recheck_permissions)
@@ -129,7 +134,8 @@ class LeaseService:
             # Every member must grant the same lease, so ID and TTL are fixed before proposing.
             ttl = max(request.TTL, self._min_ttl)
             if not request.ID or ttl != request.TTL:
-                request.ID, request.TTL = request.ID or self._unused_lease_id(), ttl
+                request.ID = request.ID or self._unused_lease_id()
+                request.TTL = ttl
                 message = request.SerializeToString()
             self._proposer.propose(RequestKind.LEASE_GRANT, message, request, connection, stream)
 
@@ -217,16 +223,19 @@ class KeepAliveStream:
     """
 
     def __init__(self, service: LeaseService, stream: ServerStream) -> None:
-        self._stream, self._streams = stream, service.streams
+        self._stream = stream
+        self._streams = service.streams
         self.remote = stream.connection.remote
         self.identity: AuthIdentity | None = None
         """None, because the checkpoints that it proposes need no permission."""
         self.identify: Identify | None = None
         self._expirer = service.expirer
-        self._reads, self._renewer = service.reads, service.renewer
+        self._reads = service.reads
+        self._renewer = service.renewer
         self._encode_header: Callable[[], bytes] = service.header
         self._user = StreamIdentity(service.authenticator, stream)
-        self._authorizer, self._auth_store = service.authorizer, service.auth_store
+        self._authorizer = service.authorizer
+        self._auth_store = service.auth_store
         self._deferred_leases: dict[int, None] = {}
         """IDs of the leases whose keep-alive responses are held back because the client is not
         reading. Used as an ordered set.
@@ -258,7 +267,8 @@ class KeepAliveStream:
         self._deferred_leases.clear()
 
     def writable(self) -> None:
-        deferred, self._deferred_leases = self._deferred_leases, {}
+        deferred = self._deferred_leases
+        self._deferred_leases = {}
         for lease in deferred:
             self._renew(lease)
         self._finish_if_done()

@@ -39,7 +39,8 @@ class LocalClient:
         """`stream` is the external client's gRPC call. Its token and certificate name are forwarded
         with every call made through `channel`.
         """
-        self._channel, self._metadata = channel, stream.head.metadata
+        self._channel = channel
+        self._metadata = stream.head.metadata
         self._origin = InProcessPeer(stream.connection.common_name, stream.connection.remote)
 
     async def _call(self, path: bytes, request: Message, response_type: type[M]) -> M:

@@ -56,9 +56,14 @@ class MaintenanceService:
         """`quota` is the backend size limit in bytes (--quota-backend-bytes), which Status reports.
         0 selects the default.
         """
-        self._proposer, self._replica, self._availability = proposer, replica, availability
-        self._keyspace, self._membership, self._alarms = pipeline.keyspace, membership, alarms
-        self._engine, self._compactor = engine, compactor
+        self._proposer = proposer
+        self._replica = replica
+        self._availability = availability
+        self._keyspace = pipeline.keyspace
+        self._membership = membership
+        self._alarms = alarms
+        self._engine = engine
+        self._compactor = compactor
         self._defragmenter = defragmentation
         self._quota_bytes = configured_space_quota(quota)
         self._leader_transfer = transfer

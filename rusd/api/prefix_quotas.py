@@ -60,7 +60,8 @@ def _read_status(account: PrefixQuotaAccount) -> Steps[pb.QuotaStatus]:
     fullest: list[tuple[float, bytes, int, int]] = []
     for first in range(0, len(groups), _CHILDREN_PER_STEP):
         for group in groups[first : first + _CHILDREN_PER_STEP]:
-            keys, size = account.key_counts.get(group, 0), account.sizes.get(group, 0)
+            keys = account.key_counts.get(group, 0)
+            size = account.sizes.get(group, 0)
             fullest.append((account.fullness(keys, size), group, keys, size))
         fullest = nlargest(_MAX_LISTED_CHILDREN, fullest)
         yield None

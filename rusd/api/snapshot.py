@@ -62,7 +62,8 @@ class SnapshotService:
 
     def __init__(self, producer: BackupProducer, last_backup_file: Path, log: Logger) -> None:
         """`last_backup_file` stores `last_backup_time` across restarts."""
-        self.producer, self.log = producer, log
+        self.producer = producer
+        self.log = log
         self.streams: set[SnapshotStream] = set()
         self.backup_durations = Histogram(exponential_buckets(0.01, 2, 17))
         """Duration of completed backups, in seconds."""
@@ -99,7 +100,8 @@ class SnapshotStream:
     """The handler of one Snapshot call. It sends the backup, followed by its SHA-256."""
 
     def __init__(self, service: SnapshotService, stream: ServerStream) -> None:
-        self._service, self._stream = service, stream
+        self._service = service
+        self._stream = stream
         self._task: asyncio.Task[None] | None = None
         self._writable_event = asyncio.Event()
 
@@ -132,7 +134,8 @@ class SnapshotStream:
         return self._task
 
     async def _run(self) -> None:
-        log, loop = self._service.log, asyncio.get_running_loop()
+        log = self._service.log
+        loop = asyncio.get_running_loop()
         started_at = loop.time()
         try:
             async with self._service.producer.open() as backup:
@@ -157,7 +160,8 @@ class SnapshotStream:
             self._service.streams.discard(self)
 
     async def _send(self, backup: OpenBackup) -> None:
-        digest, remaining = sha256(), backup.size
+        digest = sha256()
+        remaining = backup.size
 
         def read() -> bytes:
             chunk = backup.read(min(_READ_CHUNK_BYTES, remaining))

@@ -99,7 +99,9 @@ def check_txn(plan: TxnPlan, max_operations: int) -> Status | None:
 
 
 def _check_operations(plan: TxnPlan, max_operations: int) -> Status | None:
-    compares, success, failure = plan.compares, plan.success, plan.failure
+    compares = plan.compares
+    success = plan.success
+    failure = plan.failure
     operations = max(len(compares), len(success), len(failure))
     if operations > max_operations:
         return errors.TOO_MANY_OPS

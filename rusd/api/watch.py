@@ -61,10 +61,13 @@ class WatchService:
         """`max_response_bytes` is the size above which responses are split for watchers that set
         `fragment`. `progress_interval` is the time between progress notifications, in seconds.
         """
-        self.keyspace, self.hub, self.headers = keyspace, hub, headers
+        self.keyspace = keyspace
+        self.hub = hub
+        self.headers = headers
         self.max_response_bytes = max_response_bytes
         self.authenticator = authenticator
-        self.memory, self.watcher_memory = memory, WatcherMemory(plan_memory().watcher_bytes)
+        self.memory = memory
+        self.watcher_memory = WatcherMemory(plan_memory().watcher_bytes)
         self.streams: set[WatchStream] = set()
         authenticator.store.on_change.append(self._recheck_permissions)
         authenticator.store.on_user_invalidated.append(self._on_tokens_revoked)
@@ -117,13 +120,13 @@ class WatchStream:
     """The handler of one Watch stream, which may carry any number of watchers."""
 
     def __init__(self, service: WatchService, stream: ServerStream) -> None:
-        self._service, self._stream = service, stream
-        self._keyspace, self._hub = service.keyspace, service.hub
+        self._service = service
+        self._stream = stream
+        self._keyspace = service.keyspace
+        self._hub = service.hub
         self._headers = service.headers
-        self._user, self._auth_store = (
-            StreamIdentity(service.authenticator, stream),
-            service.authenticator.store,
-        )
+        self._user = StreamIdentity(service.authenticator, stream)
+        self._auth_store = service.authenticator.store
         self._watchers_by_id: dict[int, Watcher] = {}
         self._encoded_watch_ids: dict[int, bytes] = {}
         self._memory = service.memory
@@ -139,7 +142,8 @@ class WatchStream:
         """Maps watch ID to start revision, for watchers that start at a revision this member had
         not reached when last checked. They must not get progress notifications yet.
         """
-        self._header_revision, self._header = 0, b""
+        self._header_revision = 0
+        self._header = b""
 
     @property
     def client(self) -> tuple[str, str]:
@@ -186,7 +190,8 @@ class WatchStream:
     def _remove_all_watchers(self) -> None:
         self._progress_requested_at_revision = None
         self._service.streams.discard(self)
-        watchers, self._watchers_by_id = self._watchers_by_id, {}
+        watchers = self._watchers_by_id
+        self._watchers_by_id = {}
         if watchers:
             self._free(self._watcher_bytes)
             self._hub.remove_all(self, watchers.values())
@@ -339,7 +344,8 @@ class WatchStream:
             for watcher in watchers:
                 self.deliver(watcher, chunk)
             return
-        header, id_fields = self._header_at(chunk.revision), self._encoded_watch_ids
+        header = self._header_at(chunk.revision)
+        id_fields = self._encoded_watch_ids
         starts = [header + id_fields[watcher.id] for watcher in watchers]
         self._stream.send_with_common_suffix(starts, chunk.events)
 

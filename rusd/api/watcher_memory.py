@@ -29,7 +29,8 @@ class WatcherMemory:
 
     def try_add(self, flow: Flow, size: int) -> bool:
         """Charges `size` bytes to a flow, or returns False if they exceed its share."""
-        user, free = flow[0], self.free_bytes - size
+        user = flow[0]
+        free = self.free_bytes - size
         is_small = not user and self._held[flow] + size <= _SMALL_CONNECTION_BYTES
         if free < 0 or not (is_small or self._held[user] + size <= _MAX_RATIO_TO_FREE * free):
             return False

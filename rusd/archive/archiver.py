@@ -118,9 +118,12 @@ class Archiver:
         """Registers the archive's peer RPC handlers and callbacks; `start` starts the tasks.
         `keyring` is the result of `load_keyring`.
         """
-        self._context, self._peers = context, peers
-        self._replica, self._log = context.replica, context.log
-        self._now, self._time = context.environment.now, context.environment.time
+        self._context = context
+        self._peers = peers
+        self._replica = context.replica
+        self._log = context.log
+        self._now = context.environment.now
+        self._time = context.environment.time
         self._keyring = keyring
         self._requested_settings = settings_from_flags(
             config, self._keyring.keys[0].id if self._keyring else b""
@@ -196,7 +199,8 @@ class Archiver:
 
     def _on_became_leader(self) -> None:
         self._leader_or_settings_changed.set()
-        raw, applied = self._replica.raw, self._context.keyspace.consistent_index.position
+        raw = self._replica.raw
+        applied = self._context.keyspace.consistent_index.position
         if self._tasks and raw.commit == applied:  # a quorum has just confirmed this leader
             self._context.commit_times.confirm_up_to_date(self._now())
 
@@ -224,7 +228,8 @@ class Archiver:
         """Returns the archive's status (URL, newest restorable point, failures) as this member
         knows it; None if no archive is configured.
         """
-        settings, flags = self.settings, self._requested_settings
+        settings = self.settings
+        flags = self._requested_settings
         if not settings.url:
             if flags.url in ("", DISABLED_URL):
                 return None
@@ -237,7 +242,8 @@ class Archiver:
             report.failure = "this member has no contact with a leader that writes the archive"
         if not self._context.role.has_complete_copy:
             report.failure = "archiving starts when the standby has copied its source"
-        report.url, report.encrypted = settings.url, bool(settings.key_id)
+        report.url = settings.url
+        report.encrypted = bool(settings.key_id)
         report.member_failure = self._local_failure
         return report
 
@@ -286,7 +292,8 @@ class Archiver:
     async def _propose_settings(self, waited_s: float) -> None:
         await self._context.reads.confirm()
         membership = self._context.membership
-        expected, current = self._context.replicated_state.values[SETTINGS_ROW], self.settings
+        expected = self._context.replicated_state.values[SETTINGS_ROW]
+        current = self.settings
         members = sorted(membership.members)
         learners = {each.ID for each in membership.members.values() if each.isLearner}
         responses = await asyncio.gather(*map(self._request_flags, members))
@@ -347,7 +354,8 @@ class Archiver:
         while True:
             settings, is_leading, _ = role = self._role()
             if not settings.url:
-                self._status, self._local_failure = ArchiveStatus(), ""
+                self._status = ArchiveStatus()
+                self._local_failure = ""
                 await self._wait_for_change(_TICK_S)
                 continue
             task = asyncio.ensure_future((self._lead if is_leading else self._follow)(settings))
@@ -360,7 +368,8 @@ class Archiver:
             if not task.cancelled():
                 task.result()
             if (self.settings.url, self.settings.key_id) != (settings.url, settings.key_id):
-                self._status, self._local_failure = ArchiveStatus(), ""
+                self._status = ArchiveStatus()
+                self._local_failure = ""
 
     def _role(self) -> tuple[pb.Settings, bool, int]:
         # A standby's partly seeded keyspace is not a state that anyone should restore.
@@ -424,7 +433,8 @@ class Archiver:
 
         Each forged object can force a new timeline, and with it a full base backup.
         """
-        started, now = self._timeline_start_times, self._now()
+        started = self._timeline_start_times
+        now = self._now()
         if len(started) == started.maxlen and now - started[0] < 4 * _NEW_TIMELINE_INTERVAL_S:
             self._status.failure = reason
             await asyncio.sleep(started[-1] + _NEW_TIMELINE_INTERVAL_S - now)
@@ -438,7 +448,9 @@ class Archiver:
         from rusd.archive.leader import ArchiveSession
         from rusd.archive.takeover import take_over_archive
 
-        self._local_failure, context, status = "", self._context, self._status
+        self._local_failure = ""
+        context = self._context
+        status = self._status
         previous = self.timeline
         timeline, end = await take_over_archive(context, client, settings, keyring)
         if timeline.name != previous:
@@ -518,7 +530,8 @@ class Archiver:
         A member that is shutting down passes its applied index as `stopping_at_index`. The request
         then fails unless the leader will archive up to that index.
         """
-        leader, sent = self._replica.leader, self._now()
+        leader = self._replica.leader
+        sent = self._now()
         if leader in (0, self._replica.id):
             return False
         request = pb.StatusRequest(stopping_at_index=stopping_at_index).SerializeToString()
@@ -590,7 +603,8 @@ class Archiver:
         """Archives the remaining changes at shutdown. On failure, appends the reason to
         `errors`.
         """
-        settings, context = self.settings, self._context
+        settings = self.settings
+        context = self._context
         if (session := self._session) is not None:
             flushing = asyncio.ensure_future(session.flush())
             try:

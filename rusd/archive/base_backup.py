@@ -62,7 +62,8 @@ def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: Obj
     and object version to `manifest`, and uploads the manifest.
     """
     name_parts = manifest.timeline, manifest.base.first_sequence, manifest.sequence
-    name, source = base_data_name(*name_parts, bool(key.id)), _ChecksumAppendingReader(backup)
+    name = base_data_name(*name_parts, bool(key.id))
+    source = _ChecksumAppendingReader(backup)
     with store.writer(name) as target:
         hashed = _HashingWriter(target)
         compress_and_encrypt(source, hashed, key)
@@ -84,7 +85,9 @@ class _ChecksumAppendingReader:
     """Reads a snapshot, followed by the SHA-256 trailer that etcdutl expects."""
 
     def __init__(self, backup: OpenBackup) -> None:
-        self._backup, self._remaining, self._digest = backup, backup.size, sha256()
+        self._backup = backup
+        self._remaining = backup.size
+        self._digest = sha256()
         self._trailer: bytes | None = None
         self.size = backup.size + self._digest.digest_size
 
@@ -101,7 +104,9 @@ class _ChecksumAppendingReader:
 
 class _HashingWriter:
     def __init__(self, target: ByteWriter) -> None:
-        self._target, self.size, self.digest = target, 0, sha256()
+        self._target = target
+        self.size = 0
+        self.digest = sha256()
 
     def write(self, data: bytes, /) -> int:
         self.size += len(data)

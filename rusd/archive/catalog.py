@@ -114,8 +114,11 @@ def follow_chain(
     `fetch` downloads one object; with `threads`, objects are prefetched in parallel. Raises
     GapError if a segment is missing, invalid or does not continue its predecessor, and StoreError.
     """
-    next_sequence, last = base.base.first_sequence, listing.last_sequence
-    objects, previous, relisted_at = listing.segments, None, 0
+    next_sequence = base.base.first_sequence
+    last = listing.last_sequence
+    objects = listing.segments
+    previous = None
+    relisted_at = 0
     while True:
         reason = ""
         needed = [each for each in objects if each.last >= next_sequence and each.first <= last]
@@ -129,7 +132,8 @@ def follow_chain(
                     reason = f"{listed.info.name} {problem}"
                     break
                 yield (previous := segment)
-                next_sequence, reason = segment.header.sequence + 1, ""
+                next_sequence = segment.header.sequence + 1
+                reason = ""
                 if next_sequence > last:
                     return
             if listed.last >= next_sequence:
@@ -139,7 +143,8 @@ def follow_chain(
                 reason or f"segment {next_sequence} of timeline {listing.timeline} is missing"
             )
         # The writer may have merged objects since they were listed.
-        objects, relisted_at = list_segments(store, listing.timeline, next_sequence), next_sequence
+        objects = list_segments(store, listing.timeline, next_sequence)
+        relisted_at = next_sequence
 
 
 def _chain_break_reason(base: Header, previous: SegmentRange | None, segment: SegmentRange) -> str:
@@ -149,7 +154,8 @@ def _chain_break_reason(base: Header, previous: SegmentRange | None, segment: Se
     if is_other_base or (previous is not None and not segment.is_linked_to(previous)):
         return "belongs to another history: two processes have written to this timeline"
     if previous is not None and not segment.continues(previous):
-        first, last = previous.header.end.index + 1, segment.first.start.index
+        first = previous.header.end.index + 1
+        last = segment.first.start.index
         return f"follows a gap: the log entries {first} to {last} were not archived"
     return ""
 
@@ -260,7 +266,8 @@ class Catalog:
         """Lists all objects in the archive, and reads each timeline's newest header. Raises
         StoreError and ArchiveError.
         """
-        self.store, self.keyring = store, keyring
+        self.store = store
+        self.keyring = keyring
         self.timelines = {
             name: self._load_timeline(each) for name, each in list_archive(store).items()
         }
@@ -339,7 +346,8 @@ class Catalog:
                 timeline.listing.unreadable_reason
                 or "it is corrupt, or cannot be read with the given key"
             )
-        end, parent = f"ends at {describe_end(header)}", header.parent
+        end = f"ends at {describe_end(header)}"
+        parent = header.parent
         if not parent.name:
             return f"{end}; it has no parent timeline"
         if parent.superseded_at:

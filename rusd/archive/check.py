@@ -90,7 +90,8 @@ class ChainChecker:
     """
 
     def __init__(self, timeline: str, keyring: Keyring) -> None:
-        self._timeline, self._keyring = timeline, keyring
+        self._timeline = timeline
+        self._keyring = keyring
         self._check_count = 0
         self._scrub_budget_bytes = 0
         self._verified_segments: dict[str, _CachedVerification[FetchedSegments]] = {}
@@ -117,7 +118,8 @@ class ChainChecker:
             base = self._verify_base(store, listing).manifest
         except OBJECT_ERRORS as error:
             return ChainCheckResult(last, failure=describe_error(listing.manifests[-1], error))
-        newest, failure = None, ""
+        newest = None
+        failure = ""
         try:
             for segment in follow_chain(store, listing, base, partial(self._fetch, store, base)):
                 if segment.header.sequence >= base.sequence:
@@ -158,23 +160,23 @@ class ChainChecker:
 
     def _verify_base(self, store: ObjectStore, listing: TimelineListing) -> BaseBackup:
         base = read_base_backup(store, self._keyring, listing, listing.manifests[-1])
-        data, known = base.data_object.info, self._verified_base
+        data = base.data_object.info
+        known = self._verified_base
         key = data, base.manifest.content.sha256
         if known is not None and known.fingerprint == key and not self._is_base_scrub_due:
             return base
         if self._is_base_scrub_due or data.version != base.manifest.base.version:
             verify_base_backup_data(store, data.name, base.manifest.content)
-        self._verified_base, self._is_base_scrub_due = (
-            _CachedVerification(key, data.size, self._check_count, base),
-            False,
-        )
+        self._verified_base = _CachedVerification(key, data.size, self._check_count, base)
+        self._is_base_scrub_due = False
         return base
 
     def _fetch(self, store: ObjectStore, base: Header, listed: ArchiveObject) -> FetchedSegments:
         # `follow_chain` must see where the base backup's first and last segments start and end.
         starts = {base.base.first_sequence, base.sequence + 1}
         starts = {each for each in starts if listed.first < each <= listed.last}
-        name, key = listed.info.name, (listed.info, starts)
+        name = listed.info.name
+        key = (listed.info, starts)
         known = self._verified_segments.get(name)
         if known is not None and known.fingerprint == key:
             return known.result

@@ -54,7 +54,8 @@ class CommitTimes:
     """
 
     def __init__(self, keyspace: Keyspace, now: Callable[[], float]) -> None:
-        self._keyspace, self._now = keyspace, now
+        self._keyspace = keyspace
+        self._now = now
         self._intervals: deque[CommitInterval] = deque(maxlen=_MAX_COMMIT_INTERVALS)
         self._last_recorded_index = 0
         self.up_to_date_at = -inf
@@ -126,7 +127,8 @@ class WallClocks:
         """Starts without an estimate of the object store's clock. `now` reads the member's
         monotonic clock, and `time` its wall clock.
         """
-        self._now, self._time = now, time
+        self._now = now
+        self._time = time
         self._store_offset_bounds = (-inf, inf)
         """The lower and upper bounds, in seconds, of the object store's wall clock minus this
         member's monotonic clock.
@@ -140,10 +142,14 @@ class WallClocks:
         `modified` is the Unix time that the store gave the object. `sent` and `received` are the
         monotonic times of the request and the response.
         """
-        low, high = modified - received, modified + 1 - sent  # it may be rounded down
+        # it may be rounded down
+        low = modified - received
+        high = modified + 1 - sent
         known_low, known_high = self._store_offset_bounds
         if high - low > _MAX_STORE_CLOCK_UNCERTAINTY_S and low <= known_high and known_low <= high:
-            low, high = max(low, known_low), min(high, known_high)  # a slow upload
+            # a slow upload
+            low = max(low, known_low)
+            high = min(high, known_high)
         self._store_offset_bounds = low, high
 
     @property
@@ -151,7 +157,8 @@ class WallClocks:
         """How many seconds the member's wall clock is provably ahead of the object store's;
         negative if it is behind, and 0 if they agree within `_MAX_SKEW_S`.
         """
-        local_offset, (low, high) = self._time() - self._now(), self._store_offset_bounds
+        local_offset = self._time() - self._now()
+        low, high = self._store_offset_bounds
         skew = local_offset - min(max(local_offset, low), high)
         return skew if abs(skew) > _MAX_SKEW_S else 0.0
 
@@ -159,7 +166,8 @@ class WallClocks:
         """Returns the bounds for converting monotonic time to Unix time. They span both the
         member's and the object store's clocks unless the two are known to agree.
         """
-        local_offset, (low, high) = self._time() - self._now(), self._store_offset_bounds
+        local_offset = self._time() - self._now()
+        low, high = self._store_offset_bounds
         assert high < inf, "a writer reads the store's clock before it makes a label"
         is_confirmed = not self.skew and high - low <= _MAX_STORE_CLOCK_UNCERTAINTY_S
         offsets = (
@@ -179,5 +187,6 @@ class WallClocks:
         Returns None if that time has jumped forward, or this object was created, within the last
         `seconds`.
         """
-        offsets, now = self.offsets(), self._now()
+        offsets = self.offsets()
+        now = self._now()
         return now + offsets.earliest if now - self._stepped_at >= seconds else None

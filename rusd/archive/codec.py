@@ -239,7 +239,8 @@ class _ErrorCapturingStream:
 
 class _LimitedWriter:
     def __init__(self, target: ByteWriter, size: int) -> None:
-        self._target, self.remaining = target, size
+        self._target = target
+        self.remaining = size
 
     def write(self, data: bytes) -> int:
         self.remaining -= len(data)

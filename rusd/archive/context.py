@@ -105,7 +105,9 @@ class StoreClient:
         """Creates a client for the object store at `url`, without connecting yet. If `may_create`
         is true, the missing directory of a `file://` URL is created.
         """
-        self._context, self.url, self._may_create = context, url, may_create
+        self._context = context
+        self.url = url
+        self._may_create = may_create
         self._store: ObjectStore | None = None
         self._open_lock = asyncio.Lock()
 

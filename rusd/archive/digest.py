@@ -24,7 +24,8 @@ def compute_digest(keyspace: Keyspace) -> Steps[Digest]:
     The generator yields about every millisecond, so that the event loop can run. It hashes the
     state as of the first `next` call. Raises CorruptBackendError.
     """
-    index, state = keyspace.consistent_index.position, keyspace.backend.state
+    index = keyspace.consistent_index.position
+    state = keyspace.backend.state
     digest = sha256(get(state, AUTH_ENABLED_ROW) or b"\0")
     # A lease's row starts with its TTL. A restore changes the rest.
     leases = ((name, row[: U64.size]) for name, row in scan_prefix(state, ROW_PREFIX))

@@ -79,14 +79,14 @@ def sign_and_serialize(
     `content` must already be encrypted. A base backup's manifest has no content: its header
     describes the separate snapshot object.
     """
-    header.format, header.key_id = ARCHIVE_FORMAT, key.id
+    header.key_id = key.id
+    header.format = ARCHIVE_FORMAT
     if not header.HasField("base"):
-        header.content.size, header.content.sha256 = len(content), sha256(content).digest()
+        header.content.size = len(content)
+        header.content.sha256 = sha256(content).digest()
     encoded = header.SerializeToString()
-    prefix, tag = (
-        _ENVELOPE_PREFIX.pack(_MAGIC, len(encoded)),
-        hmac.digest(key.mac_key, encoded, "sha256"),
-    )
+    prefix = _ENVELOPE_PREFIX.pack(_MAGIC, len(encoded))
+    tag = hmac.digest(key.mac_key, encoded, "sha256")
     segment = SegmentRange(header, sha256(encoded).digest(), header)
     return segment, b"".join((prefix, encoded, tag, content))
 
@@ -134,7 +134,8 @@ def copy_and_verify(source: ByteReader, content: Content, target: ByteWriter | N
     """Reads `content.size` bytes from `source`, writes them to `target` unless that is None, and
     checks them against `content.sha256`. Raises InvalidObjectError and StoreError.
     """
-    digest, remaining = sha256(), content.size
+    digest = sha256()
+    remaining = content.size
     while remaining:
         chunk = _read_exactly(source, min(remaining, CHUNK_BYTES))
         digest.update(chunk)
@@ -149,7 +150,8 @@ def _read_header(source: ByteReader, keyring: Keyring) -> tuple[Header, bytes]:
     magic, size = _ENVELOPE_PREFIX.unpack(_read_exactly(source, _ENVELOPE_PREFIX.size))
     if magic != _MAGIC or size > _MAX_HEADER_BYTES:
         raise InvalidObjectError("it is not an archive object")
-    encoded, tag = _read_exactly(source, size), _read_exactly(source, _HMAC_BYTES)
+    encoded = _read_exactly(source, size)
+    tag = _read_exactly(source, _HMAC_BYTES)
     try:
         header = Header.FromString(encoded)
     except DecodeError:

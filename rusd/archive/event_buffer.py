@@ -76,7 +76,8 @@ class EventBuffer(ChangeCapture):
             else BytesIO(bytes(_FLUSH_THRESHOLD_BYTES + _BUFFER_SLACK_BYTES))
         )
         self._buffer.seek(0)
-        self._write, self._next_revision = self._buffer.write, 0
+        self._write = self._buffer.write
+        self._next_revision = 0
 
     def add_put(self, revision: int, packed_revision: bytes, encoded_kv: bytes) -> None:
         # Each write to the buffer adds about 1 % to the time of a put. An encoded KeyValue already
@@ -109,7 +110,9 @@ class EventBuffer(ChangeCapture):
         """Passes the buffered events to the consumer. All of them must be committed."""
         if not (self._committed_bytes or self._bulk_deletes):
             return
-        start, buffer, size = 0, self._buffer, self._committed_bytes
+        start = 0
+        buffer = self._buffer
+        size = self._committed_bytes
         with buffer.getbuffer() as content:
             for end, tombstones in self._bulk_deletes:
                 if end > start:

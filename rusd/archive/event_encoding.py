@@ -32,7 +32,8 @@ def decode_chunk(chunk: bytes) -> Iterator[Record]:
     """Yields the puts and deletes in a chunk. Raises IndexError or `struct.error` if it is
     malformed. The KeyValues are not parsed.
     """
-    position, revision = 0, b""
+    position = 0
+    revision = b""
     while position < len(chunk):
         is_explicit = chunk[position : position + 2] == REVISION_PREFIX
         if is_explicit:

@@ -225,7 +225,9 @@ def _add_to_listing(listings: dict[str, TimelineListing], info: ObjectInfo) -> b
     parsed = _NAME_SUFFIX_PATTERN.fullmatch(suffix)
     if parsed is None or version != str(ARCHIVE_FORMAT):
         return False
-    last, first, extension = int(parsed[1]), int(parsed[2]), parsed[3]
+    last = int(parsed[1])
+    first = int(parsed[2])
+    extension = parsed[3]
     is_segments = extension == "segments"
     if not 0 < first <= last or is_segments != (kind == "changes"):
         return False

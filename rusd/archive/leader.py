@@ -46,12 +46,11 @@ from rusd.pb import archive_pb2 as pb
 from rusd.runtime.worker_process import WorkerProcess
 
 _CUT_INTERVAL_S: Final = 1.0
-_FIRST_HEARTBEAT_S, _HEARTBEAT_INTERVAL_S = 2.0, 60.0
-"""The initial and the maximum interval between the empty heartbeat segments that an idle cluster
-writes, to prove that the archive is still up to date.
+# The initial and the maximum interval between the empty heartbeat segments that an idle cluster
+# writes, to prove that the archive is still up to date. The interval doubles after each heartbeat.
+_FIRST_HEARTBEAT_S = 2.0
+_HEARTBEAT_INTERVAL_S = 60.0
 
-The interval doubles after each heartbeat.
-"""
 _CHECK_INTERVAL_S: Final = 30.0
 _MAX_CHECK_AGE_S: Final = 120.0
 """If the leader has not verified the archive's objects for this long, new uploads no longer advance
@@ -65,7 +64,8 @@ expired.
 """
 _RETRY_INTERVAL_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.05
-_MIN_DIGEST_INTERVAL_S, _MAX_DIGEST_INTERVAL_S = 60.0, 3600.0
+_MIN_DIGEST_INTERVAL_S = 60.0
+_MAX_DIGEST_INTERVAL_S = 3600.0
 _DIGEST_DUTY_CYCLE: Final = 0.002
 """The fraction of time that the leader aims to spend hashing its key-value state for `rusd archive
 verify`. It determines the interval between hashes.
@@ -91,10 +91,15 @@ class ArchiveSession:
         """Prepares to append to `timeline`, whose last stored segment is described by `end`. The
         session updates the caller's `status` object as it runs.
         """
-        self._context, self._client, self._settings = context, client, settings
-        self._clocks, self._status, self._timeline = clocks, status, timeline
+        self._context = context
+        self._client = client
+        self._settings = settings
+        self._clocks = clocks
+        self._status = status
+        self._timeline = timeline
         self._key = keyring.require(settings.key_id)
-        self._keyring, self._all_keys = Keyring([self._key]), keyring
+        self._keyring = Keyring([self._key])
+        self._all_keys = keyring
         self._now = context.environment.now
         self._spool = UploadSpool(context, client, clocks)
         self._writer = SegmentWriter(
@@ -113,7 +118,8 @@ class ArchiveSession:
         """
         self._first_segment_queued = asyncio.Event()
         self._base_backup_requested = asyncio.Event()
-        self._base_sequence, self._next_base_backup_at = 0, inf
+        self._base_sequence = 0
+        self._next_base_backup_at = inf
         self._other_candidate_timelines: list[str] = []
         """The names of other timelines in the archive that have not been superseded. If there are
         any, a restore needs `--timeline`, and `rusd doctor` warns.
@@ -229,7 +235,9 @@ class ArchiveSession:
         """Copies the session's current failure and newest restorable point into the `ArchiveStatus`
         that was passed to the constructor.
         """
-        status, checked, uploaded = self._status, self._last_check, self._spool.last_uploaded
+        status = self._status
+        checked = self._last_check
+        uploaded = self._spool.last_uploaded
         status.needs_base_backup = self._needs_base_backup
         if failure := self.store_error or self._errors_by_task.get("listing"):
             status.failure = failure
@@ -282,9 +290,11 @@ class ArchiveSession:
 
     async def _write_segments_periodically(self) -> None:
         await self._writer.start()
-        heartbeat_due, interval = -inf, _FIRST_HEARTBEAT_S
+        heartbeat_due = -inf
+        interval = _FIRST_HEARTBEAT_S
         while True:
-            before, started_at = self._writer.sequence, self._now()
+            before = self._writer.sequence
+            started_at = self._now()
             cut = await self._writer.cut(is_forced=started_at >= heartbeat_due)
             if self._writer.sequence != before:
                 has_changes = cut.upload.segment.header.content.size > 0
@@ -300,7 +310,8 @@ class ArchiveSession:
         """Periodically hashes the member's keys, leases and auth data, and has the hash stored in
         the next segment. `rusd archive verify` compares a test restore with it.
         """
-        interval, hashed = _MIN_DIGEST_INTERVAL_S, 0
+        interval = _MIN_DIGEST_INTERVAL_S
+        hashed = 0
         while True:
             await asyncio.sleep(interval)
             if self._is_chain_intact and self._context.keyspace.consistent_index.position != hashed:
@@ -308,7 +319,8 @@ class ArchiveSession:
                 started_at = self._now()
                 assert cut.digest is not None
                 self._writer.pending_digest = digest = await cut.digest
-                interval, hashed = (self._now() - started_at) / _DIGEST_DUTY_CYCLE, digest.index
+                interval = (self._now() - started_at) / _DIGEST_DUTY_CYCLE
+                hashed = digest.index
                 interval = min(max(interval, _MIN_DIGEST_INTERVAL_S), _MAX_DIGEST_INTERVAL_S)
 
     # Checks.
@@ -323,11 +335,13 @@ class ArchiveSession:
         written segments.
         """
         async with self._check_lock:
-            uploaded, started_at = self._spool.last_uploaded, self._now()
+            uploaded = self._spool.last_uploaded
+            started_at = self._now()
             assert uploaded is not None
             own = uploaded.segment.header.sequence
             result = await self._client.run(self._checker.check)
-            hashes, newest = self._writer.header_hashes, result.last_restorable_segment
+            hashes = self._writer.header_hashes
+            newest = result.last_restorable_segment
             if result.last_sequence > self._writer.sequence or (
                 newest is not None
                 and hashes.get(newest.header.sequence, newest.header_hash) != newest.header_hash
@@ -344,8 +358,11 @@ class ArchiveSession:
         """Updates the archive status from `result`, the outcome of verifying the stored objects.
         Requests a new base backup if changes are missing.
         """
-        status, was_intact = self._status, self._last_check is None or not self._last_check.failure
-        self._last_check, self._checked_at, status.checked_at = result, started_at, started_at
+        status = self._status
+        was_intact = self._last_check is None or not self._last_check.failure
+        self._last_check = result
+        self._checked_at = started_at
+        status.checked_at = started_at
         offsets = self._clocks.offsets()
         if result.base is not None:
             status.last_base_backup_time = result.base.time / 1000
@@ -382,7 +399,8 @@ class ArchiveSession:
             return
         if self._settings.verify and self._is_chain_intact:
             await self._run_test_restore()
-        context, follows_gap = self._context, not self._is_chain_intact
+        context = self._context
+        follows_gap = not self._is_chain_intact
         context.log.info("taking a base backup for the archive")
         manifest = await take_base_backup(
             context, self._client, self._writer, self._spool, self._key, follows_gap
@@ -446,7 +464,8 @@ class ArchiveSession:
         """Lists the whole archive. Returns the names of the other timelines that have not been
         superseded, and the objects of the timeline that this session writes.
         """
-        catalog, name = Catalog(store, self._all_keys), self._timeline.name
+        catalog = Catalog(store, self._all_keys)
+        name = self._timeline.name
         own = catalog.timelines.get(name)
         other_candidates = [
             each.name for each in catalog.candidate_timelines() if each.name != name
@@ -515,10 +534,8 @@ async def flush_without_leader(
     end = await client.run(partial(read_timeline_end, keyring, timeline))
     if end.last_valid_segment is None or not end.is_intact:
         raise ArchiveError("the timeline's last segment is missing or invalid")
-    position, applied = (
-        end.last_valid_segment.header.end,
-        context.keyspace.consistent_index.position,
-    )
+    position = end.last_valid_segment.header.end
+    applied = context.keyspace.consistent_index.position
     if position.index <= applied and not matches_applied_log(context, position):
         raise ArchiveError("the timeline has another history")
     if position.index < applied:

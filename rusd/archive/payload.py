@@ -17,7 +17,8 @@ from rusd.mvcc.store.encoding import varint, varint_at
 from rusd.mvcc.store.events import Record
 from rusd.pb.archive_pb2 import Changes
 
-_CHANGES_TAG, _EVENTS_TAG = b"\x0a", b"\x1a"
+_CHANGES_TAG = b"\x0a"
+_EVENTS_TAG = b"\x1a"
 _MAX_CHANGES_BYTES: Final = 16 << 20
 """The maximum size of a `Changes` protobuf message that is written or parsed. The writer normally
 starts a new message as soon as one exceeds 1 MiB.
@@ -77,7 +78,8 @@ def _split_messages(payload: bytes) -> Iterator[bytes]:
         try:
             size, start = varint_at(payload, position + 1)
         except (IndexError, OverflowError):
-            size, start = 1, len(payload)
+            size = 1
+            start = len(payload)
         if not payload.startswith(_CHANGES_TAG, position) or not 0 <= size <= len(payload) - start:
             raise InvalidObjectError("a segment's payload is corrupt")
         position = start + size

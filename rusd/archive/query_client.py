@@ -11,7 +11,8 @@ REQUEST_HEADER: Final = Struct(">BQI")
 """The header of a request: its kind, the member's revision, and its size in bytes."""
 RESPONSE_HEADER: Final = Struct(">BI")
 """The header of a response: its status (0, or 1 for an error message), and its size in bytes."""
-QUERY_KEYS_AT, QUERY_HISTORY = 0, 1
+QUERY_KEYS_AT = 0
+QUERY_HISTORY = 1
 _IDLE_TIMEOUT_S: Final = 300.0
 """How long the query worker process may be idle before it is stopped. While it runs, it caches the
 key history that it loaded for the last query.
@@ -38,7 +39,8 @@ class QueryClient:
     """Sends historical queries to the worker process, one at a time."""
 
     def __init__(self, location: ArchiveLocation, key_file: str) -> None:
-        self._location, self._key_file = location, key_file
+        self._location = location
+        self._key_file = key_file
         self._arguments: tuple[str, ...] = ()
         self._worker: WorkerProcess | None = None
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None

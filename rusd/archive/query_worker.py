@@ -75,7 +75,8 @@ class ContiguousHistory:
         """Loads the events of the keys in [`start`, `end`) up to `last_revision` from `chain`, a
         downloaded base backup with its later changes. Raises `READ_ERRORS`.
         """
-        self.chain, self.base = chain, chain.base.manifest
+        self.chain = chain
+        self.base = chain.base.manifest
         self.last_revision = min(last_revision, chain.last_header.end.revision)
         self.events: list[KeyEvent] = []
         size = 0
@@ -140,7 +141,8 @@ class ArchivedKeyRange:
         reads the timeline `name`, and its ancestors up to where it branched off. Raises
         `READ_ERRORS`.
         """
-        self.start, self.end = start, end
+        self.start = start
+        self.end = end
         self._scratch = TemporaryDirectory(prefix="rusd-archive-")
         self._timeline = catalog.choose_timeline(name)
         self._histories: list[ContiguousHistory] = []
@@ -199,7 +201,8 @@ class ArchivedKeyRange:
         )
         if history is None:
             raise TargetError(f"the archive starts at {describe_end(self._histories[0].base)}")
-        chain, revision = history.chain, target.revision
+        chain = history.chain
+        revision = target.revision
         if revision is None:
             point = chain.locate(target)
             revision = _MAX_REVISION if point is None else point.revision
@@ -270,7 +273,9 @@ class QueryServer:
         """Creates a server that reads from `store`. `timeline` names the archive timeline that the
         cluster currently writes to.
         """
-        self._store, self._keyring, self._timeline = store, keyring, timeline
+        self._store = store
+        self._keyring = keyring
+        self._timeline = timeline
         self._cached: ArchivedKeyRange | None = None
 
     def respond(self, kind: int, request: bytes, current_revision: int) -> bytes:
@@ -335,7 +340,8 @@ class QueryServer:
 
     def _history(self, request: pb.ArchivedHistoryRequest) -> pb.HistoryResponse:
         start, end = key_range(request.key)
-        limit, since = min(request.limit or 100, _PAGE_REVISIONS), _recovery_target(request.since)
+        limit = min(request.limit or 100, _PAGE_REVISIONS)
+        since = _recovery_target(request.since)
         archived = self._load_key_range(start, end, since, NEWEST_TARGET, not request.before)
         response = pb.HistoryResponse()
         size = 0
@@ -391,7 +397,8 @@ def _clean_up_and_exit(directory: str) -> NoReturn:
 
 
 def _serve(url: str, key_file: str, timeline: str) -> None:
-    source, target = sys.stdin.buffer, sys.stdout.buffer
+    source = sys.stdin.buffer
+    target = sys.stdout.buffer
     server: QueryServer | None = None
     while header := source.read(REQUEST_HEADER.size):
         kind, revision, size = REQUEST_HEADER.unpack(header)
@@ -400,9 +407,11 @@ def _serve(url: str, key_file: str, timeline: str) -> None:
             server = server or QueryServer(
                 open_store(url, _STORE_RETRY_TIMEOUT_S), Keyring.load(key_file), timeline
             )
-            status, response = 0, server.respond(kind, request, revision)
+            response = server.respond(kind, request, revision)
+            status = 0
         except READ_ERRORS as error:
-            status, response = 1, str(error).encode()
+            response = str(error).encode()
+            status = 1
         target.write(RESPONSE_HEADER.pack(status, len(response)) + response)
         target.flush()
 

@@ -193,9 +193,11 @@ class BackupChain:
         """Creates an empty download directory under `scratch` for the base backup `base` and its
         segments. Raises OSError.
         """
-        self._store, self._keyring = catalog.store, catalog.keyring
+        self._store = catalog.store
+        self._keyring = catalog.keyring
         self._key = catalog.keyring.require(base.manifest.key_id)
-        self.timeline, self.base = timeline, base
+        self.timeline = timeline
+        self.base = base
         self._directory = Path(mkdtemp(dir=scratch))
         self._groups: list[_SegmentGroup] = []
         self.last_header = base.manifest
@@ -235,11 +237,14 @@ class BackupChain:
         Raises GapError if a segment that the base backup needs to be consistent is missing,
         StoreError and OSError.
         """
-        listing, manifest = self.timeline.listing, self.base.manifest
+        listing = self.timeline.listing
+        manifest = self.base.manifest
         fetch = partial(
             fetch_segments, self._store, self._keyring, listing.timeline, keep_payload=True
         )
-        first, reached, horizon = manifest.base.first_sequence, 0, 0
+        first = manifest.base.first_sequence
+        reached = 0
+        horizon = 0
         total = sum(each.info.size for each in listing.segments if each.last >= first)
         pending: list[tuple[int, int, int]] = []
         with (
@@ -250,7 +255,8 @@ class BackupChain:
         ):
             try:
                 for segment in segments:
-                    header, reached = segment.header, segment.header.sequence
+                    header = segment.header
+                    reached = segment.header.sequence
                     if segment.payload:
                         pending.append(self._save(segment, file, file.tell()))
                         advance(len(segment.payload))
@@ -283,7 +289,8 @@ class BackupChain:
 
         Raises GapError if it is unusable, ArchiveError, StoreError and OSError.
         """
-        data, content = self.base.data_object, self.base.manifest.content
+        data = self.base.data_object
+        content = self.base.manifest.content
         needed = content.size + 2 * content.raw_size  # with the data directory that follows
         if needed > shutil.disk_usage(self._directory).free:
             raise ArchiveError(
@@ -383,7 +390,8 @@ class BackupChain:
         group = next((each for each in self._groups if target.is_reached(each.header)), None)
         if group is None:
             return None
-        revision, time_ms = group.header.start.revision, group.header.time
+        revision = group.header.start.revision
+        time_ms = group.header.time
         for changes in self._changes(group):
             for index, last in zip(changes.entry_indexes, changes.entry_revisions, strict=True):
                 if target.revision is not None and last >= target.revision:
@@ -399,7 +407,8 @@ class BackupChain:
         None if the downloaded segments end earlier. Raises UncertainTimeError.
         """
         manifest = self.base.manifest
-        point, after = recovery_point_at_end(manifest), None
+        point = recovery_point_at_end(manifest)
+        after = None
         # The changes after `point`, of which `after` is the first, were committed later than this.
         current_until = manifest.complete_until
         for group in self._groups:
@@ -409,7 +418,8 @@ class BackupChain:
                 if not label.time:
                     continue
                 if label.time <= time_ms:
-                    point, after = RecoveryPoint(label.index, label.last, label.time), None
+                    point = RecoveryPoint(label.index, label.last, label.time)
+                    after = None
                 elif after is None:
                     after = RecoveryPoint(label.index, label.last, group.header.time)
                 else:
@@ -446,7 +456,8 @@ class BackupChain:
 
 class _ProgressWriter:
     def __init__(self, target: ByteWriter, advance: ProgressCallback) -> None:
-        self._target, self._advance = target, advance
+        self._target = target
+        self._advance = advance
 
     def write(self, data: bytes, /) -> int:
         self._advance(len(data))
@@ -587,7 +598,9 @@ class PointInTimeBackup(BackupReader):
 
         If `keeps_history` is false, `records` may omit all but the last record of each live key.
         """
-        self._chain, self._point, self._keeps_history = chain, point, keeps_history
+        self._chain = chain
+        self._point = point
+        self._keeps_history = keeps_history
         self._changed_state_rows: dict[bytes, bytes | None] = {
             row.name: row.value if row.HasField("value") else None
             for changes in chain.changes()

@@ -62,7 +62,8 @@ def merge_segments(
     An object is deleted only after its replacement has been read back and verified, so a crash
     leaves no gap. Raises StoreError.
     """
-    timeline, deleted = listing.timeline, 0
+    timeline = listing.timeline
+    deleted = 0
     newest = max((each.last for each in listing.segments), default=0) - _UNMERGED_SEGMENTS
     singles: list[ArchiveObject] = []
     # A crash or a failed deletion may have left objects that are already merged.
@@ -100,7 +101,8 @@ def _groups_to_merge(singles: Sequence[ArchiveObject]) -> Iterator[list[ArchiveO
         ):
             if len(group) > 1:
                 yield group
-            group, size = [], 0
+            group = []
+            size = 0
         group.append(listed)
         size += listed.info.size
 
@@ -111,7 +113,8 @@ def _merge(
     """Concatenates the segment objects in `group`, uploads the result as one object and returns it.
     Returns None if any of them is missing or invalid.
     """
-    first, last = group[0].first, group[-1].last
+    first = group[0].first
+    last = group[-1].last
     content = BytesIO()
     try:
         for listed in group:

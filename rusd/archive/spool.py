@@ -20,7 +20,8 @@ from rusd.archive.layout import segment_object_name
 from rusd.archive.objectstore.interface import ObjectExistsError, ObjectStore, StoreError
 from rusd.runtime.backoff import Backoff
 
-_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.5, 8.0
+_MIN_BACKOFF_S = 0.5
+_MAX_BACKOFF_S = 8.0
 
 
 @dataclass(slots=True)
@@ -45,7 +46,9 @@ class UploadSpool:
     """A bounded queue of segments, and the task that uploads them."""
 
     def __init__(self, context: ArchiveContext, client: StoreClient, clocks: WallClocks) -> None:
-        self._context, self._client, self._clocks = context, client, clocks
+        self._context = context
+        self._client = client
+        self._clocks = clocks
         self._queue: deque[Upload] = deque()
         self._changed = asyncio.Condition()
         self.last_uploaded: Upload | None = None
@@ -89,7 +92,8 @@ class UploadSpool:
 
     async def run(self) -> None:
         """Uploads queued segments until it is canceled. Raises ConflictError and OSError."""
-        counters, backoff = self._context.counters, Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S)
+        counters = self._context.counters
+        backoff = Backoff(_MIN_BACKOFF_S, _MAX_BACKOFF_S)
         while True:
             async with self._changed:
                 await self._changed.wait_for(lambda: self._queue)
@@ -102,7 +106,9 @@ class UploadSpool:
                 continue
             self._queue.popleft()
             backoff.reset()
-            self.error, self.last_uploaded, upload.serialized = "", upload, b""
+            self.error = ""
+            self.last_uploaded = upload
+            upload.serialized = b""
             counters.spooled_bytes -= upload.size
             counters.written_bytes += upload.size
             await self._notify()
@@ -118,7 +124,8 @@ class UploadSpool:
         return Path(path)
 
     def _upload(self, upload: Upload, store: ObjectStore) -> None:
-        header, now = upload.segment.header, self._context.environment.now
+        header = upload.segment.header
+        now = self._context.environment.now
         name = segment_object_name(header.timeline, header.sequence, header.sequence)
         stored = (
             upload.serialized.read_bytes()

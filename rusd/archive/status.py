@@ -51,8 +51,10 @@ class ArchiveStatus:
         An earlier `at` than the current one is ignored unless `may_go_back` is true.
         """
         if may_go_back or at >= self.recovery_point_at:
-            self.recovery_point_at, self.timeline = at, header.timeline
-            self.index, self.revision = header.end.index, header.end.revision
+            self.timeline = header.timeline
+            self.recovery_point_at = at
+            self.index = header.end.index
+            self.revision = header.end.revision
 
     def encode(self, now: float, time: float, written_bytes: int) -> Archive:
         """Returns the status as an `Archive` protobuf message. `now` and `time` are the current
@@ -84,16 +86,20 @@ class ArchiveStatus:
         """Replaces this follower's status with the leader's report `leader`. The ages in the report
         are counted from `sent`, the monotonic time at which it was requested.
         """
-        self.failure, self.recovery_point_at = leader.failure, sent - recovery_point_age(leader)
-        self.timeline, self.index, self.revision = leader.timeline, leader.index, leader.revision
+        failure = leader.failure
+        recovery_point_at = sent - recovery_point_age(leader)
+        self.failure = failure
+        self.recovery_point_at = recovery_point_at
+        self.timeline = leader.timeline
+        self.index = leader.index
+        self.revision = leader.revision
         is_checked = leader.HasField("check_age_ms")
         self.checked_at = sent - leader.check_age_ms / 1000 if is_checked else -inf
-        self.last_base_backup_time, self.oldest_point_time = leader.last_base, leader.since
+        self.last_base_backup_time = leader.last_base
+        self.oldest_point_time = leader.since
         self.needs_base_backup = leader.needs_base
-        self.size_excluding_own_writes, self.test_restore_failed = (
-            leader.size - written_bytes,
-            leader.unrestorable,
-        )
+        self.size_excluding_own_writes = leader.size - written_bytes
+        self.test_restore_failed = leader.unrestorable
 
 
 def _milliseconds(seconds: float) -> int | None:

@@ -162,10 +162,8 @@ async def _start_timeline(
 
     `shared` is the stored end of `old` if this member's Raft log matches it, and otherwise None.
     """
-    environment, incarnation = (
-        context.environment,
-        context.replica.raw.commit_position().incarnation,
-    )
+    environment = context.environment
+    incarnation = context.replica.raw.commit_position().incarnation
     parent = pb.Parent(name=old.name) if old.name else old.parent
     if shared is not None and shared.last_valid_segment is not None:
         parent.shared_revision = shared.last_valid_segment.header.end.revision

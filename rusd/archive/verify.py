@@ -87,7 +87,8 @@ def verify(
     recovery = prepare_recovery(catalog, timeline, NEWEST_TARGET, scratch, progress)
     if recovery.warnings:
         raise ArchiveError(f"{recovery.warnings[0]}, a restore would still succeed")
-    chain, newest = recovery.chain, recovery.point
+    chain = recovery.chain
+    newest = recovery.point
     digests = [header.digest for header in chain.headers if header.HasField("digest")]
     expected = max(digests, key=lambda digest: digest.index)
     hashed = chain.locate(RecoveryTarget(index=expected.index))
@@ -107,7 +108,8 @@ def verify(
             "from the cluster's"
         )
     manifest = chain.base.manifest
-    base, is_authenticated = recovery_point_at_end(manifest), bool(manifest.key_id)
+    base = recovery_point_at_end(manifest)
+    is_authenticated = bool(manifest.key_id)
     return VerifyResult(timeline.name, base, hashed, newest, summary, is_authenticated)
 
 
@@ -127,7 +129,8 @@ def _restore(
     with open_read_only(current_database(data / "member")) as tables:
         lessor = Lessor(lambda: 0.0)
         lessor.load(scan_prefix(tables.state, ROW_PREFIX))
-        keyspace, auth = Keyspace(tables, lessor), AuthStore.load(tables.state)
+        keyspace = Keyspace(tables, lessor)
+        auth = AuthStore.load(tables.state)
         summary = Summary(keys=keyspace.key_count, leases=len(lessor), auth_revision=auth.revision)
         digest = run_to_completion(compute_digest(keyspace))
     shutil.rmtree(data)

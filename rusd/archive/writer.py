@@ -111,8 +111,12 @@ class SegmentWriter:
         """Prepares to append segments to `timeline` after `tail`, its last stored segment. `tail`
         is None for an empty timeline.
         """
-        self._context, self._timeline, self._key = context, timeline, key
-        self._keyspace, self._spool, self._clocks = context.keyspace, spool, clocks
+        self._context = context
+        self._timeline = timeline
+        self._key = key
+        self._keyspace = context.keyspace
+        self._spool = spool
+        self._clocks = clocks
         self._compressor = Compressor()
         self._last_header = pb.Header() if tail is None else tail.header
         self._last_header_hash = b"" if tail is None else tail.header_hash
@@ -175,10 +179,8 @@ class SegmentWriter:
             header.summary.CopyFrom(self._summary())
             self._covered_index = header.end.index
         header.start.CopyFrom(header.end)
-        header.time, header.complete_until = (
-            self._last_header.time,
-            self._last_header.complete_until,
-        )
+        header.time = self._last_header.time
+        header.complete_until = self._last_header.complete_until
         await self._append(header, [], -inf)
         await self._spool.wait_uploaded(self.sequence)
 
@@ -193,7 +195,9 @@ class SegmentWriter:
         """
         if self._capture is not None:
             self._keyspace.stop_capture(self._capture)
-        self._capture, self._captured_events, self._captured_bytes = None, [], 0
+        self._capture = None
+        self._captured_events = []
+        self._captured_bytes = 0
 
     async def cut(self, is_forced: bool = False, with_digest: bool = False) -> SegmentCut:
         """Puts all changes applied since the previous call into one or more new segments, and
@@ -225,21 +229,26 @@ class SegmentWriter:
 
     async def _cut(self, is_forced: bool, with_digest: bool) -> SegmentCut:
         # 1. Capture everything without yielding, so that it belongs to one log position.
-        context, state, floor = self._context, self._keyspace.backend.state, self._last_header.time
-        end, now, offsets = self._position(), context.environment.now(), self._clocks.offsets()
+        context = self._context
+        state = self._keyspace.backend.state
+        floor = self._last_header.time
+        end = self._position()
+        now = context.environment.now()
+        offsets = self._clocks.offsets()
         header = pb.Header(start=self._last_header.end, end=end, summary=self._summary())
-        after, events = self._covered_index, self._take_events(end)
+        after = self._covered_index
+        events = self._take_events(end)
         if events is None:
             self._report_gap(end)
             header.start.CopyFrom(end)
-            after, events, is_forced = end.index, _no_blocks(), True
+            after = end.index
+            events = _no_blocks()
+            is_forced = True
         labels = _JournalEncoder(
             context.commit_times.intervals_between(after, end.index), offsets, floor
         )
-        journal, up_to_date_at = (
-            read_journal(state, after, end.index),
-            context.commit_times.up_to_date_at,
-        )
+        journal = read_journal(state, after, end.index)
+        up_to_date_at = context.commit_times.up_to_date_at
         writer = latest_author_row(state) if with_digest else None
         digest = self._start_digest() if with_digest else None
         # 2. Encode it, in partial segments if it is large.
@@ -320,10 +329,12 @@ class SegmentWriter:
         self, header: pb.Header, blocks: list[_CompressedBlock], up_to_date_at: float
     ) -> None:
         timeline = self._timeline
-        header.timeline, header.incarnation = timeline.name, timeline.incarnation
+        header.timeline = timeline.name
+        header.incarnation = timeline.incarnation
         header.parent.CopyFrom(timeline.parent)
         header.member_id = self._context.replica.id
-        header.sequence, header.previous = self.sequence + 1, self._last_header_hash
+        header.sequence = self.sequence + 1
+        header.previous = self._last_header_hash
         header.content.raw_size = sum(block.raw_size for block in blocks)
 
         def finish() -> tuple[SegmentRange, bytes]:
@@ -334,7 +345,8 @@ class SegmentWriter:
             return sign_and_serialize(header, self._key, content)
 
         segment, stored = await self._context.run_in_thread(finish)
-        self._last_header, self._last_header_hash = header, segment.header_hash
+        self._last_header = header
+        self._last_header_hash = segment.header_hash
         self.header_hashes[header.sequence] = segment.header_hash
         if not header.is_partial:
             self.last_complete_sequence = header.sequence
@@ -372,11 +384,15 @@ class SegmentWriter:
 
         Returns None if some of the changes have been compacted, so that the archive has a gap.
         """
-        keyspace, recorder, start = self._keyspace, self._capture, self._last_header.end
+        keyspace = self._keyspace
+        recorder = self._capture
+        start = self._last_header.end
         if recorder is not None:
             recorder.flush()
         is_recorded = self._capture is not None  # `cut` may have exceeded the limit
-        recorded, self._captured_events, self._captured_bytes = self._captured_events, [], 0
+        recorded = self._captured_events
+        self._captured_events = []
+        self._captured_bytes = 0
         if not is_recorded:
             self._capture = EventBuffer(self._buffer_events)
             keyspace.start_capture(self._capture)
@@ -457,7 +473,9 @@ class _PayloadBuilder:
         self.raw_size += block.raw_size
 
     def take(self) -> list[_CompressedBlock]:
-        blocks, self.blocks, self.raw_size = self.blocks, [], 0
+        blocks = self.blocks
+        self.blocks = []
+        self.raw_size = 0
         return blocks
 
 
@@ -483,7 +501,8 @@ class _JournalEncoder:
         `revision` is the store's revision before the first entry in `journal`.
         """
         intervals = {interval.last_index: interval for interval in self.intervals}
-        changes, is_labeled = pb.Changes(), True
+        changes = pb.Changes()
+        is_labeled = True
         parts: list[bytes] = []
         size = 0
         for number, row in enumerate(journal, 1):
@@ -491,26 +510,32 @@ class _JournalEncoder:
                 changes.state.add(
                     name=row.name, value=row.value, index=row.entry, next_revision=row.next_revision
                 )
-                size, is_labeled = size + len(row.name) + len(row.value or b""), False
+                size = size + len(row.name) + len(row.value or b"")
+                is_labeled = False
             else:
                 if row.revision != revision:
-                    revision, is_labeled = row.revision, False
+                    revision = row.revision
+                    is_labeled = False
                     changes.entry_indexes.append(row.entry)
                     changes.entry_revisions.append(revision)
                 if not is_labeled and (interval := intervals.get(row.entry)) is not None:
-                    changes.index, changes.last = row.entry, revision
+                    changes.index = row.entry
+                    changes.last = revision
                     changes.since = self.offsets.lower_ms(interval.earliest_time)
                     changes.time = max(
                         self.offsets.upper_ms(interval.latest_time),
                         self.previous_segment_time_ms + 1,
                     )
                     parts.append(encode_changes(changes))
-                    changes, is_labeled = pb.Changes(), True
+                    changes = pb.Changes()
+                    is_labeled = True
             if size > _STEP_BYTES or number % _STEP_ROWS == 0:
                 if changes.ByteSize():
                     parts.append(encode_changes(changes))
                 yield b"".join(parts)
-                changes, parts, size = pb.Changes(), [], 0
+                changes = pb.Changes()
+                parts = []
+                size = 0
         assert is_labeled, "the last entry has a commit interval"
         if parts:
             yield b"".join(parts)
@@ -525,7 +550,8 @@ def _encode_in_steps(records: Iterator[Record]) -> Iterator[bytes]:
         size += len(record[2])
         if size > _STEP_BYTES or len(step) == _STEP_ROWS:
             yield encode_events(step)
-            step, size = [], 0
+            step = []
+            size = 0
     if step:
         yield encode_events(step)
 

@@ -54,7 +54,8 @@ class HashCpuBudget:
         """
         self._only_bursts = only_bursts
         self._refill_rate = _BURST_ONLY_REFILL_RATE if only_bursts else _REFILL_RATE
-        self._remaining_s, self._updated_at = _BURST_CPU_S, now
+        self._remaining_s = _BURST_CPU_S
+        self._updated_at = now
 
     def charge(self, now: float, wall_time_s: float, cpu_time_s: float) -> float:
         """Charges one hash to the budget, and returns the seconds that the thread must sleep."""
@@ -84,9 +85,11 @@ def _worker_loop(jobs: "SimpleQueue[bytes]", only_bursts: bool) -> None:
     while True:
         _write_reply([])
         line = jobs.get()
-        started_at, cpu_time_before = time.monotonic(), time.thread_time()
+        started_at = time.monotonic()
+        cpu_time_before = time.thread_time()
         _write_reply(_run_job(*json.loads(line)))
-        now, cpu_time_s = time.monotonic(), time.thread_time() - cpu_time_before
+        now = time.monotonic()
+        cpu_time_s = time.thread_time() - cpu_time_before
         time.sleep(budget.charge(now, now - started_at, cpu_time_s))
 
 

@@ -113,7 +113,8 @@ class JwtTokens:
 
 def _identity_from_claims(claims: dict[str, Any]) -> AuthIdentity:
     """Returns the identity in a token's claims. Raises `InvalidAuthTokenError` if it is invalid."""
-    user, revision = claims.get("username"), claims.get("revision")
+    user = claims.get("username")
+    revision = claims.get("revision")
     if not isinstance(user, str) or not user or not isinstance(revision, int | float):
         raise InvalidAuthTokenError
     try:

@@ -130,7 +130,10 @@ class SimpleTokens:
         ttl: float = DEFAULT_TOKEN_TTL_S,
     ) -> None:
         """A token expires after `ttl` seconds without use, measured by the monotonic `clock`."""
-        self._store, self._applied_index, self._clock, self._ttl = store, applied_index, clock, ttl
+        self._store = store
+        self._applied_index = applied_index
+        self._clock = clock
+        self._ttl = ttl
         self._tokens: OrderedDict[tuple[bytes, int], tuple[str, float]] = OrderedDict()
         """Maps (digest of the secret, log index of the login) to (user, expiry time) for each
         token, in order of expiry.
@@ -157,7 +160,8 @@ class SimpleTokens:
         raise AuthFailedError
 
     def add(self, login: TokenRecord, index: int) -> None:
-        now, tokens = self._clock(), self._tokens
+        now = self._clock()
+        tokens = self._tokens
         while tokens:
             oldest = next(iter(tokens.values()))
             if oldest[1] > now and len(tokens) < _MAX_TOKENS:

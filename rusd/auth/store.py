@@ -114,7 +114,8 @@ class AuthStore:
         self._set_users_and_roles(users, roles)
 
     def _set_users_and_roles(self, users: Iterable[User], roles: Iterable[Role]) -> None:
-        before, self._users = self._users, {user.name.decode(): user for user in users}
+        before = self._users
+        self._users = {user.name.decode(): user for user in users}
         for name, user in before.items():
             now = self._users.get(name)
             if now is None or now.password != user.password:
@@ -198,7 +199,8 @@ class AuthStore:
     ) -> RowWrites:
         """Replaces the store's content with a copy of another cluster's, on a standby."""
         before = self._rows()
-        self.enabled, self.revision = enabled, revision
+        self.enabled = enabled
+        self.revision = revision
         self._set_users_and_roles(map(_copy, users), map(_copy, roles))
         after = self._rows()
         names = sorted(before.keys() | after.keys())
@@ -389,11 +391,9 @@ class AuthStore:
         This is separate from applying a change, which must have the same result on every member,
         whereas listeners serve only this member's clients.
         """
-        invalidated, self._invalidated_users, self.has_unnotified_changes = (
-            self._invalidated_users,
-            [],
-            False,
-        )
+        invalidated = self._invalidated_users
+        self._invalidated_users = []
+        self.has_unnotified_changes = False
         for name in invalidated:
             for invalidate in self.on_user_invalidated:
                 invalidate(name)

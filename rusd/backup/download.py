@@ -43,7 +43,9 @@ def download(
     with _open_stream(path) if is_stream(path) else atomic_output_file(path) as file:
         size = 0
         # The last 32 bytes are the digest of all that came before them.
-        digest, tail, advance = sha256(), b"", None
+        digest = sha256()
+        tail = b""
+        advance = None
         for response in responses:
             if advance is None:
                 advance = on_start(response.remaining_bytes + len(response.blob))

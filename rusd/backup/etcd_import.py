@@ -71,7 +71,8 @@ def _refuse_earlier_data(data: Path, wal: str) -> None:
 
 def _convert_locked(data: Path, wal: Path, log: Logger) -> None:
     snap = data / "member" / "snap"
-    db, renamed_snap = snap / "db", snap.with_name(_RENAMED_SNAP_DIR)
+    db = snap / "db"
+    renamed_snap = snap.with_name(_RENAMED_SNAP_DIR)
     with db.open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as etcd does

@@ -26,9 +26,15 @@ from rusd.node.identity import MemberIdentity
 from rusd.pb.etcd_log_pb2 import ConfChange, Entry, Metadata, Record, Snapshot
 from rusd.pb.rpc_pb2 import Member
 
-_METADATA, _ENTRY, _HARD_STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5
-_CONF_CHANGE, _ADD_MEMBER = 1, 0
-"""The values of `EntryConfChange` and `ConfChangeAddNode` in etcd's raftpb enums."""
+_METADATA = 1
+_ENTRY = 2
+_HARD_STATE = 3
+_CRC = 4
+_SNAPSHOT = 5
+# The values of `EntryConfChange` and `ConfChangeAddNode` in etcd's raftpb enums.
+_CONF_CHANGE = 1
+_ADD_MEMBER = 0
+
 _FIRST_WAL_FILE: Final = f"{0:016x}-{0:016x}.wal"
 _ALIGNMENT_BYTES: Final = 8
 

@@ -89,7 +89,8 @@ class BackupReader:
         """
         if not self.has_digest:
             raise DigestError("the file has no checksum at its end: it may be truncated")
-        digest, remaining = sha256(), self.size - _DIGEST_BYTES
+        digest = sha256()
+        remaining = self.size - _DIGEST_BYTES
         with self.path.open("rb") as file:
             while remaining and (chunk := file.read(min(remaining, _READ_BYTES))):
                 digest.update(chunk)
@@ -218,7 +219,9 @@ class BackupReader:
             if pages == _PAGES_PER_BATCH:
                 yield keys, values
                 advance(_approximate_size(keys, values))
-                keys, values, pages = [], [], 0
+                keys = []
+                values = []
+                pages = 0
         if keys:
             yield keys, values
             advance(_approximate_size(keys, values))

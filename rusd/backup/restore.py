@@ -120,7 +120,8 @@ def populate_member_dir(
     BboltError, SchemaError and OSError.
     """
     directory = member / f"{datadir.KEYSPACE_DIR_PREFIX}-{secrets.token_hex(4)}"
-    lessor, sst_dir = _restored_lessor(backup), directory.with_name(f"{directory.name}-sorted")
+    lessor = _restored_lessor(backup)
+    sst_dir = directory.with_name(f"{directory.name}-sorted")
     datadir.make_directory(sst_dir)
     builder = SstBuilder(sst_dir, lessor)
     last_revision = builder.load(backup, advance)
@@ -131,7 +132,8 @@ def populate_member_dir(
             for path in builder.files(table):
                 engine.ingest(table, path)
         sst_dir.rmdir()
-        metadata, batch = _restored_metadata(backup, last_revision, bump), new_batch()
+        metadata = _restored_metadata(backup, last_revision, bump)
+        batch = new_batch()
         content = (
             *metadata.rows(),
             *_lease_rows(lessor),

@@ -178,7 +178,8 @@ class _SalvagedDatabase:
         report: SalvageReport,
         advance: ProgressCallback,
     ) -> None:
-        self._tables, self._report = tables, report
+        self._tables = tables
+        self._report = report
         readers = {
             table: SalvageReader(database, [file for file in files if file.table == table])
             for table in (STATE_COLUMN_FAMILY, *KEY_TABLES)
@@ -223,7 +224,8 @@ class _SalvagedDatabase:
         return get(self._tables.state, name) is None and not self._state_reader.is_unverified(name)
 
     def _repair_auth(self) -> None:
-        state, losses = self._tables.state, self._report.losses
+        state = self._tables.state
+        losses = self._report.losses
         for prefix, kind in ((USER_PREFIX, "user"), (ROLE_PREFIX, "role")):
             if self._state_reader.has_gap(prefix, prefix + b"\xff"):
                 losses.append(f"{kind}s may be missing")
@@ -250,7 +252,9 @@ class _SalvagedDatabase:
         """Recreates, with a default TTL, each lost lease that live keys are attached to. Those keys
         would otherwise never expire.
         """
-        tables, losses, lessor = self._tables, self._report.losses, Lessor(lambda: 0.0)
+        tables = self._tables
+        losses = self._report.losses
+        lessor = Lessor(lambda: 0.0)
         if self._state_reader.has_gap(ROW_PREFIX, ROW_PREFIX + b"\xff" * 8):
             losses.append("leases without keys may be missing, and revoked leases may be back")
         for lease in sorted(self.keys.attached_leases()):

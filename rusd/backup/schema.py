@@ -95,7 +95,8 @@ def split_revisions(keys: list[bytes]) -> tuple[list[bytes], list[bool]]:
 
     Raises SchemaError.
     """
-    count, size = len(keys), REVISION.size
+    count = len(keys)
+    size = REVISION.size
     joined = b"".join([key[:size] for key in keys])
     if (
         len(joined) != size * count

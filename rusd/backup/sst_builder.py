@@ -37,7 +37,8 @@ class SstBuilder:
     """Writes the records of one snapshot to SST files in a directory."""
 
     def __init__(self, directory: Path, leases: Lessor) -> None:
-        self._directory, self._leases = directory, leases
+        self._directory = directory
+        self._leases = leases
         self._newest_revisions: dict[bytes, bytes] = {}
         """The revision of the newest event of each live key."""
 
@@ -56,7 +57,8 @@ class SstBuilder:
                 size += sum(map(len, records.values)) + _RECORD_OVERHEAD_BYTES * len(records.values)
                 if size > _RUN_BYTES:
                     pool.start(partial(_write_run, run, self._leases, next(paths)))
-                    run, size = [], 0
+                    run = []
+                    size = 0
             pool.start(partial(_write_run, run, self._leases, next(paths)))
             pool.finish()
         return last_revision
@@ -69,7 +71,8 @@ class SstBuilder:
         return sorted(self._directory.glob(f"*.{table}"))
 
     def _link_previous_events(self, records: RecordBatch) -> RecordChunk:
-        newest, keys = self._newest_revisions, records.keys()
+        newest = self._newest_revisions
+        keys = records.keys()
         replaced: list[bytes] = []
         for row, is_tombstone, key in zip(
             records.revisions, records.are_tombstones, keys, strict=True
@@ -125,7 +128,9 @@ def _load_chunk(chunk: RecordChunk, leases: Lessor, loader: BulkLoader) -> None:
             kv = kvs[number]
             kv.DiscardUnknownFields()
             item = encode_field(b"\x12", kv.SerializeToString())
-            create, version, lease = kv.create_revision, kv.version, kv.lease
+            create = kv.create_revision
+            version = kv.version
+            lease = kv.lease
         # As in etcd, a key whose lease no longer exists is kept, without a lease.
         if lease and lease not in leases:
             lease = 0

@@ -80,7 +80,8 @@ def _apply_entries(
     """Applies the WAL entries in `log` to `tables` in order, until one is unreadable, not known to
     be committed, or depends on a lost value. Returns the reason for stopping.
     """
-    lessor, membership = Lessor(lambda: 0.0), Membership.load(tables.state)
+    lessor = Lessor(lambda: 0.0)
+    membership = Membership.load(tables.state)
     assert membership is not None
     lessor.load(scan_prefix(tables.state, ROW_PREFIX))
     keyspace = Keyspace(tables, lessor)
@@ -116,9 +117,11 @@ def _stop_at_failure(error: Exception, _kind: int, _message: bytes) -> None:
 
 def _reads_lost_value(operation: _Operation, keyspace: Keyspace, lost: Mapping[bytes, int]) -> bool:
     if isinstance(operation, Compare) and operation.target == Compare.VALUE:
-        start, end = operation.key, operation.range_end or operation.key + b"\0"
+        start = operation.key
+        end = operation.range_end or operation.key + b"\0"
     elif isinstance(operation, PutRequest) and operation.ignore_value:
-        start, end = operation.key, operation.key + b"\0"
+        start = operation.key
+        end = operation.key + b"\0"
     else:
         return False
     return any(

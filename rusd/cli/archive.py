@@ -85,7 +85,8 @@ def status(
         key_file = archive_key_file or os.environ.get(_KEY_FILE_VARIABLE, "")
         lines, document = _read_archive_status(args[0], key_file, timeline)
     elif (cluster := fetch_archive_status(session)) is not None:
-        lines, document = list(cluster.lines()), cluster.to_json()
+        lines = list(cluster.lines())
+        document = cluster.to_json()
     else:
         raise CommandError("the cluster has no archive. Start its members with --archive-url")
     click.echo(json.dumps(document) if output_format == "json" else "\n".join(lines))
@@ -115,13 +116,15 @@ def _read_archive_status(
         reports = [inspect_timeline(catalog, each, time.time()) for each in timelines]
         details = [line for each in reports for line in _timeline_lines(catalog, each)]
     current = [each for each in reports if timeline_name or each.is_candidate]
-    age_s, failure = current[0].age_s if current else float("inf"), ""
+    age_s = current[0].age_s if current else float("inf")
+    failure = ""
     if len(current) == 1:
         failure = current[0].failure
         summary = f"{f'FAILING: {failure}' if failure else 'OK'}; {describe_recovery_point(age_s)}"
     else:
         failure = f"there are {len(current)} candidate timelines. Choose one with --timeline NAME"
-        summary, age_s = f"AMBIGUOUS: {failure}", float("inf")
+        summary = f"AMBIGUOUS: {failure}"
+        age_s = float("inf")
     document: dict[str, object] = {
         "url": url,
         "healthy": not failure,
@@ -135,7 +138,8 @@ def _read_archive_status(
 def _timeline_lines(catalog: "Catalog", report: "TimelineReport") -> Iterator[str]:
     from rusd.archive.catalog import describe_end
 
-    timeline, header = report.timeline, report.timeline.header
+    timeline = report.timeline
+    header = report.timeline.header
     yield f"timeline {timeline.name}{'' if report.is_candidate else ' (superseded)'}"
     yield f"  {catalog.describe_timeline(timeline)}"
     if report.newest_header is not None:
@@ -226,12 +230,14 @@ def restore(
         with _open_catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
             from rusd.archive.restore import prepare_recovery
 
-            chosen, target = catalog.choose_timeline(timeline), _recovery_target(at, at_index)
+            chosen = catalog.choose_timeline(timeline)
+            target = _recovery_target(at, at_index)
             with _staged_output(output) if output else staged_restore(data, wal_dir) as staged:
                 recovery = prepare_recovery(
                     catalog, chosen, target, staged.directory, progress_bar, accept_data_loss
                 )
-                chain, point = recovery.chain, recovery.point
+                chain = recovery.chain
+                point = recovery.point
                 bump = _revision_bump(
                     catalog, point.revision, bump_revision, bump_by_default=output is None
                 )

@@ -162,7 +162,8 @@ def _lock_workload(worker: str, gateway: Gateway) -> Iterator[float]:
 def _kubernetes_workload(gateway: Gateway) -> Iterator[float]:
     """Simulates Kubernetes creating, updating and deleting pods."""
     while True:
-        namespace, slot = random.choice(_NAMESPACES), random.randrange(20)
+        namespace = random.choice(_NAMESPACES)
+        slot = random.randrange(20)
         key = f"/registry/pods/{namespace}/web-{slot:02}"
         if random.random() < 0.1:
             gateway.call("kv/deleterange", key=_to_base64(key))

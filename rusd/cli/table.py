@@ -46,9 +46,11 @@ def format_size(size: int) -> str:
     """Formats a size in bytes as etcdctl does: 53 kB, 1.2 GB."""
     if size < 10:
         return f"{size} B"
-    value, units = float(size), iter(("B", "kB", "MB", "GB", "TB", "PB", "EB"))
+    value = float(size)
+    units = iter(("B", "kB", "MB", "GB", "TB", "PB", "EB"))
     unit = next(units)
     while value >= 1000:
-        value, unit = value / 1000, next(units)
+        value = value / 1000
+        unit = next(units)
     value = int(value * 10 + 0.5) / 10  # etcdctl rounds twice: 364.54, then 364.5, then 364
     return f"{value:.1f} {unit}" if value < 10 else f"{value:.0f} {unit}"

@@ -210,7 +210,8 @@ class AsyncCluster(_AdminApi):
 
 
 def _member_from_proto(member: rpc.Member) -> Member:
-    peer_urls, client_urls = tuple(member.peerURLs), tuple(member.clientURLs)
+    peer_urls = tuple(member.peerURLs)
+    client_urls = tuple(member.clientURLs)
     return Member(
         member.ID, member.name, peer_urls, client_urls, member.isLearner, member.isReadReplica
     )
@@ -310,7 +311,8 @@ class AsyncMaintenance(_AdminApi):
         """
         import hashlib
 
-        digest, trailer = hashlib.sha256(), b""
+        digest = hashlib.sha256()
+        trailer = b""
         async with (
             self._transport_for(endpoint) as transport,
             aclosing(

@@ -58,7 +58,9 @@ async def _run_task(work: Awaitable[None]) -> None:
 
 class _AsyncioCall:
     def __init__(self, call: Any, on_done: Callable[[], None]) -> None:
-        self._call, self._on_done, self.is_done = call, on_done, False
+        self._call = call
+        self._on_done = on_done
+        self.is_done = False
         call.add_done_callback(self._finish)
 
     def _finish(self, _call: object) -> None:
@@ -98,7 +100,8 @@ class _AsyncioStream:
 
 class _AsyncioChannel:
     def __init__(self, channel: Any, runtime: "AsyncioRuntime") -> None:
-        self._channel, self._runtime = channel, runtime
+        self._channel = channel
+        self._runtime = runtime
         self._methods: dict[str, Any] = {}
         self._calls: set[Any] = set()
         self._closed = False

@@ -76,7 +76,8 @@ class FirstResponse:
         self, runtime: Runtime, stream: StreamingCall, on_done: Callable[[], None], *, is_last: bool
     ) -> None:
         """With `is_last`, the stream is half-closed after that response, and runs to its end."""
-        self.stream, self.is_done = stream, False
+        self.stream = stream
+        self.is_done = False
         self._outcome: bytes | StatusError = b""
         self.is_empty = False
         """Whether the stream finished without a response, which is a failure with `is_last`."""
@@ -85,7 +86,8 @@ class FirstResponse:
     async def _receive(self, on_done: Callable[[], None], is_last: bool) -> None:
         try:
             message = await self.stream.receive()
-            self._outcome, self.is_empty = message or b"", message is None
+            self._outcome = message or b""
+            self.is_empty = message is None
             if self.is_empty and is_last:
                 raise StatusError("UNAVAILABLE", "the stream was closed without a response")
         except StatusError as status:
@@ -135,13 +137,18 @@ class AttemptRace(Generic[Call]):
         soon as it has no open attempt.
         """
         self._connect_deadline = min(deadline, monotonic() + connect_timeout)
-        self._transport, self._pool, self._method = transport, transport.pool, method
-        self._start, self._final_deadline, self._retry = start, deadline, retry
+        self._transport = transport
+        self._pool = transport.pool
+        self._method = method
+        self._start = start
+        self._final_deadline = deadline
+        self._retry = retry
         self._is_write = not method.repeatable
         self._changed = transport.runtime.condition()
         self._attempts: list[Attempt[Call]] = []
         self._failures = self._logins = 0
-        self._next_attempt_at, self._overdue_at = monotonic(), inf
+        self._next_attempt_at = monotonic()
+        self._overdue_at = inf
 
     @property
     def _deadline(self) -> float:
@@ -201,7 +208,9 @@ class AttemptRace(Generic[Call]):
 
     async def _attempt_if_due(self) -> float:
         """Starts an attempt if one is due and has a connection. Returns when to try again."""
-        attempts, pool, method = self._attempts, self._pool, self._method
+        attempts = self._attempts
+        pool = self._pool
+        method = self._method
         if attempts and self._is_write:
             return inf
         if any(each.connection is pool.current for each in attempts):
@@ -221,7 +230,8 @@ class AttemptRace(Generic[Call]):
             pool.release(connection)
             self._transport.check_open()
             raise
-        now, options = monotonic(), self._transport.options
+        now = monotonic()
+        options = self._transport.options
         attempts.append(Attempt(call, connection, token, now))
         self._next_attempt_at = now + _HEDGE_SPACING * (now - attempts[0].sent_at)
         if method.requires_leader:  # the others, such as a hash of the database, can take long
@@ -249,7 +259,9 @@ class AttemptRace(Generic[Call]):
 
     def _on_failure(self, attempt: Attempt[Call], status: StatusError) -> None:
         """Schedules the next attempt, or raises the call's error if there must be none."""
-        transport, method, is_write = self._transport, self._method, self._is_write
+        transport = self._transport
+        method = self._method
+        is_write = self._is_write
         self._discard(attempt)
         self._next_attempt_at = monotonic()
         if status.details in errors.STALE_TOKEN_ERRORS and method.path != AUTHENTICATE.path:

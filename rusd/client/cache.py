@@ -64,8 +64,11 @@ class RangeFollower:
         self, store: Store, prefix: Data, on_change: Callable[[], None] | None = None
     ) -> None:
         """`on_change` is called when `is_verified` may have changed."""
-        self._store, self._prefix, self._on_change = store, prefix, on_change
-        self._watches, self.transport = store._watches, store._transport
+        self._store = store
+        self._prefix = prefix
+        self._on_change = on_change
+        self._watches = store._watches
+        self.transport = store._transport
         self._write_lock = threading.Lock()
         self._state = _State({}, {}, 0, 0)
         self.last_change_revision = 0
@@ -120,9 +123,11 @@ class RangeFollower:
             with suppress(CompactedError):
                 pages = [page async for page in self._store._read_pages(get, timeout)]
                 break
-        items, revision = {item.key: item for page in pages for item in page}, pages[0].revision
+        items = {item.key: item for page in pages for item in page}
+        revision = pages[0].revision
         with self._write_lock:
-            previous, self._state = self._state, _State(items, {}, len(items), revision)
+            previous = self._state
+            self._state = _State(items, {}, len(items), revision)
             if items != previous.items or not 0 < previous.revision < revision:
                 self.last_change_revision = revision
             if revision < previous.revision:
@@ -158,7 +163,8 @@ class RangeFollower:
 
         Returns False after `stop`. Survives failovers. Raises ClientError.
         """
-        transport, failures = self.transport, 0
+        transport = self.transport
+        failures = 0
         while not self._is_stopped:
             transport.check_open()
             if self._subscription is not None:
@@ -241,7 +247,8 @@ class AsyncObserver(AsyncIterator[T]):
     def __init__(
         self, store: Store, prefix: Data, summarize: Callable[[Iterable[KeyValue]], T]
     ) -> None:
-        self._follower, self._summarize = RangeFollower(store, prefix), summarize
+        self._follower = RangeFollower(store, prefix)
+        self._summarize = summarize
         self._delivered: list[T] = []
         self._is_closed = False
 
@@ -336,7 +343,8 @@ class AsyncCache(CacheReader, AsyncResource):
     """
 
     def __init__(self, store: Store, prefix: Data, timeout: float | None = None) -> None:
-        self._store, self._timeout = store, timeout
+        self._store = store
+        self._timeout = timeout
         self._changed = store._transport.condition()
         self._follower = RangeFollower(store, prefix, self._changed.notify)
         self._error: ClientError | None = None
@@ -376,7 +384,8 @@ class AsyncCache(CacheReader, AsyncResource):
         Returns False after `timeout` seconds. While the cache is disconnected it confirms no
         revision, because the cluster may have been restored.
         """
-        deadline, follower = monotonic() + (inf if timeout is None else timeout), self._follower
+        deadline = monotonic() + (inf if timeout is None else timeout)
+        follower = self._follower
         if self.revision < revision:
             self._store._watches.request_progress()
         backoff = Backoff(_PROGRESS_TIMEOUT_S, _MAX_PROGRESS_INTERVAL_S)

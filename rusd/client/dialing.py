@@ -60,7 +60,8 @@ def channel_arguments(endpoint: str, options: Options, address: str = "") -> Cha
         # A retry policy from a DNS record could make gRPC send a write twice.
         ("grpc.service_config_disable_resolution", 1),
     ]
-    authority, target = target, address or target
+    authority = target
+    target = address or target
     if target != authority and not (secure and options.insecure_skip_tls_verify):
         settings.append(("grpc.default_authority", authority))  # also the name that TLS verifies
     if not secure:
@@ -112,7 +113,8 @@ def _fetch_server_certificate(target: str, authority: str, options: Options) -> 
     if options.cert:
         context.load_cert_chain(options.cert, options.key, password=lambda: "")
     if target.startswith("unix:"):
-        host, plain = "localhost", socket.socket(socket.AF_UNIX)
+        host = "localhost"
+        plain = socket.socket(socket.AF_UNIX)
     else:
         host, _ = _split_target(authority)
         plain = socket.create_connection(_split_target(target), options.dial_timeout)

@@ -15,7 +15,8 @@ class ClientError(Exception):
 
     def __init__(self, message: str, code: str = "", details: str = "") -> None:
         super().__init__(message)
-        self.code, self.details = code, details or message
+        self.code = code
+        self.details = details or message
 
 
 class UnavailableError(ClientError):
@@ -171,7 +172,8 @@ def final_error(status: ClientError, *, is_write: bool) -> ClientError:
 
     A failed write becomes OutcomeUnknownError unless the status is a known rejection.
     """
-    code, details = status.code, status.details
+    code = status.code
+    details = status.details
     kind: type[ClientError]
     if details == _NO_SPACE:
         kind = NoSpaceError

@@ -40,7 +40,8 @@ def unregister(channel: Any) -> None:
 
 
 def _pause(channel: Any, deadline: float) -> None:
-    pid, forking_thread = os.getpid(), threading.get_ident()
+    pid = os.getpid()
+    forking_thread = threading.get_ident()
     finished_early: list[object] = []
 
     def block(call: object) -> None:

@@ -15,8 +15,11 @@ class KeyGuard:
     """
 
     def __init__(self, store: Store, session: AsyncSession, item: KeyValue) -> None:
-        self._store, self._session, self._item = store, session, item
-        self._watches, self._transport = store._watches, store._transport
+        self._store = store
+        self._session = session
+        self._item = item
+        self._watches = store._watches
+        self._transport = store._transport
 
     def watch_after(self, revision: int) -> None:
         """Watches from `revision`, at which the key existed, until the session is lost."""

@@ -51,10 +51,8 @@ async def _wait_for_deletion(
     """Waits until one of `keys` may have been deleted after `revision`, the session is lost, or
     `timeout` seconds have passed.
     """
-    watches, (key, end) = (
-        store._watches,
-        store._codec.key_range(keys.key, prefix=keys.prefix, end=None),
-    )
+    watches = store._watches
+    key, end = store._codec.key_range(keys.key, prefix=keys.prefix, end=None)
     request = WatchCreateRequest(
         key=key, range_end=end, start_revision=revision + 1, filters=["NOPUT"]
     )
@@ -117,8 +115,12 @@ class AsyncLock:
         session: AsyncSession | None,
         value: Data = b"",
     ) -> None:
-        self._store, self._prefix, self._value = store, to_bytes(name) + b"/", to_bytes(value)
-        self._ttl, self._timeout, self._shared_session = ttl, timeout, session
+        self._store = store
+        self._prefix = to_bytes(name) + b"/"
+        self._value = to_bytes(value)
+        self._ttl = ttl
+        self._timeout = timeout
+        self._shared_session = session
         self._in_use = threading.Lock()
         """Detects concurrent use of this lock object. It is held from the start of `acquire` until
         that call fails or `release` is called.
@@ -229,7 +231,8 @@ class AsyncLock:
         )
 
     async def _acquire(self, timeout: float, *, is_block: bool) -> bool:
-        store, deadline = self._store, monotonic() + timeout
+        store = self._store
+        deadline = monotonic() + timeout
         caller = store._transport.runtime.caller()
         if not self._in_use.acquire(blocking=False):
             if self._acquisition is not None:
@@ -450,7 +453,9 @@ class AsyncElection:
     """A leader election, which `etcdctl elect` and Go programs can take part in."""
 
     def __init__(self, store: Store, name: Data, ttl: int, session: AsyncSession | None) -> None:
-        self._store, self._name, self._ttl = store, to_bytes(name), ttl
+        self._store = store
+        self._name = to_bytes(name)
+        self._ttl = ttl
         self._session = session
 
     def campaign(self, value: Data, *, timeout: float | None = None) -> AsyncLeadership:

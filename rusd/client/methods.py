@@ -32,7 +32,8 @@ class MethodFactory:
     """Creates the `Method` descriptors of one gRPC service."""
 
     def __init__(self, name: str, *, requires_leader: bool = False) -> None:
-        self._name, self._requires_leader = name, requires_leader
+        self._name = name
+        self._requires_leader = requires_leader
 
     def __call__(
         self,

@@ -37,7 +37,8 @@ class MemberConnection:
     """A gRPC channel to one address, and what is known about its health. Times are monotonic."""
 
     def __init__(self, endpoint: str, channel: ClientChannel) -> None:
-        self.endpoint, self.channel = endpoint, channel
+        self.endpoint = endpoint
+        self.channel = channel
         self.open_calls = 1
         """The number of open calls and streams, beginning with the first probe."""
         self.responded_at = self.checked_at = -inf
@@ -61,7 +62,8 @@ class MemberConnection:
         """Notes that data has arrived. `has_leader` is None if the response does not tell."""
         self.responded_at = monotonic()
         if has_leader is not None:
-            self.has_leader, self.checked_at = has_leader, self.responded_at
+            self.has_leader = has_leader
+            self.checked_at = self.responded_at
 
 
 class ConnectionPool:
@@ -70,7 +72,9 @@ class ConnectionPool:
     def __init__(
         self, options: Options, runtime: Runtime, on_failure: Callable[[str], None]
     ) -> None:
-        self._options, self._runtime, self._on_failure = options, runtime, on_failure
+        self._options = options
+        self._runtime = runtime
+        self._on_failure = on_failure
         self.pid = os.getpid()
         self.current: MemberConnection | None = None
         """The connection for new calls. It has responded at least once."""
@@ -112,8 +116,10 @@ class ConnectionPool:
     def close(self) -> None:
         """Closes all connections, which fails their calls."""
         with self._lock:
-            self._is_closed, self.current = True, None
-            connections, self._connections = self._connections, set()
+            self._is_closed = True
+            self.current = None
+            connections = self._connections
+            self._connections = set()
         self._notify()
         for connection in connections:
             connection.channel.close()
@@ -122,7 +128,8 @@ class ConnectionPool:
         """Keeps the pool connected, and notifies `changed` of each version, until `remove_user`."""
         with self._lock:
             self._users.add(changed)
-            needs_monitor, self._is_monitoring = not self._is_monitoring, True
+            needs_monitor = not self._is_monitoring
+            self._is_monitoring = True
         if needs_monitor:
             self._runtime.spawn(self._monitor(), "monitor")
 
@@ -140,7 +147,8 @@ class ConnectionPool:
             if connection.responded_at >= responded_since:
                 connection.open_calls += 1
                 return connection
-            is_requested, connection.needs_probe = connection.needs_probe, True
+            is_requested = connection.needs_probe
+            connection.needs_probe = True
         if not is_requested:
             self._notify()
         return None
@@ -190,7 +198,8 @@ class ConnectionPool:
 
     def _replacement_due_at(self) -> float:
         """Returns the time from which a better connection than the current one is needed."""
-        current, options = self.current, self._options
+        current = self.current
+        options = self._options
         if current is None or current.is_slow or not current.has_leader:
             return -inf
         timeout = options.keepalive_timeout
@@ -207,7 +216,9 @@ class ConnectionPool:
         first_probe_at = monotonic() + interval / 4
         while not self.closed:
             with self._lock:
-                version, current, now = self.version, self.current, monotonic()
+                version = self.version
+                current = self.current
+                now = monotonic()
                 if current is not None and current.probed_at == inf:
                     is_silent = now >= max(current.checked_at + interval, first_probe_at)
                     if current.needs_probe or (is_silent and self._users):
@@ -231,7 +242,10 @@ class ConnectionPool:
         if (due_at := max(self._replacement_due_at(), self._next_dial_at)) > monotonic():
             return due_at
         index = self._next_index % len(self._options.endpoints)
-        self._next_index, self._next_dial_at = index + 1, monotonic() + self._options.dial_timeout
+        next_index = index + 1
+        next_dial_at = monotonic() + self._options.dial_timeout
+        self._next_index = next_index
+        self._next_dial_at = next_dial_at
         self._open_dials += 1
         self._runtime.spawn(self._dial_endpoint(index), "dial")
         return self._next_dial_at
@@ -245,7 +259,8 @@ class ConnectionPool:
         except StatusError as status:
             self.fail_over(connection, status)
         finally:
-            connection.needs_probe, connection.probed_at = False, inf
+            connection.needs_probe = False
+            connection.probed_at = inf
             self.release(connection)
             self._notify()
 
@@ -273,7 +288,8 @@ class ConnectionPool:
 
     async def _dial_endpoint(self, index: int) -> None:
         """Tries the addresses of an endpoint, the least recently dialed first."""
-        endpoint, failure = self._options.endpoints[index], ""
+        endpoint = self._options.endpoints[index]
+        failure = ""
         try:
             addresses = await self._runtime.run_blocking(partial(resolve, endpoint, self._options))
             dialed_at = {each: self._dialed_at[endpoint].get(each, -inf) for each in addresses}
@@ -326,7 +342,8 @@ class ConnectionPool:
             # A member without a leader still serves some calls, unlike one that does not respond.
             if previous is not None and not (connection.has_leader or previous.is_unresponsive):
                 return
-            self.current, self._next_index = connection, index + 1
+            self.current = connection
+            self._next_index = index + 1
         if previous is not None:
             self._close_if_unused(previous)
             reason = NO_RESPONSE if previous.has_leader else errors.NO_LEADER

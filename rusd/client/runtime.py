@@ -181,7 +181,9 @@ def is_detached(pid: int) -> bool:
 
 class _ThreadCall:
     def __init__(self, future: Any, on_done: Callable[[], None]) -> None:
-        self._future, self._on_done, self._pid = future, on_done, os.getpid()
+        self._future = future
+        self._on_done = on_done
+        self._pid = os.getpid()
         self.is_done = False
         future.add_done_callback(self._finish)
 
@@ -232,7 +234,8 @@ class _ThreadChannel:
 
     def __init__(self, channel: Any) -> None:
         self._channel = channel
-        self._method, self._pid = cache(channel.unary_unary), os.getpid()
+        self._method = cache(channel.unary_unary)
+        self._pid = os.getpid()
         self._is_cooperative = threads.uses_gevent()
         fork.register(channel)
         self._adjust_gevent_count("gevent_decrement_channel_count")
@@ -308,7 +311,8 @@ class ThreadRuntime:
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         def main() -> None:
             thread = threading.current_thread()
-            idle_name, thread.name = thread.name, f"rusd.client {name}"
+            idle_name = thread.name
+            thread.name = f"rusd.client {name}"
             try:
                 run(work)
             finally:

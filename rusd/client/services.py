@@ -32,7 +32,8 @@ class AsyncRegistration(AsyncResource):
     """
 
     def __init__(self, store: Store, service: str, instance: Instance, ttl: int) -> None:
-        self._store, self._ttl = store, ttl
+        self._store = store
+        self._ttl = ttl
         self._key = f"{service}/{instance.address}".encode()
         fields = {"Op": 0, "Addr": instance.address, "Metadata": instance.metadata}
         self._value = json.dumps(fields, separators=(",", ":")).encode()
@@ -65,7 +66,8 @@ class AsyncRegistration(AsyncResource):
         return session
 
     async def _keep_registered(self, session: AsyncSession) -> None:
-        transport, failures = session._transport, 0
+        transport = session._transport
+        failures = 0
         while True:
             await session.wait_lost()
             # The old lease is left to expire: the key stays until the new one takes it over.
@@ -91,7 +93,8 @@ class AsyncService:
     """Registers and discovers the instances of one service."""
 
     def __init__(self, store: Store, name: str) -> None:
-        self._store, self._name = store, name
+        self._store = store
+        self._name = name
 
     def register(self, address: str, metadata: Any = None, *, ttl: int = 10) -> AsyncRegistration:
         """Registers a service instance at `address`, and keeps it registered until the returned

@@ -53,8 +53,10 @@ class AsyncSession(AsyncResource):
     """
 
     def __init__(self, store: Store, ttl: int, timeout: float | None = None) -> None:
-        self._store, self._transport = store, store._transport
-        self._ttl, self._timeout = checked_ttl(ttl), timeout
+        self._store = store
+        self._transport = store._transport
+        self._ttl = checked_ttl(ttl)
+        self._timeout = timeout
         self._lease = 0
         self._lock = threading.Lock()
         self._renewed_at = float("-inf")
@@ -175,12 +177,18 @@ class AsyncSession(AsyncResource):
             if now() - sent_at[0] < lease.TTL / 2:
                 break
             sent_at.clear()
-        self._ttl, self._renewed_at, self._lease = lease.TTL, sent_at[0], lease.ID
+        ttl = lease.TTL
+        renewed_at = sent_at[0]
+        new_lease = lease.ID
+        self._ttl = ttl
+        self._renewed_at = renewed_at
+        self._lease = new_lease
         self._transport.runtime.spawn(self._keep_alive(), "session")
 
     async def _keep_alive(self) -> None:
         """Starts each renewal on time, without waiting for the response to the previous one."""
-        transport, due_at = self._transport, self._renewed_at
+        transport = self._transport
+        due_at = self._renewed_at
         try:
             while not await self._wait_lost_until(due_at):
                 due_at = self._renewed_at + self._ttl * _RENEW_AFTER_TTL_FRACTION
@@ -212,13 +220,15 @@ class AsyncSession(AsyncResource):
             self.check()  # renewing a lost session would only delay the next holder
             self._renewal_connection = connection
 
-        sent_at, request = now(), rpc.LeaseKeepAliveRequest(ID=self._lease)
+        sent_at = now()
+        request = rpc.LeaseKeepAliveRequest(ID=self._lease)
         response = await self._transport.call(
             methods.KEEP_ALIVE, request, self._ttl, on_attempt=on_attempt
         )
         if response.TTL <= 0:
             self._mark_lost("its lease has expired or was revoked")
-        self._renewal_connection, self._renewal_failure = None, ""
+        self._renewal_connection = None
+        self._renewal_failure = ""
         with self._lock:
             if self.is_valid and sent_at > self._renewed_at:
                 self._renewed_at = sent_at
@@ -235,7 +245,8 @@ class AsyncSession(AsyncResource):
     def _mark_lost(self, reason: str) -> None:
         with self._lock:
             self._loss_reason = self._loss_reason or reason
-            callbacks, self._callbacks = self._callbacks, set()
+            callbacks = self._callbacks
+            self._callbacks = set()
         self._changed.notify()
         for callback in callbacks:
             callback()
@@ -263,7 +274,8 @@ class SessionShare(AsyncSession):
 
     def __init__(self, store: Store, parent: AsyncSession, prefix: bytes) -> None:
         super().__init__(store, parent.ttl)
-        self._parent, self._lease = parent, parent.lease
+        self._parent = parent
+        self._lease = parent.lease
         if parent._transport is not self._transport:
             raise ValueError("the session belongs to another client")
         parent.check()
@@ -276,7 +288,8 @@ class SessionShare(AsyncSession):
         return self._parent.remaining
 
     async def _revoke(self) -> None:
-        key, released = self._store._codec.key(self.key), self._parent._released_keys
+        key = self._store._codec.key(self.key)
+        released = self._parent._released_keys
         released.add(key)
         timeout = min(self._ttl, self._transport.options.timeout)
         try:

@@ -47,7 +47,8 @@ class ProcessConnections:
     """Gives each process its own transport and watch stream, so that a client survives a fork."""
 
     def __init__(self, transport: Transport) -> None:
-        self._options, self._runtime_type = transport.options, type(transport.runtime)
+        self._options = transport.options
+        self._runtime_type = type(transport.runtime)
         self._by_pid = {os.getpid(): WatchMultiplexer(transport)}
         """Keeps those of parent processes, because grpcio's finalizers must not run on them."""
         self._is_closed = False
@@ -80,7 +81,8 @@ class Store:
     """
 
     def __init__(self, connections: ProcessConnections, namespace: bytes) -> None:
-        self._connections, self._codec = connections, Codec(namespace)
+        self._connections = connections
+        self._codec = Codec(namespace)
 
     @property
     def _watches(self) -> WatchMultiplexer:
@@ -287,7 +289,9 @@ class Store:
         """
         if isinstance(keys, str | bytes):
             raise TypeError("keys must be a collection of keys; for one key, use update")
-        deadline, names, conflicts = self._transport.deadline(timeout), list(keys), 0
+        deadline = self._transport.deadline(timeout)
+        names = list(keys)
+        conflicts = 0
         while True:
             started_at = monotonic()
             read = await self.txn(success=[*map(Get, names)], timeout=deadline - started_at)

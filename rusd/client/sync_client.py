@@ -258,7 +258,8 @@ class _Lock(_BlockingWrapper[LockCore]):
     def __del__(self) -> None:
         # A handler can raise at the last instruction of `__enter__` or the first of `__exit__`
         # (CPython issue 74174). The lock would then be renewed forever.
-        core, held = self._core, self._core._acquisition
+        core = self._core
+        held = self._core._acquisition
         if self._is_used_by_statement and held and held.is_block and not held.is_released:
             held.session._transport.runtime.spawn(core._release(held), "release")
 
@@ -432,7 +433,8 @@ class Client:
         run_isolated(self._core.close)
         threads.stop_idle_workers()
 
-    update_many.__doc__, close.__doc__ = AsyncClient.update_many.__doc__, AsyncClient.close.__doc__
+    update_many.__doc__ = AsyncClient.update_many.__doc__
+    close.__doc__ = AsyncClient.close.__doc__
 
     def call(
         self, method: Method[Request, Response], request: Request, *, timeout: float | None = None

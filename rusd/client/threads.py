@@ -205,7 +205,8 @@ def call_isolated(work: Callable[[], T], undo: Callable[[T], object] | None = No
     is_main = threading.get_ident() == threading.main_thread().ident
     if not is_main or uses_gevent() or not can_start_threads():
         return work()
-    operation, context = _Operation(work), copy_context()
+    operation = _Operation(work)
+    context = copy_context()
     unclaimed = [operation]
 
     def run_once() -> None:

@@ -65,8 +65,11 @@ class OpenStream:
         token: str,
         release: Callable[[], None],
     ) -> None:
-        self.connection, self.token = connection, token
-        self.send, self.receive, self.cancel = stream.send, stream.receive, stream.cancel
+        self.connection = connection
+        self.token = token
+        self.send = stream.send
+        self.receive = stream.receive
+        self.cancel = stream.cancel
         self._release = release
 
     def close(self) -> None:
@@ -89,7 +92,8 @@ class Transport:
         """`on_failure` is called with the endpoint of each member from which the client
         fails over.
         """
-        self.options, self.runtime = options, runtime
+        self.options = options
+        self.runtime = runtime
         self.pool = ConnectionPool(options, runtime, on_failure)
         self.failures = self.pool.failures
         self.newest_revision = 0
@@ -243,7 +247,8 @@ class Transport:
         """Opens a gRPC stream to a live member before the monotonic time `deadline`. Raises
         ClientError.
         """
-        pool, changed = self.pool, self.runtime.condition()
+        pool = self.pool
+        changed = self.runtime.condition()
         token = await self.token(deadline)
         pool.add_user(changed)
         try:
@@ -307,7 +312,8 @@ class Transport:
         """
         while (token := self._token) is None:
             with self._lock:
-                is_first, self._is_logging_in = not self._is_logging_in, True
+                is_first = not self._is_logging_in
+                self._is_logging_in = True
             if is_first:
                 try:
                     if self._token is None:
@@ -378,7 +384,9 @@ class _Download:
     def __init__(
         self, transport: Transport, stream: StreamingCall, connection: MemberConnection, end: float
     ) -> None:
-        self._pool, self._stream, self._connection = transport.pool, stream, connection
+        self._pool = transport.pool
+        self._stream = stream
+        self._connection = connection
         self._changed = transport.runtime.condition()
         self._waiting_since = inf
         self._is_closed = False

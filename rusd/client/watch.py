@@ -30,7 +30,10 @@ class AsyncWatch(AsyncResource):
         request: WatchCreateRequest,
         timeout: float | None,
     ) -> None:
-        self._stream, self._codec, self._request, self._timeout = stream, codec, request, timeout
+        self._stream = stream
+        self._codec = codec
+        self._request = request
+        self._timeout = timeout
         self._subscription: Subscription | None = None
         self._events: deque[Event] = deque()
         self._is_closed = False

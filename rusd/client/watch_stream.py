@@ -76,7 +76,8 @@ class Subscription:
     def __init__(
         self, request: rpc.WatchCreateRequest, changed: Condition, *, reports_progress: bool
     ) -> None:
-        self.request, self.changed = request, changed
+        self.request = request
+        self.changed = changed
         self.reports_progress = reports_progress
         """Whether progress notifications that advance the watch's resume revision are passed on to
         the consumer.
@@ -122,7 +123,8 @@ class Subscription:
             revision: A revision that the consumer has read, or 0.
             verify_state: Tells, within a timeout, whether the cluster has the consumer's state.
         """
-        self.checkpoint, self.verify_state = Checkpoint(revision, self.request.key), verify_state
+        self.checkpoint = Checkpoint(revision, self.request.key)
+        self.verify_state = verify_state
 
     def notify(self) -> None:
         """Wakes up the consumer."""
@@ -203,7 +205,8 @@ class WatchMultiplexer:
         with self._lock:
             self._subscriptions.add(subscription)
             self._create_watcher(subscription)
-            needs_start, self._is_running = not self._is_running, True
+            needs_start = not self._is_running
+            self._is_running = True
         if needs_start:
             self.transport.runtime.spawn(self._run(), "watch stream")
 
@@ -386,7 +389,8 @@ class WatchMultiplexer:
         watcher = self._unconfirmed_watchers.popleft()
         subscription = watcher.subscription
         if not response.canceled:
-            watcher.id, watcher.created_at_revision = response.watch_id, response.header.revision
+            watcher.id = response.watch_id
+            watcher.created_at_revision = response.header.revision
             self._watchers[watcher.id] = watcher
             if self._is_proxied is None:
                 self._is_proxied = watcher.id != _FIRST_WATCH_ID
@@ -402,10 +406,12 @@ class WatchMultiplexer:
             subscription.request.start_revision = response.header.revision + 1
             subscription.first_revision = subscription.request.start_revision
         # The proxy can echo the start revision, which the cluster need not have reached.
-        start, revision = subscription.request.start_revision, response.header.revision
+        start = subscription.request.start_revision
+        revision = response.header.revision
         if not subscription.is_established and not (self._is_proxied and revision == start):
             self._record_revision(subscription, min(start - 1, revision))
-        subscription.is_established, subscription.login_attempts = True, 0
+        subscription.is_established = True
+        subscription.login_attempts = 0
         return [subscription]
 
     def _record_revision(self, subscription: Subscription, revision: int) -> None:
@@ -416,7 +422,8 @@ class WatchMultiplexer:
     def _on_events(
         self, subscription: Subscription, response: rpc.WatchResponse, size: int
     ) -> None:
-        events, start = response.events, subscription.request.start_revision
+        events = response.events
+        start = subscription.request.start_revision
         # A lagging etcd member can send events from before the start revision (etcd issue 20221).
         if events[0].kv.mod_revision < start:
             del events[: sum(each.kv.mod_revision < start for each in events)]
@@ -532,9 +539,11 @@ class WatchMultiplexer:
                 failures += 1
                 await transport.back_off(failures)
                 continue
-            is_resumed, unbroken = stream.connection is not unbroken, None
+            is_resumed = stream.connection is not unbroken
+            unbroken = None
             reader = _Reader(stream, monotonic())
-            status, has_served = await self._serve(reader, changed, is_resumed), reader.has_served
+            status = await self._serve(reader, changed, is_resumed)
+            has_served = reader.has_served
             failures, logins = (1, 0) if has_served else (failures + 1, logins)
             if status is None:
                 continue
@@ -584,9 +593,12 @@ class WatchMultiplexer:
         """Creates all watches on a stream, and waits until it fails, no watch remains, or the
         client has moved to another connection. Returns the failure, if any.
         """
-        stream, runtime = reader.stream, self.transport.runtime
+        stream = reader.stream
+        runtime = self.transport.runtime
         with self._lock:
-            self._stream, self._watchers, self._is_proxied = stream, reader.watchers, None
+            self._stream = stream
+            self._watchers = reader.watchers
+            self._is_proxied = None
             for subscription in self._subscriptions:
                 self._create_watcher(subscription)
         if is_resumed:
@@ -596,7 +608,9 @@ class WatchMultiplexer:
         await self._wait_until_obsolete(reader, changed)
         with self._lock:
             failure = reader.failure if self._stream is stream else None
-            self._stream, self._pending_progress_requests, self._watchers = None, 0, {}
+            self._stream = None
+            self._pending_progress_requests = 0
+            self._watchers = {}
             self._unconfirmed_watchers.clear()
             self._unsent_watchers.clear()
         self._suspect_rollback()
@@ -607,13 +621,15 @@ class WatchMultiplexer:
         return failure
 
     async def _wait_until_obsolete(self, reader: _Reader, changed: Condition) -> None:
-        pool, connection = self.transport.pool, reader.stream.connection
+        pool = self.transport.pool
+        connection = reader.stream.connection
         interval = self.transport.options.keepalive_time
 
         def is_obsolete() -> bool:
             if reader.failure is not None or pool.closed:
                 return True
-            current, age = pool.current, monotonic() - reader.opened_at
+            current = pool.current
+            age = monotonic() - reader.opened_at
             has_moved = current is not None and current is not connection and current.has_leader
             return has_moved and age >= len(self._replaced_streams) * _REPLACEMENT_INTERVAL_S
 
@@ -691,7 +707,8 @@ class WatchMultiplexer:
     async def _is_history_intact(
         self, subscription: Subscription, checkpoints: tuple[Checkpoint, ...]
     ) -> bool:
-        transport, failures = self.transport, 0
+        transport = self.transport
+        failures = 0
         while not subscription.is_closed and not transport.closed:
             timeout = transport.options.timeout * (1 + failures)
             try:
@@ -739,7 +756,8 @@ class WatchMultiplexer:
         """Returns whether the member behind `stream` reports etcd 3.5.13 or later, whose progress
         notifications can be trusted. Returns None if the status request fails transiently.
         """
-        metadata, changed = call_metadata(stream.token, requires_leader=False), self._changed
+        metadata = call_metadata(stream.token, requires_leader=False)
+        changed = self._changed
         try:
             call = stream.connection.channel.start(STATUS.path, b"", metadata, changed.notify)
             if not await changed.wait_for(lambda: call.is_done, self.transport.options.timeout):

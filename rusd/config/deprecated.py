@@ -69,7 +69,8 @@ def migrate_deprecated_flags(values: dict[str, str]) -> list[str]:
             continue
         new_name = name.removeprefix(_EXPERIMENTAL_PREFIX)
         if name in _GATE_BY_FLAG:
-            new_name, gate = "feature-gates", f"{_GATE_BY_FLAG[name]}={text}"
+            new_name = "feature-gates"
+            gate = f"{_GATE_BY_FLAG[name]}={text}"
             text = f"{values.pop(new_name, '')},{gate}".strip(",")
             notices.append(f"--{name} is deprecated: use --feature-gates={gate}")
         else:

@@ -21,7 +21,8 @@ def read_root_password(path: str, environ: Mapping[str, str]) -> str:
         ConfigError: The password is unusable or set twice, or ALLOW_NONE_AUTHENTICATION requires
             one and there is none.
     """
-    password, source = environ.get("ETCD_ROOT_PASSWORD", ""), "ETCD_ROOT_PASSWORD"
+    password = environ.get("ETCD_ROOT_PASSWORD", "")
+    source = "ETCD_ROOT_PASSWORD"
     path = path or environ.get("ETCD_ROOT_PASSWORD_FILE", "")
     if path and password:
         raise ConfigError("ETCD_ROOT_PASSWORD conflicts with --root-password-file: set only one")

@@ -60,7 +60,8 @@ def parse_url(text: str) -> Url:
     match = re.fullmatch(r"(\[[^\[\]]*\]|[^:\[\]@]*):([0-9]+)", parts.netloc)
     if not match or parts.query or parts.fragment:
         raise ValueError(f'URL address does not have the form "host:port": {text}')
-    host, port = match[1].strip("[]"), int(match[2])
+    host = match[1].strip("[]")
+    port = int(match[2])
     if port > 65535:
         raise ValueError(f"address {port}: invalid port: {text}")
     return Url(parts.scheme, host, port, f"{parts.scheme}://{parts.netloc}")

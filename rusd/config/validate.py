@@ -109,7 +109,8 @@ def _check_urls(flag: ServerFlag, urls: Iterable[Url]) -> None:
 
 
 def _check_tls(config: Config) -> None:
-    low, high = config.tls_min_version, config.tls_max_version
+    low = config.tls_min_version
+    high = config.tls_max_version
     for flag, version in (("tls-min-version", low), ("tls-max-version", high)):
         if version not in ("", *_TLS_VERSIONS):
             raise ConfigError(

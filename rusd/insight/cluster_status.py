@@ -56,15 +56,17 @@ class ClusterStatusService:
         `feature_level` is the cluster's feature level, which rises when an upgrade is finalized.
         `diagnostics` are functions that return the problems found on this member.
         """
-        self._archiver, self._standby_status = archiver, standby_status
-        self._remediations, self._diagnostics, self._snapshot_service = (
-            remediations,
-            diagnostics,
-            snapshot_service,
-        )
-        self._finalizer, self._feature_level = finalizer, feature_level
-        self._maintenance, self._membership = maintenance, membership
-        self._peers, self._headers = peers, headers
+        self._archiver = archiver
+        self._standby_status = standby_status
+        self._remediations = remediations
+        self._diagnostics = diagnostics
+        self._snapshot_service = snapshot_service
+        self._finalizer = finalizer
+        self._feature_level = feature_level
+        self._maintenance = maintenance
+        self._membership = membership
+        self._peers = peers
+        self._headers = headers
         self._tasks = BackgroundTasks()
         peers.register_rpc_handler(PeerMethod.STATUS, self._serve_status)
 
@@ -123,7 +125,8 @@ class ClusterStatusService:
             return pb.MemberState(member=member, error=f"no response within {_PEER_TIMEOUT_S:g} s")
         except (PeerCallError, PeerUnreachableError) as error:
             return pb.MemberState(member=member, error=str(error))
-        status, report = StatusResponse.FromString(body), pb.Report.FromString(body)
+        status = StatusResponse.FromString(body)
+        report = pb.Report.FromString(body)
         version = report.rusd_version
         return pb.MemberState(member=member, status=status, rusd_version=version, report=report)
 

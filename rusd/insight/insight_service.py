@@ -191,7 +191,9 @@ class InsightService:
         request = call.request
         response = pb.TopResponse(milliseconds=round((monotonic() - since) * 1000))
         grouping, limit = _parse_grouping(request.grouping)
-        prefixes, clients, users = LoadsByName(pb.Load), LoadsByName(pb.Load), LoadsByName(pb.Load)
+        prefixes = LoadsByName(pb.Load)
+        clients = LoadsByName(pb.Load)
+        users = LoadsByName(pb.Load)
         total = response.total
 
         def address(remote: str) -> bytes:
@@ -249,10 +251,8 @@ class InsightService:
         call.reservation.take(_PAGE_MEMORY_BYTES)
         request = call.request
         shows_users = self._may_see_users(call)
-        keyspace, limit = (
-            self._keyspace,
-            min(request.limit or _DEFAULT_HISTORY_LIMIT, _MAX_HISTORY_LIMIT),
-        )
+        keyspace = self._keyspace
+        limit = min(request.limit or _DEFAULT_HISTORY_LIMIT, _MAX_HISTORY_LIMIT)
         before = request.before if request.before > 0 else keyspace.revision + 1
         compacted = max(0, keyspace.compacted_revision)
         page = yield from read_key_history(keyspace, request.key, before, limit)
@@ -365,7 +365,8 @@ def _add_sample(sample: LoadSample, weight: float, loads: Iterable[pb.Load]) -> 
     """Adds a sampled request or watch event to the operation and byte counters of each of `loads`,
     counting it `weight` times.
     """
-    count, size = round(weight), round(weight * sample.size)
+    count = round(weight)
+    size = round(weight * sample.size)
     for load in loads:
         if sample.kind is SampleKind.READ:
             load.reads += count

@@ -61,11 +61,9 @@ class RequestSampler:
     def __init__(
         self, dispatcher: BatchDispatcher, after_entry: AfterEntryHooks, keyspace: Keyspace
     ) -> None:
-        self._dispatcher, self._after_entry_hooks, self._keyspace = (
-            dispatcher,
-            after_entry,
-            keyspace,
-        )
+        self._dispatcher = dispatcher
+        self._after_entry_hooks = after_entry
+        self._keyspace = keyspace
         self._active_callers = 0
         self.samples: list[LoadSample] = []
         self._sampling_interval = 1
@@ -114,7 +112,8 @@ class RequestSampler:
         Returns `passed`, the calls to dispatch, with each sampled read wrapped to record its
         response size.
         """
-        index, count = self._requests_to_skip, len(calls)
+        index = self._requests_to_skip
+        count = len(calls)
         if index < count:
             passed = passed.copy()
             while index < count:
@@ -152,7 +151,8 @@ class RequestSampler:
     def _sample_changes(self) -> None:
         """Takes samples from the key changes that are about to be sent to watchers as events."""
         transactions = self._keyspace.undelivered_txns
-        index, count = self._txns_to_skip, len(transactions)
+        index = self._txns_to_skip
+        count = len(transactions)
         while index < count:
             _, changes = transactions[index]
             if isinstance(changes, list):

@@ -77,7 +77,8 @@ def upgrade_steps(
     outdated = [member for member in responding if member.rusd_version != release]
     # Restart the leader last, so that leadership is transferred only once.
     for member in sorted(outdated, key=lambda member: member.status.leader == member.member.ID):
-        name, version = _name_of(member), member.rusd_version
+        name = _name_of(member)
+        version = member.rusd_version
         yield f"Restart {name}, which runs rusd {version}, with rusd {release}."
     supported_level = min((member.report.level for member in members), default=1)
     if not needs_finalization or (not outdated and supported_level <= feature_level):

@@ -56,9 +56,11 @@ class PeriodicPolicy:
         current time.
         """
         self.interval = min(period, _HOUR_S) / 10
-        self._period_s, self._min_gap_s = period, min(period, _HOUR_S)
+        self._period_s = period
+        self._min_gap_s = min(period, _HOUR_S)
         self._revision_samples: deque[_RevisionSample] = deque()
-        self._compacted_at, self._compacted_revision = now, 0
+        self._compacted_at = now
+        self._compacted_revision = 0
 
     def due_revision(self, now: float, revision: int) -> int:
         samples = self._revision_samples
@@ -79,7 +81,8 @@ class PeriodicPolicy:
         return older[-1] if older else 0
 
     def record_compaction(self, now: float, revision: int) -> None:
-        self._compacted_at, self._compacted_revision = now, revision
+        self._compacted_at = now
+        self._compacted_revision = revision
 
 
 class RevisionPolicy:
@@ -90,7 +93,8 @@ class RevisionPolicy:
     interval = _REVISION_MODE_INTERVAL_S
 
     def __init__(self, retention: int) -> None:
-        self._retention, self._compacted_revision = retention, 0
+        self._retention = retention
+        self._compacted_revision = 0
 
     def due_revision(self, _now: float, revision: int, /) -> int:
         target = self.max_compactable_revision(_now, revision)
@@ -117,8 +121,12 @@ class AutoCompactor:
         role: ClusterRole,
         log: Logger,
     ) -> None:
-        self._policy, self._proposer, self._log = policy, proposer, log
-        self._replica, self._keyspace, self._role = replica, keyspace, role
+        self._policy = policy
+        self._proposer = proposer
+        self._log = log
+        self._replica = replica
+        self._keyspace = keyspace
+        self._role = role
         self._loop = asyncio.get_running_loop()
         self._is_proposal_in_flight = False
         self._periodic = PeriodicTask(
@@ -148,7 +156,8 @@ class AutoCompactor:
         """Compacts ahead of schedule, as far as the retention permits. Used near the
         space quota.
         """
-        now, keyspace = self._loop.time(), self._keyspace
+        now = self._loop.time()
+        keyspace = self._keyspace
         target = self._policy.max_compactable_revision(now, keyspace.revision)
         if target > keyspace.compacted_revision and not self._is_proposal_in_flight:
             self._propose(now, target)

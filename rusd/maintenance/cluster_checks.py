@@ -239,7 +239,8 @@ def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Ite
                     "a standby has fenced this cluster, which serves no writes or linearizable "
                     f"reads (alarm CORRUPT {name}); no data is corrupt"
                 )
-                name, remedy = "", _FENCE_ADVICE
+                name = ""
+                remedy = _FENCE_ADVICE
             elif alarm.alarm == NOSPACE:
                 message = "writes are rejected (alarm NOSPACE)"
                 where = " on the source" if is_standby(view) else ""

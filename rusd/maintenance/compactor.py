@@ -35,9 +35,11 @@ class Compactor:
 
         `on_failure` is called when the backend cannot be written. The member must then stop.
         """
-        self._on_failure, self._environment = on_failure, environment
+        self._on_failure = on_failure
+        self._environment = environment
         self._batch_limit = max(1, min(batch_limit, EVENTS_PER_STEP))
-        self._keyspace, self._log = keyspace, log
+        self._keyspace = keyspace
+        self._log = log
         self._pause_per_event_s = pause_s / max(1, batch_limit)
         """Seconds to pause after a compaction batch, for each key revision that the batch
         processed.
@@ -78,7 +80,8 @@ class Compactor:
         """Abandons the physical compaction in progress and starts no other. It is resumed when the
         member next starts.
         """
-        self._is_stopped, self._remaining_batches = True, None
+        self._is_stopped = True
+        self._remaining_batches = None
 
     def restart(self) -> None:
         """Abandons the physical compaction in progress and starts over. Call it after a snapshot
@@ -109,7 +112,8 @@ class Compactor:
         try:
             events = next(batches, 0)
         except CorruptBackendError as error:
-            self._remaining_batches, self._corruption_error = None, str(error)
+            self._corruption_error = str(error)
+            self._remaining_batches = None
             self._log.warn("suspended compaction: the data is corrupt", error=str(error))
             self._keyspace.report_corruption(error)
             self._notify_waiters()
@@ -140,7 +144,8 @@ class Compactor:
             )
 
     def _notify_waiters(self) -> None:
-        waiters, self._waiters = self._waiters, []
+        waiters = self._waiters
+        self._waiters = []
         for on_done, on_corrupt in waiters:
             if self._corruption_error is None:
                 on_done()

@@ -69,9 +69,15 @@ class CorruptionChecker:
         """The leader compares all data every `full_interval_s`, and the data up to the last
         compaction every `compaction_interval_s`. An interval of 0 disables that check.
         """
-        self._proposer, self._replica = proposer, replica
-        self._keyspace, self._membership, self._role = keyspace, membership, role
-        self._reads, self._peers, self._compactor, self._log = reads, peers, compactor, log
+        self._proposer = proposer
+        self._replica = replica
+        self._keyspace = keyspace
+        self._membership = membership
+        self._role = role
+        self._reads = reads
+        self._peers = peers
+        self._compactor = compactor
+        self._log = log
         self._last_checked_compact_revision = 0
         """The latest compaction revision at which the members' hashes were compared; 0 if none."""
         checks = (

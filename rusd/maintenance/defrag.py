@@ -23,7 +23,9 @@ class Defragmenter:
         executor: Executor,
         log: Logger,
     ) -> None:
-        self._engine, self._executor, self._log = engine, executor, log
+        self._engine = engine
+        self._executor = executor
+        self._log = log
         self._corruption_reporter = corruption_reporter
         self._running_defrag: asyncio.Future[None] | None = None
         self.is_stopped = False
@@ -64,12 +66,14 @@ class Defragmenter:
 
     def _start_compaction(self) -> "asyncio.Future[None]":
         loop = asyncio.get_running_loop()
-        size_before, started_at = self._engine.size(), loop.time()
+        size_before = self._engine.size()
+        started_at = loop.time()
         self._log.info("starting defragment", **{"current-db-size-bytes": size_before})
         future = loop.run_in_executor(self._executor, self._engine.compact)
 
         def finish(done: "asyncio.Future[None]") -> None:
-            self._running_defrag, error = None, done.exception()
+            error = done.exception()
+            self._running_defrag = None
             if self.is_stopped:
                 return
             if error is not None:

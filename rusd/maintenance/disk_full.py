@@ -19,7 +19,9 @@ class DiskFullHandler:
     def __init__(
         self, proposer: Proposer, replica: Replica, leadership: LeadershipPolicy, log: Logger
     ) -> None:
-        self._proposer, self._replica, self._leadership = proposer, replica, leadership
+        self._proposer = proposer
+        self._replica = replica
+        self._leadership = leadership
         self._log = log
         leadership.register_problem(TransferReason.DISK_FULL, lambda: replica.disk_full_error)
         replica.on_disk_full_change.append(self._on_disk_space_change)

@@ -30,9 +30,11 @@ class DiskStallMonitor:
         log: Logger,
     ) -> None:
         """A WAL write counts as stalled after `stall_timeout_s` seconds."""
-        self._replica, self._leadership = replica, leadership
+        self._replica = replica
+        self._leadership = leadership
         self._stall_timeout_s = stall_timeout_s
-        self._remediation_log, self._log = remediation_log, log
+        self._remediation_log = remediation_log
+        self._log = log
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
         self._is_stalled = False
         leadership.register_problem(TransferReason.DISK_STALL, lambda: self._is_stalled)

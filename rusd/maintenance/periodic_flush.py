@@ -31,8 +31,11 @@ class PeriodicFlusher:
         environment: Environment,
         log: Logger,
     ) -> None:
-        self._engine, self._keyspace, self._executor = engine, keyspace, executor
-        self._environment, self._log = environment, log
+        self._engine = engine
+        self._keyspace = keyspace
+        self._executor = executor
+        self._environment = environment
+        self._log = log
         self._periodic = PeriodicTask(_FLUSH_INTERVAL_S, self._flush_if_changed)
         self._flush_count = 0
         self.flushed_index = keyspace.consistent_index.position

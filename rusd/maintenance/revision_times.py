@@ -44,7 +44,9 @@ class RevisionTimeIndex:
         """Loads the stored (revision, time) samples from the file `path`, if it exists. New samples
         are written to it on `executor`. `now` returns Unix time in seconds.
         """
-        self._path, self._keyspace, self._now = path, keyspace, now
+        self._path = path
+        self._keyspace = keyspace
+        self._now = now
         self._revisions, self._times = _load_samples(path)
         self._executor = executor
         self._written_sample_count = len(self._revisions)
@@ -135,7 +137,8 @@ class RevisionTimeIndex:
                 return  # the disk is slow; the next write includes these samples
             if self._pending_write.exception() is not None:
                 self._written_sample_count = 0
-        first, self._written_sample_count = self._written_sample_count, len(self._revisions)
+        first = self._written_sample_count
+        self._written_sample_count = len(self._revisions)
         samples = array("q")
         for sample in zip(self._revisions[first:], self._times[first:], strict=True):
             samples.extend(sample)
@@ -150,7 +153,8 @@ def _load_samples(path: Path) -> "tuple[array[int], array[int]]":
     """
     data = path.read_bytes() if path.exists() else b""
     samples = array("q", data[: len(data) // _SAMPLE_BYTES * _SAMPLE_BYTES])
-    revisions, times = samples[::2], samples[1::2]
+    revisions = samples[::2]
+    times = samples[1::2]
     if all(map(lt, revisions, revisions[1:])):
         return revisions, times
     return array("q"), array("q")

@@ -75,12 +75,12 @@ class Scrubber:
         `--scrub-interval`, the longest time between two scrubs of the database; 0 disables periodic
         scrubs.
         """
-        self._engine, self._applied_index, self._corruption_reporter = (
-            engine,
-            applied_index,
-            corruption_reporter,
-        )
-        self._max_interval_s, self._log, self._environment = max_interval_s, log, environment
+        self._engine = engine
+        self._applied_index = applied_index
+        self._corruption_reporter = corruption_reporter
+        self._max_interval_s = max_interval_s
+        self._log = log
+        self._environment = environment
         self._loop = asyncio.get_running_loop()
         self._thread = environment.create_executor(1, "scrub")
         self._timer: asyncio.TimerHandle | None = None
@@ -163,14 +163,17 @@ class Scrubber:
         self._running_pass = running
 
     def _finish_pass(self, finished: _ScrubPass, error: Exception | None) -> None:
-        self._running_pass, now = None, self._environment.now()
+        now = self._environment.now()
+        self._running_pass = None
         if self._is_cancelled(finished.database):  # an error would be about the old database
             self._start_pass()
             return
         self._is_urgent = False
         self._schedule_next_pass(now - finished.started_at)
         if error is None:
-            self._last_clean_pass, self.last_success_at = (finished, now), self._environment.time()
+            last_success_at = self._environment.time()
+            self._last_clean_pass = (finished, now)
+            self.last_success_at = last_success_at
         elif isinstance(error, CorruptBackendError):
             self._corruption_reporter.report(error)
         else:
@@ -208,7 +211,8 @@ class Scrubber:
         between two simulations with the same seed.
         """
         environment = self._environment
-        worked_s, paused_s = environment.thread_time() - self._slice_started_at, 0.0
+        worked_s = environment.thread_time() - self._slice_started_at
+        paused_s = 0.0
         while not self._is_cancelled(database):
             if worked_s < _CPU_SLICE_S:
                 return

@@ -82,8 +82,12 @@ class SpaceQuotaMonitor:
         """`db_size` returns bytes. `quota_bytes` is `--quota-backend-bytes`: 0 for the default,
         negative for no quota.
         """
-        self._proposer, self._replica, self.db_size, self._log = proposer, replica, db_size, log
-        self._alarms, self._counters = alarms, keyspace.counters
+        self._proposer = proposer
+        self._replica = replica
+        self.db_size = db_size
+        self._log = log
+        self._alarms = alarms
+        self._counters = keyspace.counters
         self.quota_bytes = sys.maxsize if quota_bytes < 0 else configured_space_quota(quota_bytes)
         self.has_raised_alarm = False
         """Whether this member has raised a NOSPACE alarm because its database exceeded the quota.
@@ -105,7 +109,8 @@ class SpaceQuotaMonitor:
         if NOSPACE in self._alarms:
             # After the alarm is cleared, the next put can raise it again. A compaction, which frees
             # space, cannot.
-            self._next_check_bytes, self._last_put_count = 0, self._counters.puts
+            self._next_check_bytes = 0
+            self._last_put_count = self._counters.puts
         elif self._counters.written_bytes >= self._next_check_bytes and (
             self._next_check_bytes or self._counters.puts != self._last_put_count
         ):

@@ -56,21 +56,23 @@ class SpaceQuotaRecovery:
         """`auto_compactor` is used to compact early near the quota, within the configured
         retention. It is None if auto-compaction is off, and no revisions are removed then.
         """
-        self._quota, self._proposer, self._replica = quota, proposer, replica
-        self._alarms, self._raft_transport = alarms, raft_transport
+        self._quota = quota
+        self._proposer = proposer
+        self._replica = replica
+        self._alarms = alarms
+        self._raft_transport = raft_transport
         self._defragmenter = defragmenter
-        self._auto_compactor, self._remediation_log, self._log = (
-            auto_compactor,
-            remediation_log,
-            log,
-        )
+        self._auto_compactor = auto_compactor
+        self._remediation_log = remediation_log
+        self._log = log
         self._has_warned_auto_compaction_off = self._is_defrag_queued = False
         self._needs_defrag = True
         """Whether the database files may still hold compacted data that a defragmentation would
         free. Initially true, because the previous process may have exited before it defragmented.
         """
         self._is_defrag_postponed = False
-        self._cooldown_ends_at, self._cooldown_max_bytes = 0.0, 0.0
+        self._cooldown_ends_at = 0.0
+        self._cooldown_max_bytes = 0.0
         self._loop = asyncio.get_running_loop()
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll, run_at_start=True)
         self._clear_alarm_proposal: asyncio.Future[object] | None = None
@@ -97,8 +99,10 @@ class SpaceQuotaRecovery:
         """Defragments if the database is small or near its quota. Call it after each physical
         compaction.
         """
-        size, defragmenter = self._quota.db_size(), self._defragmenter
-        self._needs_defrag, self._is_defrag_postponed = True, False
+        size = self._quota.db_size()
+        defragmenter = self._defragmenter
+        self._needs_defrag = True
+        self._is_defrag_postponed = False
         if self._is_defrag_queued or not (
             defragmenter.is_cheap or size > NEAR_QUOTA_FRACTION * self._quota.quota_bytes
         ):
@@ -135,7 +139,8 @@ class SpaceQuotaRecovery:
         """Starts the cool-down. Logs how much space was reclaimed, and must still be freed."""
         if self._defragmenter.is_stopped or done.exception() is not None:
             return
-        size, quota_bytes = self._quota.db_size(), self._quota.quota_bytes
+        size = self._quota.db_size()
+        quota_bytes = self._quota.quota_bytes
         now = self._loop.time()
         self._cooldown_ends_at = now + _COOLDOWN_FACTOR * (now - started_at)
         self._cooldown_max_bytes = size + _COOLDOWN_SPACE_FRACTION * (quota_bytes - size)

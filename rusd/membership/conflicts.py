@@ -219,7 +219,8 @@ def _voters(state: pb.ProcessState) -> list[Member]:
 
 
 def _has_quorum_without(view: ClusterView, excluded: Iterable[ProbeResult]) -> bool:
-    voters, urls = _voters(view.own_state), {reply.urls for reply in excluded}
+    voters = _voters(view.own_state)
+    urls = {reply.urls for reply in excluded}
     left = sum(sorted_peer_urls(voter.peerURLs) not in urls for voter in voters)
     return 2 * left > len(voters) or not voters
 
@@ -259,7 +260,8 @@ def _peers_without_data(view: ClusterView) -> list[ProbeResult]:
     members = {sorted_peer_urls(each.peerURLs): each for each in view.own_state.members}
 
     def lacks_data(reply: ProbeResult) -> bool:
-        state, member = reply.state, members[reply.urls]
+        state = reply.state
+        member = members[reply.urls]
         if reply.phase != pb.RUNNING:
             # An empty process may soon take the slot of a member that was never started.
             is_lost = bool(member.clientURLs) or view.leaderless_s > _MEMBERSHIP_LAG_S
@@ -293,8 +295,10 @@ def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
     divergent Raft log. That is mainly so when the rival's cluster has a leader and more voters, or
     when the local side has no live quorum.
     """
-    own, other = view.own_state, rival.state
-    ours, theirs = len(_voters(own)), len(_voters(other))
+    own = view.own_state
+    other = rival.state
+    ours = len(_voters(own))
+    theirs = len(_voters(other))
     is_same_cluster = other.cluster_id == own.cluster_id
     if not _lists_local_member(view, rival):
         # A member of this cluster was forced to form a new one, and that has been grown again.
@@ -337,11 +341,9 @@ def plan_resolution(view: ClusterView) -> ResolutionPlan:
     rejoin, and whether the local member must force a new cluster. If that is not possible, the
     plan's `obstacle` says why.
     """
-    own, conflicting, dataless = (
-        view.own_state,
-        find_conflicting_peers(view),
-        _peers_without_data(view),
-    )
+    own = view.own_state
+    conflicting = find_conflicting_peers(view)
+    dataless = _peers_without_data(view)
     # Unusable data that this history does not cover can only be given up by an operator.
     conflicting += [
         reply
@@ -451,7 +453,8 @@ def member_histories(view: ClusterView) -> list[MemberHistory]:
     """Returns the rows of `rusd conflict show`: the local member, its peers, and any conflicting
     process.
     """
-    conflicting, compatible = find_conflicting_peers(view), _compatible_peers(view)
+    conflicting = find_conflicting_peers(view)
+    compatible = _compatible_peers(view)
     members = {sorted_peer_urls(each.peerURLs): each.name for each in view.own_state.members}
     rows = [_history_row(view.own_state.name, view.own_state, "this member")]
     for reply in view.probe_results:
@@ -473,7 +476,8 @@ def member_histories(view: ClusterView) -> list[MemberHistory]:
 def _history_row(name: str, state: pb.ProcessState, relation: str) -> MemberHistory:
     if not state.HasField("position"):
         return MemberHistory(name, "", "no data", status="waiting")
-    position, written = state.position, state.last_write_time
+    position = state.position
+    written = state.last_write_time
     return MemberHistory(
         name,
         "/".join(each.hex()[:8] or "-" for each in (position.incarnation, position.epoch)),

@@ -353,7 +353,8 @@ def _decide_join(
 def _decide_without_data(
     local: LocalState, config: Config, replies: Sequence[ProbeResult], elapsed_s: float
 ) -> StartupAction:
-    initial, is_new = initial_peers(config), config.initial_cluster_state == "new"
+    initial = initial_peers(config)
+    is_new = config.initial_cluster_state == "new"
     running = _own_cluster(config, replies)
     if running:
         return _decide_with_running_peers(local, config, replies, running, elapsed_s)

@@ -193,7 +193,9 @@ def _connect(config: Config) -> "Client":
     configure_grpc()
     from rusd.client import Client
 
-    cacert, cert, key = config.discovery_cacert, config.discovery_cert, config.discovery_key
+    cacert = config.discovery_cacert
+    cert = config.discovery_cert
+    key = config.discovery_key
     scheme = "https" if cacert or cert or not config.discovery_insecure_transport else "http"
     urls = [each if "://" in each else f"{scheme}://{each}" for each in config.discovery_endpoints]
     if not any(url.startswith("https://") for url in urls):

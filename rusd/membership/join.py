@@ -57,7 +57,8 @@ class JoinClient:
     """Lists the members of the cluster to join, and adds this member to it."""
 
     def __init__(self, config: Config, environment: Environment) -> None:
-        self._config, self._environment = config, environment
+        self._config = config
+        self._environment = environment
 
     async def list_members(self, client_url: str) -> ProbeResult:
         """Calls MemberList at the client URL `client_url`, and returns the members as a

@@ -171,7 +171,9 @@ def inspect_data_dir(config: Config, restart: RestartRequest, now: float) -> Loc
     """
     data_dir = Path(config.data_dir)
     _check_wal_dir(data_dir, config.wal_dir)
-    disk, summary, error = restart.data_state, restart.summary, restart.error
+    disk = restart.data_state
+    summary = restart.summary
+    error = restart.error
     if disk is None:
         disk, summary, error = _classify_data_dir(config)
     if disk is not DataDirState.CORRUPT:
@@ -236,11 +238,9 @@ def _read_database_summary(data_dir: Path) -> DataSummary | None:
         return None
     with open_state_table(directory) as state:
         try:
-            membership, metadata, epochs = (
-                Membership.load(state),
-                read_store_metadata(state),
-                load_epochs(state),
-            )
+            membership = Membership.load(state)
+            metadata = read_store_metadata(state)
+            epochs = load_epochs(state)
         except Exception as error:  # rocksdict has no error classes
             raise OSError(f"the database in {directory} cannot be read: {error}") from None
     if membership is None:
@@ -268,7 +268,8 @@ def _summarize_corrupt_data(config: Config) -> DataSummary:
             summaries.append(tables)
     summary = max(summaries, key=lambda each: each.position.index, default=DataSummary())
     known = summary.position
-    history, commit = History(), known.index
+    history = History()
+    commit = known.index
     for entries, state in read_intact_frames(wal_directory(data_dir, config.wal_dir)):
         commit = max(commit, state.commit)
         for entry in entries:
@@ -302,8 +303,10 @@ class IdentityFile:
         """`summary` returns the current `DataSummary` to store. `thread` is the executor that
         writes the file; it must have one worker, so that the writes keep their order.
         """
-        self._paths, self._summary = _identity_files(config), summary
-        self._thread, self._log = thread, log
+        self._paths = _identity_files(config)
+        self._summary = summary
+        self._thread = thread
+        self._log = log
 
     def update(self) -> None:
         """Rewrites the identity file in the background, with the member's current IDs, peers and

@@ -117,10 +117,15 @@ class HistoryMonitor:
         log: Logger,
     ) -> None:
         """Registers the PROBE peer RPC. `restart` requests an in-process restart of the member."""
-        self._config, self._replica, self._peers = config, replica, peers
-        self._membership, self._keyspace = membership, keyspace
-        self._health, self._request_restart = health, restart
-        self._environment, self._log = environment, log
+        self._config = config
+        self._replica = replica
+        self._peers = peers
+        self._membership = membership
+        self._keyspace = keyspace
+        self._health = health
+        self._request_restart = restart
+        self._environment = environment
+        self._log = log
         self._loop = asyncio.get_running_loop()
         self._resolutions = resolutions
         self._last_contact_at: dict[PeerUrls, float] = {}
@@ -202,7 +207,8 @@ class HistoryMonitor:
         if self._needs_probes():
             self._act_on_view(await self.probe_peers())
         else:
-            self._cluster_view, self.conflict_verdict = None, ConflictVerdict.NO_CONFLICT
+            self._cluster_view = None
+            self.conflict_verdict = ConflictVerdict.NO_CONFLICT
 
     def _needs_probes(self) -> bool:
         oldest = self._loop.time() - _CONTACT_TTL_S
@@ -234,7 +240,8 @@ class HistoryMonitor:
         """Returns this member's registered peer URLs, or the advertised ones if those are other
         addresses, as with a foreign disk.
         """
-        registered, advertised = self.data_summary().own_urls, self._advertised_urls
+        registered = self.data_summary().own_urls
+        advertised = self._advertised_urls
         flag = self._config.initial_advertise_peer_urls
         if flag == DEFAULTS.initial_advertise_peer_urls or registered == advertised:
             return registered
@@ -248,7 +255,8 @@ class HistoryMonitor:
         this one. Returns the results together with this member's own state.
         """
         own_urls = await self._actual_urls()
-        raw, summary = self._replica.raw, self.data_summary()
+        raw = self._replica.raw
+        summary = self.data_summary()
         expected = (
             *summary.peers,
             *(sorted_peer_urls(e.peer_urls) for e in self._resolutions.superseded()),
@@ -278,7 +286,8 @@ class HistoryMonitor:
         )
 
     def _act_on_view(self, view: ClusterView) -> None:
-        raw, divergence = self._replica.raw, self._replica.divergence
+        raw = self._replica.raw
+        divergence = self._replica.divergence
         is_conflict = divergence is not None and not divergence.is_loss
         verdict = ConflictVerdict.STOP if is_conflict else conflicts.assess_conflict(view)
         self._record_verdict(view, verdict)
@@ -351,7 +360,8 @@ class HistoryMonitor:
 
     def _record_verdict(self, view: ClusterView, verdict: ConflictVerdict) -> None:
         is_new = verdict is not self.conflict_verdict
-        self._cluster_view, self.conflict_verdict = view, verdict
+        self._cluster_view = view
+        self.conflict_verdict = verdict
         if verdict in _BLOCKING_VERDICTS:
             self.needs_operator.set()
         if is_new and verdict is not ConflictVerdict.NO_CONFLICT:
@@ -398,7 +408,8 @@ class HistoryMonitor:
         corrupt, or the cluster has given its peer URLs to a replacement, it restarts to rejoin with
         a new member ID.
         """
-        view, corruption_reporter = await self.probe_peers(), self._health.corruption_reporter
+        view = await self.probe_peers()
+        corruption_reporter = self._health.corruption_reporter
         if not self._membership.is_removed and not conflicts.confirms_removal(view):
             return True  # the next probes decide
         summary = self.data_summary()
@@ -420,7 +431,8 @@ class HistoryMonitor:
         return False
 
     def _process_state(self) -> pb.ProcessState:
-        membership, keyspace = self._membership, self._keyspace
+        membership = self._membership
+        keyspace = self._keyspace
         last_term, last_index = self._replica.raw.log_end()
         return pb.ProcessState(
             phase=pb.RUNNING,
@@ -447,7 +459,8 @@ class HistoryMonitor:
             request = pb.ProbeRequest.FromString(body)
         except DecodeError:
             raise PeerCallError("the request is not a ProbeRequest") from None
-        position, state = decode_position(request.position), self._process_state()
+        position = decode_position(request.position)
+        state = self._process_state()
         state.relation = relation = self._replica.raw.compare_position(position)
         # A request proves nothing. It only names a process to probe, whose response then counts.
         urls = sorted_peer_urls(request.peer_urls)

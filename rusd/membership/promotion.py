@@ -56,9 +56,13 @@ class LearnerPromoter:
         resolutions: ResolutionStore,
         remediation_log: RemediationLog,
     ) -> None:
-        self._membership_changer, self._proposer = membership_changer, proposer
-        self._membership, self._alarms, self._resolutions = membership, alarms, resolutions
-        self._replica, self._remediation_log = replica, remediation_log
+        self._membership_changer = membership_changer
+        self._proposer = proposer
+        self._membership = membership
+        self._alarms = alarms
+        self._resolutions = resolutions
+        self._replica = replica
+        self._remediation_log = remediation_log
         self._loop = asyncio.get_running_loop()
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
         self._promotion_task: asyncio.Task[None] | None = None

@@ -107,10 +107,16 @@ class MembershipChanger:
         `timeout` is in seconds, `strict` is `--strict-reconfig-check`, and `time` returns Unix
         seconds.
         """
-        self._proposer, self._replica, self._peers = proposer, replica, peers
-        self._membership, self._loop = membership, asyncio.get_running_loop()
-        self._timeout_s, self._time, self._random = timeout, time, random
-        self._strict_reconfig_check, self._max_learners = strict, max_learners
+        self._proposer = proposer
+        self._replica = replica
+        self._peers = peers
+        self._membership = membership
+        self._loop = asyncio.get_running_loop()
+        self._timeout_s = timeout
+        self._time = time
+        self._random = random
+        self._strict_reconfig_check = strict
+        self._max_learners = max_learners
         # Raft accepts one configuration change at a time, and would drop a second one.
         self._change_lock = asyncio.Lock()
         self._unreachable_since: dict[int, float] = {}
@@ -155,7 +161,8 @@ class MembershipChanger:
 
         A process that continues the interrupted replacement of a read replica stays a read replica.
         """
-        urls, membership = _normalize_urls(peer_urls), self._membership
+        urls = _normalize_urls(peer_urls)
+        membership = self._membership
         if any(
             lost.isReadReplica and sorted(lost.peerURLs) == urls
             for lost in membership.awaiting_replacement.values()
@@ -193,7 +200,8 @@ class MembershipChanger:
 
         A learner has no vote and no data of its own, so nothing is lost.
         """
-        now, before = self._loop.time(), self._unreachable_since
+        now = self._loop.time()
+        before = self._unreachable_since
         self._unreachable_since = {
             each.ID: before.get(each.ID, now)
             for each in joining
@@ -228,7 +236,8 @@ class MembershipChanger:
         If it fails between the two steps, `lost` is in `Membership.awaiting_replacement`, and a
         retry continues from there.
         """
-        membership, urls = self._membership, list(lost.peerURLs)
+        membership = self._membership
+        urls = list(lost.peerURLs)
         if lost.ID in membership.members:
             row = Member(
                 ID=lost.ID,
@@ -267,8 +276,10 @@ class MembershipChanger:
         """Promotes a learner to a voter. The request is forwarded to the leader, and retried if the
         leader changes.
         """
-        replica, member = self._replica, self._membership.members.get(id_)
-        term, was_learner = replica.raw.term, member is not None and member.isLearner
+        replica = self._replica
+        member = self._membership.members.get(id_)
+        term = replica.raw.term
+        was_learner = member is not None and member.isLearner
         try:
             return await run_on_leader(
                 replica,
@@ -322,7 +333,8 @@ class MembershipChanger:
         return generate_learner_id(urls, origin, self._random.getrandbits(32))
 
     def _unused_member_id(self, urls: Iterable[str]) -> int:
-        membership, now = self._membership, int(self._time())
+        membership = self._membership
+        now = int(self._time())
         while True:
             id_ = member_id(urls, "", now)
             if id_ not in membership.members and id_ not in membership.removed:

@@ -65,18 +65,15 @@ class RejoinServer:
 
         A process that `resolutions` names is admitted even if it is not a member.
         """
-        self._membership_changer, self._membership = membership_changer, membership
-        self._replica, self._reads, self._peers, self._bootstrap_rpc = (
-            replica,
-            reads,
-            peers,
-            call_peer,
-        )
-        self._remediation_log, self._is_enabled, self._resolutions = (
-            remediation_log,
-            is_enabled,
-            resolutions,
-        )
+        self._membership_changer = membership_changer
+        self._membership = membership
+        self._replica = replica
+        self._reads = reads
+        self._peers = peers
+        self._bootstrap_rpc = call_peer
+        self._remediation_log = remediation_log
+        self._is_enabled = is_enabled
+        self._resolutions = resolutions
         self._lock = asyncio.Lock()
         peers.register_rpc_handler(PeerMethod.REJOIN, self._serve_rejoin, public=True)
 

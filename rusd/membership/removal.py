@@ -25,9 +25,13 @@ class RemovalHandler:
         log: Logger,
     ) -> None:
         """`on_removed` is called at most once, to shut the member down."""
-        self._replica, self._membership, self._transport = replica, membership, transport
-        self._monitor, self._election_timeout_s = monitor, election_timeout_s
-        self._on_removed, self._log = on_removed, log
+        self._replica = replica
+        self._membership = membership
+        self._transport = transport
+        self._monitor = monitor
+        self._election_timeout_s = election_timeout_s
+        self._on_removed = on_removed
+        self._log = log
         self._loop = asyncio.get_running_loop()
         self._removal_task: asyncio.Task[None] | None = None
         self._peers_reporting_removal: set[int] = set()

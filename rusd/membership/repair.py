@@ -56,10 +56,15 @@ class CorruptionRepair:
         environment: Environment,
         log: Logger,
     ) -> None:
-        self._config, self._replica, self._membership = config, replica, membership
-        self._peers, self._membership_changer = peers, membership_changer
-        self._health, self._remediation_log = health, remediation_log
-        self._environment, self._log = environment, log
+        self._config = config
+        self._replica = replica
+        self._membership = membership
+        self._peers = peers
+        self._membership_changer = membership_changer
+        self._health = health
+        self._remediation_log = remediation_log
+        self._environment = environment
+        self._log = log
         self._loop = asyncio.get_running_loop()
         self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
         self._logged_obstacle = ""
@@ -94,7 +99,8 @@ class CorruptionRepair:
         """Requests this corrupt member's replacement from the leader. Returns why that is not
         possible now; empty on success.
         """
-        replica, config = self._replica, self._config
+        replica = self._replica
+        config = self._config
         if replica.is_leader:
             return "it is the leader until another voter without known corruption can take over"
         if not config.auto_rejoin:
@@ -121,7 +127,9 @@ class CorruptionRepair:
 
     def _removal_obstacle(self, member: int) -> str:
         """Returns why `member` must not be removed now; empty if it may."""
-        membership, scrubber, now = self._membership, self._health.scrubber, self._loop.time()
+        membership = self._membership
+        scrubber = self._health.scrubber
+        now = self._loop.time()
         since, last = self._healthy_quorum_periods.pop(member, (now, now))
         if not self._config.auto_rejoin:
             return "the leader runs with --auto-rejoin=false"

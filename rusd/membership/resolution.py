@@ -71,8 +71,11 @@ class ResolutionStore:
         environment: Environment,
     ) -> None:
         """`flush` makes the backend durable. Raises OSError."""
-        self._data_dir, self._membership, self._proposer = data_dir, membership, proposer
-        self._flush, self._environment = flush, environment
+        self._data_dir = data_dir
+        self._membership = membership
+        self._proposer = proposer
+        self._flush = flush
+        self._environment = environment
         self._pending = read_pending_resolution(data_dir, environment.time())
         self._periodic = PeriodicTask(_RETRY_INTERVAL_S, self._replicate)
 
@@ -103,7 +106,8 @@ class ResolutionStore:
         """Durably records a plan that the operator has confirmed. Returns whether the member must
         restart to carry it out. Raises OSError.
         """
-        id_, now = self._environment.random.getrandbits(64) or 1, int(self._environment.time())
+        id_ = self._environment.random.getrandbits(64) or 1
+        now = int(self._environment.time())
         states = (view.own_state, *(reply.state for reply in view.probe_results))
         known = sorted({entry.resolution for state in states for entry in state.superseded})
         for entry in plan.superseded:
@@ -121,7 +125,8 @@ class ResolutionStore:
         return pending.resume
 
     async def _replicate(self) -> None:
-        pending, waiter = self._pending, ProposalWaiter()
+        pending = self._pending
+        waiter = ProposalWaiter()
         message = pending.SerializeToString()
         if not self._proposer.propose(RequestKind.RESOLUTION, message, pending, waiter, 0):
             return

@@ -194,8 +194,12 @@ class Scaler:
         name and password of a root user, or empty. `now` and `sleep` use seconds. `report` receives
         a line for each change, and for each new reason to wait.
         """
-        self._endpoints, self._connect, self._credentials = endpoints, connect, credentials
-        self._now, self._sleep, self._report = now, sleep, report
+        self._endpoints = endpoints
+        self._connect = connect
+        self._credentials = credentials
+        self._now = now
+        self._sleep = sleep
+        self._report = report
         self._sessions: dict[str, tuple[SingleConnection, TokenMetadata]] = {}
         """The open connections and their auth metadata, by client URL."""
 
@@ -205,7 +209,9 @@ class Scaler:
         Raises ScalingRefusedError at once, and ScalingError after `timeout_s`. That is a
         ClusterUnreachableError if the cluster never responded, and so was not changed.
         """
-        deadline, was_reached, last_reason = self._now() + timeout_s, False, ""
+        deadline = self._now() + timeout_s
+        was_reached = False
+        last_reason = ""
         try:
             while True:
                 try:
@@ -235,7 +241,9 @@ class Scaler:
 
     def _observe(self) -> ClusterState:
         listing = self._call(self._endpoints, methods.MEMBER_LIST, _LINEARIZABLE_LIST)
-        cluster_id, serving, read_errors = listing.header.cluster_id, [], {}
+        cluster_id = listing.header.cluster_id
+        serving = []
+        read_errors = {}
         for member in listing.members:
             if not member.isLearner:
                 try:

@@ -98,8 +98,11 @@ class StartupProcedure:
         found by DNS or a discovery service, if one is used. `environment` must dial peers with this
         member's TLS settings.
         """
-        self._local_state, self._config, self._environment = local, config, environment
-        self._hooks, self._log = hooks, log
+        self._local_state = local
+        self._config = config
+        self._environment = environment
+        self._hooks = hooks
+        self._log = log
         self._loop = asyncio.get_running_loop()
         self._rejoin_token = b""
         self._join_client = JoinClient(config, environment)
@@ -120,7 +123,8 @@ class StartupProcedure:
 
         Raises BootstrapError, ConfigError, OSError and RestartError.
         """
-        local, config = self._local_state, self._config
+        local = self._local_state
+        config = self._config
         if local.data_state in (DataDirState.EMPTY, DataDirState.QUARANTINED):
             if not config.join:
                 check_bootstrap(config)
@@ -144,7 +148,8 @@ class StartupProcedure:
         return identity_or_none
 
     async def _decide_until_done(self) -> MemberIdentity | None:
-        started, mounts = self._loop.time(), self._directory_inodes()
+        started = self._loop.time()
+        mounts = self._directory_inodes()
         while True:
             elapsed = self._loop.time() - started
             replies = await self._probe_all()
@@ -249,7 +254,8 @@ class StartupProcedure:
         )
 
     async def _probe(self, urls: PeerUrls) -> ProbeResult:
-        summary, disk = self._local_state.summary, self._local_state.data_state
+        summary = self._local_state.summary
+        disk = self._local_state.data_state
         request = pb.ProbeRequest(
             position=encode_position(summary.position if summary.cluster_id else _EMPTY_POSITION),
             peer_urls=self._own_urls
@@ -405,7 +411,8 @@ class StartupProcedure:
         with suppress(DecodeError):
             request.ParseFromString(body)
         self._on_contact(request.peer_urls)
-        disk, summary = self._local_state.data_state, self._local_state.summary
+        disk = self._local_state.data_state
+        summary = self._local_state.summary
         state = pb.ProcessState(
             phase=_PHASE_BY_DISK_STATE.get(disk, pb.RETIRED), name=self._config.name
         )
@@ -414,10 +421,12 @@ class StartupProcedure:
             identity = bootstrap_identity(config)
             state.members.extend((identity.member, *identity.other_members))
         if summary.cluster_id:
-            state.cluster_id, state.member_id = summary.cluster_id, summary.member_id
+            state.cluster_id = summary.cluster_id
+            state.member_id = summary.member_id
             state.position.CopyFrom(encode_position(summary.position))
             state.relation = summary.compare(decode_position(request.position))
-            state.revision, state.is_corrupt = summary.revision, disk is DataDirState.CORRUPT
+            state.revision = summary.revision
+            state.is_corrupt = disk is DataDirState.CORRUPT
         return state.SerializeToString()
 
 

@@ -64,10 +64,16 @@ class UpgradeFinalizer:
         `delay_s` is `--upgrade-finalize`; with 0, only `finalize` raises the level. `run_blocking`
         runs a function on a thread.
         """
-        self._data_dir, self.supported_level, self._delay_s = data_dir, supported_level, delay_s
-        self._proposer, self._replica, self._peers = proposer, replica, peers
-        self._feature_level, self._membership = level, membership
-        self._run_blocking, self._log = run_blocking, log
+        self._data_dir = data_dir
+        self.supported_level = supported_level
+        self._delay_s = delay_s
+        self._proposer = proposer
+        self._replica = replica
+        self._peers = peers
+        self._feature_level = level
+        self._membership = membership
+        self._run_blocking = run_blocking
+        self._log = log
         self._loop = asyncio.get_running_loop()
         self._countdown_started_at: float | None = None
         """The event loop time at which the countdown to automatic finalization started; None if it

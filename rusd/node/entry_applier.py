@@ -58,11 +58,19 @@ class EntryApplier:
         each write that was rejected because the cluster stopped being the primary while it was in
         flight. `on_batch_applied` is `Proposer.on_batch_applied`.
         """
-        self._divert, self._on_batch_applied = divert, on_batch_applied
-        self._applier, self._raw, self._pending = applier, raw, pending
-        self._on_conf_change, self._headers, self._status_of = on_conf_change, headers, status_of
-        self._log, self._limits, self._now = log, limits, now
-        self._thread_time, self._batch_started_at_cpu_s = thread_time, 0.0
+        self._divert = divert
+        self._on_batch_applied = on_batch_applied
+        self._applier = applier
+        self._raw = raw
+        self._pending = pending
+        self._on_conf_change = on_conf_change
+        self._headers = headers
+        self._status_of = status_of
+        self._log = log
+        self._limits = limits
+        self._now = now
+        self._thread_time = thread_time
+        self._batch_started_at_cpu_s = 0.0
         self.after_entry = AfterEntryHooks()
         """The callbacks that run after each applied entry, once the responses to its requests are
         queued.
@@ -91,7 +99,8 @@ class EntryApplier:
             return None
         started_at = self._now()
         data = entry.data
-        persisted, keyspace = self._raw.persisted_index, self._applier.keyspace
+        persisted = self._raw.persisted_index
+        keyspace = self._applier.keyspace
         if entry.index > persisted:
             # The backend gets ahead of the WAL. Recovery accepts that only with this record.
             keyspace.set_durable_log_position(DurableLogPosition(persisted, entry.term))
@@ -132,7 +141,8 @@ class EntryApplier:
         self._notify_entry_applied()
         if batch is None:
             return
-        limits, apply_s = self._limits, applied_at - started_at
+        limits = self._limits
+        apply_s = applied_at - started_at
         cpu_s = self._thread_time() - self._batch_started_at_cpu_s
         self._on_batch_applied(batch, cpu_s, context.request_times)
         self.apply_durations.observe(apply_s)
@@ -197,9 +207,11 @@ class EntryApplier:
     def _log_slow_batch(self, batch: list[EntryRequest], wait_s: float, apply_s: float) -> None:
         """Logs the largest requests of a batch whose apply time or total latency was too long."""
         limits = self._limits
-        expected_s, message = limits.slow_request_s, "request stats"
+        expected_s = limits.slow_request_s
+        message = "request stats"
         if apply_s > limits.slow_apply_s:
-            expected_s, message = limits.slow_apply_s, "apply request took too long"
+            expected_s = limits.slow_apply_s
+            message = "apply request took too long"
         largest = sorted(batch, key=lambda request: len(request.message), reverse=True)
         for request in largest[:_MAX_LOGGED_SLOW_REQUESTS]:
             self._log.warn(

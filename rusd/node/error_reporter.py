@@ -68,7 +68,8 @@ class _LogRateLimiter:
 
     def should_log(self, error_key: str) -> bool:
         """Returns whether to log this error now, and records it if so."""
-        times, now = self._logged_at, self._now()
+        times = self._logged_at
+        now = self._now()
         while times and next(iter(times.values())) + _REPEAT_INTERVAL_S <= now:
             del times[next(iter(times))]
         if error_key in times or len(times) >= _MAX_DISTINCT_ERRORS:
@@ -83,7 +84,8 @@ class CorruptionReporter:
     """
 
     def __init__(self, log: Logger, now: Callable[[], float] = REAL_ENVIRONMENT.now) -> None:
-        self._log, self._rate_limiter = log, _LogRateLimiter(now)
+        self._log = log
+        self._rate_limiter = _LogRateLimiter(now)
         self.found = False
         self.last_error = ""
         """The text of the latest corruption error; empty if there was none."""
@@ -92,7 +94,8 @@ class CorruptionReporter:
 
     def report(self, error: CorruptBackendError) -> None:
         """Records a corruption error, and logs it with advice for the operator."""
-        self.found, self.last_error = True, str(error)
+        self.last_error = str(error)
+        self.found = True
         self.count += 1
         if self._rate_limiter.should_log(str(error)):
             self._log.error("failed to read corrupt data", error=error, advice=CORRUPTION_ADVICE)
@@ -102,7 +105,8 @@ class InternalErrorReporter:
     """Logs the internal errors (bugs in rusd) that occur while requests are applied."""
 
     def __init__(self, log: Logger, now: Callable[[], float] = REAL_ENVIRONMENT.now) -> None:
-        self._log, self._rate_limiter = log, _LogRateLimiter(now)
+        self._log = log
+        self._rate_limiter = _LogRateLimiter(now)
 
     def report(self, error: Exception, kind: int, message: bytes) -> None:
         """Logs an internal error with its stack trace and a summary of the request, without its

@@ -23,7 +23,8 @@ async def call_leader(
     It also raises PeerUnreachableError as soon as the leader changes, because the connections to a
     lost machine stay open for longer than an election. The call may then have been executed.
     """
-    leader, scope = replica.leader, asyncio.timeout(None)
+    leader = replica.leader
+    scope = asyncio.timeout(None)
 
     def cancel_if_replaced() -> None:
         if replica.leader != leader and scope.when() is None:

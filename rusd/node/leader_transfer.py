@@ -12,7 +12,9 @@ class LeaderTransfer:
 
     def __init__(self, replica: Replica, membership: Membership, timeout: float) -> None:
         """`timeout` is how long `transfer_to` waits, in seconds."""
-        self._replica, self._membership, self._timeout = replica, membership, timeout
+        self._replica = replica
+        self._membership = membership
+        self._timeout = timeout
 
     async def transfer_to(self, target: int) -> None:
         """Transfers leadership to `target` and waits until it is the leader.

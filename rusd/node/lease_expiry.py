@@ -72,11 +72,16 @@ class LeaseExpirer:
         `now` is a monotonic clock. The event loop's own clock is cached, and so misses a stall in
         the current iteration.
         """
-        self._proposer, self._replica, self._failover_grace_s = proposer, replica, failover_grace_s
-        self._membership, self._lessor = membership, lessor
-        self._role, self._was_writable = role, role.is_writable
+        self._proposer = proposer
+        self._replica = replica
+        self._failover_grace_s = failover_grace_s
+        self._membership = membership
+        self._lessor = lessor
+        self._role = role
+        self._was_writable = role.is_writable
         role.on_change.append(self._on_role_change)
-        self._loop, self._now = asyncio.get_running_loop(), now
+        self._loop = asyncio.get_running_loop()
+        self._now = now
         self._timer: asyncio.TimerHandle | None = None
         self._next_tick_at = inf
         """When the next periodic expiry check is due. A late check reveals that the process was
@@ -177,7 +182,8 @@ class LeaseExpirer:
         pending or no quorum has responded recently. Renewals need a quorum, and some need a log
         entry.
         """
-        raw, previous = self._replica.raw, self._last_commit_index
+        raw = self._replica.raw
+        previous = self._last_commit_index
         self._last_commit_index = raw.commit
         return raw.commit == previous and (
             raw.last_index > previous or raw.ticks_since_quorum > _MAX_SILENT_TICKS
@@ -196,10 +202,8 @@ class LeaseExpirer:
         if scanned:
             self._checkpoint(lease for lease in scanned if lessor.needs_checkpoint(lease))
         elif self._next_scan_at <= (now := self._now()):
-            self._unscanned_lease_ids, self._next_scan_at = (
-                iter(lessor.ids()),
-                now + _CHECKPOINT_SCAN_INTERVAL_S,
-            )
+            self._unscanned_lease_ids = iter(lessor.ids())
+            self._next_scan_at = now + _CHECKPOINT_SCAN_INTERVAL_S
 
     def _checkpoint(self, leases: Iterable[Lease]) -> None:
         if not self._role.checkpoints_leases:

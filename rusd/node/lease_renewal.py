@@ -59,8 +59,12 @@ class LeaseRenewer:
         timeout: float,
     ) -> None:
         """`timeout` is how long to keep trying to reach a leader, in seconds."""
-        self._replica, self._reads, self._peers = replica, reads, peers
-        self._lessor, self._expirer, self._timeout = lessor, expirer, timeout
+        self._replica = replica
+        self._reads = reads
+        self._peers = peers
+        self._lessor = lessor
+        self._expirer = expirer
+        self._timeout = timeout
         self._role = role
         self._queued_renewals: list[tuple[int, Callable[[int | Exception], None]]] = []
         self._tasks = BackgroundTasks()
@@ -90,7 +94,8 @@ class LeaseRenewer:
         self._tasks.start(self._time_to_live(request, done))
 
     async def _renew_queued(self) -> None:
-        waiting, self._queued_renewals = self._queued_renewals, []
+        waiting = self._queued_renewals
+        self._queued_renewals = []
         for first in range(0, len(waiting), _MAX_RENEWALS_PER_CALL):
             chunk = waiting[first : first + _MAX_RENEWALS_PER_CALL]
             leases = list(dict.fromkeys(lease for lease, _ in chunk))
@@ -148,7 +153,8 @@ class LeaseRenewer:
 
         Retries after a leader change. Raises TimedOutError or NoLeaderError.
         """
-        replica, peers = self._replica, self._peers
+        replica = self._replica
+        peers = self._peers
         try:
             return await run_on_leader(
                 replica,

@@ -90,7 +90,8 @@ class ReadIndexBatcher:
         self, replica: Replica, timeout: float, environment: Environment = REAL_ENVIRONMENT
     ) -> None:
         """`timeout` is the maximum time that a read waits, in seconds."""
-        self._replica, self._timeout = replica, timeout
+        self._replica = replica
+        self._timeout = timeout
         self._loop = replica.loop
         self._queued_reads: list[_Read] = []
         self._inflight_reads: list[_Round] = []
@@ -149,7 +150,8 @@ class ReadIndexBatcher:
         rounds = self._inflight_reads
         if not rounds:
             return 0.0
-        oldest_at, newest_at = rounds[0].sent_at, rounds[-1].sent_at
+        oldest_at = rounds[0].sent_at
+        newest_at = rounds[-1].sent_at
         return newest_at + max(_MIN_ROUND_INTERVAL_S, (now - oldest_at) / _PIPELINE_DEPTH) - now
 
     def wait_except_for_keys(self, done: ReadCallback) -> None:
@@ -175,7 +177,9 @@ class ReadIndexBatcher:
     def fail_all(self, reason: type[Exception] = StoppedError) -> None:
         """Fails all pending reads with `reason`."""
         waiting = [read for reads in self._pending_batches() for read in reads]
-        self._inflight_reads, self._queued_reads, self._reads_awaiting_apply = [], [], []
+        self._inflight_reads = []
+        self._queued_reads = []
+        self._reads_awaiting_apply = []
         self._complete_reads(waiting, reason())
 
     def _start_round(self) -> None:
@@ -191,7 +195,8 @@ class ReadIndexBatcher:
             return
         if not replica.leader:
             return
-        reads, self._queued_reads = self._queued_reads, []
+        reads = self._queued_reads
+        self._queued_reads = []
         self._read_index_context += 1
         self._inflight_reads.append(_Round(self._read_index_context, self._loop.time(), reads))
         self.round_sizes.observe(len(reads))
@@ -205,7 +210,8 @@ class ReadIndexBatcher:
 
     def _on_read_index(self, state: ReadState) -> None:
         """Confirms a round, and all earlier ones: their reads also arrived before it was sent."""
-        rounds, context = self._inflight_reads, int.from_bytes(state.context, "big")
+        rounds = self._inflight_reads
+        context = int.from_bytes(state.context, "big")
         if not rounds or not rounds[0].context <= context <= rounds[-1].context:
             return  # a duplicate, or a response to an earlier process
         while rounds and rounds[0].context <= context:
@@ -236,7 +242,8 @@ class ReadIndexBatcher:
         """Runs the callbacks of the reads whose confirmed read index this member has now
         applied.
         """
-        waiting, index = self._reads_awaiting_apply, self._replica.applied_index
+        waiting = self._reads_awaiting_apply
+        index = self._replica.applied_index
         if not waiting or waiting[0].index > index:
             return
         while waiting and waiting[0].index <= index:
@@ -255,7 +262,8 @@ class ReadIndexBatcher:
         """
         if self._replica.leader:
             unconfirmed = [read for each in self._inflight_reads for read in each.reads]
-            self._queued_reads, self._inflight_reads = unconfirmed + self._queued_reads, []
+            self._queued_reads = unconfirmed + self._queued_reads
+            self._inflight_reads = []
         self._start_round()
 
     def _check_timeouts(self) -> None:

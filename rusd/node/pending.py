@@ -81,5 +81,7 @@ class PendingProposals:
         """Records that the current entry is no longer being applied. Returns its batch of requests,
         which still need responses, or None if no local client waits for it.
         """
-        batch, self.current_batch, self.is_applying = self.current_batch, None, False
+        batch = self.current_batch
+        self.current_batch = None
+        self.is_applying = False
         return batch

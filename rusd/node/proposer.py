@@ -114,9 +114,15 @@ class Proposer:
         """
         self._role = role
         self._route_write: Callable[[EntryRequest], None] | None = None
-        self._replica, self._pending, self._connections = replica, pending, connections
-        self._auth, self._feature_level, self._membership = auth, level, membership
-        self._status_of, self._log, self.limits = status_of, log, limits
+        self._replica = replica
+        self._pending = pending
+        self._connections = connections
+        self._auth = auth
+        self._feature_level = level
+        self._membership = membership
+        self._status_of = status_of
+        self._log = log
+        self.limits = limits
         self._loop = asyncio.get_running_loop()
         self.batch_sizes = Histogram(BATCH_SIZE_BUCKETS)
         """The number of requests in each batch that this member proposed."""
@@ -219,7 +225,9 @@ class Proposer:
 
     def _move_to_backlog(self) -> None:
         self._backlog.extend(self._queue, self._loop.time())
-        self._queue, self._queued_bytes, self._queued_keys = [], 0, 0
+        self._queue = []
+        self._queued_bytes = 0
+        self._queued_keys = 0
 
     def raise_alarm(self, alarm: AlarmType, member: int) -> None:
         """Proposes activating an alarm for `member`. All members enforce it once it is applied."""
@@ -258,14 +266,16 @@ class Proposer:
 
         In-flight batches and queued lease checkpoints are not affected.
         """
-        self._rejection_error, self._max_queued = error_type, 0
+        self._rejection_error = error_type
+        self._max_queued = 0
         for request in self._remove_queued(lambda each: not _is_periodic_checkpoint(each)):
             self._reject(request.caller, request.tag, error_type())
         self._check_idle()
 
     def resume_requests(self) -> None:
         """Accepts requests again after `reject_requests`."""
-        self._rejection_error, self._max_queued = OverloadedError, self.limits.max_queued_requests
+        self._rejection_error = OverloadedError
+        self._max_queued = self.limits.max_queued_requests
 
     async def propose_member_change(self, change: MemberChange) -> None:
         """Proposes a membership change, and returns once this member has applied it.
@@ -345,7 +355,8 @@ class Proposer:
         """
         self._closed_error = self._closed_error or reason
         waiting = self._remove_queued(lambda _: True)
-        pending, self._pending.batches = self._pending.batches, {}
+        pending = self._pending.batches
+        self._pending.batches = {}
         for requests in (waiting, *(batch.requests for batch in pending.values())):
             for request in requests:
                 self._reject(request.caller, request.tag, reason())
@@ -386,7 +397,8 @@ class Proposer:
             or self._queued_bytes > limits.max_batch_bytes
         ):
             self._move_to_backlog()
-        replica, in_flight = self._replica, len(self._pending.batches)
+        replica = self._replica
+        in_flight = len(self._pending.batches)
         if in_flight:
             # A leader's next entry could not be fsynced yet anyway. A follower's has a way to go.
             if (replica.is_leader and replica.is_writing) or (
@@ -412,7 +424,8 @@ class Proposer:
         Batches older than `_PRESUMED_LOST_AFTER_S` may have been lost with their leader, so they
         count only towards the byte limit.
         """
-        limits, since = self.limits, self._loop.time() - _PRESUMED_LOST_AFTER_S
+        limits = self.limits
+        since = self._loop.time() - _PRESUMED_LOST_AFTER_S
         batches = self._pending.batches.values()
         return (
             sum(batch.proposed_at > since for batch in batches) >= limits.max_inflight_batches
@@ -424,7 +437,8 @@ class Proposer:
 
         An old batch may have been lost, so it counts only while a long entry explains the delay.
         """
-        pending, since = self._pending, self._loop.time() - _PRESUMED_LOST_AFTER_S
+        pending = self._pending
+        since = self._loop.time() - _PRESUMED_LOST_AFTER_S
         cost_s = 0.0 if pending.current_batch is None else pending.current_batch.cost_s
         for batch in pending.batches.values():
             if batch.proposed_at > since or pending.is_applying:
@@ -435,7 +449,9 @@ class Proposer:
         """Passes the queue, whose estimated cost is `cost_s`, or else the first requests of the
         backlog to the Raft core. Returns whether the batch was accepted.
         """
-        requests, oldest, is_from_backlog = self._queue, self._oldest_arrived_at, not self._queue
+        requests = self._queue
+        oldest = self._oldest_arrived_at
+        is_from_backlog = not self._queue
         if is_from_backlog:
             limits = self.limits
             requests = self._backlog.take(
@@ -462,7 +478,9 @@ class Proposer:
             if is_from_backlog:
                 self._backlog.put_back(requests)
             return False
-        self._queue, self._queued_bytes, self._queued_keys = [], 0, 0
+        self._queue = []
+        self._queued_bytes = 0
+        self._queued_keys = 0
         self._pace(now, len(batch))
         self.batch_sizes.observe(len(batch))
         return True
@@ -659,7 +677,8 @@ def _with_identities(batch: list[EntryRequest]) -> list[EntryRequest]:
         # A request accepted before auth was enabled carries no identity: treat it as anonymous.
         identity = request.caller.identity
         if identity is not last or not last_message:
-            last, message = identity, encode_identity(identity)
+            last = identity
+            message = encode_identity(identity)
             if message != last_message:
                 last_message = message
                 identified.append(

@@ -18,7 +18,8 @@ class RaftTransport:
     """
 
     def __init__(self, replica: Replica, peers: PeerTransport, snapshots: SnapshotSender) -> None:
-        self._replica, self._peers = replica, peers
+        self._replica = replica
+        self._peers = peers
         self.send = peers.send
         self.send_snapshot = snapshots.send
         self._lost_at: dict[int, float] = {}
@@ -50,10 +51,8 @@ class RaftTransport:
         reconnected.
         """
         if member in self._lost_at:
-            now, (initial_delay_s, multiplier, jitter) = (
-                self._replica.loop.time(),
-                _GRPC_RECONNECT_BACKOFF,
-            )
+            now = self._replica.loop.time()
+            initial_delay_s, multiplier, jitter = _GRPC_RECONNECT_BACKOFF
             downtime_s = now - self._lost_at.pop(member)
             self._clients_reconnected_at[member] = now + jitter * (
                 initial_delay_s + (multiplier - 1) * downtime_s

@@ -35,7 +35,9 @@ class ReadBarrier:
     """
 
     def __init__(self, replica: Replica, read_index: ReadIndexBatcher, role: ClusterRole) -> None:
-        self._replica, self._read_index, self._role = replica, read_index, role
+        self._replica = replica
+        self._read_index = read_index
+        self._role = role
         self._wait_for_primary: Callable[[ReadCallback], None] | None = None
 
     def register_primary(self, wait: Callable[[ReadCallback], None]) -> None:

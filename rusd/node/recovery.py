@@ -131,7 +131,8 @@ def _reset_lagging_wal(wal: Wal, keyspace: Keyspace) -> bool:
 
     Those entries are durable on a quorum, so the backend is as good as a snapshot.
     """
-    extent, logged = keyspace.consistent_index, keyspace.durable_log_position
+    extent = keyspace.consistent_index
+    logged = keyspace.durable_log_position
     if logged is None or logged.last_index > wal.last_index:
         return False
     last = extent.position + (1 if extent.requests else 0)
@@ -259,7 +260,8 @@ def _force_new_cluster(wal: Wal, applier: Applier, incarnation: bytes, log: Logg
         for other in sorted(final_membership.members)
         if other != local
     ]
-    term, index = max(wal.hard_state.term, BOOTSTRAP_SNAPSHOT.term), wal.last_index
+    term = max(wal.hard_state.term, BOOTSTRAP_SNAPSHOT.term)
+    index = wal.last_index
     added = [(Epoch(index + 1, incarnation, is_root=True).encode(), EntryKind.EPOCH)]
     added += [(change.encode(), EntryKind.CONF_CHANGE) for change in changes]
     entries = [Entry(term, index + number, *each) for number, each in enumerate(added, 1)]
@@ -290,7 +292,8 @@ def _forced_change(action: MemberAction, member: int) -> ConfChange:
 
 
 def _log_recovery(applier: Applier, raft_state: InitialState, log: Logger) -> None:
-    keyspace, membership = applier.keyspace, applier.membership
+    keyspace = applier.keyspace
+    membership = applier.membership
     log.info(
         "recovered the keyspace",
         **{

@@ -21,7 +21,8 @@ class RemediationLog:
     """The last 20 automatic repair actions since startup, and a counter for each kind."""
 
     def __init__(self, log: Logger, time: Callable[[], float]) -> None:
-        self._log, self._time = log, time
+        self._log = log
+        self._time = time
         self.recent: deque[RemediationEvent] = deque(maxlen=_MAX_RECENT_EVENTS)
         self.counts: Counter[str] = Counter()
         """The number of actions of each kind."""

@@ -134,7 +134,8 @@ class Replica:
 
         `on_failure` is called once if the member must stop. The replica is idle until `start`.
         """
-        self.raw, self.log = raw, log
+        self.raw = raw
+        self.log = log
         self.loop = asyncio.get_running_loop()
         self._now = environment.now
         self.on_applied_index: list[Callable[[], None]] = []
@@ -219,7 +220,9 @@ class Replica:
         """Starts ticking, and directs the core's output to the given components, which are built
         from this replica. Call it once, before giving the replica any input.
         """
-        self._proposer, self._state_machine, self._network = proposer, state_machine, network
+        self._proposer = proposer
+        self._state_machine = state_machine
+        self._network = network
         if self._tick_seconds:
             self._tick_timer = self.loop.call_at(self._next_tick_at, self._tick)
 
@@ -356,7 +359,8 @@ class Replica:
         If this member has already committed the snapshot's index, the core acknowledges the message
         without the data.
         """
-        raw, snapshot = self.raw, message.snapshot
+        raw = self.raw
+        snapshot = message.snapshot
         if message.sender == self.id:
             return self.is_leader and message.term == raw.term
         if message.term < raw.term or snapshot is None or raw.divergence is not None:
@@ -451,7 +455,8 @@ class Replica:
         raw = self.raw
         try:
             if self._synced_messages:
-                synced, self._synced_messages = self._synced_messages, []
+                synced = self._synced_messages
+                self._synced_messages = []
                 self._network.send(synced)
             while raw.has_ready() and not self._is_installing_snapshot:
                 self._handle_ready(raw.ready())
@@ -485,7 +490,8 @@ class Replica:
         if ready.snapshot is not None:
             self._install_snapshot(ready)
             return
-        entries, hard_state = ready.entries, ready.hard_state
+        entries = ready.entries
+        hard_state = ready.hard_state
         if entries or hard_state is not None:
             self._start_write(lambda wal: wal.write(entries, hard_state), ready)
         elif ready.messages_after_sync and self._inflight_writes:
@@ -559,7 +565,8 @@ class Replica:
         """Sends the held-back commit index announcements that no later APPEND has made
         redundant.
         """
-        delayed, self._delayed_commits = self._delayed_commits, {}
+        delayed = self._delayed_commits
+        self._delayed_commits = {}
         if delayed and not self._stopped:
             self._network.send(list(delayed.values()))
 
@@ -579,7 +586,8 @@ class Replica:
         assert staged is not None, "the core accepted a snapshot that did not arrive"
         self._is_installing_snapshot = True
         self._entries_to_apply.clear()
-        hard_state, entries = ready.hard_state, ready.entries
+        hard_state = ready.hard_state
+        entries = ready.entries
 
         def install(wal: Wal) -> None:
             if hard_state is not None:
@@ -597,7 +605,8 @@ class Replica:
             self._cancel_large_entry()
             self._proposer.on_snapshot_installed()
             staged.swap()
-            self._staged_snapshot, self._is_installing_snapshot = None, False
+            self._staged_snapshot = None
+            self._is_installing_snapshot = False
             self.applied_index = staged.snapshot.index
             self.notify_conf_change()
             self._on_write_done(ready)
@@ -613,7 +622,9 @@ class Replica:
 
     def _apply_committed(self) -> None:
         """The apply loop: applies committed entries in order, for one `LoopShare`."""
-        committed, proposer, machine = self._entries_to_apply, self._proposer, self._state_machine
+        committed = self._entries_to_apply
+        proposer = self._proposer
+        machine = self._state_machine
         share = LoopShare(self._now())
         applied = None
         try:

@@ -35,9 +35,13 @@ class WalWriter:
         after the `done` callbacks of the jobs that shared an fsync. `on_disk_full` is
         called with the error when the disk is full, and with None once there is space again.
         """
-        self._wal, self._loop, self._on_failure = wal, loop, on_failure
-        self._after_sync, self._on_disk_full = after_sync, on_disk_full
-        self._now, self._put_and_yield = environment.now, environment.put_and_yield
+        self._wal = wal
+        self._loop = loop
+        self._on_failure = on_failure
+        self._after_sync = after_sync
+        self._on_disk_full = on_disk_full
+        self._now = environment.now
+        self._put_and_yield = environment.put_and_yield
         self._inflight_jobs = 0
         self.write_started_at = 0.0
         """When the thread started its current write; 0 while it is idle."""

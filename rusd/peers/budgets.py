@@ -79,7 +79,8 @@ class FrameScheduler:
         """
         self._batch_started_at = now = monotonic()
         if now > self._period_started_at + _ACCOUNTING_PERIOD_S:
-            self._period_started_at, self._spent_s = now, 0.0
+            self._period_started_at = now
+            self._spent_s = 0.0
         return self._spent_s < PEER_FRAME_TIME_S
 
     def charge_time(self) -> None:
@@ -178,7 +179,8 @@ class TokenBucket:
     """
 
     def __init__(self, burst: int, interval: float) -> None:
-        self._burst_window_s, self._interval_s = (burst - 1) * interval, interval
+        self._burst_window_s = (burst - 1) * interval
+        self._interval_s = interval
         self._next_token_at = 0.0
 
     def take(self, now: float) -> bool:

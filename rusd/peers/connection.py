@@ -297,11 +297,9 @@ class PeerConnection(asyncio.Protocol):
         """
         self._release_budgets()
         self._is_inbound = True
-        self._reader.limit, self._time_budget, self._memory_budget = (
-            limit,
-            time_budget,
-            memory_budget,
-        )
+        self._reader.limit = limit
+        self._time_budget = time_budget
+        self._memory_budget = memory_budget
         if self._is_throttled:
             self._is_throttled = False
             self._loop.call_soon(self._update_reading)
@@ -374,7 +372,8 @@ class PeerConnection(asyncio.Protocol):
 
     def flush(self) -> None:
         """Writes queued frames until the queue is empty or the transport's buffer is full."""
-        queue, transport = self._send_queue, self._transport
+        queue = self._send_queue
+        transport = self._transport
         if transport is None or not queue:
             return
         while queue and not self._write_paused:
@@ -450,7 +449,9 @@ class PeerConnection(asyncio.Protocol):
     def process_frames(self) -> None:
         """Delivers buffered frames to the handler for up to `PEER_FRAME_TIME_S`."""
         self._is_throttled = False
-        reader, time_budget, handler = self._reader, self._time_budget, None
+        reader = self._reader
+        time_budget = self._time_budget
+        handler = None
         try:
             # A new handler gets the frames after the hello immediately, unless it has a different
             # time budget.
@@ -547,7 +548,8 @@ class PeerConnection(asyncio.Protocol):
         self._notify_lost()
 
     def _notify_lost(self) -> None:
-        handler, self._handler = self._handler, _NULL_HANDLER
+        handler = self._handler
+        self._handler = _NULL_HANDLER
         handler.on_connection_lost(self, self._close_reason)
 
     # --- closing -----------------------------------------------------------------------------
@@ -614,7 +616,8 @@ class PeerConnection(asyncio.Protocol):
         if made_progress and self._unsent_bytes_at_last_check:
             # The last ping was queued behind these bytes, so its pong cannot be expected yet.
             self._last_received_at = now
-        self._sent_bytes_at_last_check, self._unsent_bytes_at_last_check = sent, unsent
+        self._sent_bytes_at_last_check = sent
+        self._unsent_bytes_at_last_check = unsent
         if self._memory_budget is not None and self._memory_budget.is_too_slow(
             self, self._reader.needed_bytes, limits.read_timeout
         ):

@@ -174,7 +174,8 @@ class PeerAcceptor:
     def update_members(self, members: Collection[int], removed: Collection[int]) -> None:
         """Sets the current and the removed member IDs, and disconnects members that have left."""
         previous = self.members
-        self.members, self.removed_member_ids = members, removed
+        self.members = members
+        self.removed_member_ids = removed
 
         def has_left(member: int) -> bool:
             return member in removed or (member in previous and member not in members)
@@ -342,7 +343,9 @@ class PeerAcceptor:
         connection.close(str(error))
 
     def _accept(self, connection: PeerConnection, hello: Hello) -> None:
-        context, member, purpose = self.context, hello.sender, hello.purpose
+        context = self.context
+        member = hello.sender
+        purpose = hello.purpose
         welcome = HelloResponse(
             context.cluster_id,
             context.member_id,
@@ -395,7 +398,8 @@ class PeerAcceptor:
         limits. They depend on the connection type, and on whether the sender is a known member and
         has a certificate.
         """
-        limits, connection = self.context.limits, link.connection
+        limits = self.context.limits
+        connection = link.connection
         is_member = link.member in self.members
         is_bulk = link.purpose == ConnectionType.BULK
         memory = None

@@ -101,7 +101,8 @@ class RemotePeer:
         """Returns whether the connected process has a better claim to be the member than one that
         advertises `urls`: it responded at a registered URL, or it alone advertises one.
         """
-        registered, (url, address) = set(self.urls), self.last_dial_target
+        registered = set(self.urls)
+        url, address = self.last_dial_target
         if url in registered and not address and not self.control.is_reverse:
             return True
         return registered.isdisjoint(urls) and not registered.isdisjoint(self._advertised_urls)
@@ -117,7 +118,8 @@ class RemotePeer:
         """Records an inbound connection from the member, and redials it without waiting for the
         backoff.
         """
-        self._advertised_urls, self._inbound_address = tuple(urls), address
+        self._advertised_urls = tuple(urls)
+        self._inbound_address = address
         self.control.wake()
         self.bulk.wake()
 
@@ -359,7 +361,8 @@ class PeerLink:
         limits = self._peer.context.limits
         first_s = limits.max_backoff * _INITIAL_BACKOFF_FRACTION
         backoff = Backoff(first_s, limits.max_backoff, random.SystemRandom())
-        delay_s, was_up = next(backoff), False
+        delay_s = next(backoff)
+        was_up = False
         while True:
             self._wakeup.clear()
             self._all_dials_refused = True
@@ -403,7 +406,8 @@ class PeerLink:
             peer.on_dial_failed(error)
             return None
         if self.connection is not None:
-            reverse, reason = self.connection, "the member can be dialed again"
+            reverse = self.connection
+            reason = "the member can be dialed again"
             reverse.abort(reason)
             self.on_connection_lost(reverse, reason)
         peer.last_dial_target = url, address
@@ -427,7 +431,8 @@ class PeerLink:
             self._attach(await peer.request_reverse_connection(self._connection_type))
 
     def _attach(self, connection: PeerConnection) -> None:
-        member, bulk = self._peer.member, self._connection_type == ConnectionType.BULK
+        member = self._peer.member
+        bulk = self._connection_type == ConnectionType.BULK
         self.connection = connection
         self.connected_at = self._loop.time()
         connection.set_handler(self, bulk=bulk, pings=True, member=member)

@@ -357,7 +357,8 @@ class FrameReader:
         if self.buffered_bytes < self._needed_bytes:
             self._join_small_chunks()
             return
-        deadline, bytes_since_check = 0.0, 0
+        deadline = 0.0
+        bytes_since_check = 0
         while self.buffered_bytes >= self._needed_bytes:
             data = self._join_all_chunks()
             length, kind = _unpack_header(data, self._position)
@@ -368,7 +369,8 @@ class FrameReader:
             if self.buffered_bytes < size:
                 self._needed_bytes = size
                 return
-            start, end = self._position + PEER_FRAME_HEADER_BYTES, self._position + size
+            start = self._position + PEER_FRAME_HEADER_BYTES
+            end = self._position + size
             self._needed_bytes = PEER_FRAME_HEADER_BYTES
             self._position = end
             self.buffered_bytes -= size
@@ -569,7 +571,9 @@ def encode_message(message: Message) -> list[bytes]:
     """Encodes a Raft message as a MESSAGE frame. Returns the frame as a list of buffers, so that
     large entry payloads are not copied.
     """
-    context, epoch, entries = message.context, message.epoch, message.entries
+    context = message.context
+    epoch = message.epoch
+    entries = message.entries
     snapshot = b"" if message.snapshot is None else _encode_snapshot(message.snapshot)
     size = _MESSAGE_HEADER_BYTES + len(context) + len(epoch) + len(snapshot)
     for entry in entries:

@@ -364,7 +364,8 @@ class PeerTransport:
         self._pending_unreachable[member] = None
 
     def _notify_unreachable(self) -> None:
-        members, self._pending_unreachable = self._pending_unreachable, {}
+        members = self._pending_unreachable
+        self._pending_unreachable = {}
         for member in members:
             if member in self._peers and member not in self._unknown_members:
                 self._on_unreachable(member)

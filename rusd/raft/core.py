@@ -72,7 +72,8 @@ class RaftCore:
 
     def __init__(self, config: RaftConfig, initial_state: InitialState) -> None:
         """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
-        self.config, self.id = config, config.id
+        self.config = config
+        self.id = config.id
         self.election_timeout_ticks = 0
         """The randomized election timeout: the ticks without a leader after which to campaign."""
         self.term, self.vote, _ = initial_state.hard_state
@@ -226,7 +227,8 @@ class RaftCore:
 
     def step(self, message: Message) -> None:
         """Handles a message from a peer. It never raises: invalid messages are ignored."""
-        kind, sender = message.kind, message.sender
+        kind = message.kind
+        sender = message.sender
         if message.to != self.id or sender in (self.id, NO_MEMBER):
             return
         if self.divergence is not None:
@@ -305,7 +307,8 @@ class RaftCore:
         known yet.
         """
         if term > self.term:
-            self.term, self.vote = term, NO_MEMBER
+            self.term = term
+            self.vote = NO_MEMBER
         self._set_role(Role.FOLLOWER, leader)
 
     def become_pre_candidate(self) -> None:
@@ -338,7 +341,8 @@ class RaftCore:
         self.leader_state.begin_term()
 
     def _set_role(self, role: Role, leader: int) -> None:
-        self.role, self.leader = role, leader
+        self.role = role
+        self.leader = leader
         self.leader_state = None
         self.votes: dict[int, bool] = {}
         self.elapsed_ticks = self._received_index = 0
@@ -520,7 +524,10 @@ class RaftCore:
     def _on_append(self, message: Message) -> None:
         """Handles an AppendEntries request (Raft paper, figure 2, receiver rules 2 to 5)."""
         self._follow_sender(message)
-        log, previous, term, entries = self.log, message.index, message.log_term, message.entries
+        log = self.log
+        previous = message.index
+        term = message.log_term
+        entries = message.entries
         if not _is_contiguous(entries, message):
             return
         epoch = message.epoch
@@ -529,7 +536,8 @@ class RaftCore:
             for entry in compacted:
                 if entry.kind == EntryKind.EPOCH:
                     epoch = decode_epoch(entry.index, entry.data).id
-            previous, term = compacted[-1].index, compacted[-1].term
+            previous = compacted[-1].index
+            term = compacted[-1].term
             entries = entries[len(compacted) :]
         if log.contradicts(previous, term, epoch):
             self._on_conflicting_leader(message)
@@ -623,7 +631,8 @@ class RaftCore:
         acknowledged ones. Therefore only an entry of the leader's own term is trusted to match.
         """
         self._follow_sender(message)
-        log, commit = self.log, message.commit
+        log = self.log
+        commit = message.commit
         if commit > log.last_index and not self.config.may_lose_entries:
             self._on_lost_entries(message)
             return
@@ -651,7 +660,8 @@ class RaftCore:
         are being applied, the snapshot is held back until they have finished.
         """
         self._follow_sender(message)
-        snapshot, log = message.snapshot, self.log
+        snapshot = message.snapshot
+        log = self.log
         if snapshot is None or snapshot.term > message.term:
             return
         if log.contradicts(snapshot.index, snapshot.term, message.epoch):
@@ -759,7 +769,8 @@ class RaftCore:
         log = self.log
         log.applied_to(index)
         if self._deferred_snapshot is not None and log.applied == log.applying:
-            held, self._deferred_snapshot = self._deferred_snapshot, None
+            held = self._deferred_snapshot
+            self._deferred_snapshot = None
             self.step(held)
 
     def apply_conf_change(self, change: ConfChange) -> None:
@@ -813,9 +824,11 @@ def _is_contiguous(entries: tuple[Entry, ...], message: Message) -> bool:
     """Returns whether `entries` follow the message's previous entry without gaps and with valid
     terms.
     """
-    index, term = message.index, message.log_term
+    index = message.index
+    term = message.log_term
     for entry in entries:
         if entry.index != index + 1 or not term <= entry.term <= message.term:
             return False
-        index, term = entry.index, entry.term
+        index = entry.index
+        term = entry.term
     return True

@@ -47,7 +47,8 @@ class Leader:
     """
 
     def __init__(self, core: RaftCore) -> None:
-        self.core, self.log = core, core.log
+        self.core = core
+        self.log = core.log
         self.term = core.term
         self.transferee = NO_MEMBER
         self.reads = ReadIndexQueue()
@@ -99,7 +100,8 @@ class Leader:
 
     def _update_progress_map(self, next_index: int, recent_active: bool) -> None:
         """Creates a `Progress` for each new member, and drops those of removed members."""
-        core, config = self.core, self.core.config
+        core = self.core
+        config = self.core.config
         for member in core.members.difference(self.progress):
             inflights = Inflights(config.max_inflight_messages, config.max_inflight_bytes)
             self.progress[member] = Progress(inflights, next_index, recent_active=recent_active)
@@ -129,7 +131,8 @@ class Leader:
     @property
     def ticks_since_quorum(self) -> int:
         """The number of ticks since a quorum last responded to this leader."""
-        progress, own_id = self.progress, self.core.id
+        progress = self.progress
+        own_id = self.core.id
         quorum_tick = quorum.quorum_index(
             self.core.conf_state,
             lambda voter: self._ticks if voter == own_id else progress[voter].last_response_tick,
@@ -162,7 +165,8 @@ class Leader:
         if message.context:
             self._on_divergence(message, progress)
             return
-        progress.recent_active, progress.last_response_tick = True, self._ticks
+        progress.recent_active = True
+        progress.last_response_tick = self._ticks
         if message.reject:
             self._on_rejection(message, progress)
         else:
@@ -216,7 +220,8 @@ class Leader:
         progress = self.progress.get(message.sender)
         if progress is None:
             return
-        progress.recent_active, progress.last_response_tick = True, self._ticks
+        progress.recent_active = True
+        progress.last_response_tick = self._ticks
         if message.context:
             # Read rounds are too frequent to drive retransmission: each would repeat a probe, or
             # exceed the in-flight limits.
@@ -273,7 +278,9 @@ class Leader:
         return self.last_conf_index > self.log.applied
 
     def _append(self, data: Sequence[bytes], kind: int) -> None:
-        log, term, index = self.log, self.term, self.log.last_index
+        log = self.log
+        term = self.term
+        index = self.log.last_index
         log.append(
             [Entry(term, index + number, payload, kind) for number, payload in enumerate(data, 1)]
         )
@@ -413,7 +420,8 @@ class Leader:
         """
         if not progress.recent_active:
             return
-        core, log = self.core, self.log
+        core = self.core
+        log = self.log
         snapshot = Snapshot(log.applied, log.term(log.applied), core.conf_state)
         epoch = log.history.epoch_at(log.applied)
         core.messages.append(
@@ -424,7 +432,8 @@ class Leader:
         progress.become_snapshot(snapshot.index)
 
     def _send_heartbeats(self) -> None:
-        self._heartbeat_due, self._heartbeat_elapsed = False, 0
+        self._heartbeat_due = False
+        self._heartbeat_elapsed = 0
         self._read_round_due = True  # the last one may have been lost
         for member, progress in self._peers:
             self._send_heartbeat(member, progress, b"")
@@ -432,14 +441,16 @@ class Leader:
     def _send_read_round(self) -> None:
         """Sends each voter a heartbeat whose response confirms the waiting reads, if any."""
         self._read_round_due = False
-        context, learners = self.reads.heartbeat_context(), self.core.conf_state.learners
+        context = self.reads.heartbeat_context()
+        learners = self.core.conf_state.learners
         if context:
             for member, progress in self._peers:
                 if member not in learners:
                     self._send_heartbeat(member, progress, context)
 
     def _send_heartbeat(self, member: int, progress: Progress, context: bytes) -> None:
-        core, commit = self.core, self.log.commit
+        core = self.core
+        commit = self.log.commit
         known = min(progress.match, commit)
         core.messages.append(
             Message(
@@ -494,7 +505,8 @@ class Leader:
         """
         progress = self.progress
         index = quorum.quorum_index(self.core.conf_state, lambda voter: progress[voter].match)
-        log, before = self.log, self.log.commit
+        log = self.log
+        before = self.log.commit
         if index <= before or not self.may_commit(index):
             return
         log.commit_to(index)
@@ -537,7 +549,8 @@ class Leader:
         return quorum.is_quorum(self.core.conf_state, {self.core.id, member})
 
     def _retry_early_reads(self) -> None:
-        early, self._early_reads = self._early_reads, []
+        early = self._early_reads
+        self._early_reads = []
         for member, term, context in early:
             self.read_index(member, term, context)
 
@@ -572,12 +585,14 @@ class Leader:
 
         Proposals are dropped until the transfer completes or an election timeout passes.
         """
-        progress, conf = self.progress.get(to), self.core.conf_state
+        progress = self.progress.get(to)
+        conf = self.core.conf_state
         if progress is None or to in (self.core.id, self.transferee):
             return
         if to not in conf.voters:
             return
-        self.transferee, self.core.elapsed_ticks = to, 0
+        self.transferee = to
+        self.core.elapsed_ticks = 0
         self._appends_due = True
         self._maybe_send_timeout_now(progress)
 
@@ -617,7 +632,8 @@ class Leader:
         Until then the others might need this member's vote, which it would deny to a shorter log.
         On stepping down, it tells the voter with the longest log to campaign immediately.
         """
-        core, progress = self.core, self.progress
+        core = self.core
+        progress = self.progress
         known = quorum.quorum_index(core.conf_state, lambda voter: progress[voter].commit)
         if known < self._step_down_commit:
             return

@@ -63,7 +63,8 @@ class RaftLog:
 
     def __init__(self, initial_state: InitialState) -> None:
         """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
-        snapshot, entries = initial_state.snapshot, list(initial_state.entries)
+        snapshot = initial_state.snapshot
+        entries = list(initial_state.entries)
         self.compacted = snapshot.index
         """The index of the last entry that was discarded from memory. It never decreases."""
         self.compacted_term = snapshot.term
@@ -72,7 +73,8 @@ class RaftLog:
             # Entries from before the snapshot are kept for lagging followers. The first one serves
             # only as the compaction marker.
             first = entries.pop(0)
-            self.compacted, self.compacted_term = first.index, first.term
+            self.compacted = first.index
+            self.compacted_term = first.term
         self.released = self.compacted
         """The entries after this index and up to `compacted` are *retained*: only the WAL has them,
         for lagging followers. It never decreases.
@@ -215,7 +217,8 @@ class RaftLog:
         return self._slice(start, end, max_bytes)
 
     def _slice(self, start: int, end: int, max_bytes: int) -> tuple[Entry, ...]:
-        entries, position = self._entries, start - self.compacted - 1
+        entries = self._entries
+        position = start - self.compacted - 1
         stop = min(position + 1, end - self.compacted)
         if stop <= position:
             return ()
@@ -229,7 +232,8 @@ class RaftLog:
 
     def has_unapplied_conf_change(self) -> bool:
         """Returns whether a committed configuration change has not been applied yet."""
-        start, stop = self.applied - self.compacted, self.commit - self.compacted
+        start = self.applied - self.compacted
+        stop = self.commit - self.compacted
         return any(entry.kind == _CONF_CHANGE for entry in self._entries[start:stop])
 
     def bytes_between(self, after: int, last: int) -> int:
@@ -301,7 +305,8 @@ class RaftLog:
         """Replaces all entries with a snapshot."""
         self._entries.clear()
         self.history = History(snapshot.epochs)
-        self.compacted, self.compacted_term = snapshot.index, snapshot.term
+        self.compacted = snapshot.index
+        self.compacted_term = snapshot.term
         self.release(snapshot.index)
         self.last_index = self.persisting = self.commit = snapshot.index
         self.applied = self.applying = snapshot.index
@@ -332,7 +337,8 @@ class RaftLog:
         """Records that every `Ready` up to the sequence number `number` is fsynced. Returns whether
         the `persisted` index advanced.
         """
-        writes, before = self._inflight_writes, self.persisted
+        writes = self._inflight_writes
+        before = self.persisted
         while writes and writes[0].ready_number <= number:
             self.persisted = max(self.persisted, writes.popleft().index)
         return self.persisted > before

@@ -37,7 +37,10 @@ class Entry:
     kind: int
 
     def __init__(self, term: int, index: int, data: bytes, kind: int = EntryKind.NORMAL) -> None:
-        self.term, self.index, self.data, self.kind = term, index, data, kind
+        self.term = term
+        self.index = index
+        self.data = data
+        self.kind = kind
 
 
 class HardState(NamedTuple):
@@ -155,10 +158,19 @@ class Message:
         snapshot: Snapshot | None = None,
         epoch: bytes = b"",
     ) -> None:
-        self.kind, self.to, self.sender, self.term = kind, to, sender, term
-        self.log_term, self.index, self.commit = log_term, index, commit
-        self.reject, self.hint, self.entries = reject, hint, entries
-        self.context, self.snapshot, self.epoch = context, snapshot, epoch
+        self.kind = kind
+        self.to = to
+        self.sender = sender
+        self.term = term
+        self.log_term = log_term
+        self.index = index
+        self.commit = commit
+        self.reject = reject
+        self.hint = hint
+        self.entries = entries
+        self.context = context
+        self.snapshot = snapshot
+        self.epoch = epoch
 
 
 @dataclass(frozen=True, slots=True)
@@ -247,9 +259,14 @@ class Ready:
         committed: tuple[Entry, ...],
         reads: tuple[ReadState, ...],
     ) -> None:
-        self.number, self.messages, self.messages_after_sync = number, messages, messages_after_sync
-        self.hard_state, self.entries, self.snapshot = hard_state, entries, snapshot
-        self.committed, self.reads = committed, reads
+        self.number = number
+        self.messages = messages
+        self.messages_after_sync = messages_after_sync
+        self.hard_state = hard_state
+        self.entries = entries
+        self.snapshot = snapshot
+        self.committed = committed
+        self.reads = reads
 
 
 @dataclass(frozen=True, slots=True)

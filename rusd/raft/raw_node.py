@@ -159,7 +159,8 @@ class RawNode:
             core.leader_state.prepare_messages()
         self._ready_number = number = self._ready_number + 1
         log = core.log
-        snapshot, entries = log.snapshot, log.take_unwritten(number)
+        snapshot = log.snapshot
+        entries = log.take_unwritten(number)
         committed = core.take_committed()
         check_invariants(core, self._emitted_hard_state, entries)
         hard_state = None
@@ -184,7 +185,8 @@ class RawNode:
         A new commit index alone does not require it, because the member can learn it again. The
         exception is one that commits a configuration change.
         """
-        core, emitted = self._core, self._emitted_hard_state
+        core = self._core
+        emitted = self._emitted_hard_state
         return (
             core.term != emitted.term
             or core.vote != emitted.vote

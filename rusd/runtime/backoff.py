@@ -15,7 +15,9 @@ class Backoff:
     """
 
     def __init__(self, first_s: float, max_s: float, jitter: Random | None = None) -> None:
-        self._first_s, self._max_s, self._jitter = first_s, max_s, jitter
+        self._first_s = first_s
+        self._max_s = max_s
+        self._jitter = jitter
         self._retries = 0
 
     def __iter__(self) -> Self:

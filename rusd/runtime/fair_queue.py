@@ -29,12 +29,15 @@ class StepTimer:
     """
 
     def __init__(self, now: float) -> None:
-        self.now, self._cpu_s = now, thread_time()
+        self.now = now
+        self._cpu_s = thread_time()
 
     def lap(self, now: float) -> float:
         """Returns the seconds of work since the last call, given the monotonic time."""
-        elapsed_s, cpu_before_s = now - self.now, self._cpu_s
-        self.now, self._cpu_s = now, thread_time()
+        elapsed_s = now - self.now
+        cpu_before_s = self._cpu_s
+        self._cpu_s = thread_time()
+        self.now = now
         # A short step counts as it is. So does every simulated one, which takes no time.
         return elapsed_s if elapsed_s < _MIN_PAUSE_S else self._cpu_s - cpu_before_s
 

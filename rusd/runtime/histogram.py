@@ -30,7 +30,8 @@ class Histogram:
     def copy(self) -> "Histogram":
         """Returns a copy that later observations do not change."""
         copied = Histogram(self.bounds)
-        copied.counts, copied.total = self.counts.copy(), self.total
+        copied.counts = self.counts.copy()
+        copied.total = self.total
         return copied
 
 

@@ -17,7 +17,8 @@ def sd_notify(state: str) -> None:
     if not address:
         return
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
-        sender.setblocking(False)  # a service manager that does not read must not block the member
+        # a service manager that does not read must not block the member
+        sender.setblocking(False)  # noqa: FBT003
         sender.sendto(state.encode(), socket_address(address))
 
 

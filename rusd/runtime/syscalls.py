@@ -26,7 +26,8 @@ _FSTORE: Final = struct.Struct("=Iiqqq")
 """The argument of F_PREALLOCATE, `fstore_t`: flags, position mode, offset, length, bytes
 allocated.
 """
-_F_ALLOCATEALL, _F_PEOFPOSMODE = 4, 3
+_F_ALLOCATEALL = 4
+_F_PEOFPOSMODE = 3
 _ZERO_FILL_CHUNK_BYTES: Final = 1 << 24
 
 _inherited_umask: int | None = None

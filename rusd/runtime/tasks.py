@@ -52,7 +52,8 @@ class PeriodicTask:
 
         With `run_at_start`, the first call happens at `start` instead of one interval later.
         """
-        self._interval_s, self._callback = interval_s, callback
+        self._interval_s = interval_s
+        self._callback = callback
         self._run_at_start = run_at_start
         self._pending: asyncio.TimerHandle | asyncio.Task[None] | None = None
 

@@ -287,7 +287,9 @@ class Consensus:
         """Waits until the member has a leader, has published its client URLs, and has applied the
         committed log. Raises DivergedError if its log conflicts with the other members'.
         """
-        config, replica, membership = self._config, self.replica, self._storage.membership
+        config = self._config
+        replica = self.replica
+        membership = self._storage.membership
         if replica.divergence is not None:
             raise DivergedError
         if replica.raw.conf_state.voters == (replica.id,):

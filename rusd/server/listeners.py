@@ -71,8 +71,12 @@ class Listeners:
         log: Logger,
         audit_writer: AuditWriter | None = None,
     ) -> None:
-        self._member, self._config, self._tls, self._log = member, config, tls, log
-        self._token_factory, self._tracing = tokens, tracing
+        self._member = member
+        self._config = config
+        self._tls = tls
+        self._log = log
+        self._token_factory = tokens
+        self._tracing = tracing
         self._fd_budget = FdBudget(log)
         self._audit_writer = audit_writer
         self._services = services = Services(
@@ -132,8 +136,12 @@ class Listeners:
         )
 
     def _metric_families(self) -> list[MetricFamily]:
-        member, services, config = self._member, self._services, self._config
-        storage, consensus, jobs = member.storage, member.consensus, member.jobs
+        member = self._member
+        services = self._services
+        config = self._config
+        storage = member.storage
+        consensus = member.consensus
+        jobs = member.jobs
         return [
             *member_families(
                 consensus.proposer,
@@ -180,7 +188,10 @@ class Listeners:
 
     async def listen_for_peers_and_metrics(self) -> None:
         """Opens the peer and metrics listeners. Raises OSError."""
-        config, tls, fd_budget, log = self._config, self._tls, self._fd_budget, self._log
+        config = self._config
+        tls = self._tls
+        fd_budget = self._fd_budget
+        log = self._log
         await listen_for_peers(config, tls, self._member.consensus.peers, fd_budget.peers)
         for address in resolve_listen_addresses(config.listen_peer_urls):
             log.info("listening for peers", address=str(address))
@@ -199,7 +210,8 @@ class Listeners:
 
         `sockets` has the listening sockets that were already bound during startup, by address.
         """
-        authority, replica = self._member.storage.auth_applier, self._member.consensus.replica
+        authority = self._member.storage.auth_applier
+        replica = self._member.consensus.replica
         authority.activate_tokens(
             self._token_factory.create(authority.store, lambda: replica.applied_index)
         )
@@ -247,7 +259,8 @@ async def listen_for_peers(
 ) -> None:
     """Opens the listeners of `--listen-peer-urls`. Raises OSError."""
     for address in resolve_listen_addresses(config.listen_peer_urls):
-        secure, plain = tls.peer_wrapper(address, BAD_CERTIFICATE_FRAME), address.is_plain
+        secure = tls.peer_wrapper(address, BAD_CERTIFICATE_FRAME)
+        plain = address.is_plain
         await peers.listen(address.host, address.port, secure, plain=plain, fd_quota=fd_quota)
 
 
@@ -260,7 +273,9 @@ class StartupListeners:
     """
 
     def __init__(self, config: Config, tls: TlsEndpoints, log: Logger) -> None:
-        self._config, self._tls, self._log = config, tls, log
+        self._config = config
+        self._tls = tls
+        self._log = log
         self.sockets: dict[ListenAddress, socket] = {}
         """The listening client sockets, to be passed to `Listeners.listen_for_clients`."""
         self._current_wait = Wait("")
@@ -282,7 +297,8 @@ class StartupListeners:
             if address not in self.sockets and not is_unix_socket_path(address.host):
                 self.sockets[address] = bind_tcp(address.host, address.port)
         if wait.needs_attention and not self._is_reporting_wait_reason:
-            self._is_reporting_wait_reason, server = True, self._create_server()
+            server = self._create_server()
+            self._is_reporting_wait_reason = True
             for address, protocols in _client_addresses(self._config):
                 await _serve_at(address, server, self._tls, protocols, FdQuota(), self.sockets)
 
@@ -419,7 +435,8 @@ async def _serve_at(
     fd_quota: FdQuota,
     sockets: Mapping[ListenAddress, socket] | None = None,
 ) -> None:
-    secure, plain = tls.client_wrapper(address), address.is_plain
+    secure = tls.client_wrapper(address)
+    plain = address.is_plain
     await server.listen(
         address.host,
         address.port,

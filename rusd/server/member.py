@@ -95,7 +95,8 @@ class Member:
         Raises OSError, CorruptWalError, CorruptDataDirError, BootstrapError, ConfigError or
         RestartError, after closing whatever it has opened.
         """
-        data_dir, restart = Path(config.data_dir), restart or RestartRequest()
+        data_dir = Path(config.data_dir)
+        restart = restart or RestartRequest()
         keyring = load_keyring(config)  # before anything is created or joined
         with ExitStack() as opened:
             opened.callback(os.close, lock_directory(data_dir))
@@ -200,7 +201,10 @@ class Member:
         """The member takes over `opened`, which releases the WAL, the database and the directory
         lock.
         """
-        self.storage, self.consensus, self.standby, self.jobs = storage, consensus, standby, jobs
+        self.storage = storage
+        self.consensus = consensus
+        self.standby = standby
+        self.jobs = jobs
         self.environment = environment
         self.diagnostics = [
             *_finding_sources(config, storage, consensus, jobs, environment.time),

@@ -31,7 +31,8 @@ async def enable_auth(member: Member, hasher: PasswordHasher, password: str, log
     The member must have applied the committed log. It retries without limit, and raises
     DivergedError if the member's log conflicts with the other members'.
     """
-    store, failures = member.storage.auth_applier.store, 0
+    store = member.storage.auth_applier.store
+    failures = 0
     while not store.enabled:
         if member.consensus.replica.divergence is not None:
             raise DivergedError

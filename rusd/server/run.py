@@ -169,7 +169,8 @@ async def _serve(
 
     stop_on_signals(loop, log, stop)
     # Invalid flags are rejected before the data directory is created.
-    tracing, tls = create_tracer(config, log), setup_tls(config, log)
+    tracing = create_tracer(config, log)
+    tls = setup_tls(config, log)
     token_factory = parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
     for notice in token_factory.warnings:
         log.warn(notice)
@@ -317,7 +318,9 @@ def _tune_malloc() -> None:
         mallopt(_M_MMAP_THRESHOLD, _MALLOC_THRESHOLD_BYTES)
 
 
-_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
+# malloc.h
+_M_TRIM_THRESHOLD = -1
+_M_MMAP_THRESHOLD = -3
 _MALLOC_THRESHOLD_BYTES = 32 << 20
 """The value for glibc's M_MMAP_THRESHOLD and M_TRIM_THRESHOLD, so that freed memory is reused. It
 is the largest mmap threshold that glibc accepts.

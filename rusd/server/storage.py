@@ -24,11 +24,17 @@ class Storage:
         self, engine: Engine, wal: Wal, applier: Applier, environment: Environment, log: Logger
     ) -> None:
         """The caller closes `engine` and `wal`, after `stop_threads`."""
-        self.engine, self.wal, self.applier = engine, wal, applier
-        self.keyspace, self.lessor = applier.keyspace, applier.lessor
-        self.membership, self.role = applier.membership, applier.role
-        self.alarms, self.feature_level = applier.alarms, applier.feature_level
-        self.auth_applier, self.authorizer = applier.auth_applier, applier.authorizer
+        self.engine = engine
+        self.wal = wal
+        self.applier = applier
+        self.keyspace = applier.keyspace
+        self.lessor = applier.lessor
+        self.membership = applier.membership
+        self.role = applier.role
+        self.alarms = applier.alarms
+        self.feature_level = applier.feature_level
+        self.auth_applier = applier.auth_applier
+        self.authorizer = applier.authorizer
         log_administrative_changes(applier, log)
         self.watchers = WatchHub(self.keyspace, environment.now)
         self.corruption_reporter = CorruptionReporter(log, environment.now)

@@ -172,9 +172,12 @@ class _TracedStream:
     __slots__ = ("_span", "_stream", "connection", "head", "send", "send_with_common_suffix")
 
     def __init__(self, stream: ServerStream, span: Span) -> None:
-        self._stream, self._span = stream, span
-        self.head, self.connection = stream.head, stream.connection
-        self.send, self.send_with_common_suffix = stream.send, stream.send_with_common_suffix
+        self._stream = stream
+        self._span = span
+        self.head = stream.head
+        self.connection = stream.connection
+        self.send = stream.send
+        self.send_with_common_suffix = stream.send_with_common_suffix
 
     def finish(self, status: Status | None = None) -> None:
         if self.closed or self.final_status is not None:
@@ -199,7 +202,9 @@ class _TracedStreamHandler:
     """Passes a stream's events to the service, and ends the span when the client ends the call."""
 
     def __init__(self, stream: ServerStream, span: Span, handler: StreamHandler) -> None:
-        self._stream, self._span, self._handler = stream, span, handler
+        self._stream = stream
+        self._span = span
+        self._handler = handler
         self.message = handler.message
         self.half_closed = handler.half_closed
         self.writable = handler.writable

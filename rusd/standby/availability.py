@@ -36,8 +36,11 @@ class Availability:
     """Tracks whether this member has the data and the permissions that a call needs."""
 
     def __init__(self, context: StandbyContext, monitor: RemoteMonitor) -> None:
-        self._role, self._monitor, self._now = context.role, monitor, context.environment.now
-        self._context, self._changed_at = context, self._now()
+        self._role = context.role
+        self._monitor = monitor
+        self._now = context.environment.now
+        self._context = context
+        self._changed_at = self._now()
         self.obstacle: Status | None = None
         """Why some calls cannot be served now; None if all can."""
         self.on_change: list[Callable[[], None]] = []
@@ -60,7 +63,8 @@ class Availability:
         is_recent = self._now() - self._changed_at < _MAX_READY_WITH_OUTDATED_AUTH_S
         if obstacle is not None and not (obstacle is errors.AUTH_OUTDATED and is_recent):
             return obstacle.message
-        role, source = self._role, self._monitor.latest
+        role = self._role
+        source = self._monitor.latest
         is_superseded = role.is_standby and source and why_not_primary(role.state, source)
         return errors.NOT_CURRENT if is_superseded or self._monitor.lag_s > _MAX_READY_LAG_S else ""
 
@@ -97,7 +101,8 @@ class Availability:
         return await confirm_login(self._context, self._monitor, name, password, is_match)
 
     def _update(self) -> None:
-        role, before = self._role, self.obstacle
+        role = self._role
+        before = self.obstacle
         self.obstacle = None
         if not role.has_complete_copy:
             self.obstacle = errors.NO_COPY
@@ -107,7 +112,8 @@ class Availability:
             self.obstacle = errors.AUTH_OUTDATED
         ending = None if self.obstacle in (before, errors.AUTH_OUTDATED) else self.obstacle
         if role.discontinuities != self._discontinuities:
-            self._discontinuities, ending = role.discontinuities, errors.REVISION_JUMPED
+            self._discontinuities = role.discontinuities
+            ending = errors.REVISION_JUMPED
         if ending is not None:
             for end_watches in self.on_watches_invalid:
                 end_watches(ending)

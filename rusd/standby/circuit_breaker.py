@@ -21,9 +21,13 @@ class CircuitBreaker:
         """The pause grows from `first_s` to `max_s`. It is also at least `pause_per_busy_s` times
         the duration of the failed attempt.
         """
-        self._now, self._max_s, self._pause_per_busy_s = now, max_s, pause_per_busy_s
-        self._backoff, self._retry_at = Backoff(first_s, max_s), -inf
-        self._error_type, self._reason = StandbyError, ""
+        self._now = now
+        self._max_s = max_s
+        self._pause_per_busy_s = pause_per_busy_s
+        self._backoff = Backoff(first_s, max_s)
+        self._retry_at = -inf
+        self._error_type = StandbyError
+        self._reason = ""
 
     def check(self) -> None:
         """Raises StandbyError with the last failure's text, unless an attempt is due."""

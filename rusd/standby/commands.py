@@ -53,8 +53,10 @@ class StandbyCommands:
     """Serves the Standby service's methods. Each raises `EXPECTED_ERRORS` if it is refused."""
 
     def __init__(self, controller: StandbyController) -> None:
-        self._controller, self._monitor = controller, controller.monitor
-        self._context, self._role = controller.context, controller.context.role
+        self._controller = controller
+        self._monitor = controller.monitor
+        self._context = controller.context
+        self._role = controller.context.role
         self._context.peers.register_rpc_handler(PeerMethod.STANDBY_STATUS, self._serve_peer)
 
     async def _serve_peer(self, _member: int, _body: bytes) -> bytes:
@@ -68,7 +70,8 @@ class StandbyCommands:
 
     def local_status(self) -> pb.StatusResponse:
         """Like `status`, but from this member's state, which may be outdated."""
-        context, monitor = self._context, self._monitor
+        context = self._context
+        monitor = self._monitor
         auth_revision, auth_enabled = context.auth_version
         member = monitor.member
         return pb.StatusResponse(
@@ -115,7 +118,8 @@ class StandbyCommands:
                     raise
 
     async def _try_promotion(self, request: pb.PromoteRequest) -> pb.PlanResponse:
-        context, timeout_ms = self._context, _timeout_ms(request.timeout_ms)
+        context = self._context
+        timeout_ms = _timeout_ms(request.timeout_ms)
         state = await self._context.current_state()
         if state.phase == pb.PROMOTING and not request.force:
             state = await self._wait_for_outcome(state)  # that of an earlier command
@@ -171,7 +175,8 @@ class StandbyCommands:
 
     async def _catch_up(self, state: pb.State, rechecked: Sequence[int]) -> Observation:
         """Copies all that the source has now, so that little is left to do under the fence."""
-        context, monitor = self._context, self._monitor
+        context = self._context
+        monitor = self._monitor
         source = await monitor.observe()
         if not await context.wait_until(lambda: not monitor.are_passwords_outdated, CALL_TIMEOUT_S):
             raise StandbyError(
@@ -211,7 +216,8 @@ class StandbyCommands:
 
     async def _check_promotion(self, state: pb.State) -> pb.PlanResponse:
         """Runs the pre-flight checks of a planned promotion, and returns its plan."""
-        context, monitor = self._context, self._monitor
+        context = self._context
+        monitor = self._monitor
         if state.phase == pb.STOPPED:
             raise StandbyError(
                 f"the standby has stopped following: {state.reason}; {STOPPED_REMEDY}"
@@ -248,7 +254,8 @@ class StandbyCommands:
         )
 
     async def _force(self, state: pb.State, request: pb.PromoteRequest) -> pb.PlanResponse:
-        context, monitor = self._context, self._monitor
+        context = self._context
+        monitor = self._monitor
         bump = request.bump_revision or DEFAULT_BUMP_REVISIONS
         known = monitor.latest.revision if monitor.latest else 0
         if not max(0, known - context.keyspace.revision) < bump <= _MAX_BUMP_REVISIONS:
@@ -321,11 +328,10 @@ class StandbyCommands:
 
     async def failback(self, request: pb.FailbackRequest) -> pb.PlanResponse:
         """Makes the target the primary. For etcd, it returns once the replay has begun."""
-        context, timeout_ms = self._context, _timeout_ms(request.timeout_ms)
-        state, endpoints = (
-            await self._context.current_state(),
-            _validate_endpoints(request.endpoints),
-        )
+        context = self._context
+        timeout_ms = _timeout_ms(request.timeout_ms)
+        state = await self._context.current_state()
+        endpoints = _validate_endpoints(request.endpoints)
         if state.phase in FAILBACK_PHASES:
             if set(endpoints) != set(state.remote.endpoints):
                 raise StandbyError("a failback to another target is running: `rusd standby abort`")
@@ -376,7 +382,8 @@ class StandbyCommands:
                 must_reverse=False,
                 verification=None,
             )
-            plan.result, plan.is_in_progress = "The failback is in progress.", True
+            plan.result = "The failback is in progress."
+            plan.is_in_progress = True
         return plan
 
     def _is_own_standby(self, other: Observation) -> bool:

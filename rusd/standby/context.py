@@ -204,7 +204,8 @@ class StandbyContext:
         """Waits until this member has copied the source's `revision`. Raises StandbyError after
         `timeout_s` without progress.
         """
-        role, keyspace = self.role, self.keyspace
+        role = self.role
+        keyspace = self.keyspace
         if not await self.wait_while_copying(
             lambda: keyspace.revision >= revision and role.has_complete_copy, timeout_s
         ):

@@ -108,7 +108,9 @@ class StandbyController:
         headers: ResponseHeaderCache,
         status_of: Callable[[Exception], Status],
     ) -> None:
-        self.context, self._role, self._now = context, context.role, context.environment.now
+        self.context = context
+        self._role = context.role
+        self._now = context.environment.now
         self.monitor = monitor = RemoteMonitor(context)
         self.reads = SourceReads(context, monitor)
         self.renewals = RenewalDetector(context, monitor)
@@ -172,7 +174,9 @@ class StandbyController:
     # Scheduling.
 
     def _wanted_jobs(self) -> dict[_JobKey, _Job]:
-        context, monitor, state = self.context, self.monitor, self._role.state
+        context = self.context
+        monitor = self.monitor
+        state = self._role.state
         wanted: dict[_JobKey, _Job] = {}
         if state.phase != pb.PRIMARY:
             wanted[_JobKey("poll", state.session, 0)] = self._poll
@@ -210,7 +214,8 @@ class StandbyController:
 
     def _reconcile(self) -> None:
         """Starts and cancels jobs to match the cluster's role and this member's leadership."""
-        context, state = self.context, self._role.state
+        context = self.context
+        state = self._role.state
         if not state.version:
             return
         if state.phase != self._logged_phase:
@@ -235,9 +240,11 @@ class StandbyController:
 
     async def _repeat(self, name: str, job: _Job) -> None:
         """Runs a job again and again until it is cancelled, with a backoff after failures."""
-        context, backoff = self.context, Backoff(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
+        context = self.context
+        backoff = Backoff(_MIN_RETRY_DELAY_S, _MAX_RETRY_DELAY_S)
         while True:
-            started_at, failure = self._now(), ""
+            started_at = self._now()
+            failure = ""
             try:
                 await self._run_once(job)
             except StaleStateError:
@@ -272,7 +279,8 @@ class StandbyController:
         """Runs a job, and commits the transition that a conflict or a failed switchover
         requires.
         """
-        context, session = self.context, self._role.state.session
+        context = self.context
+        session = self._role.state.session
         try:
             await job()
         except (HistoryConflictError, SwitchoverError) as error:
@@ -313,13 +321,15 @@ class StandbyController:
         )
 
     async def _copy_permissions(self) -> None:
-        context, monitor = self.context, self.monitor
+        context = self.context
+        monitor = self.monitor
 
         def is_due() -> bool:
             return monitor.is_auth_outdated and not needs_passwords_first(context, monitor)
 
         if await context.wait_until(is_due, POLL_INTERVAL_S):
-            state, source = context.state(), await observe_trusted_source(context, monitor)
+            state = context.state()
+            source = await observe_trusted_source(context, monitor)
             if is_due():
                 with self._permissions_breaker.attempt():
                     await copy_permissions(context, state, source)
@@ -334,7 +344,8 @@ class StandbyController:
             await asyncio.sleep(_PAUSE_PER_BUSY_S * (self._now() - started_at))
 
     async def _copy_metadata(self) -> None:
-        context, state = self.context, self.context.state()
+        context = self.context
+        state = self.context.state()
         source = await self.monitor.observe(with_auth=False)
         started_at = self._now()
         if state.phase == pb.FOLLOWING:
@@ -376,7 +387,9 @@ class StandbyController:
     @property
     def problem(self) -> str:
         """What currently keeps this member's jobs from making progress; "" if nothing does."""
-        state, source, now = self._role.state, self.monitor.latest, self._now()
+        state = self._role.state
+        source = self.monitor.latest
+        now = self._now()
         if state.phase == pb.STOPPED:
             return state.reason
         current = {name: text for name, (text, until) in self._problems.items() if until > now}
@@ -390,7 +403,8 @@ class StandbyController:
         """Yields this member's standby problems, for `rusd doctor`. Its `alarms` check reports a
         fence.
         """
-        role, state = self._role, self._role.state
+        role = self._role
+        state = self._role.state
         finding = partial(Finding, DoctorCheck.STANDBY)
         for path in previous_copies(self.context) if state.version else ():
             yield finding(

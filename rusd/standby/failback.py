@@ -121,7 +121,8 @@ async def fail_back(context: StandbyContext, monitor: RemoteMonitor) -> None:
     Raises SwitchoverError if the failback must be aborted. After one of the other
     `EXPECTED_ERRORS`, another attempt can resume.
     """
-    session, target = context.role.state.session, await monitor.observe()
+    session = context.role.state.session
+    target = await monitor.observe()
     _check_identity(context, target)  # before anything is written there
     leases = TargetLeases(context, target.member, await target.member.lease_ids())
     await Failback(context, session, leases).run(target)
@@ -131,8 +132,10 @@ class Failback:
     """One attempt to replay into the target and to hand over. Any failure ends the attempt."""
 
     def __init__(self, context: StandbyContext, session: int, leases: TargetLeases) -> None:
-        self._context, self._now = context, context.environment.now
-        self._session, self._leases = session, leases
+        self._context = context
+        self._now = context.environment.now
+        self._session = session
+        self._leases = leases
         self._position = 0
         """The target's revision."""
 
@@ -145,7 +148,8 @@ class Failback:
 
     async def run(self, target: Observation) -> None:
         """Implements `fail_back`."""
-        context, member = self._context, target.member
+        context = self._context
+        member = target.member
         renewing = asyncio.create_task(self._leases.keep_alive())
         try:
             self._position = await check_target(context, target)
@@ -167,7 +171,8 @@ class Failback:
 
     async def _prepare_handover(self, member: RemoteMember) -> None:
         """Does the handover's work while clients are served, until a pass of it is short."""
-        context, previous_s = self._context, inf
+        context = self._context
+        previous_s = inf
         await self._leases.grant(context.applier.lessor.ids())
         await self._catch_up(member)
         # Only now is the target's size known.
@@ -204,15 +209,18 @@ class Failback:
     async def _catch_up(self, member: RemoteMember) -> None:
         """Replays until the remaining revisions take only a moment."""
         keyspace = self._context.keyspace
-        first, started_at = self._position, self._now()
-        least_lag, gained_at = keyspace.revision - first, started_at
+        first = self._position
+        started_at = self._now()
+        least_lag = keyspace.revision - first
+        gained_at = started_at
         while lag := keyspace.revision - self._position:
             now = self._now()
             rate = (self._position - first) / max(now - started_at, _MAX_REMAINING_REPLAY_S)
             if lag <= rate * _MAX_REMAINING_REPLAY_S:
                 break
             if lag < least_lag:
-                least_lag, gained_at = lag, now
+                least_lag = lag
+                gained_at = now
             elif now - gained_at > _MAX_TIME_WITHOUT_GAIN_S:
                 raise SwitchoverError(
                     f"the target accepts {rate:.0f} revisions per second, fewer than clients write;"
@@ -228,7 +236,9 @@ class Failback:
         self._position += 1
 
     async def _hand_over(self, target: Observation) -> None:
-        context, member, state = self._context, target.member, self._state()
+        context = self._context
+        member = target.member
+        state = self._state()
         final = context.keyspace.revision  # no write is applied in this phase
         await self._synchronize(member)
         # An earlier attempt may have a request in flight, which a compaction makes fail.

@@ -98,7 +98,8 @@ async def _watch(source: Observation, first: int) -> AsyncGenerator[list[_Revisi
             if events and not response.fragment:
                 groups = ((n, list(group)) for n, group in groupby(events, _REVISION_OF_EVENT))
                 yield [_Revision(n, each, sum(map(Event.ByteSize, each))) for n, each in groups]
-                events, size = [], 0
+                events = []
+                size = 0
     except StatusError as error:
         if is_too_large(error):
             raise too_large from None
@@ -134,13 +135,16 @@ class EventFollower:
     """
 
     def __init__(self, context: StandbyContext, monitor: RemoteMonitor) -> None:
-        self._context, self._monitor, self._state = context, monitor, context.state()
+        self._context = context
+        self._monitor = monitor
+        self._state = context.state()
         self._last = _Revision(0, [], 0)
         """The last revision that was received."""
         self._buffer: deque[_Revision] = deque()
         """The revisions that are not known to be applied."""
         self._buffered_bytes = 0
-        self._has_events, self._has_room = asyncio.Event(), asyncio.Event()
+        self._has_events = asyncio.Event()
+        self._has_room = asyncio.Event()
         self._stall_count = 0
         self._breaker = CircuitBreaker(context.environment.now, first_s=0.1, max_s=60)
 
@@ -225,7 +229,8 @@ class EventFollower:
 
     async def _receive_segments(self, source: Observation, count: int) -> int:
         """Reads up to `count` segments at once, and returns the bytes in the largest."""
-        end, largest = self._last.number + self._backlog(), 1
+        end = self._last.number + self._backlog()
+        largest = 1
         starts = range(await self._start_revision(source.member), end, _SEGMENT_REVISIONS)[:count]
         reads = [
             asyncio.create_task(_read_segment(source, first, min(first + _SEGMENT_REVISIONS, end)))
@@ -249,7 +254,8 @@ class EventFollower:
                 continue
             if revision.size > _MAX_REVISION_BYTES:
                 raise _SeedRequiredError(f"revision {revision.number} is too large for a log entry")
-            self._last, self._stall_count = revision, 0
+            self._last = revision
+            self._stall_count = 0
             self._buffer.append(revision)
             self._buffered_bytes += revision.size
             self._has_events.set()
@@ -264,11 +270,13 @@ class EventFollower:
         """Raises HistoryConflictError unless the source's `events` at the last received revision
         are the same as before.
         """
-        own, theirs = self._last.events[:_COMPARED_EVENTS], events[:_COMPARED_EVENTS]
+        own = self._last.events[:_COMPARED_EVENTS]
+        theirs = events[:_COMPARED_EVENTS]
         # A compaction at this revision may have removed the deletes on one side.
         is_own_complete = self._context.keyspace.compacted_revision < self._last.number
         if not (is_own_complete and any(event.type == Event.DELETE for event in theirs)):
-            own, theirs = _puts(own), _puts(theirs)
+            own = _puts(own)
+            theirs = _puts(theirs)
         # It may also have changed how many puts are among the first events.
         if max(len(events), len(self._last.events)) >= _COMPARED_EVENTS:
             own, theirs = own[: len(theirs)], theirs[: len(own)]
@@ -288,7 +296,8 @@ class EventFollower:
             self._breaker.reset()
 
     async def _wait_for_events(self, member: RemoteMember) -> None:
-        monitor, silent_checks = self._monitor, 0
+        monitor = self._monitor
+        silent_checks = 0
         self._has_events.clear()
         while not self._buffer:
             has_failed_over = monitor.member and monitor.member.endpoint != member.endpoint
@@ -305,7 +314,8 @@ class EventFollower:
         revisions: list[_Revision] = []
         count = size = 0
         for revision in self._buffer:
-            count, size = count + len(revision.events), size + revision.size
+            count = count + len(revision.events)
+            size = size + revision.size
             if revisions and (count > _MAX_BATCH_EVENTS or size > _MAX_BATCH_BYTES):
                 break
             revisions.append(revision)

@@ -75,7 +75,9 @@ def forwards_writes(context: StandbyContext) -> bool:
 
 def _source_for_writes(context: StandbyContext, monitor: RemoteMonitor) -> RemoteMember | None:
     """Returns the connection to the source, if that was the primary when it was last observed."""
-    member, source, state = monitor.member, monitor.latest, context.role.state
+    member = monitor.member
+    source = monitor.latest
+    state = context.role.state
     if not context.role.is_standby or state.phase == pb.STOPPED or not state.has_copy:
         return None
     return None if source is None or why_not_primary(state, source) else member
@@ -97,9 +99,12 @@ class WriteRouter:
         headers: ResponseHeaderCache,
         status_of: Callable[[Exception], Status],
     ) -> None:
-        self._context, self._monitor, self._reads = context, monitor, reads
+        self._context = context
+        self._monitor = monitor
+        self._reads = reads
         self._renewals = renewals
-        self._headers, self._status_of = headers, status_of
+        self._headers = headers
+        self._status_of = status_of
         self._tasks = BackgroundTasks()
         self._pending_bytes = 0
         self.forwarded_count = 0
@@ -139,10 +144,13 @@ class WriteRouter:
 
     async def _find_primary(self, request: EntryRequest) -> bytes | Status | None:
         """Returns the write's response or error, or None once it has been proposed here."""
-        context, role, now = self._context, self._context.role, self._context.environment.now
+        context = self._context
+        role = self._context.role
+        now = self._context.environment.now
         caller: Responder = request.caller
         arrived_at = waiting_since = now()
-        must_check_auth, backoff = False, Backoff(RETRY_INTERVAL_S, MAX_RETRY_INTERVAL_S)
+        must_check_auth = False
+        backoff = Backoff(RETRY_INTERVAL_S, MAX_RETRY_INTERVAL_S)
         while caller.is_awaiting(request.tag):
             if role.is_writable:
                 context.proposer.propose(
@@ -154,7 +162,8 @@ class WriteRouter:
                     request.key_count,
                 )
                 return None
-            version, pause_s = role.state.version, RETRY_INTERVAL_S
+            version = role.state.version
+            pause_s = RETRY_INTERVAL_S
             if role.state.phase in (pb.PROMOTING, pb.HANDING_OVER):
                 waiting_since = min(now(), arrived_at + MAX_SWITCHOVER_S)
             elif role.is_standby:
@@ -183,7 +192,8 @@ class WriteRouter:
         If the write was not applied and may be sent again, it returns None or raises one of
         `EXPECTED_ERRORS` and `_UNCONFIRMED_ERRORS`. Raises AuthError if the caller may not make it.
         """
-        context, monitor = self._context, self._monitor
+        context = self._context
+        monitor = self._monitor
         if must_check_auth and not context.auth_version[1]:
             await monitor.observe()
         if context.auth_version[1]:
@@ -237,7 +247,10 @@ class LeaseRouter:
         reads: ReadBarrier,
         local: LeaseRenewer,
     ) -> None:
-        self._context, self._monitor, self._reads, self._local = context, monitor, reads, local
+        self._context = context
+        self._monitor = monitor
+        self._reads = reads
+        self._local = local
         self._renewals = renewals
         self.role = context.role
         self._primary_checks = SourceReads(context, monitor, waits_for_copy=False)
@@ -278,8 +291,11 @@ class LeaseRouter:
             self._tasks.start(self._renew_queued())
 
     async def _renew_queued(self) -> None:
-        waiting, self._queued = self._queued, []
-        context, role, now = self._context, self.role, self._context.environment.now
+        waiting = self._queued
+        self._queued = []
+        context = self._context
+        role = self.role
+        now = self._context.environment.now
         leases = list(dict.fromkeys(lease for lease, _ in waiting))
         deadline = now() + HOLD_TIMEOUT_S
         backoff = Backoff(RETRY_INTERVAL_S, MAX_RETRY_INTERVAL_S)
@@ -288,7 +304,8 @@ class LeaseRouter:
             with suppress(*EXPECTED_ERRORS, *_UNCONFIRMED_ERRORS):
                 member = _source_for_writes(context, self._monitor)
                 if member is not None and forwards_writes(context):
-                    session, pause_s = role.state.session, next(backoff)
+                    session = role.state.session
+                    pause_s = next(backoff)
                     self._renewals.record_forwarded(leases, within_s=CALL_TIMEOUT_S)
                     renewed = await member.renew_leases(leases)
                     self._renewals.record_forwarded(leases)

@@ -114,7 +114,8 @@ async def check_own_limits(context: StandbyContext, source: Observation) -> list
 
 async def check_target_limits(context: StandbyContext, members: Sequence[Observation]) -> list[str]:
     """Like `check_own_limits`, for the members of a failback's target."""
-    warnings, largest = [], 0
+    warnings = []
+    largest = 0
     for target in members:
         name = f"the target's member {target.member.endpoint}"
         _require_headroom(name, await read_limits(context, target))
@@ -128,7 +129,8 @@ async def check_target_limits(context: StandbyContext, members: Sequence[Observa
 
 
 async def _largest_key_bytes(keyspace: Keyspace) -> int:
-    pages, largest = KeyPages(keyspace), 0
+    pages = KeyPages(keyspace)
+    largest = 0
     while not pages.is_done:
         page = await pages.read(0)
         largest = max([largest, *(len(kv.key) + len(kv.value) for kv in page.kvs)])

@@ -45,9 +45,11 @@ async def copy_compaction(context: StandbyContext, member: RemoteMember) -> None
 
     Raises `EXPECTED_ERRORS`.
     """
-    state, keyspace = context.state(), context.keyspace
+    state = context.state()
+    keyspace = context.keyspace
     # No call returns the compacted revision cheaply, so search for the first readable one.
-    low, high = max(1, keyspace.compacted_revision), keyspace.revision
+    low = max(1, keyspace.compacted_revision)
+    high = keyspace.revision
     if low >= high or not await _is_compacted(member, low):
         return
     if await _is_compacted(member, high):

@@ -38,7 +38,8 @@ def check_history(state: pb.State, revision: int, source: Observation) -> None:
 
     `state` and this cluster's `revision` must be from before the observation began.
     """
-    remote, difference = state.remote, ""
+    remote = state.remote
+    difference = ""
     if remote.cluster_id and remote.cluster_id != source.cluster_id:
         difference = f"its cluster ID is {source.cluster_id:x}, and was {remote.cluster_id:x}"
     elif remote.incarnation and remote.incarnation != source.incarnation:
@@ -112,7 +113,8 @@ class RemoteMonitor:
     """Observes the cluster that the replicated state names, and remembers the results."""
 
     def __init__(self, context: StandbyContext) -> None:
-        self._context, self._now = context, context.environment.now
+        self._context = context
+        self._now = context.environment.now
         self.on_observed: list[Callable[[], None]] = []
         """Callbacks that run after each observation that may have changed `is_auth_outdated`."""
         self.on_closed: list[Callable[[], None]] = []
@@ -128,7 +130,8 @@ class RemoteMonitor:
         """The newest version of the source's users and roles that this member has seen."""
         self._is_rejected = False
         """Whether the source has rejected this member's credentials since it last accepted them."""
-        self._responded_at, self._is_failing = self._now(), False
+        self._responded_at = self._now()
+        self._is_failing = False
         self._unreached: deque[_LagSample] = deque()
         """Observed revisions that this member lacks, each with the time when it was first seen."""
 
@@ -165,7 +168,8 @@ class RemoteMonitor:
         """Reads the other cluster's state. Raises StandbyError if it is unreachable, and
         HistoryConflictError if it is a source that was restored or replaced.
         """
-        context, cluster = self._context, self._current_cluster()
+        context = self._context
+        cluster = self._current_cluster()
         copied = context.keyspace.revision if context.role.is_standby else 0
         try:
             source = await cluster.observe(
@@ -180,7 +184,9 @@ class RemoteMonitor:
         if cluster is not self._current_cluster():
             cluster.close()
             raise StandbyError("the source's endpoints have changed")
-        self.latest, self._responded_at, self._is_failing = source, self._now(), False
+        self.latest = source
+        self._responded_at = self._now()
+        self._is_failing = False
         self._is_rejected = False
         self.auth_version = max(self.auth_version, source.auth_version or self.auth_version)
         self._drop_reached()
@@ -213,7 +219,8 @@ class RemoteMonitor:
         cancel the transfer. Raises HistoryConflictError and the other `EXPECTED_ERRORS`.
         """
         context = self._context
-        state, copied = context.state(), context.keyspace.revision
+        state = context.state()
+        copied = context.keyspace.revision
         member = RemoteMember(
             endpoint, context.config, context.environment, MAX_STREAM_MESSAGE_BYTES
         )

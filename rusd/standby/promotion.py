@@ -42,7 +42,8 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     It can be repeated after any failure. Raises SwitchoverError if the attempt must be aborted, and
     the other `EXPECTED_ERRORS`.
     """
-    state, keyspace = context.state(), context.keyspace
+    state = context.state()
+    keyspace = context.keyspace
     # 1. Fence. A later leader only finishes what has begun: the operator may have disarmed the
     # fence while this cluster had no quorum.
     if state.term == context.replica.raw.term:
@@ -137,7 +138,8 @@ def _leases_to_check_under_fence(
 
 async def check_deferred_leases(context: StandbyContext, monitor: RemoteMonitor) -> None:
     """Reads the remaining TTLs from the fenced source, shortest first. Raises `EXPECTED_ERRORS`."""
-    state, reason = context.state(), ""
+    state = context.state()
+    reason = ""
     if monitor.unreachable_s > _MIN_DEFERRED_TTL_S:
         reason = (
             "the former source stopped too early: a lease that was revoked and granted again with"
@@ -159,7 +161,8 @@ def _possibly_regranted_leases(context: StandbyContext, since: int) -> list[Leas
     """Returns the leases that may have been revoked and granted again after revision `since`. A
     revocation would have deleted an older key.
     """
-    keyspace, leases = context.keyspace, []
+    keyspace = context.keyspace
+    leases = []
     for lease in context.applier.lessor:
         meta = keyspace.meta(next(iter(lease.keys))) if lease.keys else None
         if meta is None or meta.mod_revision > since:
@@ -188,7 +191,8 @@ async def reverse_roles(context: StandbyContext, monitor: RemoteMonitor) -> None
 
     Raises `EXPECTED_ERRORS` while it is unreachable.
     """
-    state, membership = context.state(), context.applier.membership
+    state = context.state()
+    membership = context.applier.membership
     voters = [each for each in membership.members.values() if not each.isLearner]
     request = pb.FollowRequest(
         remote=pb.Remote(

@@ -28,8 +28,10 @@ class SourceReads:
         self, context: StandbyContext, monitor: RemoteMonitor, *, waits_for_copy: bool = True
     ) -> None:
         """Without `waits_for_copy`, a round only confirms that the source is the primary."""
-        self._context, self._monitor = context, monitor
-        self._role, self._waits_for_copy = context.role, waits_for_copy
+        self._context = context
+        self._monitor = monitor
+        self._role = context.role
+        self._waits_for_copy = waits_for_copy
         self._queued: list[ReadCallback] = []
         self._rounds = BackgroundTasks()
         self._is_round_running = False
@@ -50,7 +52,8 @@ class SourceReads:
         loop = asyncio.get_running_loop()
         try:
             while self._queued:
-                reads, self._queued = self._queued, []
+                reads = self._queued
+                self._queued = []
                 error = await self._run_round()
                 for done in reads:
                     release_read(loop, done, error)
@@ -58,7 +61,8 @@ class SourceReads:
             self._is_round_running = False
 
     async def _run_round(self) -> Exception | None:
-        context, role = self._context, self._role
+        context = self._context
+        role = self._role
         now = context.environment.now
         deadline = now() + context.proposer.limits.request_timeout_s
         backoff = Backoff(RETRY_INTERVAL_S, MAX_RETRY_INTERVAL_S)
@@ -75,7 +79,9 @@ class SourceReads:
 
     async def _confirm_source(self, timeout_s: float) -> bool:
         """Returns whether this member now has the revision, users and roles that the source has."""
-        context, monitor, role = self._context, self._monitor, self._role
+        context = self._context
+        monitor = self._monitor
+        role = self._role
         source = await monitor.observe(with_auth=context.auth_version[1] and self._waits_for_copy)
         if monitor.has_unobserved_login:
             source = await monitor.observe()

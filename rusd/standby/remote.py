@@ -111,7 +111,8 @@ class RemoteMember:
         self, endpoint: str, config: Config, environment: Environment, max_response_bytes: int = 0
     ) -> None:
         """`max_response_bytes` is 0 for no limit. Raises OSError if a TLS file is unreadable."""
-        self.endpoint, self._config = endpoint, config
+        self.endpoint = endpoint
+        self._config = config
         options = Options(
             cacert=config.standby_cacert,
             cert=config.standby_cert,
@@ -361,7 +362,9 @@ class RemoteCluster:
     """The other cluster's endpoints, with a connection to one member that works."""
 
     def __init__(self, endpoints: Sequence[str], config: Config, environment: Environment) -> None:
-        self.endpoints, self._config, self._environment = tuple(endpoints), config, environment
+        self.endpoints = tuple(endpoints)
+        self._config = config
+        self._environment = environment
         self.member: RemoteMember | None = None
         """The member that passed the latest observation; None if it failed."""
         self._next_endpoint = 0

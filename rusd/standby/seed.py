@@ -115,7 +115,8 @@ class _Stager:
     """Groups records into chunks, and stages those in order."""
 
     def __init__(self, context: StandbyContext, state: pb.State) -> None:
-        self._context, self._state = context, state
+        self._context = context
+        self._state = state
         self.count = 0
         """The number of staged chunks."""
         self._records: list[pb.Record] = []
@@ -134,7 +135,9 @@ class _Stager:
                 await self.flush()
 
     async def flush(self) -> None:
-        records, self._records, self._size = self._records, [], 0
+        records = self._records
+        self._records = []
+        self._size = 0
         if records:
             await self.stage(pb.Chunk(records=records))
 
@@ -186,7 +189,8 @@ async def _find_deleted_keys(
     """
     async for records in _read_records(context, snapshot):
         for record in records:
-            key, revision = record.kv.key, _revision_of(record)
+            key = record.kv.key
+            revision = _revision_of(record)
             if not key:
                 if revision > copied:
                     raise _conflict(f"its revision was bumped to {revision}")

@@ -30,7 +30,9 @@ class StandbyService:
     def __init__(
         self, commands: StandbyCommands, keyspace: Keyspace, headers: ResponseHeaderCache
     ) -> None:
-        self._commands, self._keyspace, self._headers = commands, keyspace, headers
+        self._commands = commands
+        self._keyspace = keyspace
+        self._headers = headers
         self._tasks = BackgroundTasks()
         self._running_checks = 0
 

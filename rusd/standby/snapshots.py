@@ -81,7 +81,8 @@ async def _download(context: StandbyContext, member: RemoteMember, path: Path) -
     try:
         stream.send(rpc.SnapshotRequest().SerializeToString())
         stream.send(None)
-        written, chunk = 0, bytearray()
+        written = 0
+        chunk = bytearray()
         while True:
             async with asyncio.timeout(_STALL_TIMEOUT_S):
                 message = await stream.receive()
@@ -93,7 +94,8 @@ async def _download(context: StandbyContext, member: RemoteMember, path: Path) -
                 await context.run_in_thread(
                     partial(syscalls.write, descriptor, bytes(chunk), written)
                 )
-                written, chunk = written + len(chunk), bytearray()
+                written = written + len(chunk)
+                chunk = bytearray()
                 total = written + response.remaining_bytes
                 context.activity = f"downloading a snapshot: {written >> 20} of {total >> 20} MiB"
             if message is None:

@@ -55,7 +55,8 @@ class TargetLeases:
         self, context: StandbyContext, member: RemoteMember, listed: Iterable[int]
     ) -> None:
         """`listed` are the IDs of the leases that the target has."""
-        self._lessor, self._now = context.applier.lessor, context.environment.lease_clock
+        self._lessor = context.applier.lessor
+        self._now = context.environment.lease_clock
         self._member = member
         self._leases = {lease: _TargetLease(self._own_ttl(lease)) for lease in sorted(listed)}
 
@@ -65,7 +66,8 @@ class TargetLeases:
     async def keep_alive(self) -> None:
         """Renews the leases until it is cancelled. An expiry there would create a revision."""
         while True:
-            now, leases = self._now(), self._leases
+            now = self._now()
+            leases = self._leases
             due = [lease for lease, x in leases.items() if x.renewed_at + x.ttl / 4 <= now]
             due.sort(key=lambda lease: leases[lease].ttl)
             # After a failure, a lease may expire there. The next revision then shows that.
@@ -77,7 +79,8 @@ class TargetLeases:
 
     async def _renew(self, leases: Sequence[int]) -> None:
         # A late response must not describe a later grant of the same ID.
-        sent_at, known = self._now(), {x: self._leases[x] for x in leases if x in self._leases}
+        sent_at = self._now()
+        known = {x: self._leases[x] for x in leases if x in self._leases}
         for lease, ttl in (await self._member.renew_leases(known)).items():
             if ttl:
                 known[lease].ttl = ttl

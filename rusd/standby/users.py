@@ -71,7 +71,8 @@ def needs_passwords_first(context: StandbyContext, monitor: RemoteMonitor) -> bo
     """Returns whether the source has enabled auth with passwords that this copy lacks. If the copy
     enabled it now and then lost the source, root could never log in.
     """
-    (own_revision, was_enabled), (revision, is_enabled) = context.auth_version, monitor.auth_version
+    own_revision, was_enabled = context.auth_version
+    revision, is_enabled = monitor.auth_version
     hashes_revision = context.role.state.outdated_passwords_revision or own_revision
     return is_enabled and not was_enabled and hashes_revision < revision
 
@@ -95,7 +96,8 @@ async def copy_permissions(context: StandbyContext, state: pb.State, source: Obs
 
 async def copy_passwords(context: StandbyContext, monitor: RemoteMonitor) -> None:
     """Copies the password hashes from a snapshot of the source. Raises `EXPECTED_ERRORS`."""
-    state, source = context.state(), await observe_trusted_source(context, monitor)
+    state = context.state()
+    source = await observe_trusted_source(context, monitor)
     if source.state is not None and source.state.outdated_passwords_revision:
         raise StandbyError("the source is a standby that has yet to copy the passwords")
     with context.snapshot_breaker.attempt():

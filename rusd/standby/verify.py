@@ -67,7 +67,8 @@ def etcd_hash(keyspace: Keyspace, revision: int, compacted: int) -> Steps[int]:
     first_pass = read_events(keyspace.backend, 0, revision)
     second_pass = read_records(keyspace.backend, 0, revision)
     replaced: set[bytes] = set()
-    checksum, budget = google_crc32c.value(schema.KEY), _BYTES_PER_STEP
+    checksum = google_crc32c.value(schema.KEY)
+    budget = _BYTES_PER_STEP
     time_slice = TimeSlice(keyspace.now)
     for _, previous, value in first_pass:
         if NO_REVISION != previous < kept_from:
@@ -98,7 +99,9 @@ class KeyPages:
     """A cursor that divides the whole key range into pages of this cluster's keys."""
 
     def __init__(self, keyspace: Keyspace) -> None:
-        self._keyspace, self._key, self._limit = keyspace, b"\0", _FIRST_PAGE_KEYS
+        self._keyspace = keyspace
+        self._key = b"\0"
+        self._limit = _FIRST_PAGE_KEYS
         self.is_done = False
 
     async def read(self, revision: int) -> Page:
@@ -116,7 +119,8 @@ class KeyPages:
 
     def advance(self, page: Page) -> None:
         """Moves past `page`."""
-        self._key, self.is_done = page.range_end, page.range_end == _END_OF_KEYS
+        self._key = page.range_end
+        self.is_done = page.range_end == _END_OF_KEYS
         self._limit = min(len(page.kvs) * 5 // 4 + 1, _MAX_PAGE_KEYS)
 
 
@@ -124,7 +128,8 @@ class Verifier:
     """One comparison of the two clusters. After a failure, it resumes at the page that failed."""
 
     def __init__(self, context: StandbyContext) -> None:
-        self._context, self._now = context, context.environment.now
+        self._context = context
+        self._now = context.environment.now
         self._pages = KeyPages(context.keyspace)
         self._revision = 0
         """The lowest revision at which a page was compared; 0 before the first."""
@@ -152,7 +157,8 @@ class Verifier:
             result = result or pb.Verification(revision=await self.compare_keys(other))
         except KeyspaceError:
             raise StandbyError("this cluster has compacted the revision to compare") from None
-        result.time, result.raft_index = int(context.environment.time()), other.raft_index
+        result.time = int(context.environment.time())
+        result.raft_index = other.raft_index
         return result
 
     async def _require_revision(self, other: Observation, revision: int) -> None:
@@ -167,7 +173,8 @@ class Verifier:
 
     async def _compare_hashes(self, other: Observation) -> pb.Verification | None:
         """Returns None if the hashes differ, or cannot be compared."""
-        keyspace, started_at = self._context.keyspace, self._now()
+        keyspace = self._context.keyspace
+        started_at = self._now()
         try:
             # Not at a given revision: etcd would return a cached hash for that of a compaction.
             hashed = await other.member.call(methods.HASH_KV, rpc.HashKVRequest(), _HASH_TIMEOUT_S)
@@ -198,7 +205,8 @@ class Verifier:
         Each page is compared at the newest revision that both have, because a fixed one would be
         compacted during a long comparison. Returns the lowest of those revisions.
         """
-        member, their_revision = other.member, other.revision
+        member = other.member
+        their_revision = other.revision
         next_request_at = self._now()
         while not self._pages.is_done:
             revision = min(their_revision, self._context.keyspace.revision)
@@ -214,7 +222,8 @@ class Verifier:
             await asyncio.sleep(max(0.0, next_request_at - self._now()))
             started_at = self._now()
             theirs = await member.call(methods.RANGE, request)
-            busy_s, their_revision = self._now() - started_at, theirs.header.revision
+            busy_s = self._now() - started_at
+            their_revision = theirs.header.revision
             next_request_at = self._now() + min(_PAUSE_PER_BUSY_S * busy_s, _MAX_PAUSE_S)
             for mine, found in zip_longest(own.kvs, theirs.kvs):
                 if mine != found:
@@ -233,16 +242,20 @@ class PeriodicVerifier:
     """The leader's job that verifies the copy again and again."""
 
     def __init__(self, context: StandbyContext, monitor: RemoteMonitor) -> None:
-        self._context, self._monitor = context, monitor
-        self._verifier, self._pause_s = Verifier(context), 0.0
+        self._context = context
+        self._monitor = monitor
+        self._verifier = Verifier(context)
+        self._pause_s = 0.0
         self._breaker = CircuitBreaker(context.environment.now, first_s=1, max_s=300)
 
     async def run(self) -> None:
         """Waits until a verification is due, and commits its result. Raises like `Verifier.run`."""
         context = self._context
-        pause_s, self._pause_s = self._pause_s, 0.0
+        pause_s = self._pause_s
+        self._pause_s = 0.0
         await asyncio.sleep(pause_s)
-        state, source = context.state(), await self._monitor.observe(with_auth=False)
+        state = context.state()
+        source = await self._monitor.observe(with_auth=False)
         with self._breaker.attempt():
             await context.update(state, verification=await self._verifier.run(source))
         self._pause_s = max(

@@ -153,12 +153,10 @@ class ApplyContext:
         The first `applied_count` requests are skipped: the member applied them before it stopped in
         the middle of this entry.
         """
-        self.term, self.log_index, self.requests, self.applied_count = (
-            term,
-            log_index,
-            requests,
-            applied_count,
-        )
+        self.term = term
+        self.log_index = log_index
+        self.requests = requests
+        self.applied_count = applied_count
         self.is_awaited = is_awaited
         """Whether this member's clients wait for the entry. If not, responses may be empty."""
         self.is_timed = False
@@ -361,7 +359,8 @@ class Applier:
         This is a generator, which yields to the event loop only during a request that covers many
         keys or reads at a given revision, and before the first request if values must be loaded.
         """
-        requests, responses = context.requests, self.keyspace.responses
+        requests = context.requests
+        responses = self.keyspace.responses
         if keys := self._uncached_keys(context):
             # Only here may the local cache decide to yield. Between requests, it would decide when
             # the batch is written, and `_undo_request` could not repeat that.
@@ -377,7 +376,8 @@ class Applier:
             # Write the earlier requests first, so that the large one can read the backend and can
             # be undone on its own.
             self._write_partial_entry(context.log_index, number)
-            caller, tag = requests[number].caller, requests[number].tag
+            caller = requests[number].caller
+            tag = requests[number].tag
             try:
                 revision, body = yield from large_request
             except REQUEST_ERRORS as error:
@@ -423,13 +423,16 @@ class Applier:
 
         Returns the generator that applies that request, or None if the entry is finished.
         """
-        handlers, results, failures = self.handlers, context.results, context.failures
+        handlers = self.handlers
+        results = context.results
+        failures = context.failures
         number = context.applied_count - 1
         for request in islice(context.requests, context.applied_count, None):
             number += 1
             if context.is_timed:
                 context.request_times.append(monotonic())
-            caller, tag = request.caller, request.tag
+            caller = request.caller
+            tag = request.tag
             try:
                 outcome = handlers[request.kind](_parsed(request))
             except REQUEST_ERRORS as error:

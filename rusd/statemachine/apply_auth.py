@@ -114,7 +114,8 @@ class AuthApplier:
         return self._store_rows(rows)
 
     def _user_change_password(self, request: rpc.AuthUserChangePasswordRequest) -> WriteResult:
-        before, hashed = self.store.find_user(request.name), request.hashedPassword.encode()
+        before = self.store.find_user(request.name)
+        hashed = request.hashedPassword.encode()
         rows = self.store.change_password(request.name, hashed)
         if before is not None and before.password != hashed:
             self.tokens.revoke_user(request.name)

@@ -27,7 +27,8 @@ work.
 _MAX_CACHED_LEASE_CHECKS: Final = 10_000
 """The maximum number of (lease, user) pairs whose successful write check is cached."""
 
-READ, WRITE = AccessType.READ, AccessType.WRITE
+READ = AccessType.READ
+WRITE = AccessType.WRITE
 
 
 class HasKeyRange(Protocol):
@@ -48,7 +49,8 @@ class Authorizer:
     """
 
     def __init__(self, store: AuthStore, lessor: Lessor) -> None:
-        self.store, self._lessor = store, lessor
+        self.store = store
+        self._lessor = lessor
         self._lease_checks: dict[tuple[int, int, str], _LeaseWriteCheck] = {}
         """Cached results that a user may write all keys of a lease, keyed by (lease ID, log index
         of the grant, user name).
@@ -141,7 +143,8 @@ class Authorizer:
         self.check_user(identity)
         if self.store.is_root(identity):
             return
-        check, budget = self.store.check, _KEYS_PER_STEP
+        check = self.store.check
+        budget = _KEYS_PER_STEP
         for lease_keys in keys:
             budget -= 1
             for key in lease_keys:
@@ -189,7 +192,8 @@ class _LeaseWriteCheck:
     __slots__ = ("attach_count", "auth_revision", "pending_keys")
 
     def __init__(self, revision: int, attached: int) -> None:
-        self.auth_revision, self.attach_count = revision, attached
+        self.auth_revision = revision
+        self.attach_count = attached
         self.pending_keys: set[bytes] = set()
         """Keys that the user has asked to attach to the lease since this result was cached, and is
         known to have write permission on.

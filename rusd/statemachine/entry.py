@@ -11,7 +11,9 @@ _REQUEST_HEADER: Final = struct.Struct("<BI")
 _BATCH_HEADER: Final = struct.Struct("<BIQQ")
 _BATCH_PAYLOAD_BYTES: Final = 16
 _REVISION_STRUCT: Final = struct.Struct("<Q")
-_ANONYMOUS_TAG, _MEMBER_TAG, _USER_TAG = b"\x00", b"\x01", b"\x02"
+_ANONYMOUS_TAG = b"\x00"
+_MEMBER_TAG = b"\x01"
+_USER_TAG = b"\x02"
 
 MEMBER_IDENTITY: Final = AuthIdentity("", -1)
 """The auth identity of requests that a member itself proposes, such as automatic compactions.

@@ -244,7 +244,8 @@ class Lessor:
 
     def rollback(self) -> None:
         """Reverts the replicated changes made since `commit`."""
-        steps, self._undo_log = self._undo_log[::-1], []
+        steps = self._undo_log[::-1]
+        self._undo_log = []
         for function, arguments in steps:
             function(*arguments)
 
@@ -254,11 +255,13 @@ class Lessor:
 
     @staticmethod
     def _undo_set_ttl(lease: Lease, ttl: int, remaining: int) -> None:
-        lease.ttl, lease.remaining_ttl = ttl, remaining
+        lease.ttl = ttl
+        lease.remaining_ttl = remaining
 
     @staticmethod
     def _undo_checkpoint(lease: Lease, remaining: int, pending_checkpoints: int) -> None:
-        lease.remaining_ttl, lease.pending_checkpoints = remaining, pending_checkpoints
+        lease.remaining_ttl = remaining
+        lease.pending_checkpoints = pending_checkpoints
 
     # Persistence in the state table.
 
@@ -290,7 +293,8 @@ class Lessor:
         A lease that exists in both keeps the later of its current expiry time and that of its
         checkpointed TTL.
         """
-        known, self._leases = self._leases, other._leases
+        known = self._leases
+        self._leases = other._leases
         now = self._now()
         for lease in self._leases.values():
             lease.expires_at = now + lease.remaining_ttl
@@ -409,7 +413,8 @@ class Lessor:
         for lease in self._leases.values():
             lease.expires_at = now + lease.remaining_ttl + extension_s
             lease.pending_checkpoints = 0
-            lease.inherited_ttl, lease.is_expired = lease.remaining_ttl, False
+            lease.inherited_ttl = lease.remaining_ttl
+            lease.is_expired = False
         self._rebuild_heap()
 
     def _add_lease(self, lease: int, ttl: int, remaining: int, grant_index: int) -> None:

@@ -268,7 +268,8 @@ class Membership:
 
     def check(self, change: MemberChange) -> None:
         """Raises MembershipError if the change is invalid for the current members."""
-        action, member = change.action, change.member
+        action = change.action
+        member = change.member
         if member.ID in self.removed:
             raise MemberNotFoundError
         existing = self.members.get(member.ID)
@@ -304,7 +305,8 @@ class Membership:
         invalid.
         """
         self.check(change)
-        action, id_ = change.action, change.member.ID
+        action = change.action
+        id_ = change.member.ID
         if action == MemberAction.REMOVE:
             urls = self.members.pop(id_).peerURLs
             self.removed.add(id_)

@@ -66,13 +66,15 @@ class SpaceReserve:
         """
         keyspace = self._keyspace
         key, value = _conditional_put(request)
-        size, old_size = len(key) + len(value), keyspace.size_of(key)
+        size = len(key) + len(value)
+        old_size = keyspace.size_of(key)
         is_new = not (old_size or key == rules.COMPACTION_MARKER_KEY)
         if size > rules.RESERVE_MAX_WRITE_BYTES or is_new:
             raise NoSpaceError
         number = _share_number(key)
         share = self._shares.get(number, _Share())
-        cost, growth = size + len(key) + rules.RESERVE_ROW_OVERHEAD_BYTES, max(0, size - old_size)
+        cost = size + len(key) + rules.RESERVE_ROW_OVERHEAD_BYTES
+        growth = max(0, size - old_size)
         if sum(share) + cost > max(
             rules.RESERVE_GUARANTEED_SHARE_BYTES, rules.RESERVE_POOL_BYTES - self.used_bytes
         ):
@@ -105,7 +107,9 @@ class SpaceReserve:
         """Refunds everything. Call it when no NOSPACE alarm is left."""
         if self._shares:
             self._keyspace.delete_state_rows(RESERVE_ROW_PREFIX, RESERVE_ROW_PREFIX + b"\xff")
-            self._shares, self._boundary, self.used_bytes = {}, 0, 0
+            self._shares = {}
+            self._boundary = 0
+            self.used_bytes = 0
 
     def _store(self, number: int, share: _Share) -> None:
         self.used_bytes += sum(share) - sum(self._shares.get(number, _Share()))

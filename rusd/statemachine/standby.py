@@ -72,8 +72,10 @@ def _with_passwords(newest: pb.Auth, known: pb.Auth, *, may_be_revoked: bool) ->
     If the hashes `may_be_revoked`, a user who has gained a permission gets none, which also revokes
     its tokens. The source may never have given that permission to the old password.
     """
-    by_name, merged = {user.name: user for user in known.users}, []
-    before, after = _permissions_by_user(known), _permissions_by_user(newest)
+    by_name = {user.name: user for user in known.users}
+    merged = []
+    before = _permissions_by_user(known)
+    after = _permissions_by_user(newest)
     for user in newest.users:
         old = by_name.get(user.name, User())
         merged.append(User(name=user.name))
@@ -111,8 +113,12 @@ class StandbyState:
         compact: Callable[[int], None],
     ) -> None:
         """`compact` compacts the keyspace at a revision that is valid for it."""
-        self._keyspace, self._lessor, self._alarms, self._auth = keyspace, lessor, alarms, auth
-        self._membership, self._compact = membership, compact
+        self._keyspace = keyspace
+        self._lessor = lessor
+        self._alarms = alarms
+        self._auth = auth
+        self._membership = membership
+        self._compact = compact
         self.state = pb.State()
         """The replicated state. Only this class may change it."""
         self.is_standby = False
@@ -195,7 +201,8 @@ class StandbyState:
 
     def apply(self, update: pb.Update) -> WriteOutcome:
         """Applies a STANDBY request. The response body is an `UpdateResult`."""
-        state, operation = self.state, update.WhichOneof("operation")
+        state = self.state
+        operation = update.WhichOneof("operation")
         if operation in ("transition", "leases", "replay_attempt"):
             is_current = update.version == state.version
         else:
@@ -242,7 +249,8 @@ class StandbyState:
 
     def _is_allowed(self, transition: pb.Transition) -> bool:
         """Returns whether a transition keeps the data and leaves a single primary."""
-        old, new = self.state, transition.state
+        old = self.state
+        new = transition.state
         if new.phase not in _TRANSITIONS[old.phase]:
             return False
         if transition.revision not in (0, self._keyspace.revision):
@@ -269,7 +277,8 @@ class StandbyState:
         return new.phase != pb.FOLLOWING or old.has_copy
 
     def _transition(self, transition: pb.Transition) -> None:
-        old, new = self.state, pb.State()
+        old = self.state
+        new = pb.State()
         new.CopyFrom(transition.state)
         new.version = new.session = old.version + 1
         if new.phase != pb.PRIMARY:
@@ -279,7 +288,8 @@ class StandbyState:
         new.outdated_passwords_revision = old.outdated_passwords_revision if is_copy else 0
         if (old.phase, new.phase) in _TRANSITIONS_WITHIN_SESSION:
             # These may have advanced since the transition was proposed.
-            new.session, new.replay_attempts = old.session, old.replay_attempts
+            new.session = old.session
+            new.replay_attempts = old.replay_attempts
             if old.HasField("verification"):
                 new.verification.CopyFrom(old.verification)
         if old.phase == pb.PROMOTING and new.phase != pb.PRIMARY:
@@ -302,7 +312,8 @@ class StandbyState:
             self._jump(bumped, bumped)
         if new.phase == pb.REPLAYING or (self.is_standby and new.phase == pb.PRIMARY):
             self._restore_full_ttls()
-        self.state, self.has_unnotified_changes = new, True
+        self.state = new
+        self.has_unnotified_changes = True
         self._store()
         self.refresh()
 
@@ -409,16 +420,19 @@ class StandbyState:
 
     def _apply_auth(self, auth: pb.Auth) -> None:
         """Keeps the newer permissions and the newer password hashes, which arrive separately."""
-        store, state = self._auth.store, self.state
+        store = self._auth.store
+        state = self.state
         users_before, roles_before = store.contents()
         own = pb.Auth(
             enabled=store.enabled, revision=store.revision, users=users_before, roles=roles_before
         )
         # Enabling auth is the only change that does not raise its revision.
         newest = max(own, auth, key=lambda each: (each.revision, each.enabled))
-        hashes, hashes_revision = own, state.outdated_passwords_revision or own.revision
+        hashes = own
+        hashes_revision = state.outdated_passwords_revision or own.revision
         if not auth.lacks_passwords and auth.revision > hashes_revision:
-            hashes, hashes_revision = auth, auth.revision
+            hashes = auth
+            hashes_revision = auth.revision
         if newest is own and hashes is own:
             return
         is_complete = hashes_revision == newest.revision
@@ -444,7 +458,8 @@ class StandbyState:
             self._store()
 
     def _install_chunk(self, number: int) -> None:
-        keyspace, seed = self._keyspace, self.state.seed
+        keyspace = self._keyspace
+        seed = self.state.seed
         if not number == seed.installed_chunks < seed.staged_chunks:
             return
         row = get(keyspace.backend.state, CHUNK_ROW_PREFIX + u32(number))

@@ -123,8 +123,8 @@ class Engine:
         cache = Cache(plan_memory().block_cache_bytes)
         arena_block_bytes = _SMALL_ARENA_BLOCK_BYTES if is_small else 0
         options = _column_family_options(cache, arena_block_bytes)
-        options.create_if_missing(True)
-        options.create_missing_column_families(True)
+        options.create_if_missing(True)  # noqa: FBT003
+        options.create_missing_column_families(True)  # noqa: FBT003
         # After a crash, all column families must be at the same applied index.
         options.set_atomic_flush(True)
         options.set_max_background_jobs(2)
@@ -166,7 +166,8 @@ class Engine:
         """
         # `Rdict.flush` flushes only one column family. A checkpoint flushes all, but holds the GIL.
         # So compact an empty range: RocksDB first flushes all families (`atomic_flush`).
-        db, path = self._db, self.path
+        db = self._db
+        path = self.path
         errors = db.property_int_value(_BACKGROUND_ERRORS_PROPERTY)
         db.compact_range(_KEY_AFTER_STATE_ROWS, None, self._non_exclusive_compaction)
         # `compact_range` reports no errors. After a new one, it may have flushed nothing.
@@ -228,7 +229,8 @@ class Engine:
         if self._bottommost_delay_s and (self.is_small or self.disk_size() > SMALL_DATABASE_BYTES):
             with suppress(Exception):  # a full disk must not prevent the defragmentation
                 self._set_bottommost_delay(0)
-        db, path = self._db, self.path
+        db = self._db
+        path = self.path
         errors = db.property_int_value(_BACKGROUND_ERRORS_PROPERTY)
         for table in self._column_families():
             table.compact_range(None, None)

@@ -15,4 +15,5 @@ class CorruptWalError(Exception):
 
     def __init__(self, path: Path, offset: int, reason: str) -> None:
         super().__init__(f"the WAL is corrupt: {reason} in {path} at byte {offset}")
-        self.path, self.offset = path, offset
+        self.path = path
+        self.offset = offset

@@ -30,7 +30,8 @@ sequence number (7 bytes).
 _BLOCK_BYTES: Final = 32 << 10
 _FRAGMENT_HEADER: Final = struct.Struct("<IHB")
 """The header of a record fragment: masked CRC-32C of type and data, data length, type."""
-_FULL_FRAGMENT, _LAST_FRAGMENT = 1, 4
+_FULL_FRAGMENT = 1
+_LAST_FRAGMENT = 4
 _CRC_MASK_DELTA: Final = 0xA282EAD8
 _END_OF_FILE_FIELDS: Final = 1
 
@@ -111,16 +112,17 @@ class _FileSet:
         """
 
     def apply(self, record: bytes) -> None:
-        fields, family, remaining, name = _FieldReader(record), 0, 0, None
+        fields = _FieldReader(record)
+        family = 0
+        remaining = 0
+        name = None
         added: list[tuple[int, int, int, bytes, bytes, int, int]] = []
         while fields.position < len(record):
             tag = fields.read_varint()
             if tag == _VersionEditTag.NEW_FILE:
-                level, number, size = (
-                    fields.read_varint(),
-                    fields.read_varint(),
-                    fields.read_varint(),
-                )
+                level = fields.read_varint()
+                number = fields.read_varint()
+                size = fields.read_varint()
                 first, last = (fields.read_bytes()[:-KEY_SUFFIX_BYTES] for _ in range(2))
                 added.append(
                     (number, level, size, first, last, fields.read_varint(), fields.read_varint())
@@ -169,7 +171,8 @@ class _FieldReader:
     """A cursor over the varints and length-prefixed strings of one record."""
 
     def __init__(self, record: bytes) -> None:
-        self._record, self.position = record, 0
+        self._record = record
+        self.position = 0
 
     def read_varint(self) -> int:
         number, self.position = varint_at(self._record, self.position, 10)

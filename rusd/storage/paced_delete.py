@@ -50,7 +50,8 @@ def release_table_files(checkpoint: Path) -> None:
 
     An old checkpoint has the last link to every file that RocksDB has replaced since.
     """
-    freed_bytes, started_at = 0, monotonic()
+    freed_bytes = 0
+    started_at = monotonic()
     for path in list(checkpoint.glob("*.sst")):
         status = path.stat()
         path.unlink()
@@ -58,7 +59,8 @@ def release_table_files(checkpoint: Path) -> None:
         if freed_bytes >= _CHECKPOINT_STEP_BYTES:
             sync_directory(checkpoint)
             sleep(min(monotonic() - started_at, _MAX_PAUSE_S))
-            freed_bytes, started_at = 0, monotonic()
+            freed_bytes = 0
+            started_at = monotonic()
 
 
 def _truncate_in_steps(descriptor: int, is_urgent: Callable[[], bool]) -> None:

@@ -52,7 +52,8 @@ def staged_restore(data_dir: Path, wal: str) -> Iterator[StagedRestore]:
 
     Raises RestoreError if either directory is not empty, and OSError.
     """
-    member, staging = data_dir.resolve() / "member", data_dir / _STAGING_DIR
+    member = data_dir.resolve() / "member"
+    staging = data_dir / _STAGING_DIR
     wal_dir = wal_directory(data_dir, wal).resolve()
     if wal_dir.is_relative_to(member):
         wal_dir = staging / wal_dir.relative_to(member.parent)

@@ -107,9 +107,13 @@ class SalvageReader:
                 runs.append([scan])
             else:
                 run.append(scan)
-        gaps, deletions, previous = _RangeCursor(self.gaps), _RangeCursor(self._deletions), None
+        gaps = _RangeCursor(self.gaps)
+        deletions = _RangeCursor(self._deletions)
+        previous = None
         for version in merge(*(self._versions(run, advance) for run in runs)):
-            key, sequence, value = version.key, -version.negated_sequence, version.value
+            key = version.key
+            sequence = -version.negated_sequence
+            value = version.value
             if key == previous:
                 continue
             previous = key
@@ -176,7 +180,8 @@ class SalvageReader:
                 self.gaps.append(UnreadableRange(file.first_key, file.last_key, file))
 
     def _scan_blocks(self, table: SstFile, scan: _FileScan) -> None:
-        file, is_in_gap = scan.file, False
+        file = scan.file
+        is_in_gap = False
         try:
             handles = [handle for _, handle in table.data_blocks()]
         except CorruptBackendError as error:
@@ -249,7 +254,8 @@ def describe_file(path: Path) -> LiveFile | None:
         if not keys:
             return None
         family = name.decode() or infer_table(next(block_entries(table.block(handles[0])))[1])
-        number, size = int(path.stem), table.size
+        number = int(path.stem)
+        size = table.size
     return LiveFile(number, family, 0, size, min(keys), max(keys), 0, _MAX_SEQUENCE)
 
 
@@ -259,14 +265,18 @@ def _blocks_without_index(table: SstFile, file: LiveFile) -> Iterator[SstBlockHa
 
     The blocks are contiguous and in key order. The scan stops at the first corrupt one.
     """
-    offset, last = 0, file.first_key
+    offset = 0
+    last = file.first_key
     with suppress(CorruptBackendError, IndexError):  # the filter follows them: it has no entries
         while handle := table.find_block(offset, _MAX_BLOCK_BYTES):
             keys = [last, *_block_keys(table, handle), file.last_key]
             if len(keys) < 3 or keys != sorted(keys):
                 return
             yield handle
-            offset, last = offset + handle.size + _TRAILER_BYTES, keys[-2]
+            new_offset = offset + handle.size + _TRAILER_BYTES
+            new_last = keys[-2]
+            offset = new_offset
+            last = new_last
             if last == file.last_key:
                 return
 

@@ -33,9 +33,12 @@ RANGE_DELETIONS_BLOCK: Final = b"rocksdb.range_del"
 PROPERTIES_BLOCK: Final = b"rocksdb.properties"
 
 _FOOTER: Final = struct.Struct("<B40sIQ")
-_XXH3, _FORMAT_VERSION, _MAGIC = 4, 5, 0x88E241B785F4CFF7
+_XXH3 = 4
+_FORMAT_VERSION = 5
+_MAGIC = 0x88E241B785F4CFF7
 _BLOCK_TRAILER: Final = struct.Struct("<BI")
-_UNCOMPRESSED, _LZ4 = 0, 4
+_UNCOMPRESSED = 0
+_LZ4 = 4
 _COMPRESSION_TYPE: Final = re.compile(b"[\0\4]")
 _TYPE_MULTIPLIER: Final = 0x6B9083D9
 """RocksDB mixes the compression type into the checksum with this factor."""
@@ -58,9 +61,11 @@ class SstFile:
     """
 
     def __init__(self, path: Path, descriptor: int) -> None:
-        self.path, self._descriptor = path, descriptor
+        self.path = path
+        self._descriptor = descriptor
         self.size = os.fstat(descriptor).st_size
-        self._buffer, self._buffer_offset = memoryview(b""), 0
+        self._buffer = memoryview(b"")
+        self._buffer_offset = 0
 
     def footer(self) -> tuple[SstBlockHandle, SstBlockHandle]:
         """Returns the handles of the metaindex block and of the index block."""
@@ -86,7 +91,8 @@ class SstFile:
         bound on the block's keys.
         """
         index = self.block(self.footer()[1])
-        position, end = 0, _entries_end(index)
+        position = 0
+        end = _entries_end(index)
         while position < end:
             # Each index entry is a restart point: it shares no prefix with the one before.
             length, position = varint_at(index, position + 1)
@@ -103,7 +109,9 @@ class SstFile:
         size = 0
         while size < min(limit_bytes, self.size - offset):
             size = min(max(4 * size, 16 << 10), self.size - offset)
-            data, digest, hashed = self._read(offset, size), xxh3_64(), 0
+            data = self._read(offset, size)
+            digest = xxh3_64()
+            hashed = 0
             for match in _COMPRESSION_TYPE.finditer(
                 data, 1, max(0, size - _BLOCK_TRAILER.size + 1)
             ):
@@ -123,7 +131,8 @@ class SstFile:
     def block(self, handle: SstBlockHandle) -> bytes:
         """Returns a block's contents, verified and decompressed."""
         stored = self.read_verified(handle)
-        contents, compression = bytes(stored[: handle.size]), stored[handle.size]
+        contents = bytes(stored[: handle.size])
+        compression = stored[handle.size]
         if compression not in (_UNCOMPRESSED, _LZ4):
             raise OSError(f"{self.path} uses the unsupported compression type {compression}")
         if compression == _UNCOMPRESSED:
@@ -140,7 +149,8 @@ class SstFile:
             if offset + size > self.size:
                 raise self._corruption_error("block beyond the end of the file", offset)
             self._buffer = memoryview(self._read_ahead(offset, size))
-            self._buffer_offset, start = offset, 0
+            self._buffer_offset = offset
+            start = 0
         return self._buffer[start : start + size]
 
     def _read_ahead(self, offset: int, size: int) -> bytes:
@@ -179,7 +189,9 @@ def block_entries(block: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Yields the key-value pairs of a decompressed SST block. It cannot parse index or filter
     blocks.
     """
-    key, position, end = b"", 0, _entries_end(block)
+    key = b""
+    position = 0
+    end = _entries_end(block)
     while position < end:
         shared, position = varint_at(block, position)
         unshared, position = varint_at(block, position)

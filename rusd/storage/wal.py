@@ -57,10 +57,11 @@ PositionalWriter = Callable[[int, bytes, int], None]
 SEGMENT_BYTES = 64 << 20  # not Final: the simulation lowers it, also where it is compiled
 _NEXT_SEGMENT_NAME: Final = "next"
 """The temporary file name of a new WAL segment, until its first write is durable."""
-_RESERVED_BYTES, _RESERVED_DISK_DIVISOR = 192 << 20, 8
-"""Free space that must remain after a new segment is allocated: 192 MiB, or an eighth of the disk
-if that is less. The backend needs it to apply the segment's entries.
-"""
+# Free space that must remain after a new segment is allocated: 192 MiB, or an eighth of the disk if
+# that is less. The backend needs it to apply the segment's entries.
+_RESERVED_BYTES = 192 << 20
+_RESERVED_DISK_DIVISOR = 8
+
 _MAGIC: Final = b"RWL1"
 _FRAME_HEADER: Final = struct.Struct("<4sIII")
 _FRAME_LENGTH: Final = struct.Struct("<I")
@@ -69,20 +70,24 @@ _ENTRY_HEADER: Final = struct.Struct("<QQ")
 _TYPED_ENTRY_HEADER: Final = struct.Struct("<BQQ")
 _HARD_STATE: Final = struct.Struct("<QQQ")
 _SNAPSHOT_RECORD: Final = struct.Struct("<QQ")
-_KIND_ENTRY, _KIND_HARD_STATE, _KIND_TYPED_ENTRY, _KIND_SNAPSHOT, _KIND_RESET = 1, 2, 3, 4, 5
+_KIND_ENTRY = 1
+_KIND_HARD_STATE = 2
+_KIND_TYPED_ENTRY = 3
+_KIND_SNAPSHOT = 4
+_KIND_RESET = 5
 _SECTOR_BYTES: Final = 512
 _MAX_FRAME_BYTES: Final = 1 << 30
 _AUTO_SYNC_BYTES: Final = 64 << 20
 """Once the buffered entries exceed this size, `Wal.write` syncs them without waiting for a call of
 `sync`.
 """
-_SMALL_FRAME_BYTES, _ZERO_FILL_EXTENT_BYTES = 8 << 10, 64 << 10
-"""A WAL write of up to 8 KiB that reaches a new 64 KiB extent of the file is padded with zeros to
-the extent's end.
+# A WAL write of up to 8 KiB that reaches a new 64 KiB extent of the file is padded with zeros to
+# the extent's end. The first write to a block that is only preallocated costs a commit of the file
+# system's journal, which waits for other files (decision 0003). The padding pays that cost once for
+# many frames.
+_SMALL_FRAME_BYTES = 8 << 10
+_ZERO_FILL_EXTENT_BYTES = 64 << 10
 
-The first write to a block that is only preallocated costs a commit of the file system's journal,
-which waits for other files (decision 0003). The padding pays that cost once for many frames.
-"""
 _SPAN_BYTES: Final = 256 << 10
 """The distance between the file offsets at which `Wal.read_committed` can start."""
 _READ_BYTES: Final = 4 << 20
@@ -159,7 +164,8 @@ class Wal:
             OSError: A file could not be read or written.
         """
         self.directory = directory
-        self._write_frame, self._disk_space = write_frame, disk_space
+        self._write_frame = write_frame
+        self._disk_space = disk_space
         make_directory(directory)
         self.torn_tail: TornTail | None = None
         self.hard_state = HardState()
@@ -316,7 +322,9 @@ class Wal:
             self.first_index = self.first_index or self._pending_first_index
             self.last_index = self._segments[-1].last_index = self._pending_last_index
         self.hard_state = self._pending_hard_state or self.hard_state
-        self._pending_records, self._pending_bytes, self._pending_hard_state = [], 0, None
+        self._pending_records = []
+        self._pending_bytes = 0
+        self._pending_hard_state = None
         self._pending_first_index = self._pending_last_index = 0
 
     def record_snapshot(self, index: int, term: int) -> None:
@@ -345,7 +353,8 @@ class Wal:
         except OSError:
             self._failed = True
             raise
-        self.first_index, self.last_index = index + 1, index
+        self.first_index = index + 1
+        self.last_index = index
 
     def finish_interrupted_reset(self, applied: int) -> None:
         """Finishes a snapshot installation that a crash interrupted, by resetting the WAL to the
@@ -354,7 +363,8 @@ class Wal:
         That is needed if `applied`, the backend's applied index, is the index of the last recorded
         snapshot, and the WAL has no entry with that index and term. Otherwise it does nothing.
         """
-        index, term = self.snapshot.index, self.snapshot.term
+        index = self.snapshot.index
+        term = self.snapshot.term
         if applied != index or not index or self.first_index > index:
             return
         entry = next(self.entries(index - 1), None) if self.last_index >= index else None
@@ -399,7 +409,8 @@ class Wal:
         throttling. Raises the deletion's error if it failed.
         """
         if self._segment_removal is not None:
-            removal, self._segment_removal = self._segment_removal, None
+            removal = self._segment_removal
+            self._segment_removal = None
             self._is_removal_urgent = True
             removal.result()
 
@@ -468,7 +479,8 @@ class Wal:
         """Makes a preallocated file the current segment: syncs its first frame, then renames it."""
         sequence = self._segments[-1].sequence + 1 if self._segments else 1
         path = self.directory / f"{sequence:016d}-{first:020d}.log"
-        self._fd, self._offset = descriptor, 0
+        self._fd = descriptor
+        self._offset = 0
         self._write_first_frame(is_reset)
         (self.directory / _NEXT_SEGMENT_NAME).rename(path)
         sync_directory(self.directory)
@@ -573,7 +585,8 @@ class ReadableWal:
 def read_past_corruption(directory: Path, first: int) -> ReadableWal:
     """Reads the entries from index `first` on, skipping corrupt frames. Changes nothing."""
     log = ReadableWal({}, [])
-    entries, commit = log.entries, 0
+    entries = log.entries
+    commit = 0
     for records in _intact_frames(directory, log.errors):
         log.has_corrupt_tail = log.has_corrupt_tail or records is None
         for kind, body in records or ():
@@ -589,12 +602,14 @@ def read_past_corruption(directory: Path, first: int) -> ReadableWal:
                             del entries[earlier.index]
                 if entry.index >= first:
                     entries[entry.index] = entry
-                log.last_index, log.has_corrupt_tail = entry.index, False
+                log.last_index = entry.index
+                log.has_corrupt_tail = False
             elif kind == _KIND_HARD_STATE:
                 commit = _HARD_STATE.unpack(body)[2]
             elif kind == _KIND_RESET:
                 entries.clear()
-                log.last_index, log.has_corrupt_tail = _SNAPSHOT_RECORD.unpack(body)[0], False
+                log.last_index = _SNAPSHOT_RECORD.unpack(body)[0]
+                log.has_corrupt_tail = False
         if not log.has_corrupt_tail:
             # A commit index past the end is that of a snapshot, which replaces these entries.
             log.commit = commit if commit <= log.last_index else log.commit
@@ -609,7 +624,8 @@ def _intact_frames(directory: Path, errors: list[str]) -> Iterator[list[tuple[in
         if number and sequences[number] != sequences[number - 1] + 1:
             errors.append(f"the WAL segment before {path} is missing")
             yield None
-        data, offset = _read_segment(path), 0
+        data = _read_segment(path)
+        offset = 0
         written = len(data.rstrip(b"\0"))
         while 0 <= offset < written:
             end = _frame_end(data, offset)
@@ -651,7 +667,8 @@ def read_intact_frames(directory: Path) -> Iterator[tuple[list[Entry], HardState
         while offset >= 0:
             end = _frame_end(data, offset)
             if end is not None:
-                entries, state = list[Entry](), HardState()
+                entries = list[Entry]()
+                state = HardState()
                 for kind, body in _decode_records(data, offset, end):
                     if kind in (_KIND_ENTRY, _KIND_TYPED_ENTRY):
                         entries.append(_decode_entry(kind, body))
@@ -759,7 +776,8 @@ def _decode_records(data: bytes, offset: int, end: int) -> list[tuple[int, bytes
 def _read_segment(path: Path) -> bytes:
     """Returns a segment's bytes, without the preallocated tail that was never written."""
     with path.open("rb") as file:
-        fd, end = file.fileno(), 0
+        fd = file.fileno()
+        end = 0
         with suppress(OSError):  # no data after `end`
             while True:
                 end = os.lseek(fd, os.lseek(fd, end, os.SEEK_DATA), os.SEEK_HOLE)

@@ -41,7 +41,8 @@ def resolve_wal_directory(data_dir: Path, wal: str) -> Path:
 
     Raises OSError if --wal-dir was changed but the WAL files were not moved.
     """
-    directory, path_file = wal_directory(data_dir, wal).absolute(), data_dir / _WAL_PATH_FILE
+    directory = wal_directory(data_dir, wal).absolute()
+    path_file = data_dir / _WAL_PATH_FILE
     previous = last_wal_directory(data_dir, "")
     if directory.resolve() != previous.resolve():
         if is_unused(directory) and not is_unused(previous):

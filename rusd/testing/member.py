@@ -37,7 +37,8 @@ class Member(MemberProcess):
         self.fsync = fsync
         self.directory = directory
         directory.mkdir(parents=True, exist_ok=True)
-        self.data_dir, self.log_file = directory / "data", directory / LOG_FILE_NAME
+        self.data_dir = directory / "data"
+        self.log_file = directory / LOG_FILE_NAME
         self._reserved_ports = _ReservedPort(), _ReservedPort()
         self.port, self.peer_port = (each.number for each in self._reserved_ports)
         self.initial_cluster = f"{name}={self.peer_url}"

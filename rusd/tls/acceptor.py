@@ -50,8 +50,12 @@ class TlsAcceptor:
         log: Logger,
         limits: HandshakeLimits,
     ) -> None:
-        self._endpoint, self._contexts, self._verifier = endpoint, contexts, verifier
-        self._common_name_is_user, self._log, self._limits = common_name_is_user, log, limits
+        self._endpoint = endpoint
+        self._contexts = contexts
+        self._verifier = verifier
+        self._common_name_is_user = common_name_is_user
+        self._log = log
+        self._limits = limits
         self._pending_handshakes: dict[TlsTransport, asyncio.TimerHandle] = {}
         # A signature takes up to a few milliseconds, and hundreds of clients may connect at the
         # same time.

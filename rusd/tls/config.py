@@ -74,7 +74,8 @@ class TlsConfig:
 def validate_tls_flags(config: Config) -> None:
     """Validates the TLS flags. Raises TlsError, with etcd's message, if they are inconsistent."""
     check_suites(config.cipher_suites)
-    clients, peers = client_tls_config(config), peer_tls_config(config)
+    clients = client_tls_config(config)
+    peers = peer_tls_config(config)
     for settings in (clients, peers):
         _validate_endpoint(settings)
     urls = secure_urls(config.client_facing_urls)
@@ -157,7 +158,8 @@ def _validate_endpoint(settings: TlsConfig) -> None:
             "ClientKeyFile and ClientCertFile must both be present or both absent: "
             f"key: {settings.dial_key_file}, cert: {settings.dial_cert_file}]"
         )
-    names, hostnames = settings.allowed_common_names, settings.allowed_hostnames
+    names = settings.allowed_common_names
+    hostnames = settings.allowed_hostnames
     if names and hostnames:
         raise TlsError(
             "AllowedCNs and AllowedHostnames are mutually exclusive "

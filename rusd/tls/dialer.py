@@ -22,7 +22,9 @@ class TlsDialer:
         """`contexts` supplies the current SSL context. If `server_name` is given, a server's
         certificate must be valid for that name instead of the dialed host.
         """
-        self._contexts, self._verifier, self._server_name = contexts, verifier, server_name
+        self._contexts = contexts
+        self._verifier = verifier
+        self._server_name = server_name
 
     def with_server_name(self, server_name: str) -> "TlsDialer":
         """Returns a dialer with the same settings that requires certificates valid for

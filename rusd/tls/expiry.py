@@ -22,7 +22,8 @@ class CertExpiryMonitor:
         """Reads the expiry times of the certificate `files`, and starts the daily check. Raises
         TlsError if a file cannot be read.
         """
-        self._files, self._log = sorted({*files} - {""}), log
+        self._files = sorted({*files} - {""})
+        self._log = log
         self._expiry_times = FileReloader(self._read_expiry_times, self._files, log)
         self._warn_daily()
 

@@ -37,12 +37,15 @@ def disable_purpose_check(context: ssl.SSLContext) -> None:
         import _ssl
 
         openssl = ctypes.CDLL(_ssl.__file__)
-        options, param = openssl.SSL_CTX_get_options, openssl.SSL_CTX_get0_param
+        options = openssl.SSL_CTX_get_options
+        param = openssl.SSL_CTX_get0_param
         set_purpose = openssl.X509_VERIFY_PARAM_set_purpose
     except (AttributeError, ImportError, OSError):
         return
-    options.argtypes, options.restype = [ctypes.c_void_p], ctypes.c_uint64
-    param.argtypes, param.restype = [ctypes.c_void_p], ctypes.c_void_p
+    options.argtypes = [ctypes.c_void_p]
+    options.restype = ctypes.c_uint64
+    param.argtypes = [ctypes.c_void_p]
+    param.restype = ctypes.c_void_p
     set_purpose.argtypes = [ctypes.c_void_p, ctypes.c_int]
     inner = ctypes.c_void_p.from_address(id(context) + object.__basicsize__).value
     if inner and options(inner) == context.options:

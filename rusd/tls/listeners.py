@@ -66,7 +66,8 @@ def setup_tls(config: Config, log: Logger) -> TlsEndpoints:
 
     validate_tls_flags(config)
     files = config.cert_file, config.client_cert_file, config.peer_cert_file
-    clients, peers = setup_client_tls(config, log), setup_peer_tls(config, log)
+    clients = setup_client_tls(config, log)
+    peers = setup_peer_tls(config, log)
     return TlsEndpoints(
         clients, *peers, CertExpiryMonitor((*files, config.peer_client_cert_file), log)
     )

@@ -39,7 +39,9 @@ class FileReloader(Generic[T]):
         If a certificate has already expired and `build_expired` is given, that is called instead,
         so that the member still serves clients that do not verify the certificate.
         """
-        self._build, self._files, self._log = build, files, log
+        self._build = build
+        self._files = files
+        self._log = log
         self._file_versions = self._stat_files()
         try:
             self._current = build()

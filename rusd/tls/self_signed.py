@@ -30,7 +30,8 @@ def ensure_self_signed(
     A new certificate is valid for `hosts` and for `years` years. Raises TlsError.
     """
     directory = data_dir.absolute() / "fixtures" / settings.endpoint
-    certificate, key = directory / "cert.pem", directory / "key.pem"
+    certificate = directory / "cert.pem"
+    key = directory / "key.pem"
     if not _is_usable(certificate, key, log):
         try:
             _generate(directory, certificate, key, hosts, years, log)

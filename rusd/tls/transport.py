@@ -51,7 +51,8 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         client side. Raises ssl.SSLError or ValueError.
         """
         super().__init__()
-        self._incoming_bio, self._outgoing_bio = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming_bio = ssl.MemoryBIO()
+        self._outgoing_bio = ssl.MemoryBIO()
         self.ssl = context.wrap_bio(
             self._incoming_bio,
             self._outgoing_bio,
@@ -62,11 +63,9 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         """`address` is the remote IP address. `remote` also includes the port, for logs."""
         self.common_name_is_user = False
         """Whether the common name in the remote certificate authenticates a user."""
-        self._on_connected, self._on_handshake_done, self._scheduler = (
-            on_connected,
-            on_handshake_done,
-            scheduler,
-        )
+        self._on_connected = on_connected
+        self._on_handshake_done = on_handshake_done
+        self._scheduler = scheduler
         self._state = _TlsState.HANDSHAKE
         self._tcp_transport: asyncio.Transport
         self._protocol: asyncio.Protocol | None = None
@@ -127,7 +126,8 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         return self._keep_open_after_eof
 
     def connection_lost(self, exc: Exception | None) -> None:
-        state, self._state = self._state, _TlsState.CLOSED
+        state = self._state
+        self._state = _TlsState.CLOSED
         error = self._error or exc
         if self._protocol is not None:
             self._protocol.connection_lost(error)
@@ -205,7 +205,8 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         if not data or not self._can_send or self._tcp_transport.is_closing():
             return
         with self._lock:
-            sent, size = self.ssl.write(data), len(data)
+            sent = self.ssl.write(data)
+            size = len(data)
             if sent < size:  # each call writes one TLS record
                 view = memoryview(data)
                 while sent < size:
@@ -323,8 +324,11 @@ class TlsSocket:
         outgoing: ssl.MemoryBIO,
         lock: Lock,
     ) -> None:
-        self._socket, self._ssl_object = connection, ssl_object
-        self._incoming_bio, self._outgoing_bio, self._lock = incoming, outgoing, lock
+        self._socket = connection
+        self._ssl_object = ssl_object
+        self._incoming_bio = incoming
+        self._outgoing_bio = outgoing
+        self._lock = lock
         self._buffer = bytearray(_IO_CHUNK_BYTES)
 
     def settimeout(self, seconds: float | None) -> None:

@@ -81,7 +81,8 @@ class PeerCertVerifier:
             self._check_names(certificate)
 
     def _check_names(self, certificate: x509.Certificate) -> None:
-        names, hostnames = self._settings.allowed_common_names, self._settings.allowed_hostnames
+        names = self._settings.allowed_common_names
+        hostnames = self._settings.allowed_hostnames
         if (names and _common_name(certificate) not in names) or (
             hostnames and not any(matches_host(certificate, name) for name in hostnames)
         ):

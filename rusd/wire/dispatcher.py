@@ -127,10 +127,12 @@ class BatchDispatcher:
         `Router` is created, because routers refer to the queues.
         """
         for method in methods:
-            batch, path = _MethodQueue(method), method.path.encode()
+            batch = _MethodQueue(method)
+            path = method.path.encode()
             self._queues.append(batch)
             self.batches[path] = batch.calls
-            self._encoded_paths[method.path], self._methods[method.path] = path, method
+            self._encoded_paths[method.path] = path
+            self._methods[method.path] = method
 
     def set_gate(self, gate: Callable[[str, list[UnaryCall]], list[UnaryCall]] | None) -> None:
         """Sets the admission check that unary calls must pass before they reach their service. With
@@ -194,7 +196,8 @@ class BatchDispatcher:
         self._running = True
         try:
             if self._requeued_calls:
-                requeued, self._requeued_calls = self._requeued_calls, {}
+                requeued = self._requeued_calls
+                self._requeued_calls = {}
                 for path, calls in requeued.items():
                     self._dispatch_batch(self._methods[path], calls, requeued=True)
             if self._dispatch_queued():
@@ -256,7 +259,8 @@ class BatchDispatcher:
     def _dispatch_batch(
         self, method: UnaryMethod, calls: list[UnaryCall], *, requeued: bool = False
     ) -> None:
-        path, stats = self._encoded_paths[method.path], self.stats
+        path = self._encoded_paths[method.path]
+        stats = self.stats
         stats.batches[path] += 1
         try:
             if not requeued:
@@ -286,7 +290,8 @@ class BatchDispatcher:
         """
         remaining = []
         for call in calls:
-            connection, stream_id = call[0], call[1]
+            connection = call[0]
+            stream_id = call[1]
             if (connection, stream_id) in self._withdrawn_calls:
                 connection.fail(stream_id, _CANCELLED)
             else:
@@ -299,7 +304,8 @@ class BatchDispatcher:
         """
         # A flush can mark more connections: a handler's `writable` may send on another connection.
         while self._dirty_connections:
-            dirty, self._dirty_connections = self._dirty_connections, []
+            dirty = self._dirty_connections
+            self._dirty_connections = []
             for connection in dirty:
                 try:
                     connection.flush()

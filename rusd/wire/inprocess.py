@@ -67,7 +67,8 @@ class InProcessChannel:
     """A gRPC channel to the server's own unary and streaming methods, without a socket."""
 
     def __init__(self, dispatcher: BatchDispatcher, streams: Mapping[bytes, StreamMethod]) -> None:
-        self._dispatcher, self._stream_methods = dispatcher, dict(streams)
+        self._dispatcher = dispatcher
+        self._stream_methods = dict(streams)
         self.scheduler = dispatcher.message_scheduler
         """Shares event loop time among callers that send many messages on a stream."""
 
@@ -126,7 +127,8 @@ class InProcessChannel:
         self, head: RequestHeaders, observer: ResponseObserver, origin: InProcessPeer | None = None
     ) -> InProcessStream:
         """Starts a call to the streaming method `head.path`."""
-        dispatcher, latency = self._dispatcher, self._dispatcher.latency
+        dispatcher = self._dispatcher
+        latency = self._dispatcher.latency
         on_finished = None if latency is None else latency.time_stream(head.path)
         stream = InProcessStream(
             head, observer, origin or InProcessPeer(), dispatcher.stats, on_finished
@@ -173,7 +175,8 @@ class _InProcessCall(InProcessPeer):
     ) -> None:
         origin = origin or InProcessPeer()
         super().__init__(origin.common_name, origin.remote)
-        self._path, self._stats = path, stats
+        self._path = path
+        self._stats = stats
         stats.open_in_process_calls[path] += 1
         self._on_response: ResponseCallback | None = on_response
         self._on_cancel: Callable[[], None] | None = None
@@ -212,7 +215,8 @@ class _InProcessCall(InProcessPeer):
             self._finish(_NO_RESPONSE, Code.CANCELLED)
 
     def _finish(self, response: bytes | Status, code: int) -> None:
-        on_response, self._on_response = self._on_response, None
+        on_response = self._on_response
+        self._on_response = None
         if self._deadline_timer is not None:
             self._deadline_timer.cancel()
             self._deadline_timer = None
@@ -244,7 +248,8 @@ class InProcessStream:
     ) -> None:
         """`on_finished` is called when the call finishes, for any reason."""
         self.head = head
-        self._stats, self._on_finished = stats, on_finished
+        self._stats = stats
+        self._on_finished = on_finished
         stats.started[head.path] += 1
         stats.open_in_process_calls[head.path] += 1
         self._messages_received = self._messages_sent = 0
@@ -270,7 +275,8 @@ class InProcessStream:
 
     def finish(self, status: Status | None = None) -> None:
         if not self.closed:
-            self.final_status, observer = status or Status(Code.OK), self._observer
+            self.final_status = status or Status(Code.OK)
+            observer = self._observer
             self._close(self.final_status.code)
             observer.finished(status)
 

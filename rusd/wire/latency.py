@@ -37,7 +37,8 @@ class LatencyRecorder:
         """Starts timing a batch of unary calls. Returns the calls wrapped so that responding to one
         records its latency in the histogram for `path`.
         """
-        histogram, now = self.histograms[path], monotonic()
+        histogram = self.histograms[path]
+        now = monotonic()
 
         def record_latency(_: object) -> None:
             histogram.observe(monotonic() - now)
@@ -53,5 +54,6 @@ class LatencyRecorder:
 
     def time_stream(self, path: bytes) -> Callable[[], None]:
         """Starts timing a streaming call. Call the returned function when the call finishes."""
-        histogram, started_at = self.histograms[path], monotonic()
+        histogram = self.histograms[path]
+        started_at = monotonic()
         return lambda: histogram.observe(monotonic() - started_at)

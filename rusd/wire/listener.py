@@ -187,7 +187,7 @@ def bind_tcp(host: str, port: int) -> socket.socket:
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listening = socket.socket(family, socket.SOCK_STREAM)
     try:
-        listening.setblocking(False)
+        listening.setblocking(False)  # noqa: FBT003
         listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         if family == socket.AF_INET6:
             listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
@@ -212,9 +212,9 @@ def _bind_unix(path: str) -> socket.socket:
     """
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
-        listening.setblocking(False)
+        listening.setblocking(False)  # noqa: FBT003
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe, suppress(OSError):
-            probe.setblocking(False)
+            probe.setblocking(False)  # noqa: FBT003
             if probe.connect_ex(path) == errno.ECONNREFUSED:
                 os.unlink(path)
         listening.bind(path)
@@ -247,7 +247,9 @@ class _TlsSniffer(asyncio.Protocol):
     def __init__(
         self, plain: ProtocolFactory, tls_factory: ProtocolFactory, timeout: float
     ) -> None:
-        self._plaintext_factory, self._tls_factory, self._timeout_s = plain, tls_factory, timeout
+        self._plaintext_factory = plain
+        self._tls_factory = tls_factory
+        self._timeout_s = timeout
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have the methods of asyncio.Transport without being one.

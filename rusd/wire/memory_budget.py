@@ -63,7 +63,8 @@ class Reservation:
     """One call's part of the budget. Its owner must `release` it on every path."""
 
     def __init__(self, budget: "MemoryBudget", flow: Flow) -> None:
-        self._budget, self.flow = budget, flow
+        self._budget = budget
+        self.flow = flow
         self.size_bytes = 0
         self.is_waiting = False
         self._needed_bytes = 0
@@ -88,7 +89,8 @@ class Reservation:
         """Waits for the memory that `take` has failed to get, so that the same calls of `take`
         then succeed. `resume` is called with the memory, unless `release` ends the wait first.
         """
-        needed, self._needed_bytes = self._needed_bytes, 0
+        needed = self._needed_bytes
+        self._needed_bytes = 0
         self.is_waiting = True
         self._budget.enqueue(_Waiter(self, needed, resume))
 
@@ -118,7 +120,8 @@ class Reservation:
 
 class _Waiter:
     def __init__(self, reservation: Reservation, size: int, resume: Callable[[], None]) -> None:
-        self.reservation, self.size = reservation, size
+        self.reservation = reservation
+        self.size = size
         self.resume = resume
         self.checks_as_first = 0
 
@@ -127,7 +130,8 @@ class MemoryBudget:
     """Shares `capacity_bytes` among reservations and the buffers of `connections`."""
 
     def __init__(self, capacity_bytes: int, log: logging.Logger) -> None:
-        self.capacity_bytes, self._log = capacity_bytes, log
+        self.capacity_bytes = capacity_bytes
+        self._log = log
         self._loop = asyncio.get_running_loop()
         self.connections: Collection[MemoryConsumer] = ()
         self.client_paced: set[Reservation] = set()
@@ -228,7 +232,8 @@ class MemoryBudget:
         if excess > 0:
             self._close_largest(self._holdings(), excess)
         if not self.is_exhausted:
-            paused, self._paused_streams = self._paused_streams, {}
+            paused = self._paused_streams
+            self._paused_streams = {}
             for resume in paused.values():
                 self._loop.call_soon(resume)
         while self.waiting_count:
@@ -247,7 +252,8 @@ class MemoryBudget:
         self._measure()
         self.on_usage_changed()  # a transport does not report sending its last bytes
         self._waiters.remove(lambda waiter: not waiter.reservation.is_waiting)
-        previous, self._progress = self._progress, {}
+        previous = self._progress
+        self._progress = {}
         if self.used_bytes <= self.capacity_bytes // 8:
             return
         slow: list[tuple[int, MemoryConsumer]] = []

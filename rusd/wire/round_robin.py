@@ -88,7 +88,8 @@ class RoundRobinScheduler:
                 self._run_fairly(LoopShare(monotonic()))
         finally:
             if not self._items:
-                self._fair_queue, self._backlog_slices = None, 0
+                self._fair_queue = None
+                self._backlog_slices = 0
             else:
                 if self._fair_queue is not None:
                     self.exhaust_slice()  # or more connections would buy more immediate work

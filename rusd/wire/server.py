@@ -260,7 +260,8 @@ class _ProtocolSniffer(asyncio.Protocol):
     """Reads a new connection's first bytes to choose between HTTP/2 and HTTP/1.1."""
 
     def __init__(self, server: Server, protocols: ListenerProtocols) -> None:
-        self._server, self._protocols = server, protocols
+        self._server = server
+        self._protocols = protocols
         self._transport: asyncio.Transport | None = None
         self._data = b""
         self._is_queued = False
@@ -301,18 +302,21 @@ class _ProtocolSniffer(asyncio.Protocol):
         first bytes. Aborts it if the listener does not serve that protocol. Implements
         `Schedulable`.
         """
-        server, transport = self._server, self._transport
+        server = self._server
+        transport = self._transport
         if transport is None or transport.is_closing():
             return False
         server.remove_sniffer(self)
         if self._is_queued:
             transport.resume_reading()
         protocol: _AnyConnection
-        data, router = self._data, server.grpc_router
+        data = self._data
+        router = server.grpc_router
         http2 = data.startswith(PREFACE)
         detected = ListenerProtocols.GRPC if http2 else ListenerProtocols.HTTP
         if http2 and transport.get_extra_info("ssl_object") is not None:
-            router, detected = server.tls_routers[self._protocols], self._protocols
+            router = server.tls_routers[self._protocols]
+            detected = self._protocols
         if detected not in self._protocols:
             transport.abort()
             return False

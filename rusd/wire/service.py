@@ -100,7 +100,8 @@ class ObservedClient:
     __slots__ = ("_client", "_observe", "identify", "identity", "remote")
 
     def __init__(self, client: UnaryClient, observe: Callable[[bytes | Status], None]) -> None:
-        self._client, self._observe = client, observe
+        self._client = client
+        self._observe = observe
         self.remote = client.remote
         self.identity = client.identity
         self.identify = client.identify

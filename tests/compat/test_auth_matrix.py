@@ -113,7 +113,8 @@ def _call_outcome(channel: grpc.Channel, path: str, request: Message, metadata: 
     try:
         response = method.bind(channel)(sent, timeout=RESPONSE_TIMEOUT_S, metadata=metadata)
         if method.streams_responses:
-            stream, response = response, next(response)
+            stream = response
+            response = next(response)
             stream.cancel()
     except StopIteration:
         return "END"

@@ -165,8 +165,10 @@ def test_etcd_snapshot_survives_round_trip_through_rusd(
     etcd = make_member("etcd").start()
     fill_randomly(etcd, seed=random.SystemRandom().randrange(1 << 32))
     call_ok(etcd, "Alarm", rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, alarm=rpc.NOSPACE))
-    expected, expected_hash = read_content(etcd), latest_hash_kv(etcd).hash
-    first, second = tmp_path / "first", tmp_path / "second"
+    expected = read_content(etcd)
+    expected_hash = latest_hash_kv(etcd).hash
+    first = tmp_path / "first"
+    second = tmp_path / "second"
     tools.etcdctl(etcd, "snapshot", "save", first)
     etcd.stop()
     assert_same_status(tools, first)

@@ -70,7 +70,8 @@ def test_large_range_streams_match_etcd37(clients: list[Etcd37Client]) -> None:
         unique = {put.request_put.key: put for put in puts}
         assert_same_result(clients, "Txn", rpc.TxnRequest(success=unique.values()))
     for _ in range(30):
-        key, end = b"%04d" % rng.randrange(5000), b"%04d" % rng.randrange(5000)
+        key = b"%04d" % rng.randrange(5000)
+        end = b"%04d" % rng.randrange(5000)
         request = rpc.RangeRequest(
             key=key,
             range_end=rng.choice((end, b"\0")),

@@ -36,7 +36,8 @@ def b64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()
 
 
-FOO, BAR = b64("foo"), b64("bar")
+FOO = b64("foo")
+BAR = b64("bar")
 PUT_BODY = f'{{"key":"{FOO}","value":"{BAR}"}}'
 
 # The request bodies for each path, in order. Some depend on the effects of earlier paths.
@@ -258,7 +259,8 @@ def test_gateway_route_responds_like_etcd(path: str, reference: Member, subject:
     for body in bodies:
         expected, seen = (post(member, path, body) for member in (reference, subject))
         if path == "/v3/maintenance/snapshot":
-            expected, seen = _first_and_last_line(expected), _first_and_last_line(seen)
+            expected = _first_and_last_line(expected)
+            seen = _first_and_last_line(seen)
         assert seen._replace(body=normalize_json(seen.body)) == expected._replace(
             body=normalize_json(expected.body)
         ), body

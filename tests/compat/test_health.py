@@ -95,7 +95,8 @@ def request_health(
         connection.request(method, path)
         response = connection.getresponse()
         lines = sorted(response.read().decode().split("\n"))
-        kind, allow = response.headers["Content-Type"], response.headers["Allow"]
+        kind = response.headers["Content-Type"]
+        allow = response.headers["Allow"]
         return HealthResponse(response.status, kind, allow, lines)
     finally:
         connection.close()
@@ -236,10 +237,8 @@ def test_metrics_url_may_be_plaintext_with_client_cert_auth(
     etcd_command: Sequence[str], subject_command: Sequence[str], tmp_path: Path
 ) -> None:
     certificates = Certificates.generate(tmp_path / "certificates")
-    context, context_without_certificate = (
-        certificates.ssl_context(),
-        ssl.create_default_context(cafile=certificates["ca.crt"]),
-    )
+    context = certificates.ssl_context()
+    context_without_certificate = ssl.create_default_context(cafile=certificates["ca.crt"])
     responses = []
     for name, command in (("etcd", etcd_command), ("subject", subject_command)):
         plain, secure = free_ports(2)

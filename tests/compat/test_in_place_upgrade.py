@@ -121,10 +121,8 @@ def test_member_runs_no_code_of_a_version_installed_over_it(tmp_path: Path) -> N
         fetch(first, "/health")
 
         second = Member(rusd_command(), tmp_path / "second", name="second", certificates=new)
-        second.initial_cluster, second.initial_cluster_state = (
-            initial_cluster([first, second]),
-            "existing",
-        )
+        second.initial_cluster = initial_cluster([first, second])
+        second.initial_cluster_state = "existing"
         add_learner = rpc.MemberAddRequest(peerURLs=[second.peer_url], isLearner=True)
         assert client.call("MemberAdd", add_learner).code == "OK"
         stack.enter_context(closing(second.start()))

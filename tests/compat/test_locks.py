@@ -145,7 +145,8 @@ def test_disconnect_removes_waiter_from_queue(server: Member, client: CompatClie
 def test_deadline_removes_waiter_from_queue(
     client: CompatClient, server: Member, request: pytest.FixtureRequest
 ) -> None:
-    expected, timeout_s = {grpc.StatusCode.DEADLINE_EXCEEDED}, 0.5
+    expected = {grpc.StatusCode.DEADLINE_EXCEEDED}
+    timeout_s = 0.5
     if request.node.callspec.params["server"] == "reference":
         # etcd may reset the stream at the deadline, with the HTTP/2 error code CANCEL.
         expected.add(grpc.StatusCode.CANCELLED)

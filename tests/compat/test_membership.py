@@ -204,7 +204,8 @@ def run_scenario(recorder: EtcdctlRecorder, command: Sequence[str], directory: P
     recorder.run(m3, "get", "key")
 
     # Transfer leadership.
-    leader, other = cluster.leader(), find_follower(recorder, cluster.members)
+    leader = cluster.leader()
+    other = find_follower(recorder, cluster.members)
     result = recorder._execute(leader, ("move-leader", recorder.member_id(other.name)))
     assert result.returncode == 0, result.stderr
     wait_for(lambda: cluster.leader() is other, TIMEOUT_S, f"{other.name} to lead")

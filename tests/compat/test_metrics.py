@@ -257,7 +257,8 @@ def test_watchers_and_leases_are_counted(member: Member) -> None:
 
 
 def test_alarm_metric_exists_only_while_alarm_is_active(member: Member) -> None:
-    name, alarm = "etcd_debugging_server_alarms", rpc.AlarmRequest(memberID=0xAB, alarm=rpc.CORRUPT)
+    name = "etcd_debugging_server_alarms"
+    alarm = rpc.AlarmRequest(memberID=0xAB, alarm=rpc.CORRUPT)
     with member.channel() as channel:
         alarm.action = rpc.AlarmRequest.ACTIVATE
         raw_call(channel, "Maintenance/Alarm", alarm)

@@ -25,7 +25,8 @@ from tests.support.standby.harness import call
 
 ROOT = Path(__file__).parents[2]
 MONITORING_DIR = ROOT / "cluster/monitoring"
-RULES, DASHBOARD = MONITORING_DIR / "rules.yml", MONITORING_DIR / "dashboard.json"
+RULES = MONITORING_DIR / "rules.yml"
+DASHBOARD = MONITORING_DIR / "dashboard.json"
 RULES_TEST = MONITORING_DIR / "rules_test.yml"
 PROMETHEUS_CONFIGS = re.findall(
     r"^```yaml\n(.*?)^```$",

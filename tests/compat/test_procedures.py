@@ -57,7 +57,8 @@ def start_initial_member_late_without_a_quorum(run: Runbook) -> Outcome:
 def bootstrap_at_a_dead_members_address(run: Runbook) -> Outcome:
     *_, dead = run.bootstrap(3)
     run.wipe(dead)
-    dead.name, dead.initial_cluster = "test", f"test={dead.peer_url}"
+    dead.initial_cluster = f"test={dead.peer_url}"
+    dead.name = "test"
     dead.flags = ["--initial-cluster-token=test", "--election-timeout=5000"]
     dead.launch()
     return run.outcome_of(dead, "another name or --initial-cluster-token")
@@ -260,7 +261,8 @@ def test_procedure_has_its_documented_outcome(
     name: str, program: str, etcd37_command: Sequence[str], tmp_path: Path
 ) -> None:
     command = rusd_command() if program == "rusd" else etcd37_command
-    run, procedure = Runbook(command, Path(etcd37_command[0]).parent, tmp_path), PROCEDURES[name]
+    run = Runbook(command, Path(etcd37_command[0]).parent, tmp_path)
+    procedure = PROCEDURES[name]
     with closing(run.cluster):
         assert procedure.steps(run) is (procedure.rusd if run.is_rusd else procedure.etcd)
 

@@ -72,7 +72,8 @@ class SpanCollector(TraceServiceServicer):
 @pytest.fixture(name="collectors")
 def two_collectors() -> Iterator[list[SpanCollector]]:
     """Two running collectors, one for each server."""
-    servers, collectors = [], []
+    servers = []
+    collectors = []
     for _ in range(2):
         span_collector = SpanCollector()
         server = grpc.server(futures.ThreadPoolExecutor(2))

@@ -77,7 +77,8 @@ def apply(kind: str, name: str, **fields: object) -> None:
 
 def wait_until(description: str, condition: Callable[[], object]) -> None:
     """Polls `condition` until it is true. A failed command counts as false."""
-    deadline, error = time.monotonic() + _TIMEOUT_S, ""
+    deadline = time.monotonic() + _TIMEOUT_S
+    error = ""
     while time.monotonic() < deadline:
         try:
             if condition():
@@ -150,7 +151,8 @@ def delete_volumes(*pods: str) -> None:
 
 def host_of(service: str) -> str:
     """Returns a Service's DNS name, and makes it resolve on the node."""
-    name, hosts = f"{service}.{_NAMESPACE}.svc.cluster.local", Path("/etc/hosts")
+    name = f"{service}.{_NAMESPACE}.svc.cluster.local"
+    hosts = Path("/etc/hosts")
     assert hosts.samefile(_SCRATCH.parent / "hosts"), (
         "this must run inside tests/e2e/containers/lab"
     )
@@ -373,7 +375,8 @@ def renew_certificates(_: Workload) -> None:
         statuses = (get(f"pod/{_RELEASE}-{ordinal}")["status"] for ordinal in range(3))
         return [(each["podIP"], each["containerStatuses"][0]["containerID"]) for each in statuses]
 
-    before, serials = pods(), issue_certificates()
+    before = pods()
+    serials = issue_certificates()
     wait_until(
         "the new certificates",
         lambda: all(
@@ -385,7 +388,8 @@ def renew_certificates(_: Workload) -> None:
 
 def lose_two_volumes(workload: Workload) -> None:
     """Deletes two volumes, checks that the cluster stops and says why, and recovers it."""
-    survivor, lost = f"{_RELEASE}-2", (f"{_RELEASE}-0", f"{_RELEASE}-1")
+    survivor = f"{_RELEASE}-2"
+    lost = (f"{_RELEASE}-0", f"{_RELEASE}-1")
 
     def exec_survivor(*command: str) -> str:
         return kubectl("exec", survivor, "--", *command)
@@ -399,7 +403,8 @@ def lose_two_volumes(workload: Workload) -> None:
     for pod in lost:
         wait_until(f"{pod}'s report", lambda: "rusd conflict resolve" in kubectl("logs", pod))  # noqa: B023 - called at once
     wait_until("no ready pod", lambda: not get(f"sts/{_RELEASE}")["status"].get("readyReplicas"))
-    writes, files = len(workload.write_times), exec_survivor("ls", "/var/lib/rusd/data")
+    writes = len(workload.write_times)
+    files = exec_survivor("ls", "/var/lib/rusd/data")
     expect_failed_upgrade("replicaCount=1", "without a quorum")
     assert len(workload.write_times) == writes
     assert exec_survivor("ls", "/var/lib/rusd/data") == files
@@ -419,7 +424,8 @@ def restore(workload: Workload) -> None:
     """Restores the archive into a new release with generated certificates, then loses a volume of
     that release, and adds, replaces and removes a read replica.
     """
-    release, acknowledged = "rusd-restored", acknowledged_keys()
+    release = "rusd-restored"
+    acknowledged = acknowledged_keys()
     revision = workload.client.get_prefix("none").revision
     values = {
         "startFromArchive": {"enabled": True, "url": _ARCHIVE_URL, "at": revision},
@@ -454,7 +460,8 @@ def restore(workload: Workload) -> None:
 
 def restore_snapshot(_: Workload) -> None:
     """Restores a snapshot into a new release, and follows the guide to change its password."""
-    release, acknowledged = "rusd-snapshot", acknowledged_keys()
+    release = "rusd-snapshot"
+    acknowledged = acknowledged_keys()
     pod = f"{release}-0"
     kubectl("exec", f"{_RELEASE}-0", "--", "etcdctl", "get", "linearizable")
     kubectl("exec", f"{_RELEASE}-0", "--", "etcdctl", "snapshot", "save", "/archive/etcd.db")
@@ -495,7 +502,8 @@ def defaults(_: Workload) -> None:
 
 def migrate_from_etcd(_: Workload) -> None:
     """Follows the guide: a standby release copies an etcd with a password, and takes over."""
-    release, user = "rusd-standby", f"--user=root:{_PASSWORD}"
+    release = "rusd-standby"
+    user = f"--user=root:{_PASSWORD}"
     urls = ("--listen-client-urls=http://0.0.0.0:2379", "--advertise-client-urls=http://app:2379")
     security = {
         "runAsUser": 1001,
@@ -567,7 +575,8 @@ def main() -> None:
     try:
         for name in (each for each in names if each in _STEPS):
             print(f"{name}...", flush=True)
-            started, earlier = time.monotonic(), len(workload.write_times)
+            started = time.monotonic()
+            earlier = len(workload.write_times)
             _STEPS[name](workload)
             workload.check()
             times = [started, *workload.write_times[earlier:]]

@@ -100,7 +100,8 @@ class PostgresWriter:
 
     def write(self) -> None:
         """Writes for a second, and returns after an acknowledgement."""
-        end, before = time.monotonic() + 1, len(self.acknowledged)
+        end = time.monotonic() + 1
+        before = len(self.acknowledged)
 
         def written() -> bool:
             for node in filter(PatroniNode.is_primary, self._nodes):

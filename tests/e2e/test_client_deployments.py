@@ -37,7 +37,8 @@ class Deployment:
     """The guide's files in a directory, with the addresses of a real cluster, leader first."""
 
     def __init__(self, cluster: Cluster, directory: Path, stack: ExitStack) -> None:
-        self.directory, self._stack = directory, stack
+        self.directory = directory
+        self._stack = stack
         self.leader = cluster.start().leader()
         endpoints = sorted(cluster.endpoints, key=lambda each: each != self.leader.endpoint)
         self.endpoints = ",".join(endpoints)
@@ -168,7 +169,8 @@ def test_application_behind_a_proxy_survives_a_failover(
 
 
 def test_process_pool_survives_a_failover(deployment: Deployment) -> None:
-    process, reading = deployment.run("python batch.py"), threading.Lock()
+    process = deployment.run("python batch.py")
+    reading = threading.Lock()
 
     def request() -> str:
         os.write(process.stdin.fileno(), b"\n")
@@ -179,7 +181,8 @@ def test_process_pool_survives_a_failover(deployment: Deployment) -> None:
 
 
 def test_celery_worker_survives_a_soft_time_limit_and_a_failover(deployment: Deployment) -> None:
-    celery, queue = import_module("celery"), deployment.directory / "queue"
+    celery = import_module("celery")
+    queue = deployment.directory / "queue"
     queue.mkdir()
     (outbox := deployment.directory / "outbox").mkdir()
     sending = threading.Lock()

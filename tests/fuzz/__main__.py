@@ -26,7 +26,9 @@ def main() -> int:
         "--responses", action="store_true", help="print counts by method and status"
     )
     args = parser.parse_args()
-    start_time, remaining, seed = time.monotonic(), args.calls, args.seed
+    start_time = time.monotonic()
+    remaining = args.calls
+    seed = args.seed
     print(f"--seed {seed} --calls {remaining}", flush=True)
     response_counts: Counter[str] = Counter()
     while remaining > 0:
@@ -39,7 +41,8 @@ def main() -> int:
                 print("shrunk to:", *steps, sep="\n  ")
                 print("which gives:", reason or "no failure this time")
             return 1
-        remaining, seed = remaining - _CALLS_PER_RUN, seed + 1
+        remaining = remaining - _CALLS_PER_RUN
+        seed = seed + 1
         if seed % 20 == 0:
             print(f"up to seed {seed - 1}, {time.monotonic() - start_time:.0f} s", flush=True)
     if args.responses:

@@ -217,7 +217,8 @@ class CallGenerator:
         self._chain_depth = 0
 
     def next_call(self) -> FuzzCall:
-        random, pool = self._random, self._pool
+        random = self._random
+        pool = self._pool
         if pool.alarms and random.random() < 0.05:
             # An active alarm blocks all writes.
             member, alarm = random.choice(pool.alarms)
@@ -311,7 +312,8 @@ class CallGenerator:
 
     def _value_generator(self, field: FieldDescriptor) -> _ValueGenerator:
         """Returns a function that generates values for `field`."""
-        random, pool_name = self._random, _pool_name(field)
+        random = self._random
+        pool_name = _pool_name(field)
         message_type = field.message_type
         if message_type is not None:
             return lambda depth: self.random_message(message_type, depth + 1)
@@ -326,16 +328,19 @@ class CallGenerator:
                 random.choice(_EXTREME_INT64) if self._is_extreme() else self._random_revision()
             )
         if field.type == field.TYPE_BYTES:
-            extremes, pool_name = _EXTREME_BYTES, pool_name or "keys"
+            extremes = _EXTREME_BYTES
+            pool_name = pool_name or "keys"
         elif field.type == field.TYPE_STRING:
-            extremes, pool_name = _EXTREME_STRINGS, pool_name or "texts"
+            extremes = _EXTREME_STRINGS
+            pool_name = pool_name or "texts"
         elif field.type == field.TYPE_UINT64:
             extremes = _EXTREME_UINT64
         elif field.type == field.TYPE_UINT32:
             extremes = [number for number in _EXTREME_UINT64 if number < 2**32]
         elif field.type == field.TYPE_INT32:
             extremes = _EXTREME_INT32
-        pool, name = self._pool, pool_name or "small_ints"
+        pool = self._pool
+        name = pool_name or "small_ints"
 
         def draw(_: int) -> Any:
             if self._is_extreme():
@@ -349,7 +354,8 @@ class CallGenerator:
 
     def _random_revision(self) -> int:
         """Returns a random revision, usually one that is readable."""
-        pool, random = self._pool, self._random
+        pool = self._pool
+        random = self._random
         if random.random() < 0.85:
             return random.randint(max(1, pool.compact_revision), pool.revision)
         return max(

@@ -58,7 +58,8 @@ class FuzzClient:
 
     def __init__(self, channel: grpc.Channel, seconds: float) -> None:
         """Uses `seconds` as the timeout of each call."""
-        self.channel, self._timeout_s = channel, seconds
+        self.channel = channel
+        self._timeout_s = seconds
 
     def start_call(self, call: FuzzCall) -> Callable[[], str]:
         """Starts a call. Returns a function that waits for the result, formatted as one line."""
@@ -248,7 +249,8 @@ class FuzzPair:
             time.sleep(0.01)
 
     def _update_pool(self, call: FuzzCall) -> None:
-        pool, request = self._pool, call.messages[0]
+        pool = self._pool
+        request = call.messages[0]
         if call.method.name in ("Put", "Txn", "DeleteRange"):
             if not self._compared_count % 8:
                 pool.revision = self._clients[0].count_keys().header.revision

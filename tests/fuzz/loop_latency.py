@@ -98,12 +98,15 @@ class LoopLatencyProbe:
         loop: _TimedLoop,
         thread: threading.Thread,
     ) -> None:
-        self.member, self.http_paths = member, http_paths
-        """The member, which may only be called on its own loop, and the paths of its HTTP endpoints
-        other than the JSON gateway."""
+        # The member, which may only be called on its own loop, and the paths of its HTTP endpoints
+        # other than the JSON gateway.
+        self.member = member
+        self.http_paths = http_paths
+
         self.client_port, self.peer_port = ports
         """The client port and the peer port."""
-        self._loop, self._cpu_clock_id = loop, _thread_cpu_clock(thread)
+        self._loop = loop
+        self._cpu_clock_id = _thread_cpu_clock(thread)
 
     def run_on_loop(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(WAIT_TIMEOUT_S)
@@ -157,7 +160,8 @@ class LoopLatencyProbe:
 
     def _wait_until_idle(self) -> None:
         """Waits until the loop is idle."""
-        deadline, before = time.monotonic() + WAIT_TIMEOUT_S, -1.0
+        deadline = time.monotonic() + WAIT_TIMEOUT_S
+        before = -1.0
         while (now := self._loop_cpu_time()) - before > _IDLE_CPU_S:
             assert time.monotonic() < deadline, "the server did not become idle"
             before = now
@@ -189,15 +193,15 @@ def measured_server(directory: Path) -> Iterator[LoopLatencyProbe]:
         ],
         {},
     )
-    loop, ready = _TimedLoop(), threading.Event()
+    loop = _TimedLoop()
+    ready = threading.Event()
     serving: list[Any] = []
 
     async def serve() -> None:
-        log, stop = Logger(outputs=()), asyncio.Event()
-        tls, tokens = (
-            setup_tls(config, log),
-            parse_auth_token_flag(config.auth_token, config.auth_token_ttl),
-        )
+        log = Logger(outputs=())
+        stop = asyncio.Event()
+        tls = setup_tls(config, log)
+        tokens = parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
         ends = ShutdownCallbacks(serving.append, stop.set)
         member = await Member.open(config, log, ends, status_of, tls.dialer)
         ports = Listeners(member, config, tls, tokens, None, log)
@@ -246,7 +250,8 @@ def large_message_bursts(methods: Iterable[GrpcMethod]) -> Bursts:
     for method in methods:
         for name, message in _long_list_messages(method.request_descriptor, 2):
             yield f"{name} to {method.path}", _large_call_frames(method, message)
-    method, empty = next(iter(methods)), gzip.compress(b"")
+    method = next(iter(methods))
+    empty = gzip.compress(b"")
     yield (
         "gzip members in a compressed message",
         _large_call_frames(method, empty * (_LARGE_MESSAGE_BYTES // len(empty)), compressed=1),
@@ -362,10 +367,8 @@ def _length_prefixed(message: bytes) -> bytes:
 
 
 def _call_frames(method: GrpcMethod, token: str, count: int) -> Iterator[bytes]:
-    headers, bodies = (
-        _request_headers(method.path, token),
-        (_length_prefixed(b""), _length_prefixed(_small_request(method))),
-    )
+    headers = _request_headers(method.path, token)
+    bodies = (_length_prefixed(b""), _length_prefixed(_small_request(method)))
     for number in range(count):
         stream = 2 * number + 1
         yield frames.encode_frame(frames.HEADERS, frames.END_HEADERS, stream, headers)

@@ -61,8 +61,11 @@ _ALLOWED_ERRORS: Final = {
 }
 """Errors that etcd also returns with a status code that otherwise indicates a bug."""
 
-_FOLLOWER, _INTERRUPTED, _RESTARTED = "a follower", "an interrupted member", "a restarted member"
-"""The members that replay the WAL: from its start, from within an entry, and from its end."""
+# The members that replay the WAL: from its start, from within an entry, and from its end.
+_FOLLOWER = "a follower"
+_INTERRUPTED = "an interrupted member"
+_RESTARTED = "a restarted member"
+
 
 _FAILURE_CODES: Final = (Code.INTERNAL, Code.UNKNOWN, Code.UNAVAILABLE)
 _CONCURRENCY_SERVICES: Final = ("/v3lockpb.Lock/", "/v3electionpb.Election/")
@@ -101,8 +104,11 @@ class _MidEntryCheckpointer:
     """
 
     def __init__(self, member: RunningMember, directory: Path) -> None:
-        self._member, self._keyspace, self._directory = member, member.keyspace, directory
-        self._original_write, self._flush_count = member.keyspace.write, 0
+        self._member = member
+        self._keyspace = member.keyspace
+        self._directory = directory
+        self._original_write = member.keyspace.write
+        self._flush_count = 0
         vars(member.keyspace)["write"] = self._write_and_checkpoint
 
     def _write_and_checkpoint(self) -> None:
@@ -126,7 +132,8 @@ class FuzzTarget:
     """Sends fuzzed calls to an in-process member, and checks the responses."""
 
     def __init__(self, member: RunningMember, log: ErrorCollector) -> None:
-        self.member, self.log = member, log
+        self.member = member
+        self.log = log
         self.pool = ValuePool()
         self.response_counts: dict[str, int] = {}
         """Number of responses by method and status code."""
@@ -134,7 +141,9 @@ class FuzzTarget:
         self._all_completed = asyncio.Event()
         self._failures: list[str] = []
         self._streams: deque[InProcessStream] = deque()
-        applier, replica, services = member.applier, member.replica, member.services
+        applier = member.applier
+        replica = member.replica
+        services = member.services
         replica.on_failure.append(lambda _: self._all_completed.set())
         member.keyspace.subscribe_to_corruption(
             lambda error: self._failures.append(f"corruption: {error}")
@@ -156,7 +165,8 @@ class FuzzTarget:
 
     def update_pool(self) -> None:
         """Updates the value pool from the member's state, for generating the next calls."""
-        applier, pool = self.member.applier, self.pool
+        applier = self.member.applier
+        pool = self.pool
         pool.revision = applier.keyspace.revision
         pool.compact_revision = applier.keyspace.compacted_revision
         pool.members = sorted(applier.membership.members)
@@ -175,7 +185,8 @@ class FuzzTarget:
             messages = [message.SerializeToString() for message in call.messages]
             if not loopback.has_method(path):
                 raise FuzzFailureError(f"unknown method {call.method.path}")
-            head, origin = RequestHeaders(path, {}), InProcessPeer(call.user or None)
+            head = RequestHeaders(path, {})
+            origin = InProcessPeer(call.user or None)
             if path in self._server.dispatcher.batches:
                 self._pending_calls += 1
                 loopback.call(head, messages[0], _ResponseCallback(self, call), origin)
@@ -280,7 +291,8 @@ class _ResponseCallback:
     """Callback that passes the response of a unary call to the target."""
 
     def __init__(self, target: FuzzTarget, call: FuzzCall) -> None:
-        self._target, self._call = target, call
+        self._target = target
+        self._call = call
 
     def __call__(self, response: bytes | Status) -> None:
         self._target.record_response(self._call, response)
@@ -293,7 +305,8 @@ class _StreamCallback:
     congested = False
 
     def __init__(self, target: FuzzTarget, call: FuzzCall) -> None:
-        self._target, self._call = target, call
+        self._target = target
+        self._call = call
 
     def message(self, data: bytes, /) -> None:
         self._target.record_response(self._call, data)
@@ -329,7 +342,8 @@ async def check_replay(target: FuzzTarget, directory: Path) -> None:
     for copy in (directory / name for name in (_FOLLOWER, _INTERRUPTED, _RESTARTED)):
         if not copy.exists():
             continue
-        log, wal = ErrorCollector(), Path("member", "wal")
+        log = ErrorCollector()
+        wal = Path("member", "wal")
         shutil.rmtree(copy / wal, ignore_errors=True)
         shutil.copytree(target.member.directory / wal, copy / wal)
         async with running(
@@ -355,7 +369,8 @@ async def check_replay(target: FuzzTarget, directory: Path) -> None:
 
 def _replicated_state(member: RunningMember) -> dict[str, Any]:
     """Returns the state that must be equal on members that applied the same entries."""
-    keyspace, applier = member.keyspace, member.applier
+    keyspace = member.keyspace
+    applier = member.applier
     store = applier.authorizer.store
     return {
         "revisions": (keyspace.revision, keyspace.compacted_revision),

@@ -76,7 +76,8 @@ def test_fuzzer_detects_and_shrinks_exception_during_apply(monkeypatch: pytest.M
 
 
 def test_fuzzer_detects_nondeterministic_apply(monkeypatch: pytest.MonkeyPatch) -> None:
-    original_grant, numbers = Lessor.grant, count()
+    original_grant = Lessor.grant
+    numbers = count()
 
     def grant(lessor: Lessor, lease: int, ttl: int, position: int) -> None:
         original_grant(lessor, lease, ttl + next(numbers), position)

@@ -1595,8 +1595,8 @@ MUTATIONS: Final = {
     ),
     "stale-read": SourceMutation(
         "node/linearizable_read.py",
-        "self._reads_awaiting_apply, self._replica.applied_index",
-        "self._reads_awaiting_apply, self._replica.raw.applied",
+        "index = self._replica.applied_index",
+        "index = self._replica.raw.applied",
         ("tests/unit/node/test_linearizable_read.py",),
     ),
     "read-counts-a-requester-of-another-term": SourceMutation(

@@ -123,10 +123,12 @@ class StoreConnection:
     """One machine's connection to the store. Requests may be delayed, duplicated or lost."""
 
     def __init__(self, store: SimulatedObjectStore, machine: Machine) -> None:
-        self._store, self._machine = store, machine
+        self._store = store
+        self._machine = machine
 
     def _request(self, change: Callable[[], object] = lambda: None) -> None:
-        store, world = self._store, self._store.world
+        store = self._store
+        world = self._store.world
         self._machine.sleep(world.rng.expovariate(1 / _LATENCY_S))
         if self._machine.name in store.denied_machines:
             raise StoreError("access denied")
@@ -141,7 +143,8 @@ class StoreConnection:
 
     def _put(self, name: str, data: bytes, is_conditional: bool) -> bool:
         """Sends a put, and returns whether its first delivery wrote the object."""
-        store, written = self._store, list[bool]()
+        store = self._store
+        written = list[bool]()
 
         def change() -> None:
             written.append(not (is_conditional and name in store.objects))
@@ -200,10 +203,8 @@ def check_archive(
             require(revision < history.revision, "the archive lacks the latest revision:", error)
             continue
         require(reached == revision, "the archive has", reached, "for", revision)
-        keys, expected = (
-            list(contiguous.keys_at(revision, b"")),
-            history.range(b"", b"\xff", revision),
-        )
+        keys = list(contiguous.keys_at(revision, b""))
+        expected = history.range(b"", b"\xff", revision)
         require(keys == expected, "at", revision, "the archive has", keys, expected)
         available += 1
     return available

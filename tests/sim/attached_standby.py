@@ -30,7 +30,8 @@ class AttachedStandby:
 
     def __init__(self, cluster: SimulatedCluster) -> None:
         """Starts the standby, so that faults may hit its first copy."""
-        self._cluster, self._source_names = cluster, list(cluster.members)
+        self._cluster = cluster
+        self._source_names = list(cluster.members)
         network = SimulatedNetwork(cluster.world)  # the nemesis must not take it for a peer
         network.client_ports = cluster.network.client_ports
         self._member = member = cluster.add_machine(
@@ -73,7 +74,8 @@ class AttachedStandby:
 
     def _free_space(self) -> None:
         """Compacts a source that has a quota, because a NOSPACE alarm prevents a promotion."""
-        cluster, operator = self._cluster, self._cluster.operator
+        cluster = self._cluster
+        operator = self._cluster.operator
         if cluster.schedule.quota_bytes:
             operator.recover_from_nospace()
             cluster.world.run_until(lambda: not operator.pending_task_count, _TIMEOUT_S)
@@ -100,7 +102,8 @@ class AttachedStandby:
 
     def _call(self, request: Any) -> None:
         """Sends a request to the standby, and requires that it succeeds."""
-        method, responses = UNARY_METHODS[type(request)], list[bytes | Status]()
+        method = UNARY_METHODS[type(request)]
+        responses = list[bytes | Status]()
         self._member.call(method.path, request.SerializeToString(), responses.append, _TIMEOUT_S)
         self._cluster.world.run_until(lambda: bool(responses), _TIMEOUT_S)
         is_done = bool(responses) and isinstance(responses[0], bytes)

@@ -35,7 +35,9 @@ class AuthWorkload:
 
     def __init__(self, cluster: SimulatedCluster, name: str, is_scripted: bool = False) -> None:
         """With `is_scripted`, the caller starts each step once the client `is_idle`."""
-        self._cluster, self.name, self._is_scripted = cluster, name, is_scripted
+        self._cluster = cluster
+        self.name = name
+        self._is_scripted = is_scripted
         self.is_idle = True
         self._user_count = self._request_count = 0
 
@@ -95,7 +97,8 @@ class AuthWorkload:
 
     def access_key(self) -> None:
         """Reads or writes the user's key, whether or not that is permitted."""
-        cluster, has_permission = self._cluster, self._has_permission
+        cluster = self._cluster
+        has_permission = self._has_permission
         self._request_count += 1
         value = f"{self._user}:{self._request_count}".encode()
         request: Message = PutRequest(key=self._key, value=value)

@@ -36,7 +36,9 @@ class SimulatedChannel:
     def __init__(
         self, network: SimulatedNetwork, machine: Machine, endpoint: str, user: str = "root"
     ) -> None:
-        self.network, self.machine, self.user = network, machine, user
+        self.network = network
+        self.machine = machine
+        self.user = user
         self.callee: SimulatedMember | None = network.client_ports.get(
             int(endpoint.rpartition(":")[2])
         )
@@ -68,7 +70,8 @@ class OrderedLink:
     """One direction of a call."""
 
     def __init__(self, call: SimulatedCall) -> None:
-        self._call, self._network = call, call.channel.network
+        self._call = call
+        self._network = call.channel.network
         self._queue: deque[tuple[float, Callable[[], None]]] = deque()
         self.extra_latency_s = 0.0
         """Added to the latency of each message."""
@@ -95,7 +98,8 @@ class OrderedLink:
             self._network.world.call_at(when, self._deliver_due)
 
     def _deliver_due(self) -> None:
-        self._is_scheduled, now = False, self._network.world.now
+        self._is_scheduled = False
+        now = self._network.world.now
         if self._is_held or not self._queue:
             return
         if not self._call.is_partitioned():
@@ -124,8 +128,11 @@ class SimulatedCall:
         *,
         is_unary: bool,
     ) -> None:
-        self.channel, self.path, self.is_unary = channel, path, is_unary
-        network, callee = channel.network, channel.callee
+        self.channel = channel
+        self.path = path
+        self.is_unary = is_unary
+        network = channel.network
+        callee = channel.callee
         self._number = network.call_count = network.call_count + 1
         encoded = {name.encode(): value.encode() for name, value in metadata}
         self._head = RequestHeaders(path.encode(), encoded, timeout)
@@ -223,7 +230,8 @@ class SimulatedCall:
         self._server.post(self._serve, callee, message)
 
     def _serve(self, callee: SimulatedMember, message: bytes | None) -> None:
-        server, peer = callee.server.in_process, InProcessPeer(self.channel.user)
+        server = callee.server.in_process
+        peer = InProcessPeer(self.channel.user)
         if self.is_unary:
             assert message is not None
             self._handle = server.call(self._head, message, self._respond_last, peer)
@@ -248,7 +256,8 @@ class SimulatedCall:
     def message(self, data: bytes | Status, /) -> None:
         if self._server is None or not self._server.alive or self._is_server_done:
             return
-        on_response, self.on_response = self.on_response, None
+        on_response = self.on_response
+        self.on_response = None
         if on_response is not None:
             on_response()
         if not self._is_server_done:

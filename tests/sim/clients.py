@@ -36,7 +36,8 @@ if TYPE_CHECKING:
     from tests.sim.members import SimulatedMember
 
 KEYS: Final = tuple(b"key/%d" % number for number in range(10))
-_PREFIX, _RANGE_END = b"key/", b"key0"
+_PREFIX = b"key/"
+_RANGE_END = b"key0"
 LEASED_KEY_PREFIX: Final = b"lease/"
 """The prefix of the keys that are attached to a lease."""
 _MAX_OVERDUE_WRITES: Final = 5
@@ -53,14 +54,17 @@ class KVWorkload:
     """
 
     def __init__(self, cluster: SimulatedCluster, name: str, is_read_only: bool = False) -> None:
-        self._cluster, self.name, self._is_read_only = cluster, name, is_read_only
+        self._cluster = cluster
+        self.name = name
+        self._is_read_only = is_read_only
         self._request_count = 0
         self._seen_revisions: dict[bytes, int] = {}
         """The last mod revision that this client has seen, by key."""
 
     def send_next_request(self) -> None:
         """Sends a random request to a random member."""
-        cluster, rng = self._cluster, self._cluster.world.rng
+        cluster = self._cluster
+        rng = self._cluster.world.rng
         member = cluster.random_member()
         if cluster.is_healed:
             return
@@ -69,7 +73,8 @@ class KVWorkload:
             return
         self._request_count += 1
         value = f"{self.name}.{self._request_count}".encode()
-        key, roll = rng.choice(KEYS), rng.random()
+        key = rng.choice(KEYS)
+        roll = rng.random()
         request: Any
         if self._is_read_only:
             request = RangeRequest(key=key)
@@ -107,7 +112,8 @@ class KVWorkload:
 
         `on_done` is called once: at the response or at the client timeout, whichever comes first.
         """
-        cluster, sent_at = self._cluster, self._cluster.world.now
+        cluster = self._cluster
+        sent_at = self._cluster.world.now
         cluster.trace(self.name, "sends to", member, type(request).__name__, request)
         method = UNARY_METHODS[type(request)]
         callbacks = [on_done]
@@ -176,8 +182,10 @@ class WatchWorkload:
     ) -> None:
         """`reconnect_rate` is the probability of a needless reconnection in each half second."""
         self._reconnect_rate = reconnect_rate
-        self._cluster, self.name = cluster, name
-        self._start, self._end = start, end
+        self._cluster = cluster
+        self.name = name
+        self._start = start
+        self._end = end
         self.next_revision = 2
         """The first revision whose events this client may not have received yet."""
         self._stream: InProcessStream | None = None
@@ -193,7 +201,8 @@ class WatchWorkload:
         self._generation += 1
         self._stream = None
         receiver = _StreamReceiver(self, self._generation)
-        self._member, self._machine = member, member.machine
+        self._member = member
+        self._machine = member.machine
         cluster.trace(self.name, "watches at", member, "from", self.next_revision)
         request = WatchCreateRequest(
             key=self._start,
@@ -279,7 +288,8 @@ class _StreamReceiver:
     congested = False
 
     def __init__(self, owner: WatchWorkload | LeaseWorkload, generation: int) -> None:
-        self._owner, self._generation = owner, generation
+        self._owner = owner
+        self._generation = generation
 
     def message(self, data: bytes, /) -> None:
         self._owner.on_message(self._generation, data)
@@ -296,7 +306,9 @@ class LeaseWorkload:
     """
 
     def __init__(self, cluster: SimulatedCluster, name: str, lease: int) -> None:
-        self._cluster, self.name, self._lease_id = cluster, name, lease
+        self._cluster = cluster
+        self.name = name
+        self._lease_id = lease
         self.state = "new"
         self._key = b""
         self._generation = 0
@@ -304,7 +316,8 @@ class LeaseWorkload:
 
     def grant_lease(self, max_renewals: int = 10) -> None:
         """Requests a new lease."""
-        cluster, rng = self._cluster, self._cluster.world.rng
+        cluster = self._cluster
+        rng = self._cluster.world.rng
         if cluster.is_healed:
             return
         self._lease_id += 1000
@@ -343,7 +356,8 @@ class LeaseWorkload:
             require(ttl >= self._ttl, self.name, "got a shorter lease:", ttl)
             self._ttl = ttl
             self.valid_until = sent_at + ttl
-            self._in_flight_count, self._confirmed_at = 0, cluster.world.now
+            self._in_flight_count = 0
+            self._confirmed_at = cluster.world.now
             self._attach_key()
 
         cluster.trace(self.name, "sends to", member, "a lease grant with TTL", self._ttl)
@@ -368,7 +382,8 @@ class LeaseWorkload:
 
     def _renew(self) -> None:
         """Renews the lease, often early, and sometimes at the last moment."""
-        cluster, world = self._cluster, self._cluster.world
+        cluster = self._cluster
+        world = self._cluster.world
         if not self._renewals_left or cluster.is_healed:
             self.state = "left" if self.state == "kept" else self.state
             cluster.trace(self.name, "abandons its lease, valid until", round(self.valid_until, 3))

@@ -185,7 +185,8 @@ def draw_schedule(rng: Random) -> Schedule:
     ):
         if rng.random() < probability:
             faults += [kind] * rng.randint(1, max_weight)
-    seconds, writers = rng.choice((10.0, 20.0, 40.0)), rng.randint(1, 6)
+    seconds = rng.choice((10.0, 20.0, 40.0))
+    writers = rng.randint(1, 6)
     return Schedule(
         seconds=seconds,
         members=rng.choice((1, 3, 3, 3, 3, 5)),
@@ -232,12 +233,11 @@ class SimulatedCluster(ClusterTestbed):
         super().__init__(seed, on_trace)
         self.schedule = replace(draw_schedule(self.world.rng), **overrides)
         network = self.network
-        network.mean_latency_s, network.loss_rate = self.schedule.latency_s, self.schedule.loss_rate
+        network.mean_latency_s = self.schedule.latency_s
+        network.loss_rate = self.schedule.loss_rate
         network.stream_latency_s = self.schedule.snapshot_latency_s
-        network.duplicate_rate, network.long_delay_rate = (
-            self.schedule.duplicate_rate,
-            self.schedule.long_delay_rate,
-        )
+        network.duplicate_rate = self.schedule.duplicate_rate
+        network.long_delay_rate = self.schedule.long_delay_rate
         self.counts.update(FEATURE_PREFIX + name for name in self.schedule.features)
         self.history = KeyspaceHistory()
         self.audit_log = SimulatedAuditLog() if self.schedule.has_audit_log else None
@@ -299,7 +299,8 @@ class SimulatedCluster(ClusterTestbed):
 
     def run_faults(self) -> None:
         """Runs the schedule's clients and faults, and then the final checks."""
-        world, schedule = self.world, self.schedule
+        world = self.world
+        schedule = self.schedule
         self._start_clients()
         if schedule.faults:
             world.call_later(self._draw_fault_delay(), self._inject_fault)
@@ -451,7 +452,8 @@ class SimulatedCluster(ClusterTestbed):
                 holder.check_overdue(inherited_at, sent_at)
 
     def observe(self, simulated: SimulatedMember) -> None:
-        member, history = simulated.member, self.history
+        member = simulated.member
+        history = self.history
         assert member is not None
         level = member.storage.applier.feature_level.number
         require(
@@ -476,7 +478,8 @@ class SimulatedCluster(ClusterTestbed):
                     self.lease_clients[key].on_key_deleted(key, self.world.now)
 
     def _start_clients(self) -> None:
-        world, schedule = self.world, self.schedule
+        world = self.world
+        schedule = self.schedule
         if self.seed % _UNDIALABLE_RUN_PERIOD == 1:
             self.network.undialable_urls.add(peer_url("m1"))
         for number in range(schedule.writers):
@@ -522,7 +525,8 @@ class SimulatedCluster(ClusterTestbed):
     def _inject_fault(self) -> None:
         if self.is_healed:
             return
-        world, rng = self.world, self.world.rng
+        world = self.world
+        rng = self.world.rng
         world.call_later(self._draw_fault_delay(), self._inject_fault)
         kind = rng.choice(self.schedule.faults)
         running = [member for member in self.members.values() if member.is_running]
@@ -550,7 +554,8 @@ class SimulatedCluster(ClusterTestbed):
 
     def _kill_while_writing(self, member: SimulatedMember, seconds: float) -> None:
         """Kills a quorum of the members while one of them is writing to its WAL."""
-        rng, members = self.world.rng, [each for each in self.members.values() if each.is_running]
+        rng = self.world.rng
+        members = [each for each in self.members.values() if each.is_running]
         others = [each for each in members if each is not member]
         dying = [member, *rng.sample(others, min(len(others), len(self.members) // 2))]
 
@@ -597,7 +602,8 @@ class SimulatedCluster(ClusterTestbed):
         that require one would stay there and miss all events.
         """
         simulated = self.members[self.world.rng.choice(sorted(self._read_replica_names))]
-        member, machine = simulated.member, simulated.machine
+        member = simulated.member
+        machine = simulated.machine
         if member is None or self.network.partitions:
             return
         self.network.partitions |= {
@@ -654,7 +660,8 @@ class SimulatedCluster(ClusterTestbed):
 
     def _gray_failure(self, member: SimulatedMember, seconds: float) -> None:
         """Degrades most links of a member, in one direction or both."""
-        rng, faults = self.world.rng, self.network.gray_faults
+        rng = self.world.rng
+        faults = self.network.gray_faults
         fault = rng.choice(GRAY_FAULTS)
         for link in self._draw_links(member):
             if link not in faults and rng.random() < 0.8:
@@ -674,7 +681,8 @@ class SimulatedCluster(ClusterTestbed):
 
     def _starve(self, member: SimulatedMember, _seconds: float) -> None:
         """Lets a process run for only 0.1 s at a time, until it exits or all faults heal."""
-        machine, stall_s = member.machine, self.world.rng.uniform(0.3, 0.8)
+        machine = member.machine
+        stall_s = self.world.rng.uniform(0.3, 0.8)
 
         def stall() -> None:
             if not self.is_healed and machine.alive:
@@ -694,7 +702,8 @@ class SimulatedCluster(ClusterTestbed):
 
         The revocation waits for that disk while another member becomes the leader.
         """
-        rng, now = self.world.rng, self.world.now
+        rng = self.world.rng
+        now = self.world.now
         ends = [each.lapses_at for each in self.lease_clients.values() if each.lapses_at > now]
         at_time = min(ends, default=now) - rng.uniform(0.1, 0.3)
 
@@ -787,7 +796,8 @@ class SimulatedCluster(ClusterTestbed):
             peer_url(name) in " ".join(member.flags) for name in {*self.members} - {member.name}
         ):
             return False  # its flags name no current member through which it could rejoin
-        self._member_with_lost_disk, self._wiped_member_id = member, 0
+        self._member_with_lost_disk = member
+        self._wiped_member_id = 0
         self._max_acknowledged_index = max(
             each.member.consensus.raw_node.last_index
             for each in self.members.values()
@@ -858,7 +868,8 @@ class SimulatedCluster(ClusterTestbed):
     def _upgrade_or_roll_back(self, member: SimulatedMember, seconds: float) -> None:
         """Upgrades the next member, or rolls back the last upgraded one while that is possible."""
         older = [each for each in self.members.values() if each.feature_level < self._final_level]
-        last, should_roll_back = self._last_upgraded, self.world.rng.random() < 0.5
+        last = self._last_upgraded
+        should_roll_back = self.world.rng.random() < 0.5
         if should_roll_back and last is not None and last.is_serving:
             self._last_upgraded = None
             self._change_version(last, MAX_FEATURE_LEVEL, min(seconds, 1.0))
@@ -899,7 +910,9 @@ class SimulatedCluster(ClusterTestbed):
             if member.feature_level < self._final_level:
                 self._change_version(member, self._final_level, 0.0)
             disk = member.machine.disk
-            disk.stalled_until, disk.failure, disk.is_full = 0.0, None, False
+            disk.stalled_until = 0.0
+            disk.failure = None
+            disk.is_full = False
             self._restart(member)
         if self.schedule.quota_bytes:
             self._require_quota()
@@ -946,7 +959,8 @@ class SimulatedCluster(ClusterTestbed):
         return self.history.revision_of_value(value) > 0
 
     def _check_final_state(self) -> None:
-        world, members = self.world, list(self.members.values())
+        world = self.world
+        members = list(self.members.values())
         require(
             world.run_until(lambda: not self._leased_keys(), 30),
             "unexpired keys:",
@@ -997,7 +1011,8 @@ class SimulatedCluster(ClusterTestbed):
         if len(voters) < 3:
             return
         require(self.world.run_until(lambda: any(map(_is_leader, voters)), 10), "no leader")
-        leader, fault = next(filter(_is_leader, voters)), self.world.rng.choice(GRAY_FAULTS)
+        leader = next(filter(_is_leader, voters))
+        fault = self.world.rng.choice(GRAY_FAULTS)
         self.network.gray_faults = dict.fromkeys(self._draw_links(leader), fault)
         self.trace("lasting fault:", fault, *self.network.gray_faults)
         self.count("lasting gray failures")

@@ -41,10 +41,13 @@ class GrayConnection:
         on_bytes: Callable[[int], None],
         on_reset: Callable[[], None],
     ) -> None:
-        self._world, self._get_fault = world, get_fault
-        self._on_bytes, self._on_reset = on_bytes, on_reset
+        self._world = world
+        self._get_fault = get_fault
+        self._on_bytes = on_bytes
+        self._on_reset = on_reset
         self.frames: deque[tuple[int, Callable[[], None]]] = deque()
-        self._sent_bytes, self._blocked_s = 0, 0.0
+        self._sent_bytes = 0
+        self._blocked_s = 0.0
 
     def send(self, size: int, on_sent: Callable[[], None]) -> None:
         """Calls `on_sent` once the frame has passed, or never if the connection is replaced."""
@@ -62,14 +65,17 @@ class GrayConnection:
                 break
             count = int(min(budget, size - self._sent_bytes))
             self._on_bytes(count)
-            budget, self._sent_bytes, self._blocked_s = budget - count, self._sent_bytes + count, 0
+            budget = budget - count
+            self._sent_bytes = self._sent_bytes + count
+            self._blocked_s = 0
             if self._sent_bytes == size:
                 self._sent_bytes = 0
                 self.frames.popleft()
                 on_sent()
         if self._blocked_s > PeerLimits().read_timeout:
             self.frames.clear()
-            self._sent_bytes, self._blocked_s = 0, 0.0
+            self._sent_bytes = 0
+            self._blocked_s = 0.0
             self._on_reset()
         if self.frames:
             self._world.call_later(_STEP_S, self._transmit, _STEP_S)

@@ -129,7 +129,8 @@ class KeyspaceHistory:
                 require(written == revision, value, "is of", written, "and not of", revision)
                 return True
             case RangeRequest(key=key, range_end=end):
-                found, expected = list(response.kvs), self.range(key, end, revision)
+                found = list(response.kvs)
+                expected = self.range(key, end, revision)
                 require(found == expected, "of", revision, "is read", found, "and not", expected)
                 return False
             case DeleteRangeRequest(key=key, range_end=end):

@@ -77,10 +77,12 @@ class World:
                 raise failure
             if should_stop():
                 return
-            due, machine = until, None
+            due = until
+            machine = None
             for each in self.machines:
                 if (when := each.next_due_time()) < due:
-                    due, machine = when, each
+                    due = when
+                    machine = each
             self.steps += 1
             if queue and queue[0][0] <= due:
                 when, _, action, arguments = heapq.heappop(queue)
@@ -111,11 +113,14 @@ class Machine:
     """A simulated host that runs one process until it is killed."""
 
     def __init__(self, world: World, name: str) -> None:
-        self.world, self.name = world, name
+        self.world = world
+        self.name = name
         self.alive = True
         self.disk = SimulatedDisk(self)
-        self.clock_rate, self.clock_offset_s = 1.0, 0.0
-        """The monotonic clock's speed relative to simulated time, and its initial value."""
+        # The monotonic clock's speed relative to simulated time, and its initial value.
+        self.clock_rate = 1.0
+        self.clock_offset_s = 0.0
+
         self.wall_clock_offset_s = 0.0
         """The error of the machine's wall clock, in seconds."""
         self.loop_interval_s = 0.0
@@ -162,7 +167,8 @@ class Machine:
         """Runs one iteration of the event loop."""
         world = self.world
         self._next_iteration_at = world.now + self.loop_interval_s
-        self.is_loop_running, world.current_machine = True, self
+        self.is_loop_running = True
+        world.current_machine = self
         events._set_running_loop(self.loop)
         try:
             self.loop.run_iteration()
@@ -250,7 +256,8 @@ class Fiber(greenlet):
 
     def __init__(self, machine: Machine, run: Callable[[], None]) -> None:
         super().__init__(run)
-        self.machine, self.wakeup_id = machine, 0
+        self.machine = machine
+        self.wakeup_id = 0
         self._scheduler: greenlet | None = None
         self._joiners: list[Fiber] = []
 
@@ -278,7 +285,8 @@ class SimulatedQueue:
     """A simulated `queue.SimpleQueue` with a single consumer."""
 
     def __init__(self, machine: Machine) -> None:
-        self._machine, self._items = machine, deque[Any]()
+        self._machine = machine
+        self._items = deque[Any]()
         self._consumer: Fiber | None = None
 
     def put(self, item: Any) -> None:
@@ -328,7 +336,8 @@ class SimulatedExecutor(Executor):
     """A simulated `ThreadPoolExecutor`."""
 
     def __init__(self, machine: Machine, max_workers: int) -> None:
-        self._machine, self._idle_thread_count = machine, max_workers
+        self._machine = machine
+        self._idle_thread_count = max_workers
         self._jobs: deque[tuple[_JobFuture[Any], Callable[[], Any]]] = deque()
 
     def submit(self, fn: Callable[..., T], /, *args: Any, **kwargs: Any) -> Future[T]:
@@ -392,7 +401,8 @@ class SimulatedDisk:
 
     def write_synced(self, descriptor: int, data: bytes, offset: int) -> None:
         """Simulates a write followed by fsync."""
-        machine, rng = self._machine, self._machine.world.rng
+        machine = self._machine
+        rng = self._machine.world.rng
         latency_s = self.min_fsync_s + rng.expovariate(1 / self.mean_fsync_s)
         if isinstance(getcurrent(), Fiber):
             writing = (descriptor, data, offset)
@@ -407,7 +417,8 @@ class SimulatedDisk:
         else:
             machine.spend(latency_s + max(0.0, self.stalled_until - machine.world.now))
         if self.failure is not None:
-            failure, self.failure = self.failure, None
+            failure = self.failure
+            self.failure = None
             raise failure
         os.pwrite(descriptor, data, offset)
 
@@ -447,7 +458,8 @@ class _SimulatedLoop(asyncio.BaseEventLoop):
 
     def run_iteration(self) -> None:
         """Runs one iteration, like asyncio's `_run_once` but without sockets."""
-        ready, scheduled = self._ready, self._scheduled
+        ready = self._ready
+        scheduled = self._scheduled
         while scheduled and scheduled[0]._cancelled:
             heapq.heappop(scheduled)
         end = self.time() + _TIMER_PRECISION_S

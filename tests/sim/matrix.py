@@ -123,7 +123,8 @@ def _own_images(
     size: int, is_grown: bool
 ) -> tuple[dict[DiskState, dict[str, DiskImage]], frozenset[bytes]]:
     """Runs a cluster, and returns its disk images from several stages and its acknowledged keys."""
-    testbed, images = ClusterTestbed(1), dict[DiskState, dict[str, DiskImage]]()
+    testbed = ClusterTestbed(1)
+    images = dict[DiskState, dict[str, DiskImage]]()
     testbed.key_prefix = "own"
     with testbed.running():
         _start_cluster(testbed, size, is_grown)
@@ -165,7 +166,8 @@ class MatrixRun(ClusterTestbed):
     def __init__(self, seed: int, on_trace: Callable[[str], None] | None = None) -> None:
         super().__init__(seed, on_trace)
         self.case = case = case_of(seed)
-        size, rng = len(case.disks), self.world.rng
+        size = len(case.disks)
+        rng = self.world.rng
         own, self._earlier_keys = _own_images(size, case.is_grown)
         # Two foreign disks are from one cluster, so that they can form a quorum.
         foreign = _foreign_images(size, case.is_grown, rng.random() < 0.7)
@@ -205,7 +207,8 @@ class MatrixRun(ClusterTestbed):
 
     def _has_intact_quorum(self) -> bool:
         """Whether a quorum has every acknowledged write, and no outdated disks can outvote it."""
-        case, quorum = self.case, len(self.case.disks) // 2 + 1
+        case = self.case
+        quorum = len(self.case.disks) // 2 + 1
         outdated = case.count(DiskState.LAGGING, DiskState.OLD)
         return case.count(DiskState.INTACT) >= quorum or (
             case.count(DiskState.INTACT, DiskState.LAGGING) >= quorum and outdated < quorum
@@ -241,7 +244,8 @@ class MatrixRun(ClusterTestbed):
         for each in recovering:
             require(self.accepts_write(each.name, 10), each, "accepts no write:", self.describe())
         for name in conflicting:
-            copy, image = self.checker.copies[name], self._images[name]
+            copy = self.checker.copies[name]
+            image = self._images[name]
             require(not serves(self.members[name]), name, "serves beside the intact quorum")
             is_kept = not copy.quarantined and extends(copy.committed, image.committed)
             require(is_kept, name, "did not wait for the operator")

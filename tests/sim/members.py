@@ -96,7 +96,8 @@ class _ClientConnection:
             or not network.can_reach(machine, member.machine)
         ):
             raise ConnectionRefusedError("connection refused")
-        self._member, self._machine = member, machine
+        self._member = member
+        self._machine = machine
 
     def call(
         self, path: str, message: bytes, seconds: float, metadata: Iterable[tuple[str, str]] = ()
@@ -153,20 +154,21 @@ class SimulatedMember:
         flags: list[str],
         log: SimulatedLog,
     ) -> None:
-        self.network, self.name, self.parent_directory, self.log = (
-            network,
-            name,
-            parent_directory,
-            log,
-        )
+        self.network = network
+        self.name = name
+        self.parent_directory = parent_directory
+        self.log = log
         self.flags = flags
         """The command-line flags, which are read at each start."""
         self.feature_level = MAX_FEATURE_LEVEL
         """The highest feature level that the member supports; higher when it simulates the next
         version.
         """
-        self.loop_interval_s, self.clock_rate, self.wall_clock_offset_s = 0.0, 1.0, 0.0
-        """The `Machine` settings of the same names, which apply to every incarnation."""
+        # The `Machine` settings of the same names, which apply to every incarnation.
+        self.loop_interval_s = 0.0
+        self.clock_rate = 1.0
+        self.wall_clock_offset_s = 0.0
+
         self.mean_fsync_s = DEFAULT_FSYNC_S
         self.min_fsync_s = 0.0
         self.audit_writer: AuditWriter | None = None
@@ -211,14 +213,15 @@ class SimulatedMember:
     def start(self, restart: RestartRequest | None = None) -> None:
         """Starts the process. With `restart`, the same process opens the member again."""
         self.machine = Machine(self.network.world, self.name)
-        self.machine.loop_interval_s, self.machine.clock_rate = (
-            self.loop_interval_s,
-            self.clock_rate,
-        )
+        self.machine.loop_interval_s = self.loop_interval_s
+        self.machine.clock_rate = self.clock_rate
         self.machine.wall_clock_offset_s = self.wall_clock_offset_s
         self.machine.disk.mean_fsync_s = self.mean_fsync_s
         self.machine.disk.min_fsync_s = self.min_fsync_s
-        self.is_running, self.is_serving, self.failure, self.startup_wait = True, False, None, None
+        self.is_running = True
+        self.is_serving = False
+        self.failure = None
+        self.startup_wait = None
         require(self.incarnation < _MAX_INCARNATIONS, self, "restarts in a loop")
         self.machine.post(self._create_main_task, restart)
 
@@ -294,7 +297,8 @@ class SimulatedMember:
 
     def kill(self) -> None:
         """Kills the process immediately. The next incarnation gets a copy of its files."""
-        machine, member = self.machine, self.member
+        machine = self.machine
+        member = self.member
         machine.kill()
         self.is_running = self.is_serving = False
         for peers in list(self.network.members.values()):
@@ -306,7 +310,8 @@ class SimulatedMember:
             copy_consistently(before, self.directory)
         self._dead_incarnations.append((member, getattr(self, "_task", None), machine))
         self.member = None
-        in_flight, self.in_flight = self.in_flight, {}
+        in_flight = self.in_flight
+        self.in_flight = {}
         for on_response in in_flight.values():
             self.network.world.call_later(self.network.draw_latency(), on_response, UNAVAILABLE)
 

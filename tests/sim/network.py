@@ -70,12 +70,10 @@ class SimulatedNetwork:
         """Pairs of processes that have completed the handshake and have stayed connected since."""
         self.undialable_urls: set[str] = set()
         """Peer URLs that cannot be dialed. Their members dial out and offer reverse connections."""
-        self.mean_latency_s, self.loss_rate, self.duplicate_rate, self.long_delay_rate = (
-            0.0005,
-            0.0,
-            0.0,
-            0.0,
-        )
+        self.mean_latency_s = 0.0005
+        self.loss_rate = 0.0
+        self.duplicate_rate = 0.0
+        self.long_delay_rate = 0.0
         self.stream_latency_s = 0.0005
         """The latency of the byte streams that carry snapshots, in seconds."""
         self._last_arrival_times: defaultdict[tuple[int, int, bool], float] = defaultdict(float)
@@ -90,7 +88,8 @@ class SimulatedNetwork:
     def can_deliver(self, sender: int, receiver: int) -> bool:
         if (sender, receiver) in self.cut_links or receiver not in self.members:
             return False
-        one, other = self.members.get(sender), self.members[receiver]
+        one = self.members.get(sender)
+        other = self.members[receiver]
         if one is None:
             # The message was sent on a connection, so only a restarted receiver could conflict.
             return any(
@@ -187,7 +186,8 @@ class SimulatedNetwork:
         )
 
     def _propagate(self, sender: SimulatedPeerTransport, message: Message, data: bytes) -> None:
-        rng, world = self.world.rng, self.world
+        rng = self.world.rng
+        world = self.world
         stream_key = (sender.id, message.to, message.kind in BULK_MESSAGE_KINDS)
         latency_s = self.draw_latency() + (
             rng.expovariate(2) if rng.random() < self.long_delay_rate else 0.0
@@ -314,12 +314,21 @@ class SimulatedPeerTransport:
         on_contact: Callable[[tuple[str, ...]], None] = lambda _: None,
         **_: Any,
     ) -> None:
-        self.cluster_id, self.history, self.on_contact = cluster_id, history, on_contact
+        self.cluster_id = cluster_id
+        self.history = history
+        self.on_contact = on_contact
         self._own_urls = tuple(peer_urls)
-        self.level, self.cluster_level = level, 1
-        self.network, self.machine, self.id = network, machine, local_id
-        self.receive, self._on_unreachable, self.log = receive, unreachable, log
-        self._on_removed, self._on_connect, self.on_end = on_removed, on_connect, on_end
+        self.level = level
+        self.cluster_level = 1
+        self.network = network
+        self.machine = machine
+        self.id = local_id
+        self.receive = receive
+        self._on_unreachable = unreachable
+        self.log = log
+        self._on_removed = on_removed
+        self._on_connect = on_connect
+        self.on_end = on_end
         self.rpc_handlers: dict[int, Handler] = {}
         self.public_methods: set[int] = set()
         self._stream_handlers: dict[int, Callable[[int, Any, Any], Awaitable[None]]] = {}
@@ -402,11 +411,10 @@ class SimulatedPeerTransport:
         if not self.network.connected(self.id, member):
             raise PeerUnreachableError(f"member {member:x} cannot be reached")
         other = self.network.members[member]
-        here, there = (
-            SimulatedStream(self.network, self, other),
-            SimulatedStream(self.network, other, self),
-        )
-        here.other, there.other = there, here
+        here = SimulatedStream(self.network, self, other)
+        there = SimulatedStream(self.network, other, self)
+        here.other = there
+        there.other = here
         other.machine.post(other._on_stream_accepted, purpose, there)
         return here.reader, here
 
@@ -459,7 +467,9 @@ class SimulatedStream:
     def __init__(
         self, network: SimulatedNetwork, owner: SimulatedPeerTransport, peer: SimulatedPeerTransport
     ) -> None:
-        self._network, self.owner, self.peer = network, owner, peer
+        self._network = network
+        self.owner = owner
+        self.peer = peer
         self.other: SimulatedStream
         self.reader = asyncio.StreamReader(limit=1 << 30, loop=owner.machine.loop)
         self.transport = self

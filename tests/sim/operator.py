@@ -143,7 +143,8 @@ class SimulatedOperator:
             await asyncio.sleep(_RETRY_INTERVAL_S)
             return None
         response: asyncio.Future[bytes | Status] = self._machine.loop.create_future()
-        method, message = UNARY_METHODS[type(request)], request.SerializeToString()
+        method = UNARY_METHODS[type(request)]
+        message = request.SerializeToString()
         self._cluster.trace("operator", "sends to", member, method.name, request)
         member.call(
             method.path, message, lambda found: self._machine.post(response.set_result, found)

@@ -31,7 +31,8 @@ def check_prefix_quota_usage(member: SimulatedMember, history: KeyspaceHistory) 
     if keyspace.quotas.accounts:
         live = history.range(b"\0", b"\xff", keyspace.revision)
         for prefix, account in keyspace.quotas.accounts.items():
-            tracked, expected = tracked_usage(account), recount(account, live)
+            tracked = tracked_usage(account)
+            expected = recount(account, live)
             require(tracked == expected, member, "counts", tracked, "for", prefix, "not", expected)
 
 
@@ -39,17 +40,20 @@ class PrefixQuotaWorkload:
     """A client that sets and deletes quotas, and sends transactions that may exceed them."""
 
     def __init__(self, cluster: SimulatedCluster) -> None:
-        self._cluster, self._numbers = cluster, count()
+        self._cluster = cluster
+        self._numbers = count()
 
     def send_next_request(self) -> None:
         """Sends a random request to a random member, and schedules the next one."""
-        cluster, rng = self._cluster, self._cluster.world.rng
+        cluster = self._cluster
+        rng = self._cluster.world.rng
         if cluster.is_healed:
             return
         cluster.world.call_later(rng.expovariate(1 / _MEAN_PAUSE_S), self.send_next_request)
         if (member := cluster.random_member()) is None:
             return
-        prefix, roll = rng.choice(_OWN_PREFIXES + _SHARED_PREFIXES), rng.random()
+        prefix = rng.choice(_OWN_PREFIXES + _SHARED_PREFIXES)
+        roll = rng.random()
         if roll < 0.05:
             self.send(member, QuotaDeleteRequest(prefix=prefix))
         elif roll < 0.3:

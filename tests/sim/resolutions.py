@@ -24,7 +24,8 @@ class ResolutionRun(ClusterTestbed):
     """One conflict, its resolution, and the faults that follow."""
 
     def run_scenario(self) -> None:
-        rng, size = self.world.rng, 2 + self.seed % 5
+        rng = self.world.rng
+        size = 2 + self.seed % 5
         self.start_cluster(size)
         names = rng.sample(list(self.members), size)
         down = None
@@ -39,7 +40,8 @@ class ResolutionRun(ClusterTestbed):
         chosen = self._choose(candidates)
         if not chosen and down is not None:  # it has the only other history, or completes a quorum
             self.start(down)
-            chosen, down = self._choose(candidates), None
+            chosen = self._choose(candidates)
+            down = None
         require(bool(chosen), "no member accepts the command:", self.describe())
         kept = self.checker.copies[chosen].committed
         self._inject_faults(chosen)
@@ -91,7 +93,8 @@ class ResolutionRun(ClusterTestbed):
         self.run_with_writes(2)
 
     def _inject_faults(self, chosen: str) -> None:
-        rng, names = self.world.rng, list(self.members)
+        rng = self.world.rng
+        names = list(self.members)
         crashed = [name for name, each in self.members.items() if not each.is_running]
         for _ in range(rng.randint(1, 8)):
             victims = rng.choice(([], [chosen], [rng.choice(names)], [rng.choice(names)], names))

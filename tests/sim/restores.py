@@ -145,7 +145,8 @@ class ArchiveRun(ClusterTestbed):
         with super().running(), self.oracle.recording():
             for name in ("key", "other-key"):
                 (self._directory / name).write_text(str(pyrage.x25519.Identity.generate()))
-            self.store.on_write, self.store.on_delete = self._check_write, self._check_delete
+            self.store.on_write = self._check_write
+            self.store.on_delete = self._check_delete
             yield
 
     @property
@@ -212,25 +213,28 @@ class ArchiveRun(ClusterTestbed):
 
     def _run_workload(self, seconds: float) -> None:
         """Runs for `seconds` while clients send random requests to every cluster."""
-        world, rng = self.world, self.world.rng
-        end, is_idle = world.now + seconds, rng.random() < 0.15
+        world = self.world
+        rng = self.world.rng
+        end = world.now + seconds
+        is_idle = rng.random() < 0.15
         while world.now < end:
             for member in self.members.values():
                 if member.is_serving and not is_idle and rng.random() < 0.5:
                     for _ in range(rng.choice((1, 1, 5))):  # several requests share an entry
                         request = self._random_request(member)
-                        path, message = (
-                            UNARY_METHODS[type(request)].path,
-                            request.SerializeToString(),
-                        )
+                        path = UNARY_METHODS[type(request)].path
+                        message = request.SerializeToString()
                         member.call(path, message, lambda _: None)
             world.run(min(end, world.now + rng.expovariate(1 / 0.4)))
 
     def _random_request(self, simulated: SimulatedMember) -> Any:
         assert simulated.member is not None
-        rng, revision = self.world.rng, simulated.member.storage.keyspace.revision
-        key, lease = b"k%d" % rng.randrange(_KEY_COUNT), rng.randint(1, 3)
-        user, value = rng.choice(("root", "ann")), b"v%d" % next(self._value_counter)
+        rng = self.world.rng
+        revision = simulated.member.storage.keyspace.revision
+        key = b"k%d" % rng.randrange(_KEY_COUNT)
+        lease = rng.randint(1, 3)
+        user = rng.choice(("root", "ann"))
+        value = b"v%d" % next(self._value_counter)
         permission = Permission(key=value)
         choices: tuple[tuple[Any, float], ...] = (
             (rpc.PutRequest(key=key, value=value), 8),
@@ -312,7 +316,8 @@ class ArchiveRun(ClusterTestbed):
         if name is None or name not in self._written_objects or ".db." in name:
             return
         content = self._written_objects[name][0]
-        header, forged = first_header(content), self._similar_name(name)
+        header = first_header(content)
+        forged = self._similar_name(name)
         if self.world.rng.random() < 0.5:  # keeps its place in the hash chain
             header.end.index += 1
             self.store.put(name, with_first_header(content, header))
@@ -343,7 +348,8 @@ class ArchiveRun(ClusterTestbed):
             member.wall_clock_offset_s = member.machine.wall_clock_offset_s = error
 
     def _wrong_clock(self) -> None:
-        rng, member = self.world.rng, self.members[self.world.rng.choice(self.production)]
+        rng = self.world.rng
+        member = self.members[self.world.rng.choice(self.production)]
         error = rng.choice((-1, 1)) * rng.choice((10, 3600, 400 * 86400))
         self._set_clock_error(member, error)
         if rng.random() < 0.5:  # it boots with that clock
@@ -371,7 +377,8 @@ class ArchiveRun(ClusterTestbed):
     def _change_flags(self) -> None:
         """Restarts a member with different archive flags. A member that has the key keeps it."""
         name = self.world.rng.choice(self.production)
-        member, keeps_key = self.members[name], "key-file" in " ".join(self.members[name].flags)
+        member = self.members[name]
+        keeps_key = "key-file" in " ".join(self.members[name].flags)
         member.flags = [flag for flag in member.flags if not flag.startswith("--archive")]
         member.flags += self._archive_flags(is_complete=False) + self._key_flags * keeps_key
         self._restart_later(name)
@@ -397,7 +404,8 @@ class ArchiveRun(ClusterTestbed):
         images = self.world.rng.choice(
             [*self._images, {n: self.save_disk(n) for n in self.production}]
         )
-        letter, network = self._unused_cluster_letter(), self._isolated_network()
+        letter = self._unused_cluster_letter()
+        network = self._isolated_network()
         machines = {letter + name[1:]: name for name in self.production[: 1 if flags else None]}
         for machine, name in machines.items():
             own = [flag for flag in self.members[name].flags if flag.startswith("--archive")]
@@ -410,7 +418,8 @@ class ArchiveRun(ClusterTestbed):
 
     def _drill(self) -> None:
         """Restores the archive, and starts the restored member with the production archive URL."""
-        machine, rng = f"{self._unused_cluster_letter()}1", self.world.rng
+        machine = f"{self._unused_cluster_letter()}1"
+        rng = self.world.rng
         flags = self._archive_flags(is_complete=True)
         if rng.random() < 0.3:
             flags = [
@@ -436,7 +445,8 @@ class ArchiveRun(ClusterTestbed):
         if len(members) < len(self.production) or self._healthy_status(members[0]) is None:
             return
         stopped: list[tuple[int, History, str]] = []
-        disturbed_at, warnings = self._disturbed_at, list[str]()
+        disturbed_at = self._disturbed_at
+        warnings = list[str]()
 
         async def stop(member: Member) -> None:
             with patch.object(member.jobs.archiver, "_report_unflushed") as report:
@@ -497,7 +507,8 @@ class ArchiveRun(ClusterTestbed):
         """
         member = self._member_on(machine)
         assert member is not None
-        own, keep = member.jobs.archiver.timeline, member.jobs.archiver.settings.keep
+        own = member.jobs.archiver.timeline
+        keep = member.jobs.archiver.settings.keep
         require(all(name.startswith(f"{own}/") for name in names), machine.name, "deletes", names)
         if any(name.endswith(".manifest") for name in names):
             self.counts["expiries"] += 1
@@ -530,8 +541,11 @@ class ArchiveRun(ClusterTestbed):
             return None
         printed = _RESTORED_PATTERN.search(text)
         assert printed is not None, text
-        timeline, index, revision = printed[1], int(printed[2]), int(printed[3])
-        state, histories = read_backup_state(output), list[History]()
+        timeline = printed[1]
+        index = int(printed[2])
+        revision = int(printed[3])
+        state = read_backup_state(output)
+        histories = list[History]()
         for history in map(History, self._writer_histories[timeline]):
             entry = self.oracle.entry_at(history, index)
             within = self.oracle.revisions.get((index, history.epoch_at(index)), {})
@@ -677,7 +691,8 @@ def first_header(content: bytes) -> Header:
 
 def with_first_header(content: bytes, header: Header) -> bytes:
     """Returns an object with another first header, but with the old authentication tag."""
-    encoded, rest = header.SerializeToString(), content[12 + first_header(content).ByteSize() :]
+    encoded = header.SerializeToString()
+    rest = content[12 + first_header(content).ByteSize() :]
     return content[:8] + len(encoded).to_bytes(4, "big") + encoded + rest
 
 

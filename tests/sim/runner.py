@@ -67,10 +67,8 @@ class Simulation(NamedTuple):
         changed: dict[str, Any] = dict(_underlying_function(function).__globals__)
         exec("from __future__ import annotations\n" + source.replace(before, after), changed)
         original: Any = _underlying_function(function)
-        code, original.__code__ = (
-            original.__code__,
-            _underlying_function(changed[function.__name__]).__code__,
-        )
+        code = original.__code__
+        original.__code__ = _underlying_function(changed[function.__name__]).__code__
         try:
             yield
         finally:
@@ -97,7 +95,8 @@ def find_violation(
 @contextmanager
 def ignore_killed_coroutines() -> Iterator[None]:
     """Collects the coroutines that killed processes leave behind, without warnings about them."""
-    hook, sys.unraisablehook = sys.unraisablehook, _report_unraisable
+    hook = sys.unraisablehook
+    sys.unraisablehook = _report_unraisable
     with warnings.catch_warnings():
         warnings.filterwarnings("ignore", "coroutine .* was never awaited")
         try:
@@ -276,16 +275,19 @@ def main(simulation: Simulation) -> int:
     options = parser.parse_args()
     if options.compiled and not is_compiled():
         _exec_compiled(simulation)
-    mutation, scenario = options.mutation, options.scenario
+    mutation = options.mutation
+    scenario = options.scenario
     if scenario is None and mutation is not None:
         scenario = simulation.mutations[mutation].scenario
     if options.seed is not None:
         with ignore_killed_coroutines():
             return _run_one(simulation, options.seed, options.trace, mutation, scenario)
-    first, count = int(time.time()) * 1_000_000, None
+    first = int(time.time()) * 1_000_000
+    count = None
     if options.seeds:
         low, high = map(int, options.seeds.split(".."))
-        first, count = low, high - low
+        first = low
+        count = high - low
     elif options.minutes is None:
         parser.error("one of --seed, --seeds, --minutes is required")
     seconds = None if options.minutes is None else options.minutes * 60
@@ -299,7 +301,8 @@ def main(simulation: Simulation) -> int:
 
 def _exec_compiled(simulation: Simulation) -> None:
     """Builds the compiled form of rusd, and re-executes this command with it."""
-    checkout, directory = Path.cwd(), Path(sys.prefix, "simulated")
+    checkout = Path.cwd()
+    directory = Path(sys.prefix, "simulated")
     subprocess.run([sys.executable, "-m", "tests.support.native", str(directory)], check=True)
     os.chdir(directory)  # the first entry of sys.path
     environment = {**os.environ, "PYTHONPATH": str(checkout)}

@@ -82,7 +82,8 @@ class SafetyChecker:
 
     def watch(self, simulated: SimulatedMember) -> None:
         """Observes a member that has just opened its data."""
-        member, copy = simulated.member, self.copies[simulated.name]
+        member = simulated.member
+        copy = self.copies[simulated.name]
         assert member is not None
         copy.applied = ()
         copy.not_yet_durable.clear()
@@ -113,10 +114,8 @@ class SafetyChecker:
             require(copy.has_bit_flip, simulated, "has corrupt data that no fault has put there")
             return
         for value in values:
-            key, parent = (
-                Event.FromString(value[_EVENT_OFFSET:]).kv.key,
-                (copy.applied or (b"",))[-1],
-            )
+            key = Event.FromString(value[_EVENT_OFFSET:]).kv.key
+            parent = (copy.applied or (b"",))[-1]
             known = self._parents.setdefault(key, set())
             is_possible = parent in known or len(known) <= self.reproposed[key]
             require(is_possible, simulated, "applies", key, "after", parent, "and not", known)
@@ -143,7 +142,8 @@ class SafetyChecker:
         copy = self.copies[simulated.name]
         require(_is_readable(member), simulated, "has installed a corrupt snapshot")
         before = max(copy.applied, copy.committed, key=len)
-        copy.applied, copy.is_unreadable = (), False
+        copy.applied = ()
+        copy.is_unreadable = False
         self._observe(simulated, member)
         require(
             extends(copy.applied, before),

@@ -72,7 +72,9 @@ class StandbyRun(ClusterTestbed):
     ) -> None:
         super().__init__(seed, on_trace)
         rng = self.world.rng
-        self._tasks, self._sizes, self._fault_rate = tasks or rng.choice(_PLANS), sizes, fault_rate
+        self._tasks = tasks or rng.choice(_PLANS)
+        self._sizes = sizes
+        self._fault_rate = fault_rate
         self.has_auth = rng.random() < 0.25 if has_auth is None else has_auth
         self.network.mean_latency_s = rng.choice((0.0005, 0.002, 0.01))
         # A run with few kinds of faults is more likely to combine them.
@@ -141,7 +143,8 @@ class StandbyRun(ClusterTestbed):
 
     def _add_cluster(self, *flags: str) -> ClusterRecord:
         clusters = self.standby_checker.clusters
-        letter, size = chr(ord("a") + len(clusters)), self.world.rng.choice(self._sizes)
+        letter = chr(ord("a") + len(clusters))
+        size = self.world.rng.choice(self._sizes)
         names = [f"{letter}{10 * len(clusters) + number}" for number in range(1, size + 1)]
         cluster = ClusterRecord(letter, [client_url(name) for name in names])
         clusters.append(cluster)
@@ -204,7 +207,8 @@ class StandbyRun(ClusterTestbed):
         self, cluster: ClusterRecord, request: Any, timeout_s: float = _COMMAND_TIMEOUT_S
     ) -> list[Any]:
         """Sends a request to any member. The returned list gets the response or a Status."""
-        method, member = UNARY_METHODS[type(request)], self.world.rng.choice(cluster.members)
+        method = UNARY_METHODS[type(request)]
+        member = self.world.rng.choice(cluster.members)
         outcome: list[Any] = []
 
         def on_response(response: bytes | Status) -> None:
@@ -297,7 +301,8 @@ class StandbyRun(ClusterTestbed):
 
     def _race(self) -> None:
         """Promotes two standbys at once, until one of them is the primary."""
-        standbys, deadline = self._roles()[1], self.world.now + _LIVENESS_TIMEOUT_S
+        standbys = self._roles()[1]
+        deadline = self.world.now + _LIVENESS_TIMEOUT_S
         while not any(each.state.phase == pb.PRIMARY for each in standbys):
             require(self.world.now < deadline, "neither standby is promoted:", self.describe())
             outcomes = []
@@ -447,7 +452,8 @@ class StandbyRun(ClusterTestbed):
 
     def _check_convergence(self) -> None:
         """Stops the clients, and checks that all members end up equal, with one primary."""
-        checker, clients = self.standby_checker, self.clients
+        checker = self.standby_checker
+        clients = self.clients
         if self._faults.deliver_late_calls():
             self.sleep(0.5)
             self._settle()

@@ -62,7 +62,8 @@ class StandbyChecker:
         """`on_step` is called with each change of a cluster's role, and the first member that has
         applied it.
         """
-        self._world, self._on_step = world, on_step
+        self._world = world
+        self._on_step = on_step
         self.clusters: list[ClusterRecord] = []
         self.history = KeyspaceHistory()
         self.unapplied_values: list[bytes] = []
@@ -99,12 +100,11 @@ class StandbyChecker:
         if not cluster.has_clients:
             for revision in range(cluster.revision + 1, member.storage.keyspace.revision + 1):
                 cluster.revision_times[revision] = self._world.now
-        old, new, alarm_count = (
-            cluster.state,
-            member.storage.role.state,
-            len(member.storage.alarms.active()),
-        )
-        cluster.applied_index, cluster.revision = index, member.storage.keyspace.revision
+        old = cluster.state
+        new = member.storage.role.state
+        alarm_count = len(member.storage.alarms.active())
+        cluster.revision = member.storage.keyspace.revision
+        cluster.applied_index = index
         cluster.is_writable = member.storage.role.is_writable
         step = ""
         if new.version != old.version:
@@ -139,7 +139,8 @@ class StandbyChecker:
         return [each for each in self.clusters if each.has_clients and not each.is_retired]
 
     def _observe_keys(self, cluster: ClusterRecord, simulated: SimulatedMember) -> None:
-        member, history = simulated.member, self.history
+        member = simulated.member
+        history = self.history
         if member is None or not cluster.has_clients or self.is_forced:
             return
         checked = self._checked_revisions.pop(simulated.name, None)

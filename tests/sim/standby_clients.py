@@ -25,7 +25,8 @@ GUEST: Final = "guest"
 """The name of the user whose permission changes, and of its role."""
 _GUEST_KEY: Final = b"guest"
 _KEYS: Final = tuple(b"key/%d" % number for number in range(5))
-_PREFIX, _RANGE_END = b"key/", b"key0"
+_PREFIX = b"key/"
+_RANGE_END = b"key0"
 _TIMEOUT_S: Final = 12.0
 _MEAN_PAUSE_S: Final = 0.3
 _MAX_PENDING_REQUESTS: Final = 6
@@ -42,8 +43,13 @@ class StandbyClients:
         counts: Counter[str],
         trace: Callable[..., None],
     ) -> None:
-        self._network, self._checker, self._counts, self._trace = network, checker, counts, trace
-        self._world, self._rng, self._history = network.world, network.world.rng, checker.history
+        self._network = network
+        self._checker = checker
+        self._counts = counts
+        self._trace = trace
+        self._world = network.world
+        self._rng = network.world.rng
+        self._history = checker.history
         self.machine = Machine(network.world, "clients")
         self.is_active = True
         """Whether new requests are sent. The watch continues regardless."""
@@ -116,7 +122,8 @@ class StandbyClients:
         self, request: Any, cluster: ClusterRecord | None = None, user: str = "root"
     ) -> Any:
         """Returns the response to a request. Raises StatusError."""
-        method, channel = UNARY_METHODS[type(request)], self._channel(cluster, user)
+        method = UNARY_METHODS[type(request)]
+        channel = self._channel(cluster, user)
         number = next(self._numbers)
         self._trace("request", number, "to", channel.callee, method.name)
         try:
@@ -156,7 +163,9 @@ class StandbyClients:
             await asyncio.sleep(self._rng.expovariate(1 / _MEAN_PAUSE_S))
 
     async def _send_request(self, cluster: ClusterRecord | None) -> None:
-        key, value, roll = self._rng.choice(_KEYS), self._new_value(), self._rng.random()
+        key = self._rng.choice(_KEYS)
+        value = self._new_value()
+        roll = self._rng.random()
         request: Any = rpc.PutRequest(key=key, value=value)
         if roll < 0.35:
             request = rpc.RangeRequest(key=_PREFIX, range_end=_RANGE_END, serializable=roll < 0.07)
@@ -218,7 +227,9 @@ class StandbyClients:
         """Grants a lease, renews it for a while, attaches a key at some point, and starts over."""
         rng = self._rng
         while self.is_active:
-            lease, ttl, sent_at = next(self._numbers), rng.choice((2, 3, 5)), self._world.now
+            lease = next(self._numbers)
+            ttl = rng.choice((2, 3, 5))
+            sent_at = self._world.now
             key = b"lease/%d" % lease
             try:
                 await self._call(rpc.LeaseGrantRequest(ID=lease, TTL=ttl))
@@ -239,7 +250,8 @@ class StandbyClients:
 
     async def _renew(self, lease: int, key: bytes) -> bool:
         """Renews a lease, and returns False if it has expired."""
-        sent_at, deadline = self._world.now, self._checker.lease_deadlines[key]
+        sent_at = self._world.now
+        deadline = self._checker.lease_deadlines[key]
         channel = self._channel(None)
         stream = channel.open(methods.KEEP_ALIVE.path, None, ())
         stream.send(rpc.LeaseKeepAliveRequest(ID=lease).SerializeToString())
@@ -285,9 +297,11 @@ class StandbyClients:
             await self._call_as_guest(self._rng.random() < 0.5, None)
 
     async def _call_as_guest(self, is_put: bool, cluster: ClusterRecord | None) -> None:
-        value, grant_count = self._new_value(), self._grant_count
+        value = self._new_value()
+        grant_count = self._grant_count
         is_revoked = not (self._may_have_permission or self._is_permission_uncertain)
-        put, read = rpc.PutRequest(key=_GUEST_KEY, value=value), rpc.RangeRequest(key=_GUEST_KEY)
+        put = rpc.PutRequest(key=_GUEST_KEY, value=value)
+        read = rpc.RangeRequest(key=_GUEST_KEY)
         request = put if is_put else read
         is_served = await self._checked_call(request, value, cluster, GUEST)
         if is_revoked and grant_count == self._grant_count:

@@ -49,9 +49,13 @@ class StepFaults:
     """The nemesis. Each fault heals after a while, but a late call waits for a later step."""
 
     def __init__(self, run: StandbyRun, faults: Iterable[str], watch_lag_s: float) -> None:
-        self._run, self._world, self._network = run, run.world, run.network
-        self._faults, self._watch_lag_s = tuple(faults), watch_lag_s
-        self._rate, self._remaining = 0.0, 0
+        self._run = run
+        self._world = run.world
+        self._network = run.network
+        self._faults = tuple(faults)
+        self._watch_lag_s = watch_lag_s
+        self._rate = 0.0
+        self._remaining = 0
         self.healed_at = 0.0
         """The time by which all faults so far have healed."""
         self._occurrences: Counter[tuple[str, int]] = Counter()
@@ -61,14 +65,16 @@ class StepFaults:
 
     def arm(self, rate: float, limit: int) -> None:
         """Injects up to `limit` more faults. `rate` is the base probability per step."""
-        self._rate, self._remaining = rate, limit
+        self._rate = rate
+        self._remaining = limit
         self._occurrences.clear()
 
     # Steps.
 
     def on_role_change(self, step: str, member: SimulatedMember) -> None:
         """Handles a step that `member` is the first of its cluster to apply."""
-        run, rng = self._run, self._world.rng
+        run = self._run
+        rng = self._world.rng
         own = run.cluster_of(member)
         run.trace("step:", own, step, own.state.reason)
         run.counts[f"step {step}"] += 1
@@ -84,7 +90,8 @@ class StepFaults:
             self._reach((step, 0), weight, member, rng.choice(rng.choice(named or others).members))
 
     def _on_call(self, call: SimulatedCall) -> None:
-        caller, callee = self._run.members.get(call.channel.machine.name), call.channel.callee
+        caller = self._run.members.get(call.channel.machine.name)
+        callee = call.channel.callee
         if caller is None or caller.member is None or callee is None:
             return
         if call.path == methods.WATCH.path:
@@ -110,13 +117,15 @@ class StepFaults:
         link: OrderedLink | None = None,
     ) -> None:
         """Injects a fault, or not, at a step. `site` is its name and its line in the source."""
-        run, rng = self._run, self._world.rng
+        run = self._run
+        rng = self._world.rng
         occurrence = self._occurrences[site] = self._occurrences[site] + 1
         if not self._remaining or occurrence > _MAX_OCCURRENCES:
             return
         if rng.random() >= self._rate * weight / occurrence:
             return
-        fault, duration_s = rng.choice(self._faults), rng.choice(_DURATIONS_S)
+        fault = rng.choice(self._faults)
+        duration_s = rng.choice(_DURATIONS_S)
         if fault == "change auth" and not run.has_auth:
             return
         if fault not in CALL_FAULTS:
@@ -147,7 +156,8 @@ class StepFaults:
         self, fault: str, member: SimulatedMember, remote: SimulatedMember, duration_s: float
     ) -> Callable[[], object]:
         run = self._run
-        own, other = run.cluster_of(member).members, run.cluster_of(remote).members
+        own = run.cluster_of(member).members
+        other = run.cluster_of(remote).members
         victim, peers = (remote, other) if "remote" in fault else (member, own)
         actions: dict[str, Callable[[], object]] = {
             "crash": partial(self.crash, [victim], duration_s),

@@ -43,7 +43,8 @@ class AppliedEntry:
 
 def state_of(applier: Applier) -> RestorableState:
     """Returns a member's state from its memory, also in the middle of an entry."""
-    keyspace, auth = applier.keyspace, applier.auth_applier.store
+    keyspace = applier.keyspace
+    auth = applier.auth_applier.store
     items = {key: keyspace.get(key) or b"" for key in list(keyspace.live_keys(b"", None))}
     return RestorableState(
         {key: Event.FromString(item).kv for key, item in items.items()},
@@ -91,14 +92,17 @@ class StateOracle:
     @contextmanager
     def recording(self) -> Iterator[None]:
         """Records what members apply within the block. Needs the interpreted modules."""
-        initialize, end, finish = Applier.__init__, Keyspace.end_txn, Applier.finish_entry
+        initialize = Applier.__init__
+        end = Keyspace.end_txn
+        finish = Applier.finish_entry
 
         def initialized(applier: Applier, keyspace: Keyspace, *more: Any) -> None:
             initialize(applier, keyspace, *more)
             self._appliers[id(keyspace)] = applier
 
         def ended(keyspace: Keyspace) -> int:
-            before, revision = keyspace.revision, end(keyspace)
+            before = keyspace.revision
+            revision = end(keyspace)
             if revision != before:
                 applier = self._appliers[id(keyspace)]
                 self._partial_entry_states.setdefault(id(applier), {})[revision] = state_of(applier)

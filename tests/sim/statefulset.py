@@ -150,7 +150,8 @@ class StatefulSetRun(ClusterTestbed):
                 self.run_with_writes(rng.uniform(0, 5))
             for name in rng.sample(self.pods, rng.randint(0, min(2, self.size))):
                 self.world.call_later(rng.uniform(0, 2), self._crash_pod, name)
-            before, replicas = self.size, rng.choice((0, 1, 3, 5))
+            before = self.size
+            replicas = rng.choice((0, 1, 3, 5))
             kill_after_s = rng.choice((rng.uniform(0, 0.3), rng.uniform(0, 6), 60.0, 60.0))
             error = self.upgrade(replicas, kill_after_s)
             self.counts["failed upgrades" if error else f"upgrades to {replicas}"] += 1

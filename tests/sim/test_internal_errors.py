@@ -111,7 +111,8 @@ class StandaloneStateMachine:
         batch = [EntryRequest(kind, message) for kind, message in requests]
         work = self.applier.decode_entry(1, position, encode(batch, 1, position))
         if fault is not None:
-            kind, faulty_request = work.requests[-2].kind, work.requests[-2].parsed
+            kind = work.requests[-2].kind
+            faulty_request = work.requests[-2].parsed
             handle = self.applier.handlers[kind]
             self.applier.handlers[kind] = lambda request: (
                 fault.run_handler(handle, request) if request is faulty_request else handle(request)
@@ -124,7 +125,8 @@ class StandaloneStateMachine:
     def memory_state(self) -> dict[str, Any]:
         """Returns the in-memory state, without the tables."""
         applier = self.applier
-        keyspace, store = applier.keyspace, applier.auth_applier.store
+        keyspace = applier.keyspace
+        store = applier.auth_applier.store
         return {
             "revision": (keyspace.revision, keyspace.compacted_revision),
             "index": {key: keyspace.state.meta(key) for key in keyspace.state.index},
@@ -174,7 +176,8 @@ class LineFault:
     """Raises an exception at the nth line that a request executes."""
 
     def __init__(self, line: int) -> None:
-        self.lines_left, self.has_fired = line, False
+        self.lines_left = line
+        self.has_fired = False
 
     def run_handler(self, handle: RequestHandler, request: Any) -> WriteOutcome:
         sys.settrace(self._trace)
@@ -299,7 +302,8 @@ def test_exception_at_any_line_of_a_request_changes_no_state(
     )
     position = 1
     for request in requests_of_every_kind(other.applier.lessor):
-        line, has_fired = 1 - stride, True
+        line = 1 - stride
+        has_fired = True
         while has_fired:
             line += stride
             position += 1

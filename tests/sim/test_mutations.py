@@ -31,7 +31,8 @@ def test_core_mutation_matches_the_source(mutation: str) -> None:
 def test_core_simulation_detects_mutation(mutation: str, monkeypatch: pytest.MonkeyPatch) -> None:
     # The simulation's checker must find the bug, even if the core would stop by itself first.
     monkeypatch.setattr("rusd.raft.raw_node.check_invariants", lambda *_: None)
-    simulation, scenario = core_mutations.SIMULATION, core_mutations.MUTATIONS[mutation].scenario
+    simulation = core_mutations.SIMULATION
+    scenario = core_mutations.MUTATIONS[mutation].scenario
     for seed in range(_MAX_CORE_SEEDS):
         if violation := find_violation(simulation, scenario, seed, mutation):
             assert find_violation(simulation, scenario, seed) is None

@@ -30,7 +30,8 @@ class ReadTestbed(ClusterTestbed):
 
     def read(self, member: SimulatedMember, count: int, interval_s: float) -> list[float]:
         """Starts reads at a fixed rate. Returns the latencies of the successful ones in seconds."""
-        world, latencies_s = self.world, list[float]()
+        world = self.world
+        latencies_s = list[float]()
         batcher = member.opened.consensus.read_index
 
         def done(started_at: float, error: Exception | None) -> None:

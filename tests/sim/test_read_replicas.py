@@ -75,7 +75,8 @@ def test_read_replica_recovers_a_lost_cluster_only_without_its_flag(
 
 
 def test_removed_read_replica_exits_while_another_is_down(testbed: ClusterTestbed) -> None:
-    leader, removed = testbed.members["m1"], testbed.members["m2"]
+    leader = testbed.members["m1"]
+    removed = testbed.members["m2"]
     assert removed.member is not None
     request = MemberRemoveRequest(ID=removed.member.consensus.replica.id).SerializeToString()
     for name in ("m2", "m3"):

@@ -66,7 +66,8 @@ def test_cluster_invariants_hold_under_random_faults(
 
 def test_blocked_event_loop_delays_only_its_own_events() -> None:
     world = World(0)
-    machine, seen = Machine(world, "m"), list[tuple[str, float]]()
+    machine = Machine(world, "m")
+    seen = list[tuple[str, float]]()
 
     def work() -> None:
         machine.spend(3)

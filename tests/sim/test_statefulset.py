@@ -67,7 +67,8 @@ def test_scale_down_is_refused_while_a_remaining_member_has_a_corrupt_alarm(
     release: StatefulSetRun,
 ) -> None:
     release.install(3)
-    before, member = release.member_ids(), release.members["m0"].member
+    before = release.member_ids()
+    member = release.members["m0"].member
     assert member is not None
     alarm = AlarmRequest(
         action=AlarmRequest.ACTIVATE, alarm=CORRUPT, memberID=member.consensus.replica.id
@@ -114,7 +115,8 @@ def test_losing_two_of_three_volumes_stops_and_keeps_the_survivor(release: State
     release.settle()
     release.run_with_writes(2.0)
     release.world.run(release.world.now + 1)
-    members, keys = release.member_ids("m2"), release.checker.copies["m2"].committed
+    members = release.member_ids("m2")
+    keys = release.checker.copies["m2"].committed
     release.crash("m2")  # so the two empty pods start without knowing of it
     release.delete_volume("m0")
     release.delete_volume("m1")

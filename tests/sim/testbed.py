@@ -72,7 +72,8 @@ _BUG_LOG_FRAGMENTS: Final = (
     "call of remote peer failed",
     "unhandled exception",
 )
-_CLIENT_BASE_PORT, _PEER_BASE_PORT = 3000, 2000
+_CLIENT_BASE_PORT = 3000
+_PEER_BASE_PORT = 2000
 
 
 @dataclass(frozen=True)
@@ -123,7 +124,8 @@ class ClusterTestbed:
 
     def __init__(self, seed: int, on_trace: Callable[[str], None] | None = None) -> None:
         """`on_trace` receives each trace line."""
-        self.seed, self._on_trace = seed, on_trace
+        self.seed = seed
+        self._on_trace = on_trace
         self.world = World(seed)
         self.network = SimulatedNetwork(self.world)
         self.checker = SafetyChecker(self.world)
@@ -161,7 +163,8 @@ class ClusterTestbed:
 
     def slow_backup_patch(self, mean_delay_s: float) -> Patch:
         """Returns a patch that lets the log advance just before and after a backup starts."""
-        start, world = OpenBackup.start, self.world
+        start = OpenBackup.start
+        world = self.world
 
         def start_slowly(backup: OpenBackup) -> None:
             machine = world.current_machine
@@ -323,7 +326,8 @@ class ClusterTestbed:
 
     def save_disk(self, name: str) -> DiskImage:
         """Returns a machine's disk as a crash would leave it now."""
-        directory, copy = self.members[name].directory, self.checker.copies[name]
+        directory = self.members[name].directory
+        copy = self.checker.copies[name]
         if not directory.exists():
             return DiskImage({})
         with tempfile.TemporaryDirectory(dir=self._directory) as scratch:
@@ -367,7 +371,8 @@ class ClusterTestbed:
         """
         flags = [f"--name={name}", initial_cluster(cluster or list(self.members))]
         with tempfile.TemporaryDirectory(dir=self._directory) as scratch:
-            path, root = Path(scratch, "backup"), Path(scratch, "data")
+            path = Path(scratch, "backup")
+            root = Path(scratch, "data")
             path.write_bytes(snapshot.content)
             with BackupReader(path) as backup:
                 restore(
@@ -446,10 +451,8 @@ class ClusterTestbed:
     def _send_control_request(
         self, name: str, steps: tuple[str, ...] | None
     ) -> control.ConflictResponse | None:
-        member, request = (
-            self.members[name],
-            control.ConflictRequest(START_UNIX_TIME + self.world.now, steps),
-        )
+        member = self.members[name]
+        request = control.ConflictRequest(START_UNIX_TIME + self.world.now, steps)
         control.send_request(member.directory, request)
         for _ in range(60):
             self.world.run(self.world.now + 0.1)

@@ -54,7 +54,8 @@ class BlockableDisk:
     """Lets a test block a member's WAL writes."""
 
     def __init__(self, wal: Wal) -> None:
-        self._gate, self.waiting = threading.Event(), threading.Event()
+        self._gate = threading.Event()
+        self.waiting = threading.Event()
         self._gate.set()
         self._wal_put, wal._write_frame = wal._write_frame, cast(Any, self._put)
 
@@ -84,7 +85,8 @@ class FaultyTransport(PeerTransport):
         *others: Any,
         **named: Any,
     ) -> None:
-        self.trio, self._member = trio, local_id
+        self.trio = trio
+        self._member = local_id
 
         def received(messages: Sequence[Message]) -> None:
             receive([message for message in messages if trio.passes(message)])
@@ -227,7 +229,8 @@ class Trio:
         """Starts a member that has lost its data with its original flags, as an operator would. It
         rejoins with a new member ID.
         """
-        url, ids = self.member_rows[id_].peerURLs[0], self.member_rows.items()
+        url = self.member_rows[id_].peerURLs[0]
+        ids = self.member_rows.items()
         flags = (
             f"--name=m{id_}",
             "--initial-cluster-state=existing",
@@ -263,7 +266,8 @@ class Trio:
         """Makes a member the leader of all members that it reaches, by expiring their election
         timeouts.
         """
-        member, loop = self[id_], asyncio.get_running_loop()
+        member = self[id_]
+        loop = asyncio.get_running_loop()
         next_attempt_at, attempts = loop.time(), count()
 
         def leads() -> bool:

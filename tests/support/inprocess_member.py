@@ -31,8 +31,9 @@ from tests.support.methods import UNARY_METHODS
 WAIT_TIMEOUT_S = 30.0
 """How long a test waits for an expected event before it fails."""
 
-CLUSTER_ID, MEMBER_ID = 0xCDF818194E3A8C32, 0x8E9E05C52164694D
-"""The cluster and member IDs of a member that is started without flags, as in etcd."""
+# The cluster and member IDs of a member that is started without flags, as in etcd.
+CLUSTER_ID = 0xCDF818194E3A8C32
+MEMBER_ID = 0x8E9E05C52164694D
 
 
 class ManualClock:
@@ -107,12 +108,19 @@ class RunningMember(Member):
     def __init__(self, *parts: Any) -> None:
         super().__init__(*parts)
         # Short names for the components that most tests use.
-        storage, consensus = self.storage, self.consensus
-        self.engine, self.wal, self.applier = storage.engine, storage.wal, storage.applier
-        self.keyspace, self.lessor = storage.keyspace, storage.lessor
-        self.membership, self.alarms = storage.membership, storage.alarms
-        self.raw_node, self.replica = consensus.raw_node, consensus.replica
-        self.proposer, self.peers = consensus.proposer, consensus.peers
+        storage = self.storage
+        consensus = self.consensus
+        self.engine = storage.engine
+        self.wal = storage.wal
+        self.applier = storage.applier
+        self.keyspace = storage.keyspace
+        self.lessor = storage.lessor
+        self.membership = storage.membership
+        self.alarms = storage.alarms
+        self.raw_node = consensus.raw_node
+        self.replica = consensus.replica
+        self.proposer = consensus.proposer
+        self.peers = consensus.peers
         self.archiver = self.jobs.archiver
 
     @classmethod
@@ -129,13 +137,18 @@ class RunningMember(Member):
         `open_options` are passed to `Member.open`.
         """
         config = load([f"--data-dir={directory}", "--bcrypt-cost=4", *flags], {})
-        log, clock, failures = log or Logger(outputs=()), ManualClock(), list[Exception]()
+        log = log or Logger(outputs=())
+        clock = ManualClock()
+        failures = list[Exception]()
         ends = ShutdownCallbacks(failures.append, lambda: None)
         environment = replace(environment, lease_clock=clock)
         member = await cls.open(
             config, log, ends, status_of, environment=environment, **open_options
         )
-        member.config, member.log, member.clock, member.failures = config, log, clock, failures
+        member.config = config
+        member.log = log
+        member.clock = clock
+        member.failures = failures
         member.services = Services(member, config, log, audit_writer=audit_writer)
         return member
 
@@ -195,7 +208,8 @@ class RunningMember(Member):
     def _check_header(self, response: Any) -> Any:
         """Checks the header of a response, and returns the response."""
         if not isinstance(response, DefragmentResponse):
-            header, membership = response.header, self.membership
+            header = response.header
+            membership = self.membership
             assert header.cluster_id == membership.cluster_id
             assert header.member_id == membership.local_id
             assert header.raft_term == self.raw_node.term

@@ -293,7 +293,8 @@ def run_jobs(
     With `require_all`, a job that cannot run counts as a failure. Each job that runs records its
     result in `page`.
     """
-    outcomes, succeeded = [], True
+    outcomes = []
+    succeeded = True
     for name, job in jobs.items():
         if missing := job.missing_requirements():
             outcomes.append(f"NOT RUN  {name}: needs {', '.join(missing)}")

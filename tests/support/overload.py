@@ -23,7 +23,9 @@ from tests.support.members import Member
 from tests.support.methods import UNARY_METHODS
 
 MIB = 1 << 20
-KV, WATCH, JSON_RANGE = "/etcdserverpb.KV/", "/etcdserverpb.Watch/Watch", "/v3/kv/range"
+KV = "/etcdserverpb.KV/"
+WATCH = "/etcdserverpb.Watch/Watch"
+JSON_RANGE = "/v3/kv/range"
 
 
 def pretend_memory(directory: Path, size_bytes: int) -> dict[str, str]:
@@ -46,7 +48,8 @@ def memory_bytes(pid: int, field: str) -> int:
 
 def load_keys(member: Member, prefix: bytes, count: int, value_bytes: int) -> None:
     """Puts `count` keys with random values."""
-    random, step = Random(0), max(1, min(100, MIB // value_bytes))
+    random = Random(0)
+    step = max(1, min(100, MIB // value_bytes))
     with member.channel() as channel:
         for first in range(0, count, step):
             request = rpc.TxnRequest()
@@ -81,7 +84,9 @@ class FloodCounts:
 @contextmanager
 def flooding(port: int, floods: Sequence[Flood]) -> Iterator[FloodCounts]:
     """Runs the floods on threads until the context exits."""
-    counts, stop, lock = FloodCounts(), threading.Event(), threading.Lock()
+    counts = FloodCounts()
+    stop = threading.Event()
+    lock = threading.Lock()
     sockets: set[socket.socket] = set()
 
     def run(call: Callable[[socket.socket], None]) -> None:
@@ -119,7 +124,9 @@ def flooding(port: int, floods: Sequence[Flood]) -> Iterator[FloodCounts]:
 
 class _Client:
     def __init__(self, flood: Flood, counts: FloodCounts, stop: threading.Event) -> None:
-        self._flood, self._counts, self._stop = flood, counts, stop
+        self._flood = flood
+        self._counts = counts
+        self._stop = stop
         body = b"".join(len(each).to_bytes(5, "big") + each for each in flood.messages)
         self._body = body[: len(body) - flood.withheld_bytes]
         self._ends_request = not flood.withheld_bytes and flood.path != WATCH
@@ -141,7 +148,8 @@ class _Client:
         self._counts.rejected += not is_served
 
     def call_grpc(self, connection: socket.socket) -> None:
-        flood, sender = self._flood, _Sender(self._flood.path, self._body, self._ends_request)
+        flood = self._flood
+        sender = _Sender(self._flood.path, self._body, self._ends_request)
         window = 1 << 30 if flood.reads else 0
         output = [
             frames.PREFACE,
@@ -149,15 +157,22 @@ class _Client:
             frames.encode_window_update(0, 1 << 30),
             *(sender.open() for _ in range(flood.depth)),
         ]
-        buffer, with_data = b"", set[int]()
+        buffer = b""
+        with_data = set[int]()
         while True:
             connection.sendall(b"".join([*output, *sender.data_frames()]))
             if not (received := connection.recv(MIB)):
                 return
-            output, buffer, start, data_bytes = [], buffer + received, 0, 0
+            output = []
+            buffer = buffer + received
+            start = 0
+            data_bytes = 0
             while (end := start + 9 + int.from_bytes(buffer[start : start + 3])) <= len(buffer):
-                kind, flag = buffer[start + 3], buffer[start + 4] & 1  # END_STREAM or ACK
-                stream, start = int.from_bytes(buffer[start + 5 : start + 9]), start + 9
+                # END_STREAM or ACK
+                kind = buffer[start + 3]
+                flag = buffer[start + 4] & 1
+                stream = int.from_bytes(buffer[start + 5 : start + 9])
+                start = start + 9
                 if kind == frames.DATA:
                     data_bytes += end - start
                     with_data.add(stream)
@@ -183,14 +198,13 @@ class _Sender:
     """Encodes one connection's requests within the server's flow-control windows."""
 
     def __init__(self, path: str, body: bytes, ends_request: bool) -> None:
-        self._body, self._ends_request = body, ends_request
+        self._body = body
+        self._ends_request = ends_request
         fields = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "test"}
         fields |= {"content-type": "application/grpc", "te": "trailers"}
         encoder = Encoder()
-        self._first_block, self._block = (
-            encoder.encode(fields.items()),
-            encoder.encode(fields.items()),
-        )
+        self._first_block = encoder.encode(fields.items())
+        self._block = encoder.encode(fields.items())
         self._stream = -1
         self._window = self._initial_window = frames.DEFAULT_WINDOW_BYTES
         self.unsent: dict[int, list[int]] = {}

@@ -21,7 +21,9 @@ from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from tests.support.inprocess_member import ResponseRecorder, RunningMember
 
-READ, WRITE, READ_WRITE = Permission.READ, Permission.WRITE, Permission.READWRITE
+READ = Permission.READ
+WRITE = Permission.WRITE
+READ_WRITE = Permission.READWRITE
 
 USER_PERMISSIONS: dict[str, list[tuple[Permission.Type, bytes, bytes]]] = {
     "nobody": [],
@@ -55,7 +57,8 @@ class AuthUsers:
     """Manages a member's users, and proposes requests on their behalf."""
 
     def __init__(self, member: RunningMember) -> None:
-        self.member, self.store = member, member.storage.authorizer.store
+        self.member = member
+        self.store = member.storage.authorizer.store
 
     async def set_up(self) -> None:
         """Creates the users and roles, and enables authentication."""

@@ -74,7 +74,8 @@ def test_state_check_finds_a_wrong_restore(history: ChaosHistory, stored: list[K
 
 
 def test_recovery_point_check_finds_a_wrong_revision(history: ChaosHistory) -> None:
-    before, after = history.calls[0].started_at - 1, time.monotonic() + 3
+    before = history.calls[0].started_at - 1
+    after = time.monotonic() + 3
     assert not [*history.recovery_point_problems(1, before)]
     assert not [*history.recovery_point_problems(3, after)]
     assert "has the later" in next(history.recovery_point_problems(2, before))

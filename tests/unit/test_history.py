@@ -24,13 +24,15 @@ from tests.sim.violation import ViolationError
 
 ONE = KeyValue(key=b"k", value=b"1", create_revision=2, mod_revision=2, version=1)
 TWO = KeyValue(key=b"k", value=b"2", create_revision=2, mod_revision=3, version=2)
-READ, DELETE = RangeRequest(key=b"k"), DeleteRangeRequest(key=b"k")
+READ = RangeRequest(key=b"k")
+DELETE = DeleteRangeRequest(key=b"k")
 UPDATE = TxnRequest(
     compare=[Compare(key=b"k", target=Compare.MOD, mod_revision=2)],
     success=[RequestOp(request_put=PutRequest(key=b"k", value=b"2"))],
     failure=[RequestOp(request_range=READ)],
 )
-WRITTEN, OLD = ResponseOp(response_put=PutResponse()), RangeResponse(kvs=[ONE])
+WRITTEN = ResponseOp(response_put=PutResponse())
+OLD = RangeResponse(kvs=[ONE])
 
 
 def check_response(request: Any, response: Any, revision: int, known: int = 1) -> None:

@@ -62,10 +62,8 @@ def test_only_jobs_that_ran_change_their_results(
 ) -> None:
     (tmp_path / "docs").mkdir()
     monkeypatch.setenv("MINUTES", "7")
-    page, impossible = (
-        ResultsPage(tmp_path, dict.fromkeys("abc", "x")),
-        Job("true", ("no-such-program",)),
-    )
+    page = ResultsPage(tmp_path, dict.fromkeys("abc", "x"))
+    impossible = Job("true", ("no-such-program",))
     run_jobs({"a": Job("true"), "b": Job("true $MINUTES")}, require_all=False, page=page)
     run_jobs({"a": Job("false"), "b": impossible, "c": impossible}, require_all=False, page=page)
     failed, passed, omitted = (row for row in page.render().splitlines() if "| x |" in row)

@@ -58,7 +58,9 @@ class Auditor:
     def __init__(
         self, writer: AuditWriter, finder: TargetFinder, authenticator: Authenticator, log: Logger
     ) -> None:
-        self._writer, self._finder, self._log = writer, finder, log
+        self._writer = writer
+        self._finder = finder
+        self._log = log
         self._authenticator = authenticator
         self._clients: WeakSet[AuditedClient] = WeakSet()
         authenticator.on_stream_denied.append(self._record_denied_stream)
@@ -122,7 +124,8 @@ class Auditor:
     def record_success(self, client: "AuditedClient", targets: Targets, response: bytes) -> None:
         """Records a call that has audited targets, given its serialized response."""
         try:
-            applied, revision = targets.applied(response), revision_of(response)
+            applied = targets.applied(response)
+            revision = revision_of(response)
         except Exception as error:
             self._log.error("failed to audit a response", path=client.path, error=error)
             self.record_failure(client, targets, errors.INTERNAL)
@@ -141,7 +144,8 @@ class Auditor:
         self, client: "AuditedClient", request: Targets | bytes, status: Status
     ) -> None:
         """Records a failed call, unless it is a permitted read or outside the prefix filter."""
-        caller, path = client.caller, client.path
+        caller = client.caller
+        path = client.path
         if status.code in _DENIAL_CODES or status in _OTHER_DENIALS:
             if isinstance(request, bytes):
                 caller = self._identify(path, client, client.head)
@@ -191,7 +195,10 @@ class AuditedClient:
     def __init__(
         self, auditor: Auditor, path: str, connection: UnaryClient, head: RequestHeaders
     ) -> None:
-        self._auditor, self.path, self.connection, self.head = auditor, path, connection, head
+        self._auditor = auditor
+        self.path = path
+        self.connection = connection
+        self.head = head
         self.caller = b""
         """The encoded user, address and operation. Empty for reads."""
         self.pending: dict[int, Targets | bytes] = {}

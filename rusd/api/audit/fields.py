@@ -72,7 +72,8 @@ def id_field(name: bytes, number: int) -> bytes:
 
 def request_fields(request: Any) -> bytes:
     """Encodes the fields of a protobuf request that say what it acts on."""
-    parts, descriptor = [], request.DESCRIPTOR
+    parts = []
+    descriptor = request.DESCRIPTOR
     for field in descriptor.fields:
         if field.has_presence and not request.HasField(field.name):
             continue

@@ -65,7 +65,8 @@ class TargetFinder:
         """Without `prefixes`, all keys are audited."""
         self._prefixes = tuple(prefixes) or (b"",)
         self._ranges = [prefix_range(prefix) for prefix in self._prefixes]
-        self._max_txn_ops, self._store = max_txn_ops, store
+        self._max_txn_ops = max_txn_ops
+        self._store = store
         self._finders: dict[str, Callable[[bytes], Targets]] = {
             "/etcdserverpb.KV/Put": self._put,
             "/etcdserverpb.KV/DeleteRange": self._delete_range,
@@ -109,7 +110,8 @@ class TargetFinder:
     def _txn(self, message: bytes) -> Targets:
         if len(message) > SMALL_TXN_BYTES and has_too_many_fields(message, self._max_txn_ops):
             return Targets([b""], [])  # `KVService.txn` rejects it
-        plan, targets = parse_txn(message), Targets([], [])
+        plan = parse_txn(message)
+        targets = Targets([], [])
         if isinstance(plan, TxnPlan):
             targets.branches = self._add_txn(plan, targets)
             return targets

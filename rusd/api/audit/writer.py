@@ -44,7 +44,8 @@ class AuditWriter:
 
     def __init__(self, sink: LogSink, log: Logger) -> None:
         """Takes ownership of `sink`. `log` gets a warning when lines are dropped."""
-        self._sink, self._log = sink, log
+        self._sink = sink
+        self._log = log
         self._records: deque[tuple[int, bytes, Sequence[bytes], bytes, int]] = deque()
         self._added_bytes = self._removed_bytes = 0
         self._overflowed_lines = self._reported_overflows = self._warned_lines = 0

@@ -60,11 +60,10 @@ class HostAndCorsFilter:
         self._allowed_hosts = (
             None if not allowed_hosts or _WILDCARD in allowed_hosts else frozenset(allowed_hosts)
         )
-        self._allowed_origins, self._own_host_names = (
-            frozenset(allowed_origins),
-            frozenset(own_host_names),
-        )
-        self._gateway, self._fallback = gateway, fallback
+        self._allowed_origins = frozenset(allowed_origins)
+        self._own_host_names = frozenset(own_host_names)
+        self._gateway = gateway
+        self._fallback = fallback
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Forwards a request, or rejects it with 421 (unknown host) or 403 (foreign origin)."""

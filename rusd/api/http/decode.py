@@ -180,7 +180,8 @@ def _integer_converter(low: int, high: int) -> Callable[[FieldDescriptor, Any], 
         if isinstance(value, str):
             if not _match_json_number(value):
                 raise ValueError(value)
-            exact, exponent = Decimal(value), int(value.lower().partition("e")[2] or 0)
+            exact = Decimal(value)
+            exponent = int(value.lower().partition("e")[2] or 0)
             # Checked first: int() of 1e999999999 would make a billion digits. etcd limits the
             # exponent too.
             too_large = exact and max(exact.adjusted(), exponent) > 20

@@ -100,7 +100,9 @@ def _read_varint(data: memoryview, position: int) -> tuple[int, int]:
     value = shift = 0
     while True:
         byte = data[position]
-        value, shift, position = value | (byte & 0x7F) << shift, shift + 7, position + 1
+        value = value | (byte & 0x7F) << shift
+        shift = shift + 7
+        position = position + 1
         if byte < 0x80:
             return value, position
 

@@ -54,7 +54,8 @@ class JsonGateway:
         self, channel: InProcessChannel, background: Executor, max_message_bytes: int
     ) -> None:
         """Large JSON bodies are converted on the executor `background`."""
-        self._channel, self._max_message_bytes = channel, max_message_bytes
+        self._channel = channel
+        self._max_message_bytes = max_message_bytes
         self._executor = background
         self._loop = asyncio.get_running_loop()
 
@@ -186,7 +187,9 @@ class _RequestFeeder:
         stream: InProcessStream,
         scheduler: RoundRobinScheduler,
     ) -> None:
-        self._gateway, self._body, self.stream = gateway, body, stream
+        self._gateway = gateway
+        self._body = body
+        self.stream = stream
         self._scheduler = scheduler
         self._is_paused = False
         """Whether no messages may be passed to the service: either more of the request body is
@@ -204,7 +207,8 @@ class _RequestFeeder:
 
     def run_step(self) -> bool:
         """Passes one message to the service, and returns whether another is ready."""
-        stream, body = self.stream, self._body
+        stream = self.stream
+        body = self._body
         if self._is_paused or stream.closed or stream.congested:
             return False
         if body.messages:
@@ -228,7 +232,9 @@ class _UnaryResponder:
     """Writes the result of a unary call as an HTTP response."""
 
     def __init__(self, gateway: JsonGateway, exchange: HttpExchange, response: Descriptor) -> None:
-        self._gateway, self._exchange, self._response_type = gateway, exchange, response
+        self._gateway = gateway
+        self._exchange = exchange
+        self._response_type = response
         self.call: CallHandle | None = None
         self._reservation: Reservation | None = None
         self._chunks: Iterator[bytes] | None = None
@@ -289,7 +295,9 @@ class _StreamResponder:
     """
 
     def __init__(self, gateway: JsonGateway, exchange: HttpExchange, response: Descriptor) -> None:
-        self._gateway, self._exchange, self._response_type = gateway, exchange, response
+        self._gateway = gateway
+        self._exchange = exchange
+        self._response_type = response
         self._feeder: _RequestFeeder | None = None
         self._headers_sent = False
         self._queued_messages: deque[bytes] = deque()

@@ -61,10 +61,15 @@ class HealthChecks:
         """`describe_conflict` returns text for /health that explains why this member cannot serve:
         its Raft log conflicts with its peers', or quorum is lost. It returns "" otherwise.
         """
-        self._describe_conflict, self._availability = describe_conflict, availability
-        self._keyspace, self._membership = keyspace, membership
-        self._alarms, self._replica, self._links = alarms, replica, links
-        self._reads, self._corruption_reporter = reads, corruption_reporter
+        self._describe_conflict = describe_conflict
+        self._availability = availability
+        self._keyspace = keyspace
+        self._membership = membership
+        self._alarms = alarms
+        self._replica = replica
+        self._links = links
+        self._reads = reads
+        self._corruption_reporter = corruption_reporter
         self.health_counts: Counter[bool] = Counter()
         """The number of healthy (True) and unhealthy (False) /health responses."""
         self.last_check_results: dict[tuple[str, str], bool] = {}

@@ -24,7 +24,9 @@ class LazyHandler:
 
         If either step raises, `on_error` gets the exception and the next request tries again.
         """
-        self._load, self._executor, self._on_error = load, executor, on_error
+        self._load = load
+        self._executor = executor
+        self._on_error = on_error
         self._handler: HttpHandler | None = None
         self._queued_requests: list[tuple[HttpRequest, HttpExchange]] = []
         """Requests that arrived while the handler is being loaded. There is at most one per HTTP/1
@@ -42,7 +44,8 @@ class LazyHandler:
             loop.run_in_executor(self._executor, self._load).add_done_callback(self._on_loaded)
 
     def _on_loaded(self, loaded: "asyncio.Future[Callable[[], HttpHandler]]") -> None:
-        waiting, self._queued_requests = self._queued_requests, []
+        waiting = self._queued_requests
+        self._queued_requests = []
         try:
             self._handler = loaded.result()()
         except Exception as error:

@@ -88,7 +88,8 @@ class CallRunner:
 
         It stops retrying `retry_s` seconds after the first error.
         """
-        deadline, backoff = None, Backoff(_FIRST_BACKOFF_S, _MAX_BACKOFF_S, random.SystemRandom())
+        deadline = None
+        backoff = Backoff(_FIRST_BACKOFF_S, _MAX_BACKOFF_S, random.SystemRandom())
         while True:
             try:
                 return self.run(call)

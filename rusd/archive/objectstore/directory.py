@@ -171,7 +171,8 @@ class DirectoryStore:
                     # Also if it exists: its creator may not have synced it yet.
                     syscalls.sync(directory)
                 flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
-                parent, directory = directory, os.open(part, flags, dir_fd=directory)
+                parent = directory
+                directory = os.open(part, flags, dir_fd=directory)
                 os.close(parent)
             yield directory
         finally:

@@ -63,7 +63,8 @@ class GcsAzureStore:
     """
 
     def __init__(self, location: StoreLocation, timeouts: StoreTimeouts) -> None:
-        self._location, self._timeouts = location, timeouts
+        self._location = location
+        self._timeouts = timeouts
         self._calls = CallRunner()
         self._secrets = _check_environment(location.scheme)
         # obstore cannot observe an upload's progress, so each request that sends data gets as much
@@ -80,7 +81,8 @@ class GcsAzureStore:
 
         def next_batch() -> "Sequence[ObjectMeta]":
             nonlocal batches
-            current, batches = batches or self._list(prefix, last), None
+            current = batches or self._list(prefix, last)
+            batches = None
             batch = next(current, ())
             batches = current  # not reached after a failure: the next attempt lists from `last`
             return batch
@@ -128,7 +130,8 @@ class GcsAzureStore:
                     return chunks.put(chunk, timeout=_POLL_INTERVAL_S)
             return result.result()
 
-        key, is_aborted = self._key(name), False
+        key = self._key(name)
+        is_aborted = False
         chunks: queue.Queue[bytes] = queue.Queue(1)
         self._calls.check_open()
         result = start_daemon_call(upload)
@@ -248,7 +251,8 @@ class GcsAzureStore:
 def _store_error(context: str, error: BaseException) -> StoreError:
     text = str(error)
     if match := _HTTP_STATUS_PATTERN.search(text):
-        status, code = int(match[1]), _ERROR_CODE_PATTERN.search(text)
+        status = int(match[1])
+        code = _ERROR_CODE_PATTERN.search(text)
         context += f": HTTP {status} {code[1] if code else ''}".rstrip()
         if status in (408, 429) or status >= 500:
             return TransientStoreError(

@@ -63,7 +63,8 @@ class S3Store:
     """
 
     def __init__(self, location: StoreLocation, timeouts: StoreTimeouts) -> None:
-        self._location, self._timeouts = location, timeouts
+        self._location = location
+        self._timeouts = timeouts
         self._calls = CallRunner()
         self._http = S3Http(location.bucket, timeouts, self._calls.check_open)
         self._has_conditional_put = self._has_batch_delete = True
@@ -83,7 +84,8 @@ class S3Store:
                 if key.startswith(query["prefix"]) and name > start_after and is_valid_name(name):
                     with self._mapping_parse_errors():
                         modified = datetime.fromisoformat(entry.findtext("LastModified", ""))
-                        size, etag = entry.findtext("Size", ""), entry.findtext("ETag", "")
+                        size = entry.findtext("Size", "")
+                        etag = entry.findtext("ETag", "")
                         info = _object_info(name, size, modified, etag)
                     yield info
             if page.findtext("IsTruncated") != "true":
@@ -271,7 +273,8 @@ class S3Store:
             for number, etag in enumerate(upload.etags, 1)
         )
         body = f"<CompleteMultipartUpload {_XMLNS}>{parts}</CompleteMultipartUpload>".encode()
-        query, retry_s = {"uploadId": upload.upload_id}, self._timeouts.stream_retry_s
+        query = {"uploadId": upload.upload_id}
+        retry_s = self._timeouts.stream_retry_s
         request = BucketRequest(
             "POST", upload.key, query, body=body, processing_s=_COMPLETION_TIMEOUT_S
         )

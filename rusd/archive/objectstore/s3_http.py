@@ -82,7 +82,8 @@ class S3RejectedError(StoreError):
 
     def __init__(self, text: str, status: int, code: str) -> None:
         super().__init__(text)
-        self.status, self.code = status, code
+        self.status = status
+        self.code = code
 
     @property
     def may_be_unsupported(self) -> bool:
@@ -102,7 +103,9 @@ class S3Http:
         """Loads the AWS settings and creates the connection pool. `check_open` is called before
         each block of a request body is sent, and may raise to interrupt the upload.
         """
-        self._bucket, self._timeouts, self._check_open = bucket, timeouts, check_open
+        self._bucket = bucket
+        self._timeouts = timeouts
+        self._check_open = check_open
         self._settings = load_settings()
         self._region = self._settings.region
         self._credentials = CredentialChain(self._settings)
@@ -118,7 +121,8 @@ class S3Http:
         A rejected request is repeated once if the credentials or the region have changed since.
         Raises TransientStoreError, S3RejectedError, or another StoreError.
         """
-        credentials, region = self._credentials.get(), self._region
+        credentials = self._credentials.get()
+        region = self._region
         try:
             return self._send(request, credentials, region)
         except S3RejectedError as error:
@@ -153,7 +157,8 @@ class S3Http:
         return root, response.headers
 
     def _bucket_url(self, region: str = "") -> str:
-        endpoint, style = self._settings.endpoint, self._settings.addressing_style
+        endpoint = self._settings.endpoint
+        style = self._settings.addressing_style
         if not endpoint:
             region = region or self._region
             endpoint = f"https://s3.{region}.amazonaws.com{'.cn' * region.startswith('cn-')}"
@@ -301,14 +306,16 @@ def _parse_xml(body: bytes) -> Element:
 
     if body.count(b"<") + body.count(b"=") > _MAX_DOCUMENT_NODES:
         return Element("")
-    builder, parser = TreeBuilder(), expat.ParserCreate()
+    builder = TreeBuilder()
+    parser = expat.ParserCreate()
     parser.buffer_text = True
     parser.StartDoctypeDeclHandler = reject_doctype
     parser.StartElementHandler = lambda tag, _: builder.start(tag, {})
     parser.EndElementHandler = builder.end
     parser.CharacterDataHandler = builder.data
     try:
-        parser.Parse(body.lstrip(), True)  # S3 sends spaces to keep a slow request alive
+        # S3 sends spaces to keep a slow request alive
+        parser.Parse(body.lstrip(), True)  # noqa: FBT003
     except (expat.ExpatError, LookupError, ValueError):
         return Element("")
     return builder.close()

@@ -74,7 +74,8 @@ class Download:
 
 class _ResumingDownload:
     def __init__(self, name: str, request: Callable[[int], Download]) -> None:
-        self._name, self._request = name, request
+        self._name = name
+        self._request = request
         self._first = request(0)
         self._chunks: Generator[bytes, None, None] | None = self._first.chunks
         self._offset = 0
@@ -110,7 +111,8 @@ class _ResumingDownload:
         return download.chunks
 
     def close(self) -> None:
-        chunks, self._chunks = self._chunks, None
+        chunks = self._chunks
+        self._chunks = None
         if chunks is not None:
             chunks.close()
 

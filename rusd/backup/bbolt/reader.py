@@ -177,7 +177,8 @@ class BboltDatabase:
             )
         if visit is not None:
             visit(page.id, page.page_count)
-        start, count = PAGE_HEADER.size, page.item_count
+        start = PAGE_HEADER.size
+        count = page.item_count
         if count == FREELIST_COUNT_OVERFLOW:
             count = int.from_bytes(page.body[start : start + 8], "little")
             start += 8
@@ -336,14 +337,16 @@ def _parse_branch(page: BboltPage, child: ChildPage) -> list[ChildPage]:
         raise BboltError(page.id, f"{count} children do not fit")
     keys: list[bytes] = []
     numbers: list[int] = []
-    header_offset, start = PAGE_HEADER.size, headers_end
+    header_offset = PAGE_HEADER.size
+    start = headers_end
     for position, size, number in BRANCH_ELEMENT.iter_unpack(body[PAGE_HEADER.size : headers_end]):
         stop = start + size
         if header_offset + position != start or stop > len(body):
             raise BboltError(page.id, f"the key of child page {number} has an invalid offset")
         keys.append(bytes(body[start:stop]))
         numbers.append(number)
-        header_offset, start = header_offset + BRANCH_ELEMENT.size, stop
+        header_offset = header_offset + BRANCH_ELEMENT.size
+        start = stop
     if child.first is not None and keys[0] < child.first:
         raise BboltError(page.id, f"key {_format_key(keys[0])} is out of range")
     children = list(map(ChildPage, numbers, keys, [*keys[1:], child.end]))
@@ -359,7 +362,8 @@ def _check_bounds(leaf: LeafPage, child: ChildPage) -> None:
         return
     if not leaf.keys:
         raise BboltError(leaf.page, "a leaf without items below a branch")
-    first, last = leaf.keys[0], leaf.keys[-1]
+    first = leaf.keys[0]
+    last = leaf.keys[-1]
     if first < child.first or (child.end is not None and last >= child.end):
         raise BboltError(
             leaf.page, f"keys out of range: {_format_key(first)} to {_format_key(last)}"

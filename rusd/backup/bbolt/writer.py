@@ -104,7 +104,8 @@ class _PageWriter:
     """
 
     def __init__(self, file: BinaryIO | None, page_size: int) -> None:
-        self._file, self._page_size = file, page_size
+        self._file = file
+        self._page_size = page_size
         self._next_page_id = _FREELIST_PAGE
 
     def write(self, buckets: Buckets) -> FileLayout:
@@ -124,7 +125,9 @@ class _PageWriter:
         """
         levels: list[_BranchBuilder] = []
         leaf: list[bytes] = []  # each key is followed by its value
-        size, last, page_size = _PAGE_HEADER_BYTES, b"", self._page_size
+        size = _PAGE_HEADER_BYTES
+        last = b""
+        page_size = self._page_size
         for key, value in items:
             if not last < key:
                 raise ValueError(f"key {key!r} does not come after {last!r}")
@@ -139,7 +142,8 @@ class _PageWriter:
                 and (free * _LEAF_FREE_SPACE_DIVISOR <= size or size > _MAX_LEAF_BYTES)
             ):
                 self._add_child(levels, 0, leaf[0], self._write_leaf(leaf, size, flags))
-                leaf, size = [], _PAGE_HEADER_BYTES
+                leaf = []
+                size = _PAGE_HEADER_BYTES
             leaf.append(key)
             leaf.append(value)
             size += needed
@@ -175,7 +179,8 @@ class _PageWriter:
 
     def _write_page(self, kind: int, count: int, size: int, body: list[bytes]) -> int:
         """Writes a page, with as many overflow pages as it needs. Returns its id."""
-        number, page_size = self._next_page_id, self._page_size
+        number = self._next_page_id
+        page_size = self._page_size
         pages = -(-size // page_size)
         if self._file is not None:
             header = PAGE_HEADER.pack(number, kind, count, pages - 1)
@@ -199,22 +204,28 @@ class _BranchBuilder:
 
     def take(self) -> tuple[int, int, list[bytes]]:
         """Returns the page's element count, size and body, and empties the branch."""
-        keys, children, size = self.keys, self.children, self.size
+        keys = self.keys
+        children = self.children
+        size = self.size
         headers: list[bytes] = []
         position = _BRANCH_ELEMENT_BYTES * len(keys)
         for key, child in zip(keys, children, strict=True):
             headers.append(BRANCH_ELEMENT.pack(position, len(key), child))
             position += len(key) - _BRANCH_ELEMENT_BYTES
-        self.keys, self.children, self.size = [], [], _PAGE_HEADER_BYTES
+        self.keys = []
+        self.children = []
+        self.size = _PAGE_HEADER_BYTES
         return len(keys), size, headers + keys
 
 
 def _leaf_elements(leaf: list[bytes], flags: int) -> bytes:
     """Returns the element headers of a leaf page of alternating keys and values."""
     count = len(leaf) // 2
-    fields, position = [flags] * (4 * count), _LEAF_ELEMENT_BYTES * count
+    fields = [flags] * (4 * count)
+    position = _LEAF_ELEMENT_BYTES * count
     for number in range(count):
-        key_size, value_size = len(leaf[2 * number]), len(leaf[2 * number + 1])
+        key_size = len(leaf[2 * number])
+        value_size = len(leaf[2 * number + 1])
         fields[4 * number + 1] = position
         fields[4 * number + 2] = key_size
         fields[4 * number + 3] = value_size

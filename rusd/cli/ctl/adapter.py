@@ -35,7 +35,8 @@ class CtlClient:
         If `retry` is false, a unary request to an unavailable member fails immediately, with the
         reason.
         """
-        self.settings, self._retry = settings, retry
+        self.settings = settings
+        self._retry = retry
         options = settings.client_options()
         options.check_files()
         self.transport = self._new_transport(options)

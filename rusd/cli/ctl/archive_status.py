@@ -71,7 +71,8 @@ class ClusterArchiveStatus:
         """Returns the status as a dict for `rusd archive status -w json`. Times are Unix times, and
         unknown values are None.
         """
-        archive, is_checked = self.archive, self.archive.HasField("check_age_ms")
+        archive = self.archive
+        is_checked = self.archive.HasField("check_age_ms")
         return {
             "url": archive.url,
             "healthy": self.is_healthy,

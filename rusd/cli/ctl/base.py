@@ -37,7 +37,9 @@ class _EtcdctlSyntax(click.Command):
         except CommandError:
             if not ctx.resilient_parsing:
                 raise
-            given, positional = [], args  # shell completion passes incomplete command lines
+            # shell completion passes incomplete command lines
+            given = []
+            positional = args
         options = [
             "--help" if flag is HELP_FLAG else f"{flag.opts[-1]}={text}" for flag, text in given
         ]

@@ -92,7 +92,8 @@ async def _run_writes(
     """Sends `requests` from `clients` concurrent clients, at most `rate` per second, until the
     monotonic `deadline`.
     """
-    options, token = session.client.transport.options, session.client.token()
+    options = session.client.transport.options
+    token = session.client.token()
     metadata = [("token", token)] if token else []
     endpoints = itertools.cycle(session.settings.endpoints)
     channels = [
@@ -255,7 +256,8 @@ def perf(
     if not results.latencies_s:
         raise CommandError("nothing was written")
     throughput = len(results.latencies_s) / max(results.duration_s, 1e-9)
-    slowest, deviation = max(results.latencies_s), statistics.pstdev(results.latencies_s)
+    slowest = max(results.latencies_s)
+    deviation = statistics.pstdev(results.latencies_s)
     verdicts = (
         not results.errors,
         _print_pass_or_fail(

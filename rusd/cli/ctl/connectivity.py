@@ -30,7 +30,8 @@ def dial(
     `EndpointUnreachableError`.
     """
     path = target.removeprefix("unix:") if target.startswith("unix:") else ""
-    phase, stream = "connection attempt", socket.socket(socket.AF_UNIX) if path else None
+    phase = "connection attempt"
+    stream = socket.socket(socket.AF_UNIX) if path else None
     try:
         host, port = ("localhost", 0) if path else _split_host_port(target, 443 if secure else 80)
         if stream is None:
@@ -101,7 +102,8 @@ def _split_host_port(target: str, port: int) -> tuple[str, int]:
     """
     host, _, number = target.rpartition(":")
     if not number.isdecimal():
-        host, number = target, str(port)
+        host = target
+        number = str(port)
     return host.strip("[]") or "localhost", int(number)
 
 

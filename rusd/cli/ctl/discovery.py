@@ -9,7 +9,8 @@ def discover_endpoints(settings: GlobalFlags) -> tuple[str, ...]:
     """Returns the client URLs in the domain's SRV records, those with TLS first. Raises
     `CommandError` if there are none.
     """
-    domain, name = settings.discovery_srv, settings.discovery_srv_name
+    domain = settings.discovery_srv
+    name = settings.discovery_srv_name
     try:
         urls = lookup_srv_urls("etcd-client", name, domain, settings.command_timeout)
     except LookupError as error:

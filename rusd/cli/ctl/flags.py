@@ -64,7 +64,8 @@ class CtlFlag(click.Option):
                 v for v in completions if v.startswith(typed)
             ],
         )
-        self.value_type, self.is_switch = value_type, is_switch
+        self.value_type = value_type
+        self.is_switch = is_switch
 
     def make_metavar(self, *_args: object, **_kwargs: object) -> str:
         return "" if self.is_switch else self.value_type.name
@@ -154,7 +155,8 @@ def _parse_short_flags(
     """Parses one argument of combined short flags, such as `-iw json`."""
     rest = arg[1:]
     while rest:
-        letter, rest = rest[0], rest[1:]
+        letter = rest[0]
+        rest = rest[1:]
         flag = known.get(f"-{letter}")
         if flag is None:
             raise CommandError(f"unknown shorthand flag: '{letter}' in {arg}")

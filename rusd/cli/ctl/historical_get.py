@@ -95,7 +95,8 @@ def diff_from_archive(
     It reads both states in full and compares them locally, using the backup archive for a compacted
     revision.
     """
-    key, end = prefix or b"\0", prefix_end(prefix)
+    key = prefix or b"\0"
+    end = prefix_end(prefix)
     first, second = (keys_at(client, key, end, moment) for moment in (before, after))
     response = pb.DiffResponse(
         before_revision=first.header.revision, after_revision=second.header.revision

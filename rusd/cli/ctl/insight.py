@@ -307,7 +307,8 @@ def _with_previous(
 
 def _format_revision(revision: pb.Revision, before: pb.Revision | None) -> str:
     """Formats one revision of a key, with its difference from the revision `before` it."""
-    pair, deleted = revision.event.kv, revision.event.type == kv.Event.DELETE
+    pair = revision.event.kv
+    deleted = revision.event.type == kv.Event.DELETE
     existed = before is not None and before.event.type == kv.Event.PUT
     action = "deleted" if deleted else f"version {pair.version}"
     head = click.style(f"revision {pair.mod_revision}", fg="cyan")
@@ -370,7 +371,8 @@ def diff(
     """Show the keys that differ between two points in history."""
     if not flags["from"]:
         raise bad_arguments_error(f"diff command needs --from: {TIME_SPEC_HELP}")
-    first, second = parse_time_spec(flags["from"]), parse_time_spec(to) if to else pb.Moment()
+    first = parse_time_spec(flags["from"])
+    second = parse_time_spec(to) if to else pb.Moment()
 
     def simple(response: pb.DiffResponse) -> str:
         text = ""

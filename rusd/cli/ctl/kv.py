@@ -87,7 +87,8 @@ def build_range_request(
         raise CommandError(f"bad sort order {order}", ExitCode.BAD_FEATURE)
     if sort_by.upper() not in _SORT_TARGETS:
         raise CommandError(f"bad sort target {sort_by}", ExitCode.BAD_FEATURE)
-    sort_order, target = _SORT_ORDERS[order.upper()], _SORT_TARGETS[sort_by.upper()]
+    sort_order = _SORT_ORDERS[order.upper()]
+    target = _SORT_TARGETS[sort_by.upper()]
     if target == rpc.RangeRequest.KEY and sort_order == rpc.RangeRequest.ASCEND:
         sort_order = rpc.RangeRequest.NONE  # ranges are already sorted by key
     return rpc.RangeRequest(
@@ -163,7 +164,8 @@ def get(
         )
 
         unfiltered = rpc.RangeRequest(key=request.key, range_end=request.range_end)
-        unfiltered.keys_only, unfiltered.serializable = request.keys_only, request.serializable
+        unfiltered.keys_only = request.keys_only
+        unfiltered.serializable = request.serializable
         if request != unfiltered:
             raise bad_arguments_error(
                 "`--at` can only be combined with `--prefix`, `--from-key`, `--keys-only` and "

@@ -131,7 +131,8 @@ def _renew_forever(session: CommandSession, id_: int) -> Iterator[rpc.LeaseKeepA
     """Renews a lease every third of its TTL. Raises `CtlRequestError` after a TTL without a
     response.
     """
-    request, ttl = rpc.LeaseKeepAliveRequest(ID=id_), 0
+    request = rpc.LeaseKeepAliveRequest(ID=id_)
+    ttl = 0
     while True:
         timeout = max(ttl, session.settings.command_timeout)
         response = session.client.call(KEEP_ALIVE, request, timeout)

@@ -122,12 +122,14 @@ def move_leader(session: CommandSession, args: tuple[str, ...]) -> None:
     responses = call_each_endpoint(
         session, endpoints, lambda client: client.call(STATUS, rpc.StatusRequest())
     )
-    leader, leader_endpoint = 0, ""
+    leader = 0
+    leader_endpoint = ""
     for endpoint, response in zip(endpoints, responses, strict=True):
         if isinstance(response, CtlRequestError):
             raise response
         if response.leader == response.header.member_id:
-            leader, leader_endpoint = response.leader, endpoint
+            leader = response.leader
+            leader_endpoint = endpoint
     if not leader:
         raise bad_arguments_error(f"no leader endpoint given at [{' '.join(endpoints)}]")
     request = rpc.MoveLeaderRequest(targetID=target)

@@ -75,7 +75,8 @@ def add(session: CommandSession, args: tuple[str, ...], learner: bool, peer_urls
         raise bad_arguments_error("member name not provided")
     if len(args) > 1:
         raise bad_arguments_error("too many arguments")
-    name, urls = args[0], _parse_peer_urls(peer_urls)
+    name = args[0]
+    urls = _parse_peer_urls(peer_urls)
     response = session.call(
         methods.MEMBER_ADD, rpc.MemberAddRequest(peerURLs=urls, isLearner=learner)
     )

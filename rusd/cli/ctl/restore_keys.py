@@ -61,7 +61,9 @@ def restore(
     """
     if not at:
         raise bad_arguments_error(f"restore command needs --at: {TIME_SPEC_HELP}")
-    client, prefix, differences = session.client, prefix_argument(args), list[pb.Change]()
+    client = session.client
+    prefix = prefix_argument(args)
+    differences = list[pb.Change]()
     revision = 0
     for response in fetch_diff(client, prefix, pb.Moment(), parse_time_spec(at)):
         revision = response.after_revision
@@ -161,7 +163,8 @@ def _split_into_txns(
     for each in operations:
         if group and (len(group) == max_ops or size + each.size_bytes > _MAX_TXN_BYTES):
             yield group
-            group, size = [], 0
+            group = []
+            size = 0
         group.append(each)
         size += each.size_bytes
     yield group

@@ -132,7 +132,8 @@ def revoke_permission(
         raise bad_arguments_error(
             "role revoke-permission command requires role name and key [endkey] as its argument"
         )
-    name, keys = args[0], as_bytes(args[1:])
+    name = args[0]
+    keys = as_bytes(args[1:])
     key, end = _range_from_arguments(keys, prefix, from_key)
     response = session.call(
         methods.ROLE_REVOKE, rpc.AuthRoleRevokePermissionRequest(role=name, key=key, range_end=end)

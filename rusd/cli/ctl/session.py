@@ -79,7 +79,8 @@ class CommandSession:
 
 def resolve_credentials(settings: GlobalFlags) -> tuple[str, str]:
     """Returns the user name and password, prompting for the password if the flags lack it."""
-    user, password = settings.user, settings.password
+    user = settings.user
+    password = settings.password
     if user and not password:
         user, colon, password = user.partition(":")
         if not colon:

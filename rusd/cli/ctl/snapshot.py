@@ -187,7 +187,8 @@ def salvage(
 
     if len(args) != 1 or not data_dir:
         raise bad_arguments_error("snapshot salvage requires --data-dir and exactly one argument")
-    data, target = Path(data_dir), Path(args[0])
+    data = Path(data_dir)
+    target = Path(args[0])
     try:
         report = write_snapshot(
             data, wal_dir, target, progress_bar, include_uncommitted=include_uncommitted
@@ -296,7 +297,8 @@ def _format_status(status: "SnapshotStatus", output_format: str) -> str:
         names = ("Hash", "Revision", "Keys", "Size", "Version")
         values = map(json.dumps, document.values())
         return "".join(f'"{name}" : {text}\n' for name, text in zip(names, values, strict=True))
-    size, keys = format_size(status.total_size), str(status.total_key)
+    size = format_size(status.total_size)
+    keys = str(status.total_key)
     cells = (f"{status.hash:x}", str(status.revision), keys, size, status.version)
     table = TextTable(("Hash", "Revision", "Total keys", "Total size", "Version"), [cells])
     return table.render_simple() if output_format == "simple" else table.render_boxed()

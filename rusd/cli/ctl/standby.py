@@ -60,7 +60,8 @@ _SWITCHOVER_FLAGS: Final = (
 
 def describe_status(status: pb.StatusResponse) -> list[tuple[str, str]]:
     """Returns the role, the source, the lag and the verification as pairs of title and text."""
-    state, verification = status.state, status.state.verification
+    state = status.state
+    verification = status.state.verification
     fenced = "fenced by a CORRUPT alarm; accepts no writes"
     rows = [("Role", fenced if status.is_fenced else _ROLES[state.phase])]
     if state.phase != pb.PRIMARY:
@@ -83,7 +84,9 @@ def describe_status(status: pb.StatusResponse) -> list[tuple[str, str]]:
 
 def format_status(status: pb.StatusResponse) -> str:
     """Formats a member's standby status as aligned lines."""
-    state, seed, rows = status.state, status.state.seed, describe_status(status)
+    state = status.state
+    seed = status.state.seed
+    rows = describe_status(status)
     rows.insert(1, ("Revision", str(status.header.revision)))
     if state.phase == pb.INSTALLING:
         rows.append(("Progress", f"{seed.installed_chunks} of {seed.staged_chunks} chunks"))
@@ -265,7 +268,8 @@ def _report_failback(session: CommandSession) -> None:
     while time.monotonic() - responded_at < _MAX_SILENCE_S:
         with suppress(CtlRequestError):
             current = _current_status(session)
-            responded_at, state = time.monotonic(), current.state
+            responded_at = time.monotonic()
+            state = current.state
             if state.phase == pb.PRIMARY:
                 raise CommandError(f"{state.reason}. This cluster is still the primary")
             if state.phase not in FAILBACK_PHASES:
@@ -279,7 +283,8 @@ def _report_failback(session: CommandSession) -> None:
                 progress = "Waiting for the target; `rusd standby abort` ends the failback."
             if progress != last_progress and responded_at - reported_at > _PROGRESS_INTERVAL_S:
                 click.echo(f"{progress} {current.problem}".strip(), err=True)
-                last_progress, reported_at = progress, responded_at
+                last_progress = progress
+                reported_at = responded_at
         time.sleep(_POLL_INTERVAL_S)
     raise CommandError("the cluster does not respond, and the outcome is unknown; see `status`")
 

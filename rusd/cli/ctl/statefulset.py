@@ -24,7 +24,8 @@ _READY_TIMEOUT_S: Final = 5.0
 
 def _or_from_environment(option: CtlFlag) -> CtlFlag:
     """Gives a flag the variable RUSD_NAME, which Kubernetes can omit if its source is missing."""
-    option.envvar, option.show_envvar = f"RUSD_{option.name.upper()}", True
+    option.envvar = f"RUSD_{option.name.upper()}"
+    option.show_envvar = True
     return option
 
 

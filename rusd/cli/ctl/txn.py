@@ -79,14 +79,16 @@ def parse_compare(line: str) -> rpc.Compare:
         raise _invalid_input_error(f"malformed comparison: {line}{detail}")
     target, quoted_key, operator, quoted_value = match.groups()
     try:
-        key, value = unquote(quoted_key), unquote(quoted_value)
+        key = unquote(quoted_key)
+        value = unquote(quoted_value)
     except ValueError:
         raise _invalid_input_error(f"malformed comparison: {line}") from None
     if operator not in _COMPARE_OPERATORS:
         raise _invalid_input_error(f"malformed comparison: {line} (unknown operator {operator})")
     comparison = rpc.Compare(key=key, result=_COMPARE_OPERATORS[operator])
     if target in _VALUE_TARGETS:
-        comparison.target, comparison.value = rpc.Compare.VALUE, value
+        comparison.target = rpc.Compare.VALUE
+        comparison.value = value
     elif target in _NUMERIC_TARGETS:
         field, comparison.target = _NUMERIC_TARGETS[target]
         try:

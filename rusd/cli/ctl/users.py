@@ -53,7 +53,8 @@ def add(
     no_password: bool,
 ) -> None:
     """Add a user."""
-    name, password = _user_name_argument(args, "add"), ""
+    name = _user_name_argument(args, "add")
+    password = ""
     if not no_password:
         if new_user_password:
             password = new_user_password

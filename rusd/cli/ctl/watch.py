@@ -35,7 +35,8 @@ class CtlWatch:
 
     def __init__(self, client: CtlClient, create: rpc.WatchCreateRequest) -> None:
         """Prepares a watch for the request `create`, which is sent when iteration starts."""
-        self._client, self._create_request = client, create
+        self._client = client
+        self._create_request = create
         self._stream = WatchMultiplexer(client.transport)
         self._subscription: Subscription | None = None
 
@@ -106,7 +107,8 @@ def watch(session: CommandSession, args: tuple[str, ...], interactive: bool, **f
 
 def _split_keys_and_program(args: tuple[str, ...]) -> tuple[list[str], list[str]]:
     """Splits the arguments at `--` into the keys to watch and the program to run."""
-    keys, program = list(args), []
+    keys = list(args)
+    program = []
     if "--" in args:
         index = keys.index("--")
         keys, program = keys[:index], keys[index + 1 :]

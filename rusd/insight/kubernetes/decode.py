@@ -22,7 +22,10 @@ _FIELDS_JSON: Final = Path(__file__).with_name("fields.json").read_bytes()
 because an upgrade may replace the file, and parsed on first use.
 """
 _PROTOBUF_MAGIC: Final = b"k8s\0"
-_WIRE_TYPE_VARINT, _WIRE_TYPE_BYTES, _WIRE_TYPE_GROUP = 0, 2, 3  # protobuf's wire types
+# protobuf's wire types
+_WIRE_TYPE_VARINT = 0
+_WIRE_TYPE_BYTES = 2
+_WIRE_TYPE_GROUP = 3
 _UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _UNKNOWN_KIND_SCHEMA: Final = {"1": "metadata ObjectMeta"}
 
@@ -59,7 +62,8 @@ class _ObjectDecoder:
         """Decodes the object inside Kubernetes' `runtime.Unknown` envelope."""
         envelope = _bytes_fields(data)
         names = _bytes_fields(envelope.get(1, b""))
-        version, kind = _decode_utf8(names.get(1, b"")), _decode_utf8(names.get(2, b""))
+        version = _decode_utf8(names.get(1, b""))
+        kind = _decode_utf8(names.get(2, b""))
         if not (version and kind):
             raise ValueError("the envelope has no apiVersion or kind")
         schema = _load_schema()
@@ -94,7 +98,8 @@ class _ObjectDecoder:
         for field in raw_fields:
             number = str(field.field_number)
             name, _, field_type = fields.get(number, "").partition(" ")
-            kind, modifier = field_type.rstrip("[]{}?"), field_type[-1:]
+            kind = field_type.rstrip("[]{}?")
+            modifier = field_type[-1:]
             try:
                 if modifier == "}":
                     entry = {"1": "key string", "2": f"value {kind}"}

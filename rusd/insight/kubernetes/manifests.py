@@ -45,7 +45,8 @@ def to_manifest(stored: dict[str, Any]) -> dict[str, Any] | None:
     """Converts a stored Kubernetes object to a manifest for `kubectl apply`, by removing its status
     and server-assigned fields. Returns None for an object that Kubernetes recreates automatically.
     """
-    kind, metadata = stored.get("kind"), dict(stored.get("metadata") or {})
+    kind = stored.get("kind")
+    metadata = dict(stored.get("metadata") or {})
     if (
         any(owner.get("controller") for owner in metadata.get("ownerReferences") or ())
         or (kind, metadata.get("name")) in _AUTO_CREATED_OBJECTS

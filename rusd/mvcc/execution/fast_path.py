@@ -70,9 +70,13 @@ class CompareAndPut:
         lease: int,
         failure_read_key: bytes,
     ) -> None:
-        self.compare_key, self.expected_mod_revision = compare_key, mod_revision
-        """The key to compare, and its expected mod revision."""
-        self.key, self.value, self.lease = key, value, lease
+        # The key to compare, and its expected mod revision.
+        self.compare_key = compare_key
+        self.expected_mod_revision = mod_revision
+
+        self.key = key
+        self.value = value
+        self.lease = lease
         self.failure_read_key = failure_read_key
         """The key to read if the compare fails; empty for none."""
 
@@ -145,7 +149,8 @@ class MultiPut:
         """Applies all puts as one revision. If it raises `LeaseNotFoundError` or
         `PrefixQuotaExceededError`, it writes nothing.
         """
-        requests, leases = self.puts, keyspace.leases
+        requests = self.puts
+        leases = keyspace.leases
         keyspace.counters.txns += 1
         for _, _, lease in requests:
             if lease and lease not in leases:
@@ -210,7 +215,8 @@ def _parse_put_op(message: bytes, position: int) -> tuple[bytes, bytes, int, int
     size, position = varint_at(message, position + 1)
     key = message[position : position + size]
     position += size
-    value, lease = b"", 0
+    value = b""
+    lease = 0
     if position < end and message[position] == 0x12:
         size, position = varint_at(message, position + 1)
         value = message[position : position + size]

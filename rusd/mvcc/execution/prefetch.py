@@ -22,8 +22,10 @@ def load_values(keyspace: Keyspace, keys: list[bytes]) -> Steps[None]:
     """Loads the current values of `keys` into the value cache, as far as they fit. Yields only if
     that takes time. Unreadable values are skipped.
     """
-    state, disk = keyspace.state, keyspace.disk
-    time_slice, room_bytes = TimeSlice(keyspace.now), state.generation_bytes
+    state = keyspace.state
+    disk = keyspace.disk
+    time_slice = TimeSlice(keyspace.now)
+    room_bytes = state.generation_bytes
     keys_by_row: dict[bytes, bytes] = {}
     fetched_bytes = 0
     for key in keys:
@@ -40,7 +42,8 @@ def load_values(keyspace: Keyspace, keys: list[bytes]) -> Steps[None]:
             fetched_bytes += size_in_meta(meta)
             if len(keys_by_row) == MAX_FETCHED_ROWS or fetched_bytes > MAX_FETCHED_BYTES:
                 yield from _fetch_values(keyspace, keys_by_row)
-                keys_by_row, fetched_bytes = {}, 0
+                keys_by_row = {}
+                fetched_bytes = 0
                 time_slice.restart()
         else:
             with suppress(Exception):
@@ -64,20 +67,24 @@ class RangeSlice(TimeSlice):
 
     def __init__(self, keyspace: Keyspace, reads_values: bool) -> None:
         super().__init__(keyspace.now)
-        self._keyspace, self.reads_values, self._fetched_key = keyspace, reads_values, b""
+        self._keyspace = keyspace
+        self.reads_values = reads_values
+        self._fetched_key = b""
 
     def pause_after(self, encoded_kv: bytes, remaining: int) -> Steps[None]:
         """Pauses after `encoded_kv`, the scan's last result. If the disk is slow, fetches the
         large values of the next keys meanwhile, of which the scan needs `remaining`.
         """
-        state, disk = self._keyspace.state, self._keyspace.disk
+        state = self._keyspace.state
+        disk = self._keyspace.disk
         last = event_key(encoded_kv)
         if self.reads_values and disk.is_slow and last >= self._fetched_key:
             rows: list[bytes] = []
             size = 0
             following = state.live_keys(last + b"\0", None)
             for key in islice(following, max(0, min(remaining, MAX_FETCHED_ROWS))):
-                meta, self._fetched_key = state.index.get(key), key
+                meta = state.index.get(key)
+                self._fetched_key = key
                 if meta is not None and size_in_meta(meta) >= _MIN_LARGE_BYTES:
                     rows.append(meta[:12])
                     size += size_in_meta(meta)

@@ -266,7 +266,8 @@ def _collect_kvs(
         if size + (moved + len(collected)) * _PART_BYTES > _MAX_JOINED_BYTES:
             moved += len(collected)
             buffer.move(collected)
-        before, step_end = len(collected), min(size + _BYTES_PER_STEP, expected)
+        before = len(collected)
+        step_end = min(size + _BYTES_PER_STEP, expected)
         batch = islice(encoded_kvs, min(limit - moved - before, step))
         if are_small:  # interpreted, the loop below makes a scan a fifth slower
             collected += batch
@@ -289,8 +290,10 @@ def _collect_kvs(
             yield from time_slice.pause_after(collected[-1], limit - moved - len(collected))
 
 
-_INITIAL_BATCH_KEYS, _NORMAL_BATCH_KEYS = 16, 128
-"""Small KeyValues read between two clock checks: initially, and later."""
+# Small KeyValues read between two clock checks: initially, and later.
+_INITIAL_BATCH_KEYS = 16
+_NORMAL_BATCH_KEYS = 128
+
 
 _BYTES_PER_STEP: Final = 2 << 20
 _PART_BYTES: Final = 50
@@ -312,8 +315,10 @@ def _sorted_and_filtered(
         # With a sort target and no sort order, etcd applies the limit before it sorts.
         encoded_kvs = islice(encoded_kvs, min(max_keys, view.count))
     field = _SORT_KEY_BY_TARGET[request.sort_target]
-    min_mod, max_mod = request.min_mod_revision, request.max_mod_revision
-    min_create, max_create = request.min_create_revision, request.max_create_revision
+    min_mod = request.min_mod_revision
+    max_mod = request.max_mod_revision
+    min_create = request.min_create_revision
+    max_create = request.max_create_revision
     selected: list[tuple[Any, bytes]] = []
     size = expected = step_bytes = 0
 

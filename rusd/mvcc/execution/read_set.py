@@ -22,7 +22,8 @@ class ReadSet:
 
     def __init__(self, keyspace: Keyspace, *, builds_responses: bool = True) -> None:
         self.keys: list[bytes] = []
-        self._state, self._builds_responses = keyspace.state, builds_responses
+        self._state = keyspace.state
+        self._builds_responses = builds_responses
         self._remaining_visits = _MAX_VISITED_KEYS
 
     def add(self, request: object) -> None:

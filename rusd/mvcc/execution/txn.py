@@ -165,7 +165,8 @@ def permissions_for_op(kind: int, request: Any) -> list[RequiredPermission]:
     """Returns the permissions that a range, put or delete requires. A write with `prev_kv` also
     requires read permission.
     """
-    key, end = request.key, b"" if kind == PUT else request.range_end
+    key = request.key
+    end = b"" if kind == PUT else request.range_end
     if kind == RANGE:
         return [(False, key, end, 0)]
     write_permission = True, key, end, request.lease if kind == PUT else 0
@@ -200,7 +201,8 @@ class PlainPut:
     __slots__ = ("key", "value")
 
     def __init__(self, key: bytes, value: bytes) -> None:
-        self.key, self.value = key, value
+        self.key = key
+        self.value = value
 
 
 def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> WriteOutcome:
@@ -440,7 +442,9 @@ _RESPONSE_TAG: Final = {RANGE: b"\x0a", PUT: b"\x12", DELETE_RANGE: b"\x1a", TXN
 
 
 def _put(keyspace: Keyspace, request: PutRequest) -> bytes:
-    key, value, lease = request.key, request.value, request.lease
+    key = request.key
+    value = request.value
+    lease = request.lease
     keyspace_state = keyspace.state
     body = b""
     if request.prev_kv:

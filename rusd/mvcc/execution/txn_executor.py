@@ -252,7 +252,8 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
     Each such operation in `branch` is replaced with a `PreparedOp` that completes it. Nothing
     becomes visible to readers yet.
     """
-    keyspace_state, responses = keyspace.state, keyspace.responses
+    keyspace_state = keyspace.state
+    responses = keyspace.responses
     # The keys that the operations so far put, and those that they delete.
     put_keys: set[bytes] = set()
     deleted: set[bytes] = set()

@@ -45,7 +45,8 @@ def _estimate_txn(keyspace: Keyspace, plan: TxnPlan, samples: int) -> tuple[int,
         return work + len(plan.success) + len(plan.failure), 0
     for operation in plan.success + plan.failure:
         more_work, more_size = _estimate_operation(keyspace, operation, samples)
-        work, size = work + more_work, size + more_size
+        work = work + more_work
+        size = size + more_size
     return work, size
 
 
@@ -59,7 +60,8 @@ def _estimate_operation(keyspace: Keyspace, operation: TxnOp, samples: int) -> t
     count = count_keys_in(keyspace.state, request) if kind else 0
     if not kind or (request.count_only if kind == RANGE else not request.prev_kv):
         return 1 + count, 0
-    mean, count = _mean_bytes(keyspace, request.key, count, samples), max(1, count)
+    mean = _mean_bytes(keyspace, request.key, count, samples)
+    count = max(1, count)
     returned = request.limit if kind == RANGE and 0 < request.limit < count else count
     return count + count * mean // _BYTES_PER_KEY, returned * (mean + _KV_OVERHEAD_BYTES)
 
@@ -68,7 +70,8 @@ def _mean_bytes(keyspace: Keyspace, start: bytes, count: int, samples: int) -> i
     """Estimates the mean size of the `count` keys from `start` on, or with 0, of that one key."""
     if not count:
         return keyspace.size_of(start)
-    keys, stride = keyspace.state.keys, (count + samples - 1) // samples
+    keys = keyspace.state.keys
+    stride = (count + samples - 1) // samples
     first = keys.bisect_left(start)
     # The offset varies, so that no fixed layout hides large values.
     positions = range(first + keyspace.revision % stride, first + count, stride)

@@ -19,7 +19,9 @@ from rocksdict import (
     WriteOptions,
 )
 
-LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE = "latest", "events", "history"
+LATEST_TABLE = "latest"
+EVENTS_TABLE = "events"
+HISTORY_TABLE = "history"
 KEY_TABLES: Final = (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
 """The tables that hold keys and their history. Only this package interprets their rows."""
 
@@ -80,7 +82,8 @@ class Backend:
 
 def new_batch() -> WriteBatch:
     """Returns an empty write batch for raw byte keys and values."""
-    return WriteBatch(True)  # raw mode; a keyword argument is slower
+    # raw mode; a keyword argument is slower
+    return WriteBatch(True)  # noqa: FBT003
 
 
 def get(table: Rdict, key: bytes) -> bytes | None:

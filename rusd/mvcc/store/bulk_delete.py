@@ -99,11 +99,9 @@ class BulkDelete:
         deleted individually instead.
         """
         if keys_put_in_txn:
-            self.keys_put_in_txn, self.contiguous_ranges, self.scattered_keys = (
-                keys_put_in_txn,
-                [],
-                self.keys,
-            )
+            self.keys_put_in_txn = keys_put_in_txn
+            self.contiguous_ranges = []
+            self.scattered_keys = self.keys
 
 
 def stage_tombstones(
@@ -115,7 +113,9 @@ def stage_tombstones(
     `keys` must exist and be sorted. They stay readable until `Keyspace.bulk_delete` is called with
     the result. `sub` is the number of earlier changes in the same transaction.
     """
-    index, live, backend = keyspace_state.index, keyspace_state.keys, keyspace_state.backend
+    index = keyspace_state.index
+    live = keyspace_state.keys
+    backend = keyspace_state.backend
     deletion = BulkDelete()
     remaining = iter(keys)
     while step := list(islice(remaining, rules.STAGED_KEYS_PER_STEP)):

@@ -36,15 +36,14 @@ def compact_physically(keyspace: Keyspace, max_events: int = EVENTS_PER_STEP) ->
     """
     backend = keyspace.backend
     target_revision = keyspace.compacted_revision
-    row, end = (
-        REVISION_STRUCT.pack(max(0, keyspace.physically_compacted_revision), 0),
-        REVISION_STRUCT.pack(target_revision + 1, 0),
-    )
+    row = REVISION_STRUCT.pack(max(0, keyspace.physically_compacted_revision), 0)
+    end = REVISION_STRUCT.pack(target_revision + 1, 0)
     last = REVISION_STRUCT.pack(target_revision, 0)
     while True:
         events: list[tuple[bytes, bytes]] = []
         remaining_bytes = _MAX_STEP_BYTES
-        time_slice, reported = TimeSlice(keyspace.now), 0
+        time_slice = TimeSlice(keyspace.now)
+        reported = 0
         for event in islice(scan_events(backend.events, row, end), max_events):
             if events and time_slice.is_over():
                 yield len(events) - reported

@@ -48,7 +48,9 @@ class DiskReader:
 
     def stop(self) -> None:
         """Waits for the threads to finish. Call it before the backend is closed."""
-        threads, self._threads, self._slow_until = self._threads, None, 0.0
+        threads = self._threads
+        self._threads = None
+        self._slow_until = 0.0
         if threads is not None:
             threads.shutdown()
 
@@ -124,7 +126,8 @@ def _call_when_done(job: "Future[None]", resume: Callable[[], None]) -> None:
 
 
 def _is_in_memory(table: Rdict, row: bytes) -> bool:
-    found: Any = table.key_may_exist(row, True)  # which reads no file
+    # which reads no file
+    found: Any = table.key_may_exist(row, True)  # noqa: FBT003
     return not found[0] or found[1] is not None
 
 

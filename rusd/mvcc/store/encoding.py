@@ -124,7 +124,8 @@ def event_key(event: bytes) -> bytes:
     while event[position] > 127:
         position += 1
     position += 2  # past the KeyValue's length and the tag of its first field, the key
-    length, shift = 0, 0
+    length = 0
+    shift = 0
     while True:
         byte = event[position]
         position += 1

@@ -73,7 +73,8 @@ def encode_tombstone(key: bytes) -> bytes:
 
 
 def _scan_revisions(backend: Backend, first: int, last: int) -> Iterator[tuple[bytes, bytes]]:
-    start, end = REVISION_STRUCT.pack(first, 0), REVISION_STRUCT.pack(last + 1, 0)
+    start = REVISION_STRUCT.pack(first, 0)
+    end = REVISION_STRUCT.pack(last + 1, 0)
     return scan_events(backend.events, start, end)
 
 

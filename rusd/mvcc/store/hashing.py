@@ -50,12 +50,14 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     end, now = (REVISION_STRUCT.pack(each + 1, 0) for each in (revision, keyspace.revision))
     backend = keyspace.backend
     # All three see the backend as of now, regardless of later writes and physical compaction.
-    latest, later_events = scan(backend.latest, b"", None), scan_events(backend.events, end, now)
+    latest = scan(backend.latest, b"", None)
+    later_events = scan_events(backend.events, end, now)
     events = backend.events.snapshot()
     # A sum does not depend on the order: keys that changed after the revision come last here. The
     # CRCs are squared because the same difference in two values changes both CRCs by the same bits,
     # and in a plain sum these changes may cancel out.
-    total, remaining_bytes = revision, _BYTES_PER_STEP
+    total = revision
+    remaining_bytes = _BYTES_PER_STEP
     time_slice = TimeSlice(keyspace.now)
     for row, encoded_kv in chain(
         _unchanged_kvs(latest, end, events), _replaced_kvs(later_events, end, events)
@@ -124,7 +126,8 @@ def hash_history(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     """
     revision, compacted = _resolve_revision(keyspace, revision)
     events = scan_events(keyspace.backend.events, b"", REVISION_STRUCT.pack(revision + 1, 0))
-    checksum, remaining_bytes = crc32(compacted.to_bytes(8, "big", signed=True)), _BYTES_PER_STEP
+    checksum = crc32(compacted.to_bytes(8, "big", signed=True))
+    remaining_bytes = _BYTES_PER_STEP
     time_slice = TimeSlice(keyspace.now)
     for row, value in events:
         checksum = crc32(memoryview(value)[REVISION_STRUCT.size :], crc32(row, checksum))

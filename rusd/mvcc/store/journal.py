@@ -153,7 +153,8 @@ def _entry_key_prefix(index: int) -> bytes:
 
 
 def _decode_record(row: tuple[bytes, bytes]) -> JournalMark | StateChange:
-    key, value = row[0][len(JOURNAL_PREFIX) :], row[1]
+    key = row[0][len(JOURNAL_PREFIX) :]
+    value = row[1]
     if key[U64.size :] == _MARK_SUFFIX:
         revision, checksum = _MARK_VALUE_STRUCT.unpack(value)
         return JournalMark(U64.unpack_from(key)[0], revision, checksum)

@@ -49,13 +49,12 @@ def read_key_history(
     The generator yields between batches of reads. Compacted revisions are omitted.
     """
     content = keyspace.state
-    tables, current_revision, compacted = (
-        content.backend,
-        content.revision,
-        content.compacted_revision,
-    )
+    tables = content.backend
+    current_revision = content.revision
+    compacted = content.compacted_revision
     # Both read a snapshot, so writes and compactions between the yields do not affect them.
-    events, start = tables.events.snapshot(), escape_key(key)
+    events = tables.events.snapshot()
+    start = escape_key(key)
     replaced = scan_reverse(tables.history, start, start + U64.pack(before_revision - 1))
     live = content.index.get(key)
     newest = [] if live is None else [(live[: REVISION_STRUCT.size], _NOT_REPLACED)]
@@ -144,7 +143,8 @@ def diff_revisions(
     start, end = prefix_range(prefix)
     start = max(start, after_key and after_key + b"\0")
     tables = keyspace.backend
-    latest, events = tables.latest.snapshot(), tables.events.snapshot()
+    latest = tables.latest.snapshot()
+    events = tables.events.snapshot()
     since_newer = dict(
         zip(*(yield from _keys_changed_since(keyspace, start, end, newer, reserve)), strict=True)
     )
@@ -152,7 +152,8 @@ def diff_revisions(
         zip(*(yield from _keys_changed_since(keyspace, start, end, older, reserve)), strict=True)
     )
     diffs: list[KeyDiff] = []
-    size, time_slice = 0, TimeSlice(keyspace.now)
+    size = 0
+    time_slice = TimeSlice(keyspace.now)
     # A key that existed neither at a revision nor now may be absent from that revision's changes.
     for index, key in enumerate(sorted(since_older.keys() | since_newer.keys())):
         if index % _EVENTS_PER_YIELD == _EVENTS_PER_YIELD - 1 or time_slice.is_over():

@@ -63,8 +63,10 @@ class PrefixGrouping(NamedTuple):
         offset. The offset is -1 if the prefix has the full depth, so that all keys with it are in
         the group.
         """
-        find, delimiter = key.find, self.delimiter
-        end, start = len(self.prefix), len(self.prefix) + 1
+        find = key.find
+        delimiter = self.delimiter
+        end = len(self.prefix)
+        start = len(self.prefix) + 1
         for _ in range(self.depth):
             index = find(delimiter, start)
             if index < 0:
@@ -80,7 +82,8 @@ class PrefixGrouping(NamedTuple):
 
         `keys` may also be rows in key order, from which `key_of` extracts the key.
         """
-        first, count = 0, len(keys)
+        first = 0
+        count = len(keys)
         while first < count:
             group, start = self.group_of(key_of(keys[first]))
             last = first + 1
@@ -128,7 +131,8 @@ def compute_usage(
     """
     start, end = prefix_range(grouping.prefix)
     by_prefix: defaultdict[bytes, PrefixUsage] = defaultdict(PrefixUsage)
-    tables, blocks = keyspace.backend, list(keyspace.state.tombstone_blocks)
+    tables = keyspace.backend
+    blocks = list(keyspace.state.tombstone_blocks)
     # The iterator reads a snapshot of the history table.
     history = scan(tables.history, *history_range(start, end))
     step = -(-keyspace.state.count(start, end) // _MAX_SAMPLED_KEYS)

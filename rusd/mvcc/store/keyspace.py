@@ -93,7 +93,8 @@ class StoredChanges:
     """The changes of one revision, read from the events table on each iteration."""
 
     def __init__(self, backend: Backend, revision: int) -> None:
-        self._backend, self._revision = backend, revision
+        self._backend = backend
+        self._revision = revision
 
     def __iter__(self) -> Iterator[KeyChange]:
         bounds = (
@@ -320,17 +321,22 @@ class Keyspace:
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Writes a key in the current transaction. `lease` must be 0 or an existing lease ID."""
         pending = self.state.pending
-        main, mod = pending.revision_bytes, pending.revision_varint
+        main = pending.revision_bytes
+        mod = pending.revision_varint
         event_row = main + u32(pending.sub_revision)
         shard = self.state.index.shard(key)
         old = shard.get(key)
         if old is None:
-            create, create_varint, version = main, mod, 1
+            create = main
+            create_varint = mod
+            version = 1
         else:
-            create, create_varint = old[12:20], varint(u64_at(old, 12))
+            create = old[12:20]
+            create_varint = varint(u64_at(old, 12))
             version = u64_at(old, 20) + 1
         value_head = b"\x2a" + varint(len(value)) if value else b""
-        lease_field, lease_bytes = b"", NO_LEASE
+        lease_field = b""
+        lease_bytes = NO_LEASE
         if lease:
             lease_field = b"\x30" + signed_varint(lease)
             lease_bytes = lease.to_bytes(8, "big", signed=True)
@@ -375,11 +381,13 @@ class Keyspace:
         versions may have been compacted. A key's records must be imported in order. Watchers and
         the change capture are not notified.
         """
-        key, revision = kv.key, u64_at(packed_revision, 0)
+        key = kv.key
+        revision = u64_at(packed_revision, 0)
         if is_tombstone:
             self._store_delete(packed_revision, key, delete_event(key, revision))
         else:
-            create, version = kv.create_revision, kv.version
+            create = kv.create_revision
+            version = kv.version
             encoded_kv = encode_kv(key, create, revision, version, kv.value, kv.lease)
             # As in etcd, a key whose lease no longer exists is kept, without a lease.
             lease = kv.lease if kv.lease in self.leases else 0
@@ -413,7 +421,8 @@ class Keyspace:
         Returns the packed revision of the replaced version, or `NO_REVISION`.
         """
         state = self.state
-        put, backend = state.pending.put, state.backend
+        put = state.pending.put
+        backend = state.backend
         state.pending.changed_keys.append(key)
         old = shard.get(key)
         if old is None:
@@ -441,9 +450,11 @@ class Keyspace:
         `NO_REVISION` if the key was not live.
         """
         state = self.state
-        pending, backend = state.pending, state.backend
+        pending = state.pending
+        backend = state.backend
         pending.changed_keys.append(key)
-        old, replaced = state.index.shard(key).pop(key, None), NO_REVISION
+        old = state.index.shard(key).pop(key, None)
+        replaced = NO_REVISION
         if old is not None:
             state.keys.remove(key)
             if state.quotas.is_active:
@@ -459,7 +470,8 @@ class Keyspace:
         """Records that the event at `event_row` replaces the version of `key` that has `meta`, and
         returns that version's packed revision.
         """
-        state, replaced = self.state, meta[:12]
+        state = self.state
+        replaced = meta[:12]
         row, value = history_row(key, replaced, event_row)
         state.pending.put(row, value, state.backend.history_family)
         if not meta.endswith(NO_LEASE):
@@ -484,8 +496,11 @@ class Keyspace:
         """Deletes many keys in the current transaction. `deletion` comes from `stage_tombstones`,
         which has already written their tombstones.
         """
-        state, keys = self.state, deletion.keys
-        pending, live, latest = state.pending, state.keys, state.backend.latest_family
+        state = self.state
+        keys = deletion.keys
+        pending = state.pending
+        live = state.keys
+        latest = state.backend.latest_family
         pending.changed_keys += keys
         pending.has_bulk_delete = True
         state.index.remove_all(keys)
@@ -506,7 +521,9 @@ class Keyspace:
             for cache in (state.young_cache, state.old_cache):
                 deque(map(cache.pop, keys, repeat(None)), maxlen=0)
         else:
-            state.young_cache, state.old_cache, state.young_cache_bytes = {}, {}, 0
+            state.young_cache = {}
+            state.old_cache = {}
+            state.young_cache_bytes = 0
         for lease, attached in deletion.keys_by_lease.items():
             self.leases.detach_all(int.from_bytes(lease, "big", signed=True), attached)
         state.tombstone_blocks += deletion.tombstone_blocks

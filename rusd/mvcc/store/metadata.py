@@ -9,12 +9,10 @@ from rusd.mvcc.store.encoding import U64
 
 CONSISTENT_INDEX_STRUCT: Final = Struct(">QQQ")
 DURABLE_LOG_POSITION_STRUCT: Final = Struct(">QQ")
-CONSISTENT_INDEX_ROW, REVISION_ROW, COMPACTED_ROW, PHYSICALLY_COMPACTED_ROW = (
-    b"applied",
-    b"revision",
-    b"compacted",
-    b"swept",
-)
+CONSISTENT_INDEX_ROW = b"applied"
+REVISION_ROW = b"revision"
+COMPACTED_ROW = b"compacted"
+PHYSICALLY_COMPACTED_ROW = b"swept"
 DURABLE_LOG_POSITION_ROW: Final = b"logged"
 """The name of the row that stores the last log entry fsynced to this member's WAL.
 

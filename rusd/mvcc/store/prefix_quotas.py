@@ -74,7 +74,8 @@ class PrefixQuotaAccount:
 
     def exceeded_limit(self, group: bytes, keys: int, size: int) -> str:
         """Returns the limit that a group would grow beyond by such a change, or "" if none."""
-        max_keys, max_bytes = self.max_keys, self.max_bytes
+        max_keys = self.max_keys
+        max_bytes = self.max_bytes
         if keys > 0 and max_keys is not None and self.key_counts.get(group, 0) + keys > max_keys:
             return f"{max_keys} keys"
         if size > 0 and max_bytes is not None and self.sizes.get(group, 0) + size > max_bytes:

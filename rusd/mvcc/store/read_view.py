@@ -98,8 +98,10 @@ class CurrentView(ReadView):
     """A view of a range at the current revision."""
 
     def __init__(self, keyspace: Keyspace, start: bytes, end: bytes | None) -> None:
-        self._keyspace, self.keyspace_state = keyspace, keyspace.state
-        self.start, self.end = start, end
+        self._keyspace = keyspace
+        self.keyspace_state = keyspace.state
+        self.start = start
+        self.end = end
         self.count = self.keyspace_state.count(start, end)
         self._revision = self.keyspace_state.revision
 
@@ -139,7 +141,9 @@ class CurrentView(ReadView):
         return _resolve_large_kvs(latest, backend.events.snapshot(), keyspace_state.disk, revision)
 
     def keys_only_kvs(self) -> Iterator[bytes]:
-        keyspace_state, start, end = self.keyspace_state, self.start, self.end
+        keyspace_state = self.keyspace_state
+        start = self.start
+        end = self.end
         if self.count > _MAX_IN_MEMORY_RANGE_KEYS:
             return starmap(
                 _keys_only_kv, scan(keyspace_state.backend.latest, start, end, fill_cache=True)
@@ -199,7 +203,8 @@ def _fill_keys_only_cache(
     """
     for encoded_kv in cached:
         if encoded_kv is None:
-            key, meta = next(keys), next(metas)
+            key = next(keys)
+            meta = next(metas)
             encoded_kv = _keys_only_kv(key, meta)
             # The key may have changed since the read began.
             if keyspace_state.index.get(key) == meta:
@@ -232,12 +237,10 @@ class TxnView(ReadView):
         """`prefetched` holds KeyValues that were read earlier and that the transaction has not
         changed.
         """
-        self.keyspace_state, self.start, self.end, self.prefetched = (
-            keyspace_state,
-            start,
-            end,
-            prefetched,
-        )
+        self.keyspace_state = keyspace_state
+        self.start = start
+        self.end = end
+        self.prefetched = prefetched
         self.count = keyspace_state.count(start, end)
 
     def encoded_kvs(self) -> Iterator[bytes]:
@@ -277,19 +280,18 @@ class HistoricalView(ReadView):
         disk: DiskReader,
     ) -> None:
         self._disk = disk
-        self.current_kvs, self.count, self.changed, self.events = (
-            current_kvs,
-            count,
-            changed,
-            events,
-        )
+        self.current_kvs = current_kvs
+        self.count = count
+        self.changed = changed
+        self.events = events
 
     def encoded_kvs(self) -> Iterator[bytes]:
         return self._revert_changes() if self.changed.keys else self.current_kvs
 
     def _revert_changes(self) -> Iterator[bytes]:
         keys, rows = self.changed
-        position, last = 0, len(keys)
+        position = 0
+        last = len(keys)
         for encoded_kv in self.current_kvs:
             key = event_key(encoded_kv)
             while position < last and keys[position] <= key:
@@ -322,9 +324,11 @@ def open_historical_view(
     It reserves the memory that it holds between steps, which is unrelated to the response's size.
     """
     memory = ReadMemory(reserve)
-    now, keyspace_state = CurrentView(keyspace, start, end), keyspace.state
+    now = CurrentView(keyspace, start, end)
+    keyspace_state = keyspace.state
     # Open all iterators and snapshots before the first yield, so that they see the same state.
-    current_kvs, events = now.kvs_up_to(revision), keyspace_state.backend.events.snapshot()
+    current_kvs = now.kvs_up_to(revision)
+    events = keyspace_state.backend.events.snapshot()
     changes = keyspace_state.delta_cache.take(revision)
     if keyspace_state.revision - changes.last_revision <= max(_ALWAYS_SCANNED_REVISIONS, now.count):
         for _ in changes.advance_to(
@@ -361,9 +365,11 @@ def _scan_range_history(
         tombstone_blocks.count_up_to(keyspace_state.tombstone_blocks, revision) :
     ]
     replaced = scan(keyspace_state.backend.history, *history_range(start, end), fill_cache=True)
-    bound, now = U64.pack(revision), U64.pack(keyspace_state.revision)
+    bound = U64.pack(revision)
+    now = U64.pack(keyspace_state.revision)
     changed: dict[bytes, bytes] = {}
-    time_slice, held_bytes = TimeSlice(keyspace_state.disk.now), _PAUSED_SCAN_BYTES
+    time_slice = TimeSlice(keyspace_state.disk.now)
+    held_bytes = _PAUSED_SCAN_BYTES
     for number, (key, value) in enumerate(latest):
         if value[:8] > bound:
             changed[key] = NO_REVISION

@@ -81,7 +81,8 @@ class KeyspaceRepair:
         `readers` has one for each of `KEY_TABLES`. The methods append a message to `losses` for
         everything that is, or may be, missing.
         """
-        self._tables, self._losses = tables, losses
+        self._tables = tables
+        self._losses = losses
         self.lost_values: dict[bytes, int] = {}
         """The mod revision of each key whose value was unreadable. The key has an empty placeholder
         value until `finish`.
@@ -90,8 +91,10 @@ class KeyspaceRepair:
         """The metadata of each key whose row in the `latest` table may be outdated, because newer
         data was unreadable. These rows are not copied.
         """
-        self._state_reader, self._latest_reader = state_reader, readers[LATEST_TABLE]
-        self._events_reader, self._history_reader = readers[EVENTS_TABLE], readers[HISTORY_TABLE]
+        self._state_reader = state_reader
+        self._latest_reader = readers[LATEST_TABLE]
+        self._events_reader = readers[EVENTS_TABLE]
+        self._history_reader = readers[HISTORY_TABLE]
         for reader, family in (
             (state_reader, None),
             (self._latest_reader, tables.latest_family),
@@ -151,7 +154,8 @@ class KeyspaceRepair:
         return sum(1 for _ in scan(tables.latest, b"", None))
 
     def _drop_history(self) -> None:
-        tables, losses = self._tables, self._losses
+        tables = self._tables
+        losses = self._losses
         revision = read_store_metadata(tables.state).revision
         losses += [
             f"events between revisions {_main_revision(gap.first)} and {_main_revision(gap.last)}"
@@ -196,11 +200,10 @@ class KeyspaceRepair:
         current value) from the MVCC events, and yields them. Keys whose current value cannot be
         proved are reported as lost.
         """
-        tables, losses = self._tables, self._losses
-        metadata, large_deletes = (
-            read_store_metadata(tables.state),
-            tombstone_blocks.read_handles(tables.state),
-        )
+        tables = self._tables
+        losses = self._losses
+        metadata = read_store_metadata(tables.state)
+        large_deletes = tombstone_blocks.read_handles(tables.state)
         newest: dict[bytes, tuple[bytes, bool]] = {}
         for position, row in tombstone_blocks.scan_events(
             tables.events, b"", REVISION_STRUCT.pack(metadata.revision + 1, 0)

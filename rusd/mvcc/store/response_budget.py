@@ -38,7 +38,8 @@ class ResponseBudget:
 
     def begin_entry(self, *, is_awaited: bool) -> None:
         """Starts a log entry. `is_awaited` is whether this member's clients wait for it."""
-        self._is_awaited, self._entry_remaining_bytes = is_awaited, self.max_txn_bytes
+        self._is_awaited = is_awaited
+        self._entry_remaining_bytes = self.max_txn_bytes
         self.read_error = None
 
     def begin_request(self) -> None:

@@ -73,7 +73,8 @@ class RevisionDelta:
 
         The delta must not be used until this generator has finished.
         """
-        rows, deleted = self._replaced_rows, self._deleted
+        rows = self._replaced_rows
+        deleted = self._deleted
         # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
         bounds = (
             REVISION_STRUCT.pack(self.last_revision + 1, 0),
@@ -83,7 +84,8 @@ class RevisionDelta:
         runs = deque([self._keys])
         step_events = _EVENTS_PER_STEP
         while step_events == _EVENTS_PER_STEP:
-            previous_count, step_events = len(rows), 0
+            previous_count = len(rows)
+            step_events = 0
             for _, value in islice(later, _EVENTS_PER_STEP):  # one at a time: they may be large
                 step_events += 1
                 key = event_key(value[12:])
@@ -102,7 +104,8 @@ class RevisionDelta:
             if step_events == _EVENTS_PER_STEP:
                 yield from time_slice.pause()
         self._keys = yield from merge_sorted_runs(runs)
-        self.last_revision, self._largest_event_bytes = revision, 0
+        self.last_revision = revision
+        self._largest_event_bytes = 0
 
     def changes_in_range(self, start: bytes, end: bytes | None) -> tuple[ChangedKeys, int]:
         """Returns the changed keys in [start, end), and how many are live at `last_revision`."""

@@ -78,7 +78,8 @@ class PendingWrites:
 
     def begin_txn(self, revision: int) -> None:
         """Starts a transaction, which creates `revision` if it changes anything."""
-        self.revision, self.revision_varint = revision, varint(revision)
+        self.revision_varint = varint(revision)
+        self.revision = revision
         self.revision_bytes = revision.to_bytes(8, "big")
         self.sub_revision = 0
         """The next sub-revision, which is the number of changes in the current transaction."""
@@ -106,7 +107,8 @@ class KeyspaceState:
         disk: DiskReader,
     ) -> None:
         """Loads the index from the backend, and calls `attach(lease, key)` for each leased key."""
-        self.backend, self.disk = backend, disk
+        self.backend = backend
+        self.disk = disk
         self.index = KeyIndex()
         self.has_large_values = False
         """Whether any key may have a value too large for the `latest` table.
@@ -178,7 +180,8 @@ class KeyspaceState:
         this module is compiled.
         """
         keys = self.keys
-        lists, largest = keys._lists, keys._maxes
+        lists = keys._lists
+        largest = keys._maxes
         if not largest:
             keys.add(key)
             return
@@ -305,7 +308,8 @@ class KeyspaceState:
         """Evicts changed keys from the `keys_only` cache. Must run whenever pending changes are
         written.
         """
-        cached, changed = self.keys_only_cache, self.pending.changed_keys
+        cached = self.keys_only_cache
+        changed = self.pending.changed_keys
         if len(changed) > len(cached):
             cached.clear()
         else:
@@ -319,7 +323,9 @@ class KeyspaceState:
         Does nothing while writes are pending, because their values can be read only from the cache.
         """
         if self._is_young_cache_full() and not self.pending.changed_keys:
-            self.old_cache, self.young_cache, self.young_cache_bytes = self.young_cache, {}, 0
+            self.old_cache = self.young_cache
+            self.young_cache = {}
+            self.young_cache_bytes = 0
 
     def _is_young_cache_full(self) -> bool:
         size = self.young_cache_bytes + len(self.young_cache) * _CACHE_ENTRY_OVERHEAD_BYTES
@@ -335,7 +341,8 @@ class KeyspaceState:
         self.quotas = PrefixQuotaTable(self.backend.state, self.index, self.keys)
 
     def _rollback_keys(self) -> None:
-        changed, has_bulk_delete = set(self.pending.changed_keys), self.pending.has_bulk_delete
+        changed = set(self.pending.changed_keys)
+        has_bulk_delete = self.pending.has_bulk_delete
         self._load_metadata()
         index = self.index
         for key in changed:

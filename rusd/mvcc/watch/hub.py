@@ -141,7 +141,8 @@ class WatchHub:
 
     def __init__(self, keyspace: Keyspace, now: Callable[[], float] = monotonic) -> None:
         """`now` is a monotonic clock in seconds, which bounds the time slices."""
-        self._keyspace, self._now = keyspace, now
+        self._keyspace = keyspace
+        self._now = now
         self._loop = asyncio.get_running_loop()
         self._watcher_count = 0
         self.events_delivered = 0
@@ -315,7 +316,8 @@ class WatchHub:
         if not self._watcher_count:
             self._keyspace.has_watchers = False
             self._keyspace.undelivered_txns.clear()
-            self._queued_txns, self._queued_bytes = [], 0
+            self._queued_txns = []
+            self._queued_bytes = 0
             self._event_history.clear()
 
     def on_writable(self, sink: WatchSink) -> None:
@@ -332,7 +334,8 @@ class WatchHub:
         `previous_revision` is the revision before the snapshot. Watchers get later events from the
         new backend, or are canceled if those were compacted.
         """
-        waiters, self._broadcast_waiters = self._broadcast_waiters, {}
+        waiters = self._broadcast_waiters
+        self._broadcast_waiters = {}
         while self._broadcast is not None or self._queued_txns:
             # The new backend may no longer have these events.
             self._continue_broadcast(may_yield=False)
@@ -377,7 +380,9 @@ class WatchHub:
         is still being delivered.
         """
         if self._broadcast is None and self._queued_txns:
-            transactions, self._queued_txns, self._queued_bytes = self._queued_txns, [], 0
+            transactions = self._queued_txns
+            self._queued_txns = []
+            self._queued_bytes = 0
             self._start_broadcast(transactions)
 
     def _start_broadcast(self, transactions: list[TxnChanges]) -> None:
@@ -400,7 +405,8 @@ class WatchHub:
         self._continue_broadcast()
 
     def _record_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:
-        first, last = oldest_revision(transactions), newest_revision(transactions)
+        first = oldest_revision(transactions)
+        last = newest_revision(transactions)
         batch = EventBatch(self._keyspace, first, last, transactions)
         self._event_history.add(batch)
         return batch
@@ -438,7 +444,8 @@ class WatchHub:
 
     def _notify_broadcast_waiters(self) -> None:
         if self._broadcast_waiters:
-            waiters, self._broadcast_waiters = self._broadcast_waiters, {}
+            waiters = self._broadcast_waiters
+            self._broadcast_waiters = {}
             for sink in waiters:
                 sink.on_caught_up()
 
@@ -513,7 +520,8 @@ class WatchHub:
         by_sink: defaultdict[WatchSink, list[Watcher]] = defaultdict(list)
         for watcher in watchers:
             by_sink[watcher.sink].append(watcher)
-        first, next_revision = batch.first_revision, chunk.revision + 1
+        first = batch.first_revision
+        next_revision = chunk.revision + 1
         for sink, sink_watchers in by_sink.items():
             if (
                 len(sink_watchers) == 1
@@ -564,7 +572,8 @@ class WatchHub:
             key, _, _ = changes[0]
             return find(key)
         found: dict[_WatcherGroup, None] = {}
-        lookups, max_lookups = 0, min(len(self._groups), _MAX_GROUP_LOOKUPS)
+        lookups = 0
+        max_lookups = min(len(self._groups), _MAX_GROUP_LOOKUPS)
         for _, changes in batch.transactions:
             for key, _, _ in changes:
                 groups = find(key)
@@ -576,7 +585,8 @@ class WatchHub:
         return found
 
     def _add_synced(self, watcher: Watcher) -> None:
-        start, end = watcher.event_filter.start, watcher.event_filter.end
+        start = watcher.event_filter.start
+        end = watcher.event_filter.end
         group = self._groups.get((start, end))
         if group is None:
             group = self._groups[start, end] = _WatcherGroup()
@@ -611,10 +621,8 @@ class WatchHub:
         """Sends missed events to unsynced watchers for one time slice, round-robin over watch
         streams and their watchers.
         """
-        work, self._catch_up_in_progress = (
-            self._catch_up_in_progress or self._catch_up_steps(),
-            None,
-        )
+        work = self._catch_up_in_progress or self._catch_up_steps()
+        self._catch_up_in_progress = None
         if not self._advance(work, self._sync_watchers):
             self._catch_up_in_progress = work
         elif not self._unsynced:

@@ -53,7 +53,8 @@ class IntervalTree(Generic[T]):
             self._add_bounded(start, end, item)
 
     def _add_bounded(self, start: bytes, end: bytes, item: T) -> None:
-        starts, disjoint = self._disjoint_starts, self._disjoint_ranges
+        starts = self._disjoint_starts
+        disjoint = self._disjoint_ranges
         position = bisect_right(starts, start)
         if position and (preceding := disjoint[starts[position - 1]])[0] > start:
             if preceding[0] < end:

@@ -143,7 +143,8 @@ class EventBatch:
     def __init__(
         self, keyspace: Keyspace, first: int, last: int, transactions: list[InMemoryTxn]
     ) -> None:
-        self.first_revision, self.last_revision = first, last
+        self.first_revision = first
+        self.last_revision = last
         self.transactions = transactions
         size = number = 0
         for _, changes in transactions:
@@ -246,7 +247,8 @@ class EventBatch:
                 yield None
             if size > _MAX_CHUNK_BYTES and revision != last_revision:
                 chunks.append(EventChunk(last_revision, b"".join(parts), len(parts) // 3))
-                parts, size = [], 0
+                parts = []
+                size = 0
             last_revision = revision
             if revision < since or not (deletes if event[0] == DELETE_EVENT_TAG else puts):
                 continue
@@ -330,7 +332,9 @@ class EventHistory:
         """Drops all cached events. Call it when the next events to be added will not directly
         follow the cached ones.
         """
-        self._newest_txns, self._newest_bytes, self._newest_batch = [], 0, None
+        self._newest_txns = []
+        self._newest_bytes = 0
+        self._newest_batch = None
         self._recent_batches.clear()
         self._recent_bytes = 0
         self._loaded_batches.clear()
@@ -366,7 +370,9 @@ class EventHistory:
 
         Also empties `_newest_txns`, in which the next batch accumulates.
         """
-        self._newest_txns, self._newest_bytes, self._newest_batch = [], 0, None
+        self._newest_txns = []
+        self._newest_bytes = 0
+        self._newest_batch = None
         while (
             self._recent_batches
             and self._recent_bytes + batch.size_bytes > _MAX_RECENT_EVENTS_BYTES
@@ -401,13 +407,15 @@ class EventHistory:
         return loaded
 
     def _make_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:
-        first, last = oldest_revision(transactions), newest_revision(transactions)
+        first = oldest_revision(transactions)
+        last = newest_revision(transactions)
         return EventBatch(self._keyspace, first, last, transactions)
 
     def _load_batch(self, first: int, last: int) -> Steps[EventBatch]:
         last = min(first - first % _HISTORY_BATCH_REVISIONS + _HISTORY_BATCH_REVISIONS - 1, last)
         transactions: list[InMemoryTxn] = []
-        size, time_slice = 0, TimeSlice(self._keyspace.now)
+        size = 0
+        time_slice = TimeSlice(self._keyspace.now)
         bounds = REVISION_STRUCT.pack(first, 0), REVISION_STRUCT.pack(last + 1, 0)
         for number, (row, value) in enumerate(
             scan_events(self._keyspace.backend.events, *bounds), 1
@@ -448,11 +456,14 @@ def split_into_fragments(events: bytes, max_bytes: int) -> Iterator[bytes]:
     """Splits encoded events at event boundaries, into fragments of at most `max_bytes` if
     possible.
     """
-    cuts, position, start = [0], 0, 0
+    cuts = [0]
+    position = 0
+    start = 0
     while position < len(events):
         begin = position
         position += 1
-        length, shift = 0, 0
+        length = 0
+        shift = 0
         while True:
             byte = events[position]
             position += 1

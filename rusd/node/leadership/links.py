@@ -48,7 +48,9 @@ class LinkMonitor:
     """
 
     def __init__(self, replica: Replica, peers: PeerTransport, election_timeout_s: float) -> None:
-        self._replica, self._peers, self._loop = replica, peers, replica.loop
+        self._replica = replica
+        self._peers = peers
+        self._loop = replica.loop
         self._stall_intervals = _STALL_ELECTION_TIMEOUTS * ceil(
             election_timeout_s / PROBE_INTERVAL_S
         )
@@ -104,13 +106,15 @@ class LinkMonitor:
 
     def tick(self) -> None:
         """Sends the probes that are due. Call it every `PROBE_INTERVAL_S`."""
-        raw, now = self._replica.raw, self._loop.time()
+        raw = self._replica.raw
+        now = self._loop.time()
         # A timer can be punctual on a busy loop, so the delay includes one whole iteration.
         due_at = min(now, self._ticked_at + PROBE_INTERVAL_S)
         self._loop.call_soon(lambda: self._tick_delays_s.append(self._loop.time() - due_at))
         self._ticked_at = now
         if self._term_and_commit != (raw.term, raw.commit):
-            self._term_and_commit, self._uncommitted_intervals = (raw.term, raw.commit), 0
+            self._term_and_commit = (raw.term, raw.commit)
+            self._uncommitted_intervals = 0
         self._uncommitted_intervals += self._replica.is_leader and raw.last_index > raw.commit
         voters = raw.conf_state.voters
         wanted = [x for x in voters if x != raw.id and (raw.id in voters or x == raw.leader)]
@@ -136,13 +140,15 @@ class LinkMonitor:
     async def _probe(self, member: int, link: _Link) -> None:
         # A new connection through an MTU black hole works until its first large write.
         padding = bytes(MIN_TRIAL_BYTES if link.silent_intervals > _MAX_UNPADDED_INTERVALS else 0)
-        sent_at, timeout_s = self._loop.time(), self.stall_timeout_s + PROBE_INTERVAL_S / 2
+        sent_at = self._loop.time()
+        timeout_s = self.stall_timeout_s + PROBE_INTERVAL_S / 2
         try:
             response = await self._peers.call(member, PeerMethod.LINK_PROBE, padding, timeout_s)
         except PEER_CALL_ERRORS:
             return
         link.round_trips_s.append(self._loop.time() - sent_at)
-        link.silent_intervals, link.stalled_index = 0, int.from_bytes(response[:8])
+        link.stalled_index = int.from_bytes(response[:8])
+        link.silent_intervals = 0
 
     async def _serve_probe(self, _member: int, _padding: bytes) -> bytes:
         return (self._replica.raw.commit + 1).to_bytes(8) if self.is_commit_stalled else b""
@@ -152,7 +158,8 @@ class LinkMonitor:
 
         The probes go one at a time, so that a link that fails is left with only one of them.
         """
-        padding, links = bytes(min(size_bytes, MAX_TRIAL_BYTES)), self.round_trips_s
+        padding = bytes(min(size_bytes, MAX_TRIAL_BYTES))
+        links = self.round_trips_s
 
         async def test(member: int) -> None:
             timeout_s = PROBE_INTERVAL_S + min(PROBE_INTERVAL_S, _TRIAL_PROBES * links[member])

@@ -135,8 +135,13 @@ class LeadershipPolicy:
         log: Logger,
     ) -> None:
         """`priority` is `--leader-priority`."""
-        self._replica, self._peers, self._links, self._transfer = replica, peers, links, transfer
-        self._priority, self._remediation_log, self._log = priority, remediation_log, log
+        self._replica = replica
+        self._peers = peers
+        self._links = links
+        self._transfer = transfer
+        self._priority = priority
+        self._remediation_log = remediation_log
+        self._log = log
         self._loop = replica.loop
         self._problems: dict[TransferReason, Callable[[], object]] = {}
         self._periodic = PeriodicTask(PROBE_INTERVAL_S, self._tick, run_at_start=True)
@@ -169,10 +174,12 @@ class LeadershipPolicy:
         """Stops the policy, and transfers leadership to the best reachable voter, if any, which
         spares the cluster an election timeout. Ignores failures, and takes at most a second.
         """
-        raw, tenure = self._replica.raw, self._tenure
+        raw = self._replica.raw
+        tenure = self._tenure
         reports = {} if tenure is None else self._with_own_report(tenure.reports)
         self.stop()
-        progress, voters = raw.progress(), raw.conf_state.voters
+        progress = raw.progress()
+        voters = raw.conf_state.voters
         reachable = [each for each in voters if self._peers.active_since(each) is not None]
         if tenure is None or not reachable:
             return
@@ -214,7 +221,8 @@ class LeadershipPolicy:
         self._poll_voters()
 
     def _poll_voters(self) -> None:
-        raw, tenure = self._replica.raw, self._tenure
+        raw = self._replica.raw
+        tenure = self._tenure
         if tenure is None or not self._periodic.is_running:
             return
         request = FitnessRequest(commit_index=tenure.commits[0])
@@ -237,7 +245,8 @@ class LeadershipPolicy:
         self.review()
 
     async def _request_report(self, member: int, request: FitnessRequest) -> FitnessReport | None:
-        body, timeout_s = request.SerializeToString(), self._links.stall_timeout_s
+        body = request.SerializeToString()
+        timeout_s = self._links.stall_timeout_s
         try:
             response = await self._peers.call(member, PeerMethod.FITNESS, body, timeout_s)
             return FitnessReport.FromString(response)
@@ -258,7 +267,8 @@ class LeadershipPolicy:
         report.received_bytes = self._received(member)
         report.is_lagging = self._replica.applied_index < request.commit_index
         if self._loop.time() < self._cooldown_ends_at:
-            report.is_in_cooldown, report.yielded_for = True, self._yielded_for or 0
+            report.is_in_cooldown = True
+            report.yielded_for = self._yielded_for or 0
         return report.SerializeToString()
 
     def _received(self, member: int) -> int:
@@ -275,7 +285,8 @@ class LeadershipPolicy:
         """Adds the leader's report. While nothing commits, a link also counts as stalled if its
         follower acknowledges nothing, unless a snapshot or that follower's disk explains it.
         """
-        raw, delay_s = self._replica.raw, self._links.local_delay_s
+        raw = self._replica.raw
+        delay_s = self._links.local_delay_s
         links = {x: max(0.0, seconds - delay_s) for x, seconds in self._links.round_trips_s.items()}
         if self._links.is_commit_stalled:
             for member, progress in raw.progress().items():
@@ -290,7 +301,8 @@ class LeadershipPolicy:
 
     def review(self) -> None:
         """Starts a transfer if one is due. Call it when a problem should not wait for a poll."""
-        tenure, now = self._tenure, self._loop.time()
+        tenure = self._tenure
+        now = self._loop.time()
         if tenure is None or tenure.is_attempting or not self._periodic.is_running:
             return
         choice = self._choose(tenure, tenure.reports)
@@ -316,11 +328,13 @@ class LeadershipPolicy:
         `candidates` has the polled reports, or newer ones that must confirm them.
         """
         raw = self._replica.raw
-        voters, progress = raw.conf_state.voters, raw.progress()
+        voters = raw.conf_state.voters
+        progress = raw.progress()
         if raw.id not in progress or raw.transferee:
             return None
         polled = self._with_own_report(tenure.reports)
-        latest, intended = {**polled, **candidates}, tenure.intent and tenure.intent.reason
+        latest = {**polled, **candidates}
+        intended = tenure.intent and tenure.intent.reason
         # A vote needs an fsync. A leader that serves only reads is better than none.
         electors = [x for x, each in latest.items() if DISK_PROBLEMS.isdisjoint(each.problems)]
         if 2 * len(electors) <= len(voters):
@@ -363,7 +377,8 @@ class LeadershipPolicy:
             limits_s = _URGENT_RETRY_S if reason.is_urgent else _OTHER_RETRY_S
             _, delays_s = tenure.retries.get(reason, (0.0, Backoff(*limits_s)))
             tenure.retries[reason] = self._loop.time() + next(delays_s), delays_s
-            tenure.is_attempting, tenure.yielding_for = False, None
+            tenure.is_attempting = False
+            tenure.yielding_for = None
 
     async def _survey(self, tenure: _Tenure, reason: TransferReason) -> dict[int, FitnessReport]:
         """Returns new reports, or none if the leader's links carry more than a trial can test."""
@@ -383,7 +398,8 @@ class LeadershipPolicy:
         """Returns the recent peak throughput of the links that `reason` blames."""
         if reason is TransferReason.PRIORITY:
             return 0
-        own_id, reports = self._replica.id, self._with_own_report(tenure.reports)
+        own_id = self._replica.id
+        reports = self._with_own_report(tenure.reports)
         blames_all = reason is TransferReason.SLOW_LINKS
         rates = [0.0]
         for member, report in tenure.reports.items():

@@ -43,11 +43,13 @@ class SnapshotRateLimiter:
         """`request_count` returns the number of client requests that this member has served
         so far.
         """
-        self._limits, self._request_count = limits, request_count
+        self._limits = limits
+        self._request_count = request_count
         self._now = now
         self._lock = Lock()
         self._next_send_at = 0.0
-        self._sampled_at, self._sampled_count = -float("inf"), 0
+        self._sampled_at = -float("inf")
+        self._sampled_count = 0
         self._is_busy = False
 
     def delay_after(self, size: int) -> float:
@@ -63,7 +65,8 @@ class SnapshotRateLimiter:
                     elapsed > 2 * _LOAD_SAMPLE_INTERVAL_S
                     or request_rate > self._limits.busy_threshold_requests_per_s
                 )
-                self._sampled_at, self._sampled_count = now, count
+                self._sampled_at = now
+                self._sampled_count = count
             rate = self._limits.busy_bytes_per_s if self._is_busy else self._limits.bytes_per_s
             self._next_send_at = max(self._next_send_at, now - _MAX_BURST_S) + size / rate
             return max(0.0, self._next_send_at - now)

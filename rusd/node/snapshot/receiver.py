@@ -54,9 +54,13 @@ class SnapshotReceiver:
         lacks that index, and the term is not stale. `on_received` gets each complete snapshot, and
         must call either its `install` and `swap`, or its `discard`.
         """
-        self._applier, self._engine, self._log = applier, engine, log
-        self._keyspace, self._membership = keyspace, membership
-        self.is_wanted, self._on_received = is_wanted, on_received
+        self._applier = applier
+        self._engine = engine
+        self._log = log
+        self._keyspace = keyspace
+        self._membership = membership
+        self.is_wanted = is_wanted
+        self._on_received = on_received
         self._stall_timeout_s = (limits or SnapshotLimits()).stall_timeout_s
         self.on_swap: list[Callable[[int], None]] = []
         """Called with the previous revision after a snapshot has replaced the keyspace."""
@@ -97,7 +101,8 @@ class SnapshotReceiver:
         """Receives one snapshot on a connection that `member` has opened. Failures are logged and
         reported to it.
         """
-        stats, started_at = self.transfers[member], self._loop.time()
+        stats = self.transfers[member]
+        started_at = self._loop.time()
         stats.in_flight += 1
         try:
             await self._receive(member, reader, writer)
@@ -134,7 +139,8 @@ class SnapshotReceiver:
         if self._stopped or not self.is_wanted(message):
             raise protocol.SnapshotError("the receiver does not need the snapshot")
         await self._preempt_transfer(message.term)
-        started_at, task = self._loop.time(), asyncio.current_task()
+        started_at = self._loop.time()
+        task = asyncio.current_task()
         assert task is not None
         self._active_transfer = (message.term, task)
         try:

@@ -83,12 +83,12 @@ class SnapshotSender:
         this member is the leader in the message's term. `report_result` is called with the
         receiver's ID and whether the transfer succeeded.
         """
-        self._keyspace, self._engine, self._log = keyspace, engine, log
-        self._open_stream, self.is_wanted, self._report_result = (
-            open_stream,
-            is_wanted,
-            report_result,
-        )
+        self._keyspace = keyspace
+        self._engine = engine
+        self._log = log
+        self._open_stream = open_stream
+        self.is_wanted = is_wanted
+        self._report_result = report_result
         self.limits = limits or SnapshotLimits()
         self.transfers: defaultdict[int, SnapshotTransferStats] = defaultdict(SnapshotTransferStats)
         """The transfer statistics by receiver ID."""
@@ -145,7 +145,8 @@ class SnapshotSender:
 
     async def _send(self, message: Message) -> None:
         done = False
-        stats, started_at = self.transfers[message.to], self._loop.time()
+        stats = self.transfers[message.to]
+        started_at = self._loop.time()
         stats.in_flight += 1
         try:
             async with self._send_semaphore:
@@ -214,7 +215,8 @@ class SnapshotSender:
                 self._engine.checkpoint(path)
                 try:
                     with open_state_table(path) as state:
-                        applied, membership = read_consistent_index(state), Membership.load(state)
+                        applied = read_consistent_index(state)
+                        membership = Membership.load(state)
                         epochs = load_epochs(state)
                         prune_checkpoint(path, state)
                 except Exception as error:  # rocksdict has no error classes
@@ -240,7 +242,8 @@ class SnapshotSender:
 
         Returns False if the snapshot is no longer needed. Raises SnapshotError.
         """
-        backoff, reason = Backoff(self.limits.retry_delay_s, self.limits.stall_timeout_s), ""
+        backoff = Backoff(self.limits.retry_delay_s, self.limits.stall_timeout_s)
+        reason = ""
         for attempt in range(self.limits.max_attempts):
             if attempt:
                 await asyncio.sleep(next(backoff))
@@ -300,7 +303,9 @@ class SnapshotSender:
         """Sends one file in chunks. Returns its CRC-32, or None if the snapshot is no longer
         needed.
         """
-        size, offset, crc = manifest.files[number].size, 0, 0
+        size = manifest.files[number].size
+        offset = 0
+        crc = 0
         buffer = memoryview(bytearray(protocol.CHUNK_BYTES))
         with path.open("rb", buffering=0) as file:
             while True:

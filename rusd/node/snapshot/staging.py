@@ -122,7 +122,8 @@ class StagingDir:
         written = 0
         while written < len(data):
             written += os.write(descriptor, data[written:])
-        size, crc = size + len(data), crc32(data, crc)
+        size = size + len(data)
+        crc = crc32(data, crc)
         self._current_file = number, descriptor, size, crc
         if size == file.size:
             self._current_file = None
@@ -228,7 +229,8 @@ class StagedSnapshot:
         discard: Callable[[], None],
     ) -> None:
         """`directory` holds the snapshot's database."""
-        self.snapshot, self._directory = snapshot, directory
+        self.snapshot = snapshot
+        self._directory = directory
         self.swap = swap
         """Switches the running member to the snapshot's data. Call it after `install`."""
         self.discard = discard
@@ -238,7 +240,8 @@ class StagedSnapshot:
         """Makes the snapshot the current database on disk. Blocks; runs on the WAL writer
         thread.
         """
-        index, term = self.snapshot.index, self.snapshot.term
+        index = self.snapshot.index
+        term = self.snapshot.term
         # The order matters. After a crash in between, the keyspace is ahead of the WAL, and only
         # the snapshot record tells `Wal.finish_interrupted_reset` that this is not corruption.
         wal.record_snapshot(index, term)

@@ -23,7 +23,12 @@ is truncated.
 """
 
 LOG_LEVELS = {"debug": 0, "info": 1, "warn": 2, "error": 3, "panic": 4, "fatal": 5}
-_DEBUG, _INFO, _WARN, _ERROR, _FATAL, _SILENT = 0, 1, 2, 3, 5, 6
+_DEBUG = 0
+_INFO = 1
+_WARN = 2
+_ERROR = 3
+_FATAL = 5
+_SILENT = 6
 # Every line begins with these fields. A caller's field of the same name is prefixed with `_`.
 _RESERVED_FIELDS = frozenset(("level", "ts", "caller", "msg"))
 

@@ -164,7 +164,8 @@ class _StreamSink:
             except BlockingIOError:
                 return
             except OSError:  # the reader has closed the pipe, or the disk is full
-                sent, self._is_line_torn = len(line), self._is_mid_line
+                sent = len(line)
+                self._is_line_torn = self._is_mid_line
                 if reported_count:
                     self._unreported_lines += reported_count
                 else:

@@ -39,7 +39,8 @@ class GrpcMetrics:
         """`paths` lists the paths of all gRPC methods. `latency_recorder` has their latency
         histograms; it is None without `--metrics=extensive`.
         """
-        self._server, self._latency_recorder = server, latency_recorder
+        self._server = server
+        self._latency_recorder = latency_recorder
         self._labels_by_path = {path.encode(): _method_labels(path) for path in paths}
         self._unary_paths = {
             path for path, labels in self._labels_by_path.items() if labels[0] == "unary"
@@ -182,7 +183,8 @@ class GrpcMetrics:
 def _method_labels(path: str) -> tuple[str, str, str]:
     service, method = path[1:].split("/")
     descriptor: MethodDescriptor = POOL.FindServiceByName(service).methods_by_name[method]
-    client, server = descriptor.client_streaming, descriptor.server_streaming
+    client = descriptor.client_streaming
+    server = descriptor.server_streaming
     kind = {
         (False, False): "unary",
         (False, True): "server_stream",

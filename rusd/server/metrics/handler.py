@@ -35,7 +35,8 @@ class MetricsHandler:
         """
         self.families = list(families)
         """The metrics that are read on the event loop."""
-        self._thread_families, self._on_error = thread_families, on_error
+        self._thread_families = thread_families
+        self._on_error = on_error
         self._waiting_exchanges: list[HttpExchange] = []
         self._is_scraping = False
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="metrics")
@@ -58,7 +59,8 @@ class MetricsHandler:
 
     def _start_scrape(self) -> None:
         self._is_scraping = True
-        waiting, self._waiting_exchanges = self._waiting_exchanges, []
+        waiting = self._waiting_exchanges
+        self._waiting_exchanges = []
         loop = asyncio.get_running_loop()
 
         def finish(rendered: "asyncio.Future[bytes]") -> None:
@@ -137,7 +139,8 @@ def to_prometheus_metric(family: MetricFamily, reading: MetricReading) -> "Metri
     from prometheus_client.metrics_core import Metric
     from prometheus_client.utils import floatToGoString
 
-    name, kind = family.name, family.kind.value
+    name = family.name
+    kind = family.kind.value
     converted = Metric(
         name.removesuffix("_total") if kind == "counter" else name, family.help, kind
     )

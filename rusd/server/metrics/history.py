@@ -139,7 +139,8 @@ class MetricsHistory:
         if self._previous_readings:
             seconds = now - self._previous_sample_at
             self._samples.append(array("d", self._sample_values(readings, seconds)))
-        self._previous_readings, self._previous_sample_at = readings, now
+        self._previous_readings = readings
+        self._previous_sample_at = now
 
     def _sample_values(self, readings: list[float | Histogram], seconds: float) -> Iterator[float]:
         for family, before, reading in zip(
@@ -167,7 +168,9 @@ class MetricsHistoryProxy:
         """Registers the handler of the RECENT peer RPC, with which other members fetch this
         member's metric samples.
         """
-        self._history, self._peers, self._local_id = history, peers, local_id
+        self._history = history
+        self._peers = peers
+        self._local_id = local_id
         self._tasks = BackgroundTasks()
         peers.register_rpc_handler(PeerMethod.RECENT, self._serve_peer)
 

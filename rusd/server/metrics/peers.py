@@ -31,7 +31,9 @@ def peer_families(peers: PeerTransport, local_id: int) -> list[MetricFamily]:
             for member, traffic in peers.stats.items()
         }
 
-    pair, to, sender = ("Local", "Remote"), ("To",), ("From",)
+    pair = ("Local", "Remote")
+    to = ("To",)
+    sender = ("From",)
     return [
         gauge(
             "etcd_network_known_peers",

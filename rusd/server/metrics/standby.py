@@ -9,7 +9,8 @@ def standby_families(standby: StandbyController) -> list[MetricFamily]:
     """Returns the standby metrics. In a cluster that has always been the primary, all are 0 except
     for the phase `primary`.
     """
-    role, monitor = standby.context.role, standby.monitor
+    role = standby.context.role
+    monitor = standby.monitor
     return [
         gauge(
             "rusd_is_standby",

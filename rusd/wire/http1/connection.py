@@ -40,7 +40,8 @@ class Http1Exchange:
     def __init__(self, connection: Http1Connection, parsed: ParsedRequest) -> None:
         self.headers: list[tuple[str, str]] = []
         self.listener: HttpStreamListener | None = None
-        self.secure, self.remote = connection.secure, connection.remote
+        self.secure = connection.secure
+        self.remote = connection.remote
         self.keep_alive = parsed.keep_alive
         self.is_streaming = False
         self.request_bytes = len(parsed.request.body)
@@ -97,7 +98,8 @@ class Http1Exchange:
         """Sends a streamed response's status line and headers, unless they were already sent with
         the first body chunk.
         """
-        head, self._pending_head = self._pending_head, b""
+        head = self._pending_head
+        self._pending_head = b""
         if head and self._connection is not None:
             self._connection.write(head)
 
@@ -105,14 +107,16 @@ class Http1Exchange:
         connection = self._connection
         if connection is not None and data and not self._is_head_request:
             chunk = b"%x\r\n%b\r\n" % (len(data), data) if self._chunked else data
-            head, self._pending_head = self._pending_head, b""
+            head = self._pending_head
+            self._pending_head = b""
             connection.write(head + chunk)
 
     def end(self) -> None:
         connection = self._connection
         if connection is not None:
             last = b"0\r\n\r\n" if self._chunked and not self._is_head_request else b""
-            head, self._pending_head = self._pending_head, b""
+            head = self._pending_head
+            self._pending_head = b""
             connection.write(head + last)
             self._complete(connection)
 
@@ -140,7 +144,8 @@ class Http1Exchange:
         through `HttpStreamListener.closed`.
         """
         self._connection = None
-        listener, self.listener = self.listener, None
+        listener = self.listener
+        self.listener = None
         if listener is not None:
             listener.closed()
 
@@ -216,7 +221,8 @@ class Http1Connection(asyncio.Protocol):
         self._closing = True
         self._unparsed_input = b""
         self._parser.close()
-        exchange, self._exchange = self._exchange, None
+        exchange = self._exchange
+        self._exchange = None
         if exchange is not None:
             exchange.on_connection_lost()
         self._owner.remove_connection(self)
@@ -318,10 +324,8 @@ class Http1Connection(asyncio.Protocol):
         elif self._error_response is not None:
             self._reject_request(self._error_response)
         else:
-            data, self._unparsed_input = (
-                self._unparsed_input[: self.MAX_PARSE_BYTES],
-                self._unparsed_input[self.MAX_PARSE_BYTES :],
-            )
+            data = self._unparsed_input[: self.MAX_PARSE_BYTES]
+            self._unparsed_input = self._unparsed_input[self.MAX_PARSE_BYTES :]
             try:
                 parser.feed(data)
             except HttpParseError as error:
@@ -423,7 +427,8 @@ class Http1Connection(asyncio.Protocol):
             self.close()
         if self._exchange is not None or self.write_paused:
             return
-        limits, parser = self._limits, self._parser
+        limits = self._limits
+        parser = self._parser
         if self._responses_sent and parser.is_idle and not self._unparsed_input:
             timeout = limits.idle_http1_timeout
         else:

@@ -49,7 +49,8 @@ class RequestParser:
         self._reset()
 
     def _reset(self) -> None:
-        self._last_target, self._target = self._target, b""
+        self._last_target = self._target
+        self._target = b""
         self._headers: dict[str, str] = {}
         self._head_bytes = 0
         self._in_head = True
@@ -88,7 +89,8 @@ class RequestParser:
         request.
         """
         self._parser = httptools.HttpRequestParser(self)
-        request, target = self.requests.pop().request, self._last_target
+        request = self.requests.pop().request
+        target = self._last_target
         fields = [
             f"{name}: {value}" for name, value in request.headers.items() if name != "upgrade"
         ]
@@ -106,7 +108,8 @@ class RequestParser:
         self._count_head_bytes(len(name) + len(value) + 4)
         if not self._in_head:
             return  # a trailer field, not a header
-        key, text = name.decode("latin-1").lower(), value.decode("latin-1").strip(" \t")
+        key = name.decode("latin-1").lower()
+        text = value.decode("latin-1").strip(" \t")
         headers = self._headers
         if key in headers and key in ("content-length", "host", "transfer-encoding"):
             raise HttpParseError(400, f"repeated {key}")
@@ -119,7 +122,8 @@ class RequestParser:
 
     def on_headers_complete(self) -> None:
         self._in_head = False
-        headers, version = self._headers, self._parser.get_http_version()
+        headers = self._headers
+        version = self._parser.get_http_version()
         if version not in ("1.0", "1.1"):
             raise HttpParseError(400, "malformed request line")
         coding = headers.get("transfer-encoding")
@@ -143,7 +147,8 @@ class RequestParser:
     def on_message_complete(self) -> None:
         parser = self._parser
         path, query = _split_target(self._target)
-        method, body = parser.get_method().decode(), bytes(self._body)
+        method = parser.get_method().decode()
+        body = bytes(self._body)
         request = HttpRequest(method, path, query, self._headers, body)
         self.requests.append(
             ParsedRequest(request, parser.get_http_version()[-1], parser.should_keep_alive())

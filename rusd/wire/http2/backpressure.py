@@ -33,11 +33,11 @@ class BackpressureQueue:
         outbound: OutboundFlow,
         limits: ServerLimits,
     ) -> None:
-        self._streams, self._inbound, self._outbound = streams, inbound, outbound
-        self._max_queued_bytes, self._max_large_responses = (
-            limits.max_queued_response_bytes,
-            limits.max_concurrent_large_responses,
-        )
+        self._streams = streams
+        self._inbound = inbound
+        self._outbound = outbound
+        self._max_queued_bytes = limits.max_queued_response_bytes
+        self._max_large_responses = limits.max_concurrent_large_responses
         self.held_calls: dict[Stream, int] = {}
         """Unary calls whose dispatch is delayed because the client has too many unread responses,
         each with its request size in bytes.
@@ -56,7 +56,8 @@ class BackpressureQueue:
         """Whether the connection's unsent responses, not counting the largest one, exceed
         `max_queued_response_bytes`.
         """
-        outbound, max_bytes = self._outbound, self._max_queued_bytes
+        outbound = self._outbound
+        max_bytes = self._max_queued_bytes
         return (
             outbound.queued_bytes > max_bytes
             and outbound.queued_bytes_excluding_largest > max_bytes

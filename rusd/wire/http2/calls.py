@@ -116,7 +116,8 @@ class _CallExpirer:
     """Fails a connection's expired calls in batches. Implements `Schedulable`."""
 
     def __init__(self, calls: CallTable, now: float) -> None:
-        self._calls, self._now = calls, now
+        self._calls = calls
+        self._now = now
         self._expired_ids: list[int] | None = None
 
     def run_step(self) -> bool:
@@ -242,7 +243,8 @@ class CallTable:
         """Moves a unary call to `RESPONDING` and returns its stream, or returns None if the stream
         is closed.
         """
-        streams, call = self.streams, self._calls.get(stream_id)
+        streams = self.streams
+        call = self._calls.get(stream_id)
         self.inbound.forget(stream_id)
         if call is not None and call.state == DISPATCHED:
             stream = self._ensure_stream(stream_id, call)
@@ -342,7 +344,8 @@ class CallTable:
         """Starts a call whose request headers have arrived. `end_stream` means that it has
         no body.
         """
-        head, method = route.head, route.method
+        head = route.head
+        method = route.method
         self.last_route = route
         if method is None and end_stream:
             self.respond_with_headers(
@@ -397,7 +400,8 @@ class CallTable:
         Raises Http2StreamError or Http2ConnectionError if the stream's state forbids the frame (RFC
         9113 section 5.1).
         """
-        streams, call = self.streams, self._calls.get(stream_id)
+        streams = self.streams
+        call = self._calls.get(stream_id)
         if call is not None and call.state != ABANDONED:
             if call.state == HEADERS_RECEIVED or (
                 isinstance(call, Stream) and not call.remote_closed
@@ -425,7 +429,8 @@ class CallTable:
             return call
         state = RECEIVING if call.state == HEADERS_RECEIVED else call.state
         stream = self.streams.add(Stream(self, stream_id, call.route, state))
-        stream.deadline, stream.request_bytes = call.deadline, call.request_bytes
+        stream.deadline = call.deadline
+        stream.request_bytes = call.request_bytes
         return stream
 
     def receive_data(self, stream: Stream, data: bytes) -> None:
@@ -554,10 +559,12 @@ class CallTable:
 
     def _enqueue_unary_call(self, stream: Stream) -> None:
         """Adds a complete unary call to its method's batch, for dispatch to the service."""
-        message, stream.request = stream.request, None
+        message = stream.request
+        stream.request = None
         assert message is not None
         assert stream.batch is not None
-        stream.is_dispatched, stream.state = True, DISPATCHED
+        stream.is_dispatched = True
+        stream.state = DISPATCHED
         stream.request_bytes = len(message)
         self.inbound.on_dispatched(stream)
         if stream.reader.decompressed_bytes:  # only its compressed size can have been reserved
@@ -699,7 +706,8 @@ class CallTable:
             self.backpressure.release(stream)
         else:
             self.inbound.forget(stream.id)
-        handler, stream.handler = stream.handler, None
+        handler = stream.handler
+        stream.handler = None
         on_closed = stream.on_cancel if handler is None else handler.closed
         stream.on_cancel = None
         if on_closed is not None:
@@ -748,7 +756,8 @@ class CallTable:
         """
         self.next_deadline = NO_DEADLINE
         # A client may have given thousands of calls the same deadline.
-        messages, expirer = self._dispatcher.message_scheduler, _CallExpirer(self, now)
+        messages = self._dispatcher.message_scheduler
+        expirer = _CallExpirer(self, now)
         if not messages.has_time() or expirer.run_step():
             messages.enqueue(expirer)
 

@@ -184,7 +184,9 @@ class Http2Connection:
         buffer = self._buffer
         size = len(buffer)
         position = received = 0
-        calls, streams, inbound = self.calls, self._streams, self._inbound_flow
+        calls = self.calls
+        streams = self._streams
+        inbound = self._inbound_flow
         # Frames that this slice may still parse.
         budget = 0 if calls.has_too_many_abandoned_calls else self._limits.frames_per_slice
         free_streams = streams.remaining_stream_capacity()
@@ -200,7 +202,8 @@ class Http2Connection:
         max_message = self._limits.max_message_bytes
         while size - position >= FRAME_HEADER_BYTES:
             length = read_u32(buffer, position) >> 8
-            frame_type, flags = buffer[position + 3], buffer[position + 4]
+            frame_type = buffer[position + 3]
+            flags = buffer[position + 4]
             stream_id = read_u32(buffer, position + 5)
             start = position + FRAME_HEADER_BYTES
             end = start + length
@@ -220,7 +223,8 @@ class Http2Connection:
                 if call is None:
                     pass
                 elif call.state == HEADERS_RECEIVED:
-                    head, batch = call.route[0], call.route[1]
+                    head = call.route[0]
+                    batch = call.route[1]
                     if (
                         flags == END_STREAM
                         and batch is not None
@@ -230,7 +234,8 @@ class Http2Connection:
                         message = length - MESSAGE_PREFIX_BYTES
                         announced = read_u32(buffer, start + 1)
                         if announced == message <= max_message and not buffer[start]:
-                            call.state, call.request_bytes = DISPATCHED, length
+                            call.state = DISPATCHED
+                            call.request_bytes = length
                             received += length
                             has_new_calls = True
                             start += MESSAGE_PREFIX_BYTES
@@ -402,7 +407,9 @@ class Http2Connection:
 
     def _open_stream(self, stream_id: int, route: RouteResult, *, end_stream: bool) -> None:
         """Starts the call that a request's headers were routed to, or rejects the request."""
-        streams, calls, rejection = self._streams, self.calls, route.rejection
+        streams = self._streams
+        calls = self.calls
+        rejection = route.rejection
         streams.last_stream_id = stream_id
         if stream_id > streams.max_accepted_stream_id:
             streams.record_reset(stream_id)
@@ -452,7 +459,9 @@ class Http2Connection:
 
         Returns False if the frame must take the general path, `_handle_data`.
         """
-        handler, receive_window, size = stream.handler, stream.receive_window, end - start
+        handler = stream.handler
+        receive_window = stream.receive_window
+        size = end - start
         if (
             handler is None
             or stream.remote_closed
@@ -533,7 +542,8 @@ class Http2Connection:
         """Writes the buffered frames to the transport. Then resumes the streams, calls and frame
         parsing that were waiting for buffer space, or completes a pending close.
         """
-        outbound, calls = self._outbound_flow, self.calls
+        outbound = self._outbound_flow
+        calls = self.calls
         # Streams are closed in batches, so their services may still send after the half-close.
         transport = None if self._half_closed else calls.transport
         outbound.flush(transport)

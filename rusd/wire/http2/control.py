@@ -135,7 +135,8 @@ class ControlFrameHandler:
             raise Http2ConnectionError(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS length")
         self.charge_frame(now)
         outbound = self._outbound
-        initial_window, max_frame = outbound.initial_window, outbound.max_frame_bytes
+        initial_window = outbound.initial_window
+        max_frame = outbound.max_frame_bytes
         for identifier, value in unpack_setting(payload):
             # No response uses HPACK's dynamic table, so the client's size for it does not matter.
             if identifier == Setting.ENABLE_PUSH and value > 1:
@@ -171,7 +172,8 @@ class ControlFrameHandler:
         """Applies grpc-go's keepalive enforcement policy, with etcd's settings, to a
         client ping.
         """
-        limits, progress = self._limits, self._outbound.response_progress
+        limits = self._limits
+        progress = self._outbound.response_progress
         if limits.keepalive_min_time <= 0:
             return
         min_interval = (

@@ -242,7 +242,8 @@ class HeaderDecoder:
         Common short fields are decoded here for speed. At the first field with a large index or
         length, the `hpack` library takes over for the rest of the block.
         """
-        table, dynamic = self._table, self._table.dynamic_entries
+        table = self._table
+        dynamic = self._table.dynamic_entries
         fields: list[HeaderField] = []
         position = 0
         try:
@@ -266,7 +267,8 @@ class HeaderDecoder:
                 if byte & 0x60 == 0x20:  # table size update
                     break
                 mask = 0x3F if byte & 0x40 else 0x0F
-                index, start = byte & mask, position + 1
+                index = byte & mask
+                start = position + 1
                 if index == mask:
                     index += block[start]
                     if block[start] & 0x80:

@@ -31,7 +31,8 @@ class _Http2Exchange:
     def __init__(self, stream: Stream, handler: HttpHandler) -> None:
         self.headers: list[tuple[str, str]] = []
         self.listener: HttpStreamListener | None = None
-        self._stream, self._handler = stream, handler
+        self._stream = stream
+        self._handler = handler
         self.remote = stream.connection.remote
         self._is_head_request = stream.head.metadata[b":method"] == b"HEAD"
 

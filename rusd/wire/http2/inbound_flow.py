@@ -111,7 +111,8 @@ class InboundFlow:
         message over 64 KiB must first reserve its size in the connection's budget for large
         messages, and then in the server's `MemoryBudget`.
         """
-        window, reader = stream.receive_window, stream.reader
+        window = stream.receive_window
+        reader = stream.reader
         missing = reader.missing_bytes
         if not missing:
             # Undelivered messages keep their share of the window. A plain HTTP body does not,
@@ -131,7 +132,8 @@ class InboundFlow:
     def _reserve_memory(self, stream: Stream) -> None:
         reservation = self.reservations.get(stream.id)
         if reservation is None:
-            calls, reader = stream.connection, stream.reader
+            calls = stream.connection
+            reader = stream.reader
             reservation = Reservation(self._memory, (calls.user, calls.remote))
             self.reservations[stream.id] = reservation
             try:

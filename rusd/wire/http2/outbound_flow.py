@@ -138,7 +138,9 @@ class OutboundFlow:
         """Drops the callbacks after the connection has closed. This breaks a reference cycle, which
         matters because the garbage collector runs rarely (`rusd.server.run`).
         """
-        self.mark_dirty, self.on_drained, self._on_buffered = _noop, _noop, _noop
+        self.mark_dirty = _noop
+        self.on_drained = _noop
+        self._on_buffered = _noop
 
     def write(self, *chunks: bytes | memoryview, size: int) -> None:
         """Buffers encoded frames for the next flush. `size` is their total payload size
@@ -152,8 +154,11 @@ class OutboundFlow:
 
     def flush(self, transport: asyncio.Transport | None) -> None:
         """Writes the buffered frames to `transport`, or discards them if it is None."""
-        chunks, size = self.chunks, self.unflushed_bytes
-        self.chunks, self.needs_flush, self.unflushed_bytes = [], False, 0
+        chunks = self.chunks
+        size = self.unflushed_bytes
+        self.chunks = []
+        self.needs_flush = False
+        self.unflushed_bytes = 0
         if transport is None or not chunks:
             return
         if size > _WRITELINES_MIN_BYTES and size > len(chunks) * _WRITELINES_MIN_MEAN_CHUNK_BYTES:

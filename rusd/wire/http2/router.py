@@ -125,7 +125,8 @@ class Router:
             text = f'invalid gRPC request content-type "{content_type.decode("latin-1")}"'
             status = encode_trailers(Status(Code.INVALID_ARGUMENT, text))
             return RouteResult(head, rejection=_UNSUPPORTED_MEDIA_TYPE + status)
-        batch, method = self._batches.get(path), self._stream_methods.get(path)
+        batch = self._batches.get(path)
+        method = self._stream_methods.get(path)
         if batch is None and method is None:
             return RouteResult(head, rejection=self._unknown_method_response(path))
         if encoding not in ACCEPTED_ENCODINGS:

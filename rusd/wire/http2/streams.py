@@ -232,7 +232,8 @@ class Stream(OpenCall):
             self.headers_sent = True
             self._outbound.write_headers(self.id, block, 0)
         if last:
-            self.final_status, self.handler = b"", None
+            self.final_status = b""
+            self.handler = None
         if body:
             self._outbound.enqueue(self, (body,), len(body))
         elif last and not self.send_queue.size:

@@ -46,7 +46,8 @@ class ReceiveWindow:
         self._consumed_bytes += size
         if self._consumed_bytes * 2 < self._size:
             return 0
-        increment, self._consumed_bytes = self._consumed_bytes, 0
+        increment = self._consumed_bytes
+        self._consumed_bytes = 0
         self.extend(increment)
         return increment
 
@@ -99,7 +100,9 @@ class SendQueue:
     def clear(self) -> None:
         """Drops all queued data."""
         self._chunks.clear()
-        self.size, self.pinned_bytes, self.may_start_mid_message = 0, 0, False
+        self.size = 0
+        self.pinned_bytes = 0
+        self.may_start_mid_message = False
 
 
 class LargeMessageBudget(Generic[T]):

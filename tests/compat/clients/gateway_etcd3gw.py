@@ -28,7 +28,8 @@ def check_watches(client: etcd3gw.Etcd3Client) -> None:
     events, cancel = client.watch("gw/w")
     client.put("gw/w", "1")
     client.delete("gw/w")
-    first, second = next(events), next(events)
+    first = next(events)
+    second = next(events)
     cancel()
     assert first["kv"]["value"] == b"1", first
     assert second["type"] == "DELETE", second

@@ -50,7 +50,8 @@ def build(engine: DockerEngine, *, compiled: bool) -> None:
     """
     if not engine.docker("images", "--quiet", _BASE_IMAGE):
         with tempfile.TemporaryDirectory(prefix="rusd-containers-") as name:
-            root, archive = Path(name, "bare"), Path(name, "bare.tar")
+            root = Path(name, "bare")
+            archive = Path(name, "bare.tar")
             create_debian_root(
                 root, _BASE_IMAGE.rpartition("-")[2], ("python3-dev", "python3-venv")
             )

@@ -149,7 +149,8 @@ def pins(lock: Path) -> dict[str, str]:
 
 
 def test_image_pins_the_tested_versions_of_all_dependencies() -> None:
-    image, tested = pins(_LOCK), pins(ROOT / "requirements/dev.lock")
+    image = pins(_LOCK)
+    tested = pins(ROOT / "requirements/dev.lock")
     assert image.items() <= tested.items()
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     needed = {re.split(r"[^a-z0-9-]", each.lower())[0] for each in project["dependencies"]}

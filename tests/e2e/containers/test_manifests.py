@@ -64,7 +64,8 @@ def test_members_advertise_their_headless_service_dns_names(
     for name, config in configs.items():
         check_bootstrap(config)
         assert (config.notices, config.ignored, config.name) == ((), (), name)
-        (client,), (peer,) = config.advertise_client_urls, config.initial_advertise_peer_urls
+        (client,) = config.advertise_client_urls
+        (peer,) = config.initial_advertise_peer_urls
         assert client.host == peer.host == f"{name}.{domain}"
     assert [each.name for each in configs["rusd-0"].initial_cluster] == list(_NAMES)
 
@@ -139,7 +140,9 @@ def pods(manifests: Resources, container: Manifest, tmp_path: Path) -> Iterator[
     made = []
     for name, host in hosts.items():
         pod = Pod(rusd_command(), tmp_path / name, name=name)
-        pod.host, pod.port, pod.ports = host, ports["client"], ports
+        pod.port = ports["client"]
+        pod.host = host
+        pod.ports = ports
         text = "\n".join(
             f"--{variable.removeprefix('ETCD_').lower().replace('_', '-')}={value}"
             for variable, value in manifests.environment(container, name).items()
@@ -161,7 +164,8 @@ def test_pod_is_live_while_waiting_for_peers_and_ready_once_they_start(
     pods: list[Pod], container: Manifest
 ) -> None:
     first, *others = pods
-    alive, ready = container["livenessProbe"], container["readinessProbe"]
+    alive = container["livenessProbe"]
+    ready = container["readinessProbe"]
     first.launch()
     wait_for(lambda: first.passes_probe(container["startupProbe"]), _TIMEOUT_S, "a started pod")
     assert first.passes_probe(alive)

@@ -45,7 +45,8 @@ def main(stores: str, members: str, only: str) -> None:
     for size in map(int, members.split(",")):
         for store in stores.split(","):
             print(f"\n{store}, members: {size}", flush=True)
-            run_directory, tls = directory / f"{store}-{size}", certificates if size > 1 else None
+            run_directory = directory / f"{store}-{size}"
+            tls = certificates if size > 1 else None
             with running_cluster(commands[store], run_directory, size, certificates=tls) as cluster:
                 urls = [member.client_url for member in cluster.members]
                 plane = ControlPlane(programs, run_directory, certificates, urls)

@@ -21,8 +21,10 @@ class KubeAccess:
         token: str = "",
     ) -> None:
         """Stores the settings without connecting."""
-        self._kubectl, self._kubeconfig = kubectl, kubeconfig
-        self._address, self._context = address, context
+        self._kubectl = kubectl
+        self._kubeconfig = kubeconfig
+        self._address = address
+        self._context = context
         self.token = token
         """The administrator's bearer token, which `api` uses by default."""
 

@@ -32,9 +32,11 @@ def measure_cost(
     store: Cluster, work: Callable[[CheckNamespace], None], namespace: CheckNamespace
 ) -> str:
     """Runs `work`, and describes its duration and the CPU time that all members used."""
-    started_at, used = time.monotonic(), cpu_seconds(store.members)
+    started_at = time.monotonic()
+    used = cpu_seconds(store.members)
     work(namespace)
-    elapsed, used = time.monotonic() - started_at, cpu_seconds(store.members) - used
+    elapsed = time.monotonic() - started_at
+    used = cpu_seconds(store.members) - used
     return f"{elapsed:.1f} s (store: {used:.1f} s of a core)"
 
 

@@ -66,7 +66,8 @@ class ControlPlane(KubeAccess):
         self.port, controllers, scheduler = free_ports(3)
         kubeconfig = self.directory / "kubeconfig"
         kubeconfig.write_text(json.dumps(self._kubeconfig_content()))
-        address, context = ("127.0.0.1", self.port), self.certificates.ssl_context()
+        address = ("127.0.0.1", self.port)
+        context = self.certificates.ssl_context()
         super().__init__(self.programs / "kubectl", kubeconfig, address, context, TOKEN)
         (self.directory / "tokens").write_text(f'{TOKEN},administrator,1,"system:masters"\n')
         key = self.certificates["server.key"]

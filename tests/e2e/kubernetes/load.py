@@ -25,12 +25,15 @@ class ConfigMapLoad:
     ) -> None:
         """Prepares the threads. `path` is the namespace's API path, and `timeout_s` a write's."""
         self._timeout_s = timeout_s
-        self._connect, self._path = connect, f"{path}/configmaps"
-        self._stop_writers, self._stop_watcher = threading.Event(), threading.Event()
+        self._connect = connect
+        self._path = f"{path}/configmaps"
+        self._stop_writers = threading.Event()
+        self._stop_watcher = threading.Event()
         self.written: dict[str, int] = {}
         """The latest acknowledged counter value, by ConfigMap name."""
         self._seen: dict[str, int] = {}
-        self.last_write_at, self.longest_gap = time.monotonic(), 0.0
+        self.last_write_at = time.monotonic()
+        self.longest_gap = 0.0
         self.pause_s = 0.0
         """How long each writer waits between ConfigMaps, on average."""
         self.failed_writes = 0
@@ -93,7 +96,8 @@ class ConfigMapLoad:
 
     def _write(self, writer: int) -> None:
         """Creates ConfigMaps and updates each once. After an error, it moves on to a new one."""
-        api, number = self._connect(seconds=self._timeout_s), 0
+        api = self._connect(seconds=self._timeout_s)
+        number = 0
         while not self._stop_writers.wait(random.uniform(0, 2 * self.pause_s)):
             number += 1
             name = f"load-{writer}-{number}"

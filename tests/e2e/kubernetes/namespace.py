@@ -19,7 +19,8 @@ class CheckNamespace:
 
     def __init__(self, plane: KubeAccess, name: str) -> None:
         """Creates the namespace."""
-        self.plane, self.name = plane, name
+        self.plane = plane
+        self.name = name
         self.api = plane.api()
         self.api_path = f"/api/v1/namespaces/{name}"
         plane.kubectl("create", "namespace", name)

@@ -45,7 +45,9 @@ _COMPACTION_INTERVAL_S: Final = 45
 """Short enough to occur during the test, and long enough for a failback's target to catch up."""
 _WRITE_TIMEOUT_S: Final = 60.0
 _WRITES_PER_STEP: Final = 50
-_LEASE, _LEASE_TTL_S, _LEASED_KEY = 7, 20, b"/test/leased"
+_LEASE = 7
+_LEASE_TTL_S = 20
+_LEASED_KEY = b"/test/leased"
 _MASTER_LEASE_KEY: Final = b"/registry/masterleases/192.0.2.1"
 """The key that the API servers attach to a new lease of 15 s every 10 s."""
 _RELISTS_METRIC: Final = "apiserver_watch_cache_initializations_total"
@@ -82,9 +84,11 @@ class _Migration:
 
     def switch(self, name: str, switchover: Callable[[], object]) -> None:
         """Runs a switchover, asserts that Kubernetes did not notice it, and prints the pause."""
-        load, api = self.load, self.namespace.api
+        load = self.load
+        api = self.namespace.api
         self.namespace.api.close()  # its API server has been restarted
-        relists, master_lease = self._relists(), self.get(_MASTER_LEASE_KEY).create_revision
+        relists = self._relists()
+        master_lease = self.get(_MASTER_LEASE_KEY).create_revision
         events = f"{self.namespace.api_path}/events"
         api.call("POST", events, objects.event(name, self.namespace.name))
         event_key = f"/registry/events/{self.namespace.name}/{name}".encode()
@@ -92,12 +96,11 @@ class _Migration:
 
         load.longest_gap = 0.0
         self.await_writes()
-        usual_gap_s, failed_writes, written = (
-            load.longest_gap,
-            load.failed_writes,
-            len(load.written),
-        )
-        load.longest_gap, started_at = 0.0, time.monotonic()
+        usual_gap_s = load.longest_gap
+        failed_writes = load.failed_writes
+        written = len(load.written)
+        started_at = time.monotonic()
+        load.longest_gap = 0.0
         switchover()
         self.await_writes()
         rate = 2 * (len(load.written) - written) / (time.monotonic() - started_at)
@@ -180,7 +183,8 @@ def _start_control_plane(
     for plane in planes:
         stack.enter_context(closing(plane)).start()
     stack.enter_context(closing(FakeNodes(planes[0].api).start()))
-    namespace, turns = CheckNamespace(planes[0], "load"), itertools.cycle(planes)
+    namespace = CheckNamespace(planes[0], "load")
+    turns = itertools.cycle(planes)
 
     def connect(seconds: float = _WRITE_TIMEOUT_S) -> KubeApiClient:
         return next(turns).api(seconds=seconds)
@@ -190,7 +194,8 @@ def _start_control_plane(
 
 
 def _migrate(migration: _Migration, rusd: Cluster, snapshot: Path) -> None:
-    etcd, load = migration.store, migration.load
+    etcd = migration.store
+    load = migration.load
     print(wait_verified(rusd.start()), flush=True)
     migration.move_to(rusd)
     migration.switch("promotion", lambda: print(run_command(*promote_command(rusd)).stdout))

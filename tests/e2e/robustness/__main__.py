@@ -31,7 +31,8 @@ _FAIL_LINE: Final = re.compile(r"--- FAIL: (\S+) ")
 @click.option("--minutes", default=10.0, show_default=True)
 def main(minutes: float) -> None:
     """Run the tests repeatedly, stop at the first failure, and print the pass counts."""
-    program, etcd = path_from_script("e2e/robustness/build"), path_from_script("fetch-etcd", "3.7")
+    program = path_from_script("e2e/robustness/build")
+    etcd = path_from_script("fetch-etcd", "3.7")
     directory = Path(tempfile.mkdtemp(prefix="rusd-robustness-"))
     print(f"logs: {directory}", flush=True)
     programs = rusd_as_etcd(directory / "programs", etcd)
@@ -41,7 +42,8 @@ def main(minutes: float) -> None:
         "PERSISTED": f"{sys.executable} -m tests.e2e.robustness.persisted",
         "RESULTS_DIR": str(directory / "results"),
     }
-    passed, deadline = Counter[str](), time.monotonic() + 60 * minutes
+    passed = Counter[str]()
+    deadline = time.monotonic() + 60 * minutes
     while not passed or time.monotonic() < deadline:
         for test in _TEST_PATTERNS:
             log = directory / f"{passed.total()}.log"

@@ -33,7 +33,8 @@ _OUTCOME_LABELS = {
 @click.option("--quick", is_flag=True, help="Assume that etcd passes the tests that rusd passes.")
 def main(only: str, jobs: int, quick: bool) -> None:
     """Print the pass counts. Fail if rusd has a failure that is not listed as known."""
-    suites, etcd = path_from_script("e2e/suites/build"), path_from_script("fetch-etcd", "3.7")
+    suites = path_from_script("e2e/suites/build")
+    etcd = path_from_script("fetch-etcd", "3.7")
     directory = Path(tempfile.mkdtemp(prefix="rusd-suites-"))
     print(f"logs: {directory}", flush=True)
     default = rusd_as_etcd(directory / "programs", etcd)

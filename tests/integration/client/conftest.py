@@ -79,7 +79,8 @@ def connect(
             return clients.enter_context(client)
 
         yield create
-    errors, loop.errors = loop.errors, []
+    errors = loop.errors
+    loop.errors = []
     assert errors == []
 
 

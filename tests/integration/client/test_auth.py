@@ -62,7 +62,8 @@ def user(connect: ClientFactory, secure_member: Member, root: Client, namespace:
 
 
 def test_users_roles_and_permissions(root: Client, user: Client, namespace: str) -> None:
-    name, key = namespace, namespace.encode()
+    name = namespace
+    key = namespace.encode()
     assert root.auth.status().enabled
     assert (name in root.auth.users(), name in root.auth.roles()) == (True, True)
     assert root.auth.user_roles(name) == [name]

@@ -71,7 +71,8 @@ def test_replaced_watch_stream_keeps_delivering_without_duplicates(
 ) -> None:
     first, second = proxies
     client = connect([first.endpoint, second.endpoint])
-    watch, pool = client.watch("slow-key"), client._core._transport.pool
+    watch = client.watch("slow-key")
+    pool = client._core._transport.pool
     subscription = watch._core._subscription
     assert subscription is not None
     assert pool.current is not None

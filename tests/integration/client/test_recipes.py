@@ -351,7 +351,8 @@ def test_cache_lists_again_after_compaction(
 
 
 def test_instance_is_discovered_and_registered_again_after_losing_its_lease(db: Client) -> None:
-    service, instance = db.service("web"), Instance("10.0.0.1:80", {"zone": "a"})
+    service = db.service("web")
+    instance = Instance("10.0.0.1:80", {"zone": "a"})
     db.put("web/not-an-instance", "text")
     observed = service.observe()
     assert next(observed) == ()

@@ -26,7 +26,8 @@ def test_rollback_relists_caches_fails_watches_and_loses_locks(
         running_member(command, tmp_path, FAST_FLAGS) as member,
         closing(FaultProxy(member.host, member.port)) as proxy,
     ):
-        db, client = connect(member.endpoint), connect(proxy.endpoint)
+        db = connect(member.endpoint)
+        client = connect(proxy.endpoint)
         db.put("c/kept", "saved")
         session = client.session(LONG_TTL)
         proxy.kill()
@@ -34,7 +35,8 @@ def test_rollback_relists_caches_fails_watches_and_loses_locks(
         shutil.copytree(member.data_dir, tmp_path / "backup")
         member.start()
         proxy.restore()
-        cache, watch = client.cache("c/"), client.watch("c/", prefix=True)
+        cache = client.cache("c/")
+        watch = client.watch("c/", prefix=True)
         lock = client.lock("q", session=session)
         assert lock.acquire()
         lost = [client.put("c/lost", "").revision for _ in range(5)][-1]

@@ -129,7 +129,8 @@ def test_slow_consumer_has_a_bounded_buffer_and_delays_no_other(
     db: Client, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(watch_stream, "MAX_BUFFER_BYTES", 20_000)
-    slow, fast = db.watch("k"), db.watch("k")
+    slow = db.watch("k")
+    fast = db.watch("k")
     written = [b"%d" % number * 2000 for number in range(10, 40)]
     for value in written:
         db.put("k", value)

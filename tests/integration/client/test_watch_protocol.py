@@ -123,7 +123,8 @@ def test_progress_from_before_a_watch_does_not_skip_its_events(
 def test_progress_does_not_fill_the_buffer_of_a_quiet_watch(
     script: ScriptedWatchServer, client: Client
 ) -> None:
-    quiet, marker = client.watch("quiet"), client.watch("marker")
+    quiet = client.watch("quiet")
+    marker = client.watch("marker")
     for revision in range(101, 110):
         script.send(0, revision)
     script.send(1, 110, 110)

@@ -44,7 +44,8 @@ class RecordedLoad:
         self.writes: list[AcknowledgedPut] = []
         self.keyspace_at: dict[int, dict[bytes, bytes]] = {}
         """The recorded keys and values, by revision."""
-        self._cluster, self._random = cluster, rng
+        self._cluster = cluster
+        self._random = rng
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
         self._thread.start()
@@ -172,7 +173,8 @@ def test_archive_works_over_a_slow_and_unreliable_link(tmp_path: Path) -> None:
     value = random.randbytes(1_000_000)
     with object_store("minio", tmp_path / "store") as store, store_proxy(store.port) as proxy:
         variables = {**store.variables, "AWS_ENDPOINT_URL": proxy.url}
-        proxy.rule, proxy.bytes_per_s = busy_at_first, 1_000_000
+        proxy.rule = busy_at_first
+        proxy.bytes_per_s = 1_000_000
         member = Member(rusd_command(), tmp_path / "member", (f"--archive-url={URL}",))
         member.environment = variables
         with closing(member.start()):

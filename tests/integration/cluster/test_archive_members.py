@@ -42,7 +42,8 @@ def restored_keys(url: str, output: Path, *flags: str) -> set[bytes]:
 def transfer_leadership(cluster: Cluster, member: Member) -> None:
     """Returns once `member` has been elected, even if it has yielded since."""
     target = status(member).header.member_id
-    elected, seen = f"{target:x} at term", len(member.log)
+    elected = f"{target:x} at term"
+    seen = len(member.log)
     request = rpc.MoveLeaderRequest(targetID=target)
 
     def has_led() -> bool:
@@ -64,10 +65,12 @@ def metric(member: Member, name: str) -> float:
 def test_member_without_flags_inherits_the_archive_and_yields_without_the_key(
     tmp_path: Path,
 ) -> None:
-    url, key = f"file://{tmp_path / 'archive'}", write_key_file(tmp_path / "key")
+    url = f"file://{tmp_path / 'archive'}"
+    key = write_key_file(tmp_path / "key")
     cluster = Cluster(rusd_command(), tmp_path)
     configured, keyless, inheriting = cluster.members
-    configured.flags, inheriting.flags = (f"--archive-url={url}", key), (key,)
+    configured.flags = (f"--archive-url={url}", key)
+    inheriting.flags = (key,)
     keyless.flags = (f"--archive-url={url}",)
     with closing(cluster.start()):
         await_archived(cluster, put(cluster, b"first"))

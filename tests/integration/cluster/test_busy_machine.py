@@ -16,8 +16,9 @@ from tests.support.cluster.calls import MemberChannel, call_member
 from tests.support.members import Member, running_member, rusd_command, wait_for
 
 _LOAD_DURATION_S = 20
-_VALUE_BYTES, _PAUSE_S = 100_000, 0.02
-"""Together, these limit the load to 5 MB per second."""
+# Together, these limit the load to 5 MB per second.
+_VALUE_BYTES = 100_000
+_PAUSE_S = 0.02
 
 
 @pytest.fixture
@@ -26,7 +27,8 @@ def member(tmp_path: Path) -> Iterator[Member]:
 
     Linux divides CPU time between sessions first, regardless of the priorities within them.
     """
-    command, flags = (sys.executable, *rusd_command()), [f"--archive-url=file://{tmp_path}/store"]
+    command = (sys.executable, *rusd_command())
+    flags = [f"--archive-url=file://{tmp_path}/store"]
     with running_member(command, tmp_path, flags) as started:
         wait_for(lambda: "the archive has a new base" in started.log, 60, "a base")
         yield started

@@ -212,7 +212,8 @@ def test_join_authenticates_with_a_password(tmp_path: Path) -> None:
             member.launch()
             return member
 
-        by_client, by_peer = f"--join={first.client_url}", f"--join={first.peer_url}"
+        by_client = f"--join={first.client_url}"
+        by_peer = f"--join={first.peer_url}"
         for member in (join("none", by_peer), join("wrong", by_client, ETCDCTL_USER="root:no")):
             assert member.wait_exit(TIMEOUT_S) == 1
             assert "--join-credentials-file" in member.log.splitlines()[-1]
@@ -275,7 +276,8 @@ def test_members_restored_from_different_snapshots_do_not_form_a_cluster(tmp_pat
 def test_restored_snapshot_is_not_combined_with_the_old_wal(
     tmp_path: Path, wal_has_id: bool
 ) -> None:
-    wal, backup = tmp_path / "wal", tmp_path / "backup.db"
+    wal = tmp_path / "wal"
+    backup = tmp_path / "backup.db"
     with cluster_with_data(tmp_path, 1, [f"--wal-dir={wal}"]) as cluster:
         (member,) = cluster.members
         assert rusd("snapshot", "save", backup, "--endpoints", member.client_url).returncode == 0

@@ -20,10 +20,10 @@ from tests.support.methods import WATCH_METHOD
 
 pytestmark = pytest.mark.timeout(120)
 
-KEYS, VALUE_BYTES = 100, 6000
-"""Values this large are stored only in the events table, which a member does not read at
-startup.
-"""
+# Values this large are stored only in the events table, which a member does not read at startup.
+KEYS = 100
+VALUE_BYTES = 6000
+
 
 BATCH_SIZE = 10
 STATE = "state"
@@ -52,15 +52,13 @@ def _corrupt_table(member: Member, table: str) -> Path:
     """Stops a member and flips a bit in the largest SST file of a table. Returns the file."""
     member.stop()
     engine = Engine(member.data_dir / "member")
-    directory, rows = (
-        engine.path,
-        Counter(
-            {
-                str(file["name"]): int(file["size"])
-                for file in engine.tables.state.live_files()
-                if _table_of(file["start_key"]) == table
-            }
-        ),
+    directory = engine.path
+    rows = Counter(
+        {
+            str(file["name"]): int(file["size"])
+            for file in engine.tables.state.live_files()
+            if _table_of(file["start_key"]) == table
+        }
     )
     engine.close()
     ((name, size),) = rows.most_common(1)

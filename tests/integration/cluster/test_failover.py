@@ -102,7 +102,8 @@ def test_last_member_takes_over_from_a_leader_killed_after_removing_itself(
         other.kill()
         leader.kill()
         logs = [Wal(wal_directory(member.data_dir, "")) for member in (leader, other)]
-        term, index = logs[0].hard_state.term, logs[0].last_index + 1
+        term = logs[0].hard_state.term
+        index = logs[0].last_index + 1
         change = MemberChange(MemberAction.REMOVE, removed).to_conf_change(origin=0, sequence=0)
         logs[0].append([Entry(term, index, change.encode(), EntryKind.CONF_CHANGE)])
         logs[1].append(list(logs[0].entries(after=logs[1].last_index)))

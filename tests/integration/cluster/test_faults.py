@@ -108,7 +108,8 @@ def test_partitioned_leader_loses_no_writes_and_reports_no_leader(
 ) -> None:
     """Streams that require a leader fail, while a new leader serves the load."""
     machines = start_machines(network=True)
-    cluster, network = machines.cluster, machines.network
+    cluster = machines.cluster
+    network = machines.network
     assert network is not None
     leader = cluster.leader()
     with closing(CheckedRun(cluster, seed)) as run, leader.channel() as channel:

@@ -77,7 +77,8 @@ class Launcher:
         def all_serve() -> bool:
             assert self.process.poll() is None, self.text
             rows = self.latest_table().values()
-            roles, healths = [row[2] for row in rows], [row[3] for row in rows]
+            roles = [row[2] for row in rows]
+            healths = [row[3] for row in rows]
             return roles.count("leader") == 1 and healths.count("healthy") == count
 
         wait_for(all_serve, _TIMEOUT_S, f"{count} members:\n{self.text}")

@@ -35,8 +35,10 @@ from tests.support.programs import run_command
 
 pytestmark = pytest.mark.soak
 
-_USER, _PASSWORD = "app", "secret"
-_LEASE, _LEASE_TTL_S = 7, 3600
+_USER = "app"
+_PASSWORD = "secret"
+_LEASE = 7
+_LEASE_TTL_S = 3600
 _WRITES_PER_STEP = 200
 _REPLAY_MAX_PAUSE_S = 0.3
 """Slows the clients down during a failback, whose serial replay must outpace them."""
@@ -120,7 +122,8 @@ def _return_to_etcd(
     migration: _Migration, snapshot: Path, during_replay: Callable[[], None] = lambda: None
 ) -> None:
     """Fails back, moves the clients to etcd, and stops rusd."""
-    etcd, run = migration.etcd, migration.run
+    etcd = migration.etcd
+    run = migration.run
 
     def start_replay() -> None:
         run.workload.await_writes(2 * _WRITES_PER_STEP, STEP_TIMEOUT_S)

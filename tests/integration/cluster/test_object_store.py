@@ -330,7 +330,8 @@ class TestConformance:
     ids=lambda fault: str(fault.status),
 )
 def test_transient_errors_are_retried(s3: Opener, proxy: StoreProxy, fault: Response) -> None:
-    store, failed = s3(), set[tuple[str, str]]()
+    store = s3()
+    failed = set[tuple[str, str]]()
 
     def fail_once(request: Request) -> Response | None:
         is_new = (request.method, request.path) not in failed
@@ -413,7 +414,8 @@ def test_failed_upload_is_aborted(s3: Opener, proxy: StoreProxy, prefix: str) ->
 
 @pytest.mark.usefixtures("gcs")
 def test_gcs_upload_retries_a_part_and_is_aborted(proxy: StoreProxy, prefix: str) -> None:
-    translate, fail = proxy.rule, for_first_requests(1, lambda _: _SLOW_DOWN, is_part)
+    translate = proxy.rule
+    fail = for_first_requests(1, lambda _: _SLOW_DOWN, is_part)
     proxy.rule = lambda request: fail(request) or translate(request)
     with closing(open_store(f"gs://backups/{prefix}", _RETRY_S)) as store:
         write(store, "a", _LARGE * 2)
@@ -471,7 +473,8 @@ sys.stdin.read()
 store.close()
 """
     proxy.rule = proxy.hang
-    command, pipe = (sys.executable, "-c", program), subprocess.PIPE
+    command = (sys.executable, "-c", program)
+    pipe = subprocess.PIPE
     with subprocess.Popen(command, stdin=pipe, stderr=pipe, text=True) as process:
         try:
             wait_for(lambda: bool(proxy.seen), _RETRY_S, "a request")
@@ -482,7 +485,8 @@ store.close()
 
 
 def test_download_resumes_at_its_offset(s3: Opener, proxy: StoreProxy) -> None:
-    data, ranges = _LARGE[:250_000], []
+    data = _LARGE[:250_000]
+    ranges = []
     s3().create("a", data)
 
     def cut(request: Request) -> Response:
@@ -520,7 +524,8 @@ def test_slow_link_is_not_a_timeout(
     s3: Opener, proxy: StoreProxy, size: int, downloads: int, stall_s: float
 ) -> None:
     """At 1 Mbit/s, each transfer takes longer than `stall_s`."""
-    store, small = s3(stall_s=stall_s), _LARGE[: min(size, 500_000)]
+    store = s3(stall_s=stall_s)
+    small = _LARGE[: min(size, 500_000)]
     s3().create("small", small)
     proxy.bytes_per_s = 125_000
     write(store, "large", _LARGE[:size])
@@ -625,7 +630,8 @@ def test_bad_listing_is_not_an_empty_one(s3: Opener, proxy: StoreProxy, body: by
 
 @pytest.mark.parametrize("status", [200, 403])
 def test_huge_response_is_not_buffered(s3: Opener, proxy: StoreProxy, status: int) -> None:
-    store, response = s3(retry_s=0), Response(status, bytes(48 << 20))
+    store = s3(retry_s=0)
+    response = Response(status, bytes(48 << 20))
     proxy.rule = lambda _: response
     tracemalloc.start()
     try:
@@ -692,7 +698,9 @@ def test_credentials_from_a_file(
 def test_rotated_credentials_file_is_read_again(
     s3: Opener, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    keys, path, store = take_keys(monkeypatch), Path.home() / ".aws/credentials", s3()
+    keys = take_keys(monkeypatch)
+    path = Path.home() / ".aws/credentials"
+    store = s3()
     with pytest.raises(StoreError, match="no AWS credentials were found"):
         names(store)
     write_profile(path, "default", "revoked", "revoked")
@@ -785,7 +793,8 @@ def test_private_ca_is_trusted_when_configured(
 def test_echoed_credentials_reach_no_error_or_log(
     s3: Opener, proxy: StoreProxy, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    key_id, token = "KEYID", "tok/en+" + secrets.token_hex(200)
+    key_id = "KEYID"
+    token = "tok/en+" + secrets.token_hex(200)
     monkeypatch.setenv("AWS_ACCESS_KEY_ID", key_id)
     monkeypatch.setenv("AWS_SESSION_TOKEN", token)
     caplog.set_level(logging.DEBUG)

@@ -68,7 +68,8 @@ def test_quotas_survive_restores_and_etcd_reads_the_snapshot(
     call(member, QuotaDeleteRequest(prefix=b"gone"))
     put(member, "large", "v" * 70_000, lease=grant(member, lease=-1))
     put(member, "empty", "")
-    expected, keys = call(member, QuotaListRequest()).quotas, keys_at(member)
+    expected = call(member, QuotaListRequest()).quotas
+    keys = keys_at(member)
     snapshot = save_snapshot(member, tmp_path / "snapshot.db")
     member.terminate()
 

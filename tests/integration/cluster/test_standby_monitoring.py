@@ -97,7 +97,8 @@ def test_doctor_reports_a_fence_and_not_corruption(start_member: StartMember) ->
 def test_every_member_shows_why_the_leader_cannot_seed(
     start_member: StartMember, tmp_path: Path
 ) -> None:
-    source, archive = start_member(rusd_command()), tmp_path / "archive"
+    source = start_member(rusd_command())
+    archive = tmp_path / "archive"
     archive.mkdir()
     flags = (f"--standby-of={source.client_url}", f"--archive-url=file://{archive}")
     with closing(Cluster(rusd_command(), tmp_path, flags=flags)) as cluster:
@@ -132,7 +133,8 @@ def _history(member: Member, key: str) -> list[dict[str, Any]]:
 def test_history_and_archive_of_a_standby_span_a_reseeding_and_a_forced_promotion(
     start_member: StartMember, etcd_command: Sequence[str], tmp_path: Path
 ) -> None:
-    source, url = start_member(etcd_command), f"file://{tmp_path}/archive"
+    source = start_member(etcd_command)
+    url = f"file://{tmp_path}/archive"
     (tmp_path / "archive").mkdir()
     put(source, b"k", b"seeded")
     put(source, b"gone")

@@ -99,7 +99,8 @@ def test_wiped_member_does_not_vote_or_rejoin_until_the_others_have_a_quorum(
     """Under its old ID it could elect a member that lacks writes which it had acknowledged."""
     with cluster_with_data(tmp_path) as cluster:
         wiped, survivor, down = cluster.members
-        voters, old_id = voter_ids(survivor), member_id(wiped)
+        voters = voter_ids(survivor)
+        old_id = member_id(wiped)
         down.kill()
         wiped.kill()
         shutil.rmtree(wiped.data_dir)
@@ -216,7 +217,8 @@ def test_corrupt_member_that_cannot_rejoin_leaves_its_data_in_place(
         member = cluster.members[-1]
         old_id = member_id(member)
         member.kill()
-        member.flags, files = flags, wal_files(member)
+        files = wal_files(member)
+        member.flags = flags
         corrupt_wal(member)
         launch_and_settle(member)
         assert_not_serving(member)
@@ -284,7 +286,8 @@ def test_member_on_an_old_disk_copy_is_not_quarantined_with_auto_rejoin_disabled
         member.kill()
         shutil.rmtree(member.data_dir)
         (tmp_path / "copy").rename(member.data_dir)
-        member.flags, files = NO_AUTO_REJOIN, wal_files(member)
+        files = wal_files(member)
+        member.flags = NO_AUTO_REJOIN
         launch_and_settle(member)
         assert wal_files(member) == files
         assert voter_ids(leader) == voters

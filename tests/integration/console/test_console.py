@@ -20,7 +20,8 @@ import rusd.testing
 from rusd.testing import CallFailedError, Cluster, Member
 from tests.integration.console.conftest import OpenPage
 
-KEY_COUNT, MAX_TXN_OPS = 100_000, 5000
+KEY_COUNT = 100_000
+MAX_TXN_OPS = 5000
 TITLE_SELECTOR = "main h1:visible, main [role=tree]:visible"
 PAGES = ("cluster", "keys", "leases", "load", "access")
 

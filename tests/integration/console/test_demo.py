@@ -21,7 +21,8 @@ class Terminal:
         pid, self.fd = pty.fork()
         if pid == 0:
             os.execv(command[0], command)
-        self.pid, self.output = pid, ""
+        self.pid = pid
+        self.output = ""
 
     def wait_for_output(self, pattern: str) -> re.Match[str]:
         """Waits for output that matches `pattern` after the previous match, and returns

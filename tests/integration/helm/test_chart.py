@@ -102,7 +102,8 @@ def test_defaults_are_three_protected_members_with_compaction(defaults: Resource
     ]
     assert config.auto_compaction_period == 3600
     assert defaults["StatefulSet", "db-rusd"]["spec"]["replicas"] == 3
-    pod, budget = defaults.pod("StatefulSet", "db-rusd"), defaults["PodDisruptionBudget", "db-rusd"]
+    pod = defaults.pod("StatefulSet", "db-rusd")
+    budget = defaults["PodDisruptionBudget", "db-rusd"]
     assert selects(budget["spec"]["selector"]["matchLabels"], pod)
     spread = pod["spec"]["topologySpreadConstraints"][0]
     assert spread["topologyKey"] == "kubernetes.io/hostname"
@@ -130,7 +131,8 @@ def test_pods_are_restricted_and_only_members_are_selected(
 
 def test_scaling_runs_the_hook_and_does_not_restart_pods(render: Render) -> None:
     restore = "startFromArchive.enabled=true,startFromArchive.url=s3://a/b"
-    three, five = render(restore), render(restore, "replicaCount=5")
+    three = render(restore)
+    five = render(restore, "replicaCount=5")
     assert five.pod("StatefulSet", "db-rusd") == three.pod("StatefulSet", "db-rusd")
     hook = five["Job", "db-rusd-scale"]["metadata"]["annotations"]["helm.sh/hook"]
     assert hook == "pre-upgrade,pre-rollback"
@@ -156,12 +158,14 @@ def test_zero_replicas_have_no_hook(render: Render, defaults: Resources) -> None
 
 def test_generated_certificates_cover_the_names_and_separate_peers(render: Render) -> None:
     resources = render(_TLS, "auth.client.enableAuthentication=true,extraDnsNames={db.example.com}")
-    config, pod = resources.config("db-rusd-0"), resources.pod("StatefulSet", "db-rusd")
+    config = resources.config("db-rusd-0")
+    pod = resources.pod("StatefulSet", "db-rusd")
 
     def certificate(path: str) -> x509.Certificate:
         return x509.load_pem_x509_certificate(resources.secret(*mounted_file(resources, pod, path)))
 
-    server, peer = certificate(config.cert_file), certificate(config.peer_cert_file)
+    server = certificate(config.cert_file)
+    peer = certificate(config.peer_cert_file)
     services = ("db-rusd", f"db-rusd.{NAMESPACE}.svc.cluster.local", "db.example.com", "127.0.0.1")
     assert all(matches_host(server, host) for host in (f"db-rusd-6.{_DOMAIN}", *services))
     assert matches_host(peer, f"db-rusd-6.{_DOMAIN}")
@@ -181,7 +185,8 @@ def test_existing_secret_and_cert_manager_each_supply_a_port(render: Render) -> 
         _TLS,
         "auth.client.existingSecret=mine,certManager.enabled=true,certManager.issuerRef.name=ca",
     )
-    config, pod = resources.config("db-rusd-0"), resources.pod("StatefulSet", "db-rusd")
+    config = resources.config("db-rusd-0")
+    pod = resources.pod("StatefulSet", "db-rusd")
     assert mounted_file(resources, pod, config.key_file) == ("mine", "key.pem")
     assert not config.trusted_ca_file, "it would make client certificates mandatory"
     assert [key for key in resources if key[0] in ("Secret", "Certificate")] == [
@@ -224,7 +229,8 @@ def test_archive_and_restore_from_another_archive(render: Render) -> None:
         "--set-json=startFromArchive.at=12000000",
         "startFromArchive.keySecret=old-key",
     )
-    config, pod = resources.config("db-rusd-1"), resources.pod("StatefulSet", "db-rusd")
+    config = resources.config("db-rusd-1")
+    pod = resources.pod("StatefulSet", "db-rusd")
     assert config.archive_url == "s3://backups/new"
     assert mounted_file(resources, pod, config.archive_key_file) == ("new-key", "archive.key")
     for field in ("containers", "initContainers"):
@@ -241,7 +247,8 @@ def test_restore_from_a_snapshot_creates_the_pods_member(render: Render) -> None
         "startFromSnapshot.enabled=true,startFromSnapshot.existingClaim=backups",
         "startFromSnapshot.snapshotFilename=etcd.db",
     )
-    arguments, config = restore_arguments(resources), resources.config("db-rusd-1")
+    arguments = restore_arguments(resources)
+    config = resources.config("db-rusd-1")
     assert arguments[:2] == ["snapshot", "restore"]
     flags = restore_snapshot.parse_arguments(arguments[2:])
     assert flags["args"] == ("/etc/rusd/restore/etcd.db",)
@@ -275,10 +282,8 @@ def test_standby_uses_the_sources_credentials_and_sets_no_password(render: Rende
 
 def test_read_replicas_join_and_have_a_service_of_their_own(render: Render) -> None:
     resources = render("readReplicas.replicaCount=2")
-    config, pod = (
-        resources.config("db-rusd-replica-1"),
-        resources.pod("StatefulSet", "db-rusd-replica"),
-    )
+    config = resources.config("db-rusd-replica-1")
+    pod = resources.pod("StatefulSet", "db-rusd-replica")
     assert config.read_replica
     assert config.join[0].host == f"db-rusd.{NAMESPACE}.svc.cluster.local"
     for service, expected in (("", False), ("-replica", True), ("-headless", True)):
@@ -345,7 +350,8 @@ def test_pod_and_service_settings_are_passed_on(render: Render) -> None:
         '--set-json=extraEnvVars=[{"name": "ETCD_LOG_LEVEL", "value": "warn"},'
         '{"name": "ETCD_QUOTA_BACKEND_BYTES", "value": 8589934592}]',
     )
-    config, pod = resources.config("db-rusd-0"), resources.pod("StatefulSet", "db-rusd")
+    config = resources.config("db-rusd-0")
+    pod = resources.pod("StatefulSet", "db-rusd")
     assert (config.log_level, config.quota_backend_bytes) == ("warn", 8 << 30)
     assert container_of(resources)["image"] == "mirror/rusd@sha256:00"
     assert pod["spec"]["imagePullSecrets"] == [{"name": "pull"}]
@@ -414,7 +420,8 @@ def test_hook_settings_are_passed_on(render: Render) -> None:
         f"--set-json=preUpgradeJob={json.dumps(settings)}",
         "nodeSelector.disk=ssd,affinity.nodeAffinity.a=b,affinity.podAntiAffinity.c=d",
     )
-    job, pod = resources["Job", "db-rusd-scale"], resources.pod("Job", "db-rusd-scale")["spec"]
+    job = resources["Job", "db-rusd-scale"]
+    pod = resources.pod("Job", "db-rusd-scale")["spec"]
     assert job["metadata"]["annotations"]["owner"] == "db"
     assert job["spec"]["activeDeadlineSeconds"] == 780
     assert (pod["nodeSelector"], list(pod["affinity"])) == ({"pool": "jobs"}, ["nodeAffinity"])
@@ -533,7 +540,8 @@ def test_subchart_has_the_names_that_apisix_computes(
 
 def test_subchart_honours_the_values_of_milvus(helm: Path, parent: Path) -> None:
     resources = Resources(template(helm, parent, f"--values={parent}/milvus.yaml", _RUSD_IMAGE))
-    config, container = resources.config("db-etcd-0"), container_of(resources, name="db-etcd")
+    config = resources.config("db-etcd-0")
+    container = container_of(resources, name="db-etcd")
     assert (config.auto_compaction_revisions, config.quota_backend_bytes) == (1000, 4 << 30)
     assert (config.heartbeat_interval, config.election_timeout) == (0.5, 2.5)
     assert container["image"] == "example.com/rusd:0.2.0"

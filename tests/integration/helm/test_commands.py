@@ -98,7 +98,8 @@ def test_scale_fails_on_etcd_and_changes_no_member(
 def test_scale_fails_on_an_unidentified_server_that_the_chart_did_not_install(
     member: Member,
 ) -> None:
-    endpoint, flags = f"https://{member.endpoint}", ("--replicas=1", "--timeout=0s")
+    endpoint = f"https://{member.endpoint}"
+    flags = ("--replicas=1", "--timeout=0s")
     result = run_scale(endpoint, member, *flags)
     assert result.exit_code == 1, result.output
     assert "cannot be identified as rusd" in result.output
@@ -136,7 +137,8 @@ def test_scale_names_the_cause_of_a_failure(tmp_path: Path) -> None:
 def test_init_restores_only_an_empty_pod_of_a_cluster_that_is_not_running(
     member: Member, tmp_path: Path
 ) -> None:
-    snapshot, data = tmp_path / "backup.db", tmp_path / "data"
+    snapshot = tmp_path / "backup.db"
+    data = tmp_path / "data"
     run_ctl(member, "snapshot", "save", str(snapshot))
 
     def run_init(*urls: str) -> str:

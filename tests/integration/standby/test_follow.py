@@ -173,7 +173,8 @@ def test_standby_does_not_leave_a_primary_for_a_copy_of_it(lab: Lab, etcd: Membe
     put(etcd, "a")
     call(etcd, rpc.AuthRoleAddRequest(name="role"))
     snapshot = save_snapshot(etcd, lab.directory / "backup.db")
-    standby, copy = lab.standby(etcd), restore(lab.member(etcd.command), snapshot).start()
+    standby = lab.standby(etcd)
+    copy = restore(lab.member(etcd.command), snapshot).start()
     follow = pb.FollowRequest(remote={"endpoints": [copy.client_url]})
     assert "still a primary" in refusal(standby, follow)
     call(etcd, rpc.AuthRoleAddRequest(name="one"))
@@ -285,7 +286,8 @@ def test_data_directory_with_data_is_refused_and_unchanged(lab: Lab, etcd: Membe
     member = lab.member(rusd_command()).start()
     put(member, "mine")
     member.kill()  # so that the write is only in the WAL
-    flags, member.flags = member.flags, [f"--standby-of={etcd.client_url}"]
+    flags = member.flags
+    member.flags = [f"--standby-of={etcd.client_url}"]
     assert "already has data" in _startup_error(member)
     member.flags = flags
     assert [kv.key for kv in keys_at(member.start())] == [b"mine"]

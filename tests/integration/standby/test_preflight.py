@@ -85,7 +85,8 @@ def test_failback_refuses_targets_that_are_separate_clusters(
     primary = lab.member(rusd_command()).start()
     targets = [lab.member(etcd37_command) for _ in range(2)]
     call(primary, failback_request(*targets, prepare=True))
-    snapshot, url = save_snapshot(primary, lab.directory / "snapshot.db"), targets[0].peer_url
+    snapshot = save_snapshot(primary, lab.directory / "snapshot.db")
+    url = targets[0].peer_url
     same = f"--initial-cluster=default={url}", f"--initial-advertise-peer-urls={url}"
     for each in targets:
         restore(each, snapshot, *(same if has_same_ids else ())).start()
@@ -97,10 +98,8 @@ def test_failback_refuses_targets_that_are_separate_clusters(
 def test_failback_refuses_a_target_whose_limit_is_too_low(
     lab: Lab, etcd37_command: tuple[str, ...], flag: str
 ) -> None:
-    primary, target = (
-        lab.member(rusd_command()).start(),
-        lab.member(etcd37_command, f"{flag}=200000"),
-    )
+    primary = lab.member(rusd_command()).start()
+    target = lab.member(etcd37_command, f"{flag}=200000")
     fill(primary, 1)
     call(primary, failback_request(target, prepare=True))
     restore(target, save_snapshot(primary, lab.directory / "snapshot.db")).start()

@@ -87,7 +87,8 @@ def test_full_standby_requests_no_events_and_still_renews_leases(lab: Lab, etcd:
     call(standby, rpc.AlarmRequest(action="ACTIVATE", memberID=1, alarm="NOSPACE"))
     last = put(etcd, "second")
     wait_status(standby, lambda status: "NOSPACE" in status.problem)
-    watches, polls = _calls(etcd, "Watch"), _calls(etcd, "AuthStatus")
+    watches = _calls(etcd, "Watch")
+    polls = _calls(etcd, "AuthStatus")
     assert renew(standby, lease) == 600
     wait_for(lambda: _calls(etcd, "AuthStatus") > polls + 1, CONVERGENCE_TIMEOUT_S, "two polls")
     assert _calls(etcd, "Watch") == watches

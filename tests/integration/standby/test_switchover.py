@@ -52,7 +52,8 @@ pytestmark = pytest.mark.quick
 @contextmanager
 def writing(member: Member) -> Iterator[None]:
     """Puts a key again and again during the block, and asserts that every put applied once."""
-    has_started, must_stop = Event(), Event()
+    has_started = Event()
+    must_stop = Event()
 
     def write() -> None:
         for version in count():
@@ -93,7 +94,8 @@ def test_commands_move_from_etcd_and_back_under_writes(lab: Lab, etcd: Member) -
         standby.start()  # with --standby-of, which must not demote it
         put(standby, "w", "on rusd")
 
-        target, path = lab.member(etcd.command), lab.directory / "failback.db"
+        target = lab.member(etcd.command)
+        path = lab.directory / "failback.db"
         arguments = ("standby", "failback", target.client_url, f"--save-snapshot={path}", *command)
         with (
             writing(standby),
@@ -119,7 +121,8 @@ def test_roles_reverse_between_rusd_clusters(lab: Lab) -> None:
     first = lab.member(rusd_command()).start()
     write_sample(first)
     lease = grant(first, 500)
-    second, third = lab.standby(first), lab.standby(first)
+    second = lab.standby(first)
+    third = lab.standby(first)
     with writing(first):
         promote(second)
         spent_fence = wait_phase(first, pb.FOLLOWING).state.fence
@@ -190,7 +193,8 @@ def test_promotion_is_aborted_if_an_alarm_lifts_the_fence(
 def test_lease_that_is_granted_again_before_the_fence_has_its_new_ttl(
     lab: Lab, etcd: Member
 ) -> None:
-    keyless, attached = grant(etcd, 300), grant(etcd, 300)
+    keyless = grant(etcd, 300)
+    attached = grant(etcd, 300)
     put(etcd, "k", lease=attached)
     with closing(FaultProxy("127.0.0.1", etcd.port)) as link, ThreadPoolExecutor() as threads:
         standby = lab.member(rusd_command(), f"--standby-of=http://{link.endpoint}").start()
@@ -248,7 +252,8 @@ def test_promotion_is_refused_if_its_pause_would_exceed_the_timeout(lab: Lab) ->
 def test_failback_copies_lease_changes_before_it_holds_writes(
     lab: Lab, etcd37_command: tuple[str, ...]
 ) -> None:
-    primary, target = lab.member(rusd_command()).start(), lab.member(etcd37_command)
+    primary = lab.member(rusd_command()).start()
+    target = lab.member(etcd37_command)
     leases = _grant_many(primary, 300)
     put(primary, "k", lease=leases[0])
     restore(target, save_snapshot(primary, lab.directory / "snapshot.db")).start()
@@ -296,13 +301,15 @@ def test_failback_replays_large_deletes_and_reused_leases(
     lab: Lab, etcd37_command: tuple[str, ...]
 ) -> None:
     primary = lab.member(rusd_command()).start()
-    lease, reused = grant(primary), grant(primary, 100)
+    lease = grant(primary)
+    reused = grant(primary, 100)
     put_many(primary, [f"e{n:03}" for n in range(0, 400, 2)], lease)
     put_many(primary, [f"e{n:03}" for n in range(1, 400, 2)])
     put_many(primary, [f"{prefix}{n:03}" for prefix in "abc" for n in range(150)])
     target = lab.member(etcd37_command)
     call(primary, failback_request(target, prepare=True))
-    snapshot, first = save_snapshot(primary, lab.directory / "snapshot.db"), revision_of(primary)
+    snapshot = save_snapshot(primary, lab.directory / "snapshot.db")
+    first = revision_of(primary)
     call(primary, rpc.LeaseRevokeRequest(ID=lease))
     deletes = [{"request_delete_range": {"key": k, "range_end": k + b"~"}} for k in (b"c", b"a")]
     call(primary, rpc.TxnRequest(success=[*deletes, {"request_put": {"key": b"z"}}]))
@@ -313,7 +320,8 @@ def test_failback_replays_large_deletes_and_reused_leases(
     status = wait_status(primary, lambda x: x.state.phase in (pb.FOLLOWING, pb.PRIMARY))
     assert status.state.phase == pb.FOLLOWING, status
     # After a second attempt, the target is compacted.
-    is_first_attempt, last = status.state.replay_attempts == 1, revision_of(primary)
+    is_first_attempt = status.state.replay_attempts == 1
+    last = revision_of(primary)
     assert_same_history(primary, target, since=first if is_first_attempt else last)
     assert lease_ttls(target) == {reused: 900}
 
@@ -331,10 +339,8 @@ def test_failback_replays_large_deletes_and_reused_leases(
 def test_failback_that_cannot_be_exact_leaves_the_primary_writable(
     lab: Lab, etcd37_command: tuple[str, ...], obstacle: str, text: str
 ) -> None:
-    primary, target = (
-        lab.member(rusd_command()).start(),
-        lab.member(etcd37_command, "--max-txn-ops=8"),
-    )
+    primary = lab.member(rusd_command()).start()
+    target = lab.member(etcd37_command, "--max-txn-ops=8")
     put(primary, "a")
     restore(target, save_snapshot(primary, lab.directory / "snapshot.db")).start()
     last = put(primary, "b")
@@ -361,7 +367,8 @@ def test_failback_that_cannot_be_exact_leaves_the_primary_writable(
 def test_failback_refuses_a_snapshot_with_shortened_leases(
     lab: Lab, etcd37_command: tuple[str, ...]
 ) -> None:
-    primary, target = lab.member(rusd_command()).start(), lab.member(etcd37_command)
+    primary = lab.member(rusd_command()).start()
+    target = lab.member(etcd37_command)
     lease = grant(primary, 60)
     remaining = rpc.LeaseTimeToLiveRequest(ID=lease)
     wait_for(lambda: call(primary, remaining).TTL < 50, CONVERGENCE_TIMEOUT_S, "the TTL to fall")

@@ -54,14 +54,17 @@ def count_with_new_entry(cluster: Cluster) -> int:
 def test_failed_start_still_allows_rollback(next_release: Command, tmp_path: Path) -> None:
     with running_member(rusd_command(), tmp_path) as member, socket.socket() as occupied:
         member.stop()
-        before, port = format_of(member), member.port
+        before = format_of(member)
+        port = member.port
         occupied.bind((member.host, 0))
         occupied.listen()
-        member.command, member.port = next_release, occupied.getsockname()[1]
+        member.port = occupied.getsockname()[1]
+        member.command = next_release
         with pytest.raises(NotReadyError, match="in use"):
             member.start()
         assert format_of(member) == before
-        member.command, member.port = rusd_command(), port
+        member.command = rusd_command()
+        member.port = port
         member.start()
 
 

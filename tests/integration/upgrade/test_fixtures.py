@@ -71,7 +71,8 @@ def test_released_data_directory_opens_with_all_data(release: str, tmp_path: Pat
 
 
 def test_released_backup_is_restored(release: str, tmp_path: Path) -> None:
-    backup, member = tmp_path / "backup", Member(rusd_command(), tmp_path / "m1", name="m1")
+    backup = tmp_path / "backup"
+    member = Member(rusd_command(), tmp_path / "m1", name="m1")
     backup.write_bytes(read_fixture(release, "backup.db"))
     restore_backup(rusd_command(), backup, member)
     try:
@@ -107,7 +108,8 @@ def test_replaying_released_wal_gives_identical_rows(
     recorded = extract_data_directory(release, tmp_path)
     level = level_of(release)
     with open_read_only(current_database(recorded / "member")) as tables:
-        expected, swept = all_rows(tables), tables.state.get(_SWEPT_ROW)
+        expected = all_rows(tables)
+        swept = tables.state.get(_SWEPT_ROW)
         membership = Membership.load(tables.state)
     assert membership is not None
     local = membership.members[membership.local_id]

@@ -17,7 +17,8 @@ _PUT_COUNT = 90
 def test_compacted_sst_files_survive_upgrade_and_rollback(
     next_release: Command, tmp_path: Path
 ) -> None:
-    previous, upgraded = rusd_command(), next_release
+    previous = rusd_command()
+    upgraded = next_release
     member = Member(previous, tmp_path)
     written: list[int] = []
     try:
@@ -42,7 +43,8 @@ def test_compacted_sst_files_survive_upgrade_and_rollback(
 def test_values_of_all_sizes_survive_upgrade_and_rollback(
     next_release: Command, tmp_path: Path
 ) -> None:
-    previous, upgraded = rusd_command(), next_release
+    previous = rusd_command()
+    upgraded = next_release
     member = Member(previous, tmp_path)
     written: dict[bytes, bytes] = {}
     try:
@@ -51,7 +53,8 @@ def test_values_of_all_sizes_survive_upgrade_and_rollback(
             member.start()
             for size in (100, 1000, 2000, 4000, 5000):
                 for name in (b"own-%d" % number, b"shared"):
-                    key, value = b"%s-%d" % (name, size), bytes([number]) * size
+                    key = b"%s-%d" % (name, size)
+                    value = bytes([number]) * size
                     call_ok(member, "Put", rpc.PutRequest(key=key, value=value))
                     written[key] = value
             # The values leave memory, so that the next `Range` reads the tables.

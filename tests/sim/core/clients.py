@@ -132,7 +132,8 @@ class ClientWorkload:
 
     def _random_request(self) -> ReadOperation | WriteOperation:
         rng = self._world.rng
-        key, value = rng.choice(KEYS), b"%d" % (self._last_request_number + 1)
+        key = rng.choice(KEYS)
+        value = b"%d" % (self._last_request_number + 1)
         roll = rng.random()
         if roll < 0.35:
             return ReadOperation(key)

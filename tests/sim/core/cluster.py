@@ -58,9 +58,11 @@ class CoreCluster:
         self.counts: Counter[str] = Counter()
         self.is_healed = False
         # Disturbances that `_heal` ends.
-        self.drift, self.sync_delay = schedule.drift, schedule.sync_delay
+        self.drift = schedule.drift
+        self.sync_delay = schedule.sync_delay
         self.sync_failure_rate = schedule.sync_failure_rate
-        self.apply_delay, self.settle_delay = schedule.apply_delay, schedule.settle_delay
+        self.apply_delay = schedule.apply_delay
+        self.settle_delay = schedule.settle_delay
         self._slow_until: dict[int, int] = {}
         voters = tuple(range(1, schedule.members + 1))
         first = Snapshot(FIRST_INDEX, 1, ConfState(voters), (FIRST_EPOCH,))
@@ -83,7 +85,9 @@ class CoreCluster:
         heapq.heappush(self._events, (self.now + delay, self._sequence, action, args))
 
     def _run(self, until: int) -> None:
-        events, pop, digest = self._events, heapq.heappop, self._digest
+        events = self._events
+        pop = heapq.heappop
+        digest = self._digest
         while events and events[0][0] <= until:
             self.now, sequence, action, args = pop(events)
             digest = (digest * 1000003 + self.now * 31 + sequence) % _DIGEST_MODULUS
@@ -299,8 +303,10 @@ class CoreCluster:
         self.is_healed = True
         self.log("", "all faults heal")
         self.network.heal()
-        self.sync_delay, self.sync_failure_rate = min(self.sync_delay, TICK // 5), 0.0
-        self.apply_delay, self.settle_delay = min(self.apply_delay, TICK // 5), 0
+        self.sync_delay = min(self.sync_delay, TICK // 5)
+        self.sync_failure_rate = 0.0
+        self.apply_delay = min(self.apply_delay, TICK // 5)
+        self.settle_delay = 0
         self.drift = min(self.drift, 0.05)
         self._slow_until.clear()
         conf = self.invariants.conf_states[-1]
@@ -439,7 +445,8 @@ class CoreCluster:
         """Isolates or crashes a follower for several election timeouts, and checks that its return
         is harmless.
         """
-        schedule, term = self.schedule, leader.raw.term
+        schedule = self.schedule
+        term = leader.raw.term
         self.count(f"return after {schedule.disturbance}")
         self.log("is cut off: {}", member, schedule.disturbance)
         if schedule.disturbance == "crash":
@@ -476,8 +483,10 @@ class CoreCluster:
         contact it before it creates a Raft core. `tests.sim.matrix` checks that, and also the
         second history that it starts if they are all down.
         """
-        members, election = self._configured_members(), self.schedule.election_ticks
-        leader, first = self._leader(), self.invariants.conf_states[FIRST_INDEX]
+        members = self._configured_members()
+        election = self.schedule.election_ticks
+        leader = self._leader()
+        first = self.invariants.conf_states[FIRST_INDEX]
         voters = self.invariants.conf_states[-1].voters
         followers = [each for each in members if each.id in voters and each is not leader]
         is_healthy = leader is not None and all(each.up for each in members)

@@ -27,7 +27,8 @@ class CoreDisk:
     def __init__(self, state: Snapshot) -> None:
         self.hard_state = HardState(state.term, 0, state.index)
         self.state = state
-        self.base_index, self.base_term = state.index, state.term
+        self.base_index = state.index
+        self.base_term = state.term
         self.log: list[Entry] = []
         self.queued_writes: deque[Ready] = deque()
         self.syncing_writes: list[Ready] = []
@@ -60,7 +61,8 @@ class CoreDisk:
 
     def end_sync(self) -> list[Ready]:
         """Makes the writes that were being synced durable, and returns them."""
-        done, self.syncing_writes = self.syncing_writes, []
+        done = self.syncing_writes
+        self.syncing_writes = []
         for ready in done:
             self._persist(ready)
         return done

@@ -79,7 +79,8 @@ class InvariantChecker:
                     seen[1] == term and (seen[0] is entry or seen[0] == entry),
                     "log matching:", member, "has", entry, "after term", term, "not", seen,
                 )  # fmt: skip
-                before, term = entry.index, entry.term
+                before = entry.index
+                term = entry.term
                 if entry.kind == EntryKind.CONF_CHANGE and member.led_term == entry.term:
                     require(
                         not self._changes_between(member, member.applied, before - 1),
@@ -106,7 +107,8 @@ class InvariantChecker:
 
     def check_restart(self, member: CoreMember) -> None:
         """Checks that a restarted member has recovered everything on its disk."""
-        raw, disk = member.raw, member.disk
+        raw = member.raw
+        disk = member.disk
         require(raw.term >= disk.hard_state.term, member, "forgot its term")
         require(raw.last_index == disk.last_index, member, "forgot some of its log")
         require(raw.commit >= disk.hard_state.commit, member, "forgot what is committed")
@@ -114,7 +116,8 @@ class InvariantChecker:
 
     def _changes_between(self, member: CoreMember, after: int, last: int) -> list[int]:
         """Returns the indexes of the configuration changes in (after, last] of a member's log."""
-        known, term = self._entries, member.raw.log_term
+        known = self._entries
+        term = member.raw.log_term
         return [
             index
             for index in range(after + 1, last + 1)
@@ -135,7 +138,8 @@ class InvariantChecker:
         """Checks that the vote, term or entries that an outgoing message asserts are durable."""
         if message.reject:
             return
-        term, disk = message.term, member.disk
+        term = message.term
+        disk = member.disk
         if message.kind == MessageKind.VOTE_REPLY:
             # Once a later term is durable, the member cannot vote in this one again.
             durable = self._durable_votes[term]
@@ -164,7 +168,9 @@ class InvariantChecker:
     def check_step(self, member: CoreMember) -> None:
         """Checks a core's term, role, commit index and configuration after a step."""
         raw = member.raw
-        term, commit, conf = raw.term, raw.commit, raw.conf_state
+        term = raw.term
+        commit = raw.commit
+        conf = raw.conf_state
         require(
             raw.divergence is None or member.has_lost_disk,
             member, "wrongly reports divergence:", raw.divergence,
@@ -224,7 +230,8 @@ class InvariantChecker:
             )  # fmt: skip
 
     def _check_commit(self, member: CoreMember, commit: int) -> None:
-        raw, terms = member.raw, self.committed_terms
+        raw = member.raw
+        terms = self.committed_terms
         if commit < len(terms):
             require(
                 commit < raw.first_index - 1 or raw.log_term(commit) == terms[commit],

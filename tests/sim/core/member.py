@@ -41,7 +41,9 @@ class CoreMember:
     """A Raft core with its driver, which may be up or down. Its incarnations share one disk."""
 
     def __init__(self, world: CoreCluster, number: int, state: Snapshot) -> None:
-        self.world, self.id, self.disk = world, number, CoreDisk(state)
+        self.world = world
+        self.id = number
+        self.disk = CoreDisk(state)
         self.up = False
         self.has_lost_disk = False
         """Whether the member's disk was replaced, after which it must not participate."""
@@ -88,7 +90,9 @@ class CoreMember:
 
     def start(self) -> None:
         """Starts a new incarnation from the state on the disk."""
-        world, schedule, rng = self.world, self.world.schedule, self.world.rng
+        world = self.world
+        schedule = self.world.schedule
+        rng = self.world.rng
         self.incarnation += 1
         config = RaftConfig(
             id=self.id,
@@ -352,7 +356,8 @@ class CoreMember:
         if not self.is_up(incarnation):
             return
         self._is_apply_scheduled = False
-        world, committed = self.world, self._committed
+        world = self.world
+        committed = self._committed
         batch_size = world.rng.randint(1, len(committed)) if world.apply_delay else len(committed)
         for _ in range(batch_size):
             entry = committed.popleft()
@@ -382,7 +387,8 @@ class CoreMember:
             return self.raw.apply_conf_change(None)
 
     def _truncate(self) -> None:
-        world, schedule = self.world, self.world.schedule
+        world = self.world
+        schedule = self.world.schedule
         if world.rng.random() < schedule.flush_rate:
             self.disk.flush(self.state())
         if world.rng.random() < schedule.compact_rate:
@@ -394,7 +400,8 @@ class CoreMember:
 
     def _serve_reads(self) -> None:
         if self._pending_reads:
-            waiting, self._pending_reads = self._pending_reads, []
+            waiting = self._pending_reads
+            self._pending_reads = []
             for index, context in waiting:
                 if index <= self.applied:
                     self.world.clients.on_readable(self, context)

@@ -118,8 +118,10 @@ MUTATIONS: Final[dict[str, FunctionMutation]] = {
     ),
     "stay-leader-in-a-newer-term": FunctionMutation(
         RaftCore.become_follower,
-        "self.term, self.vote = term, NO_MEMBER",
-        "self.term, self.vote = term, NO_MEMBER\n        if self.leader_state: return",
+        "    self._set_role(Role.FOLLOWER, leader)\n",
+        "        if self.leader_state:\n"
+        "            return\n"
+        "    self._set_role(Role.FOLLOWER, leader)\n",
     ),
     "begin-a-term-with-nothing": FunctionMutation(
         Leader.begin_term,

@@ -27,10 +27,13 @@ class CoreNetwork:
 
     def __init__(self, world: CoreCluster) -> None:
         schedule = world.schedule
-        self._world, self._rng = world, world.rng
+        self._world = world
+        self._rng = world.rng
         self.cut_links: set[tuple[int, int]] = set()
-        self.delay, self.long_delay_rate = schedule.delay, schedule.long_delay_rate
-        self.drop_rate, self.duplicate_rate = schedule.drop_rate, schedule.duplicate_rate
+        self.delay = schedule.delay
+        self.long_delay_rate = schedule.long_delay_rate
+        self.drop_rate = schedule.drop_rate
+        self.duplicate_rate = schedule.duplicate_rate
         self.snapshot_delay = schedule.snapshot_delay
         self.snapshot_loss_rate = schedule.snapshot_loss_rate
 
@@ -39,7 +42,8 @@ class CoreNetwork:
         self.cut_links.clear()
         self.delay = min(self.delay, TICK // 5)
         self.long_delay_rate = self.drop_rate = self.duplicate_rate = 0.0
-        self.snapshot_delay, self.snapshot_loss_rate = min(self.snapshot_delay, 2 * TICK), 0.0
+        self.snapshot_delay = min(self.snapshot_delay, 2 * TICK)
+        self.snapshot_loss_rate = 0.0
 
     def isolate(self, member: int, others: list[int], inbound: bool, outbound: bool) -> None:
         """Cuts a member off from others."""
@@ -51,7 +55,8 @@ class CoreNetwork:
 
     def send(self, sender: CoreMember, message: Message) -> None:
         """Sends a message, which may be delayed, dropped or duplicated."""
-        world, rng = self._world, self._rng
+        world = self._world
+        rng = self._rng
         if message.kind == MessageKind.SNAPSHOT:
             self._send_snapshot(sender, message)
             return

@@ -14,8 +14,10 @@ class ArchiveScripts(ArchiveRun):
 
     def __init__(self, seed: int, on_trace: Callable[[str], None] | None, script: Script) -> None:
         super().__init__(seed, on_trace, **script.settings)
-        self._script, self.production = script, ["m1"]
-        self._has_key, self._has_small_limits = True, False
+        self._script = script
+        self.production = ["m1"]
+        self._has_key = True
+        self._has_small_limits = False
 
     def run_scenario(self) -> None:
         self._add_machine("m1", self.network, self.production, self._archive_flags(True))

@@ -31,7 +31,8 @@ class ClusterScripts(SimulatedCluster):
 
     def __init__(self, seed: int, on_trace: Callable[[str], None] | None, script: Script) -> None:
         super().__init__(seed, on_trace, **{**_SCHEDULE, **script.settings})
-        self._script, self._numbers = script, count()
+        self._script = script
+        self._numbers = count()
         self._on_snapshot_received: Callable[[], None] = lambda: None
 
     def run_faults(self) -> None:
@@ -80,7 +81,8 @@ class ClusterScripts(SimulatedCluster):
         )
         for follower in [each for each in others if each is not leader]:
             self._pause(follower, _QUIESCE_S)
-        is_done, consensus = self._send(leader, self._new_put()), leader.opened.consensus
+        is_done = self._send(leader, self._new_put())
+        consensus = leader.opened.consensus
         self.wait_for(lambda: any(consensus.proposer.in_flight), "it proposes a put")
         self.expect(not consensus.replica.is_ready_leader, "it has applied no entry of its term")
         self.wait_for(is_done, "the put returns")
@@ -159,7 +161,8 @@ class ClusterScripts(SimulatedCluster):
         raw = new.opened.consensus.raw_node
         self._drop_inbound(follower, inf)
         self._put(new)
-        commit, is_done = raw.commit, self._send(old, self._new_put())
+        commit = raw.commit
+        is_done = self._send(old, self._new_put())
         self.wait_for(lambda: raw.last_index > commit, "the next leader receives a put")
         self._drop_inbound(new, inf)
         self.wait_for(is_done, "the put returns")
@@ -178,7 +181,8 @@ class ClusterScripts(SimulatedCluster):
     @script("read-before-the-snapshot-is-in-place")
     def read_confirmed_as_snapshot_arrives(self) -> None:
         leader, follower, _ = self._roles()
-        network, replica = self.network, follower.opened.consensus.replica
+        network = self.network
+        replica = follower.opened.consensus.replica
         self._lag_behind_log(follower, leader)
         replies = network.withheld[MessageKind.READ_INDEX_REPLY] = []
         network.stream_latency_s = _QUIESCE_S
@@ -195,7 +199,8 @@ class ClusterScripts(SimulatedCluster):
     @script("propose-again-what-a-snapshot-may-hold")
     def failover_after_snapshot_with_own_proposal(self) -> None:
         leader, follower, _ = self._roles()
-        proposer, put = follower.opened.consensus.proposer, self._new_put()
+        proposer = follower.opened.consensus.proposer
+        put = self._new_put()
         self._send(follower, put)
         self.wait_for(lambda: any(proposer.in_flight), "the follower forwards a put")
         self._lag_behind_log(follower, leader)
@@ -286,7 +291,8 @@ class ClusterScripts(SimulatedCluster):
     @script("keep-expiries-of-an-earlier-leader")
     def failover_with_queued_lease_expiry(self) -> None:
         old = self._roles()[0]
-        holder, consensus = self._grant_lease(old), old.opened.consensus
+        holder = self._grant_lease(old)
+        consensus = old.opened.consensus
         # Any earlier, and the lease would get the grace period of an outage.
         self.world.run(holder.valid_until - 0.08)
         self._put(old)
@@ -511,7 +517,8 @@ class ClusterScripts(SimulatedCluster):
         self.wait_for(lambda: watcher.next_revision > self.history.revision, "the watch is synced")
 
     def _grant_lease(self, member: SimulatedMember) -> LeaseWorkload:
-        holder, self.pinned_member = LeaseWorkload(self, "holder", 1000), member
+        holder = LeaseWorkload(self, "holder", 1000)
+        self.pinned_member = member
         holder.grant_lease(max_renewals=0)
         self.wait_for(lambda: holder.state == "left", "a lease has a key")
         return holder

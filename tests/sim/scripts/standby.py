@@ -45,10 +45,12 @@ class StandbyScripts(StandbyRun):
     def __init__(self, seed: int, on_trace: Callable[[str], None] | None, script: Script) -> None:
         settings: dict[str, Any] = {"sizes": (1,), "has_auth": False, **script.settings}
         super().__init__(seed, on_trace, **settings)
-        self._script, self._numbers = script, count()
+        self._script = script
+        self._numbers = count()
         self._traps: list[Trap] = []
         self._calls: list[SimulatedCall] = []
-        self.network.mean_latency_s, self.network.on_call = 0.001, self._on_call
+        self.network.mean_latency_s = 0.001
+        self.network.on_call = self._on_call
         self.clients.is_active = False
 
     def _run_tasks(self) -> None:
@@ -66,7 +68,8 @@ class StandbyScripts(StandbyRun):
 
     @script("forward-again-after-an-unknown-outcome")
     def forwarded_write_loses_its_response(self) -> None:
-        standby, before = self._add_standby(), self._source.revision
+        standby = self._add_standby()
+        before = self._source.revision
         trap = self._set_trap(standby, rpc.PutRequest())
         outcome = self.clients.send(self._new_put(), standby)
         call = self._wait_for_call(trap)
@@ -85,7 +88,8 @@ class StandbyScripts(StandbyRun):
 
     @script("reseed-without-compacted-deletes")
     def source_compacts_unreplicated_delete(self) -> None:
-        source, standby = self._source, self._add_standby()
+        source = self._source
+        standby = self._add_standby()
         self.crash(standby.members[0].name)
         self._call_until_done(source, rpc.DeleteRangeRequest(key=_KEY))
         self._put(source, b"key/1")
@@ -125,7 +129,8 @@ class StandbyScripts(StandbyRun):
 
     @script("read-on-a-fenced-primary", "read-from-a-fenced-source")
     def reads_before_roles_are_reversed(self) -> None:
-        promoted, other = self._add_standby(), self._add_standby()
+        promoted = self._add_standby()
+        other = self._add_standby()
         self._promote_until(promoted, pb.FollowRequest())
         self._put(promoted)
         self._read_during_fault(self._source)
@@ -145,7 +150,9 @@ class StandbyScripts(StandbyRun):
 
     @script("promote-without-restarting-leases")
     def promotion_with_lease_older_than_its_ttl(self) -> None:
-        standby, key, ttl_s = self._add_standby(), b"lease/1", 3
+        standby = self._add_standby()
+        key = b"lease/1"
+        ttl_s = 3
         self._call_until_done(self._source, rpc.LeaseGrantRequest(ID=1, TTL=ttl_s))
         self.standby_checker.extend_lease(key, self.world.now)
         self._call_until_done(self._source, rpc.PutRequest(key=key, value=key, lease=1))
@@ -162,10 +169,12 @@ class StandbyScripts(StandbyRun):
 
     @script("hand-over-without-the-last-revisions", "replay-without-guards")
     def replayed_write_arrives_after_handover(self) -> None:
-        primary, target = self._source, self._add_cluster()
+        primary = self._source
+        target = self._add_cluster()
         request = pb.FailbackRequest(endpoints=target.endpoints, timeout_ms=10_000, prepare=True)
         self._call_until_done(primary, request)
-        name, snapshot = target.members[0].name, self.snapshot(primary.members[0].name)
+        name = target.members[0].name
+        snapshot = self.snapshot(primary.members[0].name)
         self._put(primary)
         trap = self._set_trap(primary, rpc.TxnRequest())
         self.load_disk(name, self.restored_disk(name, snapshot, [name]))
@@ -216,7 +225,8 @@ class StandbyScripts(StandbyRun):
             self.wait_for(
                 lambda: trap.call or primary.state.phase == pb.HANDING_OVER, "the replay continues"
             )
-            call, trap.call = trap.call, None
+            call = trap.call
+            trap.call = None
             if call is None:
                 break
             if primary.is_writable:

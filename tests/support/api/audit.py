@@ -35,7 +35,9 @@ class AuditedMember:
     """A member with the users of `AuthUsers`, who authenticate by certificate."""
 
     def __init__(self, member: RunningMember, writer: AuditWriter, path: Path) -> None:
-        self.member, self._writer, self.path = member, writer, path
+        self.member = member
+        self._writer = writer
+        self.path = path
         self.channel = in_process_server(member.services, member.log).in_process
         self._read_count = 0
 

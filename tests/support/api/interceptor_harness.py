@@ -17,12 +17,14 @@ from rusd.wire.service import (
 from tests.support.api.fakes import RecordedStream, RecordingStreamHandler
 from tests.support.inprocess_member import ResponseRecorder, RunningMember
 
-PUT, RANGE = "/etcdserverpb.KV/Put", "/etcdserverpb.KV/Range"
+PUT = "/etcdserverpb.KV/Put"
+RANGE = "/etcdserverpb.KV/Range"
 STATUS = "/etcdserverpb.Maintenance/Status"
 DEFRAGMENT = "/etcdserverpb.Maintenance/Defragment"
 AUTHENTICATE = "/etcdserverpb.Auth/Authenticate"
 UNLISTED_METHOD = "/etcdserverpb.Later/NotInTheTable"
-WATCH, SNAPSHOT = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Maintenance/Snapshot"
+WATCH = "/etcdserverpb.Watch/Watch"
+SNAPSHOT = "/etcdserverpb.Maintenance/Snapshot"
 
 NO_METADATA: Final[dict[bytes, bytes]] = {}
 """The metadata of a call without a token that does not require a leader."""

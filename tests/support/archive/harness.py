@@ -70,7 +70,8 @@ class ArchiveHarness:
     """
 
     def __init__(self, root: Path) -> None:
-        self.root, self.directory = root, root / "archive"
+        self.root = root
+        self.directory = root / "archive"
         self.url = f"file://{self.directory}"
         self.elapsed_s = 0.0
         """An offset that is added to all clocks, including the monotonic one."""
@@ -115,7 +116,8 @@ class ArchiveHarness:
         now = self.now()
 
         def is_current() -> bool:
-            later, report = self.now(), report_of(member)
+            later = self.now()
+            report = report_of(member)
             return not report.failure and later - recovery_point_age(report) > now + 0.001
 
         await until(is_current, "the archive has caught up")

@@ -40,7 +40,8 @@ class BlockingBridge:
     """A blocking wrapper that forwards calls to an asyncio object and waits for their results."""
 
     def __init__(self, core: Any, loop: LoopThread) -> None:
-        self._core, self._loop = core, loop
+        self._core = core
+        self._loop = loop
 
     def __getattr__(self, name: str) -> Any:
         if name == "close" and isinstance(self._core, AsyncGenerator):

@@ -66,8 +66,10 @@ class _ClientWorker:
     """
 
     def __init__(self, endpoints: list[str], directory: Path, number: int, seed: int) -> None:
-        self.db, self.random = _connect(endpoints, number), Random(seed + number)
-        self.directory, self.number = directory, number
+        self.db = _connect(endpoints, number)
+        self.random = Random(seed + number)
+        self.directory = directory
+        self.number = number
         self.counts: Counter[str] = Counter()
         self.intervals: list[tuple[float, float, int]] = []
         """The start and end of each interval in which a lock claimed to be valid, and its fencing
@@ -92,7 +94,8 @@ class _ClientWorker:
 
     @contextmanager
     def _record_validity(self, held: Lock | Leadership | Semaphore) -> Iterator[Callable[[], None]]:
-        start, valid_until = now(), []
+        start = now()
+        valid_until = []
 
         def sample() -> None:
             checked_at = now()
@@ -231,7 +234,8 @@ def _check_events(logs: list[list[Event]], final: int) -> None:
 
 
 def run(command: tuple[str, ...], minutes: float, seed: int, directory: Path) -> None:
-    random, faults = Random(seed), Counter[str]()
+    random = Random(seed)
+    faults = Counter[str]()
     with ExitStack() as stack:
         machines = stack.enter_context(closing(Machines(command, directory, seed, network=True)))
         cluster = machines.cluster.start()
@@ -272,7 +276,8 @@ def run(command: tuple[str, ...], minutes: float, seed: int, directory: Path) ->
         end = time.monotonic() + 60 * minutes
         while time.monotonic() < end:
             await_increments()
-            fault, leader = random.choice(_FAULTS), cluster.leader()
+            fault = random.choice(_FAULTS)
+            leader = cluster.leader()
             victim = random.choice([leader, *cluster.members])
             other = random.choice([each for each in cluster.members if each is not victim])
             paused = [each.pid or 0 for each in workers if random.random() < 0.3]
@@ -314,7 +319,8 @@ def run(command: tuple[str, ...], minutes: float, seed: int, directory: Path) ->
     counts = sum((Counter(each["counts"]) for each in reports), Counter[str]())
     print(f"faults: {dict(faults)}\nclients: {dict(counts)}")
     counter = next(int(value) for key, value, _ in stored if key == "counter")
-    low, high = counts["acknowledged"], counts["acknowledged"] + counts["unknown"]
+    low = counts["acknowledged"]
+    high = counts["acknowledged"] + counts["unknown"]
     assert low <= counter <= high, f"the counter is {counter}, not between {low} and {high}"
     print(f"counter: {low} <= {counter} <= {high}")
     _check_intervals("lock holders", reports[:8])

@@ -21,7 +21,8 @@ class FaultProxy:
         self._is_down = False
         self._bytes_until_freeze = float("inf")
         self._triggers: dict[bytes, Callable[[], None]] = {}
-        self._request_gate, self._response_gate = threading.Event(), threading.Event()
+        self._request_gate = threading.Event()
+        self._response_gate = threading.Event()
         self.restore()
         self.sent = bytearray()
         """All bytes that clients have sent, including those that are being delayed."""
@@ -56,7 +57,9 @@ class FaultProxy:
     def kill(self) -> None:
         """Closes all connections and rejects new ones, as a dead member does."""
         with self._lock:
-            self._is_down, sockets, self._sockets = True, self._sockets, []
+            self._is_down = True
+            sockets = self._sockets
+            self._sockets = []
         for each in sockets:
             with suppress(OSError):
                 each.shutdown(socket.SHUT_RDWR)

@@ -34,7 +34,9 @@ from tests.support.cluster.child import HelperProcess, respond
 from tests.support.cluster.fuse import FuseServer, InodeAttributes, mount, unmount
 
 SECTOR_BYTES: Final = 512
-_KEEP_SIZE, _PUNCH_HOLE, _ZERO_RANGE = 1, 2, 16
+_KEEP_SIZE = 1
+_PUNCH_HOLE = 2
+_ZERO_RANGE = 16
 _CAPACITY_BYTES: Final = 1 << 40
 
 
@@ -197,7 +199,8 @@ class _FaultyFilesystem:
 
     def rename(self, parent: int, name: bytes, new_parent: int, new_name: bytes) -> None:
         node = self._lookup_node(parent, name)
-        directory, target = self._nodes[parent], self._nodes[new_parent]
+        directory = self._nodes[parent]
+        target = self._nodes[new_parent]
         replaced = target.names.get(new_name)
         if replaced is node:
             return
@@ -292,7 +295,8 @@ class _FaultyFilesystem:
     def _commit_names(self, synced: _Inode) -> None:
         """Makes the directory entry changes durable that an fsync of `synced` covers."""
         if not self._strict:
-            durable, self._journal = self._journal, []
+            durable = self._journal
+            self._journal = []
         else:
             durable = [each for each in self._journal if any(part[0] is synced for part in each)]
             self._journal = [each for each in self._journal if each not in durable]
@@ -435,7 +439,9 @@ def _copy(source: int, target: int) -> None:
 def main() -> None:
     """Serves the disk. The arguments are the mount point, the seed, and 1 for a strict disk."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)  # the test handles Ctrl-C and stops this process
-    directory, seed, strict = sys.argv[1], int(sys.argv[2]), sys.argv[3] == "1"
+    directory = sys.argv[1]
+    seed = int(sys.argv[2])
+    strict = sys.argv[3] == "1"
     with tempfile.TemporaryDirectory(dir=Path(directory).parent) as contents:
         files = _FaultyFilesystem(Path(contents), seed, strict)
         try:

@@ -26,10 +26,15 @@ _STATFS: Final = struct.Struct("<5Q4I24x")
 _DIRENT: Final = struct.Struct("<QQII")
 _INIT_OUT: Final = struct.Struct("<IIIIHHIIHHI28x")
 _INTERRUPT: Final = 36
-_ASYNC_READ, _BIG_WRITES, _MAX_PAGES = 1 << 0, 1 << 5, 1 << 22
-_SET_MODE, _SET_SIZE = 1 << 0, 1 << 3
+_ASYNC_READ = 1 << 0
+_BIG_WRITES = 1 << 5
+_MAX_PAGES = 1 << 22
+_SET_MODE = 1 << 0
+_SET_SIZE = 1 << 3
 _CACHE_TTL_S: Final = 3600  # only the kernel changes the files that it caches
-_MS_NOSUID, _MS_NODEV, _MNT_DETACH = 2, 4, 2
+_MS_NOSUID = 2
+_MS_NODEV = 4
+_MNT_DETACH = 2
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -157,7 +162,8 @@ class FuseServer:
 
     def _attr(self, node: int) -> bytes:
         number, mode, size, blocks, links, seconds = self._files.attributes(node)
-        whole, part = int(seconds), int(seconds % 1 * 1e9)
+        whole = int(seconds)
+        part = int(seconds % 1 * 1e9)
         return _ATTR.pack(
             *(number, size, blocks, whole, whole, whole),
             *(part, part, part, mode, links, os.getuid(), os.getgid(), 0, 4096, 0),

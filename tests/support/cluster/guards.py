@@ -36,7 +36,8 @@ SEPARATE_WAL: Final = ("--wal-dir=wal-disk",)
 NO_AUTO_REJOIN: Final = ("--auto-rejoin=false",)
 _CORRUPTED: Final = slice(10, 18)
 """Bytes at the start of a WAL file, far from its tail: this cannot be taken for a torn write."""
-_KEY, _VALUE = b"key", b"acknowledged"
+_KEY = b"key"
+_VALUE = b"acknowledged"
 
 
 @contextmanager

@@ -27,7 +27,8 @@ from dataclasses import asdict, dataclass
 from tests.support.cluster.child import HelperProcess, respond
 
 _TUNSETIFF = 0x400454CA
-_IFF_TUN, _IFF_NO_PI = 0x0001, 0x1000
+_IFF_TUN = 0x0001
+_IFF_NO_PI = 0x1000
 _CLONE_NEWNET = 0x40000000
 _MTU = 16000
 
@@ -126,10 +127,8 @@ class _PacketRelay:
                 packet = os.read(device, _MTU)
             except BlockingIOError:
                 return
-            source, destination = (
-                self._host_by_address.get(packet[12:16]),
-                self._host_by_address.get(packet[16:20]),
-            )
+            source = self._host_by_address.get(packet[12:16])
+            destination = self._host_by_address.get(packet[16:20])
             if packet[0] >> 4 != 4 or source is None or destination is None:
                 continue
             delay_s = self._delay_s if source and destination else 0.0
@@ -180,7 +179,8 @@ def _create_hosts(hosts: int) -> tuple[list[int], list[int], str]:
         f"198.18.{int(name.removeprefix('hosts')) % 256}"  # RFC 2544: reserved for network tests
     )
     _configure(name, f"{subnet}.1")
-    devices, namespaces = [device], []
+    devices = [device]
+    namespaces = []
     for number in range(1, hosts + 1):
         if libc.unshare(_CLONE_NEWNET) != 0:
             raise OSError(ctypes.get_errno(), "a new network namespace")

@@ -19,7 +19,9 @@ _INSTALL_CACHE: Final = (
     Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / "rusd-tests"
 )
 _PACKAGES: Final = {"minio": "minio-server", "weed": "seaweedfs"}
-_USER, _PASSWORD, _BUCKET = "user", "not-a-secret", "backups"
+_USER = "user"
+_PASSWORD = "not-a-secret"
+_BUCKET = "backups"
 _START_TIMEOUT_S: Final = 180.0
 URL: Final = f"s3://{_BUCKET}/prod"
 
@@ -59,7 +61,8 @@ def archive_status(endpoints: str, *flags: str) -> dict[str, Any]:
 
 def archived_until(endpoints: str, *flags: str) -> float:
     """Returns a Unix time up to which the members report a restorable archive, or 0."""
-    before, status = time.time(), archive_status(endpoints, *flags)
+    before = time.time()
+    status = archive_status(endpoints, *flags)
     if not status or status["failure"]:
         return 0.0
     return before - float(status["recovery_point_age_seconds"])
@@ -75,7 +78,8 @@ class ObjectStoreServer:
         self._host = host
         self.bucket_directory = directory / "d" / _BUCKET
         """Where MinIO keeps the objects."""
-        self._program, self._directory = ensure_program(name), directory
+        self._program = ensure_program(name)
+        self._directory = directory
         self._port, *self._extra_ports = free_ports(5)
         self._process: subprocess.Popen[bytes] | None = None
         directory.mkdir()

@@ -131,7 +131,8 @@ class _Handler(BaseHTTPRequestHandler):
     def _serve(self) -> None:
         proxy = self.server.proxy
         headers = {name.lower(): value for name, value in self.headers.items()}
-        body, length = bytearray(), int(headers.get("content-length", 0))
+        body = bytearray()
+        length = int(headers.get("content-length", 0))
         while len(body) < length:
             block = self.rfile.read(min(length - len(body), _BLOCK_BYTES))
             if not block:

@@ -108,7 +108,8 @@ class RandomWorkload:
             if (members := self._targets[number]) is not self._in_use[number]:
                 for connection in connections:
                     connection.close()
-                connections, self._in_use[number] = list(map(MemberChannel, members)), members
+                connections = list(map(MemberChannel, members))
+                self._in_use[number] = members
             value = f"{number}/{count} ".encode() + bytes(random.randrange(200))
             if not self._execute(connections[member_index % len(connections)], random, value):
                 member_index += 1
@@ -120,7 +121,8 @@ class RandomWorkload:
         pair = PREFIX + b"%d" % random.randrange(6)
         first, second = random.sample([pair + b"a", pair + b"b"], 2)
         kind = random.random()
-        put, get = rpc.PutRequest(key=first, value=value), rpc.RangeRequest(key=first)
+        put = rpc.PutRequest(key=first, value=value)
+        get = rpc.RangeRequest(key=first)
         if kind < 0.3:
             return self._call(connection, put) is not None
         if kind < 0.4:

@@ -61,7 +61,8 @@ def read_history(
 
     call = WATCH_METHOD.bind(channel)(requests(), timeout=2 * RESPONSE_TIMEOUT_S)
     try:
-        newest, changes = start, set[KeyWrite]()
+        newest = start
+        changes = set[KeyWrite]()
         for response in call:
             assert not response.canceled, response
             for event in response.events:
@@ -69,7 +70,8 @@ def read_history(
                 assert revision >= newest, f"revision {revision} after {newest}"
                 if revision != newest:
                     yield newest, frozenset(changes)
-                    newest, changes = revision, set()
+                    changes = set()
+                    newest = revision
                 put = event.type == kv.Event.PUT
                 changes.add((event.kv.key, event.kv.value if put else None))
             if response.events and newest >= end:

@@ -60,7 +60,8 @@ class AuthPair:
         uses_jwt: bool = False,
     ) -> None:
         """Takes ownership of channels to two fresh servers. `seconds` limits each wait."""
-        self._timeout_s, self._uses_jwt = seconds, uses_jwt
+        self._timeout_s = seconds
+        self._uses_jwt = uses_jwt
         self.revision = 1
         self.compacted = 0
         self.auth_enabled = False

@@ -17,8 +17,11 @@ from tests.support.compat.client import one_line
 from tests.support.compat.steps import LONG_TTL_S, ObservedState, StepGenerator
 from tests.support.methods import UNARY_METHODS
 
-ROOT, ANONYMOUS, FORGED = "root", "", "?"
-"""The administrator; a caller without a token; a caller with a made-up token."""
+# The administrator; a caller without a token; a caller with a made-up token.
+ROOT = "root"
+ANONYMOUS = ""
+FORGED = "?"
+
 USERS = ("ann", "bob", "eve", "stranger")
 ROLES = ("reads", "writes", "both", "root")
 PASSWORDS = ("one", "two")
@@ -198,7 +201,8 @@ class AuthStepGenerator(StepGenerator):
         return self._random.choice(("", "nobody") if self._with_probability(0.05) else names)
 
     def _user_step(self) -> AuthStep:
-        name, role = self._random_name((*USERS, *USERS, ROOT)), self._random_name(ROLES)
+        name = self._random_name((*USERS, *USERS, ROOT))
+        role = self._random_name(ROLES)
         if role == "root" and self._with_probability(0.7):
             role = "reads"
         if self._with_probability(0.25):
@@ -218,7 +222,8 @@ class AuthStepGenerator(StepGenerator):
         )
 
     def _role_step(self) -> AuthStep:
-        role, (key, end) = self._random_name(ROLES), self._random_permission_range()
+        role = self._random_name(ROLES)
+        key, end = self._random_permission_range()
         if self._with_probability(0.2):
             return self._pick_call(
                 0.4, (16, rpc.AuthRoleGetRequest(role=role)), (4, rpc.AuthRoleListRequest())
@@ -246,7 +251,8 @@ class AuthStepGenerator(StepGenerator):
         )
 
     def _lease_step(self) -> AuthStep:
-        lease, keys = self._random.choice(LEASES), self._with_probability(0.7)
+        lease = self._random.choice(LEASES)
+        keys = self._with_probability(0.7)
         if self._with_probability(0.15):
             return UserKeepAlive(self._pick_caller(0.1), lease)
         return self._pick_call(

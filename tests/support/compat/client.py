@@ -204,7 +204,8 @@ class CompatClient:
 
         On a busy machine, connecting may outlast the channel's timeout for one attempt.
         """
-        is_first, self._is_first_call = self._is_first_call, False
+        is_first = self._is_first_call
+        self._is_first_call = False
         return is_first
 
     def start_call(

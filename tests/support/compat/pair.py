@@ -55,7 +55,8 @@ class _WatcherModel:
 
     def expected_event(self, event: kv.Event) -> kv.Event | None:
         """Returns `event` as this watcher must receive it, or None if it must not."""
-        key, end = self.create.key or b"\0", self.create.range_end
+        key = self.create.key or b"\0"
+        end = self.create.range_end
         inside = event.kv.key == key if not end else event.kv.key >= key
         if not inside or (end not in (b"", b"\0") and event.kv.key >= end):
             return None

@@ -31,7 +31,9 @@ class Runbook:
 
     def __init__(self, command: Sequence[str], tools: Path, directory: Path) -> None:
         """`command` starts a member, and the directory `tools` has etcdctl and etcdutl."""
-        self._command, self._tools, self._directory = command, tools, directory
+        self._command = command
+        self._tools = tools
+        self._directory = directory
         self._member_count = 0
         self.is_rusd = command == rusd_command()
         self.cluster = Cluster(command, directory, 0)

@@ -46,7 +46,8 @@ def scrape_port(port: int) -> Scrape:
         with _no_proxy_opener.open(
             f"http://127.0.0.1:{port}/metrics", timeout=TIMEOUT_S
         ) as response:
-            content_type, text = response.headers["Content-Type"], response.read().decode()
+            content_type = response.headers["Content-Type"]
+            text = response.read().decode()
     except HTTPError as error:
         raise AssertionError(f"{error}: {error.read()!r}") from error
     assert content_type.startswith("text/plain; version=0.0.4"), content_type
@@ -60,7 +61,8 @@ def scrape_member(member: Member) -> Scrape:
 
 def parse_metrics(text: str) -> Scrape:
     """Parses the Prometheus text exposition format."""
-    types, samples = dict[str, str](), dict[str, list[tuple[dict[str, str], float]]]()
+    types = dict[str, str]()
+    samples = dict[str, list[tuple[dict[str, str], float]]]()
     declared = {line.split()[2]: line.split()[3] for line in text.splitlines() if "# TYPE" in line}
     for family in text_string_to_metric_families(text):
         # The parser strips `_total` from counter names.

@@ -129,11 +129,13 @@ def shrink(steps: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> list[T]:
     kept = list(steps)
     size = max(1, len(kept) // 2)
     while True:
-        start, smaller = 0, False
+        start = 0
+        smaller = False
         while start < len(kept):
             rest = kept[:start] + kept[start + size :]
             if rest and fails(rest):
-                kept, smaller = rest, True
+                kept = rest
+                smaller = True
             else:
                 start += size
         if size == 1 and not smaller:

@@ -130,7 +130,8 @@ class StepGenerator:
 
     def random_request(self, kind: type[Any]) -> Any:
         """Generates a request of type `kind`, retrying until it need not be skipped."""
-        pool, state = self._pool, self._state
+        pool = self._pool
+        state = self._state
         pool.revision, pool.compact_revision = state.revision, state.compacted
         while True:
             request = self._call_generator.random_message(kind.DESCRIPTOR, 0)

@@ -19,7 +19,8 @@ if hasattr(os, "process_cpu_count"):
 
 _LIBC = ctypes.CDLL(None, use_errno=True)
 _original_fcntl = fcntl.fcntl
-_F_FULLFSYNC, _F_PREALLOCATE = 51, 42
+_F_FULLFSYNC = 51
+_F_PREALLOCATE = 42
 _FALLOC_FL_KEEP_SIZE = 1
 
 

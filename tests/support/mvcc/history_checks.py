@@ -16,7 +16,8 @@ from tests.support.mvcc.requests import KEYS
 def check_history_queries(keyspace: Keyspace, model: KeyspaceModel) -> None:
     for key in KEYS:
         check_history(keyspace, model, key)
-    first, now = max(1, model.compacted), model.revision
+    first = max(1, model.compacted)
+    now = model.revision
     for revision in range(first, now + 1):
         for pair in ((revision, now), (now, revision), (first, revision)):
             check_differences(keyspace, model, pair)
@@ -32,7 +33,8 @@ def uncompacted_events(model: KeyspaceModel) -> Iterator[tuple[Event, bool]]:
     """Yields each uncompacted event, newest first, with whether it is its key's current value."""
     next_change_revision: dict[bytes, int] = {}
     for change in reversed(model.changes):
-        key, until = change.event.kv.key, next_change_revision.get(change.event.kv.key)
+        key = change.event.kv.key
+        until = next_change_revision.get(change.event.kv.key)
         next_change_revision[key] = change.revision
         if change.event.type == Event.DELETE:
             until = change.revision
@@ -45,7 +47,8 @@ def check_history(keyspace: Keyspace, model: KeyspaceModel, key: bytes) -> None:
     expected = [event for event, _ in uncompacted_events(model) if event.kv.key == key]
     for page_size in (1, 2, 100):
         found: list[Event] = []
-        before, more = keyspace.revision + 1, True
+        before = keyspace.revision + 1
+        more = True
         while more:
             events, more = final_result(read_key_history(keyspace, key, before, page_size))
             assert len(events) == page_size or not more

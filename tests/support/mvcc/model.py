@@ -106,7 +106,8 @@ class KeyspaceModel:
     # The current transaction works on the copy in `_live`.
 
     def _begin(self) -> None:
-        self._live, self._change_count = dict(self.live), 0
+        self._live = dict(self.live)
+        self._change_count = 0
 
     def _end(self) -> None:
         if self._change_count:
@@ -177,7 +178,8 @@ class KeyspaceModel:
             key=lambda kv: getattr(kv, name), reverse=request.sort_order == RangeRequest.DESCEND
         )
         if limit and len(kvs) > limit:
-            kvs, response.more = kvs[:limit], True
+            kvs = kvs[:limit]
+            response.more = True
         for kv in kvs:
             response.kvs.append(kv)
             if request.keys_only:

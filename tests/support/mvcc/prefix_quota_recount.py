@@ -19,7 +19,8 @@ def tracked_usage(account: PrefixQuotaAccount) -> Usage:
 def recount(account: PrefixQuotaAccount, live: Iterable[KeyValue]) -> Usage:
     """Returns the usage that the account must have with these live keys."""
     child = b"(.[^/]*/)?" if account.quota.each_child else b""
-    pattern, end = re.compile(re.escape(account.prefix) + child, re.DOTALL), account.uncounted_from
+    pattern = re.compile(re.escape(account.prefix) + child, re.DOTALL)
+    end = account.uncounted_from
     usage: Usage = {}
     for kv in live:
         if (match := pattern.match(kv.key)) and (end is None or kv.key < end):

@@ -11,7 +11,8 @@ class TickingClock:
     """A clock that advances by `tick_s` seconds whenever it is read."""
 
     def __init__(self, tick_s: float) -> None:
-        self.tick_s, self.now = tick_s, 0.0
+        self.tick_s = tick_s
+        self.now = 0.0
 
     def __call__(self) -> float:
         self.now += self.tick_s
@@ -26,13 +27,15 @@ class SlowDisk(Executor):
 
     def __init__(self, keyspace: Keyspace) -> None:
         self.held: list[Future[Any]] = []
-        self._is_released, self._disk = False, keyspace.disk
+        self._is_released = False
+        self._disk = keyspace.disk
         self._disk.stop()
         self._disk.start(self)
         self._disk.now = clock = TickingClock(1.0)
         while not self._disk.is_slow:
             self._disk.get(keyspace.backend.state, b"")
-        clock.tick_s, self._initial_s = 1e-9, self._disk.total_s
+        clock.tick_s = 1e-9
+        self._initial_s = self._disk.total_s
         keyspace.state.young_cache.clear()
         keyspace.state.old_cache.clear()
 

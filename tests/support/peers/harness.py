@@ -234,7 +234,8 @@ class BlockingHandler:
     """
 
     def __init__(self) -> None:
-        self.started, self.exited = asyncio.Event(), asyncio.Event()
+        self.started = asyncio.Event()
+        self.exited = asyncio.Event()
 
     async def __call__(self, *_: object) -> bytes:
         self.started.set()

@@ -36,7 +36,9 @@ class RaftTestMember:
     def __init__(
         self, member: int, disk: InitialState, network: "RaftTestNetwork", **config: Any
     ) -> None:
-        self.id, self.disk, self.network = member, disk, network
+        self.id = member
+        self.disk = disk
+        self.network = network
         self.settings = config
         self.applied: list[Entry] = network.history_to(disk.snapshot.index)
         self.reads: list[tuple[int, bytes]] = []
@@ -86,9 +88,12 @@ class RaftTestMember:
         self.unsynced.clear()
 
     def _write(self, ready: Ready) -> None:
-        snapshot, hard_state, entries = self.disk.snapshot, self.disk.hard_state, self.disk.entries
+        snapshot = self.disk.snapshot
+        hard_state = self.disk.hard_state
+        entries = self.disk.entries
         if ready.snapshot is not None:
-            snapshot, entries = ready.snapshot, ()
+            snapshot = ready.snapshot
+            entries = ()
             self.applied = self.network.history_to(snapshot.index)
         if ready.entries:
             first = ready.entries[0].index
@@ -153,7 +158,8 @@ class RaftTestMember:
         """
         index = fields.get("index" if kind in _EPOCH_AT_INDEX else "commit", 0)
         if snapshot := fields.get("snapshot"):
-            index, fields["snapshot"] = snapshot.index, self.network.with_epochs(snapshot)
+            index = snapshot.index
+            fields["snapshot"] = self.network.with_epochs(snapshot)
         fields.setdefault("epoch", self.node.position_at(index).epoch)
         fields.setdefault("term", self.node.term)
         start = len(self.network.sent)
@@ -163,7 +169,8 @@ class RaftTestMember:
     @property
     def log(self) -> list[int]:
         """The terms of the member's log entries, in order."""
-        first, last = self.node.first_index, self.node.last_index
+        first = self.node.first_index
+        last = self.node.last_index
         return [self.node.log_term(index) for index in range(first, last + 1)]
 
     @property

@@ -30,7 +30,9 @@ class Lab:
     """The servers of one test, which are stopped when it ends."""
 
     def __init__(self, directory: Path, stack: ExitStack) -> None:
-        self.directory, self._stack, self._count = directory, stack, 0
+        self.directory = directory
+        self._stack = stack
+        self._count = 0
 
     def member(self, command: Sequence[str], *flags: str) -> Member:
         """Returns the only member of a new cluster, without starting it."""

@@ -11,7 +11,8 @@ def handshake_in_memory(
     server: TlsConfig, client: TlsConfig, host: str = "localhost"
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
     """Returns the server and client SSL objects after a handshake. Raises ssl.SSLError."""
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    up = ssl.MemoryBIO()
+    down = ssl.MemoryBIO()
     accepted = server_context(server).wrap_bio(up, down, server_side=True)
     dialed = dial_context(client).wrap_bio(down, up, server_hostname=host)
     for _ in range(3):

@@ -126,7 +126,8 @@ def _populated_member(*, is_encrypted: bool) -> Iterator[tuple[Member, bytes]]:
 
 def _record_archive(name: str, member: Member, content: bytes) -> None:
     directory = member.data_dir.parent
-    finished_at, user = time.time(), ("--user", ":".join(ROOT_CREDENTIALS))
+    finished_at = time.time()
+    user = ("--user", ":".join(ROOT_CREDENTIALS))
     wait_for(
         lambda: archived_until(member.endpoint, *user) > finished_at, _TIMEOUT_S, "the archive"
     )
@@ -203,7 +204,8 @@ def _try_call(member: Member, method: str, request: Any) -> bool:
 
 def _delete_many(member: Member) -> None:
     """Sets a quota on so many keys, and deletes them, that both are applied incrementally."""
-    count, size = max(rules.MAX_SMALL_REQUEST_KEYS, rules.QUOTA_KEYS_PER_COUNT) + 100, 100
+    count = max(rules.MAX_SMALL_REQUEST_KEYS, rules.QUOTA_KEYS_PER_COUNT) + 100
+    size = 100
     for start in range(0, count, size):
         puts = [rpc.PutRequest(key=b"many/%d" % each) for each in range(start, start + size)]
         operations = [rpc.RequestOp(request_put=each) for each in puts]
@@ -224,7 +226,8 @@ def _change_users(member: Member) -> None:
     all.
     """
     permission = auth.Permission(permType=auth.Permission.READ, key=b"k")
-    user, role = "passing", "through"
+    user = "passing"
+    role = "through"
     requests: list[tuple[str, Any]] = [
         ("UserAdd", rpc.AuthUserAddRequest(name="root", password="r")),
         ("RoleAdd", rpc.AuthRoleAddRequest(name="root")),

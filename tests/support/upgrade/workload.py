@@ -94,7 +94,8 @@ class UpgradeWorkload:
         for number in itertools.count():
             if self.stop_event.is_set():
                 return
-            key, value = f"{PREFIX}etcdctl/{number % 50}", str(number)
+            key = f"{PREFIX}etcdctl/{number % 50}"
+            value = str(number)
             changes = frozenset({(key.encode(), value.encode())})
             self.record.attempt(changes)
             started_at = time.monotonic()
@@ -150,7 +151,8 @@ class UpgradeWorkload:
         for number in itertools.count():
             if self.stop_event.wait(_REQUEST_INTERVAL_S):
                 return
-            key, value = f"{PREFIX}{name}/{worker}/{number % 9}".encode(), str(number).encode()
+            key = f"{PREFIX}{name}/{worker}/{number % 9}".encode()
+            value = str(number).encode()
             changes: frozenset[KeyWrite] = frozenset({(key, value)})
             self.record.attempt(changes)
             response = self._send_request(f"{name} put", put, rpc.PutRequest(key=key, value=value))
@@ -163,7 +165,9 @@ class UpgradeWorkload:
     def _send_request(
         self, client: str, method: grpc.UnaryUnaryMultiCallable, request: Message
     ) -> Any:
-        started_at, response, error = time.monotonic(), None, ""
+        started_at = time.monotonic()
+        response = None
+        error = ""
         try:
             response = method(request, timeout=_TIMEOUT_S)
         except grpc.RpcError as failure:
@@ -263,7 +267,8 @@ class CpuStarvationMonitor:
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
         self._run_queue_ns: dict[int, int] = {}
-        self._times, self._sums = [time.monotonic()], [0.0]
+        self._times = [time.monotonic()]
+        self._sums = [0.0]
         self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._sample)
         self._thread.start()

@@ -336,7 +336,8 @@ class RawClient:
             if len(self._buffer) >= 9:
                 length = int.from_bytes(self._buffer[:3], "big")
                 if len(self._buffer) >= 9 + length:
-                    kind, flags = self._buffer[3], self._buffer[4]
+                    kind = self._buffer[3]
+                    flags = self._buffer[4]
                     stream_id = int.from_bytes(self._buffer[5:9], "big")
                     frame = Frame(kind, flags, stream_id, self._buffer[9 : 9 + length])
                     self._buffer = self._buffer[9 + length :]

@@ -44,7 +44,8 @@ class AuthHarness:
     """The Auth service of a running member."""
 
     def __init__(self, member: RunningMember) -> None:
-        self.member, self.passwords = member, member.services.password_hasher
+        self.member = member
+        self.passwords = member.services.password_hasher
         self.authority = member.applier.auth_applier
         self.store = self.authority.store
         self.authority.activate_tokens(

@@ -39,8 +39,10 @@ from tests.support.users import (
 
 ALL_CALLERS = (None, *USER_PERMISSIONS, "root")
 READERS = {"reader", "both", "root"}
-EMPTY_LEASE, LEASE_OF_A, LEASE_OF_Z = 1, 2, 3
-"""Lease IDs: one without keys, one with the key a, and one with the key z."""
+# Lease IDs: one without keys, one with the key a, and one with the key z.
+EMPTY_LEASE = 1
+LEASE_OF_A = 2
+LEASE_OF_Z = 3
 
 
 class UserStream(RecordedStream):
@@ -85,9 +87,12 @@ class EnforcementHarness:
     """A member with users, a key a and a key z, and its services."""
 
     def __init__(self, member: RunningMember) -> None:
-        self.member, self.users = member, AuthUsers(member)
+        self.member = member
+        self.users = AuthUsers(member)
         services = member.services
-        self.kv, self.watches, self.leases = services.kv, services.watch, services.lease
+        self.kv = services.kv
+        self.watches = services.watch
+        self.leases = services.lease
 
     async def set_up(self) -> None:
         for lease in (EMPTY_LEASE, LEASE_OF_A, LEASE_OF_Z):
@@ -202,7 +207,9 @@ async def test_unauthenticated_watch_gets_no_progress_response(tmp_path: Path) -
 
 async def test_revoking_permission_cancels_only_affected_watchers(tmp_path: Path) -> None:
     async with enforcing_member(tmp_path) as harness:
-        both, reader, root = UserStream("both"), UserStream("reader"), UserStream("root")
+        both = UserStream("both")
+        reader = UserStream("reader")
+        root = UserStream("root")
         harness.watch(both, key=b"p", range_end=b"q", watch_id=5)
         harness.watch(both, key=b"a", watch_id=6)
         harness.watch(reader, key=b"a")
@@ -235,7 +242,8 @@ async def test_watcher_gets_no_events_after_permission_is_revoked(tmp_path: Path
     async with enforcing_member(tmp_path) as harness:
         client = UserStream("both")
         harness.watch(client, key=b"a")
-        users, root = harness.users, harness.users.identity("root")
+        users = harness.users
+        root = harness.users.identity("root")
         request = AuthUserRevokeRoleRequest(name="both", role="both")
         callers = [
             users.propose(root, RequestKind.PUT, PutRequest(key=b"a")),
@@ -249,10 +257,12 @@ async def test_watcher_gets_no_events_after_permission_is_revoked(tmp_path: Path
 
 async def test_deleting_user_ends_its_watches_and_keep_alives(tmp_path: Path) -> None:
     async with enforcing_member(tmp_path) as harness:
-        both, other = UserStream("both"), UserStream("reader")
+        both = UserStream("both")
+        other = UserStream("reader")
         harness.watch(both, key=b"a")
         harness.watch(other, key=b"a")
-        alive, kept = UserStream("both"), UserStream("reader")
+        alive = UserStream("both")
+        kept = UserStream("reader")
         assert harness.keep_alive(alive, LEASE_OF_A) == [1000]
         assert harness.keep_alive(kept, EMPTY_LEASE) == [1000]
         await harness.users.delete("both")
@@ -270,10 +280,13 @@ async def test_enabling_auth_ends_anonymous_streams(
 ) -> None:
     async with enforcing_member(tmp_path) as harness:
         await harness.users.disable()
-        anonymous, user = UserStream(None), UserStream("reader")
+        anonymous = UserStream(None)
+        user = UserStream("reader")
         for client in (anonymous, user):
             assert not harness.watch(client, key=b"z").canceled
-        idle, busy, known = UserStream(None), UserStream(None), UserStream("reader")
+        idle = UserStream(None)
+        busy = UserStream(None)
+        known = UserStream("reader")
         harness.leases.open_keep_alive(idle.stream)
         assert harness.keep_alive(busy, LEASE_OF_Z) == [1000]
         assert harness.keep_alive(known, LEASE_OF_Z) == [1000]
@@ -300,17 +313,17 @@ async def test_streams_survive_token_expiry_but_password_change_ends_watch(
     etcd rejects new watchers on such a stream, which Go's client treats as permanent.
     """
     async with enforcing_member(tmp_path) as harness:
-        member, now = harness.member, 0.0
-        replica, authority = member.replica, member.applier.auth_applier
+        member = harness.member
+        now = 0.0
+        replica = member.replica
+        authority = member.applier.auth_applier
         tokens = SimpleTokens(authority.store, lambda: replica.applied_index, lambda: now, 300)
         authority.activate_tokens(tokens)
         tokens.add(TokenRecord("both", secret_digest("letters"), b""), replica.applied_index)
         token = f"letters.{replica.applied_index}".encode()
-        client, alive, by_certificate = (
-            UserStream(None, token),
-            UserStream(None, token),
-            UserStream("both"),
-        )
+        client = UserStream(None, token)
+        alive = UserStream(None, token)
+        by_certificate = UserStream("both")
         for each in (client, by_certificate):
             assert not harness.watch(each, key=b"a").canceled
         assert harness.keep_alive(alive, LEASE_OF_A) == [1000]

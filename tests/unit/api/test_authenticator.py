@@ -39,8 +39,11 @@ class AuthenticatorHarness(InterceptorHarness):
 
     def __init__(self, member: RunningMember) -> None:
         super().__init__(member)
-        self.member, self.users, self.clock = member, AuthUsers(member), ManualClock()
-        replica, authority = member.replica, member.applier.auth_applier
+        self.member = member
+        self.users = AuthUsers(member)
+        self.clock = ManualClock()
+        replica = member.replica
+        authority = member.applier.auth_applier
         self.tokens = SimpleTokens(
             authority.store, lambda: replica.applied_index, self.clock, TOKEN_TTL_S
         )
@@ -70,7 +73,8 @@ async def authenticating_member(directory: Path) -> AsyncIterator[AuthenticatorH
 
 async def test_token_is_accepted_in_token_or_authorization_header(tmp_path: Path) -> None:
     async with authenticating_member(tmp_path) as harness:
-        token, other = harness.log_in("both"), harness.log_in("reader", "others")
+        token = harness.log_in("both")
+        other = harness.log_in("reader", "others")
         bad = errors.INVALID_AUTH_TOKEN
         for metadata, expected in (
             ({b"token": token}, b"both"),

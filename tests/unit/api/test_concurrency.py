@@ -23,10 +23,8 @@ from tests.support.api.fakes import RecordedStream
 from tests.support.inprocess_cluster import BlockableDisk
 from tests.support.inprocess_member import RunningMember, in_process_server, running, until
 
-FIRST_LOCK_REQUEST, SECOND_LOCK_REQUEST = (
-    LockRequest(name=b"l", lease=5),
-    LockRequest(name=b"l", lease=6),
-)
+FIRST_LOCK_REQUEST = LockRequest(name=b"l", lease=5)
+SECOND_LOCK_REQUEST = LockRequest(name=b"l", lease=6)
 
 
 class RecordingClient:
@@ -48,7 +46,8 @@ class LockHarness:
     """A member with two leases, whose services call each other."""
 
     def __init__(self, member: RunningMember) -> None:
-        self.member, self.keys = member, member.keyspace.state.index
+        self.member = member
+        self.keys = member.keyspace.state.index
         self.channel = in_process_server(member.services, member.log).in_process
 
     def call(self, method: str, *requests: Message) -> tuple[RecordingClient, InProcessStream]:

@@ -82,7 +82,8 @@ async def test_full_disk_is_reported_everywhere_until_space_is_freed(
     monkeypatch.setattr(wal_writer, "_DISK_FULL_RETRY_S", 0.02)
 
     async with maintenance_service(tmp_path) as service:
-        member, observer = service.member, HealthObserver(service)
+        member = service.member
+        observer = HealthObserver(service)
         replica = member.replica
         await service.put(b"k")
         healthy = [await observer.get(*probe) for probe in PROBES]

@@ -20,7 +20,8 @@ from tests.support.api.interceptor_harness import (
 from tests.support.inprocess_cluster import Trio
 from tests.support.inprocess_member import until
 
-REQUIRE_LEADER, REQUIRE_LEADER_FALSE = {b"hasleader": b"true"}, {b"hasleader": b"false"}
+REQUIRE_LEADER = {b"hasleader": b"true"}
+REQUIRE_LEADER_FALSE = {b"hasleader": b"false"}
 
 
 def put(key: bytes = b"k") -> bytes:

@@ -36,7 +36,8 @@ from tests.support.inprocess_member import (
     until,
 )
 
-MAX_REQUEST_BYTES, MAX_OPERATIONS = 2000, 4
+MAX_REQUEST_BYTES = 2000
+MAX_OPERATIONS = 4
 LIMIT_FLAGS = (
     f"--max-request-bytes={MAX_REQUEST_BYTES}",
     f"--max-txn-ops={MAX_OPERATIONS}",
@@ -244,7 +245,8 @@ async def test_linearizable_reads_survive_leader_change(trio: Trio) -> None:
 async def test_failing_read_does_not_affect_others_in_its_batch(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    select_kvs, slices = ranges._select_kvs, 0
+    select_kvs = ranges._select_kvs
+    slices = 0
 
     def fails_for_b(keyspace: Any, request: RangeRequest, *more: Any) -> Any:
         nonlocal slices

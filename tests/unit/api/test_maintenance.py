@@ -40,7 +40,9 @@ class MaintenanceHarness:
     """Calls the Maintenance service of a running member."""
 
     def __init__(self, member: RunningMember) -> None:
-        self.member, self.call, self.service = member, member.request, member.services.maintenance
+        self.member = member
+        self.call = member.request
+        self.service = member.services.maintenance
 
     async def status(self) -> StatusResponse:
         response = await self.call(StatusRequest())
@@ -121,7 +123,9 @@ async def test_concurrent_defragment_calls_share_one_online_run(
 ) -> None:
     async with maintenance_service(tmp_path) as service:
         await service.put(b"a")
-        compact, proceed, runs = Engine.compact, threading.Event(), 0
+        compact = Engine.compact
+        proceed = threading.Event()
+        runs = 0
 
         def blocked_compact(engine: Engine) -> None:
             nonlocal runs

@@ -93,7 +93,8 @@ async def test_prefetch_is_bounded_and_fair_and_regains_its_capacity(tmp_path: P
 
 
 async def test_follower_loads_values_before_it_applies_an_entry(trio: Trio) -> None:
-    leader, follower = trio[1], trio[2]
+    leader = trio[1]
+    follower = trio[2]
     for request in (
         TxnRequest(compare=[IS_STORED] * 20, success=[PUT]),  # too long to be parsed in advance
         PutRequest(key=b"a", ignore_value=True),
@@ -117,7 +118,8 @@ async def test_follower_that_cannot_start_a_thread_applies_the_same(
     def refuse(*_: object) -> None:
         raise RuntimeError("can't start new thread")
 
-    leader, follower = trio[1], trio[2]
+    leader = trio[1]
+    follower = trio[2]
     await follower.request_all(*[PutRequest(key=b"k%d" % n, value=VALUE) for n in range(key_count)])
     monkeypatch.setattr(SlowDisk(follower.keyspace), "submit", refuse)
     are_stored = Compare(key=b"k", range_end=b"l", target=Compare.VALUE, value=VALUE)

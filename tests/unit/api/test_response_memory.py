@@ -18,7 +18,8 @@ from tests.support.inprocess_member import in_process_server, running, until
 from tests.support.users import AuthUsers
 
 EVERY = rpc.RangeRequest(key=b"a", range_end=b"b")
-READ, PUT = rpc.RequestOp(request_range=EVERY), rpc.RequestOp(request_put=rpc.PutRequest(key=b"z"))
+READ = rpc.RequestOp(request_range=EVERY)
+PUT = rpc.RequestOp(request_put=rpc.PutRequest(key=b"z"))
 VALUE = b"v" * 100_000
 READS: list[tuple[bytes, Message]] = [
     (b"Range", EVERY),
@@ -46,12 +47,14 @@ WRITES: list[tuple[bytes, Message]] = [
 async def test_large_responses_wait_for_memory(tmp_path: Path, outcome: str) -> None:
     async with running(tmp_path) as member:
         channel = in_process_server(member.services, Logger(outputs=())).in_process
-        memory, users = channel.dispatcher.memory, AuthUsers(member)
+        memory = channel.dispatcher.memory
+        users = AuthUsers(member)
         await users.set_up()
         await users.disable()
         await member.request_all(*(rpc.PutRequest(key=b"a%d" % n, value=VALUE) for n in range(3)))
         for method, request in READS + WRITES:
-            hog, responses = Reservation(memory, ("", "hog")), list[bytes | Status]()
+            hog = Reservation(memory, ("", "hog"))
+            responses = list[bytes | Status]()
             hog.resize(memory.capacity_bytes)
             head = RequestHeaders(b"/etcdserverpb.KV/" + method, {})
             call = channel.call(
@@ -96,7 +99,8 @@ async def test_keys_of_a_lease_wait_for_memory(tmp_path: Path) -> None:
         memory = member.services.local_channel.dispatcher.memory
         await member.request(rpc.LeaseGrantRequest(ID=1, TTL=1000))
         await member.request(rpc.PutRequest(key=VALUE, lease=1))
-        hog, request = Reservation(memory, ("", "hog")), rpc.LeaseTimeToLiveRequest(ID=1, keys=True)
+        hog = Reservation(memory, ("", "hog"))
+        request = rpc.LeaseTimeToLiveRequest(ID=1, keys=True)
         hog.resize(memory.capacity_bytes)
         call = asyncio.ensure_future(member.request(request))
         await until(lambda: memory.waiting_count or call.done(), "the call is handled")

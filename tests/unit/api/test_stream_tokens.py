@@ -33,7 +33,8 @@ def _open(member: RunningMember, path: str, token: bytes) -> tuple[RecordedStrea
 
 
 def _use_simple_tokens(member: RunningMember) -> None:
-    replica, authority = member.replica, member.applier.auth_applier
+    replica = member.replica
+    authority = member.applier.auth_applier
     authority.activate_tokens(
         SimpleTokens(authority.store, lambda: replica.applied_index, monotonic)
     )
@@ -115,7 +116,8 @@ async def test_waiting_streams_are_bounded(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr(interceptors, "_MAX_CATCHING_UP_STREAMS", 3)
     retry = [errors.TIMEOUT_WAIT_APPLIED_INDEX]
     async with _cluster_with_lagging_member(tmp_path) as (trio, token):
-        harness, metadata = InterceptorHarness(trio[3]), {b"token": token}
+        harness = InterceptorHarness(trio[3])
+        metadata = {b"token": token}
         (flooding, handler), (timed_out, _), (_, _), (surplus, _) = (
             harness.open(WATCH, metadata) for _ in range(4)
         )

@@ -24,7 +24,8 @@ def txn(*success: RequestOp, failure: tuple[RequestOp, ...] = ()) -> RequestOp:
     return RequestOp(request_txn=TxnRequest(success=success, failure=failure))
 
 
-A, B = put(b"a"), put(b"b")
+A = put(b"a")
+B = put(b"b")
 
 
 def test_txn_compares_are_validated_and_counted() -> None:

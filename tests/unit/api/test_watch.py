@@ -33,11 +33,9 @@ class WatchServiceHarness:
     """A running member whose Watch service has one stream."""
 
     def __init__(self, member: RunningMember) -> None:
-        self.member, self.service, self.watchers = (
-            member,
-            member.services.watch,
-            member.storage.watchers,
-        )
+        self.member = member
+        self.service = member.services.watch
+        self.watchers = member.storage.watchers
         self.client = RecordedStream()
         (method,) = self.service.methods()
         handler = method.open(self.client.stream)

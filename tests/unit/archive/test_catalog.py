@@ -34,7 +34,8 @@ class SampleArchive(ArchiveHarness):
 
     def __init__(self, root: Path, timeline: str, revisions: dict[bytes, int]) -> None:
         super().__init__(root)
-        self.timeline, self.revisions = timeline, revisions
+        self.timeline = timeline
+        self.revisions = revisions
         self.key_flag = f"--archive-key-file={root / 'key'}"
         self.keyring = Keyring.load(str(root / "key"))
 
@@ -57,9 +58,11 @@ class SampleArchive(ArchiveHarness):
         )
         assert tail is not None
         header = Header.FromString(tail.header.SerializeToString())
-        header.sequence, header.previous = header.sequence + 1, tail.header_hash
+        header.sequence = header.sequence + 1
+        header.previous = tail.header_hash
         header.start.CopyFrom(header.end)
-        header.end.index, header.content.raw_size = header.end.index + 1, raw_size
+        header.end.index = header.end.index + 1
+        header.content.raw_size = raw_size
         for name, value in changed.items():
             setattr(header.end, name, value)
         name = segment_object_name(self.timeline, header.sequence, header.sequence)
@@ -206,7 +209,8 @@ def test_encrypted_archive_needs_its_key(sample: SampleArchive) -> None:
 
 def test_decompression_bomb_costs_no_memory(sample: SampleArchive) -> None:
     """This holds even for an authentic object, which any object is in an archive without a key."""
-    compressor, key = zstandard.ZstdCompressor().compressobj(), sample.keyring.keys[0]
+    compressor = zstandard.ZstdCompressor().compressobj()
+    key = sample.keyring.keys[0]
     bomb = b"".join(compressor.compress(bytes(1 << 20)) for _ in range(200)) + compressor.flush()
     for raw_size, reason in (
         (100, "does not have the size"),
@@ -261,7 +265,8 @@ def test_restore_finds_segments_that_were_merged_after_the_listing(
     sample: SampleArchive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def list_and_merge(store: ObjectStore) -> dict[str, layout.TimelineListing]:
-        listings, paths = layout.list_archive(store), sample.objects("*.segments")[:-1]
+        listings = layout.list_archive(store)
+        paths = sample.objects("*.segments")[:-1]
         merged = sample.directory / segment_object_name(sample.timeline, 1, len(paths))
         merged.write_bytes(b"".join(path.read_bytes() for path in paths))
         for path in paths:

@@ -58,7 +58,8 @@ def test_base_backup_is_readable_with_age_and_zstd(key: ArchiveKey) -> None:
 
 
 def test_stream_must_have_the_stated_size(key: ArchiveKey) -> None:
-    content, target = encoded(key), BytesIO()
+    content = encoded(key)
+    target = BytesIO()
     decrypt_and_decompress(BytesIO(content), target, key, len(_DATA))
     assert target.getvalue() == _DATA
     for stored, size in ((content, 10), (content, len(_DATA) + 1), (content[:-30], len(_DATA))):

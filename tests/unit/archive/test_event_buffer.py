@@ -56,7 +56,8 @@ STEPS = st.tuples(
 @given(st.lists(STEPS, min_size=10, max_size=30))
 def test_capture_has_every_written_event_once_and_in_order(script: list[Any]) -> None:
     with fresh_directory() as directory, closing(KeyspaceHarness(directory, LEASES)) as harness:
-        keyspace, found = harness.keyspace, list[Record]()
+        keyspace = harness.keyspace
+        found = list[Record]()
         captured: list[EncodedEvents | StoredEvents] = []
         capture = EventBuffer(captured.append)
         keyspace.start_capture(capture)
@@ -81,7 +82,8 @@ def test_capture_has_every_written_event_once_and_in_order(script: list[Any]) ->
 
 def test_capture_omits_revision_of_put_that_starts_next_revision() -> None:
     with fresh_directory() as directory, closing(KeyspaceHarness(directory, LEASES)) as harness:
-        keyspace, captured = harness.keyspace, list[EncodedEvents | StoredEvents]()
+        keyspace = harness.keyspace
+        captured = list[EncodedEvents | StoredEvents]()
         capture = EventBuffer(captured.append)
         keyspace.start_capture(capture)
         for key in (b"a", b"b"):

@@ -28,7 +28,8 @@ from tests.support.inprocess_member import WAIT_TIMEOUT_S, RunningMember, until
 
 def flip_bit(path: Path) -> None:
     """Corrupts a file in place, and keeps its size and modification time."""
-    status, content = path.stat(), bytearray(path.read_bytes())
+    status = path.stat()
+    content = bytearray(path.read_bytes())
     content[-1] ^= 1
     with path.open("r+b") as file:
         file.write(content)

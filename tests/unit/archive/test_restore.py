@@ -37,7 +37,8 @@ async def test_restore_gives_each_revision_and_index(
         monkeypatch.setattr(writer, name, segment_bytes)
     seed = random.SystemRandom().randrange(1 << 32)
     print(f"seed {seed}")
-    rng, key = random.Random(seed), write_key_file(archive.root / "key")
+    rng = random.Random(seed)
+    key = write_key_file(archive.root / "key")
     points: list[tuple[int, int, RestorableState]] = []
     async with archive.run_member("data", key) as member:
         await archive.wait_caught_up(member)
@@ -50,10 +51,8 @@ async def test_restore_gives_each_revision_and_index(
             if number == 3:
                 await archive.wait_caught_up(member)
                 await member.request(rpc.CompactionRequest(revision=points[1][1], physical=True))
-        hashed, keys = (
-            await member.request(rpc.HashKVRequest()),
-            (await member.request(_RANGE_ALL)).kvs,
-        )
+        hashed = await member.request(rpc.HashKVRequest())
+        keys = (await member.request(_RANGE_ALL)).kvs
     for index, revision, state in points:
         assert archive.restored_state(key, f"--at={revision}") == state
         assert archive.restored_state(key, f"--at-index={index}") == state
@@ -192,7 +191,8 @@ async def test_wrong_clock_changes_neither_the_order_nor_other_times(
         first = archive.at_flag(50)
         await archive.put(member, b"second")
     archive.elapsed_s += 100
-    archive.member_error_s, archive.store_error_s = member_error, store_error
+    archive.member_error_s = member_error
+    archive.store_error_s = store_error
     async with archive.run_member("data", "--archive-base-interval=1000s") as member:
         await member.request(rpc.AuthRoleAddRequest(name="role"))
         await archive.put(member, b"wrong clock")

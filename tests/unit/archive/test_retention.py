@@ -69,7 +69,8 @@ async def test_clock_that_is_ahead_does_not_delete_early(
         first = await archive.put(member, b"first")
         await archive.put(member, b"second")
         await archive.advance(member, DAY_S)
-    archive.member_error_s, archive.store_error_s = member_error, store_error
+    archive.member_error_s = member_error
+    archive.store_error_s = store_error
     async with archive.run_member("data") as member:
         await archive.wait_caught_up(member)
         await archive.advance(member, steady_s)
@@ -145,7 +146,8 @@ async def test_thread_of_a_finished_session_deletes_nothing(archive: ArchiveHarn
         await archive.wait_caught_up(member)
         session = member.archiver._session
     assert session is not None
-    objects, store = archive.objects(), open_store(archive.url, 0)
+    objects = archive.objects()
+    store = open_store(archive.url, 0)
     with pytest.raises(ArchiveError, match="no longer writes"):
         session._delete(store, [each.name for each in store.scan()])
     assert archive.objects() == objects
@@ -190,7 +192,8 @@ async def test_merge_deletes_nothing_without_a_valid_replacement(
     async with archive.run_member("data") as member:
         for number in range(8):
             await archive.put(member, b"%d" % number)
-    group, store = archive.objects("*.segments")[:4], open_store(archive.url, 0)
+    group = archive.objects("*.segments")[:4]
+    store = open_store(archive.url, 0)
     if problem == "corrupt-target":
         group[0].with_name(f"v2-{4:019}-{1:019}.segments").write_bytes(group[0].read_bytes())
     elif problem == "corrupt-source":

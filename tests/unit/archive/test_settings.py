@@ -14,9 +14,12 @@ from rusd.pb.rpc_pb2 import PutRequest
 from tests.support.archive.harness import ArchiveHarness
 from tests.support.inprocess_member import running, until
 
-NONE, OFF = Settings(), Settings(url="none")
-A, B = Settings(url="s3://a", keep=10), Settings(url="s3://b", keep=10)
-A_SHORT, A_FOREVER = Settings(url="s3://a", keep=1), Settings(url="s3://a")
+NONE = Settings()
+OFF = Settings(url="none")
+A = Settings(url="s3://a", keep=10)
+B = Settings(url="s3://b", keep=10)
+A_SHORT = Settings(url="s3://a", keep=1)
+A_FOREVER = Settings(url="s3://a")
 A_KEY, A_NEW_KEY = (Settings(url="s3://a", keep=10, key_id=key) for key in (b"1", b"2"))
 
 

@@ -124,7 +124,8 @@ async def test_invalid_last_segment_starts_a_timeline_that_supersedes_the_old_on
 
 
 async def test_superseded_timeline_that_grows_is_a_candidate_again(archive: ArchiveHarness) -> None:
-    first, second = write_key_file(archive.root / "first"), write_key_file(archive.root / "second")
+    first = write_key_file(archive.root / "first")
+    second = write_key_file(archive.root / "second")
     both = archive.root / "both"
     both.write_text((archive.root / "second").read_text() + (archive.root / "first").read_text())
     async with archive.run_member("data", first) as member:
@@ -151,7 +152,8 @@ async def test_no_plaintext_is_uploaded_or_needed_once_encryption_is_enabled(
             await until(lambda: member.archiver.counters.spooled_bytes, "it is in the spool")
             member.crash_copy(archive.root / "crashed")
             await member.archiver.cancel()
-    plaintext, key = archive.objects(), write_key_file(archive.root / "key")
+    plaintext = archive.objects()
+    key = write_key_file(archive.root / "key")
     async with archive.run_member("crashed", key) as member:
         await archive.wait_caught_up(member)
     for path in set(archive.objects()) - set(plaintext):

@@ -21,8 +21,10 @@ from tests.support.inprocess_member import RunningMember, running, unary_call
 from tests.support.users import USER_PERMISSIONS, AuthUsers, IdentifiedClient
 from tests.unit.api.test_auth import AuthHarness
 
-OLD_PASSWORD, NEW_PASSWORD = "then", "now"
-"""The passwords of the user ann before and after the change."""
+# The passwords of the user ann before and after the change.
+OLD_PASSWORD = "then"
+NEW_PASSWORD = "now"
+
 LEASE_ID = 7
 
 
@@ -35,7 +37,8 @@ async def change_users(users: AuthUsers, archive: ArchiveHarness) -> int:
 
     Returns the last revision before the revocation.
     """
-    member, root = users.member, IdentifiedClient(users.identity("root"))
+    member = users.member
+    root = IdentifiedClient(users.identity("root"))
     await users.request("root", RequestKind.LEASE_GRANT, LeaseGrantRequest(ID=LEASE_ID, TTL=1000))
     await archive.wait_caught_up(member)
     await member.request(AuthUserAddRequest(name="ann", password=OLD_PASSWORD), root)
@@ -85,7 +88,8 @@ async def assert_queries_use_current_permissions(users: AuthUsers) -> None:
     methods = {each.path.split("/")[-1]: each for each in users.member.services.methods}
 
     async def is_permitted(user: str | None, name: str, request: Any) -> bool:
-        caller, method = IdentifiedClient(users.identity(user)), methods[name]
+        caller = IdentifiedClient(users.identity(user))
+        method = methods[name]
         assert isinstance(method, UnaryMethod)
         method.handle([unary_call(caller, 1, request)])
         response = await caller.wait_response()

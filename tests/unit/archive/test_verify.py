@@ -49,7 +49,8 @@ async def test_verify_fails_if_the_restore_omits_something(
     monkeypatch.setattr("rusd.archive.leader._MAX_DIGEST_INTERVAL_S", 0.02 if is_hashed else HOUR_S)
     async with archive.run_member("data") as member:
         await add_everything(archive, member)
-        session, index = member.archiver._session, member.keyspace.consistent_index.position
+        session = member.archiver._session
+        index = member.keyspace.consistent_index.position
         assert session is not None
         writer = session._writer
 

@@ -12,7 +12,8 @@ def hashes_completed_in(seconds: float, wait: float, only_bursts: bool = False) 
     """Returns how many hashes a saturated thread completes, if each waits `wait` seconds
     for a CPU.
     """
-    now, done = 0.0, 0
+    now = 0.0
+    done = 0
     budget = HashCpuBudget(now, only_bursts)
     while now < seconds:
         now += HASH_CPU_S + wait

@@ -76,7 +76,8 @@ def test_jwt_verifies_only_with_matching_public_key(method: str, tmp_path: Path)
 
 @pytest.mark.parametrize("method", ["HS256", "HS384", "HS512"])
 def test_hmac_jwt_verifies_only_with_same_secret(method: str, tmp_path: Path) -> None:
-    secret, other = tmp_path / "secret", tmp_path / "other"
+    secret = tmp_path / "secret"
+    other = tmp_path / "other"
     secret.write_text("short")  # etcd accepts a short secret
     other.write_text("another")
     with warnings.catch_warnings(record=True) as caught:
@@ -169,7 +170,8 @@ def options_error(**options: str) -> str:
 
 
 def test_invalid_jwt_options_are_rejected(tmp_path: Path) -> None:
-    garbage, empty = tmp_path / "garbage", tmp_path / "empty"
+    garbage = tmp_path / "garbage"
+    empty = tmp_path / "empty"
     garbage.write_text("-----BEGIN garbage-of-a-secret")
     empty.write_text("")
     key = write_private(tmp_path, private_key("RSA"))

@@ -16,11 +16,9 @@ from rusd.auth.password_hasher import HasherBusyError, LoginSource, PasswordHash
 
 CHEAP_COST = 4
 TIMEOUT_S = 60.0
-ANN, BOB, GUESSER = (
-    LoginSource("10.0.0.1", "ann"),
-    LoginSource("10.0.0.2", "bob"),
-    LoginSource("10.0.0.3", "ann"),
-)
+ANN = LoginSource("10.0.0.1", "ann")
+BOB = LoginSource("10.0.0.2", "bob")
+GUESSER = LoginSource("10.0.0.3", "ann")
 
 
 @asynccontextmanager
@@ -176,7 +174,8 @@ async def test_hashing_does_not_block_event_loop() -> None:
 
 async def test_bcrypt_error_fails_only_its_own_job() -> None:
     async with started_hasher() as hasher:
-        good, bad = start_logins(hasher, 1), start_logins(hasher, 1, b"no hash")
+        good = start_logins(hasher, 1)
+        bad = start_logins(hasher, 1, b"no hash")
         with pytest.raises(ValueError, match="salt"):
             await bad[0]
         assert not await good[0]

@@ -23,7 +23,9 @@ class TokenHarness:
     """A simple token provider whose clock and applied index the test controls."""
 
     def __init__(self) -> None:
-        self.now, self.applied, self.store = 1000.0, 10, AuthStore()
+        self.now = 1000.0
+        self.applied = 10
+        self.store = AuthStore()
         self.tokens = SimpleTokens(self.store, lambda: self.applied, lambda: self.now, TOKEN_TTL_S)
 
     def log_in(self, user: str, index: int = 7) -> str:
@@ -61,7 +63,8 @@ def test_token_is_valid_only_with_its_own_index() -> None:
 
 def test_token_ttl_restarts_on_use() -> None:
     member = TokenHarness()
-    token, other = member.log_in("alice"), member.log_in("bob")
+    token = member.log_in("alice")
+    other = member.log_in("bob")
     member.now += TOKEN_TTL_S - 1
     assert member.accepts(token)
     member.now += TOKEN_TTL_S - 1
@@ -84,7 +87,9 @@ def test_token_with_unapplied_index_raises_token_ahead() -> None:
 
 def test_revoke_user_affects_only_that_users_tokens() -> None:
     member = TokenHarness()
-    first, second, other = member.log_in("a"), member.log_in("a", 8), member.log_in("b")
+    first = member.log_in("a")
+    second = member.log_in("a", 8)
+    other = member.log_in("b")
     member.tokens.revoke_user("a")
     assert [member.accepts(token) for token in (first, second, other)] == [False, False, True]
     member.tokens.clear()
@@ -94,7 +99,8 @@ def test_revoke_user_affects_only_that_users_tokens() -> None:
 def test_least_recently_used_token_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(simple_tokens, "_MAX_TOKENS", 3)
     member = TokenHarness()
-    used, unused = member.log_in("a"), member.log_in("b")
+    used = member.log_in("a")
+    unused = member.log_in("b")
     assert member.accepts(used)
     newer = [member.log_in("c", index) for index in (1, 2)]
     assert [member.accepts(token) for token in (used, unused, *newer)] == [True, False, True, True]

@@ -14,7 +14,8 @@ from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.storage.engine import Engine
 from tests.support.mvcc.keyspace_harness import fresh_directory
 
-READ, WRITE = AccessType.READ, AccessType.WRITE
+READ = AccessType.READ
+WRITE = AccessType.WRITE
 WITH_PASSWORD = UserAddOptions()
 
 
@@ -197,7 +198,8 @@ def test_auth_store_round_trips_through_backend(changes: list[tuple[object, ...]
 
 
 def test_reload_from_snapshot_drops_cached_permissions() -> None:
-    lagging, current = AuthStore(), AuthStore()
+    lagging = AuthStore()
+    current = AuthStore()
     with fresh_directory() as directory:
         engine = Engine(directory)
         for store in (lagging, current):

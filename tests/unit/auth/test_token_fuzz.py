@@ -30,7 +30,8 @@ MAX_CPU_S = time_limit(1.0)
 @pytest.fixture(scope="module")
 def tokens(tmp_path_factory: pytest.TempPathFactory) -> JwtTokens:
     """Tokens signed with RS256."""
-    directory, key = tmp_path_factory.mktemp("keys"), private_key("RSA")
+    directory = tmp_path_factory.mktemp("keys")
+    key = private_key("RSA")
     options = {
         "sign-method": "RS256",
         "pub-key": write_public(directory, key),

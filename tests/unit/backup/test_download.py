@@ -51,7 +51,8 @@ def test_download_verifies_and_saves_snapshot(block: int, tmp_path: Path) -> Non
 
 
 def test_download_streams_to_pipe_without_replacing_it(tmp_path: Path) -> None:
-    path, read = tmp_path / "pipe", list[bytes]()
+    path = tmp_path / "pipe"
+    read = list[bytes]()
     os.mkfifo(path)
     reader = threading.Thread(target=lambda: read.append(path.read_bytes()), daemon=True)
     reader.start()

@@ -100,7 +100,8 @@ async def test_converted_directory_equals_rusd_restore(
     async with snapshot_peer(tmp_path / "before", SENDER) as before:
         apply_random_requests(before, random.Random(1))
         backup = export_snapshot(before, tmp_path / "backup")
-    theirs, ours = tmp_path / "theirs", tmp_path / "ours"
+    theirs = tmp_path / "theirs"
+    ours = tmp_path / "ours"
     bumped = (f"--bump-revision={bump.revisions}", "--mark-compacted") if bump.revisions else ()
     etcdutl_restore(programs, backup, theirs, *BOOTSTRAP_FLAGS, *bumped)
     convert_etcd_data_dir(theirs, "", SILENT_LOGGER)
@@ -117,7 +118,8 @@ def test_conversion_can_be_undone_and_is_rejected_after_etcd_ran(
     etcdutl_data_dir: Path, tmp_path: Path, etcd_command: Sequence[str]
 ) -> None:
     """Etcd ignores the files that rusd left, and rusd does not touch etcd's later writes."""
-    ours, etcd = Member(rusd_command(), tmp_path), Member(etcd_command, tmp_path)
+    ours = Member(rusd_command(), tmp_path)
+    etcd = Member(etcd_command, tmp_path)
     etcdutl_data_dir.rename(ours.data_dir)
     try:
         ours.start().stop()
@@ -181,7 +183,8 @@ CRASH_POINTS = (
 
 def test_conversion_is_atomic_under_crashes(etcdutl_template: Path, tmp_path: Path) -> None:
     """Each attempt starts from the files that the previous crashes left."""
-    before, data = file_contents(etcdutl_template), tmp_path / "data"
+    before = file_contents(etcdutl_template)
+    data = tmp_path / "data"
     seen: list[bool] = []
     for survived in range(200):
         if not data.exists():
@@ -242,7 +245,8 @@ def test_member_serves_snapshot_after_only_its_member_directory_was_replaced(
 async def test_conversion_never_overwrites_earlier_data_of_rusd(
     etcdutl_data_dir: Path, tmp_path: Path, kept: str, match: str
 ) -> None:
-    data, wal = tmp_path / "data", tmp_path / "wal"
+    data = tmp_path / "data"
+    wal = tmp_path / "wal"
     async with running(data, f"--wal-dir={wal}"):
         pass
     if kept == "wal":
@@ -259,7 +263,8 @@ async def test_conversion_never_overwrites_earlier_data_of_rusd(
 async def test_emptied_copy_of_etcds_data_is_not_taken_for_an_interrupted_conversion(
     etcdutl_data_dir: Path,
 ) -> None:
-    data, member = etcdutl_data_dir, etcdutl_data_dir / "member"
+    data = etcdutl_data_dir
+    member = etcdutl_data_dir / "member"
     convert_etcd_data_dir(data, "", SILENT_LOGGER)
     async with running(data) as converted:
         await converted.request_all(rpc.PutRequest(key=b"later"))

@@ -50,7 +50,8 @@ async def test_cancelled_backup_kills_worker_and_cleans_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The worker is killed, its checkpoint is deleted, and the next backup can start."""
-    endless, started = tmp_path / "endless", tmp_path / "started"
+    endless = tmp_path / "endless"
+    started = tmp_path / "started"
     endless.write_text(f"#!/bin/sh\n: >{started}\nexec sleep 1000\n")
     endless.chmod(0o700)
 

@@ -44,6 +44,7 @@ def test_numeric_fields_match_protobuf_or_are_empty() -> None:
 
 def test_numeric_fields_of_tombstone_are_zero() -> None:
     """A tombstone stores only its key."""
-    row, value = REVISION_STRUCT.pack(5, 0), KeyValue(key=b"k").SerializeToString()
+    row = REVISION_STRUCT.pack(5, 0)
+    value = KeyValue(key=b"k").SerializeToString()
     assert RecordBatch([row], [True], [value]).numeric_fields() == [(0, 0, 0)]
     assert RecordBatch([row], [False], [value]).numeric_fields() == []

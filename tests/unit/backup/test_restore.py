@@ -64,7 +64,8 @@ async def test_restore_bumps_revision_and_marks_it_compacted(tmp_path: Path) -> 
         apply_random_requests(before, random.Random(1))
         backup = export_snapshot(before, tmp_path / "backup")
         keyspace = before.applier.keyspace
-        expected, revision = before.content(), keyspace.revision + 1000
+        expected = before.content()
+        revision = keyspace.revision + 1000
     metadata = restore_snapshot(backup, tmp_path / "after", RevisionBump(1000, True))
     assert (metadata.revision, metadata.compacted_revision) == (revision, revision)
     with recovered_applier(tmp_path / "after") as after:
@@ -82,7 +83,8 @@ def test_restore_accepts_unusual_record_encodings(tmp_path: Path) -> None:
     """
     row, plain = put_record(2, lease=5)
     other, long = put_record(3, b"k" * 200)
-    key, rest = plain[:3], plain[3:]
+    key = plain[:3]
+    rest = plain[3:]
     assert key == b"\x0a\x01k"
     backup = write_snapshot(tmp_path / "backup", {row: rest + key, other: long})
     wal = str(tmp_path / "log")

@@ -88,7 +88,8 @@ class SalvageSource:
 
     def salvage(self, *, include_uncommitted: bool = False) -> tuple[SalvageReport, LiveKeys]:
         """Returns the report, and the keys of a member that is restored from the snapshot."""
-        target, restored = self.data.with_name("out.db"), self.data.with_name("restored")
+        target = self.data.with_name("out.db")
+        restored = self.data.with_name("restored")
         before = self.files()
         report = salvage(
             self.data,
@@ -136,10 +137,8 @@ def _build_source(data: Path, *, has_auth: bool = False) -> SalvageSource:
         for generation in range(4):
             for _ in range(60):
                 key = b"key%02d" % random.randrange(70)
-                value, lease = (
-                    random.randbytes(random.choice((700, 1500))),
-                    random.choice((0, LEASE)),
-                )
+                value = random.randbytes(random.choice((700, 1500)))
+                lease = random.choice((0, LEASE))
                 if random.random() < 0.25:
                     apply(RequestKind.DELETE_RANGE, rpc.DeleteRangeRequest(key=key))
                 else:
@@ -225,7 +224,8 @@ def test_salvage_names_exactly_the_keys_of_lost_events(source: SalvageSource) ->
 def test_salvage_never_exports_a_deleted_key_or_an_old_value(
     source: SalvageSource, seed: int
 ) -> None:
-    random, files = Random(seed), live_files(source.database)
+    random = Random(seed)
+    files = live_files(source.database)
     for file in random.sample(files, random.randint(2, 8)):
         if random.random() < 0.3:
             (source.database / file.name).unlink()

@@ -22,7 +22,8 @@ def test_archive_commands_explain_invalid_arguments(
     tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> None:
     extract_fixture(max(ARCHIVE_FIXTURES.iterdir()), extracted := tmp_path_factory.mktemp("kept"))
-    url, data = f"file://{extracted / 'archive'}", f"--data-dir={tmp_path / 'data'}"
+    url = f"file://{extracted / 'archive'}"
+    data = f"--data-dir={tmp_path / 'data'}"
     missing = tmp_path / "missing"
     for command in "status", "verify", "restore":
         assert "no directory" in run_failing(command, f"file://{missing}")
@@ -44,7 +45,8 @@ async def test_archive_delete_rejects_a_live_or_the_last_timeline(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     shorten_archive_intervals(monkeypatch)
-    archive, timelines = ArchiveHarness(tmp_path), []
+    archive = ArchiveHarness(tmp_path)
+    timelines = []
     archive.store_error_s = -3600
     for name in ("production", "drill"):
         async with archive.run_member(name) as member:

@@ -206,7 +206,8 @@ def test_snapshot_status_honors_the_output_format(
     """The format comes from -w, before or after the command, or from ETCDCTL_WRITE_OUT."""
     path = write_snapshot(tmp_path / "backup", dict([put_record(2)]))
     path.write_bytes((data := path.read_bytes()) + sha256(data).digest())
-    first, last = run("-w", "json", "snapshot", "status", str(path)), ("-w", "json")
+    first = run("-w", "json", "snapshot", "status", str(path))
+    last = ("-w", "json")
     assert json.loads(first.output)["revision"] == 2
     assert run("snapshot", "verify", str(path), *last).stdout == first.stdout
     monkeypatch.setenv("ETCDCTL_WRITE_OUT", "json")

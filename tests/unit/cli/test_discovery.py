@@ -15,7 +15,8 @@ from tests.support.cli_runner import invoke_cli
 from tests.support.dns_server import SrvZone
 from tests.unit.cli.test_ctl import SNAPSHOT_BYTES
 
-PLAIN_RECORD, TLS_RECORD = "_etcd-client._tcp.example.test", "_etcd-client-ssl._tcp.example.test"
+PLAIN_RECORD = "_etcd-client._tcp.example.test"
+TLS_RECORD = "_etcd-client-ssl._tcp.example.test"
 
 
 def discover(**given: str | bool) -> tuple[str, ...]:
@@ -72,7 +73,8 @@ def test_commands_use_the_discovered_endpoints(
     with snapshot_server(lambda _: snapshot_responses(SNAPSHOT_BYTES, 1000)) as target:
         zone({PLAIN_RECORD: [f"0 0 {target.rpartition(':')[2]} localhost."]})
         args = ["snapshot", "save", f"--auth-jwt-token={TOKEN}", "--endpoints=127.0.0.1:1"]
-        by_flag, by_variable = tmp_path / "flag", tmp_path / "variable"
+        by_flag = tmp_path / "flag"
+        by_variable = tmp_path / "variable"
         assert run(*args, str(by_flag), "-d", "example.test").exit_code == 0
         environment = {"ETCDCTL_DISCOVERY_SRV": "example.test"}
         assert run(*args, str(by_variable), environment=environment).exit_code == 0

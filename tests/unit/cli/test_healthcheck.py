@@ -104,7 +104,8 @@ def test_subcommand_is_recognized_only_as_the_first_argument() -> None:
 def test_healthcheck_uses_the_tls_flags(tmp_path: Path) -> None:
     certificates = Certificates.generate(tmp_path / "certificates")
     member = Member(rusd_command(), tmp_path / "member", certificates=certificates)
-    url, ca = member.client_url, ("--cacert", certificates["ca.crt"])
+    url = member.client_url
+    ca = ("--cacert", certificates["ca.crt"])
     client_cert = ("--cert", certificates["client.crt"], "--key", certificates["client.key"])
     try:
         member.start()

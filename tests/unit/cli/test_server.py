@@ -214,10 +214,8 @@ def test_invalid_environment_variable_is_rejected_as_in_etcd(
     tmp_path: Path,
     etcd_command: Sequence[str],
 ) -> None:
-    theirs, ours = (
-        run(etcd_command, args, tmp_path, **variables),
-        run_in_process(*args, **variables),
-    )
+    theirs = run(etcd_command, args, tmp_path, **variables)
+    ours = run_in_process(*args, **variables)
     assert theirs.returncode == ours.exit_code == 1
     assert reason in theirs.stderr
     assert reason in ours.stderr

@@ -45,7 +45,8 @@ def test_join_error_names_an_unknown_host() -> None:
 def test_join_also_listens_for_clients_on_loopback(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(join_defaults, "_local_address", lambda _: "10.0.0.4")
     config = load(["--join=http://10.0.0.1:2379"], {})
-    own, loopback = "http://10.0.0.4:2379", "http://127.0.0.1:2379"
+    own = "http://10.0.0.4:2379"
+    loopback = "http://127.0.0.1:2379"
     assert [str(url) for url in config.listen_client_urls] == [own, loopback]
     assert [str(url) for url in config.advertise_client_urls] == [own]
     assert [str(url) for url in config.listen_peer_urls] == ["http://10.0.0.4:2380"]

@@ -26,7 +26,8 @@ from tests.support.inprocess_member import (
 )
 from tests.support.users import USER_PERMISSIONS, AuthUsers, IdentifiedClient
 
-PUT, RANGE = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range"
+PUT = b"/etcdserverpb.KV/Put"
+RANGE = b"/etcdserverpb.KV/Range"
 
 
 async def test_insight_enforces_read_permissions(tmp_path: Path) -> None:
@@ -47,7 +48,8 @@ async def test_insight_enforces_read_permissions(tmp_path: Path) -> None:
             return isinstance(payload, bytes)
 
         for user in (None, *USER_PERMISSIONS, "root"):
-            can_read_p, is_root = user in ("reader", "both", "root"), user == "root"
+            can_read_p = user in ("reader", "both", "root")
+            is_root = user == "root"
             assert (
                 await is_allowed(user, insight["History"], pb.HistoryRequest(key=b"a"))
                 is can_read_p
@@ -144,11 +146,9 @@ async def test_search_paginates_and_ignores_case(tmp_path: Path) -> None:
 async def test_top_estimates_load_from_bounded_samples(tmp_path: Path) -> None:
     """Also checks that the sampler removes its hooks when the last caller is done."""
     async with running(tmp_path) as member:
-        insight, dispatcher, client = (
-            member.services.insight,
-            sampled_dispatcher(member),
-            ResponseRecorder(),
-        )
+        insight = member.services.insight
+        dispatcher = sampled_dispatcher(member)
+        client = ResponseRecorder()
         hooks_before = member.consensus.entry_applier.after_entry.callbacks.copy()
         caller = ResponseRecorder()
         with patch("rusd.insight.insight_service.asyncio") as timers:

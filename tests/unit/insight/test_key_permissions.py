@@ -104,7 +104,8 @@ class Server:
     """A member with an archive, auth, the users of READABLE, and a watcher on each of KEYS."""
 
     def __init__(self, member: Member, channel: grpc.Channel) -> None:
-        self._member, self._channel = member, channel
+        self._member = member
+        self._channel = channel
         for key in KEYS:
             self._set_up(rpc.PutRequest(key=key, value=VALUE))
         written = time.time()
@@ -188,7 +189,8 @@ def test_every_rusd_specific_rpc_is_covered() -> None:
 
 @pytest.mark.parametrize("path", COVERAGE)
 def test_rpc_reveals_only_readable_keys(server: Server, path: str) -> None:
-    method, coverage = METHODS[path], COVERAGE[path]
+    method = METHODS[path]
+    coverage = COVERAGE[path]
     sample = coverage.revealing_request
     if sample is not None:
         for gateway in (False, True):

@@ -86,7 +86,8 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
 ) -> None:
     monkeypatch.setattr(space_quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
     async with running_trio(tmp_path) as trio:
-        leader, follower = trio[1], trio[2]
+        leader = trio[1]
+        follower = trio[2]
         for member in (leader, follower):
             member.start()
             await wait_until_member_ready(leader, member)

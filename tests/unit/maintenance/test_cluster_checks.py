@@ -23,7 +23,8 @@ def cluster_view(size: int = 3, *, down: tuple[int, ...] = (), own: int = 1) -> 
             state.error = "timeout"
         else:
             state.status.leader = 1
-            state.report.time, state.report.last_backup = 1000 * NOW, NOW
+            state.report.time = 1000 * NOW
+            state.report.last_backup = NOW
             state.report.checks.extend(set(DoctorCheck) - CLUSTER_CHECKS)
     return response
 
@@ -96,7 +97,8 @@ def test_backup_check_needs_a_recent_snapshot_or_archive() -> None:
         assert text in finding.message
     report.archive.recovery_point_age_ms = 1000
     assert not diagnose_views(response).findings
-    report.last_backup, report.archive.failure = NOW, "access denied"
+    report.last_backup = NOW
+    report.archive.failure = "access denied"
     (finding,) = diagnose_views(response).findings
     assert "access denied (the newest restorable point is 1 s old)" in finding.message
 
@@ -189,7 +191,8 @@ def test_standby_is_not_told_to_back_up_an_incomplete_copy() -> None:
 def test_standby_status_through_a_follower_has_the_leaders_current_problem() -> None:
     response = cluster_view(own=2)
     leader = response.members[0].report.standby
-    leader.state.version, leader.problem = 1, "seed: no space"
+    leader.state.version = 1
+    leader.problem = "seed: no space"
     for version, problem in ((1, "m1: seed: no space"), (2, "")):
         status = standby_pb2.StatusResponse(state=standby_pb2.State(version=version))
         add_other_members(status, response)

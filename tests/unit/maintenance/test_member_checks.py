@@ -54,7 +54,8 @@ async def test_disk_checks_report_fsync_and_free_space(tmp_path: Path) -> None:
 
 
 async def test_peer_url_check_reports_flags_that_differ_from_the_membership(tmp_path: Path) -> None:
-    before, after = "http://127.0.0.1:1", "http://127.0.0.1:2"
+    before = "http://127.0.0.1:1"
+    after = "http://127.0.0.1:2"
     for url in before, after:
         flags = f"--initial-advertise-peer-urls={url}", f"--initial-cluster=default={url}"
         async with running(tmp_path, *flags) as member:
@@ -103,7 +104,8 @@ async def test_compaction_check_accepts_a_client_until_it_stops_compacting(tmp_p
 
 
 async def test_bootstrap_check_reports_flags_that_do_not_find_the_cluster(tmp_path: Path) -> None:
-    alone, other = "--initial-cluster=default=http://localhost:2380", "http://127.0.0.1:2"
+    alone = "--initial-cluster=default=http://localhost:2380"
+    other = "http://127.0.0.1:2"
     async with running(tmp_path) as member:
 
         def messages(*flags: str) -> str:

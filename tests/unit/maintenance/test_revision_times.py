@@ -25,7 +25,9 @@ class TimeIndexHarness:
     """A revision time index on a real keyspace, with a manual clock and simulated restarts."""
 
     def __init__(self, opened: KeyspaceHarness, path: Path) -> None:
-        self.opened, self.path, self.clock = opened, path, ManualClock()
+        self.opened = opened
+        self.path = path
+        self.clock = ManualClock()
         self.restart()
 
     def restart(self) -> None:
@@ -85,5 +87,6 @@ def test_old_samples_are_thinned_out(
     harness.crash()
     assert harness.path.stat().st_size <= 16 * 100
     for revision in range(2, 1002):
-        late, age = harness.times.time_of(revision) - 999 - revision, 1001 - revision
+        late = harness.times.time_of(revision) - 999 - revision
+        age = 1001 - revision
         assert 0 <= late <= max(1, age / 10)

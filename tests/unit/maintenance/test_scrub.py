@@ -94,7 +94,8 @@ async def test_periodic_scrub_finds_corruption_behind_the_block_cache(tmp_path: 
 
 
 async def test_scrub_starts_again_on_the_database_of_a_snapshot(tmp_path: Path) -> None:
-    paused, resume = threading.Event(), threading.Event()
+    paused = threading.Event()
+    resume = threading.Event()
 
     def sleep(_: float) -> None:
         paused.set()

@@ -60,7 +60,8 @@ async def test_compaction_leads_to_automatic_defragmentation_and_clears_the_alar
 async def test_compaction_during_a_defragmentation_triggers_another_one(
     tmp_path: Path,
 ) -> None:
-    passed, may_end = Event(), Event()
+    passed = Event()
+    may_end = Event()
 
     class Slow(ThreadPoolExecutor):
         def submit(self, fn: Callable[..., Any], /, *_: Any, **__: Any) -> Future[Any]:
@@ -91,7 +92,8 @@ async def test_defragmentation_of_a_large_database_waits_for_the_cooldown(
     monkeypatch.setattr(defrag, "SMALL_DATABASE_BYTES", 0)
     monkeypatch.setattr(space_quota_recovery, "_COOLDOWN_FACTOR", 10**9)
     async with running(tmp_path, QUOTA_FLAG) as member:
-        defragmenter, recovery = member.jobs.defragmenter, member.jobs._space_quota_recovery
+        defragmenter = member.jobs.defragmenter
+        recovery = member.jobs._space_quota_recovery
         assert recovery is not None
         for number in range(35):
             await member.request(PutRequest(key=b"%d" % number, value=secrets.token_bytes(100_000)))

@@ -17,8 +17,11 @@ from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.raft.history import Position
 
-M1, M2, M3 = 0xA276B26B93DDE400, 0xA6328F4C8EA6650F, 0x30167845879B00C6
-"""IDs of the members of CLUSTER, with etcd's default token. The local member is m3."""
+# IDs of the members of CLUSTER, with etcd's default token. The local member is m3.
+M1 = 0xA276B26B93DDE400
+M2 = 0xA6328F4C8EA6650F
+M3 = 0x30167845879B00C6
+
 CLUSTER_ID = 0xCEC83DEF7EEFD5C4
 CLUSTER = "m1=http://127.0.0.1:23101,m2=http://127.0.0.1:23102,m3=http://127.0.0.1:23103"
 
@@ -93,22 +96,17 @@ DATA = DataSummary(
     CLUSTER_ID, M3, Position(9, b"e", b"i"), (url(3),), ((url(1),), (url(2),)), (), True, 5
 )
 SOLO_DATA = replace(DATA, cluster_id=5, peers=(), ever_had_peers=False)
-EMPTY, QUARANTINED = LocalState(DataDirState.EMPTY), LocalState(DataDirState.QUARANTINED)
-ACTIVE, SOLO, RESTORED = (
-    LocalState(DataDirState.ACTIVE, DATA),
-    LocalState(DataDirState.ACTIVE, SOLO_DATA),
-    LocalState(DataDirState.RESTORED, DATA),
-)
-CORRUPT, STALE = (
-    LocalState(DataDirState.CORRUPT, DATA, "bad block"),
-    LocalState(DataDirState.STALE, DATA),
-)
+EMPTY = LocalState(DataDirState.EMPTY)
+QUARANTINED = LocalState(DataDirState.QUARANTINED)
+ACTIVE = LocalState(DataDirState.ACTIVE, DATA)
+SOLO = LocalState(DataDirState.ACTIVE, SOLO_DATA)
+RESTORED = LocalState(DataDirState.RESTORED, DATA)
+CORRUPT = LocalState(DataDirState.CORRUPT, DATA, "bad block")
+STALE = LocalState(DataDirState.STALE, DATA)
 SUPERSEDED = LocalState(DataDirState.SUPERSEDED, DATA)
-CONFLICTS, BEHIND, COVERS = (
-    HistoryComparison.CONFLICTS,
-    HistoryComparison.BEHIND,
-    HistoryComparison.COVERS,
-)
+CONFLICTS = HistoryComparison.CONFLICTS
+BEHIND = HistoryComparison.BEHIND
+COVERS = HistoryComparison.COVERS
 
 ALONE_FLAG = f"--initial-cluster=m3={url(3)}"
 TWO_MEMBERS_FLAG = f"--initial-cluster=m1={url(1)},m3={url(3)}"
@@ -116,7 +114,8 @@ QUORUM_FLAG = "--initial-cluster-bootstrap=quorum"
 EXISTING_FLAG = "--initial-cluster-state=existing"
 OTHER_TOKEN_FLAG = "--initial-cluster-token=other"
 NO_AUTO_REJOIN_FLAG = "--auto-rejoin=false"
-JOIN, JOIN_UNKNOWN = f"--join={url(1)}", f"--join={url(7)}"
+JOIN = f"--join={url(1)}"
+JOIN_UNKNOWN = f"--join={url(7)}"
 
 
 @dataclass(frozen=True)

@@ -15,11 +15,10 @@ from tests.support.certificates import Certificates
 from tests.support.dns_server import SrvZone, serving_dns
 from tests.support.members import Cluster
 
-PLAIN_SRV_NAME, TLS_SRV_NAME = (
-    "_etcd-server._tcp.example.test",
-    "_etcd-server-ssl._tcp.example.test",
-)
-FIRST_RECORD, SECOND_RECORD = "0 0 2380 127.0.0.1.", "0 0 2380 127.0.0.2."
+PLAIN_SRV_NAME = "_etcd-server._tcp.example.test"
+TLS_SRV_NAME = "_etcd-server-ssl._tcp.example.test"
+FIRST_RECORD = "0 0 2380 127.0.0.1."
+SECOND_RECORD = "0 0 2380 127.0.0.2."
 
 MAIN_WITH_TEST_RESOLVER = """
 import dns.resolver

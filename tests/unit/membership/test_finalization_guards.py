@@ -54,10 +54,8 @@ async def test_upgrade_is_not_finalized_automatically_when_disabled_or_before_th
         for delay in ("0", "1h", "1500ms"):
             async with running(tmp_path / delay):
                 pass
-            flag, environment = (
-                f"--upgrade-finalize={delay}",
-                replace(REAL_ENVIRONMENT, max_feature_level=NEXT_LEVEL),
-            )
+            flag = f"--upgrade-finalize={delay}"
+            environment = replace(REAL_ENVIRONMENT, max_feature_level=NEXT_LEVEL)
             member = running(tmp_path / delay, flag, environment=environment)
             members.append(await stack.enter_async_context(member))
         *waiting, control = members
@@ -113,7 +111,8 @@ async def test_level_is_not_raised_unless_every_data_directory_is_marked(
 async def test_level_is_not_raised_if_a_member_is_added_meanwhile(tmp_path: Path) -> None:
     """The new member may run the previous version."""
     async with upgraded_trio(tmp_path, *MEMBER_IDS) as trio:
-        leader, call = trio[1], trio[1].peers.call
+        leader = trio[1]
+        call = trio[1].peers.call
 
         async def add_a_member_first(to: int, method: int, body: bytes, timeout: float) -> bytes:
             if to == 2:

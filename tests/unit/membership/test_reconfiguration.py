@@ -210,7 +210,8 @@ async def test_promote_rpc_requires_the_leader_and_a_valid_id() -> None:
     cluster.match.clear()
     with pytest.raises(PeerCallError, match="_NotLeaderError"):
         await promote(2, (4).to_bytes(8, "big"))
-    cluster.replica.is_leader, cluster.replica.leader = False, 0
+    cluster.replica.is_leader = False
+    cluster.replica.leader = 0
     with pytest.raises(NoLeaderError):
         await cluster.reconfiguration.promote(4)
 

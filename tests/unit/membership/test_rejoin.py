@@ -30,7 +30,8 @@ async def forged_rejoin_code(trio: Trio, id_: int, **fields: Any) -> int:
 
 async def test_member_with_an_empty_disk_rejoins_automatically(tmp_path: Path) -> None:
     async with running_trio(tmp_path) as trio:
-        leader, caller = trio[1], ResponseRecorder()
+        leader = trio[1]
+        caller = ResponseRecorder()
         leader.put(caller, 1, b"k")
         await caller.wait_response()
         leader.start()

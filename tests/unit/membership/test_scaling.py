@@ -62,7 +62,8 @@ def test_members_outside_the_statefulset_are_never_removed() -> None:
 
 
 def test_surplus_read_replicas_are_removed_but_a_voter_in_their_pod_is_not() -> None:
-    replica, pods = member(1, _REPLICA_URL, is_learner=True), PodSet(_URL, 1)
+    replica = member(1, _REPLICA_URL, is_learner=True)
+    pods = PodSet(_URL, 1)
     assert next_scaling_step(cluster([0], replica), pods, PodSet(_REPLICA_URL, 2)) is None
     step = next_scaling_step(cluster([0], replica), pods, PodSet(_REPLICA_URL, 1))
     assert step == RemoveMember(replica)
@@ -73,8 +74,10 @@ def test_surplus_read_replicas_are_removed_but_a_voter_in_their_pod_is_not() -> 
 def test_read_replicas_do_not_delay_the_scaling_of_voters() -> None:
     unstarted = [member(each, _REPLICA_URL, is_learner=True) for each in range(3)]
     for each in unstarted:
-        each.name, each.isReadReplica = "", True
-    state, replicas = cluster(range(3), *unstarted), PodSet(_REPLICA_URL, 3)
+        each.name = ""
+        each.isReadReplica = True
+    state = cluster(range(3), *unstarted)
+    replicas = PodSet(_REPLICA_URL, 3)
     assert next_scaling_step(state, PodSet(_URL, 5), replicas) == AddLearner(_URL.format(3))
     assert next_scaling_step(state, PodSet(_URL, 1), replicas) == RemoveMember(member(2))
 

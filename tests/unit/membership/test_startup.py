@@ -53,7 +53,8 @@ async def test_corrupt_data_is_identified_by_whatever_is_readable(
     async with running(tmp_path / "data") as member:
         await member.propose(RequestKind.PUT, PutRequest(key=b"k"))
         await member.propose(RequestKind.PUT, PutRequest(key=b"k"))
-        config, expected = member.config, member.raw_node.commit_position()
+        config = member.config
+        expected = member.raw_node.commit_position()
     assert expected.incarnation
     patterns = {
         "tables": ["keyspace*/*"],

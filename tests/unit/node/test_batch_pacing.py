@@ -19,7 +19,8 @@ async def test_only_high_request_rates_are_batched(
 ) -> None:
     """Puts arrive for 0.1 s on the proposer's clock, and none commits meanwhile."""
     async with running_trio(tmp_path) as trio:
-        follower, caller = trio[2], ResponseRecorder()
+        follower = trio[2]
+        caller = ResponseRecorder()
         loop = Mock(wraps=follower.replica.loop)
         now = loop.time() + 1
         loop.time = lambda: now
@@ -36,7 +37,8 @@ async def test_leader_proposes_after_its_fsync_without_waiting_for_commit(
 ) -> None:
     monkeypatch.setattr(proposer, "_TIMEOUT_CHECK_INTERVAL_S", 3600.0)  # that check also flushes
     async with running_trio(tmp_path) as trio:
-        leader, caller = trio[1], ResponseRecorder()
+        leader = trio[1]
+        caller = ResponseRecorder()
         trio.drop_messages(MessageKind.APPEND_REPLY, 1)
         disk = BlockableDisk(leader.wal)
         disk.block()

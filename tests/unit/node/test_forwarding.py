@@ -18,11 +18,9 @@ async def test_lost_batches_count_only_towards_inflight_byte_limit(
 ) -> None:
     monkeypatch.setattr(proposer_module, "_PRESUMED_LOST_AFTER_S", 0.1)
 
-    follower_proposer, before, caller = (
-        trio[2].proposer,
-        trio[2].proposer.limits,
-        ResponseRecorder(),
-    )
+    follower_proposer = trio[2].proposer
+    before = trio[2].proposer.limits
+    caller = ResponseRecorder()
     follower_proposer.limits = before._replace(
         max_inflight_batches=2, batch_interval_s=0.0, max_queued_bytes=2500
     )
@@ -69,7 +67,8 @@ async def test_write_contained_in_snapshot_is_not_proposed_again(tmp_path: Path)
 async def test_write_lost_with_leader_is_applied_once_after_failover(
     trio: Trio, proposer: int
 ) -> None:
-    caller, key = ResponseRecorder(), b"lost at %d" % proposer
+    caller = ResponseRecorder()
+    key = b"lost at %d" % proposer
     trio.isolate(1)
     trio[proposer].put(caller, 1, key)
     await trio.wait_for_dropped(MessageKind.APPEND if proposer == 1 else MessageKind.PROPOSE)

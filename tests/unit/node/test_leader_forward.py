@@ -41,7 +41,8 @@ async def test_repeated_promotion_succeeds_if_first_attempt_was_applied(tmp_path
     async with running_trio(tmp_path) as trio:
         for member in trio:
             member.consensus.membership_changer._strict_reconfig_check = False
-        received, row = swallow_calls(trio, PeerMethod.PROMOTE), trio[2].membership.members[3]
+        received = swallow_calls(trio, PeerMethod.PROMOTE)
+        row = trio[2].membership.members[3]
         row.isLearner = True  # as if member 2 had yet to apply the promotion
         promotion = asyncio.ensure_future(trio[2].consensus.membership_changer.promote(3))
         await until(lambda: bool(received), "the promotion is forwarded")

@@ -39,7 +39,8 @@ async def test_transfer_requires_leader_and_voting_target(trio: Trio) -> None:
 
 
 async def test_leader_keeps_serving_after_transfer_times_out(trio: Trio) -> None:
-    leader, caller = trio[1], ResponseRecorder()
+    leader = trio[1]
+    caller = ResponseRecorder()
     short_transfer = LeaderTransfer(leader.replica, leader.applier.membership, 0.1)
     trio.drop_messages(MessageKind.TIMEOUT_NOW, 2)
     with pytest.raises(TransferTimedOutError):

@@ -51,7 +51,8 @@ async def test_clean_shutdown_checkpoints_remaining_ttls(tmp_path: Path) -> None
         member.clock.now += 30.5
         await grant_lease(member, 2, 100)
     async with running(tmp_path) as member:
-        one, two = member.lessor.get(1), member.lessor.get(2)
+        one = member.lessor.get(1)
+        two = member.lessor.get(2)
         assert (one.ttl, member.lessor.seconds_left(one), one.keys) == (100, 70, {b"a"})
         assert (two.ttl, member.lessor.seconds_left(two)) == (100, 100)
         assert not one.is_full_ttl_logged
@@ -62,7 +63,8 @@ async def test_delayed_checkpoint_does_not_block_renewals(tmp_path: Path) -> Non
     out.
     """
     async with running(tmp_path) as member:
-        proposer, disk = member.proposer, BlockableDisk(member.wal)
+        proposer = member.proposer
+        disk = BlockableDisk(member.wal)
         leases = member.consensus.lease_expirer
         lease = await grant_lease(member, 1, 100)
         disk.block()

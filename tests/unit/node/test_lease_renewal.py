@@ -104,7 +104,8 @@ async def test_renewal_of_checkpointed_lease_survives_failover(tmp_path: Path) -
         await until(lambda: trio[1].lessor.get(5).remaining_ttl == 40, "the checkpoint")
         await trio.wait_until_synced()
         trio.drop_messages(MessageKind.APPEND, 2, 3)
-        renewal, index = asyncio.ensure_future(trio[1].renew(5)), trio[1].raw_node.last_index
+        renewal = asyncio.ensure_future(trio[1].renew(5))
+        index = trio[1].raw_node.last_index
         await until(lambda: renewal.done() or trio[1].raw_node.last_index > index, "it is proposed")
         assert not renewal.done()
         trio.heal()

@@ -17,7 +17,8 @@ from tests.support.inprocess_member import WAIT_TIMEOUT_S, ResponseRecorder, unt
 
 
 async def test_failing_read_callback_does_not_affect_other_reads(trio: Trio) -> None:
-    loop, unhandled = asyncio.get_running_loop(), list[Any]()
+    loop = asyncio.get_running_loop()
+    unhandled = list[Any]()
     loop.set_exception_handler(lambda _, context: unhandled.append(context["exception"]))
     outcomes: list[Exception | None] = []
 
@@ -63,7 +64,8 @@ async def test_read_waits_until_snapshot_is_installed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The Raft core counts a snapshot as applied before the keyspace has it."""
-    receive_snapshot, held = Replica.receive_snapshot, list[Message]()
+    receive_snapshot = Replica.receive_snapshot
+    held = list[Message]()
 
     def deliver_reply_with_snapshot(
         replica: Replica, message: Message, staged: StagedSnapshot
@@ -73,7 +75,8 @@ async def test_read_waits_until_snapshot_is_installed(
 
     monkeypatch.setattr(Replica, "receive_snapshot", deliver_reply_with_snapshot)
     async with running_trio(tmp_path) as trio:
-        follower, saw_write = trio[3], list[bool]()
+        follower = trio[3]
+        saw_write = list[bool]()
         trio.drop_messages(MessageKind.APPEND, 3)
         await trio[1].write(b"acknowledged")
         trio.drop_messages(MessageKind.APPEND, 3, also=MessageKind.READ_INDEX_REPLY)

@@ -148,7 +148,8 @@ async def test_single_member_keeps_few_entries_but_all_unflushed_ones(
     tmp_path: Path,
 ) -> None:
     async with running(tmp_path) as member:
-        log, wal = TruncatedMember(member, entries=20), member.wal
+        log = TruncatedMember(member, entries=20)
+        wal = member.wal
         with patch.object(member.engine, "flush", side_effect=OSError(28, "No space left")):
             await log.put(60, 500)
         assert log.length <= 2 * MARK_ENTRIES
@@ -158,8 +159,11 @@ async def test_single_member_keeps_few_entries_but_all_unflushed_ones(
 
 async def test_truncation_keeps_the_entries_applied_during_a_flush(tmp_path: Path) -> None:
     async with running(tmp_path / "data") as member:
-        log, wal = TruncatedMember(member, entries=20), member.wal
-        flush, flushed, may_return = member.engine.flush, Event(), Event()
+        log = TruncatedMember(member, entries=20)
+        wal = member.wal
+        flush = member.engine.flush
+        flushed = Event()
+        may_return = Event()
 
         def slow_flush() -> None:
             flush()

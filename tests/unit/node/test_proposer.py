@@ -48,7 +48,8 @@ async def member_with_stalled_disk(
 ) -> AsyncIterator[tuple[RunningMember, BlockableDisk, ResponseRecorder]]:
     """Yields a member whose disk is stalled while it writes the put with tag 0."""
     async with running(directory, limits=limits) as member:
-        disk, caller = BlockableDisk(member.wal), ResponseRecorder()
+        disk = BlockableDisk(member.wal)
+        caller = ResponseRecorder()
         disk.block()
         try:
             member.put(caller, 0)
@@ -108,7 +109,8 @@ async def test_continuously_busy_queue_causes_no_timeouts(
     monkeypatch.setattr(proposer, "_TIMEOUT_CHECK_INTERVAL_S", 0.002)
     limits = ProposalLimits(request_timeout_s=0.4, max_batch_requests=2, batch_interval_s=0)
     async with running(tmp_path, limits=limits) as member:
-        caller, tag = ResponseRecorder(), 0
+        caller = ResponseRecorder()
+        tag = 0
         # Each response takes 5 ms on the proposer's clock, so a request waits for 0.1 s.
         loop = Mock(wraps=member.replica.loop)
         start = loop.time()
@@ -157,7 +159,8 @@ async def test_failing_response_does_not_affect_other_requests(tmp_path: Path) -
             raise ValueError("the response does not fit into a frame")
 
     async with running(tmp_path) as member:
-        failing, caller = FailingCaller(), ResponseRecorder()
+        failing = FailingCaller()
+        caller = ResponseRecorder()
         member.put(failing, 1)
         member.put(caller, 1)
         assert isinstance(await caller.wait_response(), bytes)
@@ -265,7 +268,8 @@ async def test_historical_read_sees_earlier_writes_of_its_batch(tmp_path: Path) 
 async def test_replay_resumes_in_the_middle_of_a_flushed_batch(tmp_path: Path) -> None:
     """A historical read writes the backend mid-batch; a crash may leave exactly that on disk."""
     async with running(tmp_path / "member") as member:
-        keyspace, write = member.keyspace, member.keyspace.write
+        keyspace = member.keyspace
+        write = member.keyspace.write
         flushed_mid_batch = []
 
         def write_and_flush() -> None:

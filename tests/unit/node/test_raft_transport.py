@@ -13,7 +13,8 @@ from tests.support.inprocess_member import WAIT_TIMEOUT_S, ResponseRecorder, unt
 
 async def test_timeout_error_names_same_cause_as_etcd(tmp_path: Path) -> None:
     async with running_trio(tmp_path, ProposalLimits(request_timeout_s=0.4)) as trio:
-        caller, follower = ResponseRecorder(), trio[2]
+        caller = ResponseRecorder()
+        follower = trio[2]
         trio.drop_messages(MessageKind.PROPOSE, 1, 3)
         follower.put(caller, 1, b"connected")
         assert await caller.wait_response(1) == errors.TIMEOUT
@@ -42,7 +43,8 @@ async def test_timeout_error_names_same_cause_as_etcd(tmp_path: Path) -> None:
 async def test_member_waits_for_clients_to_reconnect_to_restarted_peers(tmp_path: Path) -> None:
     """The last member of a rolling restart keeps serving until clients have found the others."""
     async with running_trio(tmp_path) as trio:
-        connections, now = trio[1].consensus.raft_transport, asyncio.get_running_loop().time
+        connections = trio[1].consensus.raft_transport
+        now = asyncio.get_running_loop().time
         # The wait counts from the return of the first member, however long the second one takes.
         started_at = now()
         for member in (2, 3):

@@ -82,7 +82,8 @@ _CUT_OFF_MESSAGES: Final = (
     AUTH_READ_ONLY.message,
 )
 
-KEY, LEASE = b"key", 7
+KEY = b"key"
+LEASE = 7
 _LEADER_KEY: Final = {"name": KEY, "key": KEY, "rev": 2, "lease": LEASE}
 
 REQUESTS: Final[dict[str, dict[str, Any]]] = {
@@ -119,10 +120,13 @@ class FirstResponse:
 
 async def call(member: RunningMember, path: str, **fields: Any) -> bytes | Status | None:
     """Calls a method through admission control, and returns its first response or its error."""
-    method, channel, first = METHODS[path], member.services.local_channel, FirstResponse()
+    method = METHODS[path]
+    channel = member.services.local_channel
+    first = FirstResponse()
     if "key" in method.request_descriptor.fields_by_name:
         fields["key"] = KEY
-    head, request = RequestHeaders(path.encode(), {}), method.request(**fields).SerializeToString()
+    head = RequestHeaders(path.encode(), {})
+    request = method.request(**fields).SerializeToString()
     with ExitStack() as stack:
         if method.streams_responses:
             stream = channel.stream(head, first)

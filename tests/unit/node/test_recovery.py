@@ -45,7 +45,8 @@ class MemberDirectory:
 
     @contextlib.contextmanager
     def opened(self) -> Iterator[tuple[Engine, Wal]]:
-        engine, wal = Engine(self.path), Wal(self.path / "wal")
+        engine = Engine(self.path)
+        wal = Wal(self.path / "wal")
         try:
             yield engine, wal
         finally:
@@ -217,7 +218,8 @@ def test_force_new_cluster_leaves_one_member_with_all_of_its_log(
         put(5),
     ]
     directory.append(tail, HardState(2, 1, 3))
-    epoch, removal = EntryKind.EPOCH, EntryKind.CONF_CHANGE
+    epoch = EntryKind.EPOCH
+    removal = EntryKind.CONF_CHANGE
     forced = [epoch, removal, removal, epoch]  # each forced start is a new incarnation
     for force, last in ((True, 8), (True, 9), (False, 9)):
         with directory.recovered(force_new_cluster=force) as (applier, persisted):

@@ -25,7 +25,8 @@ async def test_raft_core_exception_stops_member(
     tmp_path: Path, method: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with running_trio(tmp_path) as trio:
-        broken, raw = trio[2], trio[2].replica.raw
+        broken = trio[2]
+        raw = trio[2].replica.raw
 
         original = getattr(raw, method)
 
@@ -139,7 +140,9 @@ async def test_run_from_callback_does_not_process_ready_during_apply(
 ) -> None:
     """The nested call returns immediately, and the outer call does its work afterwards."""
     async with running(tmp_path) as member:
-        raw, caller, events = member.replica.raw, ResponseRecorder(), list[str]()
+        raw = member.replica.raw
+        caller = ResponseRecorder()
+        events = list[str]()
         ready = raw.ready
 
         def recording_ready() -> Ready:

@@ -84,7 +84,8 @@ def test_rejoin_is_rejected_unless_the_requester_listens_at_the_peer_url(tmp_pat
     """Otherwise anyone who can reach a peer port could have a disconnected member removed."""
     with cluster_with_data(tmp_path) as cluster:
         leader, _, down = cluster.members
-        voters, old_id = voter_ids(leader), member_id(down)
+        voters = voter_ids(leader)
+        old_id = member_id(down)
         down.kill()
 
         # An unrelated process has the peer URL. It waits for a peer that never starts.

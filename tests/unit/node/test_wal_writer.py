@@ -23,7 +23,8 @@ class GatedWal:
 
     def __init__(self, directory: Path) -> None:
         self.wal = Wal(directory)
-        self.gate, self.syncs = threading.Event(), 0
+        self.gate = threading.Event()
+        self.syncs = 0
         self.gate.set()
         self.failure: OSError | None = None
         self.failures: list[Exception] = []

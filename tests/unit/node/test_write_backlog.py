@@ -45,7 +45,8 @@ async def add_lock_keys(member: RunningMember) -> None:
 async def test_put_overtakes_burst_of_costly_transactions(tmp_path: Path) -> None:
     async with running(tmp_path, limits=ProposalLimits(request_timeout_s=60)) as member:
         await add_lock_keys(member)
-        before, first = member.keyspace.revision, member.raw_node.last_index + 1
+        before = member.keyspace.revision
+        first = member.raw_node.last_index + 1
         abuser = Connection("abuser")
         member.services.kv.txn([unary_call(abuser, tag, LOCK) for tag in range(100)])
         response = await member.request(rpc.PutRequest(key=b"k"), Connection("other"))
@@ -61,7 +62,8 @@ async def test_entry_with_many_costly_transactions_is_applied_in_steps(tmp_path:
     async with running(tmp_path) as member:
         await add_lock_keys(member)
         data = encode([EntryRequest(RequestKind.TXN, LOCK.SerializeToString())] * 30, 1, 1)
-        before, seen = member.keyspace.revision, set()
+        before = member.keyspace.revision
+        seen = set()
         member.raw_node.propose((data,))
         member.replica.run()
         while member.keyspace.revision < before + 30:
@@ -72,7 +74,8 @@ async def test_entry_with_many_costly_transactions_is_applied_in_steps(tmp_path:
 
 async def test_full_queue_rejects_the_heaviest_client(tmp_path: Path) -> None:
     async with running(tmp_path, limits=ProposalLimits(max_queued_requests=5)) as member:
-        abuser, other = Connection("abuser"), Connection("other")
+        abuser = Connection("abuser")
+        other = Connection("other")
         assert [member.put(abuser, tag) for tag in range(6)] == [True] * 5 + [False]
         assert member.put(other, 1)
         assert abuser.responses == dict.fromkeys((5, 4), errors.REQUEST_TOO_MANY_REQUESTS)
@@ -80,7 +83,8 @@ async def test_full_queue_rejects_the_heaviest_client(tmp_path: Path) -> None:
 
 
 def test_measured_cost_delays_a_flow() -> None:
-    backlog, callers = WriteBacklog(), [Connection("costly"), Connection("cheap")]
+    backlog = WriteBacklog()
+    callers = [Connection("costly"), Connection("cheap")]
     backlog.extend([EntryRequest(RequestKind.PUT, b"", None, each) for each in callers * 9], 0.0)
     costly, _ = backlog.take(2, 1000, 1.0)
     backlog.charge_measured(costly, 0.1)
@@ -88,7 +92,8 @@ def test_measured_cost_delays_a_flow() -> None:
 
 
 def test_lease_checkpoints_keep_their_order() -> None:
-    backlog, callers = WriteBacklog(), [MEMBER_CALLER, MEMBER_CALLER, Connection("renewal")]
+    backlog = WriteBacklog()
+    callers = [MEMBER_CALLER, MEMBER_CALLER, Connection("renewal")]
     requests = [EntryRequest(RequestKind.LEASE_CHECKPOINT, b"", None, each) for each in callers]
     backlog.extend(requests[1:], 0.0)
     backlog.put_back(requests[:1])
@@ -100,7 +105,8 @@ async def test_renewal_passes_long_key_write_but_no_revocation(
     tmp_path: Path, revoked_lease: int | None
 ) -> None:
     async with running_trio(tmp_path, ProposalLimits()) as trio:
-        leader, is_finished = trio[1], asyncio.Event()
+        leader = trio[1]
+        is_finished = asyncio.Event()
 
         def delete_slowly(_: Any) -> Steps[tuple[int, bytes]]:
             while not is_finished.is_set():
@@ -117,7 +123,8 @@ async def test_renewal_passes_long_key_write_but_no_revocation(
             read = asyncio.ensure_future(leader.consensus.read_barrier.confirm(ReadScope.KEYS))
             renewal = asyncio.ensure_future(leader.renew(7))
             if revoked_lease:
-                lease, batcher = leader.lessor.get(7), leader.consensus.read_index
+                lease = leader.lessor.get(7)
+                batcher = leader.consensus.read_index
                 await until(lambda: leader.lessor.seconds_left(lease) >= 10, "it is extended")
                 await until(
                     lambda: not (batcher._queued_reads or batcher._inflight_reads), "a round"

@@ -84,7 +84,8 @@ async def test_receive_budget_bounds_partial_messages_and_all_complete() -> None
 
 
 def test_receive_budgets_use_at_most_a_quarter_of_memory() -> None:
-    usual, small = PeerLimits(), PeerLimits().for_memory(512 << 20)
+    usual = PeerLimits()
+    small = PeerLimits().for_memory(512 << 20)
     assert small.max_receive_buffer_bytes + small.max_unknown_member_buffer_bytes <= 128 << 20
     # Peers on larger machines still send frames of the usual maximum size.
     assert small.max_frame_bytes == usual.max_frame_bytes
@@ -96,7 +97,8 @@ async def test_slow_message_that_blocks_others_is_aborted() -> None:
     max_bytes = MESSAGE_BYTES // 4
     limits = replace(LIMITS, read_timeout=0.3, max_receive_buffer_bytes=max_bytes)
     async with member_with_absent_peers(2, 3, limits=limits) as one:
-        message, blocked = large_append(2, 2 * max_bytes), large_append(3)
+        message = large_append(2, 2 * max_bytes)
+        blocked = large_append(3)
         slow = await open_bulk(one, 2)
         slow.write(message[: max_bytes + 1])
         await eventually(lambda: buffered_bytes(one) > max_bytes)
@@ -116,7 +118,8 @@ async def test_slow_message_that_blocks_others_is_aborted() -> None:
 
 async def test_unknown_member_has_lower_frame_size_limit() -> None:
     async with member_with_absent_peers(2, limits=LIMITS) as one:
-        member, unknown = await open_bulk(one, 2), await open_bulk(one, 70)
+        member = await open_bulk(one, 2)
+        unknown = await open_bulk(one, 70)
         member.write(large_append(2, 3 * MESSAGE_BYTES))
         unknown.write(large_append(70, MESSAGE_BYTES))
         await eventually(lambda: len(one.received) == 2)

@@ -155,7 +155,8 @@ async def test_connection_without_hello_times_out() -> None:
 
 async def test_idle_connections_do_not_block_members() -> None:
     limits = replace(FAST_LIMITS, hello_timeout=2 * TIMEOUT_S, max_pending_handshakes=3)
-    one, two = Node(1, limits=limits), Node(2)
+    one = Node(1, limits=limits)
+    two = Node(2)
     async with listening(one, two):
         silent = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(10)]
         one.peers.update_members({2: [two.url]}, ())

@@ -167,7 +167,8 @@ def test_frame_reader_rejects_oversized_frame_from_header() -> None:
 
 def test_frame_reader_reassembles_large_frame_in_linear_time() -> None:
     # Joining after every chunk would copy 128 GiB, and the test would time out.
-    size, chunk_bytes = 64 << 20, 16 << 10
+    size = 64 << 20
+    chunk_bytes = 16 << 10
     reader = FrameReader(size)
     reader.feed(protocol.encode_peer_frame(1, bytes(size))[:PEER_FRAME_HEADER_BYTES])
     for _ in range(size // chunk_bytes):

@@ -39,7 +39,9 @@ from tests.support.peers.harness import (
 
 REPETITIONS = 3
 PARTIAL_MESSAGE = (1 << 20).to_bytes(4, "big") + b"\x06" + bytes(100_000)
-MEMBER, UNKNOWN_MEMBER, REMOVED = 7, 70, 9
+MEMBER = 7
+UNKNOWN_MEMBER = 70
+REMOVED = 9
 
 
 def hello(purpose: int, sender: int = MEMBER) -> bytes:
@@ -122,7 +124,8 @@ async def test_inbound_connection_is_freed_after_close() -> None:
 
 async def test_stream_is_freed_after_reset() -> None:
     """The stream's reader stores the error, whose traceback refers to the reader."""
-    one, two = Node(1), Node(2)
+    one = Node(1)
+    two = Node(2)
     register_handlers(two)
     streams = two.peers._acceptor._open_streams
     async with listening(one, two):
@@ -142,7 +145,8 @@ async def test_stream_is_freed_after_reset() -> None:
 
 
 async def test_reverse_connection_is_freed_after_close() -> None:
-    one, two = Node(1), Node(2)
+    one = Node(1)
+    two = Node(2)
     register_handlers(two)
 
     async def opens() -> None:
@@ -162,7 +166,8 @@ async def test_reverse_connection_is_freed_after_close() -> None:
 
 
 async def test_outbound_connection_is_freed_after_close() -> None:
-    one, two = Node(1), Node(2)
+    one = Node(1)
+    two = Node(2)
     register_handlers(one)
     register_handlers(two)
 

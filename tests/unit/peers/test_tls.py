@@ -102,7 +102,8 @@ async def test_peer_with_invalid_certificate_is_rejected(certs: CertificateDirec
     refused = invalid_tls_configs(certs)
     crl = f"--peer-crl-file={certs.path('crl')}"
     strict = tls_config(certs, "member", "--peer-cert-allowed-cn=member", crl)
-    one, two = Node(1, tls=strict), Node(2, tls=strict)
+    one = Node(1, tls=strict)
+    two = Node(2, tls=strict)
     async with listening(one, two):
         connect([one, two])
         await eventually(lambda: one.is_connected_to(two))
@@ -145,7 +146,8 @@ async def test_verified_certificate_lifts_unknown_member_size_limit(
     if not asks:
         tls = replace(tls, client_cert_auth=False, trusted_ca_file="", self_signed=True)
     limits = PeerLimits(max_control_frame_bytes=10_000, max_unknown_member_frame_bytes=30_000)
-    one, two = Node(1, limits=limits, tls=tls), Node(2, limits=limits, tls=tls)
+    one = Node(1, limits=limits, tls=tls)
+    two = Node(2, limits=limits, tls=tls)
     async with listening(one, two):
         two.peers.set_advertised_urls([two.url])
         two.peers.update_members({1: [one.url]}, ())

@@ -294,7 +294,8 @@ async def test_stop_closes_inbound_streams() -> None:
 async def test_rejected_handshake_is_logged_once_on_both_sides(
     cluster: int, claims: int, reason: str
 ) -> None:
-    one, other = Node(1), Node(claims, cluster)
+    one = Node(1)
+    other = Node(claims, cluster)
     loop = asyncio.get_running_loop()
     first_minute = loop.time() // 60
     async with listening(one, other), Relay(one.port) as relay:
@@ -381,7 +382,8 @@ async def test_handshake_rejects_low_feature_level_and_names_required_version() 
 
 
 async def test_rejection_is_logged_again_after_successful_handshake() -> None:
-    one, two = Node(1), Node(2)
+    one = Node(1)
+    two = Node(2)
     async with listening(one, two):
         one.peers.update_members({}, {2})
         two.peers.update_members({1: [one.url]}, ())
@@ -429,7 +431,8 @@ async def test_removed_member_is_notified_and_cannot_send() -> None:
 
 
 async def test_member_with_stale_membership_talks_to_unknown_member() -> None:
-    behind, new = Node(1), Node(9)
+    behind = Node(1)
+    new = Node(9)
     async with listening(behind, new):
         behind.peers.update_members({2: [UNREACHABLE_URL]}, ())
         new.peers.set_advertised_urls([new.url])
@@ -510,10 +513,12 @@ async def test_each_distinct_dial_error_is_logged_once() -> None:
 
 
 async def test_inbound_connection_interrupts_backoff() -> None:
-    one, two = Node(1, limits=PeerLimits(max_backoff=1000.0)), Node(2)
+    one = Node(1, limits=PeerLimits(max_backoff=1000.0))
+    two = Node(2)
     async with listening(one):
         await two.listen()
-        port, url = two.port, two.url
+        port = two.port
+        url = two.url
         await two.stop()
         one.peers.update_members({2: [url]}, ())
         await eventually(lambda: one.logged("remote peer cannot be reached"))
@@ -526,7 +531,8 @@ async def test_inbound_connection_interrupts_backoff() -> None:
 
 async def test_moved_member_is_dialed_at_its_source_address() -> None:
     """DNS has its old address for a while, as in Kubernetes when a pod restarts."""
-    one, two = Node(1), Node(2)
+    one = Node(1)
+    two = Node(2)
     async with listening(one, two):
         moved = two.url.replace("127.0.0.1", OTHER_HOST)
         two.peers.set_advertised_urls([moved])
@@ -540,7 +546,9 @@ async def test_moved_member_is_dialed_at_its_source_address() -> None:
 
 @pytest.mark.parametrize("has_same_urls", [False, True])
 async def test_clone_does_not_displace_a_connected_member(has_same_urls: bool) -> None:
-    one, two, clone = Node(1), Node(2), Node(2)
+    one = Node(1)
+    two = Node(2)
+    clone = Node(2)
     async with listening(one, two, clone):
         connect([one, two])
         await eventually(lambda: one.is_connected_to(two))
@@ -552,9 +560,12 @@ async def test_clone_does_not_displace_a_connected_member(has_same_urls: bool) -
 
 
 async def test_member_at_its_registered_url_displaces_a_clone() -> None:
-    one, stopped, clone = Node(1), Node(2), Node(2)
+    one = Node(1)
+    stopped = Node(2)
+    clone = Node(2)
     async with listening(one, stopped, clone):
-        url, port = stopped.url, stopped.port
+        url = stopped.url
+        port = stopped.port
         await stopped.peers.stop()
         one.peers.update_members({2: [url]}, ())
         clone.peers.set_advertised_urls([clone.url])
@@ -571,7 +582,8 @@ async def test_member_at_its_registered_url_displaces_a_clone() -> None:
 
 
 async def test_dial_binds_configured_source_address() -> None:
-    one, two = Node(1), Node(2, source=OTHER_HOST)
+    one = Node(1)
+    two = Node(2, source=OTHER_HOST)
     async with listening(one, two):
         connect([one, two])
         await eventually(lambda: one.is_connected_to(two))
@@ -589,7 +601,8 @@ async def test_backoff_resets_after_stable_connection(
         await server.wait_closed()
         one.peers.update_members({}, ())
         one.peers.update_members({2: [unreachable]}, ())
-        link, timeout = one.peers._peers[2].control, asyncio.timeout
+        link = one.peers._peers[2].control
+        timeout = asyncio.timeout
         waits: list[float] = []
 
         def recorded(delay: float) -> asyncio.Timeout:
@@ -733,7 +746,8 @@ async def test_oversized_message_is_dropped_and_logged_once() -> None:
 
 async def test_stop_during_connect_leaves_no_connections() -> None:
     for iterations in range(25):
-        one, two = Node(1), Node(2)
+        one = Node(1)
+        two = Node(2)
         async with listening(one, two):
             for node, other in ((one, two), (two, one)):
                 node.peers.set_advertised_urls([node.url])
@@ -750,7 +764,8 @@ async def test_stop_during_connect_leaves_no_connections() -> None:
 
 async def test_undialable_member_is_served_over_reverse_connections() -> None:
     """Messages, RPCs and streams use reverse connections until the member's URL is corrected."""
-    one, two = Node(1, limits=SHORT_READ_LIMITS), Node(2, limits=SHORT_READ_LIMITS)
+    one = Node(1, limits=SHORT_READ_LIMITS)
+    two = Node(2, limits=SHORT_READ_LIMITS)
     async with listening(one, two):
         two.peers.register_rpc_handler(PeerMethod.PROBE, echo)
         two.peers.register_stream_handler(
@@ -786,7 +801,8 @@ async def test_undialable_member_is_served_over_reverse_connections() -> None:
 
 
 async def test_reverse_connection_is_reestablished_after_loss() -> None:
-    one, two = Node(1), Node(2)
+    one = Node(1)
+    two = Node(2)
     async with listening(one, two):
         one.peers.update_members({2: [UNREACHABLE_URL]}, ())
         two.peers.update_members({1: [one.url]}, ())

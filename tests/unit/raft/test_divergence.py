@@ -9,7 +9,8 @@ import pytest
 from rusd.raft.message import ConfState, Divergence, Entry, InitialState, MessageKind, Snapshot
 from tests.support.raft.network import ELECTION_TICKS, RaftTestMember, RaftTestNetwork
 
-OLD, NEW = (b"old-1", b"old-2", b"old-3"), (b"new-1", b"new-2")
+OLD = (b"old-1", b"old-2", b"old-3")
+NEW = (b"new-1", b"new-2")
 
 
 def restart_with_disk(net: RaftTestNetwork, member: int, disk: InitialState) -> RaftTestMember:

@@ -19,7 +19,9 @@ from rusd.raft.raw_node import RawNode
 
 CONFIG = RaftConfig(1, new_epoch_id=lambda: b"id")
 VOTERS = ConfState(voters=(1, 2, 3))
-INITIAL, OWN, OTHER = Epoch(1, b"initial"), Epoch(2, b"own", True), Epoch(2, b"other", True)
+INITIAL = Epoch(1, b"initial")
+OWN = Epoch(2, b"own", True)
+OTHER = Epoch(2, b"other", True)
 
 
 def epoch_entry(epoch: Epoch, term: int = 2) -> Entry:
@@ -83,7 +85,8 @@ def test_uncommitted_entries_of_a_reused_term_are_replaced_and_never_committed()
 
 @pytest.mark.parametrize(("first", "is_installed"), [(OWN, True), (OTHER, False)])
 def test_snapshot_replaces_only_a_history_that_it_extends(first: Epoch, is_installed: bool) -> None:
-    raw, last = new_node(commit=4), Epoch(50, b"last")
+    raw = new_node(commit=4)
+    last = Epoch(50, b"last")
     snapshot = Snapshot(99, 3, VOTERS, (INITIAL, first, last))
     raw.step(Message(MessageKind.SNAPSHOT, 1, 2, 3, snapshot=snapshot, epoch=last.id))
     assert (raw.ready().snapshot is not None) is is_installed

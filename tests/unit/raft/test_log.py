@@ -125,7 +125,8 @@ def test_conflict_hint_never_skips_common_prefix(
     """
     shared = min(shared, len(ours), len(theirs))
     theirs = ours[:shared] + [term + 20 for term in theirs[shared:]]
-    follower, leader = log_of(*ours), log_of(*theirs)
+    follower = log_of(*ours)
+    leader = log_of(*theirs)
     hint, term = follower.conflict_hint(leader.last_index, leader.last_term)
     leader_hint, _ = leader.conflict_hint(hint, term)
     assert 1 + shared <= hint

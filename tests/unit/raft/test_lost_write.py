@@ -24,7 +24,9 @@ from rusd.raft.message import MessageKind
 from tests.support.inprocess_member import ManualClock
 from tests.support.raft.network import ELECTION_TICKS, RaftTestNetwork
 
-A, F, G = 1, 2, 3
+A = 1
+F = 2
+G = 3
 _VALUE = "x" * 40_000
 """Two of these fill a message of PySyncObj's default batch size, 64 KiB."""
 

@@ -18,7 +18,9 @@ def _progress(match: int = 0, next_index: int = 10) -> Progress:
 def test_window_counts_unacknowledged_messages(
     most: int, most_bytes: int, steps: list[tuple[str, int]]
 ) -> None:
-    window, expected, last = Inflights(most, most_bytes), list[tuple[int, int]](), 0
+    window = Inflights(most, most_bytes)
+    expected = list[tuple[int, int]]()
+    last = 0
     for step, number in steps:
         if step == "add":
             if window.is_full:

@@ -145,7 +145,8 @@ def test_uncommitted_size_limit_drops_proposals_but_admits_first() -> None:
 
 def test_follower_with_stalled_disk_learns_each_commit() -> None:
     """This holds even under a new leader, to which it has not acknowledged anything yet."""
-    net, leader = RaftTestNetwork(), 2
+    net = RaftTestNetwork()
+    leader = 2
     net.elect(1)
     net[3].disk_is_slow = True
     net[1].node.transfer_leader(leader)

@@ -41,7 +41,8 @@ def test_allocate_reserves_space_and_writes_are_readable(tmp_path: Path, platfor
 def test_write_synced_completes_and_syncs_a_short_write(
     tmp_path: Path, platform: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    pwrite, synced = os.pwrite, list[int]()
+    pwrite = os.pwrite
+    synced = list[int]()
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:7], at))
     monkeypatch.setattr(os, "pwritev", lambda fd, data, at, _: pwrite(fd, data[0][:7], at))
     monkeypatch.setattr(syscalls, "sync_data", synced.append)

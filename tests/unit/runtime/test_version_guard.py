@@ -64,7 +64,8 @@ def test_password_hashing_reports_the_version_mismatch() -> None:
 @pytest.mark.usefixtures("upgraded")
 def test_archive_query_reports_the_version_mismatch() -> None:
     class Location:
-        settings, timeline = Settings(url="file:///none"), "none"
+        settings = Settings(url="file:///none")
+        timeline = "none"
 
     with pytest.raises(QueryError, match="Restart the member"):
         asyncio.run(QueryClient(Location(), "").query(QUERY_KEYS_AT, b"", 1))

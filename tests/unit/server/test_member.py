@@ -55,7 +55,8 @@ async def test_failed_open_closes_all_files(
 
 async def test_force_new_cluster_applies_only_once(tmp_path: Path) -> None:
     """If the flag is left in a unit file, it must not remove the newer members at each restart."""
-    force, url = "--force-new-cluster", "http://127.0.0.1:1"
+    force = "--force-new-cluster"
+    url = "http://127.0.0.1:1"
     async with running(tmp_path, force) as member:
         await member.request(MemberAddRequest(peerURLs=[url], isLearner=True))
     for flags, members in (((force,), 2), ((), 2), ((force,), 1)):
@@ -65,7 +66,8 @@ async def test_force_new_cluster_applies_only_once(tmp_path: Path) -> None:
 
 async def test_wal_outside_wal_dir_is_reported_and_kept(tmp_path: Path) -> None:
     """`--wal-dir` is added, changed and removed."""
-    data, current_wal_dir = tmp_path / "data", tmp_path / "data" / "member" / "wal"
+    data = tmp_path / "data"
+    current_wal_dir = tmp_path / "data" / "member" / "wal"
     async with running(data) as member:
         await member.request(PutRequest(key=b"k"))
     for wal in (str(tmp_path / "first"), str(tmp_path / "second"), ""):

@@ -113,7 +113,8 @@ def test_restart_reopens_a_database_that_reads_were_waiting_for(
     async def serve(*_: object) -> int:
         async with running(tmp_path) as member:
             await member.request(PutRequest(key=b"a"))
-            disk, backend = SlowDisk(member.keyspace), member.keyspace.backend
+            disk = SlowDisk(member.keyspace)
+            backend = member.keyspace.backend
             gets = asyncio.create_task(member.request_all(*[RangeRequest(key=b"a")] * 3000))
             await until(lambda: disk.held, "a thread reads")
             gets.cancel()

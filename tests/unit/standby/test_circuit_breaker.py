@@ -10,7 +10,8 @@ from rusd.standby.errors import StandbyError
     ("busy_s", "expected"), [(0, [0, 1, 3, 7, 15, 23]), (3, [0, 9, 18, 27]), (9, [0, 27])]
 )
 def test_circuit_breaker_spaces_failing_attempts(busy_s: int, expected: list[int]) -> None:
-    now, attempts = 0, []
+    now = 0
+    attempts = []
     breaker = CircuitBreaker(lambda: now, first_s=1, max_s=8, pause_per_busy_s=2)
 
     def fail() -> None:

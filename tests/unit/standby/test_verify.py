@@ -20,7 +20,8 @@ from tests.support.standby.harness import Lab, call, put
 async def test_keys_are_compared_after_a_hash_that_outlasts_a_compaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, times_out: bool
 ) -> None:
-    original_call, compactions = RemoteMember.call, list[int]()
+    original_call = RemoteMember.call
+    compactions = list[int]()
 
     async def call_slowly(remote: RemoteMember, method: Any, request: Any, *rest: float) -> Any:
         response = await original_call(remote, method, request, *rest)

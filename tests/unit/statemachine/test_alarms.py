@@ -24,7 +24,8 @@ from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
 from tests.support.inprocess_member import MEMBER_ID, running
 
-ACTIVATE, DEACTIVATE = AlarmRequest.ACTIVATE, AlarmRequest.DEACTIVATE
+ACTIVATE = AlarmRequest.ACTIVATE
+DEACTIVATE = AlarmRequest.DEACTIVATE
 
 
 def apply(alarms: AlarmStore, action: int, member: int, alarm: int) -> list[tuple[int, int]]:

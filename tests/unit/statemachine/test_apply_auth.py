@@ -33,7 +33,8 @@ TOKEN_SECRET = "AbcdefghIjklmnoP"
 
 def activate_tokens(member: RunningMember) -> TokenProvider:
     """Activates simple tokens on a member, and returns the token provider."""
-    authority, replica = member.applier.auth_applier, member.replica
+    authority = member.applier.auth_applier
+    replica = member.replica
     authority.activate_tokens(
         SimpleTokens(authority.store, lambda: replica.applied_index, member.clock)
     )
@@ -73,7 +74,8 @@ async def test_login_with_outdated_password_fails(tmp_path: Path) -> None:
 
 async def test_only_password_change_deletion_and_auth_disable_revoke_tokens(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        users, tokens = AuthUsers(member), activate_tokens(member)
+        users = AuthUsers(member)
+        tokens = activate_tokens(member)
         await users.set_up()
         same = AuthUserChangePasswordRequest(name="both", hashedPassword="none")
         other = AuthUserChangePasswordRequest(name="both", hashedPassword="another")

@@ -160,7 +160,8 @@ def test_large_response_is_dropped_and_its_write_is_applied(
 def test_small_response_is_built_after_its_entry_has_used_up_the_budget(
     member: StateMachine,
 ) -> None:
-    large, small = transaction(PUT, read_all()), transaction(PUT, RangeRequest(key=b"x"))
+    large = transaction(PUT, read_all())
+    small = transaction(PUT, RangeRequest(key=b"x"))
     assert member.apply(*[large] * 3, small) == [ResponseDroppedError] * 3
     assert not member.apply(transaction(PUT, read_all(limit=10)))
 
@@ -210,7 +211,8 @@ def test_long_transactions_of_an_entry_are_parsed_one_at_a_time(member: StateMac
 async def test_puts_that_keep_values_take_bounded_memory_and_reach_watchers(
     member: StateMachine, in_transactions: bool
 ) -> None:
-    hub, sink = WatchHub(member.keyspace), Mock(congested=False)
+    hub = WatchHub(member.keyspace)
+    sink = Mock(congested=False)
     hub.add(Watcher(1, WatchFilter(b"k", b"l"), member.keyspace.revision + 1, sink))
     puts = [PutRequest(key=key, ignore_value=True) for key in KEYS]
     with allocating_at_most(MEMORY_BYTES // 2):

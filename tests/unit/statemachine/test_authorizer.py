@@ -76,9 +76,14 @@ def update(put: PutRequest, guard: bytes = b"a", read: bytes = b"a") -> Any:
     return request
 
 
-PUT_A, PUT_Z, READ_Z = PutRequest(key=b"a"), PutRequest(key=b"z"), RangeRequest(key=b"z")
-EMPTY_LEASE, LEASE_OF_A, LEASE_OF_Z = 1, 2, 3
-"""Lease IDs: one without keys, one with the key `a`, and one with the key `z`."""
+PUT_A = PutRequest(key=b"a")
+PUT_Z = PutRequest(key=b"z")
+READ_Z = RangeRequest(key=b"z")
+# Lease IDs: one without keys, one with the key `a`, and one with the key `z`.
+EMPTY_LEASE = 1
+LEASE_OF_A = 2
+LEASE_OF_Z = 3
+
 
 ROOT_ONLY = {"root"}
 WRITERS = {"writer", "both", "root"}
@@ -202,7 +207,8 @@ async def test_entry_without_identity_is_rejected_while_auth_is_enabled(tmp_path
         revision = keyspace.revision
         put = EntryRequest(RequestKind.PUT, PUT_A.SerializeToString())
         root = EntryRequest(RequestKind.IDENTITY, encode_identity(users.identity("root")))
-        term, position = keyspace.consistent_index.term, keyspace.consistent_index.position
+        term = keyspace.consistent_index.term
+        position = keyspace.consistent_index.position
         applier.replay(term, position + 1, encode([put], 1, 1))
         assert keyspace.revision == revision
         applier.replay(term, position + 2, encode([root, put], 1, 2))
@@ -226,7 +232,8 @@ async def test_entry_records_identity_only_on_change_and_with_auth_enabled(
             *_, last = member.wal.entries(member.keyspace.consistent_index.position - 1)
             return [kind for kind, _ in decode(last.data)]
 
-        i, p = RequestKind.IDENTITY, RequestKind.PUT
+        i = RequestKind.IDENTITY
+        p = RequestKind.PUT
         found = await entry("root", "root", "both", "both", None, "root")
         assert found == [*(i, p, p), *(i, p, p), *(i, p), *(i, p)]
         assert await entry(None) == [i, p]
@@ -292,7 +299,8 @@ def new_authorizer(**ends: bytes) -> tuple[AuthStore, Lessor, Authorizer]:
     """Returns a store with users who may write from key `a` to their given end, and a lessor with
     lease 7.
     """
-    store, lessor = AuthStore(), Lessor(lambda: 0.0)
+    store = AuthStore()
+    lessor = Lessor(lambda: 0.0)
     for user, end in ends.items():
         store.add_user(user, b"", UserAddOptions())
         store.add_role(user)
@@ -390,7 +398,8 @@ def test_stale_token_has_same_permissions_as_in_etcd() -> None:
     """The randomized JWT runs (`python -m tests.compat --kind jwt`) compare all cases with etcd."""
     store, lessor, authorizer = new_authorizer(one=b"", root=b"")
     lessor.attach(7, b"a")
-    one, root = store.identity("one"), store.identity("root")
+    one = store.identity("one")
+    root = store.identity("root")
     store.add_user("another", b"", UserAddOptions())
     authorizer.check_lease_write(root, 7)
     assert list(authorizer.check_lease_read(root, [[b"a"]])) == []

@@ -80,7 +80,8 @@ def test_stored_entry_format_is_stable() -> None:
         ("QUOTA_DELETE", 30),
         ("QUOTA_COUNT", 31),
     ]
-    origin, sequence = b"\x01" + bytes(7), b"\x02" + bytes(7)
+    origin = b"\x01" + bytes(7)
+    sequence = b"\x02" + bytes(7)
     assert encode([EntryRequest(RequestKind.PUT, b"ab")], 1, 2) == (
         b"\x00\x10\x00\x00\x00" + origin + sequence + b"\x01\x02\x00\x00\x00ab"
     )

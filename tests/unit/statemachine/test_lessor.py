@@ -161,7 +161,8 @@ def test_outage_does_not_revive_lease_whose_revocation_was_proposed() -> None:
 
 def test_inherited_lease_is_checkpointed_at_doubling_intervals_until_renewed() -> None:
     clock, lessor = _with_lease(1000)
-    lease, checkpointed_at = lessor.get(1), []
+    lease = lessor.get(1)
+    checkpointed_at = []
     lessor.restart_all_ttls(0)
     for second in range(1, 21):
         clock.now += 1

@@ -143,7 +143,8 @@ def test_stored_rows_reproduce_membership_after_changes(script: list[MemberChang
     with fresh_directory() as directory:
         engine = Engine(directory)
         state = engine.tables.state
-        membership, other = three_voters(), three_voters()
+        membership = three_voters()
+        other = three_voters()
         rows = membership.rows()
         for change in script:
             decoded = MemberChange.decode(change.encode())

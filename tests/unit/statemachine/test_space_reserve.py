@@ -17,7 +17,8 @@ from rusd.statemachine.entry import EntryRequest, RequestKind, encode
 from tests.support.inprocess_member import RunningMember, running
 from tests.support.prefix_quota_requests import delete_prefix, if_exists, put, swap, txn
 
-LEASE, BUSY = b"/registry/leases/kube-system/scheduler", b"/registry/reports/default/1"
+LEASE = b"/registry/leases/kube-system/scheduler"
+BUSY = b"/registry/reports/default/1"
 _POOL_BYTES = 400_000
 _RAISE = rpc.AlarmRequest(action="ACTIVATE", alarm="NOSPACE")
 _CLEAR = rpc.AlarmRequest(action="DEACTIVATE", alarm="NOSPACE")
@@ -117,7 +118,8 @@ async def test_compaction_does_not_refund_grown_values(tmp_path: Path) -> None:
 
 def is_overwrite_applied(member: RunningMember) -> bool:
     """Applies an anonymous overwrite that is already in the log, past all admission checks."""
-    applier, revision = member.applier, member.keyspace.revision
+    applier = member.applier
+    revision = member.keyspace.revision
     request = EntryRequest(RequestKind.TXN, if_exists(LEASE, put(LEASE, 9)).SerializeToString())
     term, index, _ = member.keyspace.consistent_index
     applier.replay(term, index, encode([request], 0, 0))

@@ -233,7 +233,8 @@ async def test_installed_keys_count_against_the_space_quota_but_their_staged_cop
     tmp_path: Path, count: int, is_too_large: bool
 ) -> None:
     async with primary(tmp_path, QUOTA_FLAG) as member:
-        standby, quota = member.standby.context, member.jobs.space_quota_monitor
+        standby = member.standby.context
+        quota = member.jobs.space_quota_monitor
         await standby.transition(standby.state(), pb.SEEDING)
         for number in range(count):
             kv = large_put(2 + number).kv
@@ -310,7 +311,8 @@ async def test_password_that_may_have_changed_gains_no_permission(
     tmp_path: Path, before: list[str], after: list[str], changes: int, is_kept: bool
 ) -> None:
     async with primary(tmp_path) as member:
-        standby, role = await seed(member), {"name": b"reader", "keyPermission": [{"key": b"k"}]}
+        standby = await seed(member)
+        role = {"name": b"reader", "keyPermission": [{"key": b"k"}]}
         for revision, roles, password in ((2, before, b"leaked"), (2 + changes, after, b"")):
             user = {"name": b"app", "roles": roles, "password": password}
             auth = pb.Auth(

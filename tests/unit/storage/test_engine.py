@@ -24,7 +24,8 @@ from rusd.storage.engine import (
 from tests.support.files import copy_consistently
 from tests.support.members import wait_for
 
-BATCH_ROWS, VALUE = 100, b"v" * 20_000
+BATCH_ROWS = 100
+VALUE = b"v" * 20_000
 BATCHES_PER_AUTO_FLUSH = 24
 """The number of calls of `write_batch` after which RocksDB has flushed automatically."""
 
@@ -115,7 +116,8 @@ def test_checkpoint_is_consistent_during_writes_and_compactions(
 ) -> None:
     for number in range(BATCHES_PER_AUTO_FLUSH):
         write_batch(engine.tables, number)
-    filled, is_done = BATCHES_PER_AUTO_FLUSH, threading.Event()
+    is_done = threading.Event()
+    filled = BATCHES_PER_AUTO_FLUSH
 
     def work() -> None:
         nonlocal filled
@@ -129,7 +131,8 @@ def test_checkpoint_is_consistent_during_writes_and_compactions(
     thread.start()
     try:
         for number in range(30):
-            copy, least = tmp_path / str(number), filled - 1
+            copy = tmp_path / str(number)
+            least = filled - 1
             engine.checkpoint(copy)
             if number % 2:
                 with open_state_table(copy) as state:
@@ -162,7 +165,8 @@ def test_swap_database_lets_in_flight_reads_finish(tmp_path: Path) -> None:
     write_batch(other.tables, 2)
     reading = scan(engine.tables.latest, b"", None)
     first = next(reading)
-    old, new = engine.path, other.path
+    old = engine.path
+    new = other.path
     engine.swap_database(other)
     assert (engine.path, other.path) == (new, old)
     assert stored_batches(engine.tables) == (2, [2, 2, 2])
@@ -212,7 +216,8 @@ def test_defragmentation_reclaims_space_of_deleted_rows(engine: Engine) -> None:
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_defragmentation_reclaims_rows_that_a_read_pinned(engine: Engine, has_ended: bool) -> None:
     """Otherwise the NOSPACE alarm would outlast the defragmentation that should clear it."""
-    tables, engine.is_small = engine.tables, True
+    tables = engine.tables
+    engine.is_small = True
     write_batch(tables, 0)
     reads = [scan(tables.events, b"", None)]
     batch = new_batch()
@@ -379,7 +384,8 @@ def test_size_includes_a_flush_that_ends_while_it_is_measured(
     engine: Engine, monkeypatch: pytest.MonkeyPatch, size: Callable[[Engine], int]
 ) -> None:
     """An undercount could clear the NOSPACE alarm of a member that is over its quota."""
-    batch, value = new_batch(), os.urandom(1 << 20)
+    batch = new_batch()
+    value = os.urandom(1 << 20)
     batch.put(b"incompressible", value)
     engine.tables.write(batch)
     read = engine._sum_property

@@ -32,7 +32,9 @@ async def test_restore_writes_only_inside_the_volume(
     tmp_path: Path, backup: Path, wal: str
 ) -> None:
     """That is what a mount point, a symbolic link and a read-only parent require."""
-    volume, link, wal = tmp_path / "volume", tmp_path / "link", wal and str(tmp_path / wal)
+    volume = tmp_path / "volume"
+    link = tmp_path / "link"
+    wal = wal and str(tmp_path / wal)
     kept = [volume / name for name in ("lost+found", "aside-1", "fixtures")]
     for directory in kept:
         directory.mkdir(parents=True)
@@ -46,7 +48,8 @@ async def test_restore_writes_only_inside_the_volume(
 
 
 async def test_killed_restore_is_not_served_and_can_be_repeated(killed: Path, backup: Path) -> None:
-    data, wal = killed / "data", killed / "wal"
+    data = killed / "data"
+    wal = killed / "wal"
     with pytest.raises(OSError, match="was interrupted: run it again"):
         async with running(data, f"--wal-dir={wal}"):
             pass
@@ -64,7 +67,8 @@ async def test_killed_restore_is_not_served_and_can_be_repeated(killed: Path, ba
 
 @pytest.mark.parametrize("sign", ["entry", "ID file", "no killed restore"])
 def test_restore_never_deletes_the_wal_of_a_member(killed: Path, backup: Path, sign: str) -> None:
-    data, wal = killed / "data", killed / "wal"
+    data = killed / "data"
+    wal = killed / "wal"
     if sign == "entry":
         log = Wal(wal)
         log.append([Entry(1, 2, b"write")])

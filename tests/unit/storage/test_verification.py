@@ -22,7 +22,8 @@ from tests.support.storage.corruption import flip_bit
 def engine(tmp_path: Path) -> Iterator[Engine]:
     """A database with files on two levels, and a range deletion that hides whole blocks."""
     engine = Engine(tmp_path / "member")
-    tables, batch = engine.tables, new_batch()
+    tables = engine.tables
+    batch = new_batch()
     batch.put(CLUSTER_ROW, bytes(16))
     batch.put(b"revision", (99).to_bytes(8, "big"))
     for number in range(40):
@@ -108,7 +109,8 @@ def test_backup_of_corrupt_data_fails_or_is_unchanged(checkpoint: Path) -> None:
         export(checkpoint, file, int)
         return file.getvalue()
 
-    expected, manifest = backup(), _manifest(checkpoint)
+    expected = backup()
+    manifest = _manifest(checkpoint)
     size = manifest.stat().st_size
     flips = [(manifest, offset) for offset in range(size - 300, size)]
     for file in live_files(checkpoint):

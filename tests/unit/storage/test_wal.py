@@ -157,10 +157,8 @@ def test_wal_zero_fills_extents_ahead_of_small_frames(
         writes.append((offset, offset + len(data)))
         syscalls.write(descriptor, data, offset)
 
-    log, entries = (
-        Wal(tmp_path, put),
-        [Entry(1, index, nonzero_bytes(300)) for index in range(1, 591)],
-    )
+    log = Wal(tmp_path, put)
+    entries = [Entry(1, index, nonzero_bytes(300)) for index in range(1, 591)]
     for entry in entries:
         log.append([entry])
     log.close()
@@ -193,7 +191,8 @@ def test_wal_drops_last_frame_with_any_unwritten_sectors(tmp_path: Path, start: 
     overhead = log._offset + 16 + 5 + 16
     while start < overhead:
         start += SECTOR_BYTES
-    first, second = Entry(1, 1, nonzero_bytes(start - overhead)), Entry(1, 2, nonzero_bytes(1400))
+    first = Entry(1, 1, nonzero_bytes(start - overhead))
+    second = Entry(1, 2, nonzero_bytes(1400))
     log.append([first])
     begin = log._offset
     assert begin == start

@@ -59,7 +59,9 @@ class TlsListener:
     def __init__(
         self, settings: TlsConfig, logs: CapturedLog, limits: HandshakeLimits, protocol: type[Echo]
     ) -> None:
-        self._settings, self._logs, self._protocol = settings, logs, protocol
+        self._settings = settings
+        self._logs = logs
+        self._protocol = protocol
         contexts = FileReloader(lambda: server_context(settings), settings.files, logs.log)
         verifier = PeerCertVerifier(settings, logs.log)
         self.acceptor = TlsAcceptor(settings.endpoint, contexts, verifier, True, logs.log, limits)
@@ -432,7 +434,8 @@ async def test_transport_reads_nothing_until_opened(
 async def test_acceptor_drops_connection_closed_during_address_check(
     certs: CertificateDirectory, logs: CapturedLog, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    checking, left = asyncio.Event(), asyncio.Event()
+    checking = asyncio.Event()
+    left = asyncio.Event()
 
     async def check_address(_: PeerCertVerifier, __: ssl.SSLObject, ___: str) -> None:
         checking.set()
@@ -500,7 +503,8 @@ async def test_transport_hands_connection_to_thread_and_back(
             blocking.settimeout(TIMEOUT_S)
             done = threading.Thread(target=blocking.sendmsg, args=([content],))
             done.start()
-            received, buffer = bytearray(), memoryview(bytearray(100_000))
+            received = bytearray()
+            buffer = memoryview(bytearray(100_000))
             while len(received) < len(content):
                 received += buffer[: blocking.recv_into(buffer)]
             done.join()

@@ -8,7 +8,8 @@ from tests.support.tls.certificates import CapturedLog, CertificateDirectory
 async def test_expiry_monitor_warns_about_expiring_certificates(
     certs: CertificateDirectory, logs: CapturedLog
 ) -> None:
-    soon, late = certs.path("soon.crt"), certs.path("late.crt")
+    soon = certs.path("soon.crt")
+    late = certs.path("late.crt")
     until = certs.issue("soon", "soon", days=20).certificate.not_valid_after_utc
     certs.issue("late", "late", days=40)
     expiry = CertExpiryMonitor((soon, late, soon, ""), logs.log)

@@ -15,7 +15,8 @@ from rusd.tls.verify import CertificateRejectedError, PeerCertVerifier
 from tests.support.tls.certificates import CertificateDirectory
 from tests.support.tls.handshake import handshake_in_memory
 
-CLIENT, SERVER = ExtendedKeyUsageOID.CLIENT_AUTH, ExtendedKeyUsageOID.SERVER_AUTH
+CLIENT = ExtendedKeyUsageOID.CLIENT_AUTH
+SERVER = ExtendedKeyUsageOID.SERVER_AUTH
 ANY = ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE
 
 

@@ -26,8 +26,10 @@ def key_pair_error(certificate: str, key: str) -> str:
 
 
 def test_key_pair_error_names_file_and_problem(certs: CertificateDirectory, tmp_path: Path) -> None:
-    certificate, key = certs.path("server.crt"), certs.path("server.key")
-    missing, garbage = str(tmp_path / "none"), str(tmp_path / "garbage")
+    certificate = certs.path("server.crt")
+    key = certs.path("server.key")
+    missing = str(tmp_path / "none")
+    garbage = str(tmp_path / "garbage")
     Path(garbage).write_text("no PEM at all\n")
     assert key_pair_error(missing, key) == f"open {missing}: no such file or directory"
     assert key_pair_error(certificate, missing) == f"open {missing}: no such file or directory"

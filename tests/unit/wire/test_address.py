@@ -47,7 +47,9 @@ def test_lookup_that_fails_after_a_timeout_is_not_an_unhandled_exception() -> No
 async def test_retries_share_a_slow_lookup_and_try_each_address(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    loop, lookups, resolved = asyncio.get_running_loop(), [], asyncio.Event()
+    loop = asyncio.get_running_loop()
+    lookups = []
+    resolved = asyncio.Event()
 
     async def getaddrinfo(host: str, *_: object, **__: object) -> list[tuple[tuple[str, int]]]:
         lookups.append(host)

@@ -9,7 +9,9 @@ from rusd.wire.round_robin import RoundRobinScheduler
 
 class Connection:
     def __init__(self, order: list[str], name: str, pause_s: float = 0.0001) -> None:
-        self._order, self._name, self._pause_s = order, name, pause_s
+        self._order = order
+        self._name = name
+        self._pause_s = pause_s
 
     def run_step(self) -> bool:
         self._order.append(self._name)
@@ -21,7 +23,8 @@ class Connection:
 async def test_light_connection_or_user_overtakes_even_after_a_pause(
     user: str, input_bytes: int
 ) -> None:
-    scheduler, order = RoundRobinScheduler(lambda: None), list[str]()
+    scheduler = RoundRobinScheduler(lambda: None)
+    order = list[str]()
     for _ in range(2000):
         scheduler.enqueue(Connection(order, "flood"), "many", 10_000)
     light = Connection(order, "light", 0.01)

@@ -94,7 +94,8 @@ def test_timeout_check_is_skipped_after_blocked_loop() -> None:
             self.checks += 1
 
     def run_checks() -> list[int]:
-        server, silent = running.server, Silent()
+        server = running.server
+        silent = Silent()
         server._connections = {silent}  # type: ignore[arg-type]
         server._last_check_at = time.monotonic() - 60.0
         seen = []

@@ -60,7 +60,8 @@ class AllFeaturesRun(ChaosRun):
         self._deployment = deployment = Deployment(machines, build, data_bytes, 60 * minutes)
         self._clients = clients.MixedLoad(deployment.members, seed, deployment.certificates)
         super().__init__(machines, seed, minutes, fault_names, self._clients)
-        self._data_bytes, self._steady_since = data_bytes, 0.0
+        self._data_bytes = data_bytes
+        self._steady_since = 0.0
         self._long_lived = self._cluster.members[0].name, deployment.standby.name
         self._deck: list[str] = []
         self._operations = deque[tuple[str, Callable[[], None]]](
@@ -94,7 +95,8 @@ class AllFeaturesRun(ChaosRun):
     def _inject_fault(self) -> tuple[str, str]:
         if not self._deck:  # every fault occurs once before any is repeated
             self._deck = self._random.sample(self._fault_names, len(self._fault_names))
-        name, deployment = self._deck.pop(), self._deployment
+        name = self._deck.pop()
+        deployment = self._deployment
         if name == STORE_OUTAGE:
             deployment.store.stop()
             time.sleep(self._random.uniform(5, 15))  # duration of the fault
@@ -152,7 +154,8 @@ class AllFeaturesRun(ChaosRun):
 
     def _restore(self) -> None:
         self._await_writes()  # an archive cannot resolve a time at which the cluster was down
-        now, unix_time = time.monotonic(), time.time()
+        now = time.monotonic()
+        unix_time = time.time()
         self._restored = *self._deployment.restore(int(unix_time)), now - unix_time % 1
 
     def _promote(self) -> None:
@@ -166,7 +169,8 @@ class AllFeaturesRun(ChaosRun):
     # Checks.
 
     def _check_final_state(self) -> None:
-        deployment, history = self._deployment, self._clients.history
+        deployment = self._deployment
+        history = self._clients.history
         self.check("the watch has all events", self._stop_watch)
         self.report(
             f"{len(history.calls)} responses, {history.keyspace.revision} revisions, "
@@ -207,7 +211,8 @@ class AllFeaturesRun(ChaosRun):
 
     def _restore_problems(self) -> Iterator[str]:
         assert self._restored is not None, "nothing was restored"
-        (member, revision, target_time), history = self._restored, self._clients.history
+        member, revision, target_time = self._restored
+        history = self._clients.history
         yield from history.recovery_point_problems(revision, target_time)
         with closing(member):
             member.start(OPERATION_TIMEOUT_S)

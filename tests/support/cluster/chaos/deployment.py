@@ -45,9 +45,11 @@ class Deployment:
         """
         assert machines.network is not None
         assert machines.cluster.certificates is not None
-        self._network, self._directory = machines.network, machines.directory
+        self._network = machines.network
+        self._directory = machines.directory
         self.certificates = machines.cluster.certificates
-        self._cluster, self._next_build = machines.cluster, self._directory / "next-release"
+        self._cluster = machines.cluster
+        self._next_build = self._directory / "next-release"
         self.replica = machines.new_member("replica", has_faulty_disk=False)
         self.standby = machines.new_member("standby", has_faulty_disk=False)
         self.members = [*self._cluster.members, self.replica, self.standby]
@@ -68,7 +70,8 @@ class Deployment:
             member.environment, member.flags = self._environment, self._flags(member, seconds)
 
     def _flags(self, member: Member, seconds: float) -> list[str]:
-        files, voters = member.certificates, ",".join(self._cluster.client_urls)
+        files = member.certificates
+        voters = ",".join(self._cluster.client_urls)
         assert files is not None
         flags = [
             f"--audit-log={member.directory / 'audit.log'}",
@@ -142,13 +145,15 @@ class Deployment:
 
     def trust_new_ca(self) -> None:
         self.certificates.copy_to(self._directory / "old-certificates")
-        old, self._authority = self._authority, CertificateAuthority.create("rusd rotated CA")
+        old = self._authority
+        self._authority = CertificateAuthority.create("rusd rotated CA")
         new = self._authority.credential
         # `Certificates.renew` signs with the first CA of the file.
         self._distribute("ca", new.certificate_pem + old.credential.certificate_pem, new.key_pem)
 
     def reissue_certificates(self) -> None:
-        hosts, issue = (*LOCAL_HOSTS, *self._network.addresses), self._authority.issue
+        hosts = (*LOCAL_HOSTS, *self._network.addresses)
+        issue = self._authority.issue
         for name, credential in {
             **{name: issue(f"rusd {name}", hosts) for name in ("server", "peer")},
             **{f"user-{name}": issue(name, server=False) for name in ("root", clients.TENANT)},
@@ -193,7 +198,8 @@ class Deployment:
 
         def is_archived() -> bool:
             with suppress(OSError):
-                now, metrics = time.time(), self._cluster.leader().get("/metrics")
+                now = time.time()
+                metrics = self._cluster.leader().get("/metrics")
                 if age := re.search(rb"\nrusd_archive_behind_seconds (\S+)", metrics):
                     return now - float(age[1]) > unix_time + 3
             return False

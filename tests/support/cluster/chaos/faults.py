@@ -81,7 +81,8 @@ class AvailabilityTracker:
 
     def __init__(self, voters: Sequence[Member], return_timeout_s: float) -> None:
         """Starts with all machines available."""
-        self._voters, self._return_timeout_s = voters, return_timeout_s
+        self._voters = voters
+        self._return_timeout_s = return_timeout_s
         self._outages: list[MachineOutage] = []
 
     @contextmanager
@@ -145,7 +146,9 @@ class ChaosFaults:
         availability: AvailabilityTracker,
         random: Random,
     ) -> None:
-        self._machines, self._supervisor, self._random = machines, supervisor, random
+        self._machines = machines
+        self._supervisor = supervisor
+        self._random = random
         self._availability = availability
         self._copies: dict[Member, Path] = {}
 
@@ -196,7 +199,8 @@ class ChaosFaults:
         """Restarts the machine with the copy of its data that the previous call made."""
         self._availability.await_all()
         with self._powered_off(member):
-            copy, data = self._copies.get(member), member.data_dir
+            copy = self._copies.get(member)
+            data = member.data_dir
             kept = member.directory / "copy"
             new = member.directory / "new"
             if data.exists():
@@ -254,7 +258,8 @@ class ChaosFaults:
         """Lets the member's certificates expire, breaks its connections, and later renews the
         files.
         """
-        network, certificates = self._machines.network, member.certificates
+        network = self._machines.network
+        certificates = member.certificates
         assert network is not None
         assert certificates is not None
         certificates.renew(network.addresses, SHORT_CERT_VALIDITY_S / 86400)

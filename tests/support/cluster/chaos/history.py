@@ -54,7 +54,8 @@ class ChaosHistory:
     def record_call(self, request: Any, response: Any, started_at: float) -> None:
         """Records a put, range or compare-and-swap that has just returned. It is thread-safe."""
         is_write = isinstance(request, rpc.PutRequest) or getattr(response, "succeeded", False)
-        now, messages = time.monotonic(), (_digested(request), _digested(response))
+        now = time.monotonic()
+        messages = (_digested(request), _digested(response))
         self.calls.append(
             _Call(started_at, now, type(request), *messages, response.header.revision, is_write)
         )
@@ -100,7 +101,8 @@ class ChaosHistory:
 
     def peak_key_count(self, prefix: bytes) -> int:
         """Returns the most keys that a prefix had at any revision."""
-        keys, peak = set[bytes](), 0
+        keys = set[bytes]()
+        peak = 0
         for changes in self.keyspace.changes.values():
             for event in (each.event for each in changes if each.event.kv.key.startswith(prefix)):
                 (keys.add if event.type == Event.PUT else keys.discard)(event.kv.key)

@@ -15,7 +15,8 @@ from tests.support.cluster.calls import MemberChannel
 from tests.support.members import Member
 from tests.support.methods import KEEP_ALIVE_METHOD, UNARY_METHODS
 
-WRITERS, LEASE_HOLDERS = 16, 3
+WRITERS = 16
+LEASE_HOLDERS = 3
 KEYS_PER_WRITER = 12
 
 
@@ -23,7 +24,8 @@ class FailoverClient:
     """A client that uses one member until a request fails, and then switches to the next."""
 
     def __init__(self, members: Sequence[Member], member_index: int) -> None:
-        self._members, self._member_index = members, member_index % len(members)
+        self._members = members
+        self._member_index = member_index % len(members)
         self.connection = MemberChannel(members[self._member_index])
         """The channel to the current member. It connects on first use."""
 
@@ -51,7 +53,8 @@ class ChaosLoad:
         self.violations: list[str] = []
         """Descriptions of acknowledged writes and lease renewals that were not honored."""
         self.acknowledged = self.errors = 0
-        self._members, self._seed = members, seed
+        self._members = members
+        self._seed = seed
         self._stopped = threading.Event()
         self._threads: list[threading.Thread] = []
 

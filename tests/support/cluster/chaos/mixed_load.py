@@ -23,14 +23,22 @@ from tests.support.methods import UNARY_METHODS, WATCH_METHOD
 SECRETS_PREFIX: Final = REGISTRY_PREFIX + b"secrets/"
 """The bulk of the data. The tenant may read it."""
 FORBIDDEN_KEY: Final = REGISTRY_PREFIX + b"forbidden"
-LOCKER, COUNTER_KEY = "locker", REGISTRY_PREFIX + b"counter"
-TENANT, TENANT_PREFIX, TENANT_MAX_KEYS = "tenant", b"/tenant/", 100
+LOCKER = "locker"
+COUNTER_KEY = REGISTRY_PREFIX + b"counter"
+TENANT = "tenant"
+TENANT_PREFIX = b"/tenant/"
+TENANT_MAX_KEYS = 100
 PASSWORD: Final = "not-a-secret"
-_LOCK_HOLDERS, _LOCK_TTL_S, _EVENT_TTL_S = 3, 5, 15
-_MEAN_SECRET_BYTES, _SECRETS_PER_TXN = 8000, 100
+_LOCK_HOLDERS = 3
+_LOCK_TTL_S = 5
+_EVENT_TTL_S = 15
+_MEAN_SECRET_BYTES = 8000
+_SECRETS_PER_TXN = 100
 _WATCH_DURATION_S: Final = 4.0
 _CATCH_UP_TIMEOUT_S: Final = 120.0
-_BURST_CALLS, _BURST_INTERVAL_S, _BURST_TIMEOUT_S = 200, 5.0, 2.0
+_BURST_CALLS = 200
+_BURST_INTERVAL_S = 5.0
+_BURST_TIMEOUT_S = 2.0
 _PAGE_KEYS: Final = 500
 _SWITCH_RATE: Final = 0.02
 """The share of calls after which a client changes members, so that they stay spread over all."""
@@ -64,7 +72,9 @@ class MixedLoad(ChaosLoad):
         self.lock_holds: list[LockHold] = []
         self.tenant_outcomes = Counter[str]()
         """The number of the tenant's calls, by status code."""
-        self._certificates, self._secret_count, self._random = certificates, 0, Random(seed)
+        self._certificates = certificates
+        self._secret_count = 0
+        self._random = Random(seed)
         self._is_watching = True
         self._watcher = self._spawn(self._watch, 0)
 
@@ -134,7 +144,8 @@ class MixedLoad(ChaosLoad):
 
     def _serve_controllers(self, _number: int) -> None:
         """Reads and rewrites cold objects, lists hot ones, and creates events that expire."""
-        random, lease = self._random, 0
+        random = self._random
+        lease = 0
         with closing(FailoverClient(self._members, 0)) as client:
             for count in itertools.count():
                 if self._stopped.wait(0.5):
@@ -150,7 +161,8 @@ class MixedLoad(ChaosLoad):
                         lease = client.connection.call(
                             grant, rpc.LeaseGrantResponse, self.timeout_s
                         ).ID
-                    key, value = REGISTRY_PREFIX + b"events/%d" % count, random.randbytes(500)
+                    key = REGISTRY_PREFIX + b"events/%d" % count
+                    value = random.randbytes(500)
                     self._call(
                         client, rpc.PutRequest(key=key, value=value, lease=lease), self.timeout_s
                     )
@@ -160,7 +172,8 @@ class MixedLoad(ChaosLoad):
 
     def _increment_under_lock(self, number: int) -> None:
         """Counts with fenced writes. A lost increment repeats a value, which the history shows."""
-        urls, files = [member.client_url for member in self._members[:-1]], self._certificates
+        urls = [member.client_url for member in self._members[:-1]]
+        files = self._certificates
         with Client(
             urls[number + 1 :] + urls[: number + 1],
             user=LOCKER,
@@ -208,7 +221,8 @@ class MixedLoad(ChaosLoad):
 
     def _bursts(self) -> Iterator[Sequence[Any]]:
         """Yields puts beyond the tenant's quota, denied puts, large lists and a delete, in turn."""
-        random, end = self._random, prefix_range(SECRETS_PREFIX)["range_end"]
+        random = self._random
+        end = prefix_range(SECRETS_PREFIX)["range_end"]
         while True:
             keys = [TENANT_PREFIX + b"%x" % random.getrandbits(64) for _ in range(_BURST_CALLS)]
             yield [rpc.PutRequest(key=key, value=random.randbytes(4000)) for key in keys]

@@ -42,7 +42,9 @@ class ResourceMonitor:
 
     def __init__(self, members: Sequence[Member], archive: Path, output: Path) -> None:
         """Starts sampling. Each sample is also written to the CSV file `output`."""
-        self._members, self._archive, self._output = members, archive, output
+        self._members = members
+        self._archive = archive
+        self._output = output
         self._samples = defaultdict[tuple[str, str], list[tuple[float, int]]](list)
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -71,7 +73,8 @@ class ResourceMonitor:
         usage = {("archive", "disk MiB"): _disk_mib(self._archive)}
         for member in self._members:
             with suppress(OSError, RuntimeError):  # it is down
-                name, pid = member.name, member.pid
+                name = member.name
+                pid = member.pid
                 usage[name, "descriptors"] = len(os.listdir(f"/proc/{pid}/fd"))
                 usage[name, "threads"] = len(os.listdir(f"/proc/{pid}/task"))
                 usage[name, "memory MiB"] = memory_bytes(pid, "RssAnon") >> 20

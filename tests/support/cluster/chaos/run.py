@@ -16,7 +16,8 @@ from tests.support.cluster.chaos.load import ChaosLoad
 from tests.support.cluster.machines import Machines
 from tests.support.members import Cluster, wait_for
 
-_MAX_PROBLEMS_PER_CHECK, _MAX_PROBLEM_CHARACTERS = 5, 1000
+_MAX_PROBLEMS_PER_CHECK = 5
+_MAX_PROBLEM_CHARACTERS = 1000
 MIN_AVAILABILITY_PERCENT = 99.9
 """The required percentage of seconds with an acknowledged write."""
 FLAGS = (
@@ -53,7 +54,8 @@ class CheckList:
 
     def report(self, text: str) -> None:
         """Prints progress, with the time of day in UTC as in the members' logs."""
-        elapsed_s, clock = time.monotonic() - self._started_at, time.strftime("%T", time.gmtime())
+        elapsed_s = time.monotonic() - self._started_at
+        clock = time.strftime("%T", time.gmtime())
         print(f"{clock} {elapsed_s:5.0f} s: {text}", flush=True)
 
     def check(self, name: str, find_problems: Callable[[], Iterable[str] | None]) -> None:
@@ -86,8 +88,11 @@ class ChaosRun(CheckList):
         load: ChaosLoad,
     ) -> None:
         super().__init__()
-        self._cluster, self._random, self._load = machines.cluster, Random(seed), load
-        self._minutes, self._fault_names = minutes, fault_names
+        self._cluster = machines.cluster
+        self._random = Random(seed)
+        self._load = load
+        self._minutes = minutes
+        self._fault_names = fault_names
         self._supervisor = ProcessSupervisor(list(machines.hosts))
         self._availability = AvailabilityTracker(self._cluster.members, self.return_timeout_s)
         self._faults = ChaosFaults(machines, self._supervisor, self._availability, self._random)
@@ -143,7 +148,8 @@ class ChaosRun(CheckList):
         self.check("three voters serve without an alarm", self._await_health)
 
     def _await_health(self) -> None:
-        cluster, timeout_s = self._cluster, self.healthy_timeout_s
+        cluster = self._cluster
+        timeout_s = self.healthy_timeout_s
         try:
             wait_for(lambda: not health_problem(cluster), timeout_s, "health", interval_s=1.0)
         except TimeoutError as error:

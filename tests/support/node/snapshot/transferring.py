@@ -23,7 +23,8 @@ from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.support.inprocess_member import CLUSTER_ID, WAIT_TIMEOUT_S, ManualClock
 
-SENDER, RECEIVER = 1, 2
+SENDER = 1
+RECEIVER = 2
 MEMBERS = (Member(ID=SENDER, peerURLs=["http://a:2380"]), Member(ID=RECEIVER))
 FAST_RETRY_LIMITS = SnapshotLimits(retry_delay_s=0.01, stall_timeout_s=5.0)
 
@@ -98,8 +99,10 @@ async def snapshot_peer(
     limits: SnapshotLimits = FAST_RETRY_LIMITS,
 ) -> AsyncIterator[SnapshotPeer]:
     """Yields a member that listens for snapshots, and sends its own to `other`."""
-    clock, log = ManualClock(), Logger(outputs=())
-    engine, wal = Engine(directory), Wal(directory / "wal")
+    clock = ManualClock()
+    log = Logger(outputs=())
+    engine = Engine(directory)
+    wal = Wal(directory / "wal")
     here = next(member for member in MEMBERS if local == member.ID)
     there = tuple(member for member in MEMBERS if local != member.ID)
     identity = MemberIdentity(CLUSTER_ID, here, there, is_joining=local == RECEIVER)

@@ -84,14 +84,13 @@ def test_json_decoder_limits_nesting_depth() -> None:
     A deeper transaction used to be applied without its client getting a response.
     """
     assert decode_error('{"no_such":' + "[" * 200_000) == "exceeded max depth"
-    request, response = '{"success":[{"request_put":{}}]}', TxnResponse()
+    request = '{"success":[{"request_put":{}}]}'
+    response = TxnResponse()
     response.responses.add().response_put.header.revision = 2
     for _ in range(48):
-        request, inner, response = (
-            f'{{"success":[{{"request_txn":{request}}}]}}',
-            response,
-            TxnResponse(),
-        )
+        request = f'{{"success":[{{"request_txn":{request}}}]}}'
+        inner = response
+        response = TxnResponse()
         response.responses.add().response_txn.CopyFrom(inner)
     assert decode_first_request(MESSAGES["TxnRequest"], request.encode())
     assert b'"revision":"2"' in to_json(MESSAGES["TxnResponse"], response.SerializeToString())

@@ -17,7 +17,8 @@ def echo(request: HttpRequest, exchange: HttpExchange) -> None:
 
 
 async def test_lazy_handler_loads_without_blocking_event_loop() -> None:
-    proceed, threads = threading.Event(), list[threading.Thread]()
+    proceed = threading.Event()
+    threads = list[threading.Thread]()
     errors: list[Exception] = []
 
     def load() -> Callable[[], HttpHandler]:
@@ -48,7 +49,8 @@ async def test_lazy_handler_loads_without_blocking_event_loop() -> None:
 
 
 async def test_lazy_handler_retries_failed_load() -> None:
-    broken, seen = [True], list[Exception]()
+    broken = [True]
+    seen = list[Exception]()
 
     def load() -> Callable[[], HttpHandler]:
         if broken:

@@ -88,7 +88,8 @@ def test_create_without_hard_links(
 
 
 def test_version_changes_although_mtime_is_preserved(store: ObjectStore, root: Path) -> None:
-    path, version = root / "a/1", store.stat("a/1").version
+    path = root / "a/1"
+    version = store.stat("a/1").version
     before = path.stat()
 
     def tamper() -> bool:
@@ -168,7 +169,8 @@ def test_read_only_file_system_names_the_systemd_setting(
 def test_close_releases_a_call_on_a_hung_mount(
     store: ObjectStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    entered, released = threading.Event(), threading.Event()
+    entered = threading.Event()
+    released = threading.Event()
 
     def hang(_: int) -> None:
         entered.set()

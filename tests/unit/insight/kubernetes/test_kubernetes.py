@@ -88,7 +88,8 @@ def test_decoder_shows_out_of_range_time_as_raw_fields() -> None:
 
 def test_decoder_rejects_oversized_objects() -> None:
     """Objects with too many lines or too much nesting would take minutes to format."""
-    deep, wide = b"[" * 101 + b"]" * 101, b"[" + b"1," * MAX_YAML_LINES + b"1]"
+    deep = b"[" * 101 + b"]" * 101
+    wide = b"[" + b"1," * MAX_YAML_LINES + b"1]"
     for content in (deep, wide, b'"' + b"\\n" * MAX_YAML_LINES + b'"', b"[" * 500_000):
         assert decode_object(b'{"apiVersion": "v1", "kind": "A", "data": ' + content + b"}") is None
     message = b""

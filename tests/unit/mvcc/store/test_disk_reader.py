@@ -61,7 +61,8 @@ FETCHING_SCANS: dict[str, Scan] = {
 
 
 async def test_disk_is_slow_for_a_while_after_repeated_delays(harness: KeyspaceHarness) -> None:
-    keyspace, disk = harness.keyspace, harness.keyspace.disk
+    keyspace = harness.keyspace
+    disk = harness.keyspace.disk
     disk.start(ThreadPoolExecutor(2))
     disk.now = clock = TickingClock(0.01)
     keyspace.get(KEYS[0])
@@ -77,7 +78,8 @@ async def test_disk_is_slow_for_a_while_after_repeated_delays(harness: KeyspaceH
 
 @pytest.mark.parametrize("name", FETCHING_SCANS)
 def test_scan_waits_for_threads_on_a_slow_disk(harness: KeyspaceHarness, name: str) -> None:
-    keyspace, disk = harness.keyspace, SlowDisk(harness.keyspace)
+    keyspace = harness.keyspace
+    disk = SlowDisk(harness.keyspace)
     keyspace.now = TickingClock(0.002)
     steps = FETCHING_SCANS[name](keyspace)
     while not disk.held:

@@ -18,7 +18,8 @@ _SETTINGS = b"\x28\x01"
 
 async def update_settings(member: RunningMember, expected: bytes, value: bytes) -> int:
     """Updates the archive settings, and returns the index of the log entry."""
-    update, proposal = ArchiveUpdate(SETTINGS_ROW, expected, value), ProposalWaiter()
+    update = ArchiveUpdate(SETTINGS_ROW, expected, value)
+    proposal = ProposalWaiter()
     member.proposer.propose(RequestKind.ARCHIVE, update.encode(), update, proposal, 0)
     assert await proposal.failure is None
     return member.keyspace.consistent_index.position

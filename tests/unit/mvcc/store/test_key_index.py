@@ -5,7 +5,8 @@ from rusd.mvcc.store.key_index import KeyIndex
 
 def test_key_index_shards_similar_keys_evenly() -> None:
     """Resizing a large shard would block all requests."""
-    index, keys = KeyIndex(), [b"/nodes/%06d/lease" % number for number in range(50_000)]
+    index = KeyIndex()
+    keys = [b"/nodes/%06d/lease" % number for number in range(50_000)]
     for key in keys:
         index.shard(key)[key] = key
     assert max(len(index.shard(key)) for key in keys) < len(keys) / 20

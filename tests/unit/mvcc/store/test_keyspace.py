@@ -131,7 +131,8 @@ class KeyspaceAndModel:
         keyspace = self.harness.keyspace
         assert keyspace.revision == self.model.revision
         for key in KEYS:
-            item, live = keyspace.get(key), self.model.live.get(key)
+            item = keyspace.get(key)
+            live = self.model.live.get(key)
             if live is None:
                 assert item is None
             else:
@@ -201,7 +202,8 @@ class KeyspaceAndModel:
     def check(self) -> None:
         while self.reads:
             self.resume_read(0)
-        keyspace, model = self.harness.keyspace, self.model
+        keyspace = self.harness.keyspace
+        model = self.model
         assert (keyspace.revision, keyspace.compacted_revision) == (model.revision, model.compacted)
         for revision in range(max(1, model.compacted), model.revision + 1):
             self.execute(RangeRequest(key=b"\x00", range_end=b"\x00", revision=revision))
@@ -290,8 +292,10 @@ def test_hash_differs_for_different_histories(tmp_path: Path) -> None:
     def both(*puts: PutRequest) -> TxnRequest:
         return TxnRequest(success=[RequestOp(request_put=each) for each in puts])
 
-    a1, a2 = PutRequest(key=b"a", value=b"1"), PutRequest(key=b"a", value=b"2")
-    b1, b2 = PutRequest(key=b"b", value=b"1"), PutRequest(key=b"b", value=b"2")
+    a1 = PutRequest(key=b"a", value=b"1")
+    a2 = PutRequest(key=b"a", value=b"2")
+    b1 = PutRequest(key=b"b", value=b"1")
+    b2 = PutRequest(key=b"b", value=b"2")
     large = [PutRequest(key=b"a", value=b"v" * 5000 + last) for last in (b"1", b"2")]
     scripts: list[list[Any]] = [
         [],
@@ -307,7 +311,8 @@ def test_hash_differs_for_different_histories(tmp_path: Path) -> None:
         [a1, DeleteRangeRequest(key=b"a"), a1],
         [a2, b1, a1],
     ]
-    key_hashes, history_hashes = set(), set()
+    key_hashes = set()
+    history_hashes = set()
     for number, script in enumerate(scripts):
         with closing(KeyspaceHarness(tmp_path / str(number), LEASES)) as harness:
             for request in script:
@@ -530,7 +535,8 @@ def test_key_hash_is_independent_of_compaction(script: list[Any], data: st.DataO
 
 def test_value_cache_stays_bounded_with_tiny_values(tmp_path: Path) -> None:
     harness = KeyspaceHarness(tmp_path, cache=1 << 18)
-    keyspace, content = harness.keyspace, harness.keyspace.state
+    keyspace = harness.keyspace
+    content = harness.keyspace.state
     for number in range(10_000):
         keyspace.put(b"%d" % number, b"", 0)
         keyspace.end_txn()

@@ -63,14 +63,16 @@ class RecordingSink:
         events = WatchResponse.FromString(chunk.events).events
         assert events, "an empty chunk"
         seen = self.received.setdefault(watcher, [])
-        first, last = events[0].kv.mod_revision, events[-1].kv.mod_revision
+        first = events[0].kv.mod_revision
+        last = events[-1].kv.mod_revision
         assert not seen or first > seen[-1][0], "a split transaction or a duplicate event"
         assert last <= chunk.revision
         seen += [(event.kv.mod_revision, event) for event in events]
 
     def multicast(self, watchers: list[Watcher], chunk: EventChunk, /) -> None:
         assert not self.congested
-        capacity, self.capacity = self.capacity, len(watchers)
+        capacity = self.capacity
+        self.capacity = len(watchers)
         for watcher in watchers:
             self.deliver(watcher, chunk)
         self.capacity = capacity - len(watchers)
@@ -135,7 +137,8 @@ class WatchScenario:
     """A keyspace, its model, and watching clients."""
 
     def __init__(self, harness: KeyspaceHarness) -> None:
-        self.harness, self.model = harness, KeyspaceModel(set(LEASES))
+        self.harness = harness
+        self.model = KeyspaceModel(set(LEASES))
         self.hub = WatchHub(harness.keyspace)
         self.clients = [RecordingSink() for _ in range(4)]
         self.start_revisions: dict[Watcher, int] = {}
@@ -322,7 +325,8 @@ def cached_batches(hub: WatchHub) -> list[EventBatch]:
 async def test_slow_watcher_uses_bounded_memory(tmp_path: Path) -> None:
     with closing(KeyspaceHarness(tmp_path)) as harness:
         hub = WatchHub(harness.keyspace)
-        slow, quick = RecordingSink(), RecordingSink()
+        slow = RecordingSink()
+        quick = RecordingSink()
         slow.capacity = 0
         watcher = Watcher(0, WATCH_ALL_KEYS, harness.keyspace.revision + 1, slow)
         hub.add(watcher)
@@ -358,7 +362,8 @@ async def test_event_history_is_loaded_in_bounded_batches(
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_BYTES", 10_000)
 
     with closing(KeyspaceHarness(tmp_path)) as harness:
-        hub, clients = WatchHub(harness.keyspace), [RecordingSink() for _ in range(3)]
+        hub = WatchHub(harness.keyspace)
+        clients = [RecordingSink() for _ in range(3)]
         put_many(harness, hub, 100, b"v" * 5000)
         for number, client in enumerate(clients):
             hub.add(Watcher(0, WATCH_ALL_KEYS, 2 + number * 30, client))
@@ -373,7 +378,9 @@ async def test_event_history_is_loaded_in_bounded_batches(
 
 async def test_long_catch_up_does_not_starve_other_watchers(tmp_path: Path) -> None:
     with closing(KeyspaceHarness(tmp_path)) as harness:
-        hub, long, short = WatchHub(harness.keyspace), RecordingSink(), RecordingSink()
+        hub = WatchHub(harness.keyspace)
+        long = RecordingSink()
+        short = RecordingSink()
         put_many(harness, hub, 400)
         hub.add(Watcher(0, WATCH_ALL_KEYS, 2, long))
         hub.add(Watcher(0, WATCH_ALL_KEYS, harness.keyspace.revision, short))
@@ -385,7 +392,9 @@ async def test_long_catch_up_does_not_starve_other_watchers(tmp_path: Path) -> N
 async def test_broadcast_to_many_watchers_yields_to_event_loop(tmp_path: Path) -> None:
     """Puts applied during the broadcast reach each watcher in one message, in order."""
     with closing(KeyspaceHarness(tmp_path)) as harness:
-        hub, client, count = WatchHub(harness.keyspace), RecordingSink(), 100
+        hub = WatchHub(harness.keyspace)
+        client = RecordingSink()
+        count = 100
         for number in range(count):
             hub.add(Watcher(number, WatchFilter(b"a%d" % number, None), 2, client))
         for _ in range(4):
@@ -414,7 +423,8 @@ async def test_failed_broadcast_loses_no_events(tmp_path: Path) -> None:
             super().deliver(watcher, chunk)
 
     with closing(KeyspaceHarness(tmp_path)) as harness:
-        hub, clients = WatchHub(harness.keyspace), [RecordingSink(), Failing(), RecordingSink()]
+        hub = WatchHub(harness.keyspace)
+        clients = [RecordingSink(), Failing(), RecordingSink()]
         for number, client in enumerate(clients):
             hub.add(Watcher(number, WatchFilter(b"a%d" % number, None), 2, client))
         put_many(harness, hub, 1)
@@ -436,7 +446,9 @@ async def test_large_delete_is_delivered_incrementally(
     monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", MAX_SMALL_REQUEST_KEYS)
 
     with closing(KeyspaceHarness(tmp_path)) as harness:
-        hub, live, late = WatchHub(harness.keyspace), RecordingSink(), RecordingSink()
+        hub = WatchHub(harness.keyspace)
+        live = RecordingSink()
+        late = RecordingSink()
         for number in range(count):
             harness.execute(PutRequest(key=b"k%04d" % number))
         everything = WatchFilter(b"\x00", None, prev_kv=True)
@@ -472,7 +484,8 @@ async def test_new_watcher_misses_no_event_after_bulk_delete(
     monkeypatch.setattr(watch_events, "_HISTORY_BATCH_REVISIONS", 512)
 
     with closing(KeyspaceHarness(tmp_path)) as harness:
-        hub, client = WatchHub(harness.keyspace), RecordingSink()
+        hub = WatchHub(harness.keyspace)
+        client = RecordingSink()
         for number in range(MAX_SMALL_REQUEST_KEYS + 1):
             harness.execute(PutRequest(key=b"k%04d" % number))
         first = harness.keyspace.revision + 1
@@ -498,12 +511,15 @@ async def test_new_watcher_misses_no_event_after_bulk_delete(
 
 async def test_watcher_that_waits_for_the_disk_does_not_block_writes(tmp_path: Path) -> None:
     with closing(KeyspaceHarness(tmp_path)) as harness:
-        keyspace, keys = harness.keyspace, [b"%02d" % number for number in range(20)]
+        keyspace = harness.keyspace
+        keys = [b"%02d" % number for number in range(20)]
         for key in keys:
             harness.execute(PutRequest(key=key, value=key))
         keyspace.write()
         harness.engine.flush()
-        disk, hub, sink = SlowDisk(keyspace), WatchHub(keyspace), RecordingSink()
+        disk = SlowDisk(keyspace)
+        hub = WatchHub(keyspace)
+        sink = RecordingSink()
         watcher = Watcher(1, WatchFilter(b"", None, prev_kv=True), keyspace.revision + 1, sink)
         hub.add(watcher)
         for key in keys:

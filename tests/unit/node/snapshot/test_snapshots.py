@@ -66,7 +66,8 @@ async def test_retry_does_not_resend_complete_files(
     def recorded(staging: StagingDir, number: int, offset: int, data: memoryview) -> None:
         nonlocal cut
         if len(written) == 12 and not cut:
-            cut, connection = True, receivers[0].connections[-1].get_extra_info("socket")
+            connection = receivers[0].connections[-1].get_extra_info("socket")
+            cut = True
             with socket.socket(fileno=os.dup(connection.fileno())) as duplicate:
                 duplicate.shutdown(socket.SHUT_RDWR)
         written.append((number, offset))
@@ -156,7 +157,8 @@ async def test_failed_transfer_leaves_no_files(tmp_path: Path) -> None:
     """It leaves no reference cycles either, because the garbage collector rarely runs."""
     async with snapshot_pair(tmp_path) as (sender, receiver):
         for rejecting in (None, receiver.receiver, sender.sender):
-            port, receiver.port = receiver.port, receiver.port if rejecting else 1
+            port = receiver.port
+            receiver.port = receiver.port if rejecting else 1
             if rejecting is not None:
                 rejecting.is_wanted = lambda _: False
             with find_cyclic_garbage() as found:
@@ -212,7 +214,9 @@ async def test_newer_transfer_preempts_older_one(
     """The earlier connection may be hanging without either side having noticed."""
     async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.fill(50)
-        send, hanging, over = SnapshotChannel.send, threading.Event(), threading.Event()
+        send = SnapshotChannel.send
+        hanging = threading.Event()
+        over = threading.Event()
 
         def hang(channel: SnapshotChannel, kind: int, *parts: bytes | memoryview) -> None:
             if kind == SnapshotFrame.PIECE and not hanging.is_set():
@@ -241,10 +245,12 @@ async def test_checkpoint_in_middle_of_entry_is_retried(
 ) -> None:
     async with snapshot_pair(tmp_path) as (sender, receiver):
         sender.fill(5)
-        whole, applier = sender.applied_index, sender.applier
+        whole = sender.applied_index
+        applier = sender.applier
         applier.set_partial_progress(whole + 1, 2)
         applier.keyspace.write()
-        checkpoint, made = Engine.checkpoint, 0
+        checkpoint = Engine.checkpoint
+        made = 0
 
         def and_on(engine: Engine, path: Path) -> None:
             nonlocal made
@@ -262,7 +268,8 @@ async def test_checkpoint_in_middle_of_entry_is_retried(
 
 
 def test_rate_limiter_throttles_while_member_is_busy() -> None:
-    now, served = 0.0, 0
+    now = 0.0
+    served = 0
     limiter = SnapshotRateLimiter(
         SnapshotLimits(
             bytes_per_s=1 << 30, busy_bytes_per_s=400_000, busy_threshold_requests_per_s=500
@@ -296,7 +303,9 @@ RecoveredContent = tuple[dict[bytes, bytes | None], int, int, int]
 
 def recover_content(directory: Path) -> RecoveredContent:
     """Recovers a member from `directory`, and returns its state."""
-    engine, wal, log = Engine(directory), Wal(directory / "wal"), Logger(outputs=())
+    engine = Engine(directory)
+    wal = Wal(directory / "wal")
+    log = Logger(outputs=())
     applier, persisted = recover(engine, wal, Lessor(lambda: 0.0), None, log)
     keyspace = applier.keyspace
     content = {key: keyspace.get(key) for key in keyspace.live_keys(b"", None)}
@@ -334,7 +343,8 @@ async def test_snapshot_install_is_atomic_across_crashes(tmp_path: Path, behind:
             await until(lambda: len(receiver.directory_names()) == 2, "the old keyspace is deleted")
             receiver.engine.flush()
             # Give it unapplied entries from an earlier leader.
-            since, more = receiver.applied_index + 1, 2 if behind else 9
+            since = receiver.applied_index + 1
+            more = 2 if behind else 9
             receiver.wal.append([Entry(1, since + number, b"") for number in range(more)])
             before = (receiver.content(), since - 1, since, since + more - 1)
             sender.term = 2

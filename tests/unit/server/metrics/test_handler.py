@@ -111,7 +111,9 @@ async def test_failing_metric_does_not_affect_later_scrapes() -> None:
         return 1.0
 
     handler = MetricsHandler([family(read)], [], errors.append)
-    first, second, later = RecordingExchange(), RecordingExchange(), RecordingExchange()
+    first = RecordingExchange()
+    second = RecordingExchange()
+    later = RecordingExchange()
     handler.handle(REQUEST, first)
     handler.handle(REQUEST, second)
     assert (await wait_response(first)).status == (await wait_response(second)).status == 500

@@ -38,7 +38,8 @@ async def test_history_samples_report_rates_and_means_per_interval(
 ) -> None:
     monkeypatch.setattr(history, "_SAMPLE_INTERVAL_S", 0.001)
     monkeypatch.setattr(history, "_METRICS_BY_SERIES", {"reads": "a", "keys": "b", "sync": "c"})
-    times, reads = Histogram((1.0, 2.0)), count()
+    times = Histogram((1.0, 2.0))
+    reads = count()
 
     def read() -> int:
         times.observe(1.5)
@@ -82,11 +83,10 @@ def test_error_counts_separate_server_from_client_errors() -> None:
 
 async def test_latency_is_observed_on_the_member_that_serves_the_request(trio: Trio) -> None:
     follower = trio[2]
-    writes, reads = (
-        follower.consensus.entry_applier.write_latency,
-        follower.consensus.read_index.read_latency,
-    )
-    writes_before, reads_before = sum(writes.counts), sum(reads.counts)
+    writes = follower.consensus.entry_applier.write_latency
+    reads = follower.consensus.read_index.read_latency
+    writes_before = sum(writes.counts)
+    reads_before = sum(reads.counts)
     await follower.request_all(PutRequest(key=b"a"))
     assert sum(writes.counts) > writes_before
     await follower.consensus.read_index.confirm()

@@ -212,7 +212,9 @@ def test_server_stops_reading_when_client_does_not_read() -> None:
     with serving() as running, dial(running.port) as raw:
         raw.setblocking(False)
         request = b"GET /" + b"a" * 4000 + b" HTTP/1.1\r\nHost: x\r\n\r\n"
-        sent, stuck_since, rest = 0, None, b""
+        sent = 0
+        stuck_since = None
+        rest = b""
         deadline = time.monotonic() + TIMEOUT_S
         while time.monotonic() < deadline:
             try:

@@ -109,7 +109,8 @@ async def test_large_response_does_not_block_other_calls_or_pings() -> None:
         ServerLimits(max_queued_response_bytes=1000), window=MAX_WINDOW_BYTES
     )
     ping = frames.encode_frame(6, 0, 0, bytes(8))
-    long, short = memory.call(1, b"20000000", "Large"), memory.call(3, b"short")
+    long = memory.call(1, b"20000000", "Large")
+    short = memory.call(3, b"short")
     written = await memory.feed(MAX_WINDOW_UPDATE, long, short + ping)
     assert written.index(b"short") < 5_000_000
     assert written.index(frames.encode_frame(6, 1, 0, bytes(8))) < 5_000_000
@@ -123,7 +124,8 @@ async def test_large_response_pauses_while_client_is_stalled() -> None:
     await memory.feed(memory.call(1, b"3000000", "Large"))
     assert memory.transport.unread < 1000
     assert memory.transport.reading
-    memory.transport.stalled, memory.transport.unread = False, 0
+    memory.transport.stalled = False
+    memory.transport.unread = 0
     memory.connection.resume_writing()
     while not memory.calls.streams.is_idle:
         await asyncio.sleep(0)

@@ -47,7 +47,8 @@ def random_session(rng: random.Random) -> bytes:
         body = prefixed(message) * count
         while body:
             cut = rng.randint(1, len(body))
-            chunk, body = body[:cut], body[cut:]
+            chunk = body[:cut]
+            body = body[cut:]
             end = not body and rng.random() < 0.7
             if rng.random() < 0.3:
                 pad = rng.randint(0, 20)
@@ -82,7 +83,8 @@ def test_responses_do_not_depend_on_chunk_boundaries(seed: int, data: st.DataObj
     chunks = [stream[a:b] for a, b in pairwise(edges)]
 
     async def both() -> tuple[bytes, bytes]:
-        whole, cut = InMemoryConnection(greet=False), InMemoryConnection(greet=False)
+        whole = InMemoryConnection(greet=False)
+        cut = InMemoryConnection(greet=False)
         return await whole.feed(stream), await cut.feed(*chunks)
 
     whole, cut = asyncio.run(both())
@@ -92,7 +94,8 @@ def test_responses_do_not_depend_on_chunk_boundaries(seed: int, data: st.DataObj
         for i in range(len(stream) - 12)
         if stream[i : i + 5] == b"\0\0\4\3\0"
     }
-    in_whole, in_cut = parse_responses(whole), parse_responses(cut)
+    in_whole = parse_responses(whole)
+    in_cut = parse_responses(cut)
     assert in_whole.keys() - reset == in_cut.keys() - reset
     assert all(in_whole[i] == in_cut[i] for i in in_whole.keys() - reset)
     assert 0 not in parse_responses(whole), "a valid client received GOAWAY"

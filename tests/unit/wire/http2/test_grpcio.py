@@ -57,7 +57,8 @@ def test_grpcio_runs_thousand_concurrent_calls(
     held = [unary(channel, "Hold").future(b"%d" % n, timeout=TIMEOUT_S) for n in range(1000)]
     while len(shared_server.service.held) < 1000:
         assert echo(b"between", timeout=TIMEOUT_S) == b"between"
-    calls, shared_server.service.held = shared_server.service.held, []
+    calls = shared_server.service.held
+    shared_server.service.held = []
 
     def respond() -> None:
         for connection, stream_id, _, message in calls:

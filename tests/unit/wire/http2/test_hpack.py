@@ -39,7 +39,9 @@ blocks = st.lists(st.lists(st.tuples(names, values, st.booleans()), max_size=6),
 def test_decoder_agrees_with_hpack_library(
     lists: list[list[tuple[str, str, bool]]], huffman: bool, sizes: list[int]
 ) -> None:
-    encoder, ours, theirs = Encoder(), decoder(), Decoder()
+    encoder = Encoder()
+    ours = decoder()
+    theirs = Decoder()
     for index, fields in enumerate(lists):
         if index < len(sizes):
             encoder.header_table_size = sizes[index]
@@ -50,7 +52,8 @@ def test_decoder_agrees_with_hpack_library(
 @settings(deadline=None, max_examples=300)
 @given(st.lists(st.binary(max_size=40), max_size=5))
 def test_decoder_rejects_what_hpack_library_rejects(junk: list[bytes]) -> None:
-    ours, theirs = decoder(), Decoder()
+    ours = decoder()
+    theirs = Decoder()
     for block in junk:
         try:
             expected = [tuple(f) for f in theirs.decode(block, raw=True)]
@@ -63,7 +66,8 @@ def test_decoder_rejects_what_hpack_library_rejects(junk: list[bytes]) -> None:
 
 
 def test_repeated_block_uses_cached_route() -> None:
-    encoder, ours = Encoder(), decoder()
+    encoder = Encoder()
+    ours = decoder()
     ours.decode(encoder.encode(CALL))
     block = encoder.encode(CALL)
     assert block not in ours.route_cache
@@ -74,7 +78,8 @@ def test_repeated_block_uses_cached_route() -> None:
 
 def test_calls_with_different_timeouts_share_metadata() -> None:
     """grpc-go inserts a new grpc-timeout into the table with every call, evicting old entries."""
-    encoder, ours = Encoder(), decoder()
+    encoder = Encoder()
+    ours = decoder()
     metadata = set()
     for millis in range(500):
         fields = [*CALL, ("grpc-timeout", f"{4000 + millis}m"), ("hasleader", "true")]
@@ -96,7 +101,9 @@ def test_header_caches_are_bounded() -> None:
 def test_header_caches_never_return_stale_headers(seed: int, huffman: bool, size: int) -> None:
     """Makes hundreds of calls with timeouts, so that the entry IDs wrap around more than once."""
     rng = random.Random(seed)
-    encoder, ours, theirs = Encoder(), decoder(), Decoder()
+    encoder = Encoder()
+    ours = decoder()
+    theirs = Decoder()
     for index in range(450):
         if index == 200:
             encoder.header_table_size = size

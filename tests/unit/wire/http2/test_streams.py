@@ -183,7 +183,8 @@ def test_deadline_does_not_truncate_message(path: str, asked: bytes) -> None:
 
 
 async def test_streams_of_lost_connection_are_closed_in_batches() -> None:
-    memory, left = InMemoryConnection(), []
+    memory = InMemoryConnection()
+    left = []
     for number in range(1, 2001, 2):
         memory.connection.data_received(memory.headers(number, "Silent"))
     while len(memory.service.streams) < 1000:
