@@ -276,9 +276,11 @@ class Replica:
         return self._inflight_writes > 0
 
     def is_write_slower_than(self, seconds: float) -> bool:
-        """Returns whether the current WAL write has been running for more than `seconds`."""
+        """Returns whether a WAL write is running, and it or the previous one has taken more than
+        `seconds`. Otherwise a disk that stays slow would seem healthy at the start of each write.
+        """
         since = self._wal_writer.write_started_at
-        return since > 0 and self._now() - since > seconds
+        return since > 0 and max(self._now() - since, self._wal_writer.last_write_s) > seconds
 
     @property
     def is_installing_snapshot(self) -> bool:

@@ -45,6 +45,8 @@ class WalWriter:
         self._inflight_jobs = 0
         self.write_started_at = 0.0
         """When the thread started its current write; 0 while it is idle."""
+        self.last_write_s = 0.0
+        """How long the last fsync of new records took."""
         self._jobs: SimpleQueue[tuple[WalJob, Callable[[], None]] | None] = (
             environment.create_queue()
         )
@@ -73,6 +75,7 @@ class WalWriter:
         while not closing:
             jobs = self._take_jobs(is_disk_full)
             self.write_started_at = self._now()
+            bytes_before = self._wal.bytes_written
             try:
                 for item in jobs:
                     if item is None:
@@ -81,6 +84,8 @@ class WalWriter:
                     item[0](self._wal)
                     done.append(item[1])
                 disk_full_error = self._sync()
+                if self._wal.bytes_written > bytes_before:
+                    self.last_write_s = self._now() - self.write_started_at
                 self.write_started_at = 0.0
                 if closing and disk_full_error is not None:
                     raise disk_full_error

@@ -331,3 +331,13 @@ def test_urgent_problem_of_every_leader_does_not_rotate_leadership(bed: Leadersh
         bed.report(name, TransferReason.DISK_STALL, partial(bed.is_leader, name))
     bed.sleep(30)
     assert sorted(bed.leaders) == ["m2", "m3"]
+
+
+def test_leadership_stays_if_all_disks_are_equally_slow(bed: LeadershipTestbed) -> None:
+    bed.begin()
+    for member in bed.members.values():
+        member.machine.disk.min_fsync_s = 1.2
+    bed.run_with_writes(10)  # at first, a slow disk cannot be told from a stalled one
+    bed.leaders.clear()
+    bed.run_with_writes(90)
+    assert not bed.leaders
