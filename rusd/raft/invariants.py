@@ -1,4 +1,4 @@
-"""The invariants that one member can check by itself: `LocalInvariants` of tests/spec/Raft.tla,
+"""The invariants that one member can check locally: `LocalInvariants` of tests/spec/Raft.tla,
 and those of the indexes that the specification leaves out.
 
 They are checked for each `Ready`, the core's only output. So the member stops before it writes,

@@ -29,7 +29,7 @@ def test_core_mutation_matches_the_source(mutation: str) -> None:
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("mutation", core_mutations.MUTATIONS)
 def test_core_simulation_detects_mutation(mutation: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    # The simulation's checker must find the bug, even if the core would stop by itself first.
+    # The simulation's checker must find the bug, even if the core would stop first.
     monkeypatch.setattr("rusd.raft.raw_node.check_invariants", lambda *_: None)
     simulation, scenario = core_mutations.SIMULATION, core_mutations.MUTATIONS[mutation].scenario
     for seed in range(_MAX_CORE_SEEDS):

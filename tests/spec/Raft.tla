@@ -360,7 +360,7 @@ Durability ==
 
 ReadFreshness == ~staleRead
 
-\* What a member can check by itself.
+\* What a member can check locally.
 \* Code: raft.invariants.check_invariants
 LocalInvariants ==
     \A s \in Members : LET n == node[s] IN
