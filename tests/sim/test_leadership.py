@@ -232,6 +232,7 @@ def test_leader_with_stalled_disk_stays_if_election_needs_its_vote(bed: Leadersh
 def test_priority_waits_for_snapshot_in_progress(bed: LeadershipTestbed) -> None:
     bed.begin(0, 1, 0)
     bed.crash("m3")
+    bed.sleep(1)  # the leader retains entries for a follower that seems connected
     assert all(bed.accepts_write("m1") for _ in range(50))
     bed.network.stream_latency_s = 4
     bed.start("m3")
@@ -239,6 +240,22 @@ def test_priority_waits_for_snapshot_in_progress(bed: LeadershipTestbed) -> None
     progress = bed.members["m1"].opened.consensus.raw_node.progress().values()
     assert any(each.state is ProgressState.SNAPSHOT for each in progress)
     bed.network.stream_latency_s = 0.001
+    assert bed.world.run_until(lambda: bed.leaders == ["m2"], 60)
+
+
+def test_priority_waits_for_catch_up_from_the_wal(bed: LeadershipTestbed) -> None:
+    bed.begin(0, 1, 0)
+    replica = bed.members["m1"].opened.consensus.replica
+    bed.crash("m3")
+    assert all(bed.accepts_write("m1") for _ in range(30))
+    requests: list[tuple[int, int]] = []
+    load = replica.on_load_request.pop()
+    replica.on_load_request.append(lambda member, start: requests.append((member, start)))
+    bed.start("m3")
+    bed.sleep(30)
+    assert not bed.leaders
+    replica.on_load_request[:] = [load]
+    bed.members["m1"].machine.post(load, *requests.pop())
     assert bed.world.run_until(lambda: bed.leaders == ["m2"], 60)
 
 

@@ -341,8 +341,13 @@ class LeadershipPolicy:
             return None
         # The trial for one stalled link may reveal that the leader's idle links fail too.
         own = assess(raw.id, latest if intended is TransferReason.STALLED_LINKS else polled, voters)
-        # A new leader would have to start the snapshot again, and the snapshot slows the links.
+        # A new leader would have to start a snapshot or catch-up again, and those slow the links.
         receivers = [x for x, each in progress.items() if each.state is ProgressState.SNAPSHOT]
+        has_catch_up = any(
+            raw.first_retained_index <= each.next < raw.first_index
+            for member, each in progress.items()
+            if self._peers.active_since(member) is not None
+        )
         choices = []
         for member, report in candidates.items():
             if member not in voters or member in receivers or member in raw.divergences_by_member:
@@ -353,7 +358,7 @@ class LeadershipPolicy:
                 before = assess(member, {member: report, **polled}, voters)
                 fitness = replace(fitness, stalled_links=before.stalled_links)
             reason = reason_to_prefer(fitness, own)
-            must_wait = report.is_in_cooldown or report.is_lagging or receivers
+            must_wait = report.is_in_cooldown or report.is_lagging or receivers or has_catch_up
             is_relapse = report.yielded_for == reason != TransferReason.NO_PROGRESS
             if reason is not None and not is_relapse and (reason.is_urgent or not must_wait):
                 drawbacks = report.yielded_for == reason, report.is_lagging, fitness.rank

@@ -6,7 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from rusd.membership import reconfiguration, rejoin
+from rusd.membership import reconfiguration
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest
 from rusd.peers.bootstrap_client import call_as_non_member
@@ -84,7 +84,7 @@ async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
         )
         assert await forged_rejoin_code(trio, 3) == pb.GRANTED
         trio.isolate(1)
-        with patch.object(rejoin, "_CONFIRM_TIMEOUT_S", 0.01):
+        with patch.object(trio[2].consensus.read_index, "_timeout", 0.01):
             assert await forged_rejoin_code(trio, 3) == pb.NO_QUORUM
 
 
