@@ -1,13 +1,10 @@
 """Reads entries back from the WAL, for followers that lag behind the log in memory."""
 
-import asyncio
-from functools import partial
-
 from rusd.node.environment import Environment
 from rusd.node.replica import Replica
 from rusd.raft.message import Entry
 from rusd.runtime.log import Logger
-from rusd.storage.errors import CorruptWalError
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.storage.wal import Wal
 
 
@@ -19,20 +16,20 @@ class WalReader:
         self._wal = wal
         self._log = log
         self._thread = environment.create_executor(1, "log-reader")
-        replica.on_load_request.append(self._read)
+        self._tasks = BackgroundTasks()
+        replica.on_load_request.append(self._start_read)
 
-    def _read(self, member: int, start: int) -> None:
-        raw = self._replica.raw
-        read = partial(self._wal.read_committed, start, raw.first_index - 1)
-        reading = self._replica.loop.run_in_executor(self._thread, read)
-        reading.add_done_callback(partial(self._on_read, member, start))
+    def _start_read(self, member: int, start: int) -> None:
+        self._tasks.start(self._read(member, start))
 
-    def _on_read(self, member: int, start: int, reading: "asyncio.Future[list[Entry]]") -> None:
+    async def _read(self, member: int, start: int) -> None:
         raw = self._replica.raw
         entries: list[Entry] = []
         try:
-            entries = reading.result()
-        except (CorruptWalError, OSError) as error:
+            entries = await self._replica.loop.run_in_executor(
+                self._thread, self._wal.read_committed, start, raw.first_index - 1
+            )
+        except Exception as error:  # whatever the cause, the follower must not wait forever
             if start >= raw.first_retained_index:  # otherwise the segment was rightly deleted
                 self._log.warn("failed to read the WAL; followers get a snapshot", error=error)
                 raw.release(raw.first_index - 1)

@@ -357,7 +357,9 @@ class RaftCore:
         votes probably needed more time. Without pre-vote, a partition would cause a backoff too.
         """
         config = self.config
-        ticks = config.election_ticks * (max(1, self._leaderless_terms) if config.pre_vote else 1)
+        ticks = config.election_ticks
+        if config.pre_vote and self.vote != NO_MEMBER:
+            ticks *= max(1, min(self._leaderless_terms, _MAX_ELECTION_BACKOFF))
         return ticks + config.random_ticks(ticks)
 
     # Votes.
@@ -435,10 +437,9 @@ class RaftCore:
         """
         granted = self.may_vote_for(message)
         if granted:
-            if self.vote == NO_MEMBER:
-                self._leaderless_terms += 1
-                self.election_timeout_ticks = self._draw_election_timeout()
+            self._leaderless_terms += self.vote == NO_MEMBER
             self.vote = message.sender
+            self.election_timeout_ticks = self._draw_election_timeout()
             self.elapsed_ticks = 0
         self.messages_after_sync.append(
             self._vote_reply(MessageKind.VOTE_REPLY, message.sender, self.term, granted)
@@ -815,6 +816,9 @@ _STALE_TERM_REPLY_KINDS: Final[dict[int, int]] = {
 
 
 _ABSTENTION_ELECTION_TIMEOUTS: Final = 5
+
+_MAX_ELECTION_BACKOFF: Final = 4
+"""Gives the votes up to eight election timeouts. On slower hardware, every write would time out."""
 
 _ELECTION_JITTER_TICKS: Final = 3
 """The range, in ticks, of a shortened election timeout."""

@@ -157,6 +157,17 @@ def test_election_timeout_backs_off_until_there_is_a_leader() -> None:
     assert net[2].node.role is Role.PRE_CANDIDATE
 
 
+def test_election_backoff_is_bounded_and_ends_in_a_term_without_a_vote() -> None:
+    net = RaftTestNetwork.with_logs({1: [1, 1], 2: [1], 3: [1]})
+    for _ in range(50):
+        net[1].node.campaign()
+    net[1].tick(8 * ELECTION_TICKS)
+    assert not net[1].is_candidate
+    net[1].inject(MessageKind.VOTE, 2, term=99, index=2, log_term=1)
+    net[1].tick(2 * ELECTION_TICKS)
+    assert net[1].node.role is Role.PRE_CANDIDATE
+
+
 def test_election_timeout_is_not_shortened_after_a_failed_election() -> None:
     net = RaftTestNetwork()
     net[1].node.campaign()
