@@ -120,11 +120,14 @@ class KVService:
 
     def _execute_range_stream(self, call: Call[RangeRequest]) -> Steps[bytes]:
         header = self._pipeline.header()
-        send = partial(_send_chunk, call)
+        send = partial(self._send_chunk, call)
         last = yield from read_range(
             self._keyspace, call.request, header, call.reservation.take, send
         )
         return _RANGE_RESPONSE_FIELD_TAG + varint(len(last)) + last
+
+    def _send_chunk(self, call: Call[RangeRequest], chunk: bytes) -> Steps[None]:
+        return self._pipeline.send(call, _RANGE_RESPONSE_FIELD_TAG, varint(len(chunk)), chunk)
 
     def _execute_read_only_txn(self, call: Call[TxnPlan]) -> Steps[bytes]:
         header = self._pipeline.header()
@@ -222,10 +225,6 @@ def _scope_of(call: Call[RangeRequest] | Call[TxnPlan]) -> ReadScope | None:
 
 def _parse_txn(message: bytes) -> TxnPlan:
     return TxnPlan(TxnRequest.FromString(message))
-
-
-def _send_chunk(call: Call[RangeRequest], chunk: bytes) -> Steps[None]:
-    return call.send(_RANGE_RESPONSE_FIELD_TAG, varint(len(chunk)), chunk)
 
 
 class _PhysicalCompactionWaiter:

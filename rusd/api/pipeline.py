@@ -101,13 +101,6 @@ class Call(Generic[R]):
         """Frees the parsed request before a long wait, because only `message` is accounted for."""
         self._request = None
 
-    def send(self, *parts: bytes) -> Steps[None]:
-        """Sends a message of a `stream_method`, and pauses until the next one may be built."""
-        assert isinstance(self.client, StreamedCall)
-        self.client.stream.send(*parts)
-        yield None
-        yield from self.wait_for_stream()
-
     def wait_for_stream(self) -> Steps[None]:
         """Pauses while a stream's client is behind. Its connection is charged the reservation."""
         while isinstance(self.client, StreamedCall) and self.client.stream.congested:
@@ -354,7 +347,7 @@ class Pipeline:
         return UnaryMethod(path, handle)
 
     def stream_method(self, path: str, read: Read[R]) -> StreamMethod:
-        """Like `method`, for a read that may `Call.send` messages before its last one."""
+        """Like `method`, for a read that may `send` messages before its last one."""
         return StreamMethod(path, partial(StreamedCall, partial(self.read, read)))
 
     def read(self, read: Read[R], unary: UnaryCall, request: R | None = None) -> None:
@@ -391,11 +384,24 @@ class Pipeline:
         """`wait_for` within `Read.execute`, after which the permissions are checked again."""
         result = yield from wait_for(start)
         yield from self._wait_for_time(call)
+        self._reauthorize(call)
+        return result
+
+    def send(self, call: Call[R], *parts: bytes) -> Steps[None]:
+        """Sends a message of a `stream_method`, and pauses until the next one may be built. The
+        client decides how long that takes, so the permissions are checked again.
+        """
+        assert isinstance(call.client, StreamedCall)
+        call.client.stream.send(*parts)
+        yield None
+        yield from call.wait_for_stream()
+        self._reauthorize(call)
+
+    def _reauthorize(self, call: Call[R]) -> None:
         if call.identity is not None and call.identity.revision == call.authorized_revision:
             # Like a stream, a call that has begun may outlive its token, but not its permissions.
             call.identity = self.authenticator.store.identity(call.identity.user)
         self._authorize(call)
-        return result
 
     def header(self) -> bytes:
         """Returns the encoded response header at the current revision."""

@@ -85,5 +85,7 @@ class ArchiveQueryService:
                 done(await self._query_client.query(kind, call.message, revision))
             except QueryError as error:
                 done(RejectedError(Status(Code.FAILED_PRECONDITION, f"rusd: {error}")))
+            except Exception as error:
+                done(error)
 
         return self._pipeline.wait(call, lambda done: self._tasks.start(run(done)))

@@ -1541,6 +1541,14 @@ MUTATIONS: Final = {
         " in self._revision_samples]",
         (f"{_ALARMS}::test_exceeded_space_quota_keeps_its_alarm_and_the_retained_history",),
     ),
+    "paused-stream-keeps-permission": SourceMutation(
+        "api/pipeline.py",
+        "call.wait_for_stream()\n        self._reauthorize(call)",
+        "call.wait_for_stream()",
+        (
+            "tests/unit/api/test_pipeline.py::test_paused_range_stream_ends_only_if_its_own_user_is_deleted",
+        ),
+    ),
     # Log truncation.
     "truncate-after-failed-flush": SourceMutation(
         "node/log_truncation.py",

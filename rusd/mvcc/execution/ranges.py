@@ -321,14 +321,6 @@ def _sorted_and_filtered(
     max_create = request.max_create_revision
     selected: list[tuple[Any, bytes]] = []
     size = expected = step_bytes = 0
-
-    def keep_first() -> None:
-        if request.sort_order == RangeRequest.DESCEND or request.sort_target != RangeRequest.KEY:
-            # Stable, so that ties keep ascending key order both ways.
-            reverse = request.sort_order == RangeRequest.DESCEND
-            selected.sort(key=lambda pair: pair[0], reverse=reverse)
-        del selected[max_keys:]
-
     for number, encoded_kv in enumerate(encoded_kvs):
         kv = decode_kv(encoded_kv)
         if (
@@ -341,7 +333,7 @@ def _sorted_and_filtered(
             size += _candidate_bytes(encoded_kv)
             if size > expected:
                 if len(selected) > 2 * max_keys:
-                    keep_first()
+                    _keep_first(selected, request, max_keys)
                     size = sum(_candidate_bytes(encoded_kv) for _, encoded_kv in selected)
                 elif size > max(buffer.max_bytes, _SORT_BUFFER_BYTES):
                     raise ResponseTooLargeError
@@ -356,10 +348,20 @@ def _sorted_and_filtered(
             step_bytes = 0
             buffer.expect(expected + _candidate_bytes(encoded_kv))  # even if it is filtered out
             yield from time_slice.pause_after(encoded_kv, view.count - number - 1)
-    keep_first()
+    _keep_first(selected, request, max_keys)
     if request.keys_only and not _needs_only_keys(request):
         return [without_value(encoded_kv) for _, encoded_kv in selected]
     return [encoded_kv for _, encoded_kv in selected]
+
+
+def _keep_first(selected: list[tuple[Any, bytes]], request: RangeRequest, count: int) -> None:
+    """Sorts (sort key, KeyValue) pairs, and keeps `count`. As a nested function, it would form a
+    reference cycle with them in the compiled build.
+    """
+    if request.sort_order == RangeRequest.DESCEND or request.sort_target != RangeRequest.KEY:
+        # Stable, so that ties keep ascending key order both ways.
+        selected.sort(key=lambda pair: pair[0], reverse=request.sort_order == RangeRequest.DESCEND)
+    del selected[count:]
 
 
 def _candidate_bytes(encoded_kv: bytes) -> int:

@@ -202,3 +202,30 @@ async def test_every_rpc_that_waits_is_treated_alike(tmp_path: Path, event: str)
             for wait in waits.split():
                 print(name, fields, wait)
                 await lab.check(name, fields, wait, event)
+
+
+@pytest.mark.parametrize("deleted_user", ["lister", "other"])
+async def test_paused_range_stream_ends_only_if_its_own_user_is_deleted(
+    tmp_path: Path, deleted_user: str
+) -> None:
+    log = CapturedLog(tmp_path / "log")
+    async with running(tmp_path / "data", log=log.log) as member:
+        lab = Lab(member, log)
+        for number in range(12):
+            await member.request(rpc.PutRequest(key=b"k%d" % number, value=bytes(1 << 20)))
+        await lab.users.set_up()
+        await lab.users.add("lister")
+        await lab.users.add("other")
+        grant = rpc.AuthUserGrantRoleRequest(user="lister", role="root")
+        await lab.as_root(RequestKind.USER_GRANT_ROLE, grant)
+        client = InMemoryConnection(beside=lab.server, window=1 << 30)
+        client.transport.extra_info["common_name"] = "lister"
+        request = rpc.RangeRequest(key=b"k", range_end=b"l").SerializeToString()
+        path = BY_NAME["KV/RangeStream"].path
+        await client.feed(client.call(1, request, path))
+        await until(lambda: lab.dispatcher.memory.client_paced, "the stream waits for its client")
+        await lab.users.delete(deleted_user)
+        await client.feed(MAX_WINDOW_UPDATE)
+        await until(lambda: not client.calls.streams.calls, "the call ends")
+        code = Code.PERMISSION_DENIED if deleted_user == "lister" else Code.OK
+        assert lab.dispatcher.stats.counts([], {}).finished[path.encode(), code] == 1
