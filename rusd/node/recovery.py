@@ -114,7 +114,8 @@ def _initialize_member(
         keyspace.set_consistent_index(
             ConsistentIndex(BOOTSTRAP_SNAPSHOT.term, BOOTSTRAP_SNAPSHOT.index)
         )
-        wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))
+        if not wal.hard_state.term:  # a term must never decrease
+            wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))
         wal.record_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
         keyspace.set_state_row(*feature_level_row(level))
         keyspace.set_state_row(*epoch_row(EMPTY_CLUSTER_EPOCH))
