@@ -158,7 +158,7 @@ class RaftCore:
 
     def tick(self) -> None:
         """Advances the logical clock by one tick, which may start an election or a heartbeat."""
-        # Nobody can respond to a vote or a vote request that still waits for this member's disk.
+        # No peer can respond to a vote or a vote request that still waits for this member's disk.
         if self.leader != NO_MEMBER or self.durable_vote == (self.term, self.vote):
             self.elapsed_ticks += 1
         if self._abstention_ticks:

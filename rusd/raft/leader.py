@@ -367,7 +367,7 @@ class Leader:
         if start > self.log.last_index or progress.is_paused:
             return ()
         if progress.state is ProgressState.PROBE and progress.needs_empty_append:
-            return ()  # on a slow link, the previous probe's entries are still under way
+            return ()  # on a slow link, the previous probe's entries are still in flight
         if start <= self.log.compacted:
             return self._take_loaded(member, progress)
         entries = slices.get(start)

@@ -79,7 +79,7 @@ class SlownessCheck:
         """Kills the leader, and requires that the others commit without it if they are a quorum."""
         cluster = self._cluster
         leader = cluster.wait_for(cluster.ready_leader, "there is a leader")
-        if is_machine_lost:  # nobody learns that its process has exited
+        if is_machine_lost:  # no peer learns that its process has exited
             id_ = leader.opened.consensus.replica.id
             cluster.network.cut_links |= {(id_, other) for other in cluster.network.members}
         cluster.crash(leader.name)

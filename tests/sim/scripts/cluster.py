@@ -272,7 +272,7 @@ class ClusterScripts(SimulatedCluster):
             self.sleep(_QUIESCE_S)
             for _ in range(60):
                 self._call(leader, DeleteRangeRequest(key=bytes(10_000)))
-            self.expect(not self.counts["snapshots"], "the snapshot is still under way")
+            self.expect(not self.counts["snapshots"], "the snapshot is still in flight")
 
         with closing(SlownessCheck(self, Slowness(), ())) as check:
             check.require_join(start_join)
