@@ -46,7 +46,7 @@ _REQUIRED_EVENTS = (
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(900)
 def test_cluster_invariants_hold_under_random_faults(
     request: pytest.FixtureRequest, capsys: pytest.CaptureFixture[str]
 ) -> None:

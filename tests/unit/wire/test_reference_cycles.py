@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from rusd.runtime import steps
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.inprocess import InProcessStream
@@ -118,7 +119,10 @@ def test_disconnected_client_leaves_no_objects(
         server_without_gc.service.reset()
         kinds = (type(each) for each in gc.get_objects())
         return Counter(
-            kind.__qualname__ for kind in kinds if str(kind.__module__).startswith("rusd.")
+            kind.__qualname__
+            for kind in kinds
+            # The event loop gets its one budget whenever work first takes long.
+            if str(kind.__module__).startswith("rusd.") and kind is not steps._Budget
         )
 
     client(server_without_gc.port)  # fills the caches for all connections
