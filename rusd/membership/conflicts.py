@@ -23,7 +23,7 @@ from rusd.membership.probe import (
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member
 
-_MEMBERSHIP_LAG_S: Final = 5.0
+MEMBERSHIP_LAG_S: Final = 5.0
 """Seconds for which a member must be without a leader before a mismatch between its member list and
 its peers' counts as a problem. Until then it may just be lagging.
 """
@@ -96,7 +96,7 @@ def assess_conflict(view: ClusterView) -> ConflictVerdict:
         or any(_must_yield_to(view, each) for each in undecided)
     ):
         return ConflictVerdict.STOP
-    is_isolated = view.leaderless_s > _MEMBERSHIP_LAG_S
+    is_isolated = view.leaderless_s > MEMBERSHIP_LAG_S
     if is_isolated and view.has_other_members_data:
         return ConflictVerdict.MISPLACED
     if not view.own_state.has_leader and not _has_quorum_without(
@@ -264,7 +264,7 @@ def _peers_without_data(view: ClusterView) -> list[ProbeResult]:
         member = members[reply.urls]
         if reply.phase != pb.RUNNING:
             # An empty process may soon take the slot of a member that was never started.
-            is_lost = bool(member.clientURLs) or view.leaderless_s > _MEMBERSHIP_LAG_S
+            is_lost = bool(member.clientURLs) or view.leaderless_s > MEMBERSHIP_LAG_S
             return reply.phase == pb.RETIRED or (reply.phase == pb.EMPTY and is_lost)
         # A member that is ahead may be a replacement that the local list does not have yet.
         is_ahead = state.has_leader or state.position.index > view.own_state.position.index

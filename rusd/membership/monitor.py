@@ -135,6 +135,9 @@ class HistoryMonitor:
         self._resolved_urls: tuple[PeerUrls, PeerUrls] = (), ()
         """The registered URLs that `_actual_urls` last looked up in DNS, and its result."""
         self._had_leader_at = self._loop.time()
+        self._unblocked_at = self._had_leader_at
+        """When a peer was last seen not to prevent an election."""
+        self._term = replica.raw.term
         self._compared_incarnation = replica.raw.commit_position().incarnation
         """The Raft log's incarnation ID (which changes with each bootstrap or restore) when all
         connected peers were last compared with it. If it has changed since, they are probed again,
@@ -290,6 +293,7 @@ class HistoryMonitor:
         divergence = self._replica.divergence
         is_conflict = divergence is not None and not divergence.is_loss
         verdict = ConflictVerdict.STOP if is_conflict else conflicts.assess_conflict(view)
+        verdict = self._allow_for_election(verdict)
         self._record_verdict(view, verdict)
         self._disconnect_conflicting_peers(view)
         chosen = find_superseding_peer(
@@ -318,6 +322,21 @@ class HistoryMonitor:
             or self._has_peer_with_unusable_data(view)
         ):
             self._serve_conflict_command(view)
+
+    def _allow_for_election(self, verdict: ConflictVerdict) -> ConflictVerdict:
+        """Blames a waiting peer only once the others have had time to elect a leader without it.
+
+        With pre-vote, a new term shows that a quorum is voting, however slowly.
+        """
+        now = self._loop.time()
+        is_electing = self._config.pre_vote and self._term != self._replica.raw.term
+        self._term = self._replica.raw.term
+        if verdict is not ConflictVerdict.PEER_BLOCKED or is_electing:
+            self._unblocked_at = now
+        is_recent = now - self._unblocked_at < conflicts.MEMBERSHIP_LAG_S
+        if verdict is ConflictVerdict.PEER_BLOCKED and is_recent:
+            return self.conflict_verdict
+        return verdict
 
     def _compare_own_position(self, position: Position) -> Relation:
         """Compares the log with a position that this member reported earlier. A crash since then
