@@ -61,7 +61,8 @@ class AttachedStandby:
         """Requires that the standby has the healed cluster's state, that it can be promoted, and
         that the cluster then follows it.
         """
-        if self._cluster.members.keys().isdisjoint(self._source_names):
+        # A standby uses only the endpoints that it was given, so one of them needs a quorum.
+        if set(self._connected_names()).isdisjoint(self._source_names):
             self._call(pb.FollowRequest(remote=pb.Remote(endpoints=self._endpoints())))
         self._require_same_state("the standby differs from its source:")
         self._free_space()
@@ -85,14 +86,19 @@ class AttachedStandby:
         members = (self._member, *self._cluster.members.values())
         require(is_same, problem, [each.member.standby.problem for each in members if each.member])
 
-    def _has_same_state(self) -> bool:
-        # Entries may not reach the member whose links all have the lasting gray failure.
+    def _connected_names(self) -> list[str]:
+        """Returns the source's members, except one whose links all have the lasting gray failure:
+        entries may not reach it.
+        """
         links = self._cluster.network.gray_faults
-        members = [self._member] + [
-            each
-            for name, each in self._cluster.members.items()
+        return [
+            name
+            for name in self._cluster.members
             if not links or not all(name in link for link in links)
         ]
+
+    def _has_same_state(self) -> bool:
+        members = [self._member, *(self._cluster.members[name] for name in self._connected_names())]
         if not all(each.is_serving for each in members):
             return False
         own, *others = (each.opened.storage for each in members)
