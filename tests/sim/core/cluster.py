@@ -501,13 +501,14 @@ class CoreCluster:
             "not settled before a loss:",
             self._describe_members(),
         )
+        # A removed member that never learned of its removal would campaign forever.
+        for each in self.members.values():
+            if each.up and each not in members:
+                each.crash()
         # An append or snapshot that is still in flight would restore the lost entry.
         require(
             self._run_until(self._is_idle, 10), "not idle before a loss:", self._describe_members()
         )
-        for each in self.members.values():
-            if each.up and each not in members:
-                each.crash()
         self.count("disk replaced")
         self.log("has another disk", member)
         member.crash()
