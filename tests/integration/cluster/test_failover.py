@@ -129,7 +129,7 @@ def test_force_new_cluster_on_one_member_does_not_harm_the_others(tmp_path: Path
         forced.kill()
         cluster.leader()
         forced.flags = ("--force-new-cluster",)
-        forced.start()
+        forced.launch()  # it stops serving on contact with the others, perhaps before it is ready
         wait_for(lambda: all(_REMOVED in each.log for each in others), 30, "the rejections")
         others[1].kill()
         rejected_at = time.monotonic()

@@ -3,6 +3,7 @@ memory.
 """
 
 import asyncio
+from itertools import count
 
 import pytest
 
@@ -42,8 +43,12 @@ async def wait_until_idle(memory: InMemoryConnection) -> None:
 
 
 @pytest.mark.parametrize("together", [True, False])
-async def test_message_burst_yields_to_other_connections_without_loss(together: bool) -> None:
+async def test_message_burst_yields_to_other_connections_without_loss(
+    together: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Covers both many messages per frame and one frame per message."""
+    # Each reading of the clock takes 10 µs, however fast the machine is.
+    monkeypatch.setattr("rusd.wire.round_robin.monotonic", count(1.0, 10e-6).__next__)
     memory = InMemoryConnection(window=2**20)
     other = InMemoryConnection(beside=memory)
     await memory.feed(MAX_WINDOW_UPDATE, memory.headers(1, "Bidi"))
