@@ -164,6 +164,12 @@ class Config(NamedTuple):
     max_wals: str = _member_flag(
         UINT, "5", "WAL files are deleted once no member needs them", IGNORED
     )
+    memory_limit: int = _member_flag(
+        INT,
+        "0",
+        "bytes of memory that this member plans for, on a shared host; 0 means the machine's "
+        "memory or the cgroup's limit",
+    )
     memory_mlock: str = _member_flag(BOOL, "false", "the database is not memory-mapped", IGNORED)
     quota_backend_bytes: int = _member_flag(
         INT,

@@ -17,6 +17,9 @@ _TLS_VERSIONS: Final = ("TLS1.2", "TLS1.3")
 _LOG_STREAMS: Final = frozenset(("default", "stderr", "stdout", "systemd/journal"))
 _MAX_SAMPLING_RATE: Final = 1_000_000
 
+_MIN_MEMORY_LIMIT_BYTES: Final = 64 << 20
+"""About what an idle member uses. A lower value was meant in another unit."""
+
 
 def validate_config(config: Config) -> None:
     """Validates everything except the bootstrap flags (see `check_bootstrap`). Raises
@@ -34,6 +37,11 @@ def validate_config(config: Config) -> None:
     _check_standby(config)
     _check_timing(config)
     _check_tracing(config)
+    if config.memory_limit and config.memory_limit < _MIN_MEMORY_LIMIT_BYTES:
+        raise ConfigError(
+            f"--memory-limit is in bytes, and a member needs at least {_MIN_MEMORY_LIMIT_BYTES}; "
+            "512 MiB is 536870912"
+        )
 
 
 def _check_logging(config: Config) -> None:

@@ -10,6 +10,8 @@ from rusd.runtime.syscalls import memory_limit_bytes
 
 _MIB: Final = 1 << 20
 
+_configured_bytes = 0
+
 
 @dataclass(frozen=True, slots=True)
 class MemoryPlan:
@@ -26,9 +28,18 @@ class MemoryPlan:
     block_cache_bytes: int
 
 
+def limit_memory(size_bytes: int) -> None:
+    """Sets `--memory-limit` for this process, before it opens a member. 0 means no limit."""
+    global _configured_bytes
+    _configured_bytes = size_bytes
+
+
 def plan_memory() -> MemoryPlan:
-    """Returns the shares of the machine's memory, or of the cgroup's limit if that is lower."""
+    """Returns the shares of the least of the machine's memory, the cgroup's limit and
+    `--memory-limit`.
+    """
     total = memory_limit_bytes()
+    total = min(total, _configured_bytes or total)
     return MemoryPlan(
         total_bytes=total,
         transfer_bytes=total * 5 // 16,

@@ -71,20 +71,22 @@ def cpu_count() -> int:
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
-def memory_limit_bytes() -> int:
-    """Returns the bytes of memory that this process may use: the machine's RAM, or its cgroup's
-    limit if that is lower.
+def memory_limit_bytes(
+    membership: Path = Path("/proc/self/cgroup"), mount: Path = Path("/sys/fs/cgroup")
+) -> int:
+    """Returns the bytes of memory that this process may use: the machine's RAM, or the lowest limit
+    of its cgroup and that one's parents. `membership` names the cgroup, below `mount`.
     """
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
-    cgroup_root = "/sys/fs/cgroup"
-    with suppress(OSError, ValueError):
-        for line in Path("/proc/self/cgroup").read_text().splitlines():
+    with suppress(ValueError):
+        for line in _read_or_empty(membership).splitlines():
             _, controllers, path = line.split(":", 2)
             if controllers in ("", "memory"):
                 name = "memory.limit_in_bytes" if controllers else "memory.max"
                 # In a container, the path may be the host's. The container's cgroup is then the
-                # root.
-                files = [Path(f"{cgroup_root}/{controllers}{inner}", name) for inner in (path, "/")]
+                # root, which is the last of the parents.
+                own = Path(path.lstrip("/"))
+                files = [mount / controllers / each / name for each in (own, *own.parents)]
                 limits += [int(text) for text in map(_read_or_empty, files) if text.isdecimal()]
     return min(limits)
 

@@ -37,8 +37,8 @@ from rusd.peers.protocol import CommittedHistory, ConnectionType
 from rusd.raft.history import EPOCH_ID_BYTES
 from rusd.raft.message import InitialState, RaftConfig
 from rusd.raft.raw_node import RawNode
-from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
+from rusd.runtime.memory_plan import plan_memory
 from rusd.server.storage import Storage
 from rusd.storage import quarantine
 from rusd.wire.grpc import Status
@@ -132,7 +132,7 @@ class Consensus:
             history=history,
             limits=PeerLimits(
                 read_timeout=config.raft_read_timeout, write_timeout=config.raft_write_timeout
-            ).for_memory(syscalls.memory_limit_bytes()),
+            ).for_memory(plan_memory().total_bytes),
         )
 
     def _create_replication(self, storage: Storage) -> None:

@@ -28,6 +28,7 @@ from rusd.node.errors import BootstrapError, CorruptDataDirError, DivergedError
 from rusd.runtime.fd_limit import raise_limit
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings
+from rusd.runtime.memory_plan import limit_memory, plan_memory
 from rusd.runtime.sd_notify import READY, STOPPING, sd_notify
 from rusd.runtime.signals import stop_on_signals
 from rusd.runtime.syscalls import private_files
@@ -56,6 +57,7 @@ def run(config: Config, on_ready: Callable[[], None] = lambda: None) -> int:
     log = _open_log(config)
     log_warnings(log)
     try:
+        limit_memory(config.memory_limit)
         _log_start(config, log)
         preload()
         preload_for_flags(config)
@@ -282,6 +284,7 @@ def _log_start(config: Config, log: Logger) -> None:
             "rusd-version": rusd.__version__,
             "etcd-version": rusd.ETCD_VERSION,
             "compiled": rusd.is_compiled(),
+            "memory-bytes": plan_memory().total_bytes,
             **config.values_to_log(),
         },
     )

@@ -23,7 +23,6 @@ from tests.support.overload import (
     flooding,
     load_keys,
     memory_bytes,
-    pretend_memory,
 )
 
 _MEMORY_BYTES = 512 * MIB
@@ -122,7 +121,7 @@ def test_scans_of_all_keys_stay_within_the_memory(tmp_path: Path) -> None:
 
 
 def _check_floods(tmp_path: Path, rounds: Iterable[list[Flood]]) -> None:
-    member = Member(rusd_command(), tmp_path, (), pretend_memory(tmp_path, _MEMORY_BYTES))
+    member = Member(rusd_command(), tmp_path, (f"--memory-limit={_MEMORY_BYTES}",))
     try:
         member.start()
         for prefix, (count, size) in _DATA.items():

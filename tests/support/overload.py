@@ -4,7 +4,6 @@ The clients write HTTP/2 frames themselves and discard the responses, so that th
 CPU time and memory than the member.
 """
 
-import os
 import socket
 import threading
 from collections import deque
@@ -26,17 +25,6 @@ MIB = 1 << 20
 KV = "/etcdserverpb.KV/"
 WATCH = "/etcdserverpb.Watch/Watch"
 JSON_RANGE = "/v3/kv/range"
-
-
-def pretend_memory(directory: Path, size_bytes: int) -> dict[str, str]:
-    """Returns the environment in which rusd sees a machine with `size_bytes` of memory."""
-    (directory / "sitecustomize.py").write_text(
-        "import os\nreal = os.sysconf\n"
-        f"pages = {size_bytes} // real('SC_PAGE_SIZE')\n"
-        "os.sysconf = lambda name: pages if name == 'SC_PHYS_PAGES' else real(name)\n"
-    )
-    paths = filter(None, (str(directory), os.environ.get("PYTHONPATH")))
-    return {"PYTHONPATH": os.pathsep.join(paths)}
 
 
 def memory_bytes(pid: int, field: str) -> int:

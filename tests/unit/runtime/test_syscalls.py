@@ -69,3 +69,24 @@ def test_sync_uses_fullfsync_and_falls_back_to_fsync(
     with (tmp_path / "file").open("w") as file:
         syscalls.sync(file.fileno())
     assert len(synced) == syncs
+
+
+@pytest.mark.parametrize(
+    ("line", "file"),
+    [
+        ("0::/slice/service", "slice/service/memory.max"),
+        ("0::/slice/service", "slice/memory.max"),
+        ("0::/path/of/the/host", "memory.max"),
+        ("4:memory:/slice/service", "memory/slice/memory.limit_in_bytes"),
+    ],
+)
+def test_memory_limit_is_the_lowest_of_the_cgroup_and_its_parents(
+    tmp_path: Path, line: str, file: str
+) -> None:
+    membership = tmp_path / "cgroup"
+    membership.write_text(f"{line}\n")
+    limits = {"slice/service/memory.max": "max", "slice/other/memory.max": "1", file: "4096"}
+    for name, limit in limits.items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{limit}\n")
+    assert syscalls.memory_limit_bytes(membership, tmp_path) == 4096
