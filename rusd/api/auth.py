@@ -5,6 +5,7 @@ A password is hashed before it is proposed, and only if the caller may set it.
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 from hashlib import sha256
 from typing import Any, Final, TypeVar
 
@@ -190,16 +191,14 @@ class AuthService:
                 caller.fail(tag, errors.INTERNAL)
                 raise
 
+        def cancel(task: asyncio.Task[None], caller: Responder, tag: int) -> None:
+            if not task.done() and task is not asyncio.current_task() and task.cancel():
+                caller.fail(tag, errors.CANCELED)
+
         def handle(calls: list[UnaryCall]) -> None:
             for connection, stream, _, request in parse_calls(calls, parse):
-                if isinstance(request, rpc.AuthenticateRequest) and self._hasher.would_reject(
-                    self._login_source(connection, request.name)
-                ):
-                    # Reject without starting a task, so that a login flood costs the event loop
-                    # little.
-                    connection.fail(stream, errors.TOO_MANY_LOGINS)
-                    continue
-                self._tasks.start(run(connection, stream, request))
+                task = self._tasks.start(run(connection, stream, request))
+                connection.call_on_cancel(stream, partial(cancel, task, connection, stream))
 
         return UnaryMethod(_SERVICE + name, handle)
 

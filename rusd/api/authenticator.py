@@ -1,6 +1,5 @@
 """Identifies the user behind a call by its token or client certificate, while auth is enabled."""
 
-import asyncio
 from collections.abc import Callable, Mapping
 from functools import partial
 from time import monotonic
@@ -8,9 +7,11 @@ from typing import Final
 
 from rusd.api import errors, method_permissions
 from rusd.api.method_permissions import AccessLevel
+from rusd.api.parked_call import ParkedCall
 from rusd.auth.errors import AuthError, InvalidAuthTokenError
 from rusd.auth.simple_tokens import TokenAheadError, login_revision
 from rusd.auth.store import AuthIdentity
+from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.replica import Replica
 from rusd.node.role import RoleAvailability
 from rusd.statemachine.apply_auth import AuthApplier
@@ -34,17 +35,6 @@ _MAX_CACHED_READS_PER_IDENTITY: Final = 500
 """The maximum number of read requests per user whose successful permission check is cached."""
 _MAX_CACHED_IDENTITIES: Final = 200
 """The maximum number of user identities for which successful read permission checks are cached."""
-
-_MAX_PARKED_CALLS: Final = 1000
-_TOKEN_WAIT_TIMEOUT_S: Final = 1.0
-"""How long a call with a newly issued auth token waits for this member to apply the Raft log entry
-that created the token.
-"""
-
-_MAX_TOKEN_AHEAD_ENTRIES: Final = 10_000
-"""How far an auth token's log index may be beyond this member's last log index. A call whose token
-is further ahead is rejected instead of waiting for the member to catch up.
-"""
 
 
 class AuthenticatedClient:
@@ -131,6 +121,7 @@ class Authenticator:
         authorizer: Authorizer,
         auth_applier: AuthApplier,
         replica: Replica,
+        barrier: ReadBarrier,
         availability: RoleAvailability,
         requeue: Callable[[str, UnaryCall], None],
     ) -> None:
@@ -138,12 +129,11 @@ class Authenticator:
         self.store = store = self.authorizer.store
         self._auth_applier = auth_applier
         self._replica = replica
+        self._barrier = barrier
         self._availability = availability
         self._token_cache: dict[bytes, AuthIdentity] = {}
         self._permitted_reads: dict[AuthIdentity | None, set[bytes]] = {}
         self._token_cache_expires_at = 0.0
-        self._parked_calls: dict[Callable[[AuthError | None], None], int] = {}
-        """The callbacks of `wait_for_token`, each with the log index that it waits for."""
         self._requeue = requeue
         """Callback that dispatches a waiting call again, once this member has applied the log entry
         that issued its auth token.
@@ -151,7 +141,6 @@ class Authenticator:
         self.on_stream_denied: list[Callable[[ServerStream, AuthError, object, str], None]] = []
         """Called with the arguments of `report_denial`."""
         store.on_change.append(self._clear_caches)
-        replica.on_applied_index.append(self._release_parked_calls)
 
     def report_denial(
         self, stream: ServerStream, error: AuthError, request: object = None, user: str = ""
@@ -328,37 +317,21 @@ class Authenticator:
             return None
         return self.store.identity(name)
 
-    def wait_for_token(self, index: int, done: Callable[[AuthError | None], None]) -> None:
-        """Calls `done` with None once the log entry `index`, which issued a token, is applied, or
-        with `InvalidAuthTokenError` if that takes too long.
+    def wait_for_token(self, index: int, done: Callable[[Exception | None], None]) -> None:
+        """Calls `done` with None once the log entry `index`, which issued a token, is applied.
+
+        It gets `InvalidAuthTokenError` if no such entry is committed, or the barrier's error.
         """
-        max_index = self._replica.raw.last_index + _MAX_TOKEN_AHEAD_ENTRIES
-        if len(self._parked_calls) >= _MAX_PARKED_CALLS or index > max_index:
-            done(InvalidAuthTokenError())
-        else:
-            self._parked_calls[done] = index
-            asyncio.get_running_loop().call_later(_TOKEN_WAIT_TIMEOUT_S, self._expire_parked, done)
 
-    def _release_parked_calls(self) -> None:
-        if not self._parked_calls:
-            return
-        for done, index in list(self._parked_calls.items()):
-            if index <= self._replica.applied_index:
-                del self._parked_calls[done]
-                self._replica.loop.call_soon(done, None)
+        def on_caught_up(error: Exception | None) -> None:
+            is_applied = index <= self._replica.applied_index
+            done(None if is_applied else error or InvalidAuthTokenError())
 
-    def _expire_parked(self, done: Callable[[AuthError | None], None]) -> None:
-        if self._parked_calls.pop(done, None) is not None:
-            done(InvalidAuthTokenError())
+        self._barrier.wait(ReadScope.CLUSTER, on_caught_up)
 
     def _park(self, path: str, call: UnaryCall, index: int) -> None:
-        def done(error: AuthError | None) -> None:
-            if error is None:
-                self._requeue(path, call)
-            else:
-                call[0].fail(call[1], errors.status_of(error))
-
-        self.wait_for_token(index, done)
+        parked = ParkedCall(call, partial(self._requeue, path))
+        self.wait_for_token(index, parked.resume)
 
     def authorize_reads(
         self, path: str, calls: list[UnaryCall], check: Callable[[AuthIdentity | None, bytes], None]

@@ -5,7 +5,6 @@ to these statuses.
 from typing import Final
 
 from rusd.auth import errors as auth
-from rusd.auth.password_hasher import HasherBusyError
 from rusd.mvcc.store import errors as mvcc
 from rusd.node import errors as node
 from rusd.statemachine import membership
@@ -13,6 +12,7 @@ from rusd.statemachine.alarms import CorruptError, DiskFullError, FenceRejectedE
 from rusd.statemachine.apply import InternalError
 from rusd.statemachine.lessor import LeaseExistsError, NoSuchLeaseError
 from rusd.wire.grpc import Code, Status
+from rusd.wire.refusals import Limit
 
 EMPTY_KEY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")
 KEY_NOT_FOUND: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: key not found")
@@ -48,12 +48,8 @@ MEMBER_EXIST: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: member ID al
 PEER_URL_EXIST: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: Peer URLs already exists")
 REQUEST_TOO_LARGE: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: request is too large")
 REQUEST_TOO_MANY_REQUESTS: Final = Status(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
-TOO_MANY_LOGINS: Final = Status(
-    Code.UNAVAILABLE, "etcdserver: too many concurrent logins, try again later"
-)
-"""The error for an Authenticate call while too many password checks are queued. Its code,
-UNAVAILABLE, makes clients retry. etcd has no such error: it queues logins without a limit.
-"""
+WRITE_QUEUE_FULL: Final = REQUEST_TOO_MANY_REQUESTS._replace(limit=Limit.MEMORY)
+TXN_TOO_COMPLEX: Final = TOO_MANY_OPS._replace(limit=Limit.REQUEST_COMPLEXITY)
 USER_EMPTY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
 AUTH_FAILED: Final = Status(
     Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
@@ -135,15 +131,27 @@ UNKNOWN_TIME: Final = Status(
 `status_of` inserts the earliest known time into the message.
 """
 
+TOO_MANY_WATCHERS: Final = Status(
+    Code.UNAVAILABLE,
+    "rusd: this member's memory for watchers is full, and this connection has the most; cancel"
+    " some, watch a prefix, or give the member more memory",
+    Limit.WATCHER_MEMORY,
+)
+"""Ends a whole stream, which clients resume. They would take a canceled watcher as final."""
+TOO_MANY_RENEWALS: Final = Status(
+    Code.UNAVAILABLE, "rusd: too many renewals wait for the leader; try again", Limit.MEMORY
+)
 RESPONSE_TOO_LARGE: Final = Status(
     Code.RESOURCE_EXHAUSTED,
     "rusd: the response is too large for this member's memory or for gRPC; read the keys in pages,"
     " with a limit",
+    Limit.RESPONSE_SIZE,
 )
 RESPONSE_DROPPED: Final = Status(
     Code.UNKNOWN,
     "rusd: the request was applied {}, but its response is too large for this member or could not"
     " be built; do not repeat the request, and read the keys in pages instead",
+    Limit.RESPONSE_SIZE,
 )
 """The error for a committed write without a response. Its code is UNKNOWN, which clients neither
 retry nor take for a rejection. `status_of` inserts the revision into the message.
@@ -162,7 +170,7 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
     mvcc.ResponseTooLargeError: RESPONSE_TOO_LARGE,
     mvcc.ResponseDroppedError: RESPONSE_DROPPED,
     mvcc.CompactedError: COMPACTED,
-    mvcc.TooManyKeysError: TOO_MANY_OPS,
+    mvcc.TooManyKeysError: TXN_TOO_COMPLEX,
     mvcc.TooManyGroupsError: Status(
         Code.RESOURCE_EXHAUSTED,
         "rusd: too many groups; use a longer prefix or a smaller depth",
@@ -185,7 +193,7 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
         Code.FAILED_PRECONDITION,
         "rusd: this cluster cannot be fenced: it is not the primary, or is failing back",
     ),
-    node.OverloadedError: REQUEST_TOO_MANY_REQUESTS,
+    node.OverloadedError: WRITE_QUEUE_FULL,
     node.TimedOutError: TIMEOUT,
     node.LeaderLostError: TIMEOUT_DUE_TO_LEADER_FAIL,
     node.ConnectionLostError: TIMEOUT_DUE_TO_CONNECTION_LOST,
@@ -265,7 +273,6 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
     auth.VerifyOnlyError: Status(
         Code.UNKNOWN, "auth: token signing attempted with verify-only key"
     ),
-    HasherBusyError: TOO_MANY_LOGINS,
 }
 
 CLIENT_ERRORS: Final = tuple(_STATUS_BY_EXCEPTION)
@@ -276,5 +283,5 @@ def status_of(error: Exception) -> Status:
     """Returns the gRPC status for an exception whose type is in `CLIENT_ERRORS`."""
     status = _STATUS_BY_EXCEPTION[type(error)]
     if status in (UNKNOWN_TIME, RESPONSE_DROPPED, PREFIX_QUOTA_EXCEEDED, INVALID_PREFIX_QUOTA):
-        return Status(status.code, status.message.format(error))
+        return status._replace(message=status.message.format(error))
     return status

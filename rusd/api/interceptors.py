@@ -7,6 +7,7 @@ with an invalid token. It holds the calls that the cluster's role does not allow
 
 import asyncio
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from enum import Enum, auto
 from functools import partial
 from typing import Final
@@ -16,6 +17,7 @@ from google.protobuf.message import DecodeError
 
 from rusd.api import errors
 from rusd.api.authenticator import Authenticator
+from rusd.api.parked_call import ParkedCall
 from rusd.node.read_barrier import ReadBarrier, ReadScope
 from rusd.node.replica import Replica
 from rusd.node.role import HOLD_TIMEOUT_S, RoleAvailability
@@ -62,12 +64,6 @@ _MAX_ELECTION_TIMEOUTS_WITHOUT_LEADER: Final = 3
 _MAX_PENDING_STREAM_BYTES: Final = 16 << 10
 """The maximum bytes of client messages buffered for a stream that waits for admission. Each message
 counts five extra bytes of gRPC framing.
-"""
-_MAX_HELD_CALLS: Final = 10_000
-"""The maximum number of calls and streams that wait for the cluster's role to allow them."""
-_MAX_CATCHING_UP_STREAMS: Final = 1000
-"""The maximum number of streams that may wait for this member to apply the log entries that issued
-their auth tokens.
 """
 
 
@@ -164,7 +160,7 @@ class AdmissionInterceptor:
         self._end_hold(is_released=False)
         for streams in (self._pending_streams, self._catching_up_streams):
             while streams:
-                streams.pop().stream.finish(errors.STOPPED)
+                streams.pop().stop()
 
     def _intercept_stream(self, method: StreamMethod) -> StreamMethod:
         return StreamMethod(
@@ -196,10 +192,8 @@ class AdmissionInterceptor:
             return pending
         if requires_leader and not self._replica.leader:
             return _reject(stream, errors.NO_LEADER)
-        if (
-            catch_up is _TokenCatchUp.NOT_TRIED
-            and len(self._catching_up_streams) < _MAX_CATCHING_UP_STREAMS
-            and self._authenticator.is_token_ahead(method.path, stream)
+        if catch_up is _TokenCatchUp.NOT_TRIED and self._authenticator.is_token_ahead(
+            method.path, stream
         ):
             return self._hold_until_caught_up(method, stream)
         rejection = self._authenticator.check_stream(
@@ -239,9 +233,6 @@ class AdmissionInterceptor:
 
     def _hold(self, admit: Callable[[], None], reject: Callable[[], None]) -> None:
         """Holds a call that the role does not allow yet. Go's client would not retry a write."""
-        if len(self._held) >= _MAX_HELD_CALLS:
-            self._loop.call_soon(reject)
-            return
         self._held.append((admit, reject))
         if self._hold_timer is None:
             self._hold_timer = self._loop.call_later(
@@ -307,8 +298,8 @@ class AdmissionInterceptor:
             return []
         if (obstacle := self._availability.rejection(path)) is not None:
             for call in calls:
-                requeue = partial(self._dispatcher.requeue, path, call)
-                self._hold(requeue, partial(call[0].fail, call[1], obstacle))
+                parked = ParkedCall(call, partial(self._dispatcher.requeue, path))
+                self._hold(parked.resume, partial(parked.fail, obstacle))
             return []
         if self._membership.awaits_promotion or not self._replica.leader:
             calls = self._filter_for_learner_or_no_leader(path, calls)
@@ -362,6 +353,13 @@ class _RequireLeaderStream:
             self._stream.finish(errors.NO_LEADER)
 
 
+@dataclass(frozen=True, slots=True)
+class _Wait:
+    stream: ServerStream
+    on_release: Callable[[], StreamHandler]
+    on_abandon: Callable[[], StreamHandler]
+
+
 class _PendingStream:
     """A new stream that waits for admission: for a leader, or for this member to apply the log
     entry that issued its auth token. It buffers the client's messages meanwhile.
@@ -376,9 +374,7 @@ class _PendingStream:
         """`on_release` is called if the stream's wait for admission succeeds, and `on_abandon` if
         it fails. At most one is called, and it returns the handler that takes over the stream.
         """
-        self.stream = stream
-        self._on_release = on_release
-        self._on_abandon = on_abandon
+        self._waiting: _Wait | None = _Wait(stream, on_release, on_abandon)
         self._handler: StreamHandler | None = None
         self._messages: list[bytes] = []
         self._remaining_buffer_bytes = _MAX_PENDING_STREAM_BYTES
@@ -399,8 +395,15 @@ class _PendingStream:
             self._handler.half_closed()
 
     def closed(self) -> None:
+        self._waiting = None  # its queue keeps this object, but no longer the stream
+        self._messages.clear()
         if self._handler is not None:
             self._handler.closed()
+
+    def stop(self) -> None:
+        """Ends the stream if it still waits."""
+        if self._waiting is not None:
+            self._waiting.stream.finish(errors.STOPPED)
 
     def writable(self) -> None:
         if self._handler is not None:
@@ -410,29 +413,34 @@ class _PendingStream:
         """Ends the stream's wait for admission normally, and replays the buffered messages to the
         handler that `on_release` returns.
         """
-        self._replay_to_handler(self._on_release)
+        if self._waiting is not None:
+            self._replay_to_handler(self._waiting.stream, self._waiting.on_release)
 
     def abandon(self) -> None:
         """Gives up the stream's wait for admission, because the wait failed or the buffer is full.
         Replays the buffered messages to the handler that `on_abandon` returns.
         """
-        self._replay_to_handler(self._on_abandon)
+        if self._waiting is not None:
+            self._replay_to_handler(self._waiting.stream, self._waiting.on_abandon)
 
-    def _replay_to_handler(self, open_handler: Callable[[], StreamHandler]) -> None:
+    def _replay_to_handler(
+        self, stream: ServerStream, open_handler: Callable[[], StreamHandler]
+    ) -> None:
+        self._waiting = None
         messages = self._messages
         self._messages = []
-        if self._handler is not None or not _is_open(self.stream):
+        if not _is_open(stream):
             return
         try:
             self._handler = open_handler()
             for data in messages:
-                if _is_open(self.stream):
+                if _is_open(stream):
                     self._handler.message(data)
-            if self._is_half_closed and _is_open(self.stream):
+            if self._is_half_closed and _is_open(stream):
                 self._handler.half_closed()
         except Exception:
             self.closed()
-            self.stream.finish(errors.INTERNAL)
+            stream.finish(errors.INTERNAL)
             raise
 
 

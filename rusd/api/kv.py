@@ -5,7 +5,6 @@ waiting. The shortcuts are point gets, and writes whose cost does not depend on 
 """
 
 from dataclasses import replace
-from functools import partial
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -14,6 +13,7 @@ from rusd.api import errors
 from rusd.api.decode import parse_calls
 from rusd.api.pipeline import Call, Pipeline, Read
 from rusd.api.point_get import PointGets
+from rusd.api.range_stream import RangeStream
 from rusd.api.validate import (
     SMALL_TXN_BYTES,
     check_delete_range,
@@ -29,7 +29,6 @@ from rusd.mvcc.execution.ranges import read_range
 from rusd.mvcc.execution.read_set import uncached_keys
 from rusd.mvcc.execution.txn import PlainPut, TxnPlan
 from rusd.mvcc.execution.txn_executor import has_large_compares, read_only_txn
-from rusd.mvcc.store.encoding import varint
 from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadScope
 from rusd.pb.rpc_pb2 import (
@@ -53,8 +52,6 @@ from rusd.wire.service import (
 )
 
 _SERVICE: Final = "/etcdserverpb.KV/"
-_RANGE_RESPONSE_FIELD_TAG: Final = b"\x0a"
-"""Starts the only field of a RangeStreamResponse."""
 
 
 class KVService:
@@ -119,15 +116,8 @@ class KVService:
         return read_range(self._keyspace, call.request, header, call.reservation.take)
 
     def _execute_range_stream(self, call: Call[RangeRequest]) -> Steps[bytes]:
-        header = self._pipeline.header()
-        send = partial(self._send_chunk, call)
-        last = yield from read_range(
-            self._keyspace, call.request, header, call.reservation.take, send
-        )
-        return _RANGE_RESPONSE_FIELD_TAG + varint(len(last)) + last
-
-    def _send_chunk(self, call: Call[RangeRequest], chunk: bytes) -> Steps[None]:
-        return self._pipeline.send(call, _RANGE_RESPONSE_FIELD_TAG, varint(len(chunk)), chunk)
+        stream: RangeStream = call.progress or RangeStream(self._pipeline, call.request)
+        return stream.send_rest(call)
 
     def _execute_read_only_txn(self, call: Call[TxnPlan]) -> Steps[bytes]:
         header = self._pipeline.header()
@@ -194,7 +184,7 @@ class KVService:
     def _general_txn(self, call: UnaryCall) -> None:
         client, tag, _, message = call
         if len(message) > SMALL_TXN_BYTES and has_too_many_fields(message, self._max_txn_ops):
-            client.fail(tag, errors.TOO_MANY_OPS)  # even parsing it would take too long
+            client.fail(tag, errors.TXN_TOO_COMPLEX)  # even parsing it would take too long
             return
         try:
             plan = _parse_txn(message)

@@ -33,6 +33,7 @@ from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import RequestKind
 from rusd.statemachine.lessor import MAX_TTL_S, Lessor, NoSuchLeaseError
 from rusd.wire.grpc import Status
+from rusd.wire.memory_budget import Reservation
 from rusd.wire.service import (
     AuthIdentity,
     Identify,
@@ -43,13 +44,10 @@ from rusd.wire.service import (
 )
 
 _SERVICE: Final = "/etcdserverpb.Lease/"
-_MAX_DEFERRED_RESPONSES: Final = 10_000
-"""Limit on the responses that a keep-alive stream defers while its client does not read."""
-
-_MAX_PENDING_RENEWALS: Final = 100_000
-"""The maximum number of lease renewals in flight on one keep-alive stream. Beyond it, the stream
-fails with "too many requests".
-"""
+_PENDING_RENEWAL_BYTES: Final = 500
+"""The approximate memory of a renewal that waits for the leader or for the log."""
+_RENEWALS_PER_RESERVATION: Final = 256
+"""Pending renewals are reserved in such blocks, the first of which is free."""
 
 _KEY_LIST_COPIES: Final = 4
 """How often a lease's keys are in memory while their response is serialized."""
@@ -84,6 +82,7 @@ class LeaseService:
         self._headers = pipeline.headers
         self._min_ttl = min_ttl
         self._pipeline = pipeline
+        self.memory = pipeline.memory
         self.streams: set[KeepAliveStream] = set()
         self.auth_store.on_change.append(self._recheck_permissions)
 
@@ -236,10 +235,7 @@ class KeepAliveStream:
         self._user = StreamIdentity(service.authenticator, stream)
         self._authorizer = service.authorizer
         self._auth_store = service.auth_store
-        self._deferred_leases: dict[int, None] = {}
-        """IDs of the leases whose keep-alive responses are held back because the client is not
-        reading. Used as an ordered set.
-        """
+        self._reservation = Reservation(service.memory, ("", self.remote))
         self._pending_renewals = 0
         self._half_closed = False
 
@@ -264,14 +260,9 @@ class KeepAliveStream:
 
     def closed(self) -> None:
         self._streams.discard(self)
-        self._deferred_leases.clear()
 
     def writable(self) -> None:
-        deferred = self._deferred_leases
-        self._deferred_leases = {}
-        for lease in deferred:
-            self._renew(lease)
-        self._finish_if_done()
+        """Does nothing: the transport delivers no request while responses are unread."""
 
     # From the auth store.
 
@@ -297,7 +288,7 @@ class KeepAliveStream:
         """Continues renewing the lease with the ID `tag`. The proposer calls this once the lease
         checkpoint that resets the remaining TTL is applied.
         """
-        self._pending_renewals -= 1
+        self._end_pending_renewal()
         self._renew(tag)
         self._finish_if_done()
 
@@ -305,20 +296,17 @@ class KeepAliveStream:
         """Ends the keep-alive stream with `status`; the client then retries. The proposer calls
         this if the lease checkpoint that a renewal needs could not be committed.
         """
+        self._end_pending_renewal()
         self.finish(status)
 
     def _renew(self, lease: int) -> None:
-        if self._pending_renewals >= _MAX_PENDING_RENEWALS:
-            self.finish(errors.REQUEST_TOO_MANY_REQUESTS)
-            return
         if self._auth_store.enabled and not self._may_renew(lease):
             return
         if not self._reads.is_open:
             if (rejection := self._renewer.renewal_rejection) is not None:
                 self.finish(rejection)
-                return
-            self._pending_renewals += 1
-            self._renewer.renew(lease, partial(self._on_renewed_by_leader, lease))
+            elif self._begin_pending_renewal():
+                self._renewer.renew(lease, partial(self._on_renewed_by_leader, lease))
             return
         try:
             found = self._expirer.renew(lease)
@@ -327,9 +315,25 @@ class KeepAliveStream:
             return
         if found.is_full_ttl_logged:
             self._send_response(lease, found.ttl)
-        else:
-            self._pending_renewals += 1
+        elif self._begin_pending_renewal():
             self._expirer.restore_full_ttl(found, self)
+
+    def _begin_pending_renewal(self) -> bool:
+        """Counts a renewal that must wait. Without memory for it, ends the stream instead."""
+        count = self._pending_renewals + 1
+        if count % _RENEWALS_PER_RESERVATION == 0 and not self._reservation.try_resize(
+            count * _PENDING_RENEWAL_BYTES
+        ):
+            self.finish(errors.TOO_MANY_RENEWALS)
+            return False
+        self._pending_renewals = count
+        return True
+
+    def _end_pending_renewal(self) -> None:
+        if self._pending_renewals % _RENEWALS_PER_RESERVATION == 0:
+            count = self._pending_renewals - _RENEWALS_PER_RESERVATION
+            self._reservation.resize(count * _PENDING_RENEWAL_BYTES)
+        self._pending_renewals -= 1
 
     def _may_renew(self, lease: int) -> bool:
         """Returns whether the stream's user may renew a lease, and ends the stream if not."""
@@ -342,7 +346,7 @@ class KeepAliveStream:
         return True
 
     def _on_renewed_by_leader(self, lease: int, ttl: int | Exception) -> None:
-        self._pending_renewals -= 1
+        self._end_pending_renewal()
         if isinstance(ttl, Exception):
             self.finish(errors.status_of(ttl))
             return
@@ -350,13 +354,8 @@ class KeepAliveStream:
         self._finish_if_done()
 
     def _send_response(self, lease: int, ttl: int) -> None:
-        if self._stream.congested:
-            self._deferred_leases[lease] = None
-            if len(self._deferred_leases) > _MAX_DEFERRED_RESPONSES:
-                self.finish(errors.REQUEST_TOO_MANY_REQUESTS)
-            return
         self._stream.send(self._encode_header(), _encode_keep_alive_response(lease, ttl))
 
     def _finish_if_done(self) -> None:
-        if self._half_closed and not self._pending_renewals and not self._deferred_leases:
+        if self._half_closed and not self._pending_renewals:
             self.finish()

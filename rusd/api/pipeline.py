@@ -6,8 +6,8 @@ gives the reasons.
 
 Before a call gets here, `wire/` has parsed and dispatched it within its connection's share of the
 event loop's time, and `api/interceptors.py` has admitted it. Afterwards, its response counts
-towards the memory budget until the client has read it. A client that reads so slowly that others
-lack memory is disconnected.
+towards the memory budget until the client has read it. A client that stalls while others lack
+memory is disconnected.
 """
 
 import asyncio
@@ -62,6 +62,10 @@ Response: TypeAlias = bytes | Message
 
 MAX_RUNNING_SCANS: Final = 4
 """The capacity of `Read.scan_slots`."""
+_MAX_STREAM_PAUSE_S: Final = 5.0
+"""A stream whose client reads nothing for this long lets go of its memory and its iterators, which
+keep deleted database files on disk.
+"""
 _WRITE_RESPONSE_COPIES: Final = 3
 """How often a write's response is in memory while it is built."""
 
@@ -71,6 +75,10 @@ class RejectedError(Exception):
 
     def __init__(self, status: Status) -> None:
         self.status = status
+
+
+class _ClientStalledError(Exception):
+    """Unwinds a streaming read, which starts again when its client reads."""
 
 
 class Call(Generic[R]):
@@ -88,6 +96,8 @@ class Call(Generic[R]):
         """The user, as of the last permission check."""
         self.authorize: Callable[[AuthIdentity | None, R], None] | None = None
         self.authorized_revision: int | None = None
+        self.progress: Any = None
+        """What a stream has sent. It is set by `Read.execute`, which must continue from there."""
         self._request: R | None = request
         self._parse = parse
 
@@ -102,11 +112,13 @@ class Call(Generic[R]):
         self._request = None
 
     def wait_for_stream(self) -> Steps[None]:
-        """Pauses while a stream's client is behind. Its connection is charged the reservation."""
+        """Pauses while a stream's client is behind. If the call holds memory meanwhile, raises
+        `_ClientStalledError` after `_MAX_STREAM_PAUSE_S`.
+        """
         while isinstance(self.client, StreamedCall) and self.client.stream.congested:
-            self.reservation.set_client_paced(is_paced=True)
-            yield partial(self.client.defer, self.tag)
-            self.reservation.set_client_paced(is_paced=False)
+            timeout_s = _MAX_STREAM_PAUSE_S if self.reservation.size_bytes else None
+            if not (yield from wait_for(partial(self.client.wait_until_writable, timeout_s))):
+                raise _ClientStalledError
             yield None
 
 
@@ -121,7 +133,7 @@ class Read(Generic[R]):
     authorize: Callable[[AuthIdentity | None, R], None]
     """Raises `AuthError`. It is called only while auth is enabled."""
     execute: Callable[[Call[R]], Steps[Response] | Response]
-    """Computes the response. It is started again if `Reservation.take` has raised."""
+    """Computes the response. It starts again after lacking memory, and after its client stalled."""
     is_small: Callable[[R], bool] = lambda _: False
     """Whether the response may overtake the connection's large ones."""
     scan_slots: FairSemaphore | None = None
@@ -188,12 +200,19 @@ class Pipeline:
                 return (yield from read.scan_slots.run(call.flow, self._execute(call, read)))
             except MemoryUnavailableError:
                 call.drop_request()
+            except _ClientStalledError:
+                call.reservation.release()
+                continue
             yield call.reservation.wait
 
     def _execute(self, call: Call[R], read: Read[R]) -> Steps[bytes]:
         yield from self._wait_for_time(call)
         yield from call.wait_for_stream()
-        self._authorize(call)  # after the last wait, at the revision that is read
+        # After the last wait, at the revision that is read.
+        if call.progress is None:
+            self._authorize(call)
+        else:
+            self._reauthorize(call)
         response = read.execute(call)
         if not isinstance(response, (bytes, Message)):
             response = yield from response

@@ -10,7 +10,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.backup.producer import BackupError, BackupProducer, OpenBackup, TooManyBackupsError
+from rusd.backup.producer import BackupError, BackupProducer, OpenBackup
 from rusd.backup.schema import SCHEMA_VERSION
 from rusd.mvcc.store.encoding import varint
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
@@ -18,6 +18,7 @@ from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import InProcessStream
+from rusd.wire.refusals import Limit
 from rusd.wire.service import ServerStream, StreamMethod
 
 _GRPC_BLOB_BYTES: Final = 256 << 10
@@ -37,10 +38,6 @@ _IDLE_TIMEOUT_S: Final = 600.0
 """How long a client may read nothing before its snapshot download is aborted. The limit exists
 because an open snapshot holds disk space.
 """
-_MIN_RATE_BYTES_PER_S: Final = 256 << 10
-"""The minimum average rate at which a client must download a snapshot. Slower downloads are
-aborted, because an open snapshot keeps compacted data on disk.
-"""
 _CONTENDED_IDLE_TIMEOUT_S: Final = 10.0
 """How long a client may read nothing of its snapshot while other clients are queued for one. It
 replaces the longer `_IDLE_TIMEOUT_S`.
@@ -54,7 +51,7 @@ _IDLE_POLL_INTERVAL_S: Final = 1.0
 
 
 class _ClientTooSlowError(Exception):
-    """The client reads its snapshot too slowly, or not at all."""
+    """The client has stopped reading its snapshot."""
 
 
 class SnapshotService:
@@ -148,11 +145,10 @@ class SnapshotStream:
                     "sent database snapshot to client", **fields, took=loop.time() - started_at
                 )
             self._stream.finish()
-        except TooManyBackupsError:
-            self._stream.finish(errors.REQUEST_TOO_MANY_REQUESTS)
         except (BackupError, _ClientTooSlowError) as error:
             log.warn("failed to send database snapshot to client", error=error)
-            self._stream.finish(Status(Code.UNKNOWN, f"rusd: snapshot failed: {error}"))
+            limit = Limit.SLOW_CLIENT if isinstance(error, _ClientTooSlowError) else None
+            self._stream.finish(Status(Code.UNKNOWN, f"rusd: snapshot failed: {error}", limit))
         except Exception as error:
             log.error("failed to send database snapshot to client", error=repr(error))
             self._stream.finish(errors.INTERNAL)
@@ -168,16 +164,10 @@ class SnapshotStream:
             digest.update(chunk)
             return chunk
 
-        loop = asyncio.get_running_loop()
-        deadline = loop.time() + _IDLE_TIMEOUT_S + backup.size / _MIN_RATE_BYTES_PER_S
         blob_bytes = (
             _GATEWAY_BLOB_BYTES if isinstance(self._stream, InProcessStream) else _GRPC_BLOB_BYTES
         )
         while remaining:
-            if loop.time() > deadline:
-                sent_bytes = backup.size - remaining
-                text = f"the client has read only {sent_bytes} of {backup.size} bytes in time"
-                raise _ClientTooSlowError(text)
             chunk = await self._service.producer.run(read)
             for start in range(0, len(chunk), blob_bytes):
                 block = chunk[start : start + blob_bytes]

@@ -1,7 +1,9 @@
 """The Watch service: creates and cancels watchers, and streams their events and progress."""
 
 import asyncio
-from collections.abc import Iterator
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from heapq import nlargest
 from itertools import chain, islice
 from typing import Final
 
@@ -9,7 +11,7 @@ from google.protobuf.message import DecodeError
 
 from rusd.api import errors
 from rusd.api.authenticator import Authenticator, StreamIdentity
-from rusd.api.watcher_memory import WatcherMemory, watcher_bytes
+from rusd.api.memory_pool import MemoryPool
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.store.encoding import signed_varint
 from rusd.mvcc.store.keyspace import Keyspace
@@ -17,13 +19,10 @@ from rusd.mvcc.watch.hub import Watcher, WatchHub
 from rusd.mvcc.watch.watch_events import EventChunk, WatchFilter, split_into_fragments
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
-from rusd.runtime.fair_queue import Flow
-from rusd.runtime.memory_plan import plan_memory
 from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Status
-from rusd.wire.memory_budget import (
-    MemoryBudget,
-)
+from rusd.wire.limits import STREAM_OVERHEAD_BYTES
+from rusd.wire.refusals import Limit
 from rusd.wire.service import ServerStream, StreamMethod
 
 _NO_WATCH_ID: Final = -1
@@ -33,11 +32,13 @@ _PROGRESS_BATCH_WATCHERS: Final = 500
 """How many watchers are checked for a progress notification per event loop iteration. That many
 take about 2 ms.
 """
+_MAX_STREAMS_ENDED_AT_ONCE: Final = 200
 _FRAGMENT_FIELD: Final = b"\x38\x01"
 _EMPTY_RANGE_REASON: Final = "mvcc: watcher range is empty"
-_NO_MEMORY_REASON: Final = (
-    "rusd: too many watchers for this member's memory; cancel some, or watch a prefix"
-)
+_WATCHER_BYTES: Final = 600
+"""The approximate memory of a watcher, without its keys."""
+_RANGE_BYTES: Final = 800
+"""The approximate memory of a range in the hub's index, which all its watchers share."""
 _TOO_LARGE_REASON: Final = (
     "rusd: the previous values of one revision are too large for this member's memory; list the"
     " keys again, or watch without prev_kv"
@@ -56,7 +57,7 @@ class WatchService:
         max_response_bytes: int,
         progress_interval: float,
         authenticator: Authenticator,
-        memory: MemoryBudget,
+        pool: MemoryPool,
     ) -> None:
         """`max_response_bytes` is the size above which responses are split for watchers that set
         `fragment`. `progress_interval` is the time between progress notifications, in seconds.
@@ -66,8 +67,10 @@ class WatchService:
         self.headers = headers
         self.max_response_bytes = max_response_bytes
         self.authenticator = authenticator
-        self.memory = memory
-        self.watcher_memory = WatcherMemory(plan_memory().watcher_bytes)
+        self.memory = pool.transfers
+        self._pool = pool
+        self.watcher_bytes = 0
+        """The memory of all watchers, without that of their ranges."""
         self.streams: set[WatchStream] = set()
         authenticator.store.on_change.append(self._recheck_permissions)
         authenticator.store.on_user_invalidated.append(self._on_tokens_revoked)
@@ -87,6 +90,17 @@ class WatchService:
         """Ends all streams with `status`."""
         for stream in list(self.streams):
             stream.stop(status)
+
+    def enforce_memory_limit(self) -> None:
+        """Ends the streams of the heaviest connections while watchers exceed their memory. Call it
+        after they have changed, and after stored data has grown.
+        """
+        used = self.watcher_bytes + self.hub.range_count * _RANGE_BYTES
+        # The streams' memory is in the budget for transfers, which must stay that much larger.
+        excess = used + len(self.streams) * STREAM_OVERHEAD_BYTES - self._pool.rebalance(used)
+        if excess > 0 and self.watcher_bytes and not self.hub.is_purging:
+            for stream in _streams_of_heaviest_connection(self.streams):
+                stream.stop(errors.TOO_MANY_WATCHERS)
 
     def _open_stream(self, stream: ServerStream) -> "WatchStream":
         opened = WatchStream(self, stream)
@@ -130,9 +144,7 @@ class WatchStream:
         self._watchers_by_id: dict[int, Watcher] = {}
         self._encoded_watch_ids: dict[int, bytes] = {}
         self._memory = service.memory
-        self._flow: Flow = ("", "")
-        """Who is charged `_watcher_bytes`. It changes only while that is 0."""
-        self._watcher_bytes = 0
+        self.watcher_bytes = 0
         self._next_watch_id = 0
         self._progress_requested_at_revision: int | None = None
         """The keyspace revision at the time of the client's pending progress request; None if no
@@ -193,7 +205,7 @@ class WatchStream:
         watchers = self._watchers_by_id
         self._watchers_by_id = {}
         if watchers:
-            self._free(self._watcher_bytes)
+            self._charge(-self.watcher_bytes)
             self._hub.remove_all(self, watchers.values())
 
     def _create_watcher(self, request: WatchCreateRequest) -> None:
@@ -214,8 +226,6 @@ class WatchStream:
             reason = _EMPTY_RANGE_REASON
         elif request.watch_id and request.watch_id in self._watchers_by_id:
             reason = _DUPLICATE_ID_REASON
-        elif not self._try_reserve(watcher_bytes(key, end)):
-            reason = _NO_MEMORY_REASON
         if reason:
             self._respond(
                 WatchResponse(
@@ -245,22 +255,12 @@ class WatchStream:
             self._future_start_revisions[watcher.id] = request.start_revision
         self._respond(WatchResponse(watch_id=watcher.id, created=True))
         self._hub.add(watcher)
+        self._charge(_watcher_bytes(watcher))
+        self._service.enforce_memory_limit()
 
-    def _try_reserve(self, size: int) -> bool:
-        if not self._watcher_bytes:
-            connection = self._stream.connection
-            user = self._user.user_name or self._service.authenticator.user_of(
-                connection, self._stream.head
-            )
-            self._flow = user, connection.remote
-        if not self._service.watcher_memory.try_add(self._flow, size):
-            return False
-        self._watcher_bytes += size
-        return True
-
-    def _free(self, size: int) -> None:
-        self._watcher_bytes -= size
-        self._service.watcher_memory.remove(self._flow, size)
+    def _charge(self, size: int) -> None:
+        self.watcher_bytes += size
+        self._service.watcher_bytes += size
 
     def _permission_error(self, key: bytes, range_end: bytes) -> str:
         """Returns the cancel reason if the stream's user may not watch a range, and
@@ -292,7 +292,7 @@ class WatchStream:
     def _release(self, watcher: Watcher) -> None:
         del self._encoded_watch_ids[watcher.id]
         self._future_start_revisions.pop(watcher.id, None)
-        self._free(watcher_bytes(watcher.event_filter.start, watcher.event_filter.end))
+        self._charge(-_watcher_bytes(watcher))
 
     # From the auth store.
 
@@ -377,6 +377,8 @@ class WatchStream:
 
     def on_too_large(self, watcher: Watcher, /) -> None:
         """Cancels a watcher whose next response would not fit into memory."""
+        remote = self._stream.connection.remote
+        self._memory.refusals.record(Limit.RESPONSE_SIZE, remote, _TOO_LARGE_REASON)
         self._on_removed(watcher, _TOO_LARGE_REASON)
 
     def _on_removed(self, watcher: Watcher, reason: str) -> None:
@@ -441,6 +443,23 @@ class WatchStream:
     def _respond(self, response: WatchResponse, revision: int | None = None) -> None:
         header = self._headers.encode(self._keyspace.revision if revision is None else revision)
         self._stream.send(header, response.SerializeToString())
+
+
+def _watcher_bytes(watcher: Watcher) -> int:
+    return _WATCHER_BYTES + len(watcher.event_filter.start) + len(watcher.event_filter.end or b"")
+
+
+def _streams_of_heaviest_connection(streams: Iterable[WatchStream]) -> list[WatchStream]:
+    """Returns the largest streams of the heaviest connection of the heaviest user."""
+    by_user: Counter[str] = Counter()
+    by_client: Counter[tuple[str, str]] = Counter()
+    for stream in streams:
+        _, user = client = stream.client
+        by_user[user] += stream.watcher_bytes
+        by_client[client] += stream.watcher_bytes
+    heaviest = max(by_client, key=lambda each: (by_user[each[1]], by_client[each]))
+    own = [stream for stream in streams if stream.client == heaviest]
+    return nlargest(_MAX_STREAMS_ENDED_AT_ONCE, own, key=lambda stream: stream.watcher_bytes)
 
 
 def _cancel_reason(error: AuthError) -> str:

@@ -29,10 +29,6 @@ JWT_OPTIONS: Final = ("sign-method", "pub-key", "priv-key", "ttl")
 
 _MAX_CACHED_TOKENS: Final = 10_000
 _AUTH_REVISION_LIMIT: Final = 2**63
-_MAX_TOKEN_CHARS: Final = 8192
-"""A longer JWT is rejected without being parsed. The limit is far above any token that etcd
-issues.
-"""
 
 _DECODE_OPTIONS: Final[Options] = {
     # etcd's library does not check these claims.
@@ -85,8 +81,6 @@ class JwtTokens:
         return identity
 
     def _verify(self, token: str) -> tuple[AuthIdentity, float]:
-        if len(token) > _MAX_TOKEN_CHARS:
-            raise InvalidAuthTokenError
         try:
             claims = jwt.decode(token, self._verify_key, [self._method], options=_DECODE_OPTIONS)
             expires = float(claims.get("exp", "inf"))

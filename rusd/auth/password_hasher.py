@@ -2,8 +2,7 @@
 
 A hash takes tens of milliseconds by design. A short burst of logins may use all cores, even on a
 busy machine. A sustained flood gets only a small share of contended CPU time (see
-`rusd.auth.bcrypt_worker`). When the queue is full, the clients with the most queued logins are
-rejected.
+`rusd.auth.bcrypt_worker`). Logins wait in fair order until their callers are cancelled.
 """
 
 import asyncio
@@ -13,7 +12,6 @@ from contextlib import closing, suppress
 from itertools import count
 from typing import Any, Final, NamedTuple, cast
 
-from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import PasswordTooLongError
 from rusd.runtime.fair_queue import FairQueue
 from rusd.runtime.worker_process import WorkerProcess
@@ -36,22 +34,9 @@ DEFAULT_BCRYPT_COST: Final = 10
 _MAX_PASSWORD_BYTES: Final = 72
 """bcrypt ignores the bytes beyond this length."""
 
-_MAX_JOBS_PER_THREAD: Final = 32
-"""The limit on queued and running bcrypt jobs, per worker thread.
-
-One thread can finish this many at the default cost before clients time out.
-"""
 _HASH_COST_S: Final = 0.05
 _ADMIN_SOURCE: Final = LoginSource("administrator", "")
-"""The placeholder client on whose behalf a job that sets a password evicts a login from a full
-queue.
-
-It never has queued logins of its own, so it can evict one from any client that has two or more.
-"""
-
-
-class HasherBusyError(Exception):
-    """The password hashing queue is full."""
+"""The source of the jobs that set a password."""
 
 
 class _HashJob(NamedTuple):
@@ -65,12 +50,9 @@ class _HashJob(NamedTuple):
 class PasswordHasher:
     """Hashes and verifies passwords asynchronously, for callers on one event loop."""
 
-    def __init__(
-        self, cost: int = DEFAULT_BCRYPT_COST, max_jobs_per_thread: int = _MAX_JOBS_PER_THREAD
-    ) -> None:
+    def __init__(self, cost: int = DEFAULT_BCRYPT_COST) -> None:
         """Each increment of the bcrypt `cost` doubles the work of a hash."""
         self._cost = cost
-        self._max_jobs = THREAD_COUNT * max_jobs_per_thread
         # A hash that no password matches, so that unknown users take as long as known ones.
         self._dummy_hash = b"$2b$%02d$" % cost + b"." * 53
         self._job_ids = count()
@@ -84,31 +66,21 @@ class PasswordHasher:
         self._worker_input: asyncio.StreamWriter | None = None
         self._worker_task: asyncio.Task[None] | None = None
 
-    def would_reject(self, source: LoginSource) -> bool:
-        """Returns whether another login from `source` would be rejected with `HasherBusyError`."""
-        return self._is_full and not self._login_jobs.has_heavier(source)
-
-    @property
-    def _is_full(self) -> bool:
-        return len(self._futures) >= self._max_jobs
-
     async def hash(self, password: str) -> bytes:
-        """Returns a new salted hash. Raises `PasswordTooLongError` or `HasherBusyError`."""
+        """Returns a new salted hash. Raises `PasswordTooLongError`."""
         check_password_length(password)
         return cast(str, await self._submit(None, password.encode(), self._cost)).encode()
 
     async def is_unchanged(self, password: str, hashed: bytes) -> bool:
         """Returns whether a user's new `password` is the same as the current one, whose bcrypt hash
         is `hashed`.
-
-        Raises `HasherBusyError`.
         """
         return bool(hashed) and cast(
             bool, await self._submit(None, password.encode(), hashed.decode())
         )
 
     async def verify(self, password: str, hashed: bytes | None, source: LoginSource) -> bool:
-        """Returns whether a login's password matches a hash. Raises `HasherBusyError`.
+        """Returns whether a login's password matches a hash.
 
         With None (unknown user) or b"" (no password) it returns False after the same amount of
         work.
@@ -132,8 +104,6 @@ class PasswordHasher:
         self, source: LoginSource | None, password: bytes, hash_or_cost: str | int
     ) -> object:
         """Queues a job and awaits its result. `source` is None for a password that is being set."""
-        if self._is_full:
-            self._evict_login(source)
         job_id = next(self._job_ids)
         line = json.dumps([job_id, password.hex(), hash_or_cost]).encode() + b"\n"
         job = _HashJob(job_id, line, source or _ADMIN_SOURCE)
@@ -149,19 +119,9 @@ class PasswordHasher:
         try:
             return await future
         finally:
-            self._futures.pop(job_id, None)
-
-    def _evict_login(self, source: LoginSource | None) -> None:
-        """Makes room in the full queue by failing the newest login of the client that has the most
-        queued.
-
-        Raises `HasherBusyError` if no client has clearly more queued than `source`.
-        """
-        if not self._login_jobs.has_heavier(source or _ADMIN_SOURCE):
-            raise HasherBusyError
-        future = self._futures.pop(self._login_jobs.shed().job_id, None)
-        if future is not None and not future.done():
-            future.set_exception(HasherBusyError())
+            del self._futures[job_id]
+            if len(self._login_jobs) > 2 * len(self._futures):
+                self._login_jobs.remove(lambda each: each.job_id not in self._futures)
 
     async def _run_worker(self) -> None:
         """Starts the bcrypt worker process, and handles its replies until it exits. It is called

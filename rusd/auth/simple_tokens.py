@@ -19,6 +19,7 @@ from typing import Final, NamedTuple, Protocol
 
 from rusd.auth.errors import AuthFailedError, InvalidAuthTokenError
 from rusd.auth.store import AuthIdentity, AuthStore
+from rusd.runtime.memory_plan import plan_memory
 
 DEFAULT_TOKEN_TTL_S: Final = 300
 """The default lifetime of an auth token in seconds, the same as for etcd's `--auth-token-ttl`."""
@@ -26,9 +27,9 @@ DEFAULT_TOKEN_TTL_S: Final = 300
 _SECRET_ALPHABET: Final = string.ascii_letters
 _SECRET_LENGTH: Final = 16
 _LOG_INDEX_PATTERN: Final = re.compile(r"[1-9][0-9]{0,19}")
-_MAX_TOKENS: Final = 100_000
-"""The most simple tokens that a member keeps. Beyond it, the least recently used are evicted before
-they expire.
+_TOKEN_BYTES: Final = 250
+"""The approximate memory of a token. When the tokens fill their share of the member's memory, the
+least recently used are evicted before they expire.
 """
 
 _RECORD_HEADER: Final = Struct(">32s32s")
@@ -133,6 +134,7 @@ class SimpleTokens:
         self._store = store
         self._applied_index = applied_index
         self._clock = clock
+        self._max_tokens = plan_memory().min_share_bytes // _TOKEN_BYTES
         self._ttl = ttl
         self._tokens: OrderedDict[tuple[bytes, int], tuple[str, float]] = OrderedDict()
         """Maps (digest of the secret, log index of the login) to (user, expiry time) for each
@@ -164,7 +166,7 @@ class SimpleTokens:
         tokens = self._tokens
         while tokens:
             oldest = next(iter(tokens.values()))
-            if oldest[1] > now and len(tokens) < _MAX_TOKENS:
+            if oldest[1] > now and len(tokens) < self._max_tokens:
                 break
             tokens.popitem(last=False)
         tokens[login.secret_digest, index] = (login.user, now + self._ttl)

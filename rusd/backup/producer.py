@@ -30,18 +30,10 @@ The conversion holds the GIL for 10 ms, at most 30 ms, whereas starting a proces
 
 MAX_OPEN_BACKUPS: Final = 4
 """The maximum number of snapshots that a member produces and streams concurrently."""
-_MAX_WAITING_BACKUPS: Final = 500
-"""The maximum number of snapshot requests that may queue while `MAX_OPEN_BACKUPS` are in progress.
-A queued request holds only its gRPC stream.
-"""
 
 
 class BackupError(Exception):
     """A backup could not be produced. The message gives the reason."""
-
-
-class TooManyBackupsError(Exception):
-    """The queue of waiting backup requests is full."""
 
 
 class OpenBackup:
@@ -162,10 +154,8 @@ class BackupProducer:
         """Yields a new snapshot of the member, which is closed on exit. Waits first while
         `MAX_OPEN_BACKUPS` are in progress.
 
-        Raises BackupError and TooManyBackupsError.
+        Raises BackupError.
         """
-        if self.waiting_requests >= _MAX_WAITING_BACKUPS:
-            raise TooManyBackupsError
         self.waiting_requests += 1
         try:
             await self._open_backup_semaphore.acquire()

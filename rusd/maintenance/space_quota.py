@@ -1,5 +1,5 @@
 """The space quota (`--quota-backend-bytes`): raises the NOSPACE alarm when the database
-exceeds it.
+exceeds it, or when the key index and the leases exceed their share of the memory.
 
 It follows what the keyspace writes, not the requests in the log. So client writes, a standby's
 replicated events and imported keys count alike, however small their log entries are.
@@ -77,14 +77,19 @@ class SpaceQuotaMonitor:
         alarms: AlarmStore,
         db_size: Callable[[], int],
         quota_bytes: int,
+        memory_used: Callable[[], int],
+        max_memory_bytes: int,
         log: Logger,
     ) -> None:
         """`db_size` returns bytes. `quota_bytes` is `--quota-backend-bytes`: 0 for the default,
-        negative for no quota.
+        negative for no quota. `memory_used` returns the bytes of the key index and the leases.
         """
         self._proposer = proposer
         self._replica = replica
         self.db_size = db_size
+        self.memory_used = memory_used
+        self.max_memory_bytes = max_memory_bytes
+        self._last_memory_bytes = memory_used()
         self._log = log
         self._alarms = alarms
         self._counters = keyspace.counters
@@ -104,13 +109,25 @@ class SpaceQuotaMonitor:
     def check(self) -> None:
         """Checks the database size if that is due. Call it after each applied entry.
 
-        It usually costs one comparison. The alarm is at most a few puts late.
+        It usually costs a few comparisons. The alarm is at most a few puts late.
         """
+        memory_bytes = self.memory_used()
+        has_grown = memory_bytes > self._last_memory_bytes
+        self._last_memory_bytes = memory_bytes
         if NOSPACE in self._alarms:
             # After the alarm is cleared, the next put can raise it again. A compaction, which frees
             # space, cannot.
             self._next_check_bytes = 0
             self._last_put_count = self._counters.puts
+        elif has_grown and memory_bytes > self.max_memory_bytes:
+            self._log.warn(
+                "keys and leases exceed their share of the memory; raising the NOSPACE alarm",
+                size=memory_bytes,
+                limit=self.max_memory_bytes,
+                advice="delete keys or revoke leases; the member then clears the alarm. "
+                "Or restart with more memory",
+            )
+            self._raise_alarm()
         elif self._counters.written_bytes >= self._next_check_bytes and (
             self._next_check_bytes or self._counters.puts != self._last_put_count
         ):
@@ -126,7 +143,19 @@ class SpaceQuotaMonitor:
                 for callback in self.on_near_quota:
                     callback()
             if size > self.quota_bytes:
-                self._raise_alarm(size)
+                self._log.warn(
+                    "database space exceeded; raising the NOSPACE alarm",
+                    size=size,
+                    quota=self.quota_bytes,
+                    advice="delete keys and compact; the member then defragments and clears the "
+                    "alarm. Or restart with a larger --quota-backend-bytes",
+                )
+                self._raise_alarm()
+
+    @property
+    def is_memory_short(self) -> bool:
+        """Whether keys and leases use too much memory for the NOSPACE alarm to be cleared."""
+        return self.memory_used() > _CLEAR_ALARM_FRACTION * self.max_memory_bytes
 
     def excess_bytes(self) -> int:
         """Returns the bytes to free before the NOSPACE alarm can be cleared; 0 without an alarm."""
@@ -136,13 +165,6 @@ class SpaceQuotaMonitor:
             else 0
         )
 
-    def _raise_alarm(self, size: int) -> None:
-        self._log.warn(
-            "database space exceeded; raising the NOSPACE alarm",
-            size=size,
-            quota=self.quota_bytes,
-            advice="delete keys and compact; the member then defragments and clears the alarm. "
-            "Or restart with a larger --quota-backend-bytes",
-        )
+    def _raise_alarm(self) -> None:
         self.has_raised_alarm = True
         self._proposer.raise_alarm(NOSPACE, self._replica.id)

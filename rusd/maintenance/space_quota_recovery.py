@@ -170,7 +170,9 @@ class SpaceQuotaRecovery:
         if self._quota.excess_bytes():
             if self._needs_defrag:
                 self.defragment_if_needed()
-        elif self._clear_alarm_proposal is None or self._clear_alarm_proposal.done():
+        elif not self._quota.is_memory_short and (
+            self._clear_alarm_proposal is None or self._clear_alarm_proposal.done()
+        ):
             self._clear_next_alarm()
 
     def _clear_next_alarm(self) -> None:

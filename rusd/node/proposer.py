@@ -31,7 +31,12 @@ from rusd.node.proposal import MEMBER_CALLER, ProposalWaiter
 from rusd.node.raft_transport import RaftTransport
 from rusd.node.replica import Replica
 from rusd.node.role import ClusterRole
-from rusd.node.write_backlog import WriteBacklog, estimate_cost_s, with_parsed
+from rusd.node.write_backlog import (
+    REQUEST_OVERHEAD_BYTES,
+    WriteBacklog,
+    estimate_cost_s,
+    with_parsed,
+)
 from rusd.pb.rpc_pb2 import AlarmRequest, AlarmType
 from rusd.raft.confchange import ConfChangeError
 from rusd.raft.message import Entry, EntryKind, ProposalDroppedError
@@ -49,18 +54,17 @@ from rusd.statemachine.entry import (
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import MemberChange, Membership
 from rusd.wire.grpc import Status
+from rusd.wire.memory_budget import Reservation
 from rusd.wire.service import Responder
 
 
 class ProposalLimits(NamedTuple):
     """The limits on queued and in-flight write requests, and the thresholds for slow ones."""
 
-    max_queued_requests: int = 200_000
-    """The maximum number of requests that wait for a batch. Beyond it, those of the client with
-    the most are rejected.
-    """
     max_queued_bytes: int = 256 << 20
-    """The same limit for the size of the queued requests."""
+    """The memory of the requests that wait for a batch, beyond which the queue must borrow from the
+    `MemoryBudget`. If that is exhausted too, those of the client with the most are rejected.
+    """
     max_batch_requests: int = 1500
     """The maximum number of requests in a batch. Applying that many blocks the loop for
     about 8 ms.
@@ -141,9 +145,9 @@ class Proposer:
         self._next_batch_at = 0.0
         """The earliest time for another batch while one is in flight. See `_pace`."""
         self._applied_term = applied_term
-        self._rejection_error: type[Exception] = OverloadedError
-        """The error for a request that does not fit into the queue."""
-        self._max_queued = limits.max_queued_requests
+        self._rejection_error: type[Exception] | None = None
+        """The error for every new request between `reject_requests` and `resume_requests`."""
+        self._overflow: Reservation | None = None
         self._closed_error: type[Exception] | None = None
         """The error for every new request once the proposer is closed; None while it is open."""
         self._idle = asyncio.Event()
@@ -191,20 +195,31 @@ class Proposer:
                 self._flush_scheduled = True
                 self._idle.clear()
                 self._loop.call_soon(self._scheduled_flush)
-        backlog = self._backlog
-        is_full = (
-            len(waiting) + backlog.count >= self._max_queued
-            or self._queued_bytes + backlog.size_bytes > self.limits.max_queued_bytes
-        )
-        if is_full and not self._max_queued:
+        if self._rejection_error is not None:
             return self._reject(caller, tag, self._rejection_error())
+        is_full = self._excess_bytes() > 0
         queued = EntryRequest(kind, message, request, caller, tag)
         if key_count:
             queued.key_count = key_count
             self._queued_keys += key_count
         self._queued_bytes += len(message)
         waiting.append(queued)
-        return not is_full or self._make_room(queued)
+        return not is_full or self._resize_overflow() or self._make_room(queued)
+
+    def _excess_bytes(self) -> int:
+        """Returns by how much the memory of the queued requests exceeds `max_queued_bytes`."""
+        backlog = self._backlog
+        overhead = (len(self._queue) + backlog.count) * REQUEST_OVERHEAD_BYTES
+        return self._queued_bytes + backlog.size_bytes + overhead - self.limits.max_queued_bytes
+
+    def register_overflow(self, reservation: Reservation) -> None:
+        """Lets a full queue borrow memory through `reservation`."""
+        self._overflow = reservation
+
+    def _resize_overflow(self) -> bool:
+        """Borrows or returns memory. Returns False if the queue needs more than it can get."""
+        overflow = self._overflow
+        return overflow is not None and overflow.try_resize(max(0, self._excess_bytes()))
 
     def _make_room(self, newest: EntryRequest) -> bool:
         """Rejects at least as many bytes of the heaviest clients' requests as `newest` has added
@@ -267,15 +282,13 @@ class Proposer:
         In-flight batches and queued lease checkpoints are not affected.
         """
         self._rejection_error = error_type
-        self._max_queued = 0
         for request in self._remove_queued(lambda each: not _is_periodic_checkpoint(each)):
             self._reject(request.caller, request.tag, error_type())
         self._check_idle()
 
     def resume_requests(self) -> None:
         """Accepts requests again after `reject_requests`."""
-        self._rejection_error = OverloadedError
-        self._max_queued = self.limits.max_queued_requests
+        self._rejection_error = None
 
     async def propose_member_change(self, change: MemberChange) -> None:
         """Proposes a membership change, and returns once this member has applied it.
@@ -481,6 +494,8 @@ class Proposer:
         self._queue = []
         self._queued_bytes = 0
         self._queued_keys = 0
+        if is_from_backlog:
+            self._resize_overflow()
         self._pace(now, len(batch))
         self.batch_sizes.observe(len(batch))
         return True
@@ -630,6 +645,7 @@ class Proposer:
                 lambda each: each.arrived_at < cutoff and not _is_periodic_checkpoint(each)
             )
             self._time_out(expired, cutoff)
+        self._resize_overflow()
         for change in self._pending.conf_changes.values():
             self._propose_conf_change(change)
         self.flush()

@@ -143,20 +143,6 @@ class FairQueue(Generic[T]):
         if user is not None:
             user.charge(flow[1], cost_s)
 
-    def has_heavier(self, flow: Flow) -> bool:
-        """Returns whether `shed` would take from a user with more than `flow`'s would have after
-        another item of size 1, or from such a connection of the same user.
-        """
-        share = self._root
-        for key in list(flow):
-            if not share.count:
-                break
-            own = share.children.get(key)
-            share = share.largest()
-            if share is not own:
-                return share.size_bytes > 1 + (0 if own is None else own.size_bytes)
-        return False
-
     def shed(self) -> T:
         """Removes the newest item of the largest connection of the user with the most bytes."""
         user = self._root.largest()

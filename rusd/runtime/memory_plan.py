@@ -1,6 +1,7 @@
 """Divides a member's memory among everything whose size clients control (decision 0022).
 
-The rest is for the interpreter, the key index, RocksDB's memtables and the Raft log.
+One pool holds the key index and the leases, the watchers, and the requests and responses in
+transit. The rest is for the interpreter, the caches, RocksDB's memtables and the Raft log.
 """
 
 from dataclasses import dataclass
@@ -15,17 +16,24 @@ _configured_bytes = 0
 
 @dataclass(frozen=True, slots=True)
 class MemoryPlan:
-    """The shares of a member's memory, in bytes."""
+    """The division of a member's memory. All sizes are in bytes."""
 
     total_bytes: int
-    transfer_bytes: int
-    """Requests being received, and responses being built or sent: the `MemoryBudget`."""
-    watcher_bytes: int
-    """Watchers. They have their own share because they stay, so that waiting would not help."""
-    write_queue_bytes: int
-    """The messages of the writes that wait for a log entry."""
+    pool_bytes: int
+    max_share_bytes: int
+    """The most that stored data takes of the pool, and the most that transfers take."""
+    min_share_bytes: int
+    """What watchers can always have, and so can transfers and the queue of writes."""
     value_cache_bytes: int
     block_cache_bytes: int
+
+    def watcher_bytes(self, stored_bytes: int) -> int:
+        """Returns the memory for watchers, beside a key index and leases of `stored_bytes`."""
+        return max(self.min_share_bytes, self.pool_bytes - stored_bytes - self.min_share_bytes)
+
+    def transfer_bytes(self, lasting_bytes: int) -> int:
+        """Returns the size of the `MemoryBudget`, if stored data and watchers use so much."""
+        return max(self.min_share_bytes, min(self.pool_bytes - lasting_bytes, self.max_share_bytes))
 
 
 def limit_memory(size_bytes: int) -> None:
@@ -35,16 +43,14 @@ def limit_memory(size_bytes: int) -> None:
 
 
 def plan_memory() -> MemoryPlan:
-    """Returns the shares of the least of the machine's memory, the cgroup's limit and
-    `--memory-limit`.
-    """
+    """Divides the least of the machine's memory, the cgroups' limits and `--memory-limit`."""
     total = memory_limit_bytes()
     total = min(total, _configured_bytes or total)
     return MemoryPlan(
         total_bytes=total,
-        transfer_bytes=total * 5 // 16,
-        watcher_bytes=total // 8,
-        write_queue_bytes=min(total // 16, 256 * _MIB),
+        pool_bytes=total * 5 // 8,
+        max_share_bytes=total // 2,
+        min_share_bytes=total // 16,
         value_cache_bytes=min(total // 16, 128 * _MIB),
         block_cache_bytes=min(total // 32, 32 * _MIB),
     )

@@ -10,8 +10,8 @@ and stay with their code. These are not Final, so that the simulator can lower t
 compiled modules, which read them as `rules.NAME`.
 """
 
-# Which requests are large. Only those are checked against the limits on rereading and scanning,
-# and stage their deletes, which can change the order of their events.
+# Which requests are large. Only those stage their deletes, which can change the order of their
+# events.
 
 MAX_SMALL_REQUEST_KEYS = 2000
 """A request that covers more keys runs in steps. Deleting this many takes less than 10 ms."""
@@ -20,20 +20,16 @@ MAX_SMALL_TXN_SCANNED_BYTES = 8 << 20
 MAX_SMALL_TXN_SCANS = 16
 """So does one with more such operations, because each may also read the transaction's own puts."""
 MAX_UNPREPARED_KEYS = 100
-"""In a large transaction, a range or delete of more keys does its slow work beforehand."""
+"""In a large transaction, a delete of more keys does its slow work beforehand."""
 
 # A transaction beyond one of these limits is rejected.
 
-MAX_TXN_KEYS = 5_000_000
-"""The keys in all its ranges. This many take seconds, during which other writes wait."""
-MAX_TXN_SCANNED_BYTES = 4 << 30
-"""The stored bytes that it compares, sorts or filters."""
-MAX_REREAD_KEYS = 200_000
-"""The keys that it reads from ranges that it has itself modified. Such reads cannot be split into
-steps, and this many keys block the event loop for 0.1 s.
+MAX_TXN_REVISITED_KEYS = 5_000_000
+"""The keys that it may visit, beyond the number of live keys. This many take about as long as a
+request's timeout, on etcd too, during which other writes wait.
 """
-MAX_UNSLICED_SCAN_BYTES = 128 << 20
-"""The stored bytes that it sorts or filters in its last step."""
+SCANNED_BYTES_PER_KEY = 1024
+"""So many stored bytes that it compares, sorts or filters count as one key."""
 MAX_COPIED_BYTES = 16 << 20
 """The stored values that its puts with `ignore_value` copy. It also limits a write batch. All other
 values are part of their log entry, whose size is limited.

@@ -44,6 +44,7 @@ from rusd.node.environment import Environment
 from rusd.node.log_truncation import LogTruncator
 from rusd.node.remediation_log import RemediationLog
 from rusd.runtime.log import Logger
+from rusd.runtime.memory_plan import plan_memory
 from rusd.runtime.tasks import BackgroundJob
 from rusd.server.consensus import Consensus
 from rusd.server.storage import Storage
@@ -172,6 +173,8 @@ class BackgroundJobs:
             storage.alarms,
             storage.engine.live_size,
             config.quota_backend_bytes,
+            storage.stored_memory_bytes,
+            plan_memory().max_share_bytes,
             self._log,
         )
         exempt_staged_snapshots(storage.engine, storage.role, storage.executor)

@@ -23,6 +23,7 @@ from rusd.peers.protocol import BAD_CERTIFICATE_FRAME
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
+from rusd.runtime.memory_plan import plan_memory
 from rusd.server.member import Member
 from rusd.server.metrics.archive import archive_families
 from rusd.server.metrics.disk import corruption_families, disk_families, free_space_family
@@ -43,7 +44,7 @@ from rusd.wire.fd_budget import FdBudget
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HttpHandler
 from rusd.wire.inprocess import InProcessChannel
-from rusd.wire.limits import GRPC_OVERHEAD_BYTES, ServerLimits
+from rusd.wire.limits import GRPC_OVERHEAD_BYTES, STREAM_OVERHEAD_BYTES, ServerLimits
 from rusd.wire.listen_addresses import ListenAddress, resolve_listen_addresses
 from rusd.wire.listener import FdQuota, bind_tcp
 from rusd.wire.server import ListenerProtocols, Server
@@ -453,7 +454,10 @@ def _server_limits(config: Config) -> ServerLimits:
         max_message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
         # JSON makes a message at least a third longer.
         max_http1_body_bytes=2 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES),
-        max_concurrent_streams=config.max_concurrent_streams,
+        max_open_streams=min(
+            config.max_concurrent_streams,
+            plan_memory().max_share_bytes // (2 * STREAM_OVERHEAD_BYTES),
+        ),
         keepalive_min_time=config.grpc_keepalive_min_time,
         keepalive_interval=config.grpc_keepalive_interval,
         keepalive_timeout=config.grpc_keepalive_timeout,

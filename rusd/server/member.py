@@ -39,7 +39,6 @@ from rusd.membership.startup import StartupHooks, StartupProcedure
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.proposer import ProposalLimits
 from rusd.node.recovery import recover
-from rusd.node.write_backlog import REQUEST_OVERHEAD_BYTES
 from rusd.runtime.log import Logger
 from rusd.runtime.memory_plan import plan_memory
 from rusd.server.consensus import Consensus
@@ -340,10 +339,8 @@ def _with_peer_dialer(
 
 
 def _proposal_limits(config: Config) -> ProposalLimits:
-    queue_bytes = plan_memory().write_queue_bytes
     return ProposalLimits(
-        max_queued_requests=queue_bytes // REQUEST_OVERHEAD_BYTES,
-        max_queued_bytes=queue_bytes,
+        max_queued_bytes=plan_memory().min_share_bytes,
         request_timeout_s=5.0 + 2 * config.election_timeout,  # as in etcd
         slow_apply_s=config.warning_apply_duration,
         slow_request_s=config.warning_unary_request_duration,

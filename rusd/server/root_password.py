@@ -8,10 +8,9 @@ rejects them, and a late request can never change the password of a protected cl
 """
 
 import asyncio
-from contextlib import suppress
 from typing import Any, Final
 
-from rusd.auth.password_hasher import HasherBusyError, PasswordHasher
+from rusd.auth.password_hasher import PasswordHasher
 from rusd.auth.store import ROOT, AuthStore
 from rusd.node.errors import DivergedError
 from rusd.node.proposal import ProposalWaiter
@@ -50,12 +49,11 @@ async def enable_auth(member: Member, hasher: PasswordHasher, password: str, log
         elif kind == RequestKind.AUTH_ENABLE:
             log.info("enabled authentication, because a root password is configured")
     root = store.find_user(ROOT)
-    with suppress(HasherBusyError):
-        if root is not None and not await hasher.is_unchanged(password, root.password):
-            log.warn(
-                "the configured root password is not the cluster's, and has no effect",
-                remedy="change the cluster's with `etcdctl user passwd root`",
-            )
+    if root is not None and not await hasher.is_unchanged(password, root.password):
+        log.warn(
+            "the configured root password is not the cluster's, and has no effect",
+            remedy="change the cluster's with `etcdctl user passwd root`",
+        )
 
 
 async def _next_step(store: AuthStore, hasher: PasswordHasher, password: str) -> tuple[int, Any]:

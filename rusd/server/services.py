@@ -18,6 +18,7 @@ from rusd.api.kv import KVService
 from rusd.api.lease import LeaseService
 from rusd.api.lock import LockService
 from rusd.api.maintenance import MaintenanceService
+from rusd.api.memory_pool import MemoryPool
 from rusd.api.pipeline import Pipeline
 from rusd.api.prefix_quotas import PrefixQuotaService
 from rusd.api.snapshot import SnapshotService
@@ -40,6 +41,7 @@ from rusd.node.after_entry import AfterEntryPhase
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
+from rusd.runtime.memory_plan import plan_memory
 from rusd.server.consensus import Consensus
 from rusd.server.member import Member
 from rusd.server.root_password import enable_auth
@@ -50,6 +52,7 @@ from rusd.wire.dispatcher import BatchDispatcher, CallTracer
 from rusd.wire.inprocess import InProcessChannel
 from rusd.wire.latency import LatencyRecorder
 from rusd.wire.limits import GRPC_OVERHEAD_BYTES
+from rusd.wire.memory_budget import Reservation
 from rusd.wire.service import StreamMethod, UnaryMethod
 
 
@@ -105,9 +108,11 @@ class Services:
             storage.authorizer,
             storage.auth_applier,
             self._replica,
+            consensus.read_barrier,
             self._member.standby.availability,
             dispatcher.requeue,
         )
+        consensus.proposer.register_overflow(Reservation(dispatcher.memory, ("", "")))
         dispatcher.user_of = self.authenticator.user_of
 
     def _create_data_services(
@@ -137,7 +142,16 @@ class Services:
             self._config.max_request_bytes + GRPC_OVERHEAD_BYTES,
             self._config.watch_progress_notify_interval,
             self.authenticator,
-            dispatcher.memory,
+            MemoryPool(
+                plan_memory(),
+                storage.stored_memory_bytes,
+                dispatcher.memory,
+                storage.keyspace.responses,
+            ),
+        )
+        self.watch.enforce_memory_limit()
+        consensus.entry_applier.after_entry.subscribe(
+            AfterEntryPhase.MAINTAIN, self.watch.enforce_memory_limit
         )
         self.lease = LeaseService(
             consensus.proposer,

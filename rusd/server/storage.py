@@ -43,6 +43,10 @@ class Storage:
         """The threads for blocking work on the data directory, such as flushes."""
         self.keyspace.disk.start(environment.create_executor(READ_THREADS, "read"))
 
+    def stored_memory_bytes(self) -> int:
+        """Returns the approximate memory of the key index and the leases."""
+        return self.keyspace.index_bytes + self.lessor.memory_bytes
+
     def stop_threads(self) -> None:
         """Waits until no thread uses the database."""
         self.keyspace.disk.stop()

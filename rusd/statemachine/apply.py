@@ -30,7 +30,6 @@ from rusd.mvcc.store.errors import (
     FutureRevisionError,
     KeyspaceError,
     ResponseDroppedError,
-    TooManyKeysError,
 )
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.metadata import ConsistentIndex
@@ -381,8 +380,6 @@ class Applier:
             try:
                 revision, body = yield from large_request
             except REQUEST_ERRORS as error:
-                if isinstance(error, TooManyKeysError):  # it may follow a staged delete
-                    self.keyspace.discard_staged_deletes()
                 context.failures.append((caller, tag, strip_traceback(error)))
             except Exception as error:
                 if _is_local_error(error):

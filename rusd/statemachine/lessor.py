@@ -20,6 +20,8 @@ from rusd.runtime.histogram import Histogram, exponential_buckets
 _TTL_BUCKETS_S: Final = exponential_buckets(1, 2, 24)
 _ROW_STRUCT: Final = Struct(">qqQ")
 _EXPIRY_STRUCT: Final = Struct(">qQ")
+_LEASE_BYTES: Final = 650
+"""The memory of a lease with up to four keys, including its expiry check."""
 MAX_TTL_S: Final = 9_000_000_000
 """The maximum TTL of a lease in seconds, as in etcd."""
 MAX_OUTAGE_GRACE_S: Final = 2.0
@@ -155,6 +157,11 @@ class Lessor:
 
     def __iter__(self) -> Iterator[Lease]:
         return iter(self._leases.values())
+
+    @property
+    def memory_bytes(self) -> int:
+        """The approximate memory of the leases."""
+        return len(self._leases) * _LEASE_BYTES
 
     def ids(self) -> list[int]:
         """Returns the IDs of all leases."""

@@ -8,7 +8,8 @@ from collections import Counter
 from collections.abc import Iterable, Mapping, Sized
 from typing import NamedTuple, Protocol
 
-from rusd.wire.grpc import Code
+from rusd.wire.grpc import Code, Status
+from rusd.wire.refusals import Refusals
 
 
 class CallStatsSource(Protocol):
@@ -43,7 +44,8 @@ class CallCounts(NamedTuple):
 class CallStats:
     """Cumulative gRPC call counters for all connections and for in-process calls."""
 
-    def __init__(self) -> None:
+    def __init__(self, refusals: Refusals) -> None:
+        self.refusals = refusals
         self.started: Counter[bytes] = Counter()
         """Number of unary and streaming gRPC calls dispatched to a service, by method path."""
         self.batches: Counter[bytes] = Counter()
@@ -60,6 +62,11 @@ class CallStats:
         self.bytes_received = 0
         """Bytes received in DATA frames on connections that have closed."""
         self.bytes_sent = 0
+
+    def record_error(self, status: Status, peer: str) -> None:
+        """Records the error that the client at the address `peer` gets, if a limit caused it."""
+        if status.limit is not None:
+            self.refusals.record(status.limit, peer, status.message)
 
     def record_finished(self, path: bytes, code: int, received: int = 0, sent: int = 0) -> None:
         """Records that a started call finished with the status `code`.

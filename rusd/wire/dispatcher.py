@@ -23,6 +23,7 @@ from rusd.wire.latency import LatencyRecorder
 from rusd.wire.memory_budget import (
     MemoryBudget,
 )
+from rusd.wire.refusals import Refusals
 from rusd.wire.round_robin import RoundRobinScheduler
 from rusd.wire.service import ClientIdentity, RequestHeaders, UnaryCall, UnaryClient, UnaryMethod
 
@@ -95,8 +96,9 @@ class BatchDispatcher:
         """Shares event loop time, round-robin, among connections and requests whose stream messages
         have yet to be passed to their services.
         """
-        self.memory = MemoryBudget(plan_memory().transfer_bytes, log)
-        self.stats = CallStats()
+        self.refusals = Refusals(log)
+        self.memory = MemoryBudget(plan_memory().max_share_bytes, self.refusals)
+        self.stats = CallStats(self.refusals)
         self._encoded_paths: dict[str, bytes] = {}
         self.latency = latency
         """Records call latencies, or None if they are not measured."""

@@ -3,6 +3,8 @@
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from rusd.wire.refusals import Limit
+
 
 class Code(IntEnum):
     """gRPC status codes."""
@@ -31,6 +33,8 @@ class Status(NamedTuple):
 
     code: Code
     message: str = ""
+    limit: Limit | None = None
+    """The limit that has caused the error, if etcd has no such limit. It is not sent."""
 
 
 _SECONDS_PER_UNIT: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}

@@ -207,6 +207,7 @@ class _InProcessCall(InProcessPeer):
         self._finish(message, Code.OK)
 
     def fail(self, _stream_id: int, status: Status) -> None:
+        self._stats.record_error(status, self.remote)
         self._finish(status, status.code)
 
     def cancel(self) -> None:
@@ -276,6 +277,7 @@ class InProcessStream:
     def finish(self, status: Status | None = None) -> None:
         if not self.closed:
             self.final_status = status or Status(Code.OK)
+            self._stats.record_error(self.final_status, self.connection.remote)
             observer = self._observer
             self._close(self.final_status.code)
             observer.finished(status)

@@ -18,12 +18,9 @@ class ServerLimits:
     `--max-request-bytes` plus 512 KiB.
     """
 
-    max_concurrent_streams: int = 2**32 - 1
-    """Maximum open streams per connection (`--max-concurrent-streams`, with etcd's default)."""
-
-    hard_max_streams: int = 16384
-    """Upper bound on open HTTP/2 streams per connection, which applies even if
-    `--max-concurrent-streams` is higher. Each stream uses about 1 KiB of memory.
+    max_open_streams: int = 16384
+    """Maximum open streams per connection. Clients are told, and let further calls wait. A member
+    allows as many as its memory can hold, up to `--max-concurrent-streams`.
     """
 
     max_header_list_bytes: int = 16 * KIB
@@ -33,12 +30,6 @@ class ServerLimits:
 
     max_continuations: int = 32
     """Maximum CONTINUATION frames per header block."""
-
-    max_incomplete_message_bytes: int = 256 * MIB
-    """Maximum bytes of partially received request messages that one connection may buffer. The
-    default is enough for 4,000 calls that have each filled their 64 KiB HTTP/2 stream window.
-    It is lowered to a quarter of the memory budget, and also limits the requests of deferred calls.
-    """
 
     max_total_buffered_bytes: int = 0
     """The size of the `MemoryBudget`. 0 means its share of the memory (`plan_memory`)."""
@@ -142,13 +133,8 @@ class ServerLimits:
     max_http1_body_bytes: int = 1572864 + 512 * KIB
     """Maximum size of a plain HTTP request body."""
 
-    @property
-    def max_open_streams(self) -> int:
-        """The effective limit on open HTTP/2 streams per connection: the lower of
-        `max_concurrent_streams` and `hard_max_streams`.
-        """
-        return min(self.max_concurrent_streams, self.hard_max_streams)
-
 
 GRPC_OVERHEAD_BYTES: Final = 512 * 1024
 """Bytes by which a gRPC message may exceed `--max-request-bytes`, as in etcd."""
+STREAM_OVERHEAD_BYTES: Final = 3072
+"""Estimated memory of an HTTP/2 stream and its handler, excluding its messages."""

@@ -3,19 +3,21 @@
 Large allocations are reserved first. Small ones, and the connections' buffers, are only measured
 now and then, so that an ordinary call pays nothing (decision 0022). As the budget fills up:
 
-1. Reservations wait, in fair order. Nothing waits while it holds one.
+1. Reservations wait, in fair order. Nothing waits while it holds one. Smaller ones overtake within
+   a headroom that the others cannot use, so neither kind can block the other.
 2. Streams pause: first those of connections with a backlog, and then all.
-3. If slow clients hold the memory that is missing, their connections are closed, largest first.
+3. If stalled clients hold the memory that is missing, their connections are closed, largest first.
 4. Far beyond the budget, which only unreserved allocations can cause, any connection is closed.
 """
 
 import asyncio
-import logging
 from collections.abc import Callable, Collection
+from heapq import heapify, heappop, heappush
 from typing import Final, Protocol
 
 from rusd.runtime.fair_queue import FairQueue, Flow
 from rusd.runtime.syscalls import trim_heap
+from rusd.wire.refusals import Limit, Refusals
 
 UNRESERVED_BYTES: Final = 32 << 10
 """A response up to this size needs no reservation, and so never waits for memory."""
@@ -29,10 +31,11 @@ _TRIM_INTERVAL_S: Final = 0.1
 _BUDGET_COST_S: Final = 0.1
 """What reserving the whole budget costs in the fair queue."""
 _MIN_SLOW_BUFFER_BYTES: Final = 1024
-_MAX_CHECKS_TO_DRAIN: Final = 32
-_SLOW_CHECKS: Final = 2
-"""A client is slow if, at this many checks in a row, it would have needed more than
-`_MAX_CHECKS_TO_DRAIN` check intervals to transfer what the member holds for it.
+_MAX_CHECKS_TO_DRAIN: Final = 300
+_SLOW_CHECKS: Final = 15
+"""A client is slow if, at its rate over this many checks, it would need more than
+`_MAX_CHECKS_TO_DRAIN` check intervals to transfer what the member holds for it. A shorter period
+would mislead, because socket buffers and flow-control windows hide seconds of steady progress.
 """
 
 
@@ -66,7 +69,7 @@ class Reservation:
         self._budget = budget
         self.flow = flow
         self.size_bytes = 0
-        self.is_waiting = False
+        self.waiter: _Waiter | None = None
         self._needed_bytes = 0
 
     def take(self, size: int) -> None:
@@ -80,8 +83,9 @@ class Reservation:
             return
         if not budget.has_room(needed, self.size_bytes):
             # Doubled, so that a read that keeps growing is restarted only a few times.
-            self._needed_bytes = min(max(needed, 2 * self.size_bytes), budget.max_reservation_bytes)
+            needed = min(max(needed, 2 * self.size_bytes), budget.max_reservation_bytes)
             self.release()
+            self._needed_bytes = needed
             raise MemoryUnavailableError
         self.resize(needed)
 
@@ -89,10 +93,20 @@ class Reservation:
         """Waits for the memory that `take` has failed to get, so that the same calls of `take`
         then succeed. `resume` is called with the memory, unless `release` ends the wait first.
         """
-        needed = self._needed_bytes
+        self.waiter = _Waiter(self, self._needed_bytes, resume)
         self._needed_bytes = 0
-        self.is_waiting = True
-        self._budget.enqueue(_Waiter(self, needed, resume))
+        self._budget.enqueue(self.waiter)
+
+    def try_resize(self, size: int) -> bool:
+        """Sets the size, for memory that cannot wait. Returns False instead if growing would
+        exhaust the budget.
+        """
+        budget = self._budget
+        if size - self.size_bytes > max(0, budget.capacity_bytes * 15 // 16 - budget.used_bytes):
+            return False
+        if size != self.size_bytes:
+            self.resize(size)
+        return True
 
     def resize(self, size: int) -> None:
         """Sets the size unconditionally, for memory that is already allocated."""
@@ -111,10 +125,11 @@ class Reservation:
     def release(self) -> None:
         """Returns the memory to the budget, or stops waiting for it."""
         self.set_client_paced(is_paced=False)
+        self._needed_bytes = 0
         if self.size_bytes:
             self.resize(0)
-        if self.is_waiting:
-            self.is_waiting = False
+        if self.waiter is not None:
+            self.waiter = None
             self._budget.on_usage_changed()  # the next waiter may fit
 
 
@@ -125,13 +140,59 @@ class _Waiter:
         self.resume = resume
         self.checks_as_first = 0
 
+    def __lt__(self, other: "_Waiter") -> bool:
+        return self.size < other.size
+
+    @property
+    def is_stale(self) -> bool:
+        """Whether it has got its memory, or was cancelled. Its queues drop it lazily."""
+        return self.reservation.waiter is not self
+
+
+class _Overtaker:
+    """A reservation in the headroom. Its memory then passes to its connection's buffers."""
+
+    def __init__(self, reservation: Reservation, connection: MemoryConsumer | None) -> None:
+        self._reservation = reservation
+        self._size = reservation.size_bytes
+        self._connection = connection
+        self._transferred_before = 0 if connection is None else connection.transferred_bytes
+
+    @property
+    def held_bytes(self) -> int:
+        """An estimate of its memory that is still in use."""
+        connection = self._connection
+        if self._reservation.size_bytes:
+            return self._size
+        if connection is None:
+            return 0
+        is_sent = connection.transferred_bytes - self._transferred_before >= self._size
+        return 0 if is_sent else min(self._size, connection.buffered_bytes)
+
+
+class _Progress:
+    """A connection's bytes when it last made enough progress, and the checks since then."""
+
+    def __init__(self, held: int, transferred: int) -> None:
+        self._held = held
+        self._transferred = transferred
+        self.slow_checks = 0
+
+    def check(self, held: int, transferred: int) -> "_Progress":
+        """Returns the state after another check."""
+        self.slow_checks = min(self.slow_checks + 1, _SLOW_CHECKS)
+        drained = (transferred - self._transferred) * _MAX_CHECKS_TO_DRAIN
+        is_slow = held <= 2 * self._held and drained < held * self.slow_checks
+        return self if is_slow else _Progress(held, transferred)
+
 
 class MemoryBudget:
     """Shares `capacity_bytes` among reservations and the buffers of `connections`."""
 
-    def __init__(self, capacity_bytes: int, log: logging.Logger) -> None:
+    def __init__(self, capacity_bytes: int, refusals: Refusals) -> None:
         self.capacity_bytes = capacity_bytes
-        self._log = log
+        self._max_heap_bytes = capacity_bytes * 5 // 4
+        self.refusals = refusals
         self._loop = asyncio.get_running_loop()
         self.connections: Collection[MemoryConsumer] = ()
         self.client_paced: set[Reservation] = set()
@@ -142,14 +203,16 @@ class MemoryBudget:
         """Whether all is used, so that every stream must pause. Reservations never cause it."""
         self.is_contended = False
         """Whether work may be waiting, so that `on_usage_changed` must be called."""
-        self.closed_connections = 0
         self._measured_bytes = self._unmeasured_bytes = 0
         self._waiters: FairQueue[_Waiter] = FairQueue()
+        self._waiters_by_size: list[_Waiter] = []
+        """The same waiters, as a heap."""
+        self._overtakers: list[_Overtaker] = []
+        self._overtaker_bytes = 0
         self._paused_streams: dict[object, Callable[[], None]] = {}
         self._is_recheck_scheduled = False
         self._next_trim_at = 0.0
-        self._progress: dict[MemoryConsumer, tuple[int, int, int]] = {}
-        """By connection, at the last check: bytes held, bytes transferred, slow checks in a row."""
+        self._progress: dict[MemoryConsumer, _Progress] = {}
 
     @property
     def used_bytes(self) -> int:
@@ -171,9 +234,14 @@ class MemoryBudget:
         return has_turn and self.used_bytes - held <= self._max_used_beside(size)
 
     def _max_used_beside(self, size: int) -> int:
-        """Large reservations leave room for small ones, and those leave room for streams."""
-        capacity = self.capacity_bytes
-        return max(capacity // 8, capacity * (15 if size <= capacity // 64 else 14) // 16 - size)
+        """The largest reservation must fit beside the buffers that open streams always have."""
+        return max(self.capacity_bytes // 8, self.max_reservation_bytes - size)
+
+    def resize(self, capacity_bytes: int) -> None:
+        """Changes the capacity. What is already reserved stays so."""
+        self.capacity_bytes = capacity_bytes
+        self._update_pressure()
+        self.on_usage_changed()
 
     def add_reserved(self, size: int) -> None:
         """Changes the total of the reservations. For `Reservation` only."""
@@ -185,6 +253,7 @@ class MemoryBudget:
         """Queues a reservation. For `Reservation` only."""
         flow = waiter.reservation.flow
         self._waiters.push(flow, waiter)
+        heappush(self._waiters_by_size, waiter)
         # Charged in advance, so that others overtake it until they have had as much.
         self._waiters.charge(flow, _BUDGET_COST_S * waiter.size / self.capacity_bytes)
         self.is_contended = True
@@ -204,6 +273,8 @@ class MemoryBudget:
     def _measure(self) -> None:
         self._measured_bytes = sum(each.buffered_bytes for each in self.connections)
         self._unmeasured_bytes = 0
+        self._overtakers = [each for each in self._overtakers if each.held_bytes]
+        self._overtaker_bytes = sum(each.held_bytes for each in self._overtakers)
         self._update_pressure()
 
     def _update_pressure(self) -> None:
@@ -213,7 +284,7 @@ class MemoryBudget:
         if self.is_tight and self._loop.time() >= self._next_trim_at:
             # The heap keeps what small buffers have freed, and large ones are mapped beside it.
             self._next_trim_at = self._loop.time() + _TRIM_INTERVAL_S
-            trim_heap(2 * self.capacity_bytes)
+            trim_heap(self._max_heap_bytes)
         if self.is_exhausted:
             self.is_contended = True
 
@@ -230,41 +301,70 @@ class MemoryBudget:
         self._measure()
         excess = self.used_bytes - self.capacity_bytes * 5 // 4
         if excess > 0:
-            self._close_largest(self._holdings(), excess)
+            self._close_largest(self._holdings(), excess, Limit.MEMORY)
         if not self.is_exhausted:
             paused = self._paused_streams
             self._paused_streams = {}
             for resume in paused.values():
                 self._loop.call_soon(resume)
+        self._admit_in_order()
+        self._admit_smallest()
+        self.is_contended = bool(self.is_exhausted or self._paused_streams or self.waiting_count)
+
+    def _admit_in_order(self) -> None:
+        """Ignores the overtakers' memory, so that they cannot delay the first waiter."""
         while self.waiting_count:
             waiter = self._waiters.peek()
-            if waiter.reservation.is_waiting:
-                if self.used_bytes > self._max_used_beside(waiter.size):
+            if not waiter.is_stale:
+                if self.used_bytes - self._overtaker_bytes > self._max_used_beside(waiter.size):
                     return
-                waiter.reservation.resize(waiter.size)
-                waiter.reservation.is_waiting = False
-                self._loop.call_soon(waiter.resume)
+                self._admit(waiter)
             self._waiters.pop()
-        self.is_contended = self.is_exhausted or bool(self._paused_streams)
+        self._waiters_by_size.clear()
+
+    def _admit_smallest(self) -> None:
+        """Admits waiters to the headroom. Each leaves as much of it as it takes, so that slow
+        clients always leave room for smaller calls (Choudhury and Hahne, 1998).
+        """
+        waiters = self._waiters_by_size
+        connections: dict[object, MemoryConsumer] = {}
+        while waiters:
+            waiter = waiters[0]
+            if not waiter.is_stale:
+                headroom = self.capacity_bytes // 8 - self._overtaker_bytes
+                if 2 * waiter.size > min(headroom, self.capacity_bytes - self.used_bytes):
+                    return
+                self._admit(waiter)
+                connections = connections or {each.peer: each for each in self.connections}
+                _, peer = waiter.reservation.flow
+                self._overtakers.append(_Overtaker(waiter.reservation, connections.get(peer)))
+                self._overtaker_bytes += waiter.size
+            heappop(waiters)
+
+    def _admit(self, waiter: _Waiter) -> None:
+        waiter.reservation.waiter = None
+        waiter.reservation.resize(waiter.size)
+        self._loop.call_soon(waiter.resume)
 
     def check_slow_clients(self) -> None:
         """Closes slow clients' connections if they keep other work waiting. Runs every second."""
         self._measure()
         self.on_usage_changed()  # a transport does not report sending its last bytes
-        self._waiters.remove(lambda waiter: not waiter.reservation.is_waiting)
+        self._waiters.remove(lambda waiter: waiter.is_stale)
+        self._waiters_by_size = [each for each in self._waiters_by_size if not each.is_stale]
+        heapify(self._waiters_by_size)
         previous = self._progress
         self._progress = {}
         if self.used_bytes <= self.capacity_bytes // 8:
             return
         slow: list[tuple[int, MemoryConsumer]] = []
         for held, connection in self._holdings():
-            transferred = connection.transferred_bytes
-            held_before, transferred_before, checks = previous.get(connection, (0, 0, 0))
-            drained = (transferred - transferred_before) * _MAX_CHECKS_TO_DRAIN
-            checks = checks + 1 if drained < min(held, held_before) else 0
-            self._progress[connection] = held, transferred, checks
+            progress = previous.get(connection) or _Progress(0, 0)
+            progress = progress.check(held, connection.transferred_bytes)
+            self._progress[connection] = progress
             # With nearly empty buffers, it is the member that is slow.
-            if checks >= _SLOW_CHECKS and connection.buffered_bytes >= _MIN_SLOW_BUFFER_BYTES:
+            has_backlog = connection.buffered_bytes >= _MIN_SLOW_BUFFER_BYTES
+            if has_backlog and progress.slow_checks == _SLOW_CHECKS:
                 slow.append((held, connection))
         allowed = self.capacity_bytes
         if self.waiting_count:
@@ -274,7 +374,7 @@ class MemoryBudget:
             if first.checks_as_first > _MAX_CHECKS_TO_DRAIN:
                 # Prompt clients have drained by now. Other traffic can disguise a stalled call.
                 slow = self._holdings()
-        self._close_largest(slow, sum(held for held, _ in slow) - allowed)
+        self._close_largest(slow, sum(held for held, _ in slow) - allowed, Limit.SLOW_CLIENT)
 
     def _holdings(self) -> list[tuple[int, MemoryConsumer]]:
         """Returns the bytes that closing each connection would free."""
@@ -284,19 +384,13 @@ class MemoryBudget:
             paced[peer] = paced.get(peer, 0) + reservation.size_bytes
         return [(each.buffered_bytes + paced.get(each.peer, 0), each) for each in self.connections]
 
-    def _close_largest(self, holdings: list[tuple[int, MemoryConsumer]], excess: int) -> None:
+    def _close_largest(
+        self, holdings: list[tuple[int, MemoryConsumer]], excess: int, limit: Limit
+    ) -> None:
         for size, connection in sorted(holdings, key=lambda each: each[0], reverse=True):
             if excess <= 0 or not size:
                 return
-            extra = {
-                "peer": connection.peer,
-                "bytes": size,
-                "all": self.used_bytes,
-                "limit": self.capacity_bytes,
-            }
-            self._log.warning(
-                "client connections exceed the memory limit; closing the largest one", extra=extra
-            )
-            self.closed_connections += 1
+            reason = f"closed a connection that held {size} of {self.capacity_bytes} bytes"
+            self.refusals.record(limit, connection.peer, reason)
             connection.abort()
             excess -= size

@@ -1,6 +1,8 @@
 """Presents a server-streaming call, which has one request, as a unary call."""
 
+import asyncio
 from collections.abc import Callable
+from functools import partial
 
 from rusd.wire.grpc import Status
 from rusd.wire.service import ServerStream, UnaryCall
@@ -21,6 +23,7 @@ class StreamedCall:
         self._is_closed = False
         self._on_writable: Callable[[], None] | None = None
         self._on_cancel: Callable[[], None] | None = None
+        self._timer: asyncio.TimerHandle | None = None
 
     def message(self, data: bytes) -> None:
         if not self._has_request:
@@ -37,8 +40,26 @@ class StreamedCall:
 
     def writable(self) -> None:
         if (resume := self._on_writable) is not None and not self.stream.congested:
-            self._on_writable = None
+            self._stop_waiting()
             resume()
+
+    def wait_until_writable(self, timeout_s: float | None, done: Callable[[bool], None]) -> None:
+        """Calls `done` with True once the congested stream has drained, or with False after the
+        timeout.
+        """
+        self._on_writable = partial(done, True)  # noqa: FBT003 - a result, not an option
+        if timeout_s is not None:
+            self._timer = asyncio.get_running_loop().call_later(timeout_s, self._time_out, done)
+
+    def _time_out(self, done: Callable[[bool], None]) -> None:
+        self._stop_waiting()
+        done(False)  # noqa: FBT003
+
+    def _stop_waiting(self) -> None:
+        self._on_writable = None
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
 
     def is_awaiting(self, _tag: int) -> bool:
         return not self._is_closed
@@ -59,6 +80,7 @@ class StreamedCall:
         self.fail(tag, None)
 
     def fail(self, _tag: int, status: Status | None) -> None:
-        self._on_cancel = self._on_writable = None  # breaks the reference cycles
+        self._on_cancel = None  # breaks the reference cycle
+        self._stop_waiting()
         if not self._is_closed:  # else the caller of `closed` sets the status
             self.stream.finish(status)

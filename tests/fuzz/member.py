@@ -249,8 +249,8 @@ class FuzzTarget:
             stream.cancel()
         self._streams.clear()
         await _wait_until_idle(self.member)
-        watchers = self.member.services.watch.watcher_memory
-        if self._server.dispatcher.memory.reserved_bytes or watchers._held:
+        watcher_bytes = self.member.services.watch.watcher_bytes
+        if self._server.dispatcher.memory.reserved_bytes or watcher_bytes:
             self._failures.append("memory is still reserved after all calls have ended")
         self.raise_failures()
 

@@ -233,8 +233,8 @@ MUTATIONS: Final = {
     ),
     "apply-changed-rule": SourceMutation(
         "runtime/replicated_rules.py",
-        "MAX_TXN_KEYS = 5_000_000",
-        "MAX_TXN_KEYS = 6_000_000",
+        "MAX_COPIED_BYTES = 16 << 20",
+        "MAX_COPIED_BYTES = 17 << 20",
         (
             "tests/unit/runtime/test_feature_levels.py::test_released_identifiers_keep_their_numbers",
         ),
@@ -251,12 +251,6 @@ MUTATIONS: Final = {
         "",
         (f"{_APPLY_MEMORY}::test_unreadable_revision_rejects_its_transaction_on_every_member",),
     ),
-    "apply-staged-tombstones": SourceMutation(
-        "statemachine/apply.py",
-        "if isinstance(error, TooManyKeysError):",
-        "if False:",
-        (f"{_APPLY_MEMORY}::test_rejected_transaction_leaves_no_staged_tombstones",),
-    ),
     "apply-cache-growth": SourceMutation(
         "mvcc/store/state.py",
         "if self.pending.changed_keys and self._is_young_cache_full():",
@@ -271,7 +265,7 @@ MUTATIONS: Final = {
     ),
     "apply-discarded-changes": SourceMutation(
         "mvcc/watch/hub.py",
-        "self._mark_unsynced(oldest_revision(transactions), self._synced_watchers())",
+        "self._broadcast = self._mark_all_unsynced(oldest_revision(transactions))",
         "pass",
         (f"{_APPLY_MEMORY}::test_puts_that_keep_values_take_bounded_memory_and_reach_watchers",),
     ),
@@ -1678,14 +1672,32 @@ MUTATIONS: Final = {
     ),
     "prompt-client-closed": SourceMutation(
         "wire/memory_budget.py",
-        "if drained < min(held, held_before) else 0",
+        " and drained < held * self.slow_checks",
         "",
         ("tests/unit/wire/test_memory_budget.py",),
     ),
+    "overtakers-delay-the-first-waiter": SourceMutation(
+        "wire/memory_budget.py",
+        "self.used_bytes - self._overtaker_bytes >",
+        "self.used_bytes >",
+        ("tests/unit/wire/test_memory_budget.py",),
+    ),
+    "index-exceeds-the-memory": SourceMutation(
+        "maintenance/space_quota.py",
+        "elif has_grown and memory_bytes > self.max_memory_bytes:",
+        "elif False:",
+        ("tests/unit/statemachine/test_alarms.py",),
+    ),
+    "disarm-with-full-memory": SourceMutation(
+        "maintenance/space_quota_recovery.py",
+        "not self._quota.is_memory_short and ",
+        "",
+        ("tests/unit/statemachine/test_alarms.py",),
+    ),
     "waiting-read-keeps-permission": SourceMutation(
         "api/pipeline.py",
-        "self._authorize(call)  # after the last wait",
-        "pass  # after the last wait",
+        "is None:\n            self._authorize(call)",
+        "is None:\n            pass",
         ("tests/unit/api/test_response_memory.py",),
     ),
     "semaphore-leaks-capacity": SourceMutation(

@@ -25,7 +25,7 @@ from rusd.mvcc.store.read_view import (
     without_value,
 )
 from rusd.pb.kv_pb2 import KeyValue
-from rusd.pb.rpc_pb2 import RangeRequest
+from rusd.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from rusd.runtime.steps import Steps
 
 _KEYS_PER_STEP: Final = 1000
@@ -45,9 +45,9 @@ _FIRST_RESERVATION_BYTES: Final = 16 << 10
 """How much of a response is read before its size is extrapolated and reserved."""
 
 
-SendChunk = Callable[[bytes], Steps[None]]
-"""Sends the body of a RangeResponse that has only `kvs`, as one message of a RangeStream, and
-pauses until the client can take the next.
+SendChunk = Callable[[list[bytes]], Steps[None]]
+"""Sends encoded KeyValues as one message of a RangeStream, and pauses until the client can take the
+next.
 """
 
 
@@ -65,6 +65,8 @@ class ResponseBuffer(ReadMemory):
         self.max_bytes = max_bytes
         self._header = header
         self.send = send
+        self.skipped_count = 0
+        """The keys before the range that count too, because a RangeStream has sent them."""
         self.spool: BytesIO | None = None
 
     def move(self, parts: list[bytes]) -> BytesIO:
@@ -93,6 +95,7 @@ def read_range(
     header: bytes = b"",
     reserve: Reserve | None = None,
     send: SendChunk | None = None,
+    sent_count: int = 0,
 ) -> Steps[bytes]:
     """Serves a Range, and returns the RangeResponse, which starts with `header`. Raises the errors
     of `execute_range`. It is counted when it ends, so a read that begins again counts once.
@@ -100,10 +103,12 @@ def read_range(
     With `send`, it serves a RangeStream: each step sends at most one chunk, and `reserve` is called
     only before the first. The result has the last `kvs`, `more` and `count`. These must arrive
     together, because Kubernetes stops reading at its limit and still needs both fields.
+    `sent_count` is how many keys a resumed stream has sent before this range.
     """
     if send is not None and reserve is not None:
         reserve(3 * _STREAM_CHUNK_BYTES)
     buffer = ResponseBuffer(keyspace.responses.max_range_bytes, reserve, header, send)
+    buffer.skipped_count = sent_count
     response = yield from execute_range(keyspace, request, buffer)
     keyspace.counters.ranges += 1
     return response
@@ -135,12 +140,12 @@ def execute_range(
         parts, more = yield from _select_kvs(keyspace, request, view, buffer)
     if more:
         parts.append(b"\x18\x01")
-    if view.count:
-        parts.append(b"\x20" + varint(view.count))
+    if count := view.count + buffer.skipped_count:
+        parts.append(b"\x20" + varint(count))
     return buffer.finish(parts)
 
 
-def key_bounds(request: RangeRequest) -> tuple[bytes, bytes | None]:
+def key_bounds(request: RangeRequest | DeleteRangeRequest) -> tuple[bytes, bytes | None]:
     """Returns a request's keys as [start, end). An `end` of None is unbounded."""
     start = request.key
     return start, range_end(request.range_end) if request.range_end else start + b"\x00"
@@ -235,7 +240,7 @@ def _send_chunks(
     size = 0
     for number, encoded_kv in enumerate(islice(encoded_kvs, count)):
         if size > _STREAM_CHUNK_BYTES or len(chunk) == _KEYS_PER_STEP:
-            yield from send(b"".join(chunk))
+            yield from send(chunk)
             chunk = []
             size = 0
             time_slice.restart()

@@ -418,7 +418,7 @@ def execute_branch(keyspace: Keyspace, branch: TxnBranch) -> bytes:
         elif kind == PUT:
             body = _put(keyspace, request)
         elif kind == RANGE:
-            body = read_in_txn(keyspace, request, _NOTHING_PREFETCHED)
+            body = keyspace.responses.build(partial(_range, keyspace, request))
         elif kind == DELETE_RANGE:
             body = _delete(keyspace, request)
         else:
@@ -464,24 +464,15 @@ def _previous_kv(keyspace: Keyspace, key: bytes) -> bytes:
     return keyspace.state.get(key) or b""
 
 
-def read_in_txn(keyspace: Keyspace, request: RangeRequest, prefetched: dict[bytes, bytes]) -> bytes:
-    """Returns the response body of a range that sees the current transaction's changes, if the
-    response is being built. See `TxnView` for `prefetched`.
-    """
-    return keyspace.responses.build(partial(_range, keyspace, request, prefetched))
-
-
-def _range(keyspace: Keyspace, request: RangeRequest, prefetched: dict[bytes, bytes]) -> bytes:
+def _range(keyspace: Keyspace, request: RangeRequest) -> bytes:
+    """Returns the response body of a range that sees the current transaction's changes."""
     if is_point_read(request):
         return read_key(keyspace, request.key)
     keyspace.counters.ranges += 1
     start, end = key_bounds(request)
-    view = TxnView(keyspace.state, start, end, prefetched)
+    view = TxnView(keyspace.state, start, end)
     buffer = ResponseBuffer(keyspace.responses.remaining_bytes)
     return run_to_completion(execute_range(keyspace, request, buffer, view))
-
-
-_NOTHING_PREFETCHED: Final[dict[bytes, bytes]] = {}
 
 
 def is_point_read(request: RangeRequest) -> bool:
@@ -553,6 +544,16 @@ def count_keys_in(keyspace_state: KeyspaceState, request: KeyRangeMessage) -> in
     if not request.range_end:
         return 0
     return keyspace_state.count(request.key, range_end(request.range_end))
+
+
+def count_visited_keys(keyspace_state: KeyspaceState, request: KeyRangeMessage) -> int:
+    """Like `count_keys_in`, without the keys that a range need not read."""
+    count = count_keys_in(keyspace_state, request)
+    if not isinstance(request, RangeRequest):
+        return count
+    if request.count_only:
+        return 0
+    return count if request.limit <= 0 or sorts_or_filters(request) else min(count, request.limit)
 
 
 def keys_in(keyspace_state: KeyspaceState, request: KeyRangeMessage) -> list[bytes]:

@@ -15,8 +15,8 @@ from rusd.mvcc.execution.ranges import (
     ResponseBuffer,
     execute_range,
     pin_view,
-    sorts_or_filters,
 )
+from rusd.mvcc.execution.staged_view import Write, staged_view
 from rusd.mvcc.execution.txn import (
     DELETE_RANGE,
     PUT,
@@ -60,8 +60,6 @@ def apply_txn(keyspace: Keyspace, plan: TxnPlan) -> WriteOutcome:
     `ResponseDroppedError`.
     """
     key_count = _total_keys(keyspace.state, plan.multi_key_requests)
-    if key_count > rules.MAX_TXN_KEYS:
-        raise TooManyKeysError
     if (
         plan.reads_at_revision
         or key_count > rules.MAX_SMALL_REQUEST_KEYS
@@ -89,9 +87,7 @@ def _execute(keyspace: Keyspace, plan: TxnPlan, *, is_large: bool) -> Steps[Writ
     """
     if is_large:
         yield None
-        scanned_bytes = yield from _stored_bytes(keyspace, plan.value_scans)
-        if scanned_bytes > rules.MAX_TXN_SCANNED_BYTES:
-            raise TooManyKeysError
+        yield from _check_work(keyspace, plan)
     keyspace.counters.txns += 1
     branch = yield from _choose_branch(keyspace, plan, is_large=is_large)
     txn.check_branch(keyspace, branch)
@@ -101,6 +97,18 @@ def _execute(keyspace: Keyspace, plan: TxnPlan, *, is_large: bool) -> Steps[Writ
     if is_large:
         yield from _prepare_slow_operations(keyspace, branch)
     return txn.end_write(keyspace, txn.execute_branch(keyspace, branch))
+
+
+def _check_work(keyspace: Keyspace, plan: TxnPlan) -> Steps[None]:
+    """Raises `TooManyKeysError` for a transaction that would keep other writes waiting too long."""
+    remaining = keyspace.key_count + rules.MAX_TXN_REVISITED_KEYS
+    for request in plan.multi_key_requests:
+        remaining -= txn.count_visited_keys(keyspace.state, request)
+    if remaining >= 0:
+        scanned_bytes = yield from _stored_bytes(keyspace, plan.value_scans)
+        remaining -= scanned_bytes // rules.SCANNED_BYTES_PER_KEY
+    if remaining < 0:
+        raise TooManyKeysError
 
 
 def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteOutcome:
@@ -246,7 +254,7 @@ def _evaluate_compares(
 
 
 def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
-    """Does the slow work of a transaction's large ranges and deletes ahead of time, yielding to the
+    """Does the slow work of a transaction's ranges and large deletes ahead of time, yielding to the
     event loop.
 
     Each such operation in `branch` is replaced with a `PreparedOp` that completes it. Nothing
@@ -257,18 +265,18 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
     # The keys that the operations so far put, and those that they delete.
     put_keys: set[bytes] = set()
     deleted: set[bytes] = set()
-    deletes: list[DeleteRangeRequest] = []
-    changes = reread_keys = prefetched_bytes = put_bytes = unsliced_bytes = 0
+    writes: list[Write] = []
+    changes = 0
     history_steps = iter(range(MAX_HISTORY_STEPS))
     for operations, index in _walk_operations(branch):
         kind, request = operations[index]
         finish = None
         if kind == PUT:
             put_keys.add(request.key)
-            put_bytes += len(request.key) + len(request.value)
+            writes.append(request)
             changes += 1
         elif kind == DELETE_RANGE:
-            deletes.append(request)
+            writes.append(request)
             keys = txn.keys_in(keyspace_state, request)
             keys_put_in_txn = sorted(key for key in put_keys if _contains_key(request, key))
             if put_keys or deleted:
@@ -279,43 +287,23 @@ def _prepare_slow_operations(keyspace: Keyspace, branch: TxnBranch) -> Steps[Non
             changes += len(keys) + len(keys_put_in_txn)
             put_keys.difference_update(keys_put_in_txn)
             deleted.update(keys, keys_put_in_txn)
-        else:
-            key_count = count_keys_in(keyspace_state, request)
-            is_unsliced = request.revision <= 0 and (
-                key_count <= rules.MAX_UNPREPARED_KEYS
-                or _overlaps_earlier_writes(request, put_keys, deletes)
-            )
-            if is_unsliced and sorts_or_filters(request):
-                stored_bytes = yield from _stored_bytes(keyspace, [request])
-                unsliced_bytes += stored_bytes + put_bytes
-                if unsliced_bytes > rules.MAX_UNSLICED_SCAN_BYTES:
-                    raise TooManyKeysError
-            if is_unsliced and key_count > rules.MAX_UNPREPARED_KEYS:
-                reread_keys += key_count
-                if reread_keys > rules.MAX_REREAD_KEYS:
-                    raise TooManyKeysError
-                prefetched: dict[bytes, bytes] = {}
-                max_bytes = responses.remaining_bytes - prefetched_bytes
-                yield from responses.build_incrementally(
-                    _prefetch_range(keyspace, request, put_keys, max_bytes, prefetched)
-                )
-                prefetched_bytes += sum(map(len, prefetched.values()))
-                finish = partial(txn.read_in_txn, keyspace, request, prefetched)
-            elif not is_unsliced:
-                read = _read_ahead(keyspace, request)
-                if request.revision > 0:
-                    read = _limit_steps(read, history_steps)
-                body = yield from responses.build_incrementally(read)
-                finish = partial(bytes, body)
-                yield None  # a short read does not, and there may be thousands
+        elif not txn.is_point_read(request):
+            read = _read_ahead(keyspace, request, writes)
+            if request.revision > 0:
+                read = _limit_steps(read, history_steps)
+            body = yield from responses.build_incrementally(read)
+            finish = partial(bytes, body)
+            yield None  # a short read does not, and there may be thousands
         if finish is not None:
             operations[index] = kind, PreparedOp(finish)
 
 
-def _read_ahead(keyspace: Keyspace, request: RangeRequest) -> Steps[bytes]:
+def _read_ahead(keyspace: Keyspace, request: RangeRequest, writes: list[Write]) -> Steps[bytes]:
+    """Reads a range as it will be after its transaction's earlier `writes`."""
     keyspace.counters.ranges += 1
+    view = None if request.revision > 0 else staged_view(keyspace, request, writes)
     buffer = ResponseBuffer(keyspace.responses.remaining_bytes)
-    return (yield from execute_range(keyspace, request, buffer))
+    return (yield from execute_range(keyspace, request, buffer, view))
 
 
 def _limit_steps(read: Steps[bytes], allowance: Iterator[int]) -> Steps[bytes]:
@@ -343,53 +331,12 @@ def _walk_operations(branch: TxnBranch) -> Iterator[tuple[list[TxnOp], int]]:
             yield branch.operations, index
 
 
-def _overlaps_earlier_writes(
-    request: RangeRequest, put_keys: set[bytes], deletes: list[DeleteRangeRequest]
-) -> bool:
-    """Returns whether a read overlaps earlier puts or deletes of its transaction."""
-    end = range_end(request.range_end)
-    return any(_contains_key(request, key) for key in put_keys) or any(
-        (end is None or delete.key < end)
-        and (_contains_key(delete, request.key) or delete.key >= request.key)
-        for delete in deletes
-    )
-
-
-def _contains_key(request: RangeRequest | DeleteRangeRequest, key: bytes) -> bool:
+def _contains_key(request: DeleteRangeRequest, key: bytes) -> bool:
     """Returns whether a request's key or range contains `key`."""
     if not request.range_end:
         return key == request.key
     end = range_end(request.range_end)
     return key >= request.key and (end is None or key < end)
-
-
-def _prefetch_range(
-    keyspace: Keyspace,
-    request: RangeRequest,
-    put_keys: set[bytes],
-    max_bytes: int,
-    encoded_kvs: dict[bytes, bytes],
-) -> Steps[bytes]:
-    """Reads about `max_bytes` of a range into `encoded_kvs`, ahead of its transaction's execution.
-    Returns b"", because it adds nothing to the response yet.
-
-    It omits `put_keys`, which the transaction overwrites before it reads the range.
-    """
-    keys = txn.keys_in(keyspace.state, request)
-    for number, key in enumerate(keys, 1):
-        if max_bytes <= 0:
-            break
-        if key not in put_keys:
-            if keyspace.disk.is_slow and not keyspace.state.is_cached(key):
-                yield from load_values(keyspace, keys[number - 1 : number + _KEYS_PER_STEP])
-            encoded_kv = keyspace.get(key)
-            assert encoded_kv is not None
-            encoded_kvs[key] = encoded_kv
-            max_bytes -= len(encoded_kv)
-        if number % _KEYS_PER_STEP == 0:
-            yield None
-    yield None
-    return b""
 
 
 def _stage_delete(

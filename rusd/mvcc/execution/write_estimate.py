@@ -3,7 +3,16 @@
 from typing import Final, TypeAlias
 
 from rusd.mvcc.execution.fast_path import CompareAndPut
-from rusd.mvcc.execution.txn import DELETE_RANGE, PUT, RANGE, TXN, TxnOp, TxnPlan, count_keys_in
+from rusd.mvcc.execution.txn import (
+    DELETE_RANGE,
+    PUT,
+    RANGE,
+    TXN,
+    TxnOp,
+    TxnPlan,
+    count_keys_in,
+    count_visited_keys,
+)
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest
 
@@ -57,7 +66,7 @@ def _estimate_operation(keyspace: Keyspace, operation: TxnOp, samples: int) -> t
     if kind == PUT:
         size = keyspace.size_of(request.key) if request.prev_kv or request.ignore_value else 0
         return 1 + size // _BYTES_PER_KEY, size if request.prev_kv else 0
-    count = count_keys_in(keyspace.state, request) if kind else 0
+    count = count_visited_keys(keyspace.state, request) if kind else 0
     if not kind or (request.count_only if kind == RANGE else not request.prev_kv):
         return 1 + count, 0
     mean = _mean_bytes(keyspace, request.key, count, samples)

@@ -168,7 +168,7 @@ class Keyspace:
         """Monotonic clock in seconds, by which long reads decide when to yield."""
         self.leases = leases
         self.counters = KeyspaceCounters()
-        self.responses = ResponseBudget(memory.total_bytes)
+        self.responses = ResponseBudget(memory.max_share_bytes)
         self._entry_copied_bytes = 0
         """The sum of `PendingWrites.copied_bytes` over the current log entry's written batches."""
         self._corruption_listeners: list[Callable[[CorruptBackendError], None]] = []
@@ -251,6 +251,11 @@ class Keyspace:
     def key_count(self) -> int:
         """The number of live keys."""
         return len(self.state)
+
+    @property
+    def index_bytes(self) -> int:
+        """The approximate memory of the key index."""
+        return self.state.key_bytes + self.key_count * _INDEX_ENTRY_BYTES
 
     @property
     def quotas(self) -> PrefixQuotaTable:
@@ -428,6 +433,7 @@ class Keyspace:
         if old is None:
             replaced = NO_REVISION
             state.insert_sorted_key(key)
+            state.key_bytes += len(key)
         else:
             replaced = self._retire_version(event_row, key, old)
         if lease:
@@ -457,6 +463,7 @@ class Keyspace:
         replaced = NO_REVISION
         if old is not None:
             state.keys.remove(key)
+            state.key_bytes -= len(key)
             if state.quotas.is_active:
                 state.quotas.record(key, size_in_meta(old), 0)
             state.young_cache.pop(key, None)
@@ -504,6 +511,7 @@ class Keyspace:
         pending.changed_keys += keys
         pending.has_bulk_delete = True
         state.index.remove_all(keys)
+        state.key_bytes -= sum(map(len, keys))
         for (account, group), (key_count, size) in deletion.usage_changes.items():
             account.add(group, key_count, size)
         for first, last in deletion.contiguous_ranges:
@@ -635,6 +643,7 @@ class Keyspace:
         if pending.copied_bytes or self._entry_copied_bytes:
             self._limit_undelivered_copies()
         pending.clear()
+        state.written_key_bytes = state.key_bytes
         if self.change_capture is not None:
             self.change_capture.commit()
         self.leases.commit()
@@ -657,6 +666,9 @@ class Keyspace:
         if self.change_capture is not None:
             self.change_capture.rollback()
 
+
+_INDEX_ENTRY_BYTES: Final = 180
+"""The memory of a live key beyond its length: two objects, a dictionary slot and a list slot."""
 
 _REMOVE_TO_REBUILD_COST_RATIO: Final = 20
 """The cost of removing one key from the sorted key list, relative to the cost per key of rebuilding

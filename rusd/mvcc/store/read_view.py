@@ -208,17 +208,9 @@ def _fill_keys_only_cache(
             encoded_kv = _keys_only_kv(key, meta)
             # The key may have changed since the read began.
             if keyspace_state.index.get(key) == meta:
-                if len(keyspace_state.keys_only_cache) >= _MAX_KEYS_ONLY_CACHE_ENTRIES:
-                    keyspace_state.keys_only_cache.clear()
-                keyspace_state.keys_only_cache[key] = encoded_kv
+                keyspace_state.cache_keys_only(key, encoded_kv)
         yield encoded_kv
 
-
-_MAX_KEYS_ONLY_CACHE_ENTRIES: Final = 1 << 16
-"""The most KeyValues cached for `keys_only` ranges.
-
-The cache exists because Kubernetes lists the same keys repeatedly, to count its objects.
-"""
 
 _MAX_IN_MEMORY_RANGE_KEYS: Final = 20_000
 """Ranges up to this size may be served from memory in a single step, which takes 2 ms."""
@@ -227,26 +219,15 @@ _MAX_IN_MEMORY_RANGE_KEYS: Final = 20_000
 class TxnView(ReadView):
     """A view of a range that includes the changes of the current transaction."""
 
-    def __init__(
-        self,
-        keyspace_state: KeyspaceState,
-        start: bytes,
-        end: bytes | None,
-        prefetched: dict[bytes, bytes],
-    ) -> None:
-        """`prefetched` holds KeyValues that were read earlier and that the transaction has not
-        changed.
-        """
+    def __init__(self, keyspace_state: KeyspaceState, start: bytes, end: bytes | None) -> None:
         self.keyspace_state = keyspace_state
         self.start = start
         self.end = end
-        self.prefetched = prefetched
         self.count = keyspace_state.count(start, end)
 
     def encoded_kvs(self) -> Iterator[bytes]:
-        prefetched = self.prefetched
         for key in self.keyspace_state.live_keys(self.start, self.end):
-            encoded_kv = prefetched.get(key) or self.keyspace_state.get(key)
+            encoded_kv = self.keyspace_state.get(key)
             assert encoded_kv is not None
             yield encoded_kv
 

@@ -21,20 +21,26 @@ _GUARANTEED_BYTES: Final = 16 << 10
 class ResponseBudget:
     """A member's response size limits, and what remains of them for the write being applied."""
 
-    def __init__(self, memory_bytes: int) -> None:
-        """`memory_bytes` is the memory that the member's process may use."""
-        self.max_range_bytes = min(memory_bytes // 4, MAX_RESPONSE_BYTES)
+    def __init__(self, transfer_bytes: int) -> None:
+        """`transfer_bytes` is the memory for requests and responses in transit."""
+        self.max_range_bytes = 0
         """The limit for a Range response."""
-        self.max_txn_bytes = min(memory_bytes // 8, MAX_RESPONSE_BYTES)
+        self.max_txn_bytes = 0
         """The limit for the response to a transaction or a delete, which is copied more often, and
         for all responses of one log entry together.
         """
+        self.resize(transfer_bytes)
         self.remaining_bytes = 0
         """What the current request's response may still take."""
         self.read_error: Exception | None = None
         """An unexpected error of a read for a response, which the entry's applier must handle."""
         self._entry_remaining_bytes = self.max_txn_bytes
         self._is_awaited = self._is_building = True
+
+    def resize(self, transfer_bytes: int) -> None:
+        """Derives the limits from the memory for requests and responses in transit."""
+        self.max_range_bytes = min(transfer_bytes * 3 // 4, MAX_RESPONSE_BYTES)
+        self.max_txn_bytes = min(transfer_bytes // 3, MAX_RESPONSE_BYTES)
 
     def begin_entry(self, *, is_awaited: bool) -> None:
         """Starts a log entry. `is_awaited` is whether this member's clients wait for it."""

@@ -124,6 +124,10 @@ class KeyspaceState:
             if len(value) == KEY_META_BYTES:
                 self.has_large_values = True
         self.keys = SortedKeys(keys)
+        self.key_bytes = sum(map(len, keys))
+        """The total length of the live keys."""
+        self.written_key_bytes = self.key_bytes
+        """The same without the pending changes."""
         self.quotas = PrefixQuotaTable(backend.state, self.index, self.keys)
         self.delta_cache = RevisionDeltaCache()
         self.young_cache: dict[bytes, bytes] = {}
@@ -133,11 +137,12 @@ class KeyspaceState:
         self.old_cache: dict[bytes, bytes] = {}
         self.young_cache_bytes = 0
         self.keys_only_cache: dict[bytes, bytes] = {}
-        """Cached KeyValues without values, for `keys_only` ranges.
+        """Cached KeyValues without values, because Kubernetes repeats `keys_only` ranges.
 
         They always match the backend: a key is evicted when its change is written, and the cache is
         bypassed while changes are pending.
         """
+        self._keys_only_cache_bytes = 0
         self.generation_bytes = cache_bytes // 2
         """How much can be added to the value cache before the first of it may be evicted."""
         self.durable_log_position = read_durable_log_position(backend.state)
@@ -304,6 +309,14 @@ class KeyspaceState:
         self.young_cache_bytes += len(encoded_kv)
         self.rotate_cache()
 
+    def cache_keys_only(self, key: bytes, encoded_kv: bytes) -> None:
+        """Adds to the `keys_only` cache, which is emptied once it has taken in a generation."""
+        self._keys_only_cache_bytes += len(encoded_kv) + _CACHE_ENTRY_OVERHEAD_BYTES // 2
+        if self._keys_only_cache_bytes > self.generation_bytes:
+            self.keys_only_cache.clear()
+            self._keys_only_cache_bytes = 0
+        self.keys_only_cache[key] = encoded_kv
+
     def evict_changed_from_keys_only_cache(self) -> None:
         """Evicts changed keys from the `keys_only` cache. Must run whenever pending changes are
         written.
@@ -338,6 +351,7 @@ class KeyspaceState:
         changed key, and counts the keys under prefix quotas again.
         """
         self._rollback_keys()
+        self.key_bytes = self.written_key_bytes
         self.quotas = PrefixQuotaTable(self.backend.state, self.index, self.keys)
 
     def _rollback_keys(self) -> None:

@@ -60,8 +60,8 @@ _MAX_QUEUED_BYTES: Final = 16 << 20
 """The most bytes of events that may queue up while an earlier batch is still being sent to
 watchers.
 
-Beyond it, that batch is finished without yielding to the event loop, which applies backpressure to
-writes.
+Beyond it, the remaining watchers of that batch become unsynced, which ends its delivery quickly.
+Beyond twice as much, the queue is dropped, and all watchers catch up from the backend.
 """
 
 
@@ -195,6 +195,16 @@ class WatchHub:
     def unsynced_count(self) -> int:
         """The number of unsynced watchers."""
         return sum(map(len, self._unsynced.values()))
+
+    @property
+    def range_count(self) -> int:
+        """The number of distinct key ranges of the synced watchers."""
+        return len(self._groups)
+
+    @property
+    def is_purging(self) -> bool:
+        """Whether `range_count` still includes ranges of closed streams."""
+        return bool(self._removed_watchers)
 
     def has_unsynced(self, sink: WatchSink) -> bool:
         """Returns whether the watch stream `sink` has any unsynced watcher."""
@@ -369,11 +379,8 @@ class WatchHub:
                 self._queued_bytes += sum(
                     CHANGE_OVERHEAD_BYTES + len(event) for _, event, _ in changes
                 )
-        if self._queued_bytes > _MAX_QUEUED_BYTES:
-            if self._broadcast is not None and self._keyspace.disk.is_slow:
-                self._abandon_broadcast()  # it may have thousands of previous values to read
-            self._continue_broadcast(may_yield=False)
-            self._broadcast_queued()
+        if self._queued_bytes > 2 * _MAX_QUEUED_BYTES:
+            self._queued_txns = [(oldest_revision(self._queued_txns), DISCARDED_CHANGES)]
 
     def _broadcast_queued(self) -> None:
         """Starts delivering the queued transactions to the synced watchers, unless an earlier batch
@@ -398,10 +405,9 @@ class WatchHub:
             # Until this batch is loaded, unsynced watchers read its events from the backend.
             self._event_history.clear()
             if any(changes is DISCARDED_CHANGES for _, changes in transactions):
-                self._mark_unsynced(oldest_revision(transactions), self._synced_watchers())
-                self._notify_broadcast_waiters()
-                return
-            self._broadcast = self._deliver_large(transactions)
+                self._broadcast = self._mark_all_unsynced(oldest_revision(transactions))
+            else:
+                self._broadcast = self._deliver_large(transactions)
         self._continue_broadcast()
 
     def _record_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:
@@ -465,39 +471,40 @@ class WatchHub:
                     if batch.change_count == 1 and not (
                         event_filter.prev_kv and self._keyspace.disk.is_slow
                     ):
-                        chunks = batch.chunks(event_filter)
+                        chunks = batch.single_event_chunks(event_filter)
+                    elif self._queued_bytes > _MAX_QUEUED_BYTES or _are_congested(watchers):
+                        # Encoding for them would delay all other watchers.
+                        if (yield from batch.has_changes_in(event_filter)):
+                            yield from self._mark_unsynced_in_steps(batch.first_revision, watchers)
+                        chunks = []
                     else:
                         chunks = yield from batch.chunks_incrementally(event_filter)
                 except (CorruptBackendError, EventsTooLargeError):
-                    self._mark_unsynced(batch.first_revision, list(watchers))
+                    yield from self._mark_unsynced_in_steps(batch.first_revision, watchers)
                     continue
                 recipients = list(watchers) if chunks else []
                 while len(recipients) > _WATCHERS_PER_STEP:
-                    self._send_chunks(batch, event_filter, chunks, recipients[:_WATCHERS_PER_STEP])
+                    self._send_chunks(batch, chunks, recipients[:_WATCHERS_PER_STEP])
                     del recipients[:_WATCHERS_PER_STEP]
                     yield None
-                self._send_chunks(batch, event_filter, chunks, recipients)
+                self._send_chunks(batch, chunks, recipients)
                 served += 1 + len(recipients)
             if served > _WATCHERS_PER_STEP:
                 served = 0
                 yield None
 
     def _send_chunks(
-        self,
-        batch: EventBatch,
-        event_filter: WatchFilter,
-        chunks: list[EventChunk],
-        watchers: list[Watcher],
+        self, batch: EventBatch, chunks: list[EventChunk], watchers: list[Watcher]
     ) -> None:
         if len(watchers) > 1 and len(chunks) == 1 and len(chunks[0].events) <= _MAX_MULTICAST_BYTES:
             watchers = self._multicast(batch, chunks[0], watchers)
         delivered = 0
         for watcher in watchers:
-            wanted = chunks
             if watcher.next_revision > batch.first_revision:
-                wanted = batch.chunks(event_filter, watcher.next_revision)
+                self._mark_unsynced(batch.first_revision, [watcher])  # it needs its own encoding
+                continue
             sink = watcher.sink
-            for chunk in wanted:
+            for chunk in chunks:
                 if sink.congested:
                     self._mark_unsynced(batch.first_revision, [watcher])
                     break
@@ -547,6 +554,17 @@ class WatchHub:
             for watchers in group.watchers.values()
             for watcher in watchers
         ]
+
+    def _mark_all_unsynced(self, revision: int) -> Steps[None]:
+        for group in list(self._groups.values()):
+            for watchers in list(group.watchers.values()):
+                yield from self._mark_unsynced_in_steps(revision, watchers)
+
+    def _mark_unsynced_in_steps(self, revision: int, synced: Iterable[Watcher]) -> Steps[None]:
+        watchers = list(synced)
+        for first in range(0, len(watchers), _WATCHERS_PER_STEP):
+            self._mark_unsynced(revision, watchers[first : first + _WATCHERS_PER_STEP])
+            yield None
 
     def _mark_unsynced(self, revision: int, watchers: list[Watcher]) -> None:
         """Moves synced `watchers` to the unsynced set, from where they catch up starting no earlier
@@ -693,3 +711,10 @@ class WatchHub:
             self._add_synced(watcher)
             return False
         return True
+
+
+def _are_congested(watchers: Iterable[Watcher]) -> bool:
+    for watcher in watchers:  # noqa: SIM110 - compiled, all() would evaluate every item
+        if not watcher.sink.congested:
+            return False
+    return True

@@ -21,7 +21,7 @@ from rusd.mvcc.store.encoding import (
 from rusd.mvcc.store.keyspace import Keyspace, TxnChanges, newest_revision, oldest_revision
 from rusd.mvcc.store.state import KeyChange
 from rusd.mvcc.store.tombstone_blocks import scan_events
-from rusd.runtime.steps import Steps, TimeSlice, run_to_completion
+from rusd.runtime.steps import Steps, TimeSlice
 
 _MAX_CHUNK_BYTES: Final = 512 << 10
 """The target size of the events in one WatchResponse. A response ends with the first transaction
@@ -165,21 +165,19 @@ class EventBatch:
         self._single_event: list[EventChunk] | None = None
         self._single_event_with_prev_kv: list[EventChunk] | None = None
 
-    def chunks(self, event_filter: WatchFilter, since: int = 0) -> list[EventChunk]:
-        """Returns the batch's events that match `event_filter`, from revision `since` on, encoded
-        in chunks of one WatchResponse each.
-
-        Watchers with equal filters share the result.
-        """
-        if self.change_count == 1:
-            return self._single_event_chunks(event_filter, since)
-        return run_to_completion(self.chunks_incrementally(event_filter, since))
+    def has_changes_in(self, event_filter: WatchFilter) -> Steps[bool]:
+        """Returns whether the batch changes a key in the filter's range."""
+        if self._key_index is None:
+            self._key_index = yield from _index_by_key(self.transactions)
+        keys = self._key_index.keys
+        first = bisect_left(keys, event_filter.start)
+        return first < len(keys) and (event_filter.end is None or keys[first] < event_filter.end)
 
     def chunks_incrementally(
         self, event_filter: WatchFilter, since: int = 0
     ) -> Steps[list[EventChunk]]:
-        """Returns the encoded events that match `event_filter` from revision `since` on, like
-        `chunks`, but yields to the event loop in between.
+        """Returns the encoded events that match `event_filter` from revision `since` on, in
+        chunks of one WatchResponse each. Watchers with equal filters share the result.
 
         A batch may have a million events. Raises `EventsTooLargeError`.
         """
@@ -195,17 +193,16 @@ class EventBatch:
                 self._cache_budget_bytes -= size
         return chunks
 
-    def _single_event_chunks(self, event_filter: WatchFilter, since: int) -> list[EventChunk]:
+    def single_event_chunks(self, event_filter: WatchFilter) -> list[EventChunk]:
         """Returns the encoded event of a batch that has only one, or an empty list if
-        `event_filter` or `since` excludes it.
+        `event_filter` excludes it.
 
         The encoding is cached and shared by all matching filters.
         """
         start, end, puts, deletes, prev_kv = event_filter
         revision, ((key, event, replaced),) = self.transactions[0]
         if (
-            revision < since
-            or key < start
+            key < start
             or (end is not None and key >= end)
             or not (deletes if event[0] == DELETE_EVENT_TAG else puts)
         ):

@@ -105,9 +105,13 @@ class GrpcMetrics:
                 lambda: self._server.dispatcher.memory.capacity_bytes,
             ),
             counter(
-                "rusd_client_memory_closed_connections_total",
-                "Connections closed to free memory.",
-                lambda: self._server.dispatcher.memory.closed_connections,
+                "rusd_client_refusals_total",
+                "Calls, streams and connections rejected or closed, by the limit that they met.",
+                lambda: {
+                    (limit.value,): count
+                    for limit, count in self._server.dispatcher.refusals.counts.items()
+                },
+                ("limit",),
             ),
             gauge(
                 "rusd_client_memory_used_bytes",

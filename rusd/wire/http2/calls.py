@@ -48,6 +48,7 @@ from rusd.wire.http2.streams import (
     Stream,
     StreamTable,
 )
+from rusd.wire.limits import STREAM_OVERHEAD_BYTES
 from rusd.wire.service import AuthIdentity, Identify
 
 if TYPE_CHECKING:
@@ -57,8 +58,6 @@ if TYPE_CHECKING:
     from rusd.wire.http2.router import RouteResult
     from rusd.wire.limits import ServerLimits
 
-_STREAM_OVERHEAD_BYTES: Final = 3072
-"""Estimated memory of a `Stream` object and its handler, excluding its messages."""
 _WAITING_CALL_BYTES: Final = 512
 """Added to the size of a waiting request. With its `Stream`, such a call takes 3.6 kB."""
 _USUAL_HEADER_BLOCK_BYTES: Final = 512
@@ -70,9 +69,6 @@ ID of a recently reset stream.
 """
 _DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 _INTERNAL_ERROR: Final = Status(Code.INTERNAL, "internal error")
-_TOO_MANY_DEFERRED: Final = Status(
-    Code.RESOURCE_EXHAUSTED, "grpc: too many bytes of waiting requests on the connection"
-)
 _UNEXPECTED_EOF: Final = Status(Code.INTERNAL, "unexpected EOF")
 _MISSING_MESSAGE: Final = Status(
     Code.INTERNAL, "grpc: a unary call must carry one message, received none"
@@ -162,6 +158,7 @@ class CallTable:
             mark_dirty, self._send_trailers, limits.max_send_bytes_per_iteration, on_buffered
         )
         self._memory = dispatcher.memory
+        self.stats = dispatcher.stats
         self.inbound = inbound = InboundFlow(outbound, limits, self._memory, on_buffered)
         self.streams = streams = StreamTable(limits)
         self.backpressure = BackpressureQueue(streams, inbound, outbound, limits)
@@ -292,10 +289,7 @@ class CallTable:
         if self.transport is None or call is None or call.state != DISPATCHED:
             return
         self.inbound.retain(stream_id, call.request_bytes + _WAITING_CALL_BYTES)
-        if self.inbound.retains_too_much:
-            self.fail(stream_id, _TOO_MANY_DEFERRED)
-        else:
-            self.backpressure.deferred_calls[stream_id] = retry
+        self.backpressure.deferred_calls[stream_id] = retry
 
     def call_on_cancel(self, stream_id: int, cancel: Callable[[], None]) -> None:
         """Counts the memory of a unary call that waits, and calls `cancel` once it is closed."""
@@ -367,7 +361,7 @@ class CallTable:
             return
         if not method.is_plain_http:
             stream.is_dispatched = True
-            self._dispatcher.stats.started[head.path] += 1
+            self.stats.started[head.path] += 1
             if self._dispatcher.latency is not None:
                 stream.started_at = monotonic()
         try:
@@ -541,12 +535,11 @@ class CallTable:
             return bool(streams)
         try:
             self._deliver_message(stream)
-            if stream.closed:
-                return bool(streams)
-            self.inbound.account_buffered(stream)
         except RequestRejectedError as rejection:
             self.abort(stream, rejection.status)
+        if stream.closed:
             return bool(streams)
+        self.inbound.account_buffered(stream)
         if stream.reader.has_message and stream.handler is not None:
             streams[stream] = None
         else:
@@ -654,7 +647,7 @@ class CallTable:
             return True
         del self._calls[stream_id]
         if call.state == DISPATCHED:
-            self._dispatcher.stats.record_finished(call.route.head.path, Code.CANCELLED)
+            self.stats.record_finished(call.route.head.path, Code.CANCELLED)
             self._abandon(stream_id, call.route)
         return True
 
@@ -689,7 +682,7 @@ class CallTable:
                 if stream.batch is not None
                 else (stream.messages_received, stream.messages_sent)
             )
-            self._dispatcher.stats.record_finished(stream.head.path, stream.code, received, sent)
+            self.stats.record_finished(stream.head.path, stream.code, received, sent)
             if stream.started_at and self._dispatcher.latency is not None:
                 self._dispatcher.latency.histograms[stream.head.path].observe(
                     monotonic() - stream.started_at
@@ -721,7 +714,7 @@ class CallTable:
         streams = self.streams
         for call in self._calls.values():
             if call.state == DISPATCHED and not isinstance(call, Stream):
-                self._dispatcher.stats.record_finished(call.route.head.path, Code.CANCELLED)
+                self.stats.record_finished(call.route.head.path, Code.CANCELLED)
         remaining = {stream.id: stream for stream in streams.full_streams()}
         self._calls.clear()
         self._calls.update(remaining)
@@ -817,7 +810,7 @@ class CallTable:
         requests = self.inbound.buffered_bytes + sum(self.backpressure.held_calls.values())
         requests += self.inbound.retained_bytes
         streams = (
-            _STREAM_OVERHEAD_BYTES * self.streams.full_stream_count
+            STREAM_OVERHEAD_BYTES * self.streams.full_stream_count
             + _TABLE_ENTRY_BYTES * self.streams.lightweight_entry_count
             + self._large_header_bytes * min(self._large_header_count, len(self._calls))
         )

@@ -7,14 +7,13 @@ from __future__ import annotations
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
-from rusd.wire.grpc import Code
 from rusd.wire.http2.frames import (
     DEFAULT_WINDOW_BYTES,
     ErrorCode,
     Http2ConnectionError,
     encode_window_update,
 )
-from rusd.wire.http2.messages import MESSAGE_PREFIX_BYTES, RequestRejectedError
+from rusd.wire.http2.messages import MESSAGE_PREFIX_BYTES
 from rusd.wire.http2.windows import LargeMessageBudget, ReceiveWindow
 from rusd.wire.memory_budget import (
     MemoryBudget,
@@ -61,10 +60,6 @@ class InboundFlow:
         """
         self.buffered_bytes = 0
         """Total buffered bytes of incomplete messages, on all streams."""
-        self.max_buffered_bytes = min(
-            limits.max_incomplete_message_bytes,
-            max(memory.capacity_bytes // 4, limits.large_message_budget),
-        )
         self._memory = memory
         self.retained_bytes = 0
         """The memory of the requests that services hold without a reservation."""
@@ -94,17 +89,13 @@ class InboundFlow:
 
     def account_buffered(self, stream: Stream) -> None:
         """Updates the connection's total of buffered request bytes after `stream`'s buffer has
-        grown or shrunk. Raises RequestRejectedError if the total exceeds
-        `max_incomplete_message_bytes`.
+        grown or shrunk.
         """
         buffered = stream.reader.buffered_bytes + len(stream.request or b"")
         if buffered > stream.accounted_bytes:
             self._on_buffered(buffered - stream.accounted_bytes)
         self.buffered_bytes += buffered - stream.accounted_bytes
         stream.accounted_bytes = buffered
-        if self.buffered_bytes > self.max_buffered_bytes:
-            text = "grpc: too many bytes of unfinished messages on the connection"
-            raise RequestRejectedError(Code.RESOURCE_EXHAUSTED, text)
 
     def update_stream_window(self, stream: Stream) -> None:
         """Sends a WINDOW_UPDATE for `stream` if the client needs one to continue its request. A
@@ -163,11 +154,6 @@ class InboundFlow:
         self._retained[stream_id] = size
         self.retained_bytes += size
         self._on_buffered(size)
-
-    @property
-    def retains_too_much(self) -> bool:
-        """Whether the requests that services keep exceed `max_buffered_bytes`."""
-        return self.retained_bytes > _RETAINED_COPIES * self.max_buffered_bytes
 
     def forget(self, stream_id: int) -> None:
         """Takes a stream's request out of `retained_bytes`, if it is in there."""

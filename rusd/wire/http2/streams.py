@@ -30,6 +30,8 @@ _pack_message_prefix: Final = Struct(">BI").pack
 _pack_data_header: Final = Struct(">HBBBIBI").pack  # frame header and message prefix
 
 NO_DEADLINE: Final = float("inf")
+_MIN_RESET_STREAM_IDS: Final = 16384
+"""A client may open many streams before it learns the limit, which are all refused."""
 
 # Call states. These are plain integers, which compiled code compares without a lookup.
 HEADERS_RECEIVED: Final = 0
@@ -213,6 +215,8 @@ class Stream(OpenCall):
         if self.closed or self.final_status is not None:
             return
         self.code = Code.OK if status is None else status.code
+        if status is not None:
+            self.connection.stats.record_error(status, self.connection.remote)
         if self.headers_sent:
             self.final_status = encode_trailers(status)
         else:
@@ -288,7 +292,7 @@ class StreamTable:
     def __init__(self, limits: ServerLimits) -> None:
         self._max_open_streams = limits.max_open_streams
         # Every stream that could have been open may still have frames in flight.
-        self._max_reset_stream_ids = limits.hard_max_streams
+        self._max_reset_stream_ids = max(limits.max_open_streams, _MIN_RESET_STREAM_IDS)
         self.last_stream_id = 0
         """The highest stream ID that the client has opened."""
         self.max_accepted_stream_id = MAX_STREAM_ID

@@ -46,6 +46,7 @@ class InterceptorHarness:
             member.storage.authorizer,
             member.storage.auth_applier,
             member.replica,
+            member.consensus.read_barrier,
             member.standby.availability,
             self.dispatcher.requeue,
         )

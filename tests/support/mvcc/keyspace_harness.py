@@ -171,8 +171,8 @@ def final_result(steps: Generator[Any, None, Any]) -> Any:
 def sending_to(chunks: list[bytes]) -> SendChunk:
     """Returns the `send` of a RangeStream whose client keeps up."""
 
-    def send(chunk: bytes) -> Steps[None]:
-        chunks.append(chunk)
+    def send(encoded_kvs: list[bytes]) -> Steps[None]:
+        chunks.append(b"".join(encoded_kvs))
         yield None
 
     return send

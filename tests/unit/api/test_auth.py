@@ -10,7 +10,6 @@ import bcrypt
 import pytest
 
 from rusd.api import errors
-from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import VerifyOnlyError
 from rusd.auth.simple_tokens import NoTokens, SimpleTokens
 from rusd.auth.store import AuthIdentity
@@ -194,20 +193,16 @@ async def test_login_fails_if_user_is_deleted_during_password_check(
         assert await login == errors.AUTH_FAILED
 
 
-async def test_login_flood_is_rejected_without_blocking_others(tmp_path: Path) -> None:
+async def test_login_flood_waits_without_blocking_others(tmp_path: Path) -> None:
     async with auth_service(tmp_path) as service:
         await service.call_all_ok(*CREATE_ROOT, ENABLE)
-        service.passwords._max_jobs = 5 * THREAD_COUNT
         with suspended_worker(service.passwords):
             guesser = IdentifiedClient(None)
             guesser.remote = "10.0.0.1:4711"
             guess = AuthenticateRequest(name="root", password="guessed")
             login = service.methods["Authenticate"].handle
-            login([unary_call(guesser, tag, guess) for tag in range(5 * THREAD_COUNT)])
-            await until(lambda: len(service.passwords._futures) == 5 * THREAD_COUNT, "all wait")
-            login([unary_call(guesser, 99, guess)])
-            assert guesser.responses == {99: errors.TOO_MANY_LOGINS}
-            # Logins from other addresses and administrators' requests are still admitted.
+            login([unary_call(guesser, tag, guess) for tag in range(200)])
+            await until(lambda: len(service.passwords._futures) == 200, "all wait")
             others = [
                 asyncio.ensure_future(work)
                 for work in (
@@ -215,7 +210,6 @@ async def test_login_flood_is_rejected_without_blocking_others(tmp_path: Path) -
                     service.call(AuthUserAddRequest(name="x", password="x"), "root"),
                 )
             ]
-            await until(lambda: len(guesser.responses) == 3, "the newest guesses are evicted")
             # Requests that need no bcrypt are not delayed.
             await service.call_all_ok(AuthRoleAddRequest(name="x"), user="root")
         for response in await asyncio.gather(*others):

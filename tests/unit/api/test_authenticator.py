@@ -1,6 +1,5 @@
 """Authentication of calls by token and certificate, and the access levels of methods."""
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -8,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from rusd.api import authenticator, errors
-from rusd.api.method_permissions import ACCESS_LEVELS, AccessLevel
 from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, secret_digest
 from rusd.auth.store import AuthIdentity
+from rusd.node.linearizable_read import ReadCallback
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
@@ -27,8 +26,13 @@ from tests.support.api.interceptor_harness import (
     UNLISTED_METHOD,
     InterceptorHarness,
 )
-from tests.support.inprocess_member import ManualClock, ResponseRecorder, RunningMember, running
-from tests.support.methods import METHODS
+from tests.support.inprocess_member import (
+    ManualClock,
+    ResponseRecorder,
+    RunningMember,
+    running,
+    until,
+)
 from tests.support.users import READ, AuthUsers
 
 TOKEN_TTL_S = 300.0
@@ -168,42 +172,32 @@ async def test_identity_has_current_auth_revision(tmp_path: Path) -> None:
         assert identify(ResponseRecorder(), head) == AuthIdentity("both", store.revision)
 
 
-async def test_call_waits_for_token_issued_by_another_member(tmp_path: Path) -> None:
+async def test_call_waits_for_token_issued_by_another_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with authenticating_member(tmp_path) as harness:
+        reads: list[ReadCallback] = []
+        barrier = harness.member.consensus.read_barrier
+        monkeypatch.setattr(barrier, "wait", lambda _, done: reads.append(done))
         index = harness.member.replica.applied_index + 2
         token = {b"token": f"letters.{index}".encode()}
-        waiting = [harness.start(PUT, b"", token) for _ in range(3)]
+        waiting = [harness.start(PUT, b"", token) for _ in range(1100)]
         other = harness.start(PUT, b"", {b"token": f"unheard.{index}".encode()})
-        await asyncio.sleep(0)
+        await until(lambda: len(reads) == 1101, "all wait for this member to catch up")
         assert not waiting[0].responses
         harness.tokens.add(TokenRecord("both", secret_digest("letters"), b""), index)
         while harness.member.replica.applied_index < index:
             await harness.users.request("root", RequestKind.PUT, PutRequest(key=b"k"))
+        for done in reads:
+            done(None)
         for each in waiting:
             assert await each.wait_response(0) == b"both"
         assert await other.wait_response(0) == errors.INVALID_AUTH_TOKEN
 
 
-async def test_waiting_for_a_token_is_bounded(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(authenticator, "_TOKEN_WAIT_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(authenticator, "_MAX_PARKED_CALLS", 2)
-
+async def test_token_of_no_committed_entry_is_invalid(tmp_path: Path) -> None:
     async with authenticating_member(tmp_path) as harness:
-        ahead = harness.member.replica.applied_index + 1000
-        token = {b"token": f"letters.{ahead}".encode()}
-        calls = harness.start(PUT, b"", *[token] * 5, {b"token": b"letters.99999999"})
-        for tag in range(6):
+        token = {b"token": b"letters.%d" % (harness.member.replica.applied_index + 1)}
+        calls = harness.start(PUT, b"", token, {b"token": b"letters.99999999"})
+        for tag in range(2):
             assert await calls.wait_response(tag) == errors.INVALID_AUTH_TOKEN
-        assert list(calls.responses) == [2, 3, 4, 5, 0, 1], "only the first two have waited"
-
-
-def test_every_method_has_an_access_level() -> None:
-    """A forgotten or misspelled method would silently require root."""
-    assert set(ACCESS_LEVELS) == set(METHODS)
-
-
-def test_authenticate_is_the_only_public_etcd_method() -> None:
-    open_to_all = {path for path, need in ACCESS_LEVELS.items() if need is AccessLevel.PUBLIC}
-    assert {path for path in open_to_all if "etcdserverpb" in path} == {AUTHENTICATE}

@@ -273,9 +273,9 @@ async def test_failing_read_does_not_affect_others_in_its_batch(
     assert [str(context["exception"]) for context in reported] == ["a bug"] * 3
 
 
-async def test_range_that_exceeds_a_quarter_of_the_memory_is_rejected(tmp_path: Path) -> None:
+async def test_range_that_exceeds_the_memory_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        member.keyspace.responses = ResponseBudget(4 * 25_000)
+        member.keyspace.responses = ResponseBudget(25_000 * 4 // 3)
         await member.request_all(
             *(PutRequest(key=b"k%d" % n, value=bytes(10_000)) for n in range(3))
         )

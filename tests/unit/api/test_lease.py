@@ -3,8 +3,6 @@
 import asyncio
 from pathlib import Path
 
-import pytest
-
 from rusd.api import errors
 from rusd.api.lease import KeepAliveStream
 from rusd.node.proposer import ProposalLimits
@@ -78,31 +76,17 @@ async def test_renewal_waiting_for_checkpoint_reports_revocation_or_shutdown(
         assert stream.final_statuses == [errors.STOPPED]
 
 
-async def test_congested_keep_alive_stream_defers_one_response_per_lease(tmp_path: Path) -> None:
+async def test_congested_keep_alive_stream_responds_to_every_renewal(tmp_path: Path) -> None:
+    """It is the transport that stops delivering requests to a client that does not read."""
     async with running(tmp_path) as member:
-        for lease in (7, 8):
-            await member.request(LeaseGrantRequest(TTL=100, ID=lease))
+        await member.request(LeaseGrantRequest(TTL=100, ID=7))
         stream, handler = open_keep_alive(member)
         stream.congested = True
-        for _ in range(1000):
-            handler.message(keep_alive_request(7))
-            handler.message(keep_alive_request(8))
-        assert not stream.sent
-        handler.half_closed()
-        assert not stream.final_statuses
-        stream.congested = False
-        handler.writable()
-        assert sorted(parse_keep_alive_response(message) for message in stream.sent) == [
-            (7, 100),
-            (8, 100),
-        ]
-        assert stream.final_statuses == [None]
-
-        stream, handler = open_keep_alive(member)
-        stream.congested = True
-        for lease in range(20_000):
+        for lease in range(1, 20_001):
             handler.message(keep_alive_request(lease))
-        assert stream.final_statuses == [errors.REQUEST_TOO_MANY_REQUESTS]
+        handler.half_closed()
+        assert parse_keep_alive_response(stream.sent[6]) == (7, 100)
+        assert (len(stream.sent), stream.final_statuses) == (20_000, [None])
 
 
 async def test_follower_lists_acknowledged_leases_and_reports_leader_ttl(
@@ -138,15 +122,19 @@ async def test_keep_alive_stream_fails_without_leader(tmp_path: Path) -> None:
         assert stream.final_statuses == [errors.NO_LEADER]
 
 
-async def test_pending_renewals_are_bounded(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rusd.api.lease._MAX_PENDING_RENEWALS", 10)
-
+async def test_pending_renewals_are_bounded_by_the_memory(trio: Trio) -> None:
+    memory = trio[2].services.pipeline.memory
+    memory.resize(1 << 20)
     stream, handler = open_keep_alive(trio[2])
-    for _ in range(10):
+    for _ in range(1500):
         handler.message(keep_alive_request(1))
-    assert stream.final_statuses == []
-    handler.message(keep_alive_request(1))
-    assert stream.final_statuses == [errors.REQUEST_TOO_MANY_REQUESTS]
+    assert memory.reserved_bytes
+    await stream.messages(1500)
+    assert (stream.final_statuses, memory.reserved_bytes) == ([], 0)
+    while not stream.final_statuses:
+        handler.message(keep_alive_request(1))
+    assert stream.final_statuses == [errors.TOO_MANY_RENEWALS]
+    await until(lambda: not memory.reserved_bytes, "the memory is released")
 
 
 async def test_follower_forwards_renewals_to_leader(trio: Trio) -> None:

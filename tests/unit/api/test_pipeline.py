@@ -204,10 +204,12 @@ async def test_every_rpc_that_waits_is_treated_alike(tmp_path: Path, event: str)
                 await lab.check(name, fields, wait, event)
 
 
+@pytest.mark.parametrize("max_pause_s", [0, 1000])
 @pytest.mark.parametrize("deleted_user", ["lister", "other"])
 async def test_paused_range_stream_ends_only_if_its_own_user_is_deleted(
-    tmp_path: Path, deleted_user: str
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, deleted_user: str, max_pause_s: float
 ) -> None:
+    monkeypatch.setattr("rusd.api.pipeline._MAX_STREAM_PAUSE_S", max_pause_s)
     log = CapturedLog(tmp_path / "log")
     async with running(tmp_path / "data", log=log.log) as member:
         lab = Lab(member, log)
@@ -223,7 +225,7 @@ async def test_paused_range_stream_ends_only_if_its_own_user_is_deleted(
         request = rpc.RangeRequest(key=b"k", range_end=b"l").SerializeToString()
         path = BY_NAME["KV/RangeStream"].path
         await client.feed(client.call(1, request, path))
-        await until(lambda: lab.dispatcher.memory.client_paced, "the stream waits for its client")
+        await until(lambda: client.calls.congested_streams, "the stream waits for its client")
         await lab.users.delete(deleted_user)
         await client.feed(MAX_WINDOW_UPDATE)
         await until(lambda: not client.calls.streams.calls, "the call ends")

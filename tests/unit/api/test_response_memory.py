@@ -89,7 +89,7 @@ async def test_lists_that_fit_only_one_at_a_time_are_all_served(tmp_path: Path) 
             await asyncio.sleep(0)
         for response in lists.result():
             assert [(kv.key, kv.value == VALUE) for kv in response.kvs] == [(k, True) for k in keys]
-        member.keyspace.responses = ResponseBudget(16 << 20)
+        member.keyspace.responses = ResponseBudget(8 << 20)
         assert await member.request(EVERY) == errors.RESPONSE_TOO_LARGE
         assert not memory.reserved_bytes
 

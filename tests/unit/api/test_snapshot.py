@@ -103,26 +103,16 @@ async def test_idle_clients_do_not_block_other_snapshots(
         assert honest.final_statuses == [None]
 
 
-async def test_snapshot_for_too_slow_client_is_aborted(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(snapshot, "_IDLE_TIMEOUT_S", 0.05)
-    monkeypatch.setattr(snapshot, "_IDLE_POLL_INTERVAL_S", 60.0)
-    monkeypatch.setattr(snapshot, "_MIN_RATE_BYTES_PER_S", 1 << 40)
+async def test_snapshot_for_slow_client_continues_while_it_reads(tmp_path: Path) -> None:
     async with snapshot_service(tmp_path) as backup:
         slow = RecordedStream()
         slow.congested = True
         handler = start_snapshot(backup, slow)
         await until(lambda: slow.sent, "the first chunk")
-        await asyncio.sleep(
-            0.06
-        )  # past the transfer deadline, but shorter than the idle poll interval
         slow.congested = False
         handler.writable()
         await until(lambda: slow.final_statuses, "the end")
-        (status,) = slow.final_statuses
-        assert status is not None
-        assert "the client has read only 1048576 of " in status.message
+        assert slow.final_statuses == [None]
         await until(lambda: not backup.streams, "the end of its work")
 
 

@@ -8,7 +8,7 @@ from time import monotonic, time
 
 import pytest
 
-from rusd.api import errors, interceptors
+from rusd.api import errors
 from rusd.api.method_permissions import AccessLevel, access_level_of
 from rusd.auth.jwt_tokens import JwtTokens
 from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, secret_digest
@@ -112,16 +112,14 @@ async def test_stream_waits_until_its_token_is_applied(
         assert (watch.final_statuses, snapshot.final_statuses) == ([], [])
 
 
-async def test_waiting_streams_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(interceptors, "_MAX_CATCHING_UP_STREAMS", 3)
+async def test_any_number_of_streams_wait_with_bounded_messages(tmp_path: Path) -> None:
     retry = [errors.TIMEOUT_WAIT_APPLIED_INDEX]
     async with _cluster_with_lagging_member(tmp_path) as (trio, token):
         harness = InterceptorHarness(trio[3])
         metadata = {b"token": token}
-        (flooding, handler), (timed_out, _), (_, _), (surplus, _) = (
-            harness.open(WATCH, metadata) for _ in range(4)
+        (flooding, handler), *_, (timed_out, _) = (
+            harness.open(WATCH, metadata) for _ in range(1100)
         )
-        assert (flooding.final_statuses, surplus.final_statuses) == ([], retry)
         for _ in range(4000):
             handler.message(b"")
         assert (flooding.final_statuses, timed_out.final_statuses) == (retry, [])

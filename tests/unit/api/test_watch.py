@@ -3,6 +3,7 @@
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -11,7 +12,6 @@ import pytest
 import rusd.api.watch
 from rusd.api import errors
 from rusd.api.watch import WatchStream
-from rusd.api.watcher_memory import WatcherMemory
 from rusd.mvcc.store.response_budget import ResponseBudget
 from rusd.mvcc.watch import hub as watch
 from rusd.pb.kv_pb2 import Event
@@ -24,6 +24,7 @@ from rusd.pb.rpc_pb2 import (
     WatchResponse,
 )
 from rusd.statemachine.entry import RequestKind
+from rusd.wire.grpc import Code
 from rusd.wire.memory_budget import Reservation
 from tests.support.api.fakes import RecordedStream
 from tests.support.inprocess_member import CLUSTER_ID, MEMBER_ID, RunningMember, running
@@ -174,19 +175,47 @@ async def test_shutdown_ends_watch_streams(tmp_path: Path) -> None:
         assert not len(harness.watchers)
 
 
-async def test_watchers_beyond_their_memory_are_rejected(tmp_path: Path) -> None:
+def limit_watcher_memory(member: RunningMember, size_bytes: int) -> None:
+    pool = member.services.watch._pool
+    pool._plan = replace(pool._plan, pool_bytes=size_bytes + 100_000, min_share_bytes=100_000)
+
+
+def open_stream(member: RunningMember, remote: str) -> WatchServiceHarness:
+    harness = WatchServiceHarness(member)
+    harness.client.connection.remote = remote
+    return harness
+
+
+async def test_full_watcher_memory_ends_the_heaviest_connection_retryably(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        limit_watcher_memory(member, 1_000_000)
+        heavy = open_stream(member, "heavy")
+        light = open_stream(member, "light")
+        for _ in range(9):
+            heavy.create(key=b"k" * 50_000)
+        assert not heavy.client.final_statuses
+        light.create(key=b"l" * 50_000)
+        assert heavy.client.final_statuses == [errors.TOO_MANY_WATCHERS]
+        assert errors.TOO_MANY_WATCHERS.code == Code.UNAVAILABLE
+        assert not any(each.canceled for each in await heavy.responses(9))
+        assert not (await light.response()).canceled
+        light.send(cancel_request={"watch_id": 0})
+        assert (light.client.final_statuses, light.service.watcher_bytes) == ([], 0)
+
+
+async def test_watchers_and_keys_take_memory_from_transfers_and_return_it(tmp_path: Path) -> None:
     async with watch_service(tmp_path) as harness:
-        memory = harness.service.watcher_memory = WatcherMemory(1_000_000)
-        for _ in range(10):
-            harness.create(key=b"k" * 50_000)
-        responses = await harness.responses(10)
-        assert [each.canceled for each in responses] == [False] * 8 + [True] * 2
-        assert "too many watchers" in responses[-1].cancel_reason
-        for flow in ("", "another connection"), ("another user", ""):
-            assert memory.try_add(flow, 65_000)
-            memory.remove(flow, 65_000)
-        harness.send(cancel_request={"watch_id": 3})
-    assert memory.free_bytes == 1_000_000
+        limit_watcher_memory(harness.member, 1_000_000)
+        memory = harness.service.memory
+        harness.create(key=b"k" * 200_000)
+        assert 690_000 < memory.capacity_bytes < 700_000
+        await harness.put(b"a" * 300_000)
+        assert 390_000 < memory.capacity_bytes < 400_000
+        assert harness.member.keyspace.responses.max_range_bytes < memory.capacity_bytes
+        await harness.put(b"b" * 400_000)
+        assert harness.client.final_statuses == [errors.TOO_MANY_WATCHERS], "keys come first"
+        await harness.member.request(DeleteRangeRequest(key=b"a", range_end=b"c"))
+        assert memory.capacity_bytes == 1_100_000
 
 
 async def test_events_wait_while_memory_is_exhausted(tmp_path: Path) -> None:
@@ -206,7 +235,7 @@ async def test_large_previous_values_are_split_or_cancel_the_watcher(
     tmp_path: Path, is_one_revision: bool
 ) -> None:
     async with watch_service(tmp_path) as harness:
-        harness.member.keyspace.responses = ResponseBudget(8 << 20)
+        harness.member.keyspace.responses = ResponseBudget(3 << 20)
         keys = [b"k%d" % number for number in range(5)]
         for key in keys:
             await harness.put(key, bytes(600_000))

@@ -12,7 +12,7 @@ import pytest
 
 from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import PasswordTooLongError
-from rusd.auth.password_hasher import HasherBusyError, LoginSource, PasswordHasher
+from rusd.auth.password_hasher import LoginSource, PasswordHasher
 
 CHEAP_COST = 4
 TIMEOUT_S = 60.0
@@ -22,11 +22,9 @@ GUESSER = LoginSource("10.0.0.3", "ann")
 
 
 @asynccontextmanager
-async def started_hasher(
-    cost: int = CHEAP_COST, queued: int = 100
-) -> AsyncIterator[PasswordHasher]:
+async def started_hasher(cost: int = CHEAP_COST) -> AsyncIterator[PasswordHasher]:
     """Yields a password hasher whose worker process has started."""
-    hasher = PasswordHasher(cost, queued)
+    hasher = PasswordHasher(cost)
     try:
         async with asyncio.timeout(TIMEOUT_S):
             await hasher.hash("x")
@@ -101,38 +99,39 @@ def start_logins(
     return [ensure_future(hasher.verify("x", hashed, source)) for _ in range(number)]
 
 
-async def test_full_hasher_queue_rejects_immediately() -> None:
-    async with started_hasher(queued=3) as hasher:
+async def test_burst_of_logins_waits_and_succeeds() -> None:
+    async with started_hasher() as hasher:
+        hashed = await hasher.hash("x")
         with suspended_worker(hasher):
-            waiting = [ensure_future(hasher.hash("x")) for _ in range(3 * THREAD_COUNT)]
-            assert not hasher.would_reject(ANN)
+            logins = start_logins(hasher, 300, hashed)
             await asyncio.sleep(0)
-            assert hasher.would_reject(ANN)
-            with pytest.raises(HasherBusyError):
-                await hasher.hash("x")
-            with pytest.raises(HasherBusyError):
-                await hasher.verify("x", None, ANN)
-        await asyncio.gather(*waiting)
-        assert not hasher.would_reject(ANN)
-        await hasher.hash("x")
+        assert all(await asyncio.gather(*logins))
+
+
+async def test_cancelled_logins_leave_the_queue() -> None:
+    async with started_hasher() as hasher:
+        with suspended_worker(hasher):
+            kept, *cancelled = start_logins(hasher, 100)
+            await asyncio.sleep(0)
+            for login in cancelled:
+                login.cancel()
+            await asyncio.wait(cancelled)
+            assert len(hasher._login_jobs) <= 2
+        assert not await kept
 
 
 async def test_password_guessing_does_not_block_other_clients() -> None:
-    async with started_hasher(cost=7, queued=10) as hasher:
+    async with started_hasher(cost=7) as hasher:
         hashed = await hasher.hash("x")
         await run_one_job_at_a_time(hasher)
         with suspended_worker(hasher):
             guesses = start_logins(hasher, 10 * THREAD_COUNT, source=GUESSER)
             await asyncio.sleep(0)
-            assert hasher.would_reject(GUESSER)
             right = [*start_logins(hasher, 1, hashed, ANN), *start_logins(hasher, 1, hashed, BOB)]
             await asyncio.sleep(0)
         assert await asyncio.gather(*right) == [True, True]
         assert sum(each.done() for each in guesses) <= 4 * THREAD_COUNT
-        responses = await asyncio.gather(*guesses, return_exceptions=True)
-        assert [type(each) for each in responses].count(HasherBusyError) == 2, (
-            "the newest were evicted"
-        )
+        assert not any(await asyncio.gather(*guesses))
 
 
 async def test_cancelled_logins_are_not_hashed() -> None:

@@ -14,6 +14,7 @@ from rusd.auth.simple_tokens import (
     secret_digest,
 )
 from rusd.auth.store import AuthIdentity, AuthStore
+from rusd.runtime.memory_plan import plan_memory
 from tests.support.users import accepts_token
 
 TOKEN_TTL_S = 300.0
@@ -97,7 +98,7 @@ def test_revoke_user_affects_only_that_users_tokens() -> None:
 
 
 def test_least_recently_used_token_is_evicted(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(simple_tokens, "_MAX_TOKENS", 3)
+    monkeypatch.setattr(simple_tokens, "_TOKEN_BYTES", plan_memory().min_share_bytes // 3)
     member = TokenHarness()
     used = member.log_in("a")
     unused = member.log_in("b")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rusd.backup import producer
-from rusd.backup.producer import BackupError, BackupProducer, TooManyBackupsError
+from rusd.backup.producer import BackupError, BackupProducer
 from tests.support.inprocess_member import WAIT_TIMEOUT_S, until
 from tests.support.node.snapshot.transferring import SENDER, SnapshotPeer, snapshot_peer
 
@@ -132,12 +132,9 @@ async def test_producer_limits_open_and_waiting_backups(tmp_path: Path) -> None:
         done = asyncio.Event()
         async with AsyncExitStack() as stack:
             await stack.enter_async_context(backups.open())
-            tasks = [asyncio.create_task(hold(done)) for _ in range(3 + 500)]
+            tasks = [asyncio.create_task(hold(done)) for _ in range(3 + 1000)]
             await until(lambda: count == 3, "three more")
-            with pytest.raises(TooManyBackupsError):
-                async with backups.open():
-                    pass
-            assert count == 3
+            assert (count, backups.waiting_requests) == (3, 1000)
         await until(lambda: count == 4, "the next in line")
         for task in tasks:
             task.cancel()

@@ -14,6 +14,7 @@ from rusd.mvcc.store.response_budget import ResponseBudget
 from rusd.node import proposer
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import ProposalLimits
+from rusd.node.write_backlog import REQUEST_OVERHEAD_BYTES
 from rusd.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -74,18 +75,22 @@ async def test_a_batch_is_bounded_by_requests_and_by_bytes(tmp_path: Path) -> No
         assert entries[-7:] == [1, 10, 10, 8, 3, 3, 1]
 
 
-@pytest.mark.parametrize(
-    "limits", [ProposalLimits(max_queued_requests=3), ProposalLimits(max_queued_bytes=5000)]
-)
-async def test_full_queue_rejects_requests_immediately(
-    tmp_path: Path, limits: ProposalLimits
+@pytest.mark.parametrize("value_bytes", [1, 2000])
+async def test_full_queue_borrows_memory_and_rejects_only_without_any(
+    tmp_path: Path, value_bytes: int
 ) -> None:
+    size = value_bytes + REQUEST_OVERHEAD_BYTES + 20
+    limits = ProposalLimits(max_queued_bytes=size)
     async with member_with_stalled_disk(tmp_path, limits) as (member, disk, caller):
-        accepted = [member.put(caller, tag, value=b"v" * 2000) for tag in range(1, 6)]
+        memory = member.services.pipeline.memory
+        memory.resize(size * 5 // 2)
+        accepted = [member.put(caller, tag, value=b"v" * value_bytes) for tag in range(1, 6)]
         assert accepted == [True, True, True, False, False]
-        assert caller.responses == dict.fromkeys((4, 5), errors.REQUEST_TOO_MANY_REQUESTS)
+        assert caller.responses == dict.fromkeys((4, 5), errors.WRITE_QUEUE_FULL)
+        assert memory.reserved_bytes > size
         disk.unblock()
         await caller.wait_response(3)
+        assert not memory.reserved_bytes
         assert member.put(caller, 6), "the queue accepts requests again"
 
 
@@ -207,7 +212,7 @@ async def test_error_for_an_oversized_response_says_that_the_write_was_applied(
     monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", large)
 
     async with running(tmp_path) as member:
-        member.keyspace.responses = ResponseBudget(8 * 5000)
+        member.keyspace.responses = ResponseBudget(3 * 5000)
         puts = [PutRequest(key=b"k%d" % number, value=b"v" * 200) for number in range(10)]
         await member.request_all(*puts)
         read = RequestOp(request_range=RangeRequest(key=b"k", range_end=b"l"))

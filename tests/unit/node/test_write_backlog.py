@@ -10,7 +10,7 @@ from rusd.api import errors
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import ProposalLimits
 from rusd.node.read_barrier import ReadScope
-from rusd.node.write_backlog import WriteBacklog
+from rusd.node.write_backlog import REQUEST_OVERHEAD_BYTES, WriteBacklog
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.steps import Steps
 from rusd.statemachine.entry import EntryRequest, RequestKind, decode, encode
@@ -73,12 +73,14 @@ async def test_entry_with_many_costly_transactions_is_applied_in_steps(tmp_path:
 
 
 async def test_full_queue_rejects_the_heaviest_client(tmp_path: Path) -> None:
-    async with running(tmp_path, limits=ProposalLimits(max_queued_requests=5)) as member:
+    limits = ProposalLimits(max_queued_bytes=5 * REQUEST_OVERHEAD_BYTES)
+    async with running(tmp_path, limits=limits) as member:
+        member.services.pipeline.memory.resize(0)
         abuser = Connection("abuser")
         other = Connection("other")
         assert [member.put(abuser, tag) for tag in range(6)] == [True] * 5 + [False]
         assert member.put(other, 1)
-        assert abuser.responses == dict.fromkeys((5, 4), errors.REQUEST_TOO_MANY_REQUESTS)
+        assert abuser.responses == dict.fromkeys((5, 4), errors.WRITE_QUEUE_FULL)
         assert isinstance(await other.wait_response(), bytes)
 
 

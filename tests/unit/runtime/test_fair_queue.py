@@ -67,12 +67,9 @@ def test_shed_takes_newest_item_of_largest_user() -> None:
 def test_equal_costs_give_round_robin_on_both_levels() -> None:
     """This is how logins are ordered, by address and user."""
     queue: FairQueue[tuple[Flow, str]] = FairQueue()
-    assert not queue.has_heavier(("c", "ann"))
     for source, jobs in (("a", "root"), "123"), (("b", "ann"), "45"), (("a", "ann"), "67"):
         for job in jobs:
             queue.push(source, (source, job))
-    sources = ("a", "root"), ("a", "ann"), ("a", "bob"), ("b", "ann")
-    assert [queue.has_heavier(each) for each in sources] == [False, False, True, True]
     order = ""
     while len(queue):
         flow, job = queue.pop()

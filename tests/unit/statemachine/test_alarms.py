@@ -17,12 +17,13 @@ from rusd.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
     LeaseGrantRequest,
+    LeaseRevokeRequest,
     PutRequest,
 )
 from rusd.statemachine.alarms import AlarmStore, CorruptError, NoSpaceError
 from rusd.statemachine.entry import RequestKind
 from rusd.wire.grpc import Status
-from tests.support.inprocess_member import MEMBER_ID, running
+from tests.support.inprocess_member import MEMBER_ID, running, until
 
 ACTIVATE = AlarmRequest.ACTIVATE
 DEACTIVATE = AlarmRequest.DEACTIVATE
@@ -84,7 +85,7 @@ async def test_space_quota_raises_cleared_alarm_again_on_next_put(
 
         def quota_of(most: int) -> SpaceQuotaMonitor:
             parts = member.proposer, member.replica, member.keyspace, member.alarms
-            return SpaceQuotaMonitor(*parts, lambda: size, most, member.log)
+            return SpaceQuotaMonitor(*parts, lambda: size, most, lambda: 0, 1, member.log)
 
         assert [quota_of(most).quota_bytes for most in (-1, 0)] == [sys.maxsize, 2 << 30]
         member.consensus.entry_applier.after_entry.unsubscribe(
@@ -144,3 +145,32 @@ async def test_small_space_quota_is_enforced(tmp_path: Path, most: int) -> None:
             if accepted == 190:  # as the periodic flush does on a slow machine
                 member.engine.flush()
         assert 0.5 * most < accepted * len(put.value) < 1.1 * most
+
+
+@pytest.mark.parametrize("filler", ["keys", "leases"])
+async def test_full_memory_raises_nospace_until_the_operator_deletes(
+    tmp_path: Path, filler: str
+) -> None:
+    async with running(tmp_path) as member:
+        member.jobs.space_quota_monitor.max_memory_bytes = 20_000
+
+        async def fill(number: int) -> object:
+            if filler == "keys":
+                return await member.request(PutRequest(key=b"%d" % number + bytes(500)))
+            return await member.request(LeaseGrantRequest(ID=number, TTL=1000))
+
+        count = 1
+        while await fill(count) != errors.NO_SPACE:
+            count += 1
+            assert count < 35
+        assert count > 25
+        recovery = member.jobs._space_quota_recovery
+        assert recovery is not None
+        recovery._poll()
+        await member.proposer.wait_idle()
+        assert NOSPACE in member.alarms
+        await member.request(DeleteRangeRequest(key=b"\0", range_end=b"\0"))
+        await member.request_all(*(LeaseRevokeRequest(ID=number) for number in range(count)))
+        assert member.storage.stored_memory_bytes() == 0
+        await until(lambda: NOSPACE not in member.alarms, "the alarm is cleared")
+        assert not isinstance(await fill(1), Status)

@@ -233,7 +233,7 @@ def test_rejected_transaction_leaves_no_staged_tombstones(
     member: StateMachine, other: StateMachine, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 1)
-    monkeypatch.setattr(rules, "MAX_REREAD_KEYS", 1)
+    monkeypatch.setattr(rules, "MAX_TXN_REVISITED_KEYS", 1)
     assert member.apply(transaction(DELETE_ALL, read_all()), PUT) == [TooManyKeysError]
     other.apply(PUT)
     assert member.hash() == other.hash()

@@ -10,6 +10,7 @@ import pytest
 from rusd.wire.http2 import frames
 from rusd.wire.limits import MIB, ServerLimits
 from rusd.wire.memory_budget import MemoryBudget, MemoryUnavailableError, Reservation
+from rusd.wire.refusals import Limit, Refusals
 from tests.support.inprocess_member import until
 from tests.support.wire.harness import RawClient, dial, prefixed, read_until_closed, serving
 from tests.support.wire.http2.in_memory import InMemoryConnection
@@ -74,6 +75,10 @@ class Consumer:
         self.buffered_bytes = 0
 
 
+def new_budget() -> MemoryBudget:
+    return MemoryBudget(100 * MIB, Refusals(logging.getLogger("wire")))
+
+
 def waiting(budget: MemoryBudget, user: str, size: int) -> Reservation:
     reservation = Reservation(budget, (user, ""))
     with pytest.raises(MemoryUnavailableError):
@@ -83,11 +88,11 @@ def waiting(budget: MemoryBudget, user: str, size: int) -> Reservation:
 
 
 async def test_only_slow_client_is_closed_and_only_for_waiting_work() -> None:
-    budget = MemoryBudget(100 * MIB, logging.getLogger("wire"))
+    budget = new_budget()
     prompt, slow = budget.connections = Consumer("prompt", 50 * MIB), Consumer("slow", 30 * MIB)
 
     def check() -> list[bool]:
-        for _ in range(5):
+        for _ in range(20):
             prompt.transferred_bytes += 10 * MIB
             slow.transferred_bytes += 1000
             budget.check_slow_clients()
@@ -99,9 +104,55 @@ async def test_only_slow_client_is_closed_and_only_for_waiting_work() -> None:
     await until(lambda: small.size_bytes, "the small reservation overtakes")
     assert check() == [True, False]
     assert not large.size_bytes
+    assert budget.refusals.counts[Limit.SLOW_CLIENT] == 1
     prompt.buffered_bytes = 0
     budget.on_usage_changed()
     await until(lambda: large.size_bytes, "the large reservation is granted")
+
+
+async def test_steady_readers_on_slow_links_are_not_closed() -> None:
+    """Socket buffers make their progress visible only every few seconds."""
+    budget = new_budget()
+    readers = [Consumer(str(number), 20 * MIB) for number in range(4)]
+    budget.connections = readers
+    budget.check_slow_clients()
+    reservation = waiting(budget, "a", 20 * MIB)
+    for second in range(1, 200):
+        for reader in readers:
+            reader.transferred_bytes += MIB if second % 10 == 0 else 0
+        budget.check_slow_clients()
+    assert all(reader.buffered_bytes for reader in readers)
+    readers[0].buffered_bytes = 0
+    budget.on_usage_changed()
+    await until(lambda: reservation.size_bytes, "the reservation is granted")
+
+
+async def test_smaller_calls_overtake_a_waiter_any_number_of_times() -> None:
+    budget = new_budget()
+    budget.connections = [Consumer("slow", 80 * MIB)]
+    budget.check_slow_clients()
+    large = waiting(budget, "a", 20 * MIB)
+    for _ in range(30):
+        small = waiting(budget, "b", 5 * MIB)
+        await until(lambda: small.size_bytes, "the small reservation overtakes")  # noqa: B023
+        small.release()
+    assert not large.size_bytes
+
+
+async def test_overtakers_leave_room_for_smaller_calls_and_delay_no_waiter() -> None:
+    budget = new_budget()
+    slow = Consumer("slow", 80 * MIB)
+    budget.connections = [slow]
+    budget.check_slow_clients()
+    large = waiting(budget, "a", 20 * MIB)
+    medium = [waiting(budget, "a", 4 * MIB) for _ in range(10)]
+    await until(lambda: budget.reserved_bytes, "some overtake")
+    small = waiting(budget, "a", MIB)
+    await until(lambda: small.size_bytes, "the small reservation overtakes them all")
+    assert sum(each.size_bytes for each in medium) == 8 * MIB
+    slow.buffered_bytes = 61 * MIB
+    budget.on_usage_changed()
+    await until(lambda: large.size_bytes, "the first waiter fits beside the slow client")
 
 
 async def test_large_upload_gets_no_window_until_memory_is_reserved() -> None:
@@ -126,11 +177,11 @@ async def test_large_headers_of_open_calls_count() -> None:
 
 
 async def test_other_traffic_does_not_let_a_connection_hold_memory_forever() -> None:
-    budget = MemoryBudget(100 * MIB, logging.getLogger("wire"))
+    budget = new_budget()
     modest, hog = budget.connections = Consumer("modest", MIB), Consumer("hog", 80 * MIB)
     budget.check_slow_clients()
     reservation = waiting(budget, "a", 30 * MIB)
-    for _ in range(40):
+    for _ in range(310):
         hog.transferred_bytes += 10 * MIB
         budget.check_slow_clients()
     assert (modest.buffered_bytes, hog.buffered_bytes) == (MIB, 0)
@@ -158,6 +209,6 @@ async def test_waiter_is_woken_by_a_client_that_reads_and_not_by_polling() -> No
     budget.check_slow_clients()
     reservation = waiting(budget, "a", MIB)
     await until(lambda: not budget._is_recheck_scheduled, "no timer remains")
-    assert reservation.is_waiting
+    assert reservation.waiter
     await client.feed(frames.encode_window_update(0, 4 * MIB))
     await until(lambda: reservation.size_bytes, "the reservation is granted")

@@ -12,6 +12,7 @@ from rusd.api.audit.fields import MAX_FIELD_BYTES
 from rusd.api.audit.methods import AUDIT_LEVELS, AuditLevel
 from rusd.api.method_permissions import AccessLevel, access_level_of
 from rusd.auth.simple_tokens import TokenRecord, secret_digest
+from rusd.node.linearizable_read import ReadCallback
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime import replicated_rules as rules
 from rusd.statemachine.entry import RequestKind
@@ -193,14 +194,21 @@ async def test_write_is_recorded_after_its_client_has_cancelled(tmp_path: Path) 
         assert columns(await audited.new_lines(), "user key outcome") == [("root", "k", "ok")]
 
 
-async def test_user_is_known_if_its_token_is_valid_only_at_admission(tmp_path: Path) -> None:
+async def test_user_is_known_if_its_token_is_valid_only_at_admission(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async with audited_member(tmp_path) as audited:
         member = audited.member
+        waiting: list[ReadCallback] = []
+        monkeypatch.setattr(
+            member.consensus.read_barrier, "wait", lambda _, done: waiting.append(done)
+        )
         index = member.replica.applied_index + 1
         member.applier.auth_applier.tokens.add(TokenRecord("root", secret_digest("s"), b""), index)
         call = audited.call(None, "/AuthDisable", token=f"s.{index}")
-        await until(lambda: member.services.authenticator._parked_calls, "the call waits")
+        await until(lambda: waiting, "the call waits")
         await member.propose(RequestKind.PUT, rpc.PutRequest(key=b"k"))
+        waiting.pop()(None)
         await call
         assert columns(await audited.new_lines(), "user outcome") == [("root", "ok")]
 

@@ -1,6 +1,7 @@
 """A transaction's work is bounded by the bytes that it reads, even if it covers few keys."""
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -9,6 +10,7 @@ from rusd.mvcc.execution import txn_executor
 from rusd.mvcc.execution.txn import TxnPlan
 from rusd.mvcc.execution.txn_executor import apply_txn, has_large_compares
 from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime import replicated_rules as rules
 from tests.support.inprocess_member import running
 from tests.support.prefix_quota_requests import put, txn
 
@@ -32,15 +34,31 @@ async def test_txn_that_scans_too_many_bytes_changes_nothing(tmp_path: Path) -> 
     async with running(tmp_path) as member:
         await member.request_all(*_PUTS)
         revision = member.keyspace.revision
-        own_put = rpc.RangeRequest(key=b"z", min_mod_revision=1000)
-        for request in (
-            txn(put(b"z"), *[_FILTER] * 13),
-            txn(put(b"z", 1_400_000), *[own_put] * 100),
-            txn(put(b"z"), *[txn(compare=[_COMPARE] * 100)] * 5),
-        ):
-            assert await member.request(request) == errors.TOO_MANY_OPS
+        scans = txn(put(b"z"), *[txn(compare=[_COMPARE] * 100)] * 5)
+        assert await member.request(scans) == errors.TXN_TOO_COMPLEX
         assert member.keyspace.revision == revision
-        assert (await member.request(txn(put(b"z"), _FILTER))).succeeded
+        own_put = rpc.RangeRequest(key=b"z", min_mod_revision=1000)
+        for request in txn(put(b"z"), *[_FILTER] * 13), txn(put(b"z", 1_400_000), *[own_put] * 100):
+            assert (await member.request(request)).succeeded
+
+
+async def test_txn_is_charged_only_for_the_keys_that_it_visits(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", 1)
+    monkeypatch.setattr(rules, "MAX_TXN_REVISITED_KEYS", 10)
+    async with running(tmp_path) as member:
+        await member.request_all(*(put(b"a%02d" % number) for number in range(50)))
+
+        def read(**options: Any) -> rpc.RangeRequest:
+            return rpc.RangeRequest(key=b"a", range_end=b"b", **options)
+
+        newest = read(limit=1, sort_target="MOD", sort_order="DESCEND")
+        reads = newest, *[read(limit=1), read(count_only=True)] * 5
+        _, *responses = (await member.request(txn(put(b"a+"), *reads))).responses
+        assert {each.response_range.count for each in responses} == {51}
+        assert [kv.key for each in responses for kv in each.response_range.kvs] == [b"a+"] * 6
+        assert await member.request(txn(put(b"a+"), newest, newest)) == errors.TXN_TOO_COMPLEX
 
 
 async def test_write_that_reads_too_much_history_is_applied_without_a_response(

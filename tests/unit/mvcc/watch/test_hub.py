@@ -343,7 +343,7 @@ async def test_slow_watcher_uses_bounded_memory(tmp_path: Path) -> None:
                 for chunk in chunks
             )
             assert chunk_bytes < 10_000
-            assert len(hub._queued_txns) < 10, "slow delivery applies backpressure to writes"
+            assert len(hub._queued_txns) < 10, "events that wait for delivery are bounded"
             if number % 2:
                 await asyncio.sleep(0)
         assert not slow.received
@@ -531,3 +531,39 @@ async def test_watcher_that_waits_for_the_disk_does_not_block_writes(tmp_path: P
         disk.release()
         await until(lambda: watcher.next_revision > keyspace.revision, "the watcher has caught up")
         assert [event.prev_kv.value for _, event in sink.received[watcher]] == keys
+
+
+@pytest.mark.parametrize("capacity", [0, 1_000_000])
+async def test_overlapping_watchers_never_make_a_write_deliver_to_all(
+    tmp_path: Path, capacity: int
+) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        hub = WatchHub(harness.keyspace)
+        heavy = RecordingSink()
+        heavy.capacity = capacity
+        for number in range(100):
+            hub.add(Watcher(number, WatchFilter(b"k", b"l%d" % number), 2, heavy))
+        for _ in range(20):
+            before = hub.events_delivered, hub.unsynced_count
+            put_many(harness, hub, 3, b"v" * 100)
+            assert hub.events_delivered - before[0] < 10
+            assert hub.unsynced_count - before[1] < 10
+            await asyncio.sleep(0)
+        heavy.capacity = 1_000_000
+        hub.on_writable(heavy)
+        await wait_until_synced(hub, heavy)
+        assert [len(seen) for seen in heavy.received.values()] == [60] * 100
+
+
+async def test_congested_stream_keeps_its_unaffected_watchers_synced(tmp_path: Path) -> None:
+    with closing(KeyspaceHarness(tmp_path)) as harness:
+        hub = WatchHub(harness.keyspace)
+        sink = RecordingSink()
+        sink.capacity = 0
+        affected = Watcher(0, WATCH_ALL_KEYS, 2, sink)
+        idle = Watcher(1, WatchFilter(b"x", b"y"), 2, sink)
+        hub.add(affected)
+        hub.add(idle)
+        put_many(harness, hub, 3, b"v")
+        await until(lambda: not hub.is_broadcasting, "the broadcast ends")
+        assert (affected.synced, idle.synced) == (False, True)

@@ -181,7 +181,7 @@ async def test_connection_window_overrun_is_connection_error() -> None:
 
 
 def test_streams_over_limit_get_refused_stream() -> None:
-    with serving(ServerLimits(max_concurrent_streams=3)) as small, RawClient(small.port) as client:
+    with serving(ServerLimits(max_open_streams=3)) as small, RawClient(small.port) as client:
         ids = [client.open("/test.Test/Hold") for _ in range(4)]
         assert client.reset_code(ids[3]) == ErrorCode.REFUSED_STREAM
         client.send(frames.encode_rst_stream(ids[0], ErrorCode.CANCEL))

@@ -51,7 +51,7 @@ async def test_abandoned_calls_count_until_service_responds() -> None:
     """Otherwise a client could have unlimited calls in flight, despite the limit on open
     streams.
     """
-    memory = InMemoryConnection(ServerLimits(max_concurrent_streams=10))
+    memory = InMemoryConnection(ServerLimits(max_open_streams=10))
     held = memory.service.held
     for number in range(1, 41):
         assert memory.transport.reading
@@ -195,17 +195,18 @@ def test_pings_at_allowed_rate_are_accepted_during_call() -> None:
         client.assert_echo_works()
 
 
-def test_incomplete_message_memory_is_bounded() -> None:
-    limits = ServerLimits(max_incomplete_message_bytes=100_000)
+def test_uploads_within_the_granted_windows_are_all_served() -> None:
+    """Their beginnings fill half of the budget. A larger flood is in `test_memory_budget.py`."""
+    limits = ServerLimits(max_total_buffered_bytes=40 << 20, keepalive_min_time=0)
     with serving(limits) as running, RawClient(running.port) as client:
-        ids = [client.open() for _ in range(3)]
-        for stream_id in ids:
-            for _ in range(3):
-                client.data(stream_id, prefixed(bytes(60_000))[:16384], end=False)
-        response = client.read_response(ids[2])
-        assert response.headers["grpc-status"] == "8"
-        client.send(frames.encode_rst_stream(ids[0], ErrorCode.CANCEL))
-        client.assert_echo_works()
+        body = prefixed(bytes(64_000))
+        ids = [client.open("/test.Test/Fail") for _ in range(320)]
+        for start in range(0, len(body), 16_000):
+            for stream_id in ids:
+                client.data(stream_id, body[start : start + 16_000], end=start == 64_000)
+                if stream_id % 100 == 1:
+                    client.sync()  # the connection's window is renewed meanwhile
+        assert "8" not in {client.read_response(each).headers["grpc-status"] for each in ids}
 
 
 def test_large_messages_are_admitted_one_at_a_time() -> None:
