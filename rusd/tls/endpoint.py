@@ -40,7 +40,7 @@ def setup_client_tls(config: Config, log: Logger) -> TlsAcceptor | None:
     TlsError.
     """
     settings = client_tls_config(config)
-    urls = (*config.listen_client_urls, *config.listen_metrics_urls)
+    urls = config.client_facing_urls
     if config.auto_tls:
         settings = _apply_auto_tls(settings, config, urls, log)
     _warn_ignored_settings(settings, urls, log)
