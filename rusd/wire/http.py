@@ -21,6 +21,18 @@ class HttpRequest(NamedTuple):
     """
     body: bytes = b""
 
+    @property
+    def is_websocket_upgrade(self) -> bool:
+        """Whether the request opens a WebSocket (RFC 6455 section 4.1)."""
+        return (
+            self.method == "GET"
+            and self._lists("upgrade", "websocket")
+            and self._lists("connection", "upgrade")
+        )
+
+    def _lists(self, header: str, token: str) -> bool:
+        return token in map(str.strip, self.headers.get(header, "").lower().split(","))
+
 
 class HttpResponse(NamedTuple):
     """A complete HTTP response. The server adds Content-Length, Date and Connection."""

@@ -292,7 +292,7 @@ class InProcessStream:
         """
         if self.head.timeout is not None:
             loop = asyncio.get_running_loop()
-            self._deadline_timer = loop.call_later(self.head.timeout, self._expire)
+            self._deadline_timer = loop.call_later(self.head.timeout, self.fail, _DEADLINE_EXCEEDED)
         handler = method.open(self)
         if not self.closed:
             self._handler = handler
@@ -324,11 +324,12 @@ class InProcessStream:
             if handler is not None:
                 handler.closed()
 
-    def _expire(self) -> None:
+    def fail(self, status: Status) -> None:
+        """Cancels the call like `cancel`, and reports `status` to the observer."""
         if not self.closed:
             observer = self._observer
-            self._abort(Code.DEADLINE_EXCEEDED)
-            observer.finished(_DEADLINE_EXCEEDED)
+            self._abort(status.code)
+            observer.finished(status)
 
     def _close(self, code: int) -> None:
         self.closed = True

@@ -44,6 +44,8 @@ from rusd.wire.http2 import frames
 from tests.fuzz.calls import GrpcMethod
 from tests.support.inprocess_member import WAIT_TIMEOUT_S
 from tests.support.members import free_ports
+from tests.support.wire.websocket import encode_frame as encode_websocket_frame
+from tests.support.wire.websocket import handshake
 
 _CALLS_PER_BURST: Final = 300
 """Calls or HTTP requests per burst: more than one loop iteration should start."""
@@ -296,6 +298,8 @@ def http_bursts(http_paths: Sequence[str]) -> Bursts:
         yield f"POST {path}", [_http_request("POST", path, b"{}")] * _CALLS_PER_BURST
         if route.client_streaming:
             yield f"messages in {path}", [_http_request("POST", path, b"{}" * _STREAM_BURST_BYTES)]
+            frames = encode_websocket_frame(b"{}") * _STREAM_BURST_BYTES
+            yield f"WebSocket messages in {path}", [handshake(path), frames]
     for path in http_paths:
         yield f"GET {path}", [_http_request("GET", path)] * _CALLS_PER_BURST
 

@@ -3,8 +3,8 @@
 Both checks protect against web pages in an administrator's browser: one whose host name an attacker
 has pointed at 127.0.0.1 (DNS rebinding, CVE-2018-5702), and one from a foreign origin (CORS).
 
-Browsers send an Origin header with every POST. Programs such as curl send none, and are not subject
-to the origin check.
+Browsers send an Origin header with every POST and WebSocket handshake. Programs such as curl send
+none, and are not subject to the origin check.
 """
 
 import ipaddress
@@ -36,8 +36,10 @@ This requirement has been added to help prevent "DNS Rebinding" attacks (CVE-201
 
 _SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 """HTTP methods that are exempt from the Origin check. They change nothing, and a page from another
-origin cannot read their responses.
+origin cannot read their responses. Neither holds for the GET that opens a WebSocket.
 """
+_BROWSER_HANDSHAKE_HEADERS: Final = frozenset(("user-agent", "cache-control", "pragma"))
+"""Headers that browsers send with every WebSocket handshake, and that a page cannot remove."""
 _PERMISSION_DENIED: Final = 7
 
 
@@ -80,10 +82,12 @@ class HostAndCorsFilter:
         allowed = self._allowed_origin(origin)
         if allowed is not None:
             exchange.headers += [*_CORS_HEADERS, ("Access-Control-Allow-Origin", allowed)]
-        elif origin is not None and request.method not in _SAFE_METHODS:
+        elif origin is not None and (
+            request.method not in _SAFE_METHODS or request.is_websocket_upgrade
+        ):
             authority = request.headers.get("host", "")
             if not _is_same_origin(origin, authority) or not (
-                exchange.secure or self._is_trusted_host(host)
+                exchange.secure or self._is_trusted_host(host) or _is_websocket_library(request)
             ):
                 exchange.respond(_cors_rejection(origin))
                 return
@@ -121,6 +125,15 @@ def _is_same_origin(origin: str, authority: str) -> bool:
     add TLS.
     """
     return bool(authority) and origin.partition("://")[2] == authority
+
+
+def _is_websocket_library(request: HttpRequest) -> bool:
+    """Returns whether a request is a WebSocket handshake that no browser would send.
+
+    Libraries such as websocket-client send the server's own address as the Origin. With a DNS name,
+    that looks like DNS rebinding.
+    """
+    return request.is_websocket_upgrade and _BROWSER_HANDSHAKE_HEADERS.isdisjoint(request.headers)
 
 
 def _cors_rejection(origin: str) -> HttpResponse:

@@ -24,6 +24,14 @@ class BadJsonError(Exception):
     """A request body is not valid JSON, or does not match the request's message type."""
 
 
+class IncompleteJsonError(BadJsonError):
+    """A request body ends between two tokens of a request, of which `text` is the beginning."""
+
+    def __init__(self, reason: str, text: str) -> None:
+        super().__init__(reason)
+        self.text = text
+
+
 class _JsonObject(list[tuple[str, Any]]):
     """A JSON object as a list of (name, value) pairs, which preserves duplicate names."""
 
@@ -92,6 +100,8 @@ def _decode_message(descriptor: Descriptor, text: str, position: int) -> tuple[b
         value, end = _decoder.raw_decode(text, position)
         text[position:end].encode()
     except json.JSONDecodeError as error:
+        if error.pos == len(text):
+            raise IncompleteJsonError(str(error), text[position:]) from None
         raise BadJsonError(str(error)) from None
     except UnicodeEncodeError:
         raise BadJsonError("invalid UTF-8 in string") from None

@@ -1,25 +1,34 @@
-"""The JSON gateway: translates HTTP requests under /v3/ into calls of the gRPC services."""
+"""The JSON gateway: translates HTTP requests and WebSockets under /v3/ into gRPC calls."""
 
 from __future__ import annotations
 
 import asyncio
+import re
 from collections import deque
 from collections.abc import Callable, Iterator
 from concurrent.futures import Executor
 from functools import partial
+from itertools import islice
 from time import monotonic
 from types import MappingProxyType
 from typing import Final, TypeVar
 
 from google.protobuf.descriptor import Descriptor
 
-from rusd.api.http.decode import BadJsonError, decode_first_request, decode_requests
+from rusd.api.http.decode import (
+    BadJsonError,
+    IncompleteJsonError,
+    decode_first_request,
+    decode_requests,
+)
 from rusd.api.http.encode import dumps, error_json, to_json, to_json_chunks, to_json_line
 from rusd.api.http.routes import ROUTES, GatewayRoute
 from rusd.api.http.status import HTTP_STATUS
 from rusd.runtime.steps import TimeSlice
 from rusd.wire.grpc import Code, Status, parse_timeout
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
+from rusd.wire.http1.connection import Http1Exchange
+from rusd.wire.http1.websocket import WebSocket
 from rusd.wire.inprocess import CallHandle, InProcessChannel, InProcessPeer, InProcessStream
 from rusd.wire.memory_budget import (
     Reservation,
@@ -33,6 +42,7 @@ _JSON_CONTENT_TYPE: Final = "application/json"
 _JSON_CONTENT_TYPE_HEADER: Final = ("Content-Type", _JSON_CONTENT_TYPE)
 _METADATA_HEADER_PREFIX: Final = "grpc-metadata-"
 _OK_HEADERS: Final[HeaderFields] = (("Grpc-Metadata-Content-Type", "application/grpc"),)
+_search_token_cookie: Final = re.compile(r'(?:^|[;,]) *token="?([^";, ]*)').search
 _MAX_INLINE_JSON_BYTES: Final = 32 * 1024
 """The largest message that is converted to or from JSON on the event loop, which takes about a
 millisecond. Larger ones are converted on a thread.
@@ -61,6 +71,10 @@ class JsonGateway:
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Translates one HTTP request into a gRPC call, and writes its result to `exchange`."""
+        if request.is_websocket_upgrade and isinstance(exchange, Http1Exchange):
+            exchange = websocket = WebSocket(exchange, self._channel.scheduler)
+            websocket.accept(request, _websocket_subprotocol(request))
+            request = _websocket_request_as_post(request)
         # The prefix used before etcd 3.4, which 3.5 still accepts.
         route = ROUTES.get(request.path.replace("/v3beta/", "/v3/", 1))
         if route is None:
@@ -73,8 +87,11 @@ class JsonGateway:
             except ValueError:
                 text = f"invalid grpc-timeout: {request.headers.get('grpc-timeout')}"
                 respond_with_error(exchange, Status(Code.INVALID_ARGUMENT, text))
+                return
+            if isinstance(exchange, WebSocket):
+                exchange.receive(partial(self._parse_body, route, head, exchange))
             else:
-                self._parse_body(route, head, request.body, exchange)
+                self._parse_body(route, head, exchange, request.body)
 
     def hold(self, exchange: HttpExchange, size_bytes: int) -> Reservation:
         """Counts a response that waits for its conversion towards the memory budget."""
@@ -94,15 +111,26 @@ class JsonGateway:
         future = self._loop.run_in_executor(self._executor, convert)
         future.add_done_callback(lambda ended: on_done(ended.result()))
 
-    def _parse_body(
-        self, route: GatewayRoute, head: RequestHeaders, body: bytes, exchange: HttpExchange
-    ) -> None:
-        parser = RequestBodyParser(
-            route.request_type,
-            body,
-            self._max_message_bytes,
-            client_streaming=route.client_streaming,
+    def new_parser(
+        self, route: GatewayRoute, exchange: HttpExchange, body: bytes
+    ) -> RequestBodyParser:
+        """Returns a parser for a request body, or for one message if `exchange` is a WebSocket."""
+        is_websocket = isinstance(exchange, WebSocket)
+        if is_websocket:  # as in etcd, its messages are the lines of one body
+            requests = decode_requests(route.request_type, body + b"\n")
+            requests = requests if route.client_streaming else islice(requests, 1)
+        elif route.client_streaming:
+            requests = decode_requests(route.request_type, body)
+        else:
+            requests = _first_request_only(route.request_type, body)
+        return RequestBodyParser(
+            requests, len(body), self._max_message_bytes, may_continue=is_websocket
         )
+
+    def _parse_body(
+        self, route: GatewayRoute, head: RequestHeaders, exchange: HttpExchange, body: bytes
+    ) -> None:
+        parser = self.new_parser(route, exchange, body)
         self.run_conversion(
             parser.size_bytes,
             parser.parse_more,
@@ -118,12 +146,18 @@ class JsonGateway:
     ) -> None:
         if exchange.is_finished:
             return  # the client disconnected while its request was read
+        if isinstance(exchange, WebSocket):
+            if body.error is None and not body.messages:
+                exchange.receive(partial(self._parse_body, route, head, exchange), body.remainder)
+                return
+            if not route.client_streaming:
+                exchange.discard_messages()
         if body.error is not None and not body.messages:
             respond_with_error(exchange, body.error)
         elif not self._channel.has_method(route.method):
             respond_with_error(exchange, _unknown_method_status(route))
         elif route.server_streaming:
-            _StreamResponder(self, exchange, route.response_type).open(self._channel, head, body)
+            _StreamResponder(self, exchange, route).open(self._channel, head, body)
         else:
             responder = _UnaryResponder(self, exchange, route.response_type)
             # Pass the address on, so that one client's password guesses do not delay others'
@@ -138,18 +172,21 @@ class RequestBodyParser:
     """
 
     def __init__(
-        self, descriptor: Descriptor, body: bytes, max_message_bytes: int, *, client_streaming: bool
+        self,
+        requests: Iterator[bytes],
+        size_bytes: int,
+        max_message_bytes: int,
+        *,
+        may_continue: bool,
     ) -> None:
-        """Prepares to parse `body` as messages of the protobuf type `descriptor`. Unless
-        `client_streaming` is set, only the first message is parsed.
+        """`requests` lazily decodes a body of `size_bytes`. With `may_continue`, an incomplete last
+        request is no error, and is kept in `remainder`.
         """
-        self._unparsed = (
-            decode_requests(descriptor, body)
-            if client_streaming
-            else _first_request_only(descriptor, body)
-        )
+        self._unparsed = requests
         self._max_message_bytes = max_message_bytes
-        self.size_bytes = len(body)
+        self._may_continue = may_continue
+        self.size_bytes = size_bytes
+        self.remainder = b""
         self.messages: deque[bytes] = deque()
         """Messages that are parsed but not yet consumed."""
         self.error: Status | None = None
@@ -171,29 +208,36 @@ class RequestBodyParser:
                 if time_slice.is_over():
                     return
         except BadJsonError as error:
-            self.error = Status(Code.INVALID_ARGUMENT, f"invalid JSON: {error}")
+            if self._may_continue and isinstance(error, IncompleteJsonError):
+                self.remainder = error.text.encode("utf-8", "surrogateescape")
+            else:
+                self.error = Status(Code.INVALID_ARGUMENT, f"invalid JSON: {error}")
         self.is_exhausted = True
 
 
 class _RequestFeeder:
-    """Passes the messages of an HTTP request body to a streaming gRPC service. It pauses while the
-    client is not reading the responses.
+    """Passes the requests of an HTTP body or a WebSocket to a streaming gRPC service. It pauses
+    while the client is not reading the responses.
     """
 
     def __init__(
         self,
         gateway: JsonGateway,
+        route: GatewayRoute,
+        exchange: HttpExchange,
         body: RequestBodyParser,
         stream: InProcessStream,
         scheduler: RoundRobinScheduler,
     ) -> None:
         self._gateway = gateway
+        self._route = route
+        self._exchange = exchange
         self._body = body
         self.stream = stream
         self._scheduler = scheduler
         self._is_paused = False
         """Whether no messages may be passed to the service: either more of the request body is
-        being parsed, or the whole body has been delivered.
+        being received or parsed, or the whole body has been delivered.
         """
 
     def resume(self) -> None:
@@ -216,12 +260,27 @@ class _RequestFeeder:
         if body.messages:
             return True
         self._is_paused = True
-        if body.is_exhausted:
+        exchange = self._exchange
+        if not body.is_exhausted:
+            self._parse_more()
+        elif body.error is not None and body.error.code == Code.RESOURCE_EXHAUSTED:
+            stream.fail(body.error)
+        elif not isinstance(exchange, WebSocket):
             # As in etcd, invalid JSON ends the request stream but not the response stream.
             stream.half_close()
+        elif body.error is None and self._route.client_streaming:
+            exchange.receive(self._on_websocket_message, body.remainder)
         else:
-            self._gateway.run_conversion(body.size_bytes, body.parse_more, self._on_parsed)
+            exchange.discard_messages()
+            stream.half_close()
         return False
+
+    def _on_websocket_message(self, message: bytes) -> None:
+        self._body = self._gateway.new_parser(self._route, self._exchange, message)
+        self._parse_more()
+
+    def _parse_more(self) -> None:
+        self._gateway.run_conversion(self._body.size_bytes, self._body.parse_more, self._on_parsed)
 
     def _on_parsed(self, _: None) -> None:
         self._is_paused = False
@@ -294,10 +353,10 @@ class _StreamResponder:
     an error.
     """
 
-    def __init__(self, gateway: JsonGateway, exchange: HttpExchange, response: Descriptor) -> None:
+    def __init__(self, gateway: JsonGateway, exchange: HttpExchange, route: GatewayRoute) -> None:
         self._gateway = gateway
         self._exchange = exchange
-        self._response_type = response
+        self._route = route
         self._feeder: _RequestFeeder | None = None
         self._headers_sent = False
         self._queued_messages: deque[bytes] = deque()
@@ -312,8 +371,10 @@ class _StreamResponder:
         self, channel: InProcessChannel, head: RequestHeaders, body: RequestBodyParser
     ) -> None:
         stream = channel.stream(head, self, InProcessPeer(remote=self._exchange.remote))
-        self._feeder = requests = _RequestFeeder(self._gateway, body, stream, channel.scheduler)
-        requests.resume()
+        self._feeder = _RequestFeeder(
+            self._gateway, self._route, self._exchange, body, stream, channel.scheduler
+        )
+        self._feeder.resume()
 
     # Called by the service.
 
@@ -340,8 +401,8 @@ class _StreamResponder:
 
     def writable(self) -> None:
         if self._feeder is not None and not self.congested:
+            self._feeder.resume()  # first, or a busy watch would keep its cancellation waiting
             self._feeder.stream.notify_writable()
-            self._feeder.resume()
 
     def _add_queued(self, size: int) -> None:
         self._reservation.resize(self._reservation.size_bytes + size)
@@ -353,7 +414,7 @@ class _StreamResponder:
             self._is_converting = True
             self._gateway.run_conversion(
                 len(message),
-                partial(to_json_line, self._response_type, message),
+                partial(to_json_line, self._route.response_type, message),
                 partial(self._write_line, len(message)),
             )
         if self._final_status and not self._is_converting:
@@ -393,6 +454,27 @@ def respond_with_error(exchange: HttpExchange, status: Status) -> None:
 
 def _first_request_only(descriptor: Descriptor, body: bytes) -> Iterator[bytes]:
     yield decode_first_request(descriptor, body)
+
+
+def _websocket_subprotocol(request: HttpRequest) -> str | None:
+    """Returns the subprotocol to confirm. Browsers require one if they have offered any."""
+    offered = request.headers.get("sec-websocket-protocol", "")
+    return "Bearer" if offered.startswith("Bearer") else None
+
+
+def _websocket_request_as_post(request: HttpRequest) -> HttpRequest:
+    """Returns the POST that a WebSocket handshake stands for.
+
+    A browser cannot set Authorization on a handshake. So as in etcd, the token may be the cookie
+    `token`, or else follow the subprotocol "Bearer".
+    """
+    headers = dict(request.headers)
+    token = headers.get("sec-websocket-protocol", "").partition("Bearer,")[2].strip()
+    if cookie := _search_token_cookie(headers.get("cookie", "")):
+        token = cookie[1]
+    if token:
+        headers["authorization"] = f"Bearer {token}"
+    return request._replace(method="POST", headers=headers)
 
 
 def _grpc_request_headers(route: GatewayRoute, request: HttpRequest) -> RequestHeaders:

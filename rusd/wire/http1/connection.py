@@ -34,6 +34,24 @@ class Http1ConnectionOwner(Protocol):
         """Callback for reporting newly buffered bytes to the memory budget."""
 
 
+class UpgradedProtocol(HttpStreamListener, Protocol):
+    """The protocol that takes over a connection after "101 Switching Protocols"."""
+
+    @property
+    def wants_input(self) -> bool:
+        """Whether `feed` may be called. Once it may again, call `Http1Exchange.resume_input`."""
+
+    @property
+    def buffered_bytes(self) -> int:
+        """Approximate bytes of input that the protocol holds."""
+
+    def feed(self, data: bytes) -> None:
+        """Processes bytes from the client."""
+
+    def drain(self) -> None:
+        """Ends the exchange unless a call is in flight, because the server is shutting down."""
+
+
 class Http1Exchange:
     """Sends the response to one HTTP/1.1 request. Implements `HttpExchange`."""
 
@@ -48,6 +66,7 @@ class Http1Exchange:
         """Size of the request body in bytes. It counts towards the memory limit until the response
         is complete, because the handler may keep the body that long.
         """
+        self.max_body_bytes = connection.limits.max_http1_body_bytes
         self._connection: Http1Connection | None = connection
         self._is_head_request = parsed.request.method == "HEAD"
         self._chunked = parsed.minor_version == "1"
@@ -93,6 +112,25 @@ class Http1Exchange:
             self.keep_alive = False
         self._pending_head = self._encode_head(connection, status, fields)
         asyncio.get_running_loop().call_soon(self._send_head)
+
+    def switch_protocols(self, headers: HeaderFields, protocol: UpgradedProtocol) -> None:
+        """Responds with 101, and passes all further input to `protocol`. `write` then sends raw
+        bytes, and `end` closes the connection.
+        """
+        connection = self._connection
+        if connection is None or self.is_streaming:
+            return
+        self.is_streaming = True
+        self.keep_alive = True
+        self._chunked = False
+        self.listener = protocol
+        connection.write(self._encode_head(connection, 101, headers))
+        connection.upgrade(protocol)
+
+    def resume_input(self) -> None:
+        """Continues to feed the `UpgradedProtocol`, if it wants input."""
+        if self._connection is not None:
+            self._connection.process_input()
 
     def _send_head(self) -> None:
         """Sends a streamed response's status line and headers, unless they were already sent with
@@ -157,6 +195,10 @@ class Http1Connection(asyncio.Protocol):
     """Maximum bytes passed to the HTTP parser at a time. This bounds how many pipelined requests
     are parsed and queued at once.
     """
+    MAX_UPGRADED_PARSE_BYTES: Final = 2048
+    """Maximum bytes passed to an `UpgradedProtocol` at a time. As many bytes of empty WebSocket
+    frames take about a millisecond.
+    """
     MIN_BYTES_PER_SECOND: Final = 1024
     """Minimum average upload rate of a request. A request may take `handshake_timeout` plus one
     second for every this many bytes received, after which the connection is closed.
@@ -176,7 +218,7 @@ class Http1Connection(asyncio.Protocol):
         self._handler = handler
         self._scheduler = scheduler
         self._owner = owner
-        self._limits = limits
+        self.limits = limits
         self._log = log
         self._transport: asyncio.Transport | None = None
         self._unparsed_input = b""
@@ -187,6 +229,7 @@ class Http1Connection(asyncio.Protocol):
         connection.
         """
         self._exchange: Http1Exchange | None = None
+        self._upgraded: UpgradedProtocol | None = None
         self._timeout_started_at = monotonic()
         self._bytes_received_and_written = 0
         self._responses_sent = 0
@@ -212,7 +255,7 @@ class Http1Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         self.secure = transport.get_extra_info("ssl_object") is not None
         self.remote = remote_address(transport)
-        limits = self._limits
+        limits = self.limits
         self._transport.set_write_buffer_limits(limits.stream_high_water, limits.stream_low_water)
         self._owner.add_connection(self)
 
@@ -223,6 +266,7 @@ class Http1Connection(asyncio.Protocol):
         self._parser.close()
         exchange = self._exchange
         self._exchange = None
+        self._upgraded = None
         if exchange is not None:
             exchange.on_connection_lost()
         self._owner.remove_connection(self)
@@ -235,7 +279,7 @@ class Http1Connection(asyncio.Protocol):
         self._owner.on_buffered(len(data))
         self._bytes_received_and_written += len(data)
         self._unparsed_input = self._unparsed_input + data if self._unparsed_input else data
-        self._process_requests()
+        self.process_input()
 
     def eof_received(self) -> bool:
         """Handles the client's half-close. Returns whether to keep the connection open for writing.
@@ -245,7 +289,7 @@ class Http1Connection(asyncio.Protocol):
         it closes.
         """
         self._saw_eof = True
-        self._process_requests()
+        self.process_input()
         return not self._closing and not self._is_request_abandoned
 
     @property
@@ -267,14 +311,16 @@ class Http1Connection(asyncio.Protocol):
         """Resumes the streamed response and request handling after the write buffer has drained."""
         self.write_paused = False
         self._owner.on_buffered(0)
+        if self._upgraded is not None:
+            self.process_input()  # first, or a long response would keep a ping waiting
         exchange = self._exchange
         if exchange is not None and exchange.listener is not None:
             exchange.listener.writable()
-        self._process_requests()
+        self.process_input()
 
     # --- requests ----------------------------------------------------------------------------
 
-    def _process_requests(self) -> None:
+    def process_input(self) -> None:
         """Handles buffered requests in order. Stops when a handler returns before completing its
         response, or when this event loop iteration's time slice is used up.
         """
@@ -301,7 +347,11 @@ class Http1Connection(asyncio.Protocol):
         self._update_reading()
 
     def _has_work(self) -> bool:
-        if self._closing or self.write_paused or self._exchange is not None:
+        if self._closing or self.write_paused:
+            return False
+        if self._upgraded is not None:
+            return bool(self._unparsed_input) and self._upgraded.wants_input
+        if self._exchange is not None:
             return False
         return bool(self._parser.requests or self._unparsed_input or self._error_response)
 
@@ -319,20 +369,33 @@ class Http1Connection(asyncio.Protocol):
     def _process_next(self) -> None:
         """Starts the next complete request, or parses more bytes."""
         parser = self._parser
-        if parser.requests:
+        if self._upgraded is not None:
+            self._upgraded.feed(self._take_input(self.MAX_UPGRADED_PARSE_BYTES))
+        elif parser.requests:
             self._start_request(parser.requests.popleft())
         elif self._error_response is not None:
             self._reject_request(self._error_response)
         else:
-            data = self._unparsed_input[: self.MAX_PARSE_BYTES]
-            self._unparsed_input = self._unparsed_input[self.MAX_PARSE_BYTES :]
             try:
-                parser.feed(data)
+                unparsed = parser.feed(self._take_input(self.MAX_PARSE_BYTES))
+                self._unparsed_input = unparsed + self._unparsed_input
             except HttpParseError as error:
                 self._error_response = error.response
             if parser.expects_continue and not parser.requests and self._error_response is None:
                 parser.expects_continue = False
                 self.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+
+    def _take_input(self, max_bytes: int) -> bytes:
+        data = self._unparsed_input[:max_bytes]
+        self._unparsed_input = self._unparsed_input[max_bytes:]
+        return data
+
+    def upgrade(self, protocol: UpgradedProtocol) -> None:
+        """Passes all further input to `protocol`. For `Http1Exchange` only."""
+        self._upgraded = protocol
+        if self.draining:
+            protocol.drain()
+        self.process_input()
 
     def _start_request(self, parsed: ParsedRequest) -> None:
         exchange = self._exchange = Http1Exchange(self, parsed)
@@ -359,10 +422,27 @@ class Http1Connection(asyncio.Protocol):
         self._exchange = None
         self._timeout_started_at = monotonic()
         self._responses_sent += 1
-        if exchange.keep_alive:
-            self._process_requests()
+        if self._upgraded is not None:
+            self._close_upgraded()
+        elif exchange.keep_alive:
+            self.process_input()
         elif self._error_response is None:
             self.close()
+
+    def _close_upgraded(self) -> None:
+        """Half-closes the connection, and leaves it idle until the client closes it.
+
+        A slow client may still send pings while it reads the rest. A closed socket would respond
+        with a reset, which discards the unread data.
+        """
+        self._upgraded = None
+        self._closing = True
+        self._unparsed_input = b""
+        transport = self._transport
+        if self.draining or self._saw_eof:
+            self.close()
+        elif transport is not None and half_close_transport(transport):
+            transport.resume_reading()
 
     def _close_lingering(self) -> None:
         """Closes the connection after giving the client time to read the response."""
@@ -389,9 +469,14 @@ class Http1Connection(asyncio.Protocol):
         transport = self._transport
         if transport is None or transport.is_closing() or self._closing or self._saw_eof:
             return
-        is_backlogged = len(self._unparsed_input) > self._limits.max_http1_head_bytes
+        is_backlogged = len(self._unparsed_input) > self.limits.max_http1_head_bytes
         exchange = self._exchange
-        if is_backlogged and exchange is not None and exchange.is_streaming:
+        if self._upgraded is not None:
+            if len(self._unparsed_input) > self.MAX_PARSE_BYTES:
+                transport.pause_reading()
+            else:
+                transport.resume_reading()
+        elif is_backlogged and exchange is not None and exchange.is_streaming:
             self._log.info(
                 "closing connection: too many requests pipelined behind a streamed response"
             )
@@ -414,6 +499,8 @@ class Http1Connection(asyncio.Protocol):
             return 0
         unsent = self._transport.get_write_buffer_size()
         request_bytes = self._exchange.request_bytes if self._exchange is not None else 0
+        if self._upgraded is not None:
+            request_bytes += self._upgraded.buffered_bytes
         return len(self._unparsed_input) + self._parser.pending_bytes + request_bytes + unsent
 
     @property
@@ -427,7 +514,7 @@ class Http1Connection(asyncio.Protocol):
             self.close()
         if self._exchange is not None or self.write_paused:
             return
-        limits = self._limits
+        limits = self.limits
         parser = self._parser
         if self._responses_sent and parser.is_idle and not self._unparsed_input:
             timeout = limits.idle_http1_timeout
@@ -439,7 +526,9 @@ class Http1Connection(asyncio.Protocol):
     def drain(self) -> None:
         """Closes the connection after the in-flight request, if any, has completed."""
         self.draining = True
-        if self._exchange is None and self._parser.is_idle and not self._unparsed_input:
+        if self._upgraded is not None:
+            self._upgraded.drain()
+        elif self._exchange is None and self._parser.is_idle and not self._unparsed_input:
             self.close()
 
     def close(self) -> None:

@@ -62,33 +62,42 @@ class RequestParser:
         """
         del self._parser
 
-    def feed(self, data: bytes) -> None:
-        """Parses `data` and queues complete requests. Raises HttpParseError for invalid input."""
+    def feed(self, data: bytes) -> bytes:
+        """Parses `data` and queues complete requests. Raises HttpParseError for invalid input.
+
+        Returns the bytes after a WebSocket upgrade. They are HTTP only if its handler declines.
+        """
         self.pending_bytes += len(data)
-        self._parse(data)
+        unparsed = self._parse(data)
         if self._in_head and self.pending_bytes > self._limits.max_http1_head_bytes:
             raise HttpParseError(431, "request head too large")
+        return unparsed
 
-    def _parse(self, data: bytes) -> None:
+    def _parse(self, data: bytes) -> bytes:
         try:
             self._parser.feed_data(data)
         except httptools.HttpParserUpgrade as upgrade:
-            self._parse(self._head_without_upgrade() + data[upgrade.args[0] :])
+            self._parser = httptools.HttpRequestParser(self)
+            rest = data[upgrade.args[0] :]
+            request = self.requests[-1].request
+            if request.is_websocket_upgrade and not _announces_body(request):
+                return rest
+            return self._parse(self._head_without_upgrade() + rest)
         except httptools.HttpParserCallbackError as error:
             if isinstance(error.__context__, HttpParseError):
                 raise error.__context__ from None
             raise
         except httptools.HttpParserError as error:
             raise HttpParseError(400, f"malformed request: {error}") from None
+        return b""
 
     def _head_without_upgrade(self) -> bytes:
         """Removes the last parsed request from the queue, and returns its request line and headers
         re-encoded without the Upgrade header, to be parsed again.
 
-        The server ignores protocol upgrades, as it may, but the llhttp parser stops at such a
-        request.
+        The server ignores upgrades to protocols other than WebSocket, as it may, but the llhttp
+        parser stops at such a request.
         """
-        self._parser = httptools.HttpRequestParser(self)
         request = self.requests.pop().request
         target = self._last_target
         fields = [
@@ -157,6 +166,11 @@ class RequestParser:
         self.is_idle = True
         self.expects_continue = False
         self._reset()
+
+
+def _announces_body(request: HttpRequest) -> bool:
+    headers = request.headers
+    return "transfer-encoding" in headers or int(headers.get("content-length", "0")) > 0
 
 
 def _split_target(target: bytes) -> tuple[str, str]:

@@ -161,3 +161,28 @@ def test_whitelisted_host_is_trusted_as_same_origin() -> None:
             hosts=hosts, origins=(), origin="http://my.example", host="my.example"
         )
         assert found.status == status
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"host": "etcd.example"}, 200),
+        ({"host": "etcd.example", "origin": "http://etcd.example"}, 200),
+        ({"host": "10.0.0.1", "origin": "http://10.0.0.1", "user-agent": "Mozilla/5.0"}, 200),
+        ({"host": "10.0.0.1", "origin": "http://allowed", "user-agent": "Mozilla/5.0"}, 200),
+        ({"host": "10.0.0.1", "origin": "http://evil.example"}, 403),
+        ({"host": "10.0.0.1", "origin": "null"}, 403),
+        ({"host": "evil.example", "origin": "http://evil.example", "user-agent": "M"}, 403),
+        ({"host": "evil.example", "origin": "http://evil.example", "pragma": "no-cache"}, 403),
+    ],
+    ids=["program", "library", "own page", "--cors", "foreign", "sandbox", "rebinding", "no agent"],
+)
+def test_websocket_handshake_is_subject_to_origin_check(
+    headers: dict[str, str], status: int
+) -> None:
+    host_filter = HostAndCorsFilter((), ["http://allowed"], gateway_handler, fallback_handler)
+    fields = {"connection": "Upgrade", "upgrade": "websocket", **headers}
+    exchange = RecordingExchange()
+    host_filter.handle(HttpRequest("GET", "/v3/watch", headers=fields), exchange)
+    assert exchange.response is not None
+    assert exchange.response.status == status
