@@ -9,8 +9,10 @@ none, and are not subject to the origin check.
 
 import ipaddress
 import json
+import re
 from collections.abc import Collection
 from typing import Final
+from urllib.parse import quote
 
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 
@@ -93,6 +95,8 @@ class HostAndCorsFilter:
                 return
         if request.method == "OPTIONS":
             exchange.respond(HttpResponse(200, b"", ""))
+        elif "//" in request.path:
+            exchange.respond(_redirect_without_empty_segments(request))
         elif request.path.startswith(("/v3/", "/v3beta/")) and self._gateway is not None:
             self._gateway(request, exchange)
         else:
@@ -134,6 +138,14 @@ def _is_websocket_library(request: HttpRequest) -> bool:
     that looks like DNS rebinding.
     """
     return request.is_websocket_upgrade and _BROWSER_HANDSHAKE_HEADERS.isdisjoint(request.headers)
+
+
+def _redirect_without_empty_segments(request: HttpRequest) -> HttpResponse:
+    """Redirects as etcd does. An endpoint that is configured with a trailing slash needs it."""
+    location = quote(re.sub("/+", "/", request.path))
+    if request.query:
+        location += "?" + quote(request.query, safe="%&=+")
+    return HttpResponse(307, headers=(("Location", location),))
 
 
 def _cors_rejection(origin: str) -> HttpResponse:

@@ -70,6 +70,15 @@ def test_only_v3_paths_reach_the_gateway(path: str, expected: bytes) -> None:
 
 
 @pytest.mark.parametrize(
+    ("path", "location"),
+    [("//v3//kv/range", "/v3/kv/range"), ("//\\evil.example\r\n", "/%5Cevil.example%0D%0A")],
+)
+def test_repeated_slashes_are_redirected_within_the_host(path: str, location: str) -> None:
+    response, _ = send_request(path)
+    assert (response.status, response.headers) == (307, (("Location", location),))
+
+
+@pytest.mark.parametrize(
     ("host", "allowed"),
     [
         ("good", True),
