@@ -54,6 +54,8 @@ if TYPE_CHECKING:
 
 _DRAIN_TIMEOUT_S: Final = 5.0
 """How long in-flight calls may continue during a graceful shutdown."""
+_JSON_BYTES_PER_TXN_OP: Final = 1024
+"""The field names of a compare, a success and a failure operation in JSON, with all fields."""
 
 
 class Listeners:
@@ -374,9 +376,8 @@ def _client_http_handler(
     def load() -> Callable[[], HttpHandler]:
         from rusd.api.http.gateway import JsonGateway
 
-        return lambda: (
-            JsonGateway(channel, thread, config.max_request_bytes + GRPC_OVERHEAD_BYTES).handle
-        )
+        max_message_bytes = config.max_request_bytes + GRPC_OVERHEAD_BYTES
+        return lambda: JsonGateway(channel, thread, max_message_bytes, config.max_txn_ops).handle
 
     def failed(error: Exception) -> None:
         log.error("failed to load the JSON gateway", error=error)
@@ -451,8 +452,9 @@ async def _serve_at(
 def _server_limits(config: Config) -> ServerLimits:
     return ServerLimits(
         max_message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
-        # JSON makes a message at least a third longer.
-        max_http1_body_bytes=2 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES),
+        # Base64 makes a message a third longer, and JSON names each field of each operation.
+        max_http1_body_bytes=2 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES)
+        + _JSON_BYTES_PER_TXN_OP * config.max_txn_ops,
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_min_time=config.grpc_keepalive_min_time,
         keepalive_interval=config.grpc_keepalive_interval,

@@ -407,6 +407,20 @@ def test_oversized_body_gets_http_413(subject: Member) -> None:
     wait_for(gets_response, 5, "a response instead of a connection reset")
 
 
+def test_transaction_within_raised_max_txn_ops_is_served(
+    start_member: StartMember, etcd_command: tuple[str, ...], subject_command: tuple[str, ...]
+) -> None:
+    """The request has 100,000 commas in over 4 MiB of JSON, but is small as protobuf."""
+    defaults = dict.fromkeys(("limit", "revision", "sort_order", "sort_target"), 0)
+    for bound in ("min_mod", "max_mod", "min_create", "max_create"):
+        defaults[f"{bound}_revision"] = 0
+    operation = {"request_range": {"key": FOO, "range_end": "", **defaults}}
+    body = json.dumps({"failure": [operation] * 10_000}, indent=5)
+    assert len(body) > 4_400_000
+    for command in (etcd_command, subject_command):
+        assert post(start_member(command, "--max-txn-ops=10000"), "/v3/kv/txn", body).status == 200
+
+
 def test_disabled_gateway_responds_like_etcd(
     start_member: StartMember, etcd_command: tuple[str, ...], subject_command: tuple[str, ...]
 ) -> None:

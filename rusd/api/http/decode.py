@@ -48,7 +48,8 @@ def _reject_constant(name: str) -> NoReturn:
 
 
 _decoder: Final = json.JSONDecoder(
-    object_pairs_hook=_JsonObject,
+    # A Python function, so that a long parse on a thread lets the event loop have the GIL.
+    object_pairs_hook=lambda pairs: _JsonObject(pairs),
     parse_int=lambda text: int(text) if len(text) < 20 else _JsonNumber(text),
     parse_float=_JsonNumber,
     parse_constant=_reject_constant,
@@ -60,33 +61,60 @@ nested transactions.
 protobuf parses at most 100 levels of nested messages, and a response has one level more than its
 request.
 """
-_MAX_COMMAS: Final = 50_000
-"""The maximum number of commas in a JSON request body, as a cheap limit on its number of values. A
-transaction of 10,000 puts has 20,000 commas.
+_COMMAS_PER_TXN_OP: Final = 512
+"""A request may have this many commas for each of --max-txn-ops, as a cheap limit on its number of
+values. That covers every transaction that `has_too_many_fields` accepts, with all fields written.
 
-The limit is needed because Python's `json` holds the GIL while it parses, for up to 2 µs per value.
+Python's `json` cannot yield, and needs 25 bytes of memory for each byte of a list of empty objects.
 """
+_DEFAULT_MAX_TXN_OPS: Final = 128
 _match_whitespace: Final = re.compile(r"[ \t\r\n]*").match
 
 
-def decode_requests(descriptor: Descriptor, body: bytes) -> Iterator[bytes]:
+def decode_requests(
+    descriptor: Descriptor, body: bytes, max_txn_ops: int = _DEFAULT_MAX_TXN_OPS
+) -> Iterator[bytes]:
     """Yields each JSON request in `body` as serialized protobuf. Raises `BadJsonError`."""
-    if body.count(b",") > _MAX_COMMAS:
-        raise BadJsonError(f"the request has more than {_MAX_COMMAS} values")
+    max_commas = _COMMAS_PER_TXN_OP * max(max_txn_ops, _DEFAULT_MAX_TXN_OPS)
     text = body.decode("utf-8", "surrogateescape")
-    position = _skip_whitespace(text, 0)
-    while position < len(text):
-        message, end = _decode_message(descriptor, text, position)
-        yield message
-        position = _skip_whitespace(text, end)
+    while text:
+        # The parser sees only `max_commas`. A request that is cut off starts the next window.
+        window = _truncate_at_comma(text, max_commas)
+        position = _skip_whitespace(window, 0)
+        try:
+            while position < len(window):
+                message, end = _decode_message(descriptor, window, position)
+                yield message
+                position = _skip_whitespace(window, end)
+        except BadJsonError as error:
+            if len(window) == len(text):
+                raise
+            if position == 0 and isinstance(error, IncompleteJsonError):
+                reason = f"the request has more than {max_commas} values: raise --max-txn-ops"
+                raise BadJsonError(reason) from None
+            if position == 0:
+                raise
+        text = text[position:]
 
 
-def decode_first_request(descriptor: Descriptor, body: bytes) -> bytes:
+def decode_first_request(
+    descriptor: Descriptor, body: bytes, max_txn_ops: int = _DEFAULT_MAX_TXN_OPS
+) -> bytes:
     """Returns the first JSON request in `body` as serialized protobuf. Raises `BadJsonError`.
 
     As in etcd, an empty body is an empty request.
     """
-    return next(decode_requests(descriptor, body), b"")
+    return next(decode_requests(descriptor, body, max_txn_ops), b"")
+
+
+def _truncate_at_comma(text: str, max_commas: int) -> str:
+    """Returns the longest prefix of `text` with at most `max_commas` commas."""
+    if text.count(",") <= max_commas:
+        return text
+    end = -1
+    for _ in range(max_commas + 1):
+        end = text.index(",", end + 1)
+    return text[:end]
 
 
 def _skip_whitespace(text: str, position: int) -> int:

@@ -61,11 +61,16 @@ class JsonGateway:
     """Serves the gRPC API as JSON over HTTP, compatible with etcd's gRPC gateway."""
 
     def __init__(
-        self, channel: InProcessChannel, background: Executor, max_message_bytes: int
+        self,
+        channel: InProcessChannel,
+        background: Executor,
+        max_message_bytes: int,
+        max_txn_ops: int,
     ) -> None:
         """Large JSON bodies are converted on the executor `background`."""
         self._channel = channel
         self._max_message_bytes = max_message_bytes
+        self._max_txn_ops = max_txn_ops
         self._executor = background
         self._loop = asyncio.get_running_loop()
 
@@ -117,12 +122,12 @@ class JsonGateway:
         """Returns a parser for a request body, or for one message if `exchange` is a WebSocket."""
         is_websocket = isinstance(exchange, WebSocket)
         if is_websocket:  # as in etcd, its messages are the lines of one body
-            requests = decode_requests(route.request_type, body + b"\n")
+            requests = decode_requests(route.request_type, body + b"\n", self._max_txn_ops)
             requests = requests if route.client_streaming else islice(requests, 1)
         elif route.client_streaming:
-            requests = decode_requests(route.request_type, body)
+            requests = decode_requests(route.request_type, body, self._max_txn_ops)
         else:
-            requests = _first_request_only(route.request_type, body)
+            requests = _first_request_only(route.request_type, body, self._max_txn_ops)
         return RequestBodyParser(
             requests, len(body), self._max_message_bytes, may_continue=is_websocket
         )
@@ -452,8 +457,8 @@ def respond_with_error(exchange: HttpExchange, status: Status) -> None:
     exchange.respond(HttpResponse(HTTP_STATUS[status.code], body, _JSON_CONTENT_TYPE))
 
 
-def _first_request_only(descriptor: Descriptor, body: bytes) -> Iterator[bytes]:
-    yield decode_first_request(descriptor, body)
+def _first_request_only(descriptor: Descriptor, body: bytes, max_txn_ops: int) -> Iterator[bytes]:
+    yield decode_first_request(descriptor, body, max_txn_ops)
 
 
 def _websocket_subprotocol(request: HttpRequest) -> str | None:

@@ -199,10 +199,6 @@ class Http1Connection(asyncio.Protocol):
     """Maximum bytes passed to an `UpgradedProtocol` at a time. As many bytes of empty WebSocket
     frames take about a millisecond.
     """
-    MIN_BYTES_PER_SECOND: Final = 1024
-    """Minimum average upload rate of a request. A request may take `handshake_timeout` plus one
-    second for every this many bytes received, after which the connection is closed.
-    """
 
     def __init__(
         self,
@@ -274,7 +270,7 @@ class Http1Connection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         if self._closing:
             return
-        if not self._unparsed_input and self._parser.is_idle:
+        if self._parser.is_in_body or (not self._unparsed_input and self._parser.is_idle):
             self._timeout_started_at = monotonic()
         self._owner.on_buffered(len(data))
         self._bytes_received_and_written += len(data)
@@ -516,10 +512,11 @@ class Http1Connection(asyncio.Protocol):
             return
         limits = self.limits
         parser = self._parser
-        if self._responses_sent and parser.is_idle and not self._unparsed_input:
+        is_between_requests = self._responses_sent and parser.is_idle and not self._unparsed_input
+        if is_between_requests or parser.is_in_body:  # a body may be slow, but must progress
             timeout = limits.idle_http1_timeout
         else:
-            timeout = limits.handshake_timeout + parser.pending_bytes / self.MIN_BYTES_PER_SECOND
+            timeout = limits.handshake_timeout
         if now - self._timeout_started_at > timeout:
             self.close()
 

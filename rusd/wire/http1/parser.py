@@ -56,6 +56,11 @@ class RequestParser:
         self._in_head = True
         self._body = bytearray()
 
+    @property
+    def is_in_body(self) -> bool:
+        """Whether a request's head is complete, and its body is not."""
+        return not self._in_head
+
     def close(self) -> None:
         """Releases the httptools parser. This breaks a reference cycle, which matters because the
         garbage collector runs rarely (`rusd.server.run`).

@@ -173,4 +173,12 @@ def test_json_encoder_uses_proto_names_string_integers_and_base64() -> None:
 
 def test_json_decoder_rejects_too_many_values_before_parsing() -> None:
     """Parsing them would hold the GIL, and so block the event loop."""
-    assert "more than 50000 values" in decode_error('{"no_such":[' + "{}," * 1_000_000 + "{}]}")
+    assert "more than 65536 values" in decode_error(' {"no_such":[' + "{}," * 1_000_000 + "{}]}")
+
+
+def test_json_decoder_limits_values_per_request_not_per_stream() -> None:
+    request = b'{"limit":1,"no_such":[' + b'",",' * 10_000 + b"0]}\n"
+    requests = decode_requests(RANGE, request * 20 + b"{bad" + request * 20)
+    assert [RangeRequest.FromString(next(requests)).limit for _ in range(20)] == [1] * 20
+    with pytest.raises(BadJsonError, match="Expecting property name"):
+        next(requests)

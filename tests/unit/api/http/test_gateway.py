@@ -82,7 +82,7 @@ class GatewayHarness:
         self.channel = InProcessChannel(
             self.dispatcher, {method.path.encode(): method for method in streams}
         )
-        self.gateway = JsonGateway(self.channel, ThreadPoolExecutor(1), 1_000_000)
+        self.gateway = JsonGateway(self.channel, ThreadPoolExecutor(1), 1_000_000, 128)
         self.pending_calls: list[UnaryCall] = []
         self.streams: list[ServerStream] = []
         self.events: list[object] = []

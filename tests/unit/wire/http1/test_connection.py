@@ -188,7 +188,8 @@ STALLED_REQUESTS = {
 
 @pytest.mark.parametrize("case", STALLED_REQUESTS)
 def test_stalled_request_closes_connection(case: str) -> None:
-    with serving(ServerLimits(handshake_timeout=0.5, check_interval=0.05)) as running:
+    limits = ServerLimits(handshake_timeout=0.5, idle_http1_timeout=0.5, check_interval=0.05)
+    with serving(limits) as running:
         with dial(running.port) as raw:
             assert round_trip(raw, STALLED_REQUESTS[case]) == b""
         kept = b"GET /a HTTP/1.1\r\nHost: x\r\n\r\n" + STALLED_REQUESTS[case]
@@ -197,14 +198,14 @@ def test_stalled_request_closes_connection(case: str) -> None:
             assert response.endswith(b"GET /a  ")
 
 
-def test_large_body_extends_request_timeout() -> None:
-    head = POST + b"Content-Length: 100001\r\nConnection: close\r\n\r\n"
+def test_slow_upload_is_not_subject_to_handshake_timeout() -> None:
+    head = POST + b"Content-Length: 2\r\nConnection: close\r\n\r\n"
     with (
         serving(ServerLimits(handshake_timeout=0.3, check_interval=0.05)) as running,
-        running.dial_and_send(head + bytes(10_000)) as raw,
+        running.dial_and_send(head + b"a") as raw,
+        running.dial_and_send(STALLED_REQUESTS["head"]) as later,
     ):
-        raw.sendall(bytes(90_000))
-        time.sleep(0.8)  # at 1 KiB a second, 100,000 bytes are allowed 98 s
+        assert read_until_closed(later) == b""  # so the timeout has passed for both
         assert round_trip(raw, b"!").startswith(b"HTTP/1.1 200 ")
 
 
