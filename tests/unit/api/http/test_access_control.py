@@ -70,6 +70,15 @@ def test_only_v3_paths_reach_the_gateway(path: str, expected: bytes) -> None:
 
 
 @pytest.mark.parametrize(
+    ("path", "location"),
+    [("//v3//kv/range", "/v3/kv/range"), ("//\\evil.example\r\n", "/%5Cevil.example%0D%0A")],
+)
+def test_repeated_slashes_are_redirected_within_the_host(path: str, location: str) -> None:
+    response, _ = send_request(path)
+    assert (response.status, response.headers) == (307, (("Location", location),))
+
+
+@pytest.mark.parametrize(
     ("host", "allowed"),
     [
         ("good", True),
@@ -161,3 +170,28 @@ def test_whitelisted_host_is_trusted_as_same_origin() -> None:
             hosts=hosts, origins=(), origin="http://my.example", host="my.example"
         )
         assert found.status == status
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({"host": "etcd.example"}, 200),
+        ({"host": "etcd.example", "origin": "http://etcd.example"}, 200),
+        ({"host": "10.0.0.1", "origin": "http://10.0.0.1", "user-agent": "Mozilla/5.0"}, 200),
+        ({"host": "10.0.0.1", "origin": "http://allowed", "user-agent": "Mozilla/5.0"}, 200),
+        ({"host": "10.0.0.1", "origin": "http://evil.example"}, 403),
+        ({"host": "10.0.0.1", "origin": "null"}, 403),
+        ({"host": "evil.example", "origin": "http://evil.example", "user-agent": "M"}, 403),
+        ({"host": "evil.example", "origin": "http://evil.example", "pragma": "no-cache"}, 403),
+    ],
+    ids=["program", "library", "own page", "--cors", "foreign", "sandbox", "rebinding", "no agent"],
+)
+def test_websocket_handshake_is_subject_to_origin_check(
+    headers: dict[str, str], status: int
+) -> None:
+    host_filter = HostAndCorsFilter((), ["http://allowed"], gateway_handler, fallback_handler)
+    fields = {"connection": "Upgrade", "upgrade": "websocket", **headers}
+    exchange = RecordingExchange()
+    host_filter.handle(HttpRequest("GET", "/v3/watch", headers=fields), exchange)
+    assert exchange.response is not None
+    assert exchange.response.status == status
