@@ -23,13 +23,10 @@ class ServerLimits:
     allows as many as its memory can hold, up to `--max-concurrent-streams`.
     """
 
-    max_header_list_bytes: int = 16 * KIB
-    """Maximum size of a request's header list (RFC 9113 section 6.5.2). Larger requests get HTTP
-    431.
+    max_header_bytes: int = 64 * KIB
+    """Maximum size of a request's headers, as an HTTP/2 header list (RFC 9113 section 6.5.2) or an
+    HTTP/1.1 head. Larger requests get HTTP 431. Decoding a header block cannot yield.
     """
-
-    max_continuations: int = 32
-    """Maximum CONTINUATION frames per header block."""
 
     max_total_buffered_bytes: int = 0
     """The size of the `MemoryBudget`. 0 means its share of the memory (`plan_memory`)."""
@@ -85,14 +82,15 @@ class ServerLimits:
     ms of work).
     """
 
-    handshake_timeout: float = 10.0
-    """Seconds that a new client has to send its HTTP/2 SETTINGS frame or its HTTP/1.1 request. It
-    also limits how long one HTTP/2 header block may take to arrive.
+    tls_handshake_timeout: float = 10.0
+    """Seconds that a client has for the TLS handshake, so that one without a certificate cannot
+    hold file descriptors.
     """
 
-    idle_http1_timeout: float = 900.0
-    """Time after which an idle HTTP/1.1 connection is closed. It must exceed the clients' idle
-    timeouts, because a request sent while the server closes the connection is lost.
+    idle_timeout: float = 900.0
+    """Time after which a connection is closed that is silent before or within a request's headers,
+    or on HTTP/1.1, in its body or between requests. It must exceed the clients' idle timeouts,
+    because a request sent while the server closes the connection is lost.
     """
 
     keepalive_min_time: float = 5.0
@@ -126,9 +124,6 @@ class ServerLimits:
 
     control_frames_per_second: float = 100.0
     """Control frames per second that a client may send after exhausting `control_frame_burst`."""
-
-    max_http1_head_bytes: int = 16 * KIB
-    """Maximum size of an HTTP/1.1 request line and headers."""
 
     max_http1_body_bytes: int = 1572864 + 512 * KIB
     """Maximum size of a plain HTTP request body."""

@@ -80,6 +80,7 @@ class Server:
         self._listeners: list[Listener] = []
         self._protocol_sniffers: set[_ProtocolSniffer] = set()
         self._connections: set[_AnyConnection] = set()
+        self.refusals = self.dispatcher.refusals
         memory = self.dispatcher.memory
         memory.capacity_bytes = limits.max_total_buffered_bytes or memory.capacity_bytes
         memory.connections = self._connections
@@ -110,7 +111,7 @@ class Server:
         """
         protocol_factory: ProtocolFactory = partial(_ProtocolSniffer, self, protocols)
         protocol_factory = with_optional_tls(
-            protocol_factory, secure, plain, self.limits.handshake_timeout
+            protocol_factory, secure, plain, self.limits.tls_handshake_timeout
         )
         listener = Listener(host, port, protocol_factory, fd_quota, bound)
         await listener.start()
@@ -337,8 +338,8 @@ class _ProtocolSniffer(asyncio.Protocol):
         return False
 
     def check_timeouts(self, now: float) -> None:
-        """Closes the connection if the handshake timeout has expired."""
-        if now - self._accepted_at > self._server.limits.handshake_timeout:
+        """Closes the connection if it has been silent for too long."""
+        if now - self._accepted_at > self._server.limits.idle_timeout:
             if self._transport is not None:
                 self._server.log.info(
                     "closing connection: timed out waiting for the first request",

@@ -24,6 +24,10 @@ class BadJsonError(Exception):
     """A request body is not valid JSON, or does not match the request's message type."""
 
 
+class JsonLimitError(BadJsonError):
+    """A request has more values than can be parsed in one step."""
+
+
 class IncompleteJsonError(BadJsonError):
     """A request body ends between two tokens of a request, of which `text` is the beginning."""
 
@@ -91,7 +95,7 @@ def decode_requests(
                 raise
             if position == 0 and isinstance(error, IncompleteJsonError):
                 reason = f"the request has more than {max_commas} values: raise --max-txn-ops"
-                raise BadJsonError(reason) from None
+                raise JsonLimitError(reason) from None
             if position == 0:
                 raise
         text = text[position:]

@@ -18,6 +18,7 @@ from google.protobuf.descriptor import Descriptor
 from rusd.api.http.decode import (
     BadJsonError,
     IncompleteJsonError,
+    JsonLimitError,
     decode_first_request,
     decode_requests,
 )
@@ -33,6 +34,7 @@ from rusd.wire.inprocess import CallHandle, InProcessChannel, InProcessPeer, InP
 from rusd.wire.memory_budget import (
     Reservation,
 )
+from rusd.wire.refusals import Limit
 from rusd.wire.round_robin import RoundRobinScheduler
 from rusd.wire.service import RequestHeaders
 
@@ -151,6 +153,8 @@ class JsonGateway:
     ) -> None:
         if exchange.is_finished:
             return  # the client disconnected while its request was read
+        if body.error is not None:
+            self._channel.dispatcher.stats.record_error(body.error, exchange.remote)
         if isinstance(exchange, WebSocket):
             if body.error is None and not body.messages:
                 exchange.receive(partial(self._parse_body, route, head, exchange), body.remainder)
@@ -216,7 +220,8 @@ class RequestBodyParser:
             if self._may_continue and isinstance(error, IncompleteJsonError):
                 self.remainder = error.text.encode("utf-8", "surrogateescape")
             else:
-                self.error = Status(Code.INVALID_ARGUMENT, f"invalid JSON: {error}")
+                limit = Limit.REQUEST_COMPLEXITY if isinstance(error, JsonLimitError) else None
+                self.error = Status(Code.INVALID_ARGUMENT, f"invalid JSON: {error}", limit)
         self.is_exhausted = True
 
 

@@ -16,6 +16,7 @@ from rusd.wire.address import remote_address
 from rusd.wire.http import HeaderFields, HttpHandler, HttpRequest, HttpResponse, HttpStreamListener
 from rusd.wire.http1.parser import HttpParseError, ParsedRequest, RequestParser
 from rusd.wire.limits import ServerLimits
+from rusd.wire.refusals import Limit, Refusals
 from rusd.wire.round_robin import RoundRobinScheduler
 from rusd.wire.transport import LINGER_S, half_close_transport
 
@@ -32,6 +33,10 @@ class Http1ConnectionOwner(Protocol):
     @property
     def on_buffered(self) -> Callable[[int], None]:
         """Callback for reporting newly buffered bytes to the memory budget."""
+
+    @property
+    def refusals(self) -> Refusals:
+        """Where a request that meets a limit is reported."""
 
 
 class UpgradedProtocol(HttpStreamListener, Protocol):
@@ -228,7 +233,6 @@ class Http1Connection(asyncio.Protocol):
         self._upgraded: UpgradedProtocol | None = None
         self._timeout_started_at = monotonic()
         self._bytes_received_and_written = 0
-        self._responses_sent = 0
         self._is_processing = self._scheduled = False
         self._closing = False
         self._saw_eof = False
@@ -377,6 +381,8 @@ class Http1Connection(asyncio.Protocol):
                 self._unparsed_input = unparsed + self._unparsed_input
             except HttpParseError as error:
                 self._error_response = error.response
+                if error.response.status == 431:
+                    self._owner.refusals.record(Limit.HEADER_SIZE, self.remote, "HTTP 431")
             if parser.expects_continue and not parser.requests and self._error_response is None:
                 parser.expects_continue = False
                 self.write(b"HTTP/1.1 100 Continue\r\n\r\n")
@@ -417,7 +423,6 @@ class Http1Connection(asyncio.Protocol):
         """
         self._exchange = None
         self._timeout_started_at = monotonic()
-        self._responses_sent += 1
         if self._upgraded is not None:
             self._close_upgraded()
         elif exchange.keep_alive:
@@ -465,7 +470,7 @@ class Http1Connection(asyncio.Protocol):
         transport = self._transport
         if transport is None or transport.is_closing() or self._closing or self._saw_eof:
             return
-        is_backlogged = len(self._unparsed_input) > self.limits.max_http1_head_bytes
+        is_backlogged = len(self._unparsed_input) > self.limits.max_header_bytes
         exchange = self._exchange
         if self._upgraded is not None:
             if len(self._unparsed_input) > self.MAX_PARSE_BYTES:
@@ -510,14 +515,7 @@ class Http1Connection(asyncio.Protocol):
             self.close()
         if self._exchange is not None or self.write_paused:
             return
-        limits = self.limits
-        parser = self._parser
-        is_between_requests = self._responses_sent and parser.is_idle and not self._unparsed_input
-        if is_between_requests or parser.is_in_body:  # a body may be slow, but must progress
-            timeout = limits.idle_http1_timeout
-        else:
-            timeout = limits.handshake_timeout
-        if now - self._timeout_started_at > timeout:
+        if now - self._timeout_started_at > self.limits.idle_timeout:
             self.close()
 
     def drain(self) -> None:

@@ -74,7 +74,7 @@ class RequestParser:
         """
         self.pending_bytes += len(data)
         unparsed = self._parse(data)
-        if self._in_head and self.pending_bytes > self._limits.max_http1_head_bytes:
+        if self._in_head and self.pending_bytes > self._limits.max_header_bytes:
             raise HttpParseError(431, "request head too large")
         return unparsed
 
@@ -131,7 +131,7 @@ class RequestParser:
 
     def _count_head_bytes(self, size: int) -> None:
         self._head_bytes += size
-        if self._head_bytes > self._limits.max_http1_head_bytes:
+        if self._head_bytes > self._limits.max_header_bytes:
             raise HttpParseError(431, "request head too large")
 
     def on_headers_complete(self) -> None:

@@ -45,9 +45,10 @@ from rusd.wire.http2.frames import (
 )
 from rusd.wire.http2.hpack import HeaderDecoder
 from rusd.wire.http2.messages import MESSAGE_PREFIX_BYTES, RequestRejectedError
-from rusd.wire.http2.router import Router, RouteResult, validate_trailers
+from rusd.wire.http2.router import HEADERS_TOO_LARGE, Router, RouteResult, validate_trailers
 from rusd.wire.http2.streams import DISPATCHED, HEADERS_RECEIVED, OpenCall, Stream
 from rusd.wire.limits import ServerLimits
+from rusd.wire.refusals import Limit
 from rusd.wire.transport import LINGER_S, half_close_transport
 
 if TYPE_CHECKING:
@@ -84,13 +85,13 @@ _CLOSED: Final = 2
 class _PartialHeaderBlock:
     """An incomplete header block that is waiting for CONTINUATION frames."""
 
-    __slots__ = ("continuation_count", "data", "end_stream", "started_at", "stream_id")
+    __slots__ = ("data", "end_stream", "framing_bytes", "started_at", "stream_id")
 
     def __init__(self, stream_id: int, end_stream: bool, data: bytes, started_at: float) -> None:
         self.stream_id = stream_id
         self.end_stream = end_stream
         self.data = bytearray(data)
-        self.continuation_count = 0
+        self.framing_bytes = 0
         self.started_at = started_at
 
 
@@ -373,13 +374,10 @@ class Http2Connection:
         block = self._partial_header_block
         if block is None:
             raise Http2ConnectionError(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
-        block.continuation_count += 1
+        block.framing_bytes += FRAME_HEADER_BYTES
         block.data += payload
-        # An encoded block can be larger than its header list, but not by much.
-        if (
-            block.continuation_count > self._limits.max_continuations
-            or len(block.data) > 4 * self._limits.max_header_list_bytes
-        ):
+        # A block that is slightly too long is decoded, so that only its request fails.
+        if block.framing_bytes + len(block.data) > self._limits.max_header_bytes + MAX_FRAME_BYTES:
             raise Http2ConnectionError(ErrorCode.ENHANCE_YOUR_CALM, "header block too long")
         if flags & END_HEADERS:
             self._partial_header_block = None
@@ -416,6 +414,8 @@ class Http2Connection:
         elif streams.remaining_stream_capacity() <= 0:
             calls.reset(stream_id, ErrorCode.REFUSED_STREAM)
         elif rejection:
+            if rejection == HEADERS_TOO_LARGE:
+                self._dispatcher.refusals.record(Limit.HEADER_SIZE, calls.remote, "HTTP 431")
             calls.respond_with_headers(stream_id, rejection, end_stream=end_stream)
         elif rejection is not None or (end_stream and route.head.content_length):
             calls.reset(stream_id, ErrorCode.PROTOCOL_ERROR)
@@ -517,7 +517,7 @@ class Http2Connection:
         transport.set_write_buffer_limits(low, low // 2)
         local_settings = {
             Setting.MAX_CONCURRENT_STREAMS: limits.max_open_streams,
-            Setting.MAX_HEADER_LIST_SIZE: limits.max_header_list_bytes,
+            Setting.MAX_HEADER_LIST_SIZE: limits.max_header_bytes,
         }
         self._outbound_flow.write(encode_settings(local_settings), size=0)
         if limits.receive_window > DEFAULT_WINDOW_BYTES:
@@ -609,11 +609,11 @@ class Http2Connection:
         if self.calls.congested_streams:
             self.calls.notify_writable()  # memory may no longer be tight
         if self._state != _OPEN:
-            if now - self._started_at > limits.handshake_timeout:
+            if now - self._started_at > limits.idle_timeout:
                 self._close_with_goaway(ErrorCode.PROTOCOL_ERROR, "HTTP/2 handshake timed out")
         elif (
             self._partial_header_block is not None
-            and now - self._partial_header_block.started_at > limits.handshake_timeout
+            and now - self._partial_header_block.started_at > limits.idle_timeout
         ):
             self._close_with_goaway(ErrorCode.ENHANCE_YOUR_CALM, "header block timed out")
         elif not self._read_paused and not self._control_frame_handler.check_keepalive(
@@ -638,7 +638,11 @@ class Http2Connection:
     @property
     def buffered_bytes(self) -> int:
         """Approximate bytes buffered by the connection, or 0 once it is closed."""
-        return 0 if self._state == _CLOSED else len(self._buffer) + self.calls.buffered_bytes
+        if self._state == _CLOSED:
+            return 0
+        block = self._partial_header_block
+        header_bytes = 0 if block is None else len(block.data)
+        return len(self._buffer) + header_bytes + self.calls.buffered_bytes
 
     @property
     def bytes_received(self) -> int:

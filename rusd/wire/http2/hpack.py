@@ -137,7 +137,7 @@ class HeaderDecoder:
         # A header list over the limit is still decoded, to keep the dynamic table in sync, and its
         # request is rejected. At four times the limit the connection is closed, since no ordinary
         # client sends that much.
-        self._decoder = Decoder(max_header_list_size=4 * limits.max_header_list_bytes)
+        self._decoder = Decoder(max_header_list_size=2 * limits.max_header_bytes)
         self._decoder.header_table = self._table
         self.route_cache = self._table.route_cache
         """The routing result (gRPC method or rejection) of each recently seen HPACK header block.

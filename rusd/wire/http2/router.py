@@ -61,6 +61,9 @@ _UNSUPPORTED_MEDIA_TYPE: Final = encode_header_field(b":status", b"415") + encod
 _EMPTY_HEADERS: Final = RequestHeaders(b"", _NO_METADATA)
 
 
+HEADERS_TOO_LARGE: Final = encode_http_error(b"431")
+
+
 class Router:
     """Routes request headers to methods, with a cache that all connections share."""
 
@@ -78,7 +81,7 @@ class Router:
         rejected if it is None.
         """
         self._plain_http_method = plain_http
-        self._max_header_list_bytes = limits.max_header_list_bytes
+        self._max_header_bytes = limits.max_header_bytes
         self._batches = batches
         self._stream_methods = {method.path.encode(): method for method in streams}
         self._services = {path.rsplit(b"/", 1)[0] for path in (*batches, *self._stream_methods)}
@@ -93,8 +96,8 @@ class Router:
         route = self._cache.get(key)
         if route is None:
             size = sum(len(name) + len(value) + FIELD_OVERHEAD_BYTES for name, value in fields)
-            if size > self._max_header_list_bytes:
-                return RouteResult(_EMPTY_HEADERS, rejection=encode_http_error(b"431"))
+            if size > self._max_header_bytes:
+                return RouteResult(_EMPTY_HEADERS, rejection=HEADERS_TOO_LARGE)
             route = self._resolve(fields)
             if len(self._cache) >= self.MAX_CACHED_ROUTES:
                 self._cache.clear()

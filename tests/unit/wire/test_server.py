@@ -21,12 +21,11 @@ from tests.support.wire.harness import (
 
 SHORT_TIMEOUTS = ServerLimits(
     check_interval=0.02,
-    handshake_timeout=0.5,
     keepalive_interval=0.1,
     keepalive_timeout=1.0,
-    idle_http1_timeout=0.2,
+    idle_timeout=0.5,
 )
-FREQUENT_PINGS = replace(SHORT_TIMEOUTS, handshake_timeout=TIMEOUT_S, keepalive_timeout=TIMEOUT_S)
+FREQUENT_PINGS = replace(SHORT_TIMEOUTS, idle_timeout=TIMEOUT_S, keepalive_timeout=TIMEOUT_S)
 """Limits for the tests in which the connection must stay open."""
 
 

@@ -5,6 +5,7 @@ import queue
 import socket
 import time
 from collections.abc import Iterator
+from select import select
 
 import pytest
 
@@ -146,7 +147,7 @@ def test_trailers_are_ignored_but_count_towards_limit(raw: socket.socket) -> Non
     request = CHUNKED + b"Connection: close\r\n\r\n0\r\nHost: evil\r\nExpect: 100-continue\r\n\r\n"
     response = round_trip(raw, request)
     assert response.startswith(b"HTTP/1.1 200 ")
-    too_many = CHUNKED + b"\r\n0\r\n" + b"A: b\r\n" * 3000
+    too_many = CHUNKED + b"\r\n0\r\n" + b"A: b\r\n" * 14_000
     with dial(raw.getpeername()[1]) as other:
         assert round_trip(other, too_many).startswith(b"HTTP/1.1 431 ")
 
@@ -159,7 +160,7 @@ def test_upgrade_header_is_ignored(raw: socket.socket) -> None:
     assert response.endswith(b"GET /after  ")
 
 
-@pytest.mark.parametrize("headers", [b"A: " + b"b" * 20_000, b"A: b\r\n" * 3000 + b"\r\n"])
+@pytest.mark.parametrize("headers", [b"A: " + b"b" * 70_000, b"A: b\r\n" * 14_000 + b"\r\n"])
 def test_oversized_headers_get_431(raw: socket.socket, headers: bytes) -> None:
     response = round_trip(raw, b"GET / HTTP/1.1\r\nHost: x\r\n" + headers)
     assert response.startswith(b"HTTP/1.1 431 ")
@@ -188,7 +189,7 @@ STALLED_REQUESTS = {
 
 @pytest.mark.parametrize("case", STALLED_REQUESTS)
 def test_stalled_request_closes_connection(case: str) -> None:
-    limits = ServerLimits(handshake_timeout=0.5, idle_http1_timeout=0.5, check_interval=0.05)
+    limits = ServerLimits(idle_timeout=0.5, check_interval=0.05)
     with serving(limits) as running:
         with dial(running.port) as raw:
             assert round_trip(raw, STALLED_REQUESTS[case]) == b""
@@ -198,15 +199,22 @@ def test_stalled_request_closes_connection(case: str) -> None:
             assert response.endswith(b"GET /a  ")
 
 
-def test_slow_upload_is_not_subject_to_handshake_timeout() -> None:
-    head = POST + b"Content-Length: 2\r\nConnection: close\r\n\r\n"
+def test_slow_upload_continues_while_it_progresses() -> None:
+    head = POST + b"Content-Length: 10000\r\nConnection: close\r\n\r\n"
     with (
-        serving(ServerLimits(handshake_timeout=0.3, check_interval=0.05)) as running,
-        running.dial_and_send(head + b"a") as raw,
+        serving(ServerLimits(idle_timeout=2, check_interval=0.05)) as running,
+        running.dial_and_send(head) as raw,
         running.dial_and_send(STALLED_REQUESTS["head"]) as later,
     ):
-        assert read_until_closed(later) == b""  # so the timeout has passed for both
-        assert round_trip(raw, b"!").startswith(b"HTTP/1.1 200 ")
+        sent = 0
+        while not select([later], [], [], 0.05)[0]:  # until the timeout has passed for both
+            sent += raw.send(b"a")
+        assert round_trip(raw, bytes(10_000 - sent)).startswith(b"HTTP/1.1 200 ")
+
+
+def test_large_headers_are_served(raw: socket.socket) -> None:
+    request = b"GET / HTTP/1.1\r\nHost: x\r\nConnection: close\r\nA: " + b"b" * 60_000
+    assert round_trip(raw, request + b"\r\n\r\n").startswith(b"HTTP/1.1 200 ")
 
 
 def test_server_stops_reading_when_client_does_not_read() -> None:

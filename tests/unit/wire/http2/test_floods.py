@@ -118,7 +118,7 @@ def test_control_frame_flood_closes_connection(strict: RunningServer, flood: byt
 
 
 @pytest.mark.parametrize(
-    "flood", [frames.encode_frame(9, 0, 1) * 100, frames.encode_frame(9, 0, 1, bytes(16384)) * 6]
+    "flood", [frames.encode_frame(9, 0, 1) * 10_000, frames.encode_frame(9, 0, 1, bytes(16384)) * 6]
 )
 def test_continuation_flood_closes_connection(strict: RunningServer, flood: bytes) -> None:
     with RawClient(strict.port) as client:
@@ -131,9 +131,11 @@ def test_oversized_header_list_gets_431_and_keeps_hpack_in_sync(
 ) -> None:
     with RawClient(strict.port) as client:
         stream_id = client.new_stream_id()
-        block = client.header_block("/test.Test/Echo", ("large", "y" * 20_000))
+        block = client.header_block("/test.Test/Echo", ("large", "y" * 70_000))
         client.send(frames.encode_frame(1, 0, stream_id, block[:10_000]))
-        client.send(frames.encode_frame(9, 4, stream_id, block[10_000:]))
+        for start in range(10_000, len(block), 10_000):
+            flags = frames.END_HEADERS if start + 10_000 >= len(block) else 0
+            client.send(frames.encode_frame(9, flags, stream_id, block[start : start + 10_000]))
         assert client.read_response(stream_id).headers[":status"] == "431"
         client.assert_echo_works()
 
