@@ -82,8 +82,9 @@ docs: $(INSTALLED) $(SITE)/ready  ## build the documentation website into site/
 # Members run compiled, as users have them. For another Python: PYTHON=python3.12 VENV=.venv-3.12
 bench kubernetes suites: export PYTHONPATH := $(abspath $(NATIVE))
 bench: COST := $(filter cost,$(ONLY))
-bench: $(NATIVE)/ready  ## benchmark rusd against etcd 3.7; writes docs/benchmarks.md (ONLY=production, tool, members, replicas, standby or sizing: one section; ONLY=cost BASE=COMMIT: event loop time per request; ONLY=isolation: beside abusive clients)
-	$(BIN)/python -m benchmarks$(if $(filter isolation,$(ONLY)),.isolation)$(if $(COST),.versions $(BASE) $(NATIVE),$(if $(filter-out isolation,$(ONLY)), --only '$(ONLY)')) $(BENCH_ARGS)
+bench: MODULE := $(filter isolation shapes,$(ONLY))
+bench: $(NATIVE)/ready  ## benchmark rusd against etcd 3.7; writes docs/benchmarks.md (ONLY=production, tool, members, replicas, standby or sizing: one section; ONLY=cost BASE=COMMIT: event loop time per request; ONLY=isolation: beside abusive clients; ONLY=shapes: the worst request shapes)
+	$(BIN)/python -m benchmarks$(if $(MODULE),.$(MODULE))$(if $(COST),.versions $(BASE) $(NATIVE),$(if $(filter-out $(MODULE),$(ONLY)), --only '$(ONLY)')) $(BENCH_ARGS)
 	$(if $(ONLY)$(BENCH_ARGS),,PATH="$$(tests/fetch-etcd 3.7):$$PATH" $(BIN)/python -m benchmarks.archive)
 
 kubernetes: $(NATIVE)/ready  ## run Kubernetes' control plane on rusd and on real etcd; writes a table into docs/kubernetes/kubernetes.md

@@ -85,6 +85,8 @@ class Environment:
     """The wall clock, as Unix time."""
     thread_time: Callable[[], float] = clocks.thread_time
     """CPU time that the calling thread has used."""
+    count_sleeps: Callable[[], int] | None = syscalls.count_sleeps
+    """How often the calling thread has slept in the kernel. None if `now` never runs without it."""
     sleep: Callable[[float], None] = clocks.sleep
     """Blocks the calling thread. Never call it on the event loop."""
     has_tick_timer: bool = True

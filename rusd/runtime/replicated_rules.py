@@ -16,7 +16,7 @@ compiled modules, which read them as `rules.NAME`.
 MAX_SMALL_REQUEST_KEYS = 2000
 """A request that covers more keys runs in steps. Deleting this many takes less than 10 ms."""
 MAX_SMALL_TXN_SCANNED_BYTES = 8 << 20
-"""A transaction that compares, sorts or filters more stored bytes runs in steps."""
+"""A transaction that compares or sorts by more stored bytes runs in steps."""
 MAX_SMALL_TXN_SCANS = 16
 """So does one with more such operations, because each may also read the transaction's own puts."""
 MAX_UNPREPARED_KEYS = 100
@@ -29,7 +29,7 @@ MAX_TXN_REVISITED_KEYS = 5_000_000
 request's timeout, on etcd too, during which other writes wait.
 """
 SCANNED_BYTES_PER_KEY = 1024
-"""So many stored bytes that it compares, sorts or filters count as one key."""
+"""So many stored bytes that it compares or sorts by value count as one key."""
 MAX_COPIED_BYTES = 16 << 20
 """The stored values that its puts with `ignore_value` copy. It also limits a write batch. All other
 values are part of their log entry, whose size is limited.

@@ -4,6 +4,7 @@ import ctypes
 import errno
 import fcntl
 import os
+import resource
 import struct
 import sys
 from collections.abc import Iterator
@@ -69,6 +70,13 @@ def disk_space(directory: Path) -> tuple[int, int]:
 def cpu_count() -> int:
     """Returns the number of CPUs that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+
+
+def count_sleeps() -> int:
+    """Returns how often this thread has slept in the kernel, as for a disk. Being preempted does
+    not count. macOS counts for the whole process.
+    """
+    return resource.getrusage(getattr(resource, "RUSAGE_THREAD", resource.RUSAGE_SELF)).ru_nvcsw
 
 
 def memory_limit_bytes(

@@ -41,7 +41,9 @@ class Storage:
         self.keyspace.subscribe_to_corruption(self.corruption_reporter.report)
         self.executor = environment.create_executor(2, "background")
         """The threads for blocking work on the data directory, such as flushes."""
-        self.keyspace.disk.start(environment.create_executor(READ_THREADS, "read"))
+        self.keyspace.disk.start(
+            environment.create_executor(READ_THREADS, "read"), environment.count_sleeps
+        )
 
     def stored_memory_bytes(self) -> int:
         """Returns the approximate memory of the key index and the leases."""

@@ -67,6 +67,7 @@ def environment_of(machine: Machine, network: SimulatedNetwork, level: int) -> S
         lease_clock=machine.clock,
         time=lambda: START_UNIX_TIME + machine.world.now + machine.wall_clock_offset_s,
         thread_time=lambda: 0.0,
+        count_sleeps=None,
         sleep=machine.sleep,
         random=machine.world.rng,
         write=machine.disk.write,

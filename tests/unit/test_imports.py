@@ -187,7 +187,7 @@ MVCC_PRIVATE_MODULES: Final = {
         "key_index",
         "sorted_keys",
         "read_view",
-        "revision_delta",
+        "range_counts",
     )
 }
 MVCC_PRIVATE_ATTRIBUTE: Final = re.compile(

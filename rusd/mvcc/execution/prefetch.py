@@ -11,7 +11,8 @@ from typing import Final
 from rusd.mvcc.store.disk_reader import MAX_FETCHED_BYTES, MAX_FETCHED_ROWS
 from rusd.mvcc.store.encoding import event_key
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.rows import LARGE_KV_BYTES, size_in_meta
+from rusd.mvcc.store.read_view import Row
+from rusd.mvcc.store.rows import KEY_META_BYTES, LARGE_KV_BYTES, size_in_meta
 from rusd.runtime.steps import Steps, TimeSlice
 
 _MIN_LARGE_BYTES: Final = LARGE_KV_BYTES - 64
@@ -75,9 +76,12 @@ class RangeSlice(TimeSlice):
         """Pauses after `encoded_kv`, the scan's last result. If the disk is slow, fetches the
         large values of the next keys meanwhile, of which the scan needs `remaining`.
         """
+        return self.pause_after_key(event_key(encoded_kv), remaining)
+
+    def pause_after_key(self, last: bytes, remaining: int) -> Steps[None]:
+        """Like `pause_after`, given the key of the last result."""
         state = self._keyspace.state
         disk = self._keyspace.disk
-        last = event_key(encoded_kv)
         if self.reads_values and disk.is_slow and last >= self._fetched_key:
             rows: list[bytes] = []
             size = 0
@@ -91,4 +95,29 @@ class RangeSlice(TimeSlice):
                     if size > MAX_FETCHED_BYTES:
                         break
             yield from disk.fetch(state.backend.events, rows)
+        yield from self.pause()
+
+
+class SelectionSlice(RangeSlice):
+    """The time slices of reading the values of rows that are already selected, in any order."""
+
+    def __init__(self, keyspace: Keyspace, rows: list[Row], *, reads_values: bool) -> None:
+        super().__init__(keyspace, reads_values)
+        self._rows = rows
+        self._fetched_count = 0
+
+    def pause_after(self, encoded_kv: bytes, remaining: int) -> Steps[None]:  # noqa: ARG002
+        position = len(self._rows) - remaining
+        disk = self._keyspace.disk
+        if self.reads_values and disk.is_slow and position >= self._fetched_count:
+            events: list[bytes] = []
+            size = 0
+            for _, row in self._rows[position : position + MAX_FETCHED_ROWS]:
+                self._fetched_count = position = position + 1
+                if len(row) == KEY_META_BYTES:
+                    events.append(row[:12])
+                    size += size_in_meta(row)
+                    if size > MAX_FETCHED_BYTES:
+                        break
+            yield from disk.fetch(self._keyspace.backend.events, events)
         yield from self.pause()

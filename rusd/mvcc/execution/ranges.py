@@ -6,25 +6,26 @@ the body of a RangeResponse. It sees the keyspace as of its first step.
 
 from collections.abc import Callable, Iterator
 from io import BytesIO
-from itertools import islice
-from typing import Any, Final
+from itertools import islice, starmap
+from operator import itemgetter
+from typing import Final, TypeAlias, cast
 
-from rusd.mvcc.execution.prefetch import RangeSlice
-from rusd.mvcc.store.encoding import range_end, varint
+from rusd.mvcc.execution.prefetch import RangeSlice, SelectionSlice
+from rusd.mvcc.store.encoding import range_end, u64, varint
 from rusd.mvcc.store.errors import ResponseTooLargeError
+from rusd.mvcc.store.historical_view import PAUSED_SCAN_BYTES, HistoricalView, open_historical_view
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.read_view import (
     CurrentView,
-    HistoricalView,
     PinnedView,
     ReadMemory,
     ReadView,
     Reserve,
-    decode_kv,
-    open_historical_view,
-    without_value,
+    Row,
+    keys_only_kv,
+    kv_value,
 )
-from rusd.pb.kv_pb2 import KeyValue
+from rusd.mvcc.store.rows import CREATE_REVISION_FIELD, MOD_REVISION_FIELD, VERSION_FIELD
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from rusd.runtime.steps import Steps
 
@@ -128,10 +129,9 @@ def execute_range(
         if end is not None and end <= start:
             return buffer.finish([])
         if 0 < request.revision < keyspace.revision:
-            reserve = buffer.reserve
-            if reserve is not None and request.keys_only and keyspace.state.has_large_values:
-                reserve(_BYTES_PER_STEP)  # this view reads the values too
-            view = yield from open_historical_view(keyspace, start, end, request.revision, reserve)
+            if buffer.reserve is not None and request.range_end:
+                buffer.reserve(PAUSED_SCAN_BYTES)
+            view = yield from open_historical_view(keyspace, start, end, request.revision)
         else:
             view = CurrentView(keyspace, start, end)
     parts: list[bytes] = []
@@ -154,16 +154,7 @@ def key_bounds(request: RangeRequest | DeleteRangeRequest) -> tuple[bytes, bytes
 def pin_view(keyspace: Keyspace, request: RangeRequest) -> ReadView:
     """Fixes what a later read of several keys will see, without reading values."""
     start, end = key_bounds(request)
-    return PinnedView(CurrentView(keyspace, start, end), keys_only=_needs_only_keys(request))
-
-
-_SORT_KEY_BY_TARGET: Final[dict[int, Callable[[KeyValue], Any]]] = {
-    RangeRequest.KEY: lambda kv: kv.key,
-    RangeRequest.VERSION: lambda kv: kv.version,
-    RangeRequest.CREATE: lambda kv: kv.create_revision,
-    RangeRequest.MOD: lambda kv: kv.mod_revision,
-    RangeRequest.VALUE: lambda kv: kv.value,
-}
+    return PinnedView(CurrentView(keyspace, start, end))
 
 
 def _select_kvs(
@@ -172,23 +163,21 @@ def _select_kvs(
     """Applies a Range request's filters, sort order and limit. Returns the encoded KeyValues that
     it has not passed to `buffer`, and the response's `more` flag.
     """
-    keys_only = _needs_only_keys(request)
-    time_slice = RangeSlice(
-        keyspace, reads_values=not keys_only or isinstance(view, HistoricalView)
-    )
-    selected: list[bytes] | None = None
-    count = view.count
+    keys_only = request.keys_only
     if sorts_or_filters(request):
-        selected = yield from _sorted_and_filtered(request, view, buffer, time_slice)
-        count = len(selected)
-    more = 0 < request.limit < count
-    if more:
-        count = request.limit
+        rows = yield from _sorted_and_filtered(keyspace, request, view, buffer)
+        count = _limited(request, len(rows))
+        loaded = starmap(keys_only_kv if keys_only else view.load, rows)
+        selection = SelectionSlice(keyspace, rows[:count], reads_values=not keys_only)
+        collected = yield from _collect_kvs(loaded, count, buffer, selection, are_small=False)
+        return collected, count < len(rows)
+    reads_values = not keys_only or isinstance(view, HistoricalView)
+    time_slice = RangeSlice(keyspace, reads_values=reads_values)
+    count = _limited(request, view.count)
+    selected: list[bytes] | None = None
     if buffer.send is not None:
-        encoded_kvs = _scan(request, view) if selected is None else iter(selected)
+        encoded_kvs = _scan(request, view)
         selected = yield from _send_chunks(encoded_kvs, count, buffer.send, time_slice, keyspace)
-    elif selected is not None:
-        del selected[count:]
     elif not keys_only:
         selected = view.from_cache(count, min(buffer.max_bytes, _MAX_JOINED_BYTES))
     if selected is None:
@@ -198,11 +187,15 @@ def _select_kvs(
         )
         if not keys_only and buffer.spool is None:
             view.fill_cache(selected)
-    return selected, more
+    return selected, count < view.count
 
 
-def _scan(request: RangeRequest, view: ReadView) -> Iterator[bytes]:
-    return view.keys_only_kvs() if _needs_only_keys(request) else view.encoded_kvs()
+def _limited(request: RangeRequest, count: int) -> int:
+    return request.limit if 0 < request.limit < count else count
+
+
+def _scan(request: RangeRequest, view: ReadView) -> Iterator[bytes | None]:
+    return view.keys_only_kvs() if request.keys_only else view.encoded_kvs()
 
 
 def sorts_or_filters(request: RangeRequest) -> bool:
@@ -224,12 +217,8 @@ def has_revision_filters(request: RangeRequest) -> bool:
     )
 
 
-def _needs_only_keys(request: RangeRequest) -> bool:
-    return request.keys_only and request.sort_target != RangeRequest.VALUE
-
-
 def _send_chunks(
-    encoded_kvs: Iterator[bytes],
+    encoded_kvs: Iterator[bytes | None],
     count: int,
     send: SendChunk,
     time_slice: RangeSlice,
@@ -238,7 +227,11 @@ def _send_chunks(
     """Sends the first `count` KeyValues, one chunk per step, and returns the last chunk unsent."""
     chunk: list[bytes] = []
     size = 0
-    for number, encoded_kv in enumerate(islice(encoded_kvs, count)):
+    for encoded_kv in encoded_kvs:
+        if encoded_kv is None:
+            if time_slice.is_over():
+                yield from time_slice.pause()
+            continue
         if size > _STREAM_CHUNK_BYTES or len(chunk) == _KEYS_PER_STEP:
             yield from send(chunk)
             chunk = []
@@ -246,13 +239,16 @@ def _send_chunks(
             time_slice.restart()
         chunk.append(encoded_kv)
         size += len(encoded_kv)
+        count -= 1
+        if not count:
+            break
         if keyspace.disk.is_slow and time_slice.is_over():
-            yield from time_slice.pause_after(encoded_kv, count - number - 1)
+            yield from time_slice.pause_after(encoded_kv, count)
     return chunk
 
 
 def _collect_kvs(
-    encoded_kvs: Iterator[bytes],
+    encoded_kvs: Iterator[bytes | None],
     limit: int,
     buffer: ResponseBuffer,
     time_slice: RangeSlice,
@@ -272,13 +268,17 @@ def _collect_kvs(
             moved += len(collected)
             buffer.move(collected)
         before = len(collected)
+        is_passing_over = False
         step_end = min(size + _BYTES_PER_STEP, expected)
         batch = islice(encoded_kvs, min(limit - moved - before, step))
         if are_small:  # interpreted, the loop below makes a scan a fifth slower
-            collected += batch
+            collected += cast("Iterator[bytes]", batch)  # only a current view knows its sizes
             size += sum(map(len, collected[before:]))
         else:
             for encoded_kv in batch:
+                if encoded_kv is None:
+                    is_passing_over = True
+                    break
                 size += len(encoded_kv)
                 collected.append(encoded_kv)
                 if size > step_end or (time_slice.reads_values and time_slice.is_over()):
@@ -288,6 +288,10 @@ def _collect_kvs(
                 raise ResponseTooLargeError
             expected = min(size * limit // (moved + len(collected)) * 9 // 8, buffer.max_bytes)
             buffer.expect(expected + min(limit * _PART_BYTES, _MAX_JOINED_BYTES))
+        if is_passing_over:
+            if time_slice.is_over():
+                yield from time_slice.pause()
+            continue
         if len(collected) in (before, limit - moved):
             return collected
         step = min(_NORMAL_BATCH_KEYS, _KEYS_PER_STEP)
@@ -305,73 +309,103 @@ _PART_BYTES: Final = 50
 """The memory of an encoded KeyValue in a list, beyond its length."""
 
 
-def _sorted_and_filtered(
-    request: RangeRequest, view: ReadView, buffer: ResponseBuffer, time_slice: RangeSlice
-) -> Steps[list[bytes]]:
-    """Returns the KeyValues that pass the filters in request order, up to one beyond the limit,
-    which shows that there are more.
+_FIELD_BY_TARGET: Final[dict[int, slice]] = {
+    RangeRequest.VERSION: VERSION_FIELD,
+    RangeRequest.CREATE: CREATE_REVISION_FIELD,
+    RangeRequest.MOD: MOD_REVISION_FIELD,
+}
+_Candidate: TypeAlias = tuple[bytes, Row]
+"""A row with its sort key."""
+_GET_SORT_KEY: Final = itemgetter(0)
 
-    Raises `ResponseTooLargeError` if the candidates, with their sort keys or their copy in the
-    response, exceed both the limit of `buffer` and the sort buffer.
+
+def _sorted_and_filtered(
+    keyspace: Keyspace, request: RangeRequest, view: ReadView, buffer: ResponseBuffer
+) -> Steps[list[Row]]:
+    """Returns the rows that pass the filters in request order, up to one beyond the limit, which
+    shows that there are more. It reads values only to sort by them.
+
+    Raises `ResponseTooLargeError` if the candidates exceed both the limit of `buffer` and the sort
+    buffer.
     """
     max_keys = request.limit + 1 if request.limit > 0 else view.count
-    encoded_kvs = _scan(request, view)
-    if request.sort_order == RangeRequest.NONE and not has_revision_filters(request):
-        # With a sort target and no sort order, etcd applies the limit before it sorts.
-        encoded_kvs = islice(encoded_kvs, min(max_keys, view.count))
-    field = _SORT_KEY_BY_TARGET[request.sort_target]
-    min_mod = request.min_mod_revision
-    max_mod = request.max_mod_revision
-    min_create = request.min_create_revision
-    max_create = request.max_create_revision
-    selected: list[tuple[Any, bytes]] = []
-    size = expected = step_bytes = 0
-    for number, encoded_kv in enumerate(encoded_kvs):
-        kv = decode_kv(encoded_kv)
-        if (
-            (not min_mod or kv.mod_revision >= min_mod)
-            and (not max_mod or kv.mod_revision <= max_mod)
-            and (not min_create or kv.create_revision >= min_create)
-            and (not max_create or kv.create_revision <= max_create)
-        ):
-            selected.append((field(kv), encoded_kv))
-            size += _candidate_bytes(encoded_kv)
+    # With a sort target and no sort order, etcd applies the limit before it sorts.
+    is_limited_first = request.sort_order == RangeRequest.NONE and not has_revision_filters(request)
+    is_in_key_order = (
+        request.sort_target == RangeRequest.KEY and request.sort_order != RangeRequest.DESCEND
+    )
+    by_value = request.sort_target == RangeRequest.VALUE
+    time_slice = RangeSlice(keyspace, reads_values=by_value)
+    memory = ReadMemory(buffer.reserve)
+    selected: list[_Candidate] = []
+    size = expected = 0
+    for batch in view.row_batches():
+        rows = _filtered(request, batch)
+        if is_limited_first or is_in_key_order:
+            del rows[max_keys - len(selected) :]
+        for candidates in _candidates(request, view, rows):
+            selected += candidates
+            size += _candidate_bytes(candidates)
             if size > expected:
                 if len(selected) > 2 * max_keys:
                     _keep_first(selected, request, max_keys)
-                    size = sum(_candidate_bytes(encoded_kv) for _, encoded_kv in selected)
+                    size = _candidate_bytes(selected)
                 elif size > max(buffer.max_bytes, _SORT_BUFFER_BYTES):
                     raise ResponseTooLargeError
                 expected = max(expected, size * 9 // 8, _FIRST_RESERVATION_BYTES)
-                buffer.expect(expected)
-        step_bytes += len(encoded_kv)
-        if (
-            number % _KEYS_PER_STEP == _KEYS_PER_STEP - 1
-            or step_bytes > _BYTES_PER_STEP
-            or time_slice.is_over()
-        ):
-            step_bytes = 0
-            buffer.expect(expected + _candidate_bytes(encoded_kv))  # even if it is filtered out
-            yield from time_slice.pause_after(encoded_kv, view.count - number - 1)
+                memory.expect(expected)
+            if by_value and time_slice.is_over():
+                key, _ = candidates[0][1]
+                yield from time_slice.pause_after_key(key, view.count)
+        if (is_limited_first or is_in_key_order) and len(selected) == max_keys:
+            break
+        if time_slice.is_over():
+            memory.expect(expected + _PAUSED_SORT_BYTES)
+            yield from time_slice.pause()
     _keep_first(selected, request, max_keys)
-    if request.keys_only and not _needs_only_keys(request):
-        return [without_value(encoded_kv) for _, encoded_kv in selected]
-    return [encoded_kv for _, encoded_kv in selected]
+    return [row for _, row in selected]
 
 
-def _keep_first(selected: list[tuple[Any, bytes]], request: RangeRequest, count: int) -> None:
-    """Sorts (sort key, KeyValue) pairs, and keeps `count`. As a nested function, it would form a
-    reference cycle with them in the compiled build.
-    """
-    if request.sort_order == RangeRequest.DESCEND or request.sort_target != RangeRequest.KEY:
-        # Stable, so that ties keep ascending key order both ways.
-        selected.sort(key=lambda pair: pair[0], reverse=request.sort_order == RangeRequest.DESCEND)
+def _filtered(request: RangeRequest, rows: list[Row]) -> list[Row]:
+    for field, low, high in (
+        (MOD_REVISION_FIELD, request.min_mod_revision, request.max_mod_revision),
+        (CREATE_REVISION_FIELD, request.min_create_revision, request.max_create_revision),
+    ):
+        if low or high:
+            first = u64(max(0, low))
+            last = u64(max(0, high)) if high else b"\xff"
+            rows = [each for each in rows if first <= each[1][field] <= last]
+    return rows
+
+
+def _candidates(
+    request: RangeRequest, view: ReadView, rows: list[Row]
+) -> Iterator[list[_Candidate]]:
+    """Adds the sort keys to rows. Values are loaded one at a time, because each may be large."""
+    if request.sort_target == RangeRequest.VALUE:
+        for key, row in rows:
+            yield [(kv_value(view.load(key, row)), (key, row))]
+    elif request.sort_target == RangeRequest.KEY:
+        yield [(each[0], each) for each in rows]
+    else:
+        field = _FIELD_BY_TARGET[request.sort_target]
+        yield [(each[1][field], each) for each in rows]
+
+
+def _keep_first(selected: list[_Candidate], request: RangeRequest, count: int) -> None:
+    # Stable, so that ties keep ascending key order both ways.
+    selected.sort(key=_GET_SORT_KEY, reverse=request.sort_order == RangeRequest.DESCEND)
     del selected[count:]
 
 
-def _candidate_bytes(encoded_kv: bytes) -> int:
-    return 2 * len(encoded_kv) + 3 * _PART_BYTES
+def _candidate_bytes(candidates: list[_Candidate]) -> int:
+    size = 0
+    for sort_key, (key, row) in candidates:
+        size += len(sort_key) + len(key) + len(row) + 4 * _PART_BYTES
+    return size
 
 
+_PAUSED_SORT_BYTES: Final = 512 << 10
+"""The memory of the rows that a paused sort has not reached: an iterator, or part of the index."""
 _SORT_BUFFER_BYTES: Final = 16 << 20
 """The memory that a sorted or filtered read may use even if its response must be smaller."""

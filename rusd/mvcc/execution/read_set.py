@@ -76,10 +76,14 @@ class ReadSet:
         elif kind == DELETE_RANGE and request.prev_kv:
             self._add_range(request, 0, rules.MAX_SMALL_REQUEST_KEYS)
         elif kind == RANGE and not request.count_only:
-            limit = request.limit if request.limit > 0 and not sorts_or_filters(request) else 0
+            limit = max(0, request.limit)
+            if request.sort_target == RangeRequest.VALUE:
+                limit = 0
+            elif request.keys_only or (limit and sorts_or_filters(request)):
+                return  # it reads no values, or only those that it selects
             if not is_read_only:
                 self._add_range(request, limit, rules.MAX_SMALL_REQUEST_KEYS)
-            elif not request.keys_only:
+            else:
                 self._add_range(request, limit, MAX_CACHE_MISSES_PER_BATCH)
 
     def _add_range(self, request: Any, limit: int, max_keys: int) -> None:

@@ -3,15 +3,15 @@
 So a read of what the transaction itself writes can be split into steps, like any other read.
 """
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterator
 from heapq import merge
-from itertools import chain
 from typing import TypeAlias
 
 from rusd.mvcc.execution.ranges import key_bounds
-from rusd.mvcc.store.encoding import encode_kv, event_key
+from rusd.mvcc.store.encoding import encode_kv
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.read_view import CurrentView, ReadView, kv_value
+from rusd.mvcc.store.read_view import CurrentView, ReadView, Row, batches_of, kv_value
+from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 
 Write: TypeAlias = PutRequest | DeleteRangeRequest
@@ -51,39 +51,39 @@ class _StagedView(ReadView):
         }
         self.count = sum(view.count for view in self._stored) + len(puts) - len(self._overwritten)
 
-    def encoded_kvs(self) -> Iterator[bytes]:
-        return self._merge(CurrentView.encoded_kvs, has_values=True)
+    def row_batches(self) -> Iterator[list[Row]]:
+        puts = [(key, self._put_metadata(key)) for key in sorted(self._puts)]
+        return batches_of(iter(merge(self._stored_rows(), puts)))
 
-    def keys_only_kvs(self) -> Iterator[bytes]:
-        return self._merge(CurrentView.keys_only_kvs, has_values=False)
+    def _stored_rows(self) -> Iterator[Row]:
+        for view in self._stored:
+            for rows in view.stored_row_batches():
+                yield from [each for each in rows if each[0] not in self._overwritten]
 
-    def _merge(
-        self, scan: Callable[[CurrentView], Iterator[bytes]], *, has_values: bool
-    ) -> Iterator[bytes]:
-        stored = chain.from_iterable(map(scan, [view for view in self._stored if view.count]))
-        puts = self._encode_puts(has_values=has_values)
-        return iter(merge(self._omit_overwritten(stored), puts, key=event_key))
+    def _put_metadata(self, key: bytes) -> bytes:
+        revision = self._keyspace.revision + 1
+        meta = self._keyspace.meta(key) if key in self._overwritten else None
+        create = revision if meta is None else meta.create_revision
+        version = len(self._puts[key]) + (0 if meta is None else meta.version)
+        lease = 0 if meta is None else meta.lease
+        for put in self._puts[key]:
+            lease = lease if put.ignore_lease else put.lease
+        return KEY_META_STRUCT.pack(revision, 0, create, version, lease)
 
-    def _omit_overwritten(self, encoded_kvs: Iterable[bytes]) -> Iterator[bytes]:
-        for encoded_kv in encoded_kvs:
-            if not self._overwritten or event_key(encoded_kv) not in self._overwritten:
-                yield encoded_kv
+    def load(self, key: bytes, row: bytes) -> bytes:
+        if len(row) > KEY_META_BYTES:
+            return row[KEY_META_BYTES:]
+        if key not in self._puts:
+            return self._stored_kv(key)
+        values = [put.value for put in self._puts[key] if not put.ignore_value]
+        value = values[-1] if values else kv_value(self._stored_kv(key))
+        mod, _, create, version, lease = KEY_META_STRUCT.unpack(row)
+        return encode_kv(key, create, mod, version, value, lease)
 
-    def _encode_puts(self, *, has_values: bool) -> Iterator[bytes]:
-        keyspace = self._keyspace
-        revision = keyspace.revision + 1
-        for key in sorted(self._puts):
-            meta = keyspace.meta(key) if key in self._overwritten else None
-            create = revision if meta is None else meta.create_revision
-            version = len(self._puts[key]) + (0 if meta is None else meta.version)
-            lease = 0 if meta is None else meta.lease
-            value: bytes | None = None if has_values else b""
-            for put in self._puts[key]:
-                lease = lease if put.ignore_lease else put.lease
-                value = put.value if has_values and not put.ignore_value else value
-            if value is None:
-                value = kv_value(keyspace.get(key) or b"")
-            yield encode_kv(key, create, revision, version, value, lease)
+    def _stored_kv(self, key: bytes) -> bytes:
+        encoded_kv = self._keyspace.get(key)
+        assert encoded_kv is not None
+        return encoded_kv
 
 
 def _contains(interval: _Interval, key: bytes) -> bool:

@@ -117,7 +117,7 @@ class TxnPlan:
                     self.reads_at_revision = True
                 if request.range_end:
                     self.multi_key_requests.append(request)
-                if sorts_or_filters(request):
+                if request.sort_target == RangeRequest.VALUE:
                     self.value_scans.append(request)
                 if not request.serializable:
                     self.serializable = False

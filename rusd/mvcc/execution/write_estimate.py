@@ -14,7 +14,7 @@ from rusd.mvcc.execution.txn import (
     count_visited_keys,
 )
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest
+from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, RangeRequest
 
 EstimatedWrite: TypeAlias = TxnPlan | CompareAndPut | PutRequest | DeleteRangeRequest
 """The writes that may read far more than their own size."""
@@ -72,7 +72,8 @@ def _estimate_operation(keyspace: Keyspace, operation: TxnOp, samples: int) -> t
     mean = _mean_bytes(keyspace, request.key, count, samples)
     count = max(1, count)
     returned = request.limit if kind == RANGE and 0 < request.limit < count else count
-    return count + count * mean // _BYTES_PER_KEY, returned * (mean + _KV_OVERHEAD_BYTES)
+    read = count if kind == RANGE and request.sort_target == RangeRequest.VALUE else returned
+    return count + read * mean // _BYTES_PER_KEY, returned * (mean + _KV_OVERHEAD_BYTES)
 
 
 def _mean_bytes(keyspace: Keyspace, start: bytes, count: int, samples: int) -> int:

@@ -230,6 +230,55 @@ def _iterate_backward(cursor: RdictIter, start: bytes) -> Iterator[tuple[bytes, 
     _raise_if_cursor_failed(cursor)
 
 
+class Cursor:
+    """A position in the rows [start, end) of a table, as of its creation. It begins at the first.
+    Its methods raise `CorruptBackendError`.
+    """
+
+    def __init__(self, table: Rdict, start: bytes, end: bytes | None) -> None:
+        self._options = _bounded_options(end)  # rocksdict's iterator points into them
+        self._cursor = table.iter(self._options)
+        self._cursor.seek(start)
+
+    def key(self) -> bytes | None:
+        """Returns the current row's key, or None after the last row."""
+        if self._cursor.valid():
+            key: bytes = self._cursor.key()
+            return key
+        _raise_if_cursor_failed(self._cursor)
+        return None
+
+    def value(self) -> bytes:
+        value: bytes = self._cursor.value()
+        return value
+
+    def next(self) -> None:
+        self._cursor.next()
+
+    def seek(self, key: bytes) -> None:
+        """Moves to the first row at or after `key`."""
+        self._cursor.seek(key)
+
+    def require(self, key: bytes) -> bytes:
+        """Returns the value of a row that must exist, and moves past it. That is fastest if it is
+        the current row.
+        """
+        if self.key() != key:
+            self.seek(key)
+            if self.key() != key:
+                raise CorruptBackendError(f"a table lacks the row {key.hex()}")
+        value = self.value()
+        self.next()
+        return value
+
+    def seek_back(self, key: bytes) -> bytes:
+        """Moves to the last row at or before `key`, which must exist, and returns its key."""
+        self._cursor.seek_for_prev(key)
+        found = self.key()
+        assert found is not None
+        return found
+
+
 def scan_values(
     table: Rdict, start: bytes, end: bytes | None, expected_count: int
 ) -> Iterator[bytes]:

@@ -41,9 +41,16 @@ class DiskReader:
         """The time that the event loop has spent in `get` and `require`."""
         self._excess_s = self._slow_until = 0.0
         self._threads: Executor | None = None
+        self._count_sleeps: Callable[[], int] | None = None
+        self._sleeps_before: int | None = None
 
-    def start(self, threads: Executor) -> None:
-        """Takes over a pool of `READ_THREADS` threads. Without one, the disk is never slow."""
+    def start(self, threads: Executor, count_sleeps: Callable[[], int] | None = None) -> None:
+        """Takes over a pool of `READ_THREADS` threads. Without one, the disk is never slow.
+
+        `count_sleeps` tells how often the calling thread has slept in the kernel. With it, a read
+        that only waited for a busy CPU does not count as slow.
+        """
+        self._count_sleeps = count_sleeps
         self._threads = threads
 
     def stop(self) -> None:
@@ -61,10 +68,19 @@ class DiskReader:
             self._slow_until = 0.0
         return self._slow_until != 0.0
 
+    def _begin(self) -> float:
+        """Returns the time at which a read begins. Sleeps are counted only after a slow read."""
+        count_sleeps = self._count_sleeps
+        self._sleeps_before = count_sleeps() if count_sleeps and self._excess_s else None
+        return self.now()
+
     def _record(self, started_at: float) -> None:
         """Records that the event loop has been reading one row since `started_at`."""
         duration_s = self.now() - started_at
         self.total_s += duration_s
+        count_sleeps = None if self._sleeps_before is None else self._count_sleeps
+        if count_sleeps and duration_s > _FAST_READ_S and count_sleeps() == self._sleeps_before:
+            duration_s = 0.0
         # Capped, because a single delay may be the CPU scheduler's.
         excess_s = self._excess_s + min(duration_s - _FAST_READ_S, _MAX_EXCESS_S * 0.4)
         self._excess_s = max(0.0, min(excess_s, _MAX_EXCESS_S))
@@ -73,14 +89,14 @@ class DiskReader:
 
     def get(self, table: Rdict, row: bytes) -> bytes | None:
         """Reads a row now, and returns None if it is missing. Raises `CorruptBackendError`."""
-        started_at = self.now()
+        started_at = self._begin()
         value = get(table, row)
         self._record(started_at)
         return value
 
     def require(self, snapshot: Snapshot, row: bytes) -> bytes:
         """Reads a row that must exist in a snapshot. Raises `CorruptBackendError`."""
-        started_at = self.now()
+        started_at = self._begin()
         value = require_from_snapshot(snapshot, row)
         self._record(started_at)
         return value

@@ -6,14 +6,14 @@ revisions. It detects more differences, but is comparable only between members w
 compacted revision.
 """
 
-from collections.abc import Iterator
-from itertools import chain
+from collections import defaultdict
+from collections.abc import Iterable, Iterator
+from itertools import islice
+from operator import itemgetter, mul
 from typing import Final, NamedTuple
 from zlib import crc32
 
-from rocksdict import Snapshot
-
-from rusd.mvcc.store.backend import require_from_snapshot, scan
+from rusd.mvcc.store.backend import Cursor, scan_values
 from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.rows import KEY_META_BYTES
@@ -29,6 +29,9 @@ _ROW_COST_BYTES: Final = 500
 """A fixed number of bytes charged per row against `_BYTES_PER_STEP`, to account for the time it
 takes to read the row.
 """
+_ROWS_PER_CHECK = 256
+_GET_EVENT_ROW: Final = itemgetter(slice(REVISION_STRUCT.size))
+_GET_INLINE_KV: Final = itemgetter(slice(KEY_META_BYTES, None))
 
 
 class HashResult(NamedTuple):
@@ -50,72 +53,65 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Steps[HashResult]:
     end, now = (REVISION_STRUCT.pack(each + 1, 0) for each in (revision, keyspace.revision))
     backend = keyspace.backend
     # All three see the backend as of now, regardless of later writes and physical compaction.
-    latest = scan(backend.latest, b"", None)
+    key_count = 0 if keyspace.has_unwritten_changes else keyspace.key_count
+    latest = scan_values(backend.latest, b"", None, key_count)
     later_events = scan_events(backend.events, end, now)
-    events = backend.events.snapshot()
-    # A sum does not depend on the order: keys that changed after the revision come last here. The
-    # CRCs are squared because the same difference in two values changes both CRCs by the same bits,
-    # and in a plain sum these changes may cancel out.
+    events = Cursor(backend.events, now, None)
     total = revision
-    remaining_bytes = _BYTES_PER_STEP
     time_slice = TimeSlice(keyspace.now)
-    for row, encoded_kv in chain(
-        _unchanged_kvs(latest, end, events), _replaced_kvs(later_events, end, events)
-    ):
-        if encoded_kv:
-            total += crc32(encoded_kv, crc32(row)) ** 2
-        remaining_bytes -= len(encoded_kv) + _ROW_COST_BYTES
-        if remaining_bytes < 0 or time_slice.is_over():
-            remaining_bytes = _BYTES_PER_STEP
+
+    # 1. Hash the small values that have not changed, and note the events that have the others.
+    wanted = _EventRows()
+    while values := list(islice(latest, _ROWS_PER_CHECK)):
+        values = [value for value in values if value < end]
+        small = [value for value in values if len(value) > KEY_META_BYTES]
+        total += _hash_of(map(_GET_EVENT_ROW, small), map(_GET_INLINE_KV, small))
+        if len(small) < len(values):
+            for value in values:
+                if len(value) == KEY_META_BYTES:
+                    wanted.add(value)
+        if time_slice.is_over():
+            yield from time_slice.pause()
+    for _, value in later_events:
+        if not value.startswith(NO_REVISION) and value < end:
+            wanted.add(value)
+        if time_slice.is_over():
+            yield from time_slice.pause()
+
+    # 2. Read those in file order, which costs a third of reading them in key order.
+    for row in wanted.in_order():
+        total += _hash_of([row], [memoryview(events.require(row))[REVISION_STRUCT.size :]])
+        if time_slice.is_over():
             yield from time_slice.pause()
     return HashResult(crc32(total.to_bytes(16, "big")), revision, compacted)
 
 
-HashInput = tuple[bytes, bytes | memoryview]
-"""One item to add to the keyspace hash: the packed revision of a key's version, and its encoded
-KeyValue.
+def _hash_of(rows: Iterable[bytes], encoded_kvs: Iterable[bytes | memoryview]) -> int:
+    """Returns a sum, which does not depend on the order of the keys.
 
-An empty KeyValue means that the item is skipped. A memoryview avoids copying the value, which took
-as long as checksumming it.
-"""
-
-
-def _unchanged_kvs(
-    latest: Iterator[tuple[bytes, bytes]], end: bytes, events: Snapshot
-) -> Iterator[HashInput]:
-    """Yields the KeyValues to hash for the keys that have not changed since the hashed revision.
-
-    `end` is the first packed revision after the hashed one. A key that has changed yields an empty
-    KeyValue, so that the caller can still count the work.
+    The CRCs are squared because the same difference in two values changes both CRCs by the same
+    bits, and in a plain sum these changes may cancel out.
     """
-    for _, value in latest:
-        row = value[: REVISION_STRUCT.size]
-        if row >= end:
-            yield row, b""
-        elif len(value) > KEY_META_BYTES:
-            yield row, memoryview(value)[KEY_META_BYTES:]
-        else:
-            yield row, memoryview(require_from_snapshot(events, row))[REVISION_STRUCT.size :]
+    checksums = list(map(crc32, encoded_kvs, map(crc32, rows)))
+    total: int = sum(map(mul, checksums, checksums))
+    return total
 
 
-def _replaced_kvs(
-    later_events: Iterator[tuple[bytes, bytes]], end: bytes, events: Snapshot
-) -> Iterator[HashInput]:
-    """Yields the KeyValues to hash for the keys that were overwritten or deleted after the hashed
-    revision.
+class _EventRows:
+    """A set of packed revisions, of 12 bytes each, that is sorted 256 revisions at a time."""
 
-    `end` is the first packed revision after the hashed one. An event that did not replace a version
-    from before `end` yields an empty KeyValue, so that the caller can still count the work.
-    """
-    for _, value in later_events:
-        row = value[: REVISION_STRUCT.size]
-        is_found = NO_REVISION != row < end
-        yield (
-            row,
-            memoryview(require_from_snapshot(events, row))[REVISION_STRUCT.size :]
-            if is_found
-            else b"",
-        )
+    def __init__(self) -> None:
+        self._buckets: defaultdict[bytes, bytearray] = defaultdict(bytearray)
+
+    def add(self, value: bytes) -> None:
+        """Adds the packed revision with which `value` starts."""
+        self._buckets[value[:7]] += value[: REVISION_STRUCT.size]
+
+    def in_order(self) -> Iterator[bytes]:
+        size = REVISION_STRUCT.size
+        for name in sorted(self._buckets):
+            bucket = bytes(self._buckets.pop(name))
+            yield from sorted([bucket[at : at + size] for at in range(0, len(bucket), size)])
 
 
 def hash_history(keyspace: Keyspace, revision: int) -> Steps[HashResult]:

@@ -3,14 +3,16 @@
 from bisect import bisect_left
 from collections.abc import Iterator
 from heapq import merge
+from itertools import groupby
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from rusd.mvcc.store import tombstone_blocks
-from rusd.mvcc.store.backend import get, get_from_snapshot, require_from_snapshot, scan_reverse
+from rusd.mvcc.store.backend import get, require_from_snapshot, scan_reverse
 from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT, U64, delete_event
+from rusd.mvcc.store.historical_view import PAUSED_SCAN_BYTES, versions_at
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.read_view import Reserve, decode_kv, open_historical_view
-from rusd.mvcc.store.revision_delta import ChangedKeys
+from rusd.mvcc.store.read_view import Reserve, decode_kv
 from rusd.mvcc.store.rows import KEY_META_BYTES, escape_key
 from rusd.mvcc.store.state import KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
@@ -142,28 +144,24 @@ def diff_revisions(
     keyspace.check_revision(newer)
     start, end = prefix_range(prefix)
     start = max(start, after_key and after_key + b"\0")
-    tables = keyspace.backend
-    latest = tables.latest.snapshot()
-    events = tables.events.snapshot()
-    since_newer = dict(
-        zip(*(yield from _keys_changed_since(keyspace, start, end, newer, reserve)), strict=True)
-    )
-    since_older = dict(
-        zip(*(yield from _keys_changed_since(keyspace, start, end, older, reserve)), strict=True)
-    )
+    if reserve is not None:
+        reserve(PAUSED_SCAN_BYTES)
+    events = keyspace.backend.events.snapshot()
+    sides = [
+        _tagged(versions_at(keyspace, start, end, revision, events), side)
+        for side, revision in enumerate((older, newer))
+    ]
     diffs: list[KeyDiff] = []
     size = 0
     time_slice = TimeSlice(keyspace.now)
-    # A key that existed neither at a revision nor now may be absent from that revision's changes.
-    for index, key in enumerate(sorted(since_older.keys() | since_newer.keys())):
-        if index % _EVENTS_PER_YIELD == _EVENTS_PER_YIELD - 1 or time_slice.is_over():
+    for key, versions in groupby(merge(*sides, key=itemgetter(0)), itemgetter(0)):
+        if time_slice.is_over():
             yield from time_slice.pause()
-        older_row = since_older.get(key, NO_REVISION)
-        # For keys unchanged since the newer revision, the snapshot has the row.
-        newer_row = (
-            since_newer.get(key)
-            or (get_from_snapshot(latest, key) or NO_REVISION)[: REVISION_STRUCT.size]
-        )
+        rows = [NO_REVISION, NO_REVISION]
+        for _, row, side in versions:
+            if row is not None:
+                rows[side] = row[: REVISION_STRUCT.size]
+        older_row, newer_row = rows
         if older_row == newer_row:
             continue
         items = [
@@ -181,14 +179,11 @@ def diff_revisions(
     return diffs, False
 
 
-def _keys_changed_since(
-    keyspace: Keyspace, start: bytes, end: bytes | None, revision: int, reserve: Reserve | None
-) -> Steps[ChangedKeys]:
-    """Returns the keys in [start, end) that were modified after `revision`."""
-    keyspace.check_revision(revision)
-    if revision >= keyspace.revision:
-        return ChangedKeys([], [])
-    return (yield from open_historical_view(keyspace, start, end, revision, reserve)).changed
+def _tagged(
+    versions: Iterator[tuple[bytes, bytes | None]], side: int
+) -> Iterator[tuple[bytes, bytes | None, int]]:
+    for key, row in versions:
+        yield key, row, side
 
 
 def _same_value_and_lease(left: KeyValue | None, right: KeyValue | None) -> bool:

@@ -1,53 +1,29 @@
-"""Consistent views of a key range, at the current or an earlier revision.
-
-An earlier revision is reconstructed by reverting all later changes on top of the current state.
-These changes are found by scanning either the events after that revision or the history of the keys
-in the range, whichever is expected to be shorter. Kubernetes reads a list in pages, all at the
-first page's revision, so the changes are cached for the next page.
-"""
+"""Consistent views of a key range at the current revision. `historical_view` has earlier ones."""
 
 from abc import ABC, abstractmethod
-from bisect import bisect_left
 from collections.abc import Callable, Iterator
-from itertools import islice, starmap
+from itertools import islice
 from operator import itemgetter
-from typing import Final, cast
+from typing import Final, TypeAlias, cast
 
 from rocksdict import Snapshot
 
-from rusd.mvcc.store import tombstone_blocks
-from rusd.mvcc.store.backend import require_from_snapshot, scan, scan_values
+from rusd.mvcc.store.backend import scan, scan_values
 from rusd.mvcc.store.disk_reader import DiskReader
-from rusd.mvcc.store.encoding import NO_REVISION, REVISION_STRUCT, U64, encode_kv, event_key, u64_at
+from rusd.mvcc.store.encoding import encode_kv, signed_varint, u64_at, varint
 from rusd.mvcc.store.keyspace import Keyspace
-from rusd.mvcc.store.revision_delta import CHANGED_KEY_BYTES, ChangedKeys
-from rusd.mvcc.store.rows import (
-    KEY_META_BYTES,
-    KEY_META_STRUCT,
-    LARGE_KV_BYTES,
-    history_range,
-    unescape_key,
-)
+from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, LARGE_KV_BYTES, NO_LEASE
 from rusd.mvcc.store.state import KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
-from rusd.runtime.steps import Steps, TimeSlice
 
-_ROWS_PER_STEP: Final = 1000
-"""How many rows a read at an old revision scans before it yields to the event loop: about 0.5 ms of
-work.
+_MAX_IN_MEMORY_RANGE_KEYS = 20_000
+"""Ranges up to this size may be copied from memory in a single step, which takes 2 ms. It is not
+Final, so that tests can lower it even in a compiled module.
 """
+_MAX_BATCH_ROWS: Final = 256
 
-_ALWAYS_SCANNED_REVISIONS: Final = 2000
-"""A read at most this many revisions in the past always finds the later changes by scanning all
-later events.
-
-An older read of a small range scans the version history of its own keys instead.
-"""
-
-_PAUSED_SCAN_BYTES: Final = 4 << 20
-"""The memory of the open iterators of a read at an old revision. Each holds a block of several
-files, which may be a large value that the scan has not reached yet.
-"""
+Row: TypeAlias = tuple[bytes, bytes]
+"""A key, and its metadata record, which its encoded KeyValue may follow."""
 
 Reserve = Callable[[int], None]
 """Called with the further bytes that a read is about to hold. It may raise to abort the read."""
@@ -73,12 +49,24 @@ class ReadView(ABC):
     count: int
 
     @abstractmethod
-    def encoded_kvs(self) -> Iterator[bytes]:
-        """Iterates over the encoded KeyValues in key order."""
+    def row_batches(self) -> Iterator[list[Row]]:
+        """Iterates over the rows in key order. Each batch takes little time, and may be empty."""
 
-    def keys_only_kvs(self) -> Iterator[bytes]:
-        """Iterates over the encoded KeyValues in key order, with their values omitted."""
-        return map(without_value, self.encoded_kvs())
+    @abstractmethod
+    def load(self, key: bytes, row: bytes) -> bytes:
+        """Returns the encoded KeyValue of one of the view's rows."""
+
+    def encoded_kvs(self) -> Iterator[bytes | None]:
+        """Iterates over the encoded KeyValues in key order. None is a chance to yield, while the
+        view passes over rows.
+        """
+        for rows in self.row_batches():
+            for key, row in rows:
+                yield self.load(key, row)
+
+    def keys_only_kvs(self) -> Iterator[bytes | None]:
+        """Like `encoded_kvs`, with the values omitted."""
+        return _keys_only_kvs(self.row_batches())
 
     def from_cache(self, count: int, max_bytes: int) -> list[bytes] | None:  # noqa: ARG002
         """Returns the first `count` encoded KeyValues if the cache can serve them without
@@ -104,6 +92,7 @@ class CurrentView(ReadView):
         self.end = end
         self.count = self.keyspace_state.count(start, end)
         self._revision = self.keyspace_state.revision
+        self._events: Snapshot | None = None
 
     def from_cache(self, count: int, max_bytes: int) -> list[bytes] | None:
         if count > _MAX_IN_MEMORY_RANGE_KEYS:
@@ -119,39 +108,60 @@ class CurrentView(ReadView):
         if keyspace_state.revision == self._revision and not keyspace_state.pending.changed_keys:
             keyspace_state.cache_range(self.start, encoded_kvs)
 
-    def encoded_kvs(self) -> Iterator[bytes]:
-        return self.kvs_up_to(0)
+    def _keys(self) -> list[bytes]:
+        first = self.keyspace_state.keys.bisect_left(self.start)
+        return self.keyspace_state.keys[first : first + self.count]
 
-    def kvs_up_to(self, revision: int) -> Iterator[bytes]:
-        """Like `encoded_kvs`, but may omit the keys created after a `revision` other than 0."""
+    def _live_bounds(self) -> tuple[bytes, bytes | None]:
+        """Returns the range from the first live key to the last. A scan of more would pass over
+        RocksDB's tombstones, of which a queue has thousands before its head.
+        """
+        if not self.count or self.keyspace_state.pending.changed_keys:
+            return self.start, self.end
+        keys = self.keyspace_state.keys
+        first = keys.bisect_left(self.start)
+        return keys[first], keys[first + self.count - 1] + b"\0"
+
+    def row_batches(self) -> Iterator[list[Row]]:
+        if self.count > _MAX_IN_MEMORY_RANGE_KEYS:
+            return self.stored_row_batches()
+        self._events = self.keyspace_state.backend.events.snapshot()
+        return index_row_batches(self.keyspace_state, self._keys())
+
+    def stored_row_batches(self) -> Iterator[list[Row]]:
+        """Like `row_batches`, but reads only as far as it is iterated, and with small values."""
+        backend = self.keyspace_state.backend
+        self._events = backend.events.snapshot()
+        if self.count <= 1:
+            return index_row_batches(self.keyspace_state, self._keys())
+        return batches_of(scan(backend.latest, *self._live_bounds(), fill_cache=True))
+
+    def load(self, key: bytes, row: bytes) -> bytes:
+        assert self._events is not None
+        return load_from_snapshot(self._keyspace, self._events, key, row)
+
+    def encoded_kvs(self) -> Iterator[bytes | None]:
         keyspace_state = self.keyspace_state
-        if self.count == 1:
-            key = next(keyspace_state.live_keys(self.start, self.end))
-            encoded_kv = keyspace_state.get(key)
-            assert encoded_kv is not None
-            return iter((encoded_kv,))
+        if self.count <= 1:
+            return iter([keyspace_state.get(key) for key in self._keys()])
         # The iterator sees the backend as of now, regardless of later writes.
         backend = keyspace_state.backend
         # Pending puts are in the count but not in the backend yet, so the number of rows cannot be
         # checked while there are any.
         number = 0 if keyspace_state.pending.changed_keys else self.count
-        latest = scan_values(backend.latest, self.start, self.end, number)
+        start, end = self._live_bounds()
+        latest = scan_values(backend.latest, start, end, number)
         if not keyspace_state.has_large_values:
             return map(_EXTRACT_KV, latest)
-        return _resolve_large_kvs(latest, backend.events.snapshot(), keyspace_state.disk, revision)
+        return _resolve_large_kvs(latest, backend.events.snapshot(), keyspace_state.disk)
 
-    def keys_only_kvs(self) -> Iterator[bytes]:
+    def keys_only_kvs(self) -> Iterator[bytes | None]:
         keyspace_state = self.keyspace_state
-        start = self.start
-        end = self.end
         if self.count > _MAX_IN_MEMORY_RANGE_KEYS:
-            return starmap(
-                _keys_only_kv, scan(keyspace_state.backend.latest, start, end, fill_cache=True)
-            )
-        first = keyspace_state.keys.bisect_left(start)
-        keys = keyspace_state.keys[first : first + self.count]
+            return _keys_only_kvs(self.stored_row_batches())
+        keys = self._keys()
         if keyspace_state.pending.changed_keys:
-            return map(_keys_only_kv, keys, keyspace_state.index.metas(keys))
+            return map(keys_only_kv, keys, keyspace_state.index.metas(keys))
         cached = list(map(keyspace_state.keys_only_cache.get, keys))
         if all(cached):
             return iter(cast("list[bytes]", cached))
@@ -168,26 +178,64 @@ KeyValue.
 
 
 def _resolve_large_kvs(
-    latest: Iterator[bytes], events: Snapshot, disk: DiskReader, revision: int
+    latest: Iterator[bytes], events: Snapshot, disk: DiskReader
 ) -> Iterator[bytes]:
     """Yields the encoded KeyValue for each row value in `latest`.
 
     A row of the `latest` table holds only the metadata of a large KeyValue, so that one is fetched
-    from the `events` snapshot, or omitted if it was created after a `revision` other than 0.
+    from the `events` snapshot.
     """
     for value in latest:
         if len(value) > KEY_META_BYTES:
             yield value[KEY_META_BYTES:]
-        elif not revision or u64_at(value, 12) <= revision:
+        else:
             yield disk.require(events, value[:12])[12:]
 
 
-def _keys_only_kv(key: bytes, value: bytes) -> bytes:
+def keys_only_kv(key: bytes, value: bytes) -> bytes:
     """Encodes the KeyValue of `key` for a `keys_only` range. Only the packed metadata at the start
     of `value` is used.
     """
-    mod, _, create, version, lease = KEY_META_STRUCT.unpack_from(value)
-    return encode_kv(key, create, mod, version, b"", lease)
+    # Compiled, this is three times as fast as unpacking the record for `encode_kv`.
+    body = b"\x0a%b%b\x10%b\x18%b\x20%b" % (
+        varint(len(key)),
+        key,
+        varint(u64_at(value, 12)),
+        varint(u64_at(value, 0)),
+        varint(u64_at(value, 20)),
+    )
+    if not value.startswith(NO_LEASE, KEY_META_BYTES - len(NO_LEASE)):
+        body += b"\x30" + signed_varint(KEY_META_STRUCT.unpack_from(value)[4])
+    return b"\x12%b%b" % (varint(len(body)), body)
+
+
+def _keys_only_kvs(batches: Iterator[list[Row]]) -> Iterator[bytes]:
+    for rows in batches:
+        for key, row in rows:
+            yield keys_only_kv(key, row)
+
+
+def batches_of(rows: Iterator[Row]) -> Iterator[list[Row]]:
+    """Splits rows into batches, which start small because a reader may need only the first rows."""
+    size = 4
+    while batch := list(islice(rows, size)):
+        yield batch
+        size = min(2 * size, _MAX_BATCH_ROWS)
+
+
+def index_row_batches(keyspace_state: KeyspaceState, keys: list[bytes]) -> Iterator[list[Row]]:
+    """Returns the rows of live keys as they are now, without their values."""
+    return batches_of(zip(keys, keyspace_state.index.metas(keys), strict=True))
+
+
+def load_from_snapshot(keyspace: Keyspace, events: Snapshot, key: bytes, row: bytes) -> bytes:
+    """Returns the encoded KeyValue of a row that starts with the packed revision of its event."""
+    if len(row) > KEY_META_BYTES:
+        return row[KEY_META_BYTES:]
+    state = keyspace.state
+    if state.is_cached(key) and state.index.get(key) == row:
+        return cast(bytes, state.get_cached(key))
+    return keyspace.disk.require(events, row[:12])[12:]
 
 
 def _fill_keys_only_cache(
@@ -205,15 +253,11 @@ def _fill_keys_only_cache(
         if encoded_kv is None:
             key = next(keys)
             meta = next(metas)
-            encoded_kv = _keys_only_kv(key, meta)
+            encoded_kv = keys_only_kv(key, meta)
             # The key may have changed since the read began.
             if keyspace_state.index.get(key) == meta:
                 keyspace_state.cache_keys_only(key, encoded_kv)
         yield encoded_kv
-
-
-_MAX_IN_MEMORY_RANGE_KEYS: Final = 20_000
-"""Ranges up to this size may be served from memory in a single step, which takes 2 ms."""
 
 
 class TxnView(ReadView):
@@ -225,162 +269,29 @@ class TxnView(ReadView):
         self.end = end
         self.count = keyspace_state.count(start, end)
 
-    def encoded_kvs(self) -> Iterator[bytes]:
-        for key in self.keyspace_state.live_keys(self.start, self.end):
-            encoded_kv = self.keyspace_state.get(key)
-            assert encoded_kv is not None
-            yield encoded_kv
+    def row_batches(self) -> Iterator[list[Row]]:
+        state = self.keyspace_state
+        return index_row_batches(state, list(state.live_keys(self.start, self.end)))
+
+    def load(self, key: bytes, row: bytes) -> bytes:  # noqa: ARG002
+        encoded_kv = self.keyspace_state.get(key)
+        assert encoded_kv is not None
+        return encoded_kv
 
 
 class PinnedView(ReadView):
     """A view whose backend iterator is already open, so that later writes do not change it."""
 
-    def __init__(self, view: ReadView, *, keys_only: bool) -> None:
+    def __init__(self, view: CurrentView) -> None:
         self.count = view.count
-        self._encoded_kvs = view.keys_only_kvs() if keys_only else view.encoded_kvs()
-        self._keys_only = keys_only
+        self._view = view
+        self._batches = view.stored_row_batches()
 
-    def encoded_kvs(self) -> Iterator[bytes]:
-        assert not self._keys_only
-        return self._encoded_kvs
+    def row_batches(self) -> Iterator[list[Row]]:
+        return self._batches
 
-    def keys_only_kvs(self) -> Iterator[bytes]:
-        assert self._keys_only
-        return self._encoded_kvs
-
-
-class HistoricalView(ReadView):
-    """A view of a range at an earlier revision: the current state with later changes reverted."""
-
-    def __init__(
-        self,
-        current_kvs: Iterator[bytes],
-        count: int,
-        changed: "ChangedKeys",
-        events: Snapshot,
-        disk: DiskReader,
-    ) -> None:
-        self._disk = disk
-        self.current_kvs = current_kvs
-        self.count = count
-        self.changed = changed
-        self.events = events
-
-    def encoded_kvs(self) -> Iterator[bytes]:
-        return self._revert_changes() if self.changed.keys else self.current_kvs
-
-    def _revert_changes(self) -> Iterator[bytes]:
-        keys, rows = self.changed
-        position = 0
-        last = len(keys)
-        for encoded_kv in self.current_kvs:
-            key = event_key(encoded_kv)
-            while position < last and keys[position] <= key:
-                yield from self._previous_kv(rows[position])
-                position += 1
-            if not position or keys[position - 1] != key:
-                yield encoded_kv
-        for row in islice(rows, position, None):
-            yield from self._previous_kv(row)
-
-    def _previous_kv(self, row: bytes) -> Iterator[bytes]:
-        """Yields the old KeyValue that is stored at `row` in the events table.
-
-        Yields nothing if `row` is `NO_REVISION`, which means that the key did not exist at the
-        view's revision.
-        """
-        if row != NO_REVISION:
-            yield self._disk.require(self.events, row)[REVISION_STRUCT.size :]
-
-
-def open_historical_view(
-    keyspace: Keyspace,
-    start: bytes,
-    end: bytes | None,
-    revision: int,
-    reserve: Reserve | None = None,
-) -> Steps[HistoricalView]:
-    """Incrementally builds the view of [start, end) at an earlier revision.
-
-    It reserves the memory that it holds between steps, which is unrelated to the response's size.
-    """
-    memory = ReadMemory(reserve)
-    now = CurrentView(keyspace, start, end)
-    keyspace_state = keyspace.state
-    # Open all iterators and snapshots before the first yield, so that they see the same state.
-    current_kvs = now.kvs_up_to(revision)
-    events = keyspace_state.backend.events.snapshot()
-    changes = keyspace_state.delta_cache.take(revision)
-    if keyspace_state.revision - changes.last_revision <= max(_ALWAYS_SCANNED_REVISIONS, now.count):
-        for _ in changes.advance_to(
-            keyspace_state.backend.events, keyspace_state.revision, TimeSlice(keyspace.now)
-        ):
-            memory.expect(_PAUSED_SCAN_BYTES + changes.held_bytes)
-            yield None
-        changed, live = changes.changes_in_range(start, end)
-        keyspace_state.delta_cache.put(revision, changes)
-    else:
-        changed, live = yield from _scan_range_history(
-            keyspace_state, start, end, revision, events, memory
-        )
-    memory.expect(len(changed.keys) * CHANGED_KEY_BYTES)
-    count = now.count - live + len(changed.rows) - changed.rows.count(NO_REVISION)
-    return HistoricalView(current_kvs, count, changed, events, keyspace.disk)
-
-
-def _scan_range_history(
-    keyspace_state: KeyspaceState,
-    start: bytes,
-    end: bytes | None,
-    revision: int,
-    events: Snapshot,
-    memory: ReadMemory,
-) -> Steps[tuple[ChangedKeys, int]]:
-    """Finds the keys in [start, end) that changed after `revision`, by scanning the old versions of
-    the keys in that range.
-
-    Returns those keys, and how many of them exist at the current revision.
-    """
-    latest = scan(keyspace_state.backend.latest, start, end, fill_cache=True)
-    later_blocks = keyspace_state.tombstone_blocks[
-        tombstone_blocks.count_up_to(keyspace_state.tombstone_blocks, revision) :
-    ]
-    replaced = scan(keyspace_state.backend.history, *history_range(start, end), fill_cache=True)
-    bound = U64.pack(revision)
-    now = U64.pack(keyspace_state.revision)
-    changed: dict[bytes, bytes] = {}
-    time_slice = TimeSlice(keyspace_state.disk.now)
-    held_bytes = _PAUSED_SCAN_BYTES
-    for number, (key, value) in enumerate(latest):
-        if value[:8] > bound:
-            changed[key] = NO_REVISION
-            held_bytes += len(key) + CHANGED_KEY_BYTES
-        if number % _ROWS_PER_STEP == _ROWS_PER_STEP - 1 or time_slice.is_over():
-            memory.expect(held_bytes)
-            yield from time_slice.pause()
-    live = len(changed)
-    for number, (row, value) in enumerate(replaced):
-        # Stop at the current revision: a bulk delete may be staging rows beyond it.
-        if row[-8:] <= bound < value[:8] <= now:
-            changed[unescape_key(row)] = row[-8:] + value[8:]
-            held_bytes += len(row) + CHANGED_KEY_BYTES
-        if number % _ROWS_PER_STEP == _ROWS_PER_STEP - 1 or time_slice.is_over():
-            memory.expect(held_bytes)
-            yield from time_slice.pause()
-    for handle in later_blocks:
-        if handle.last_key < start or (end is not None and handle.first_key >= end):
-            continue
-        keys, metas = tombstone_blocks.decode_block(require_from_snapshot(events, handle.row))
-        first = bisect_left(keys, start)
-        for number in range(first, len(keys) if end is None else bisect_left(keys, end, first)):
-            mod = metas[number * KEY_META_BYTES : number * KEY_META_BYTES + REVISION_STRUCT.size]
-            if mod[:8] <= bound:
-                changed[keys[number]] = mod
-                held_bytes += len(keys[number]) + CHANGED_KEY_BYTES
-        memory.expect(held_bytes)
-        yield None
-    found = sorted(changed)
-    return ChangedKeys(found, list(map(changed.__getitem__, found))), live
+    def load(self, key: bytes, row: bytes) -> bytes:
+        return self._view.load(key, row)
 
 
 def without_value(encoded_kv: bytes) -> bytes:

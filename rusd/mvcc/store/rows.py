@@ -29,6 +29,11 @@ The first 12 bytes are the row key of the key's newest event in the events table
 the size, which `size_in_meta` reads.
 """
 
+MOD_REVISION_FIELD: Final = slice(0, 8)
+CREATE_REVISION_FIELD: Final = slice(12, 20)
+VERSION_FIELD: Final = slice(20, 28)
+"""These parts of a metadata record are big-endian, so they sort like their numbers."""
+
 _META_SUFFIX_STRUCT: Final = struct.Struct(">QQIq")
 KEY_META_BYTES: Final = KEY_META_STRUCT.size
 LARGE_KV_BYTES: Final = 1024

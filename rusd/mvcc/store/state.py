@@ -17,7 +17,7 @@ from rusd.mvcc.store.encoding import varint
 from rusd.mvcc.store.key_index import KeyIndex
 from rusd.mvcc.store.metadata import read_durable_log_position, read_store_metadata
 from rusd.mvcc.store.prefix_quotas import PrefixQuotaTable
-from rusd.mvcc.store.revision_delta import RevisionDeltaCache
+from rusd.mvcc.store.range_counts import RangeCounts
 from rusd.mvcc.store.rows import KEY_META_BYTES, KEY_META_STRUCT, NO_LEASE
 from rusd.mvcc.store.sorted_keys import SortedKeys
 
@@ -129,7 +129,7 @@ class KeyspaceState:
         self.written_key_bytes = self.key_bytes
         """The same without the pending changes."""
         self.quotas = PrefixQuotaTable(backend.state, self.index, self.keys)
-        self.delta_cache = RevisionDeltaCache()
+        self.range_counts = RangeCounts()
         self.young_cache: dict[bytes, bytes] = {}
         """The young generation of the value cache. When it is full, it becomes the old
         generation.

@@ -14,7 +14,7 @@ A watcher uses memory only for its own state. Its undelivered events stay in the
 """
 
 import asyncio
-from collections import OrderedDict, defaultdict, deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import partial
@@ -33,6 +33,7 @@ from rusd.mvcc.store.keyspace import (
     newest_revision,
     oldest_revision,
 )
+from rusd.mvcc.watch.catch_up_queue import CatchUpQueue
 from rusd.mvcc.watch.interval_tree import IntervalTree
 from rusd.mvcc.watch.watch_events import (
     CHANGE_OVERHEAD_BYTES,
@@ -70,6 +71,7 @@ _MAX_MULTICAST_BYTES: Final = 1024
 
 Backpressure is checked only once for up to `_WATCHERS_PER_STEP` copies, so the chunk must be small.
 """
+_IS_CONGESTED: Final = attrgetter("congested")
 _GET_NEXT_REVISION: Final = attrgetter("next_revision")
 
 
@@ -171,11 +173,9 @@ class WatchHub:
         reached all synced watchers.
         """
 
-        self._unsynced: dict[WatchSink, OrderedDict[Watcher, None]] = {}
-        self._writable_sinks: OrderedDict[WatchSink, None] = OrderedDict()
-        """The watch streams that have unsynced watchers and were not under backpressure when last
-        checked, in round-robin order.
-        """
+        self._unsynced: dict[WatchSink, set[Watcher]] = {}
+        self._catch_up_queue: CatchUpQueue[WatchSink, Watcher] = CatchUpQueue(_IS_CONGESTED)
+        """The unsynced watchers, except those that are being served."""
         self._catch_up_in_progress: Steps[None] | None = None
         """The suspended generator that sends missed events to unsynced watchers, if it ran out of
         time in its last event loop iteration.
@@ -257,23 +257,19 @@ class WatchHub:
 
     def remove(self, watcher: Watcher) -> None:
         """Removes a watcher. It receives no further events."""
+        revision = watcher.next_revision
         watcher.next_revision = _REMOVED_REVISION
         if watcher.synced:
             self._leave_group(watcher)
         else:
-            sink = watcher.sink
-            unsynced = self._unsynced.get(sink)
-            if unsynced is not None and watcher in unsynced:
-                del unsynced[watcher]
-                if not unsynced:
-                    del self._unsynced[sink]
-                    sink.on_caught_up()
+            self._catch_up_queue.discard(watcher.sink, revision, watcher)
+            self._leave_unsynced(watcher)
         self._decrease_watcher_count(1)
 
     def remove_all(self, sink: WatchSink, watchers: Collection[Watcher]) -> None:
         """Removes `watchers`, which are all the watchers of the closed watch stream `sink`."""
         self._unsynced.pop(sink, None)
-        self._writable_sinks.pop(sink, None)
+        self._catch_up_queue.discard_stream(sink)
         self._broadcast_waiters.pop(sink, None)
         for watcher in watchers:
             watcher.next_revision = _REMOVED_REVISION
@@ -335,7 +331,7 @@ class WatchHub:
         backpressure has ended.
         """
         if sink in self._unsynced:
-            self._writable_sinks[sink] = None
+            self._catch_up_queue.on_writable(sink)
             self._schedule(self._sync_watchers)
 
     def on_snapshot_installed(self, previous_revision: int) -> None:
@@ -474,7 +470,8 @@ class WatchHub:
                         chunks = batch.single_event_chunks(event_filter)
                     elif self._queued_bytes > _MAX_QUEUED_BYTES or _are_congested(watchers):
                         # Encoding for them would delay all other watchers.
-                        if (yield from batch.has_changes_in(event_filter)):
+                        yield from batch.index_by_key()
+                        if batch.may_affect(event_filter):
                             yield from self._mark_unsynced_in_steps(batch.first_revision, watchers)
                         chunks = []
                     else:
@@ -628,17 +625,20 @@ class WatchHub:
 
     def _add_unsynced(self, watcher: Watcher) -> None:
         sink = watcher.sink
-        if sink not in self._unsynced:
-            self._unsynced[sink] = OrderedDict()
-        self._unsynced[sink][watcher] = None
-        if not sink.congested:
-            self._writable_sinks[sink] = None
-            self._schedule(self._sync_watchers)
+        self._unsynced.setdefault(sink, set()).add(watcher)
+        self._catch_up_queue.add(sink, watcher.next_revision, watcher)
+        self._schedule(self._sync_watchers)
+
+    def _leave_unsynced(self, watcher: Watcher) -> None:
+        unsynced = self._unsynced.get(watcher.sink)
+        if unsynced is not None and watcher in unsynced:
+            unsynced.remove(watcher)
+            if not unsynced:
+                del self._unsynced[watcher.sink]
+                watcher.sink.on_caught_up()
 
     def _sync_watchers(self) -> None:
-        """Sends missed events to unsynced watchers for one time slice, round-robin over watch
-        streams and their watchers.
-        """
+        """Sends missed events to unsynced watchers for one time slice."""
         work = self._catch_up_in_progress or self._catch_up_steps()
         self._catch_up_in_progress = None
         if not self._advance(work, self._sync_watchers):
@@ -647,70 +647,87 @@ class WatchHub:
             self._event_history.drop_loaded_batches()
 
     def _catch_up_steps(self) -> Steps[None]:
-        while self._writable_sinks:
-            sink, _ = self._writable_sinks.popitem(last=False)
-            if sink not in self._unsynced or sink.congested:
-                continue
-            watcher = next(iter(self._unsynced[sink]))
-            still_unsynced = yield from self._sync_one_batch(watcher)
-            # The watcher may have been removed meanwhile, alone or with its whole sink.
-            unsynced = self._unsynced.get(sink)
-            if unsynced is not None and watcher in unsynced:
-                del unsynced[watcher]
-                if still_unsynced:
-                    unsynced[watcher] = None
-                elif not unsynced:
-                    del self._unsynced[sink]
-                    sink.on_caught_up()
-            if sink in self._unsynced:
-                self._writable_sinks[sink] = None
+        queue = self._catch_up_queue
+        while queue:
+            started_at = self._now()
+            watchers = queue.take(_WATCHERS_PER_STEP)
+            if watchers:
+                yield from self._sync_one_batch(watchers)
+            queue.charge(self._now() - started_at)
             yield None
 
-    def _sync_one_batch(self, watcher: Watcher) -> Steps[bool]:
-        """Delivers one batch to an unsynced watcher, and returns whether it is still unsynced."""
+    def _sync_one_batch(self, watchers: list[Watcher]) -> Steps[None]:
+        """Delivers the next batch to unsynced watchers that have one stream and one revision. Any
+        of them may be removed meanwhile.
+        """
         keyspace = self._keyspace
-        if watcher.next_revision < keyspace.compacted_revision:
-            self._decrease_watcher_count(1)
-            watcher.sink.on_compacted(watcher, keyspace.compacted_revision)
-            return False
+        revision = watchers[0].next_revision
+        sink = watchers[0].sink
+        compacted = keyspace.compacted_revision
+        if revision < compacted:
+            for watcher in watchers:
+                self._cancel(watcher, partial(sink.on_compacted, watcher, compacted))
+            return
+        pending = deque(watchers)
+        try:
+            if revision <= self._dispatched_revision:
+                batch = yield from self._event_history.batch_at(revision, self._dispatched_revision)
+                if len(watchers) > 1:
+                    yield from batch.index_by_key()
+                while pending and not sink.congested:
+                    watcher = pending[0]
+                    if watcher.next_revision == _REMOVED_REVISION:
+                        pass
+                    elif batch.may_affect(watcher.event_filter):
+                        yield from self._send_missed(watcher, batch)
+                    else:
+                        watcher.next_revision = batch.last_revision + 1
+                    self._requeue(pending.popleft())
+        except CorruptBackendError as error:
+            watcher = pending.popleft()
+            keyspace.report_corruption(error)
+            self._cancel(watcher, partial(sink.on_corruption, watcher))
+        for watcher in pending:
+            self._requeue(watcher)
+
+    def _send_missed(self, watcher: Watcher, batch: EventBatch) -> Steps[None]:
+        try:
+            chunks = yield from batch.chunks_incrementally(
+                watcher.event_filter, watcher.next_revision
+            )
+            last_revision = batch.last_revision
+        except EventsTooLargeError as too_large:
+            chunks = too_large.chunks
+            if not chunks:
+                self._cancel(watcher, partial(watcher.sink.on_too_large, watcher))
+                return
+            last_revision = chunks[-1].revision
+        if watcher.next_revision == _REMOVED_REVISION:
+            return
+        for chunk in chunks:
+            if watcher.sink.congested:
+                return
+            # As in etcd, the header of a catch-up response has the revision being caught up to, so
+            # header revisions never decrease. Clients resume after the last event.
+            watcher.sink.deliver(watcher, chunk._replace(revision=self._dispatched_revision))
+            self.events_delivered += chunk.event_count
+            watcher.next_revision = chunk.revision + 1
+            watcher.sent_since_progress = True
+        watcher.next_revision = last_revision + 1
+
+    def _requeue(self, watcher: Watcher) -> None:
+        """Returns a watcher that was taken from the queue to it, unless it has caught up."""
         if watcher.next_revision <= self._dispatched_revision:
-            try:
-                batch = yield from self._event_history.batch_at(
-                    watcher.next_revision, self._dispatched_revision
-                )
-                chunks = yield from batch.chunks_incrementally(
-                    watcher.event_filter, watcher.next_revision
-                )
-                last_revision = batch.last_revision
-            except EventsTooLargeError as too_large:
-                chunks = too_large.chunks
-                last_revision = chunks[-1].revision if chunks else 0
-            except CorruptBackendError as error:
-                if watcher.next_revision != _REMOVED_REVISION:
-                    keyspace.report_corruption(error)
-                    self._decrease_watcher_count(1)
-                    watcher.sink.on_corruption(watcher)
-                return False
-            if watcher.next_revision == _REMOVED_REVISION:
-                return False
-            if not last_revision:
-                self._decrease_watcher_count(1)
-                watcher.sink.on_too_large(watcher)
-                return False
-            for chunk in chunks:
-                if watcher.sink.congested:
-                    return True
-                # As in etcd, the header of a catch-up response has the revision being caught up to,
-                # so header revisions never decrease. Clients resume after the last event.
-                watcher.sink.deliver(watcher, chunk._replace(revision=self._dispatched_revision))
-                self.events_delivered += chunk.event_count
-                watcher.next_revision = chunk.revision + 1
-                watcher.sent_since_progress = True
-            watcher.next_revision = last_revision + 1
-        if watcher.next_revision > self._dispatched_revision:
+            self._catch_up_queue.add(watcher.sink, watcher.next_revision, watcher)
+        elif watcher.next_revision != _REMOVED_REVISION:
             self._add_synced(watcher)
-            return False
-        return True
+            self._leave_unsynced(watcher)
+
+    def _cancel(self, watcher: Watcher, report: Callable[[], None]) -> None:
+        """Removes an unsynced watcher. Its client is told before any progress notification."""
+        if watcher.next_revision != _REMOVED_REVISION:
+            report()
+            self.remove(watcher)
 
 
 def _are_congested(watchers: Iterable[Watcher]) -> bool:

@@ -4,7 +4,7 @@ Recent batches are cached in memory up to a limit. Older ones are read from the 
 """
 
 from bisect import bisect_left, bisect_right
-from collections import OrderedDict, deque
+from collections import deque
 from collections.abc import Iterator
 from itertools import pairwise
 from typing import Final, NamedTuple, TypeGuard
@@ -165,10 +165,15 @@ class EventBatch:
         self._single_event: list[EventChunk] | None = None
         self._single_event_with_prev_kv: list[EventChunk] | None = None
 
-    def has_changes_in(self, event_filter: WatchFilter) -> Steps[bool]:
-        """Returns whether the batch changes a key in the filter's range."""
+    def index_by_key(self) -> Steps[None]:
+        """Indexes the batch's changes, unless that is done."""
         if self._key_index is None:
             self._key_index = yield from _index_by_key(self.transactions)
+
+    def may_affect(self, event_filter: WatchFilter) -> bool:
+        """Returns False if the batch is indexed, and changes no key in the filter's range."""
+        if self._key_index is None:
+            return True
         keys = self._key_index.keys
         first = bisect_left(keys, event_filter.start)
         return first < len(keys) and (event_filter.end is None or keys[first] < event_filter.end)
@@ -233,8 +238,8 @@ class EventBatch:
                 if change[0] >= start and (end is None or change[0] < end)
             ]
         else:
-            if self._key_index is None:
-                self._key_index = yield from _index_by_key(self.transactions)
+            yield from self.index_by_key()
+            assert self._key_index is not None
             found = self._key_index.in_range(start, end)
         chunks: list[EventChunk] = []
         parts: list[bytes] = []
@@ -316,8 +321,8 @@ class EventHistory:
         """
         self._recent_batches: deque[EventBatch] = deque()
         self._recent_bytes = 0
-        self._loaded_batches: OrderedDict[int, EventBatch] = OrderedDict()
-        """Batches read from the backend, keyed by `revision // _HISTORY_BATCH_REVISIONS`."""
+        self._loaded_batches: deque[EventBatch] = deque()
+        """Batches read from the backend, most recently used first."""
         self._next_revision = 0
         """The revision after the last batch that was added."""
 
@@ -394,13 +399,15 @@ class EventHistory:
                 self._recent_batches, revision, key=lambda batch: batch.first_revision
             )
             return self._recent_batches[position - 1]
-        slot = revision // _HISTORY_BATCH_REVISIONS
-        loaded = self._loaded_batches.get(slot)
-        if loaded is None or not loaded.first_revision <= revision <= loaded.last_revision:
+        for loaded in self._loaded_batches:
+            if loaded.first_revision <= revision <= loaded.last_revision:
+                self._loaded_batches.remove(loaded)
+                break
+        else:
             loaded = yield from self._load_batch(revision, last)
-            self._loaded_batches[slot] = loaded
-            if len(self._loaded_batches) > _MAX_LOADED_BATCHES:
-                self._loaded_batches.popitem(last=False)
+        self._loaded_batches.appendleft(loaded)
+        if len(self._loaded_batches) > _MAX_LOADED_BATCHES:
+            self._loaded_batches.pop()
         return loaded
 
     def _make_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:

@@ -21,12 +21,12 @@ def store(tmp_path: Path) -> Iterator[KeyspaceHarness]:
         yield opened
 
 
-def begin_read(store: KeyspaceHarness) -> Iterator[bytes]:
+def begin_read(store: KeyspaceHarness) -> Iterator[bytes | None]:
     return CurrentView(store.keyspace, b"a", None).keys_only_kvs()
 
 
-def versions(items: Iterator[bytes]) -> dict[bytes, int]:
-    return {kv.key: kv.version for kv in map(decode_kv, items)}
+def versions(items: Iterator[bytes | None]) -> dict[bytes, int]:
+    return {kv.key: kv.version for kv in map(decode_kv, filter(None, items))}
 
 
 @pytest.mark.parametrize("puts", [1, 5], ids=["few changes", "more changes than cached items"])

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from rusd.mvcc.execution import ranges, txn_executor
 from rusd.mvcc.execution.ranges import read_range
-from rusd.mvcc.store import hashing, key_history, key_usage, read_view, revision_delta
+from rusd.mvcc.store import hashing, historical_view, key_history, key_usage, read_view
 from rusd.mvcc.store import state as state_module
 from rusd.mvcc.store.backend import CorruptBackendError, scan_values
 from rusd.mvcc.store.bulk_delete import stage_tombstones
@@ -41,6 +41,7 @@ from tests.support.mvcc.keyspace_harness import (
 )
 from tests.support.mvcc.model import KeyspaceModel
 from tests.support.mvcc.requests import KEYS, LEASES, write_requests
+from tests.support.mvcc.slow_disk import TickingClock
 
 RANGE_ALL_KEYS = RangeRequest(key=b"\x00", range_end=b"\x00")
 
@@ -53,8 +54,8 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(key_usage, "_ROWS_PER_CHUNK", 3)
     monkeypatch.setattr(key_usage, "_TOMBSTONE_STRIDE", 1)
     monkeypatch.setattr(ranges, "_KEYS_PER_STEP", 2)
-    monkeypatch.setattr(read_view, "_ROWS_PER_STEP", 2)
-    monkeypatch.setattr(revision_delta, "_EVENTS_PER_STEP", 2)
+    monkeypatch.setattr(historical_view, "_ROWS_PER_CHECK", 2)
+    monkeypatch.setattr(historical_view, "_MAX_SCANNED_VERSIONS", 1)
     monkeypatch.setattr(key_history, "_EVENTS_PER_YIELD", 2)
     monkeypatch.setattr("rusd.mvcc.store.rows.LARGE_KV_BYTES", 500)
     monkeypatch.setattr(state_module, "_CACHE_LOOKUP_BATCH_KEYS", 2)
@@ -256,17 +257,17 @@ def run_step(pair: KeyspaceAndModel, step: Any) -> None:
 
 @given(
     st.lists(steps, min_size=5, max_size=40),
-    st.sampled_from([0, 2000]),
+    st.sampled_from([-1.0, 1.0]),
     st.sampled_from([0, 1, 2000]),
 )
-def test_keyspace_matches_model(script: list[Any], events_at_least: int, large: int) -> None:
-    """Covers both strategies for historical reads, and both one-step and incremental execution."""
+def test_keyspace_matches_model(script: list[Any], step_s: float, large: int) -> None:
+    """Covers both one-step and incremental execution, of reads and of writes."""
     with (
         pytest.MonkeyPatch.context() as monkeypatch,
         fresh_directory() as directory,
         closing(KeyspaceAndModel(directory)) as pair,
     ):
-        monkeypatch.setattr(read_view, "_ALWAYS_SCANNED_REVISIONS", events_at_least)
+        monkeypatch.setattr("rusd.runtime.steps.STEP_DURATION_S", step_s)
         monkeypatch.setattr(rules, "MAX_SMALL_REQUEST_KEYS", large)
         for step in script:
             run_step(pair, step)
@@ -329,6 +330,7 @@ def test_hash_is_isolated_from_concurrent_writes(tmp_path: Path, take: Any, back
     for number in range(20):
         harness.execute(PutRequest(key=b"%d" % (number % 7), value=b"%d" % number * 300))
     harness.keyspace.write()
+    harness.keyspace.now = TickingClock(1.0)  # so that every step yields
     revision = harness.keyspace.revision - back
     expected = final_result(take(harness.keyspace, revision))
     hash_steps = take(harness.keyspace, revision)

@@ -319,7 +319,7 @@ def cached_batches(hub: WatchHub) -> list[EventBatch]:
     newest = [past._make_batch(past._newest_txns)] if past._newest_txns else []
     if past._newest_batch is not None:
         newest.append(past._newest_batch)
-    return [*past._recent_batches, *past._loaded_batches.values(), *newest]
+    return [*past._recent_batches, *past._loaded_batches, *newest]
 
 
 async def test_slow_watcher_uses_bounded_memory(tmp_path: Path) -> None:
@@ -368,9 +368,7 @@ async def test_event_history_is_loaded_in_bounded_batches(
         for number, client in enumerate(clients):
             hub.add(Watcher(0, WATCH_ALL_KEYS, 2 + number * 30, client))
         while any(hub.has_unsynced(client) for client in clients):
-            assert all(
-                chunk.size_bytes < 20_000 for chunk in hub._event_history._loaded_batches.values()
-            )
+            assert all(chunk.size_bytes < 20_000 for chunk in hub._event_history._loaded_batches)
             await asyncio.sleep(0)
         counts = [len(seen) for client in clients for seen in client.received.values()]
         assert counts == [100, 70, 40]

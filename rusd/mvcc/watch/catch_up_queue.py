@@ -1,0 +1,89 @@
+"""The order in which unsynced watchers catch up."""
+
+from collections import OrderedDict
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from sortedcontainers import SortedDict
+
+S = TypeVar("S")
+W = TypeVar("W")
+
+
+class CatchUpQueue(Generic[S, W]):
+    """Watchers (`W`) by their next revision and their stream (`S`).
+
+    Serving the oldest first makes watchers meet, so that they share each read of the history. Half
+    of the time goes to the newest instead, so that a long catch-up delays no short one.
+    """
+
+    def __init__(self, is_congested: Callable[[S], bool]) -> None:
+        self._is_congested = is_congested
+        self._watchers: dict[S, dict[int, OrderedDict[W, None]]] = {}
+        self._due: SortedDict[int, OrderedDict[S, None]] = SortedDict()
+        """By revision, the streams that were writable when last checked, in round-robin order."""
+        self._is_newest_next = False
+        self._balance_s = 0.0
+        """How much more time the newest watchers have had than the oldest."""
+
+    def __bool__(self) -> bool:
+        return bool(self._due)
+
+    def add(self, stream: S, revision: int, watcher: W) -> None:
+        by_revision = self._watchers.setdefault(stream, {})
+        if revision not in by_revision:
+            by_revision[revision] = OrderedDict()
+            self._make_due(stream, revision)
+        by_revision[revision][watcher] = None
+
+    def discard(self, stream: S, revision: int, watcher: W) -> None:
+        """Removes a watcher, unless it has been taken."""
+        watchers = self._watchers.get(stream, {}).get(revision)
+        if watchers is not None:
+            watchers.pop(watcher, None)
+            self._drop_if_empty(stream, revision)
+
+    def discard_stream(self, stream: S) -> None:
+        self._watchers.pop(stream, None)
+
+    def on_writable(self, stream: S) -> None:
+        """Makes the watchers of a stream due again, after it was congested."""
+        for revision in self._watchers.get(stream, ()):
+            self._make_due(stream, revision)
+
+    def take(self, max_count: int) -> list[W]:
+        """Removes and returns the next watchers, which have one stream and one revision. There are
+        none if that stream is congested or closed. Call `charge` afterwards.
+        """
+        revision, streams = self._due.peekitem(-1 if self._is_newest_next else 0)
+        stream, _ = streams.popitem(last=False)
+        watchers = self._watchers.get(stream, {}).get(revision)
+        taken: list[W] = []
+        if watchers is not None and not self._is_congested(stream):
+            for _ in range(min(max_count, len(watchers))):
+                taken.append(watchers.popitem(last=False)[0])
+            if watchers:
+                streams[stream] = None
+            self._drop_if_empty(stream, revision)
+        if not streams:
+            del self._due[revision]
+        return taken
+
+    def charge(self, duration_s: float) -> None:
+        """Records how long it took to serve the watchers of the last `take`."""
+        self._balance_s += duration_s if self._is_newest_next else -duration_s
+        if len(self._due) <= 1:
+            self._balance_s = 0.0  # the oldest are the newest
+        self._is_newest_next = self._balance_s < 0 if self._balance_s else not self._is_newest_next
+
+    def _make_due(self, stream: S, revision: int) -> None:
+        if revision not in self._due:
+            self._due[revision] = OrderedDict()
+        self._due[revision][stream] = None
+
+    def _drop_if_empty(self, stream: S, revision: int) -> None:
+        by_revision = self._watchers[stream]
+        if not by_revision[revision]:
+            del by_revision[revision]
+            if not by_revision:
+                del self._watchers[stream]
