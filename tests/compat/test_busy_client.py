@@ -1,17 +1,16 @@
 """Load test with etcd's Go client: no call fails, and the connection stays open."""
 
-import os
 import subprocess
 from pathlib import Path
 
 import pytest
 
 from tests.conftest import StartMember
+from tests.support.go_programs import build_go_program
 from tests.support.requirements import require_program
 
 pytestmark = pytest.mark.timeout(600)  # the first build takes a minute or two
 
-GO_MODULE_DIR = Path(__file__).parents[1] / "support" / "etcd-3.7"
 ETCD_RUN_DURATION_S = 2.0
 """Duration of the run against etcd, which validates the load generator itself."""
 
@@ -20,15 +19,7 @@ ETCD_RUN_DURATION_S = 2.0
 def busy_client() -> Path:
     """The load generator, which Go rebuilds when it changes. Go is required in CI."""
     require_program("go", "see https://go.dev/doc/install")
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    program = cache / "rusd-tests" / "busy"
-    build = ["go", "build", "-mod=readonly", "-buildvcs=false", "-o", str(program), "./busy"]
-    variables = {**os.environ, "CGO_ENABLED": "0"}  # reuses the build cache of tests/fetch-etcd
-    built = subprocess.run(
-        build, cwd=GO_MODULE_DIR, env=variables, capture_output=True, text=True, check=False
-    )
-    assert built.returncode == 0, built.stderr
-    return program
+    return build_go_program("busy")
 
 
 @pytest.mark.parametrize("server", ["etcd", "subject"])
