@@ -164,6 +164,11 @@ SOAK: Final = {
         ("go",),
         checks="five minutes of load from etcd's Go client",
     ),
+    "load": Job(
+        "python -m tests.load --seed $SEED --seeds $SOAK_RUNS --memory 512 2048",
+        ("go",),
+        checks="that rusd serves the random honest workloads that etcd 3.7 serves",
+    ),
     # Only this job enforces the limits on elapsed or CPU time (tests/support/timing.py).
     "timing": Job(
         "RUSD_TEST_TIMING=1 pytest -n0 tests/compat/test_tracing.py tests/fuzz/test_loop_latency.py"

@@ -1,0 +1,1 @@
+"""The differential load test: whatever honest workload etcd serves, rusd must serve."""

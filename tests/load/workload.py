@@ -1,0 +1,159 @@
+"""Draws an honest workload from a seed. It knows what work costs, but none of rusd's limits."""
+
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from random import Random
+from typing import Final
+
+RANGES: Final = {
+    "connections": (1, 3000),  # clients, among which all work except the readers' is spread
+    "calls": (1, 30_000),  # in flight at once; each puts a value and gets it
+    "value_bytes": (8, 1_400_000),
+    "keys": (1, 1_000_000),  # stored beforehand under one prefix, which readers and Txns read
+    "key_bytes": (16, 4096),
+    "stored_bytes": (8, 1_000_000),  # the size of those keys' values
+    "txns": (1, 10_000),  # in flight at once
+    "txn_ops": (1, 120),
+    "readers": (0, 500),  # each has its own link, lists the prefix, and watches a key
+    "reader_bytes_per_s": (100_000_000, 50_000),
+    "watchers": (1, 300_000),
+    "watched_keys": (1, 10_000),
+    "events": (1, 1000),  # for each watched key
+    "event_bytes": (8, 1_000_000),
+    "leases": (0, 100_000),
+    "logins": (0, 3000),  # at once; with any, auth is enabled
+}
+"""The easiest and the hardest value of each dimension."""
+_FOCUSES: Final = (
+    ("connections",),
+    ("calls",),
+    ("calls", "value_bytes"),
+    ("keys",),
+    ("keys", "key_bytes", "stored_bytes"),
+    ("txns", "txn_ops", "keys"),
+    ("readers", "reader_bytes_per_s", "keys", "stored_bytes"),
+    ("watchers",),
+    ("watchers", "watched_keys", "events", "event_bytes"),
+    ("leases",),
+    ("logins",),
+)
+"""The dimensions that are large together."""
+_SCANNING_SHAPES: Final = ("guard", "count", "page", "oldest")
+_SHAPES: Final = ("puts", "create", "nested", "delete", *_SCANNING_SHAPES)
+_FOCUS_SHARE: Final = 0.8
+_MAX_SOCKETS: Final = 8000
+_STEPS: Final = 200
+
+
+@dataclass(frozen=True, slots=True)
+class Workload:
+    """What tests/support/etcd-3.7/load does, and the cluster that it runs on."""
+
+    members: int
+    protocol: str
+    """grpc; json; or websocket, which is JSON with streams over WebSocket."""
+    restart: str
+    """none, or the signal and the member: stop-leader, kill-follower and so on."""
+    spinners: int
+    """Processes that compete for the CPU."""
+    shapes: tuple[str, ...]
+    """The kinds of Txn, which are used in turn."""
+    sizes: Mapping[str, int]
+    """A value for each dimension in RANGES."""
+
+    def __str__(self) -> str:
+        sizes = [f"{name}={size}" for name, size in self.sizes.items() if size != RANGES[name][0]]
+        return (
+            f"{self.protocol} members={self.members} restart={self.restart} "
+            f"spinners={self.spinners} shapes={','.join(self.shapes)} {' '.join(sizes)}"
+        )
+
+    def share_of(self, seconds: float, memory_bytes: float) -> float:
+        """Estimates the largest share that the workload takes of the time, memory and sockets.
+
+        The costs are rough measurements on two cores. They only keep a run short.
+        """
+        n = self.sizes
+        is_grpc = self.protocol == "grpc"
+        stored_bytes = n["keys"] * (n["key_bytes"] + n["stored_bytes"])
+        event_bytes = n["events"] * (n["key_bytes"] + n["event_bytes"])
+        clients = n["connections"] + n["readers"]
+        watchers = n["watchers"] + n["readers"]
+        calls = 2 * n["calls"] + n["txns"] + 4 * n["leases"] + n["events"] * n["watched_keys"]
+        written_keys = n["keys"] + n["txns"] * n["txn_ops"]
+        written_bytes = (
+            stored_bytes
+            + n["calls"] * (n["key_bytes"] + n["value_bytes"])
+            + (n["txns"] * n["txn_ops"] + n["leases"]) * n["key_bytes"]
+            + n["watched_keys"] * event_bytes
+        )
+        read_bytes = n["readers"] * stored_bytes + watchers * event_bytes
+        scans = n["readers"] + n["txns"] * any(each in _SCANNING_SHAPES for each in self.shapes)
+        sockets = clients * self.members + (0 if is_grpc else calls + n["logins"])
+        sockets += watchers if self.protocol == "json" else 0
+        cpu_s = (
+            (calls * 130e-6 + written_keys * 18e-6 + written_bytes * 15e-9) * (1 + self.members) / 2
+            + (written_bytes + read_bytes) * (4e-9 if is_grpc else 30e-9)
+            + scans * (n["keys"] * (4e-6 if is_grpc else 8e-6) + stored_bytes * 1e-9)
+            + watchers * (150e-6 * (1 if self.restart == "none" else 2) + n["events"] * 15e-6)
+            + n["events"] * 3e-3
+            + sockets * 1e-3
+            + (n["logins"] and n["logins"] + 3 * clients) * 8e-3
+        )
+        waiting_s = n["readers"] and (stored_bytes + event_bytes) / n["reader_bytes_per_s"]
+        return max(
+            cpu_s * (1 + self.spinners / 2) / seconds,
+            waiting_s / 3 / seconds,  # slow readers matter only if they last
+            (written_bytes + read_bytes) / memory_bytes,
+            sockets / _MAX_SOCKETS,
+        )
+
+
+def _resized(workload: Workload, positions: Mapping[str, float]) -> Workload:
+    """Sets dimensions to positions from 0 (easiest) to 1 (hardest) on a logarithmic scale."""
+    sizes = dict(workload.sizes)
+    for name, position in positions.items():
+        easiest, hardest = RANGES[name]
+        sizes[name] = round((easiest + 1) * ((hardest + 1) / (easiest + 1)) ** position) - 1
+    return replace(workload, sizes=sizes)
+
+
+def draw_workload(seed: int, memory_bytes: int, effort: float = 1.0) -> Workload:
+    """Returns the workload of a seed, which takes about `effort` times 3 to 14 s.
+
+    1. It draws the cluster, the protocol, and a budget of time and memory.
+    2. A few related dimensions grow, in a random proportion, until they use most of the budget.
+    3. Each other dimension is drawn log-uniformly, and reduced until it fits into the rest.
+    """
+    random = Random(seed)
+    seconds = effort * 3 * (14 / 3) ** random.random()
+    budget_bytes = memory_bytes / 2 ** random.uniform(0.5, 2.5)
+    members = random.choice((1, 1, 3))
+    restart = f"{random.choice(('stop', 'kill'))}-"
+    restart += random.choice(("leader", "follower")[:members])
+    workload = Workload(
+        members=members,
+        protocol=random.choices(("grpc", "json", "websocket"), (6, 1, 1))[0],
+        restart=restart if random.random() < 0.25 else "none",
+        spinners=random.choices((0, 1, 3), (8, 1, 1))[0],
+        shapes=tuple(random.sample(_SHAPES, random.randint(1, 4))),
+        sizes={name: easiest for name, (easiest, _) in RANGES.items()},
+    )
+
+    def grow(targets: Mapping[str, float], share: float) -> Workload:
+        for step in range(_STEPS, 0, -1):
+            positions = {name: min(1, target * step / _STEPS) for name, target in targets.items()}
+            grown = _resized(workload, positions)
+            if grown.share_of(seconds, budget_bytes) <= share:
+                return grown
+        return workload
+
+    focus = random.choice(_FOCUSES)
+    workload = grow({name: random.uniform(1, 2) for name in focus}, _FOCUS_SHARE)
+    others = [name for name in RANGES if name not in focus]
+    random.shuffle(others)
+    for number, name in enumerate(others, 1):
+        if name != "logins" or random.random() < 0.3:  # most clusters run without auth
+            share = _FOCUS_SHARE + (1 - _FOCUS_SHARE) * number / len(others)
+            workload = grow({name: random.random()}, share)
+    return workload

@@ -1,0 +1,170 @@
+package main
+
+import (
+	"context"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"math"
+	"net"
+	"os"
+	"path"
+	"regexp"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	clientv3 "go.etcd.io/etcd/client/v3"
+	"go.uber.org/zap"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+)
+
+const (
+	password            = "secret"
+	errorCollectionTime = 5 * time.Second // from the first error to the end of the run
+	maxIdleS            = 45
+	reconnectTimeout    = 2 * time.Second // for clients to notice the connections that a restart closed
+)
+
+var (
+	mutex       sync.Mutex
+	errorCounts = map[string]int{}
+	numbers     = regexp.MustCompile(`[\d.:]{4,}`)
+	progressed  atomic.Bool
+	restartEnd  atomic.Int64 // in Unix nanoseconds; 0 before the restart, the maximum during it
+)
+
+func errOf[T any](_ T, err error) error { return err }
+
+// record counts an error, or else notes progress. It returns whether `err` is nil.
+func record(what string, err error) bool {
+	if err == nil {
+		progressed.Store(true)
+		return true
+	}
+	mutex.Lock()
+	defer mutex.Unlock()
+	if len(errorCounts) == 0 {
+		time.AfterFunc(errorCollectionTime, exit)
+	}
+	errorCounts[what+": "+numbers.ReplaceAllString(status.Convert(err).Message(), "N")]++
+	return false
+}
+
+func must(what string, err error) {
+	if !record(what, err) {
+		exit()
+	}
+}
+
+func exit() {
+	mutex.Lock()
+	json.NewEncoder(os.Stdout).Encode(errorCounts)
+	os.Exit(0)
+}
+
+// watchProgress counts its own wakeups, so that a stall of the whole machine counts as one second.
+func watchProgress() {
+	for idleS := 0; idleS < maxIdleS; idleS++ {
+		time.Sleep(time.Second)
+		if progressed.Swap(false) {
+			idleS = 0
+		}
+	}
+	must("cluster", errors.New("made no progress"))
+}
+
+func restartMember() {
+	restartEnd.Store(math.MaxInt64)
+	fmt.Println("restart")
+	fmt.Scanln()
+	restartEnd.Store(time.Now().Add(reconnectTimeout).UnixNano())
+}
+
+// isCausedByRestart returns whether a call overlapped the restart, and failed in a way that a member
+// that stops or a leader change explains.
+func isCausedByRestart(started time.Time, err error) bool {
+	switch status.Code(err) {
+	case codes.Unavailable, codes.Canceled, codes.DeadlineExceeded, codes.Unknown, codes.Internal:
+		return started.UnixNano() < restartEnd.Load()
+	}
+	return false
+}
+
+// observeCall retries a call during the restart. At other times it prevents the client's own
+// retries, which would hide rejections and closed connections.
+func observeCall(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+	for {
+		started := time.Now()
+		err := invoke(ctx, method, request, response, conn, options...)
+		if isCausedByRestart(started, err) && ctx.Err() == nil {
+			time.Sleep(200 * time.Millisecond)
+		} else if status.Code(err) == codes.Unavailable {
+			return status.Error(codes.Aborted, status.Convert(err).Message())
+		} else {
+			return err
+		}
+	}
+}
+
+// observedStream records a stream that the server closes, which the client would reopen silently.
+type observedStream struct {
+	grpc.ClientStream
+	ctx  context.Context
+	name string
+}
+
+func observeStream(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+	stream, err := open(ctx, desc, conn, method, options...)
+	return observedStream{stream, ctx, path.Base(method) + " stream"}, err
+}
+
+func (s observedStream) RecvMsg(message any) error {
+	err := s.ClientStream.RecvMsg(message)
+	if err != nil && s.ctx.Err() == nil && !isCausedByRestart(time.Now(), err) {
+		record(s.name, err)
+	}
+	return err
+}
+
+// slowLink is a connection that reads without a pause, at a limited rate.
+type slowLink struct {
+	net.Conn
+	bytesPerS int
+}
+
+func (link slowLink) Read(buffer []byte) (int, error) {
+	count, err := link.Conn.Read(buffer[:min(len(buffer), link.bytesPerS/10)])
+	time.Sleep(time.Duration(count) * time.Second / time.Duration(link.bytesPerS))
+	if count > 1000 { // more than a ping
+		progressed.Store(true)
+	}
+	return count, err
+}
+
+// connect returns a client with its own connections. A `bytesPerS` of 0 means full speed.
+func connect(user string, bytesPerS int) *clientv3.Client {
+	dial := func(ctx context.Context, address string) (net.Conn, error) {
+		conn, err := new(net.Dialer).DialContext(ctx, "tcp", address)
+		if err != nil || bytesPerS == 0 {
+			return conn, err
+		}
+		return slowLink{conn, bytesPerS}, conn.(*net.TCPConn).SetReadBuffer(1 << 17)
+	}
+	options := []grpc.DialOption{
+		grpc.WithContextDialer(dial),
+		grpc.WithChainUnaryInterceptor(observeCall),
+		grpc.WithChainStreamInterceptor(observeStream),
+	}
+	if work.Protocol != "grpc" {
+		options = append(options, gatewayOptions(dial)...)
+	}
+	client, err := clientv3.New(clientv3.Config{
+		Endpoints: os.Args[2:], Username: user, Password: password, DialOptions: options,
+		MaxCallSendMsgSize: 4 << 20, Logger: zap.NewNop(),
+	})
+	must("connect", err)
+	return client
+}
