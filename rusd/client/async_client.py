@@ -1,6 +1,7 @@
 """`AsyncClient`, the asyncio client. The blocking `Client` is a thin wrapper around it."""
 
 from collections.abc import Sequence
+from functools import cached_property
 from typing import Protocol, Self, Unpack
 
 from rusd.client.admin import AsyncAuth, AsyncCluster, AsyncMaintenance
@@ -47,9 +48,21 @@ class AsyncClient(Store):
         transport = Transport(resolve_options(endpoints, options), self._runtime_type())
         super().__init__(ProcessConnections(transport), to_bytes(namespace))
         self._owns_transport = True
-        self.auth = AsyncAuth(self._connections.transport)
-        self.cluster = AsyncCluster(self._connections.transport)
-        self.maintenance = AsyncMaintenance(self._connections.transport)
+
+    @cached_property
+    def auth(self) -> AsyncAuth:
+        """The calls for users, roles and permissions."""
+        return AsyncAuth(self._connections.transport)
+
+    @cached_property
+    def cluster(self) -> AsyncCluster:
+        """The calls for membership."""
+        return AsyncCluster(self._connections.transport)
+
+    @cached_property
+    def maintenance(self) -> AsyncMaintenance:
+        """The calls for status, alarms, defragmentation and snapshots."""
+        return AsyncMaintenance(self._connections.transport)
 
     def namespace(self, prefix: Data) -> Self:
         """Returns a view of this client that adds `prefix` to all keys, and removes it from

@@ -12,8 +12,10 @@ from collections.abc import (
     Mapping,
     Sequence,
 )
-from functools import partial, wraps
-from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+from functools import cached_property, partial, wraps
+from inspect import signature
+from types import GenericAlias
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack, get_args
 
 from rusd.client import threads
 from rusd.client.admin import AsyncAuth, AsyncCluster, AsyncMaintenance
@@ -33,6 +35,7 @@ from rusd.client.watch import AsyncWatch
 
 P = ParamSpec("P")
 T = TypeVar("T")
+Function = TypeVar("Function", bound=Callable[..., object])
 Core = TypeVar("Core")
 ResourceCore = TypeVar("ResourceCore", bound=AsyncResource)
 LockCore = TypeVar("LockCore", bound=AsyncLock)
@@ -43,14 +46,34 @@ class _BlockingWrapper(Generic[Core]):
         self._core = core
 
 
+def _looks_like(
+    method: Callable[..., object], result: object = None
+) -> Callable[[Function], Function]:
+    """Like `functools.wraps`, but without `__wrapped__`, through which `inspect` and `Mock` would
+    find a coroutine function. `result` replaces the return annotation.
+    """
+    original = signature(method)
+
+    def decorate(call: Function) -> Function:
+        attributes = vars(wraps(method)(call))
+        del attributes["__wrapped__"]
+        returned = result or original.return_annotation
+        attributes["__signature__"] = original.replace(return_annotation=returned)
+        call.__annotations__ = {**method.__annotations__, "return": returned}
+        call.__qualname__ = method.__qualname__.removeprefix("Async")
+        return call
+
+    return decorate
+
+
 def _wrap_method(
-    method: Callable[Concatenate[Any, P], Core], convert: Callable[[Core], T]
+    method: Callable[Concatenate[Any, P], Core], convert: Callable[[Core], T], result: object = None
 ) -> Callable[Concatenate[Any, P], T]:
     """Builds a method for a blocking wrapper class. It calls `method` on the wrapped async object,
-    and passes the result through `convert`.
+    and passes the result through `convert`. `result` is the return type, unless `convert` is that.
     """
 
-    @wraps(method)
+    @_looks_like(method, convert if isinstance(convert, type) else result)
     def call(self: _BlockingWrapper[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return convert(method(self._core, *args, **kwargs))
 
@@ -62,7 +85,7 @@ def _wrap_coroutine(
 ) -> Callable[Concatenate[Any, P], T]:
     """Builds a blocking method that signal handlers cannot interrupt halfway."""
 
-    @wraps(method)
+    @_looks_like(method)
     def call(self: _BlockingWrapper[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return run_isolated(partial(method, self._core, *args, **kwargs))
 
@@ -81,7 +104,9 @@ def _wrap_in_caller(
 def _wrap_async_generator(
     method: Callable[Concatenate[Any, P], AsyncGenerator[T, None]], *, isolated: bool = True
 ) -> Callable[Concatenate[Any, P], Generator[T, None, None]]:
-    return _wrap_method(method, lambda source: iterate(source, isolated=isolated))
+    item, _ = get_args(method.__annotations__["return"])
+    result = GenericAlias(Generator, (item, None, None))
+    return _wrap_method(method, lambda source: iterate(source, isolated=isolated), result)
 
 
 def _next(source: AsyncWatch | AsyncObserver[Any]) -> Any:
@@ -394,9 +419,21 @@ class Client:
         **options: Unpack[ClientOptions],
     ) -> None:
         self._core = _ThreadClient(endpoints, namespace=namespace, **options)
-        self.auth = Auth(self._core.auth)
-        self.cluster = Cluster(self._core.cluster)
-        self.maintenance = Maintenance(self._core.maintenance)
+
+    @cached_property
+    def auth(self) -> Auth:
+        """The calls for users, roles and permissions."""
+        return Auth(self._core.auth)
+
+    @cached_property
+    def cluster(self) -> Cluster:
+        """The calls for membership."""
+        return Cluster(self._core.cluster)
+
+    @cached_property
+    def maintenance(self) -> Maintenance:
+        """The calls for status, alarms, defragmentation and snapshots."""
+        return Maintenance(self._core.maintenance)
 
     get = _wrap_coroutine(AsyncClient.get)
     get_prefix = _wrap_coroutine(AsyncClient.get_prefix)

@@ -6,6 +6,7 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from typing import Any
+from unittest.mock import AsyncMock, Mock, create_autospec
 
 import pytest
 
@@ -28,6 +29,26 @@ def test_blocking_class_has_the_api_of_its_asyncio_class(name: str) -> None:
     assert _public_names(blocking) == _public_names(asynchronous) - {"cancel"}
     for member in _public_names(blocking):
         assert inspect.getdoc(getattr(blocking, member)), member
+
+
+@pytest.mark.parametrize("name", [name for name in dir(rusd.client) if name.startswith("Async")])
+def test_blocking_class_looks_blocking_to_mock_and_help(name: str) -> None:
+    kind = getattr(rusd.client, name.removeprefix("Async"))
+    for member, function in inspect.getmembers(kind, inspect.isfunction):
+        if not member.startswith("_"):
+            assert not isinstance(getattr(Mock(spec=kind), member), AsyncMock), member
+            assert inspect.unwrap(function) is function, member
+            assert "Async" not in str(inspect.signature(function).return_annotation), member
+
+
+def test_mock_of_the_client_checks_arguments_and_has_all_attributes() -> None:
+    db = create_autospec(Client, instance=True)
+    db.get.return_value = None
+    assert db.get("k", revision=1) is None
+    with pytest.raises(TypeError):
+        db.get("k", unknown=1)
+    with Client("127.0.0.1:1") as real:
+        assert {name for name in dir(real) if name[0] != "_"} <= set(dir(db))
 
 
 @pytest.mark.slow
