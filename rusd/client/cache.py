@@ -219,9 +219,7 @@ class RangeFollower:
             keys, count_only=False, keys_only=True, limit=1, min_mod_revision=state.revision + 1
         )
         response = await self._store.txn(success=[keys, newer], timeout=timeout)
-        counted, changed = response.results
-        assert isinstance(counted, RangeResult)
-        assert isinstance(changed, RangeResult)
+        counted, changed = response.gets
         is_unchanged = counted.count == state.size and not changed.items
         with self._write_lock:
             if is_unchanged and self._state is state and self.is_verified:

@@ -331,16 +331,12 @@ class AsyncLock:
     async def _run_txn_with_two_reads(
         self, txn: Txn, timeout: float | None, on_attempt: Callable[[object], None]
     ) -> tuple[RangeResult, RangeResult]:
-        """Runs an idempotent transaction with retries, and returns the results of its last two
-        operations, which must be range reads.
-        """
+        """Runs an idempotent transaction with retries, and returns the results of its two reads."""
         codec = self._store._codec
         response = await self._store._transport.call(
             _IDEMPOTENT_TXN, codec.txn_request(txn), timeout, on_attempt=on_attempt
         )
-        *_, first, second = codec.txn_result(txn, response, response.header.revision).results
-        assert isinstance(first, RangeResult)
-        assert isinstance(second, RangeResult)
+        first, second = codec.txn_result(txn, response, response.header.revision).gets
         return first, second
 
     async def release(self) -> None:

@@ -83,6 +83,26 @@ class TxnResult:
     def __bool__(self) -> bool:
         return self.succeeded
 
+    @property
+    def gets(self) -> tuple[RangeResult, ...]:
+        """The results of the `Get` operations that ran, in their order."""
+        return tuple(each for each in self.results if isinstance(each, RangeResult))
+
+    @property
+    def puts(self) -> tuple[PutResult, ...]:
+        """The results of the `Put` operations that ran, in their order."""
+        return tuple(each for each in self.results if isinstance(each, PutResult))
+
+    @property
+    def deletes(self) -> tuple[DeleteResult, ...]:
+        """The results of the `Delete` operations that ran, in their order."""
+        return tuple(each for each in self.results if isinstance(each, DeleteResult))
+
+    @property
+    def txns(self) -> "tuple[TxnResult, ...]":
+        """The results of the nested transactions that ran, in their order."""
+        return tuple(each for each in self.results if isinstance(each, TxnResult))
+
 
 class EventType(StrEnum):
     """The type of a watch event: PUT or DELETE. Keys that are removed by lease expiry produce

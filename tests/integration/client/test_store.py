@@ -107,6 +107,8 @@ def test_transaction_runs_one_branch_and_returns_its_results(db: Client) -> None
     assert (read.items[0].value, read.revision) == (b"1", before)
     assert put == PutResult(outcome.revision, None)
     assert inner == TxnResult(False, outcome.revision, (DeleteResult(outcome.revision, 0, ()),))
+    assert (outcome.gets, outcome.puts, outcome.txns) == ((read,), (put,), (inner,))
+    assert (outcome.deletes, outcome.txns[0].deletes[0].deleted) == ((), 0)
     assert not db.txn([Compare("k", "version", "<", 2)], [Put("k", "3")])
     assert value_of(db, "k") == b"2"
     with pytest.raises(RejectedError, match="duplicate key"):
