@@ -45,23 +45,27 @@ block all waiters.
 """
 
 
-async def _wait_for_deletion(
-    store: Store, session: AsyncSession, keys: Get, revision: int, timeout: float
+async def _wait_for_deletions(
+    store: Store, session: AsyncSession, keys: Get, ahead: RangeResult, permits: int, until: float
 ) -> None:
-    """Waits until one of `keys` may have been deleted after `revision`, the session is lost, or
-    `timeout` seconds have passed.
+    """Watches `keys` until fewer than `permits` of the keys `ahead` may be left, the session is
+    lost, or the monotonic time `until` has passed.
     """
+    left = {store._codec.key(each.key) for each in ahead}
     watches = store._watches
     key, end = store._codec.key_range(keys.key, prefix=keys.prefix, end=None)
     request = WatchCreateRequest(
-        key=key, range_end=end, start_revision=revision + 1, filters=["NOPUT"]
+        key=key, range_end=end, start_revision=ahead.revision + 1, filters=["NOPUT"]
     )
     subscription = Subscription(request, watches.transport.condition(), reports_progress=False)
     watches.add(subscription)
     unregister = session._on_loss(lambda: watches.unsubscribe(subscription))
     try:
         with suppress(CompactedError):
-            await watches.take(subscription, timeout)
+            while len(left) >= permits:
+                if (response := await watches.take(subscription, until - monotonic())) is None:
+                    return
+                left.difference_update(event.kv.key for event in response.events)
     finally:
         unregister()
         watches.unsubscribe(subscription)
@@ -297,7 +301,7 @@ class AsyncLock:
             prefix=True,
             sort="create",
             reverse=True,
-            limit=self._permits,
+            limit=1 if self._permits == 1 else 0,  # a semaphore counts them down as they leave
             max_create_revision=item.create_revision - 1,
         )
         is_holder = item in holders.items
@@ -320,8 +324,8 @@ class AsyncLock:
                     self._check_contenders(ahead)
                 else:
                     keys = Get(ahead.items[0].key) if self._permits == 1 else predecessors
-                    timeout = min(_REREAD_INTERVAL_S, deadline - monotonic())
-                    await _wait_for_deletion(store, session, keys, ahead.revision, timeout)
+                    until = min(monotonic() + _REREAD_INTERVAL_S, deadline)
+                    await _wait_for_deletions(store, session, keys, ahead, self._permits, until)
         session.check()
         return item
 

@@ -7,10 +7,11 @@ from typing import Any
 import pytest
 
 from rusd.client import Client, LockLostError, SessionLostError
+from rusd.client import lock as locks
 from tests.integration.client.conftest import LONG_TTL, WAIT_S, ClientFactory, ManualSessionClock
 from tests.integration.client.test_recipes import wait_for_contenders
 from tests.support.client.proxy import FaultProxy
-from tests.support.members import Member
+from tests.support.members import Member, wait_for
 
 blocking_only = pytest.mark.parametrize("connect", ["sync"], indirect=True)
 
@@ -144,3 +145,42 @@ def test_semaphore_admits_its_permits_in_order(db: Client, background: ThreadPoo
     assert [each.is_valid for each in permits] == [False, True, True, False]
     permits[2].release()
     assert waiting[1].result(WAIT_S / 4)
+
+
+@pytest.mark.parametrize("permits", [2, 5])
+def test_semaphore_waiter_reads_again_only_when_it_can_proceed(
+    db: Client, background: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch, permits: int
+) -> None:
+    waits = []
+    wait = locks._wait_for_deletions
+
+    async def count_wait(*arguments: Any) -> None:
+        waits.append(arguments)
+        await wait(*arguments)
+
+    monkeypatch.setattr(locks, "_wait_for_deletions", count_wait)
+    monkeypatch.setattr(locks, "_REREAD_INTERVAL_S", LONG_TTL)
+    queue = [db.semaphore("q", permits, LONG_TTL) for _ in range(permits + 6)]
+    for holder in queue[:permits]:
+        assert holder.acquire()
+    waiting = []
+    for each in queue[permits:]:
+        waiting.append(background.submit(each.acquire))
+        wait_for(lambda: len(waits) >= len(waiting), WAIT_S, "the waiter")
+    for holder, successor in zip(queue[permits - 1 :], waiting, strict=False):
+        holder.release()  # the oldest holders stay
+        assert successor.result(WAIT_S)
+    assert len(waits) == len(waiting)
+
+
+def test_semaphore_waiter_that_has_crashed_occupies_only_one_permit(
+    db: Client, background: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(locks, "_REREAD_INTERVAL_S", LONG_TTL)
+    for name in "holder1", "holder2", "crashed", "gives-up":
+        db.put(f"q/{name}", "permits=2")
+    waiting = background.submit(db.semaphore("q", 2, LONG_TTL).acquire)
+    wait_for_contenders(db, 5)
+    db.delete("q/gives-up")
+    db.delete("q/holder", prefix=True)
+    assert waiting.result(WAIT_S)
