@@ -15,3 +15,5 @@ monotonic = _clock("CLOCK_MONOTONIC", time.monotonic)
 """Returns the time in seconds on which deadlines are based."""
 boot_time = _clock("CLOCK_BOOTTIME", monotonic)
 """Returns monotonic time in seconds. On Linux it includes time spent in system suspend."""
+wall_time = _clock("CLOCK_REALTIME", time.time)
+"""Returns the seconds since the Unix epoch."""

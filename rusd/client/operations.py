@@ -68,8 +68,8 @@ class Get:
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """A write operation in a transaction. It takes the arguments of `Client.put`, and its result is
-    a `PutResult`.
+    """A write operation in a transaction. It takes the arguments of `Client.put` except `ttl`, and
+    its result is a `PutResult`.
     """
 
     key: Data

@@ -16,6 +16,7 @@ class ClientOptions(TypedDict, total=False):
     Attributes:
         user: The user to authenticate as. An expired token is replaced automatically.
         password: That user's password, or a function that returns it and is called for each login.
+            A newline at the end of the function's result is ignored.
         token: A token to send instead of authenticating with a password.
         cacert: A PEM file with the CA of the members' certificates; by default the system's CAs.
         cert: A PEM file with the client certificate, for mTLS. Each new connection reads the

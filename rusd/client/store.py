@@ -2,13 +2,15 @@
 
 import os
 from collections.abc import AsyncGenerator, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from hashlib import sha256
 from random import SystemRandom
-from typing import Final, TypeVar, Unpack, cast
+from typing import Final, TypeVar, Unpack
 
 from rusd.client import errors, methods
-from rusd.client.clock import monotonic
+from rusd.client.clock import monotonic, wall_time
 from rusd.client.codec import OPEN_RANGE_END, Codec, to_bytes
-from rusd.client.errors import LeaseNotFoundError, UnavailableError
+from rusd.client.errors import LeaseNotFoundError, RejectedError, UnavailableError
 from rusd.client.methods import Method, Request, Response
 from rusd.client.operations import Compare, Data, Delete, Get, Operation, Put, RangeOptions, Txn
 from rusd.client.results import (
@@ -32,6 +34,8 @@ from rusd.runtime.backoff import Backoff
 RETRYABLE_LEASE_GRANT = methods.GRANT._replace(repeatable=True)
 _RETRYABLE_LEASE_REVOKE = methods.REVOKE._replace(repeatable=True)
 _MAX_CONFLICT_BACKOFF_S: Final = 1.0
+_DEFAULT_MIN_TTL_S: Final = 2
+"""The TTL to which a server with the default election timeout raises a shorter one."""
 
 Key = TypeVar("Key", bound=Data)
 
@@ -206,7 +210,8 @@ class Store:
         """Writes a key.
 
         Args:
-            ttl: Delete the key after this many seconds, through a new lease.
+            ttl: Delete the key after this many seconds. Puts of one key renew one lease, also from
+                other clients. If their TTLs vary, the key can live up to 10% longer.
             lease: The ID of the lease to attach. Raises LeaseNotFoundError if it does not exist.
             previous: Return the key as it was before.
             keep_lease: Keep the lease of the existing key. Otherwise a put replaces it.
@@ -217,10 +222,49 @@ class Store:
             if lease or keep_lease:
                 raise ValueError("ttl excludes lease and keep_lease")
             deadline = self._transport.deadline(timeout)
-            request.lease = (await self.grant_lease(checked_ttl(ttl), timeout=timeout)).id
+            request.lease = await self._lease_for_key(request.key, checked_ttl(ttl), deadline)
             timeout = deadline - monotonic()
         response = await self._transport.call(methods.PUT, request, timeout)
         return self._codec.put_result(response, response.header.revision)
+
+    async def _lease_for_key(self, key: bytes, ttl: int, deadline: float) -> int:
+        """Returns a lease whose `ttl` seconds start now.
+
+        Its ID is a hash of `key` and of the TTL, rounded up to two digits, so that all clients find
+        it. Nothing is ever revoked, because another key could be attached at any moment.
+        """
+        step = 10 ** max(len(str(ttl)) - 2, 0)
+        rounded = ttl + -ttl % step
+        # No lease expires in the period of its grant. So an expired ID is not granted again, which
+        # a repeated revocation by etcd's leader would hit.
+        period = wall_time() // (rounded - step + 1)
+        for index, seconds in enumerate((ttl, rounded)):
+            digest = sha256(b"%d %d %d %b" % (index, rounded, period, key)).digest()
+            lease = int.from_bytes(digest[:8]) >> 1
+            granted = await self._renew_or_grant(lease, seconds, deadline)
+            if ttl <= granted <= max(rounded, _DEFAULT_MIN_TTL_S):
+                return lease
+        return (await self.grant_lease(ttl, timeout=deadline - monotonic())).id
+
+    async def _renew_or_grant(self, lease: int, ttl: int, deadline: float) -> int:
+        """Returns the lease's granted TTL, or 0 if it cannot be used: it has just ended, or has a
+        key that this user may not write.
+        """
+        request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease)
+        try:
+            with suppress(LeaseNotFoundError):
+                return await self.renew_lease(lease, timeout=deadline - monotonic())
+            try:
+                timeout = deadline - monotonic()
+                return (await self._transport.call(RETRYABLE_LEASE_GRANT, request, timeout)).TTL
+            except RejectedError as error:
+                if error.details != errors.LEASE_EXISTS:
+                    raise
+            return await self.renew_lease(lease, timeout=deadline - monotonic())
+        except RejectedError as error:
+            if error.details not in (errors.PERMISSION_DENIED, errors.LEASE_NOT_FOUND):
+                raise
+            return 0
 
     async def delete(
         self,
@@ -296,8 +340,7 @@ class Store:
             started_at = monotonic()
             read = await self.txn(success=[*map(Get, names)], timeout=deadline - started_at)
             items = {
-                key: next(iter(cast(RangeResult, found)), None)
-                for key, found in zip(names, read.results, strict=True)
+                key: next(iter(found), None) for key, found in zip(names, read.gets, strict=True)
             }
             values = {key: item.value if item else None for key, item in items.items()}
             writes: list[Operation] = []

@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 from rusd.client import errors
 from rusd.client.attempts import AttemptRace, FirstResponse, call_metadata
 from rusd.client.clock import monotonic
+from rusd.client.codec import to_bytes
 from rusd.client.errors import (
     AuthError,
     ClientClosedError,
@@ -331,7 +332,8 @@ class Transport:
         password = self.options.password
         if callable(password):
             try:
-                password = await self.runtime.run_blocking(password)
+                password = to_bytes(await self.runtime.run_blocking(password)).decode()
+                password = password.rstrip("\r\n")  # as most files end
             except Exception as error:
                 text = f"the password function failed: {error!r}"
                 raise AuthError(text, details=errors.AUTH_FAILED) from error

@@ -1921,6 +1921,14 @@ MUTATIONS: Final = {
         "if False:",
         ("tests/integration/client/test_locks.py::test_semaphore_admits_its_permits_in_order",),
     ),
+    "client-ttl-lease-too-short": SourceMutation(
+        "client/store.py",
+        "if ttl <= granted <=",
+        "if granted <=",
+        (
+            "tests/integration/client/test_ttl.py::test_varying_ttls_share_leases_that_are_never_too_short",
+        ),
+    ),
     "client-lock-owner-unchecked": SourceMutation(
         "client/lock.py",
         "if held.is_block or self._is_contested or caller in self._callers:",

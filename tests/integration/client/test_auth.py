@@ -181,6 +181,25 @@ def test_cache_survives_a_password_rotation(
         assert cache.wait_for_change(root.put("own/k", "v").revision - 1, WAIT_S / 2)
 
 
+@pytest.mark.usefixtures("user")
+@pytest.mark.parametrize("ending", ["", "\n", "\r\n"])
+def test_password_file_may_end_with_a_newline(
+    connect: ClientFactory, secure_member: Member, namespace: str, tmp_path: Path, ending: str
+) -> None:
+    (path := tmp_path / "password").write_text(f"password{ending}")
+    options = {"user": namespace, "password": path.read_text, **_tls_options(secure_member)}
+    assert connect(secure_member.client_url, **options).get("own/k") is None
+
+
+def test_ttl_put_avoids_a_lease_with_a_key_that_the_user_may_not_write(
+    root: Client, user: Client
+) -> None:
+    user.put("own/k", "1", ttl=LONG_TTL)
+    (item,) = user.get_prefix("own/k")
+    root.put("foreign", "v", lease=item.lease)
+    assert user.put("own/k", "2", ttl=LONG_TTL).revision
+
+
 def test_rotated_certificates_are_used_without_a_new_client(
     connect: ClientFactory, secure_member: Member, tmp_path: Path
 ) -> None:
