@@ -128,6 +128,16 @@ class _AsyncioChannel:
     ) -> PendingCall:
         return _AsyncioCall(self._invoke(path, message, None, metadata), on_done)
 
+    def start_small_read(
+        self,
+        path: str,
+        message: bytes,
+        metadata: Metadata,
+        on_done: Callable[[], None],
+        _timeout: float,
+    ) -> PendingCall:
+        return self.start(path, message, metadata, on_done)
+
     def open(self, path: str, timeout: float | None, metadata: Metadata) -> StreamingCall:
         if self._closed:
             raise StatusError("CANCELLED", CHANNEL_CLOSED)

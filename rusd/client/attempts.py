@@ -31,7 +31,7 @@ Call = TypeVar("Call", bound=PendingCall)
 
 _NOT_CONNECTED_MESSAGE: Final = "failed to connect to all addresses"
 """The start of gRPC's error message when it could not connect. It proves that the request was never
-sent, so even a write can be retried.
+sent, so even a write can be retried. If gRPC changes it, such a write has an unknown outcome.
 """
 _MAX_SILENCE_BEFORE_WRITE_S: Final = 1.0
 """If a member has not responded for this long, the client probes it before sending it a write.
@@ -175,9 +175,10 @@ class AttemptRace(Generic[Call]):
                         return attempt, response
                 self._check_deadline()
                 wake_at = min(await self._attempt_if_due(), self._report_if_slow(), self._deadline)
-                await self._changed.wait_for(
-                    partial(self._has_changed, version), wake_at - monotonic()
-                )
+                if not self._has_changed(version):
+                    await self._changed.wait_for(
+                        partial(self._has_changed, version), wake_at - monotonic()
+                    )
         finally:
             pool.remove_user(self._changed)
             for attempt in self._attempts.copy():
@@ -291,6 +292,6 @@ def _was_not_applied(status: StatusError, requires_leader: bool) -> bool:
     """Returns whether a failure proves that the request was never proposed."""
     if status.details == errors.NO_LEADER:
         return requires_leader
-    return status.details == errors.NOT_FOR_LEARNER or status.details.startswith(
-        _NOT_CONNECTED_MESSAGE
-    )
+    if status.details.startswith(_NOT_CONNECTED_MESSAGE):
+        return status.code == "UNAVAILABLE"
+    return status.details == errors.NOT_FOR_LEARNER

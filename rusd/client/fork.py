@@ -25,6 +25,8 @@ _forking: Final[set[tuple[int, int]]] = set()
 """The process and thread IDs of the forks in progress. In a child they never finish, which keeps
 the parent's polling greenlets paused under gevent.
 """
+_blocking: Final[set[tuple[int, int]]] = set()
+"""The process and thread IDs of the calls that wait inside gRPC's core themselves."""
 _changed: Final = ThreadCondition()
 
 
@@ -37,6 +39,19 @@ def register(channel: Any) -> None:
 def unregister(channel: Any) -> None:
     """Reverts `register`."""
     _channels[os.getpid()].discard(ref(channel))
+
+
+def begin_blocking_call() -> bool:
+    """Makes forks wait until `end_blocking_call`. Returns False if one is already in progress."""
+    _blocking.add((os.getpid(), threading.get_ident()))
+    return os.getpid() not in dict(_forking)
+
+
+def end_blocking_call() -> None:
+    """Reverts `begin_blocking_call`, whatever that returned."""
+    _blocking.discard((os.getpid(), threading.get_ident()))
+    if _forking:
+        _changed.notify()
 
 
 def _pause(channel: Any, deadline: float) -> None:
@@ -64,6 +79,7 @@ def _pause(channel: Any, deadline: float) -> None:
 def _before_fork() -> None:
     _forking.add((os.getpid(), threading.get_ident()))
     deadline = monotonic() + _PAUSE_TIMEOUT_S
+    _changed.block_until(lambda: os.getpid() not in dict(_blocking), _PAUSE_TIMEOUT_S)
     for reference in _channels[os.getpid()].copy():
         if (channel := reference()) is not None:
             with suppress(ValueError):  # it has just been closed

@@ -10,15 +10,18 @@ import os
 import queue
 import sys
 import threading
+import time
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
 from contextlib import suppress
 from functools import cache
 from importlib import import_module
+from math import inf
 from typing import Any, Final, Protocol, TypeVar
 
 import grpc
 
 from rusd.client import fork, threads
+from rusd.client.clock import monotonic, wall_time
 from rusd.client.errors import ClientError, StatusError
 
 T = TypeVar("T")
@@ -28,6 +31,12 @@ ChannelOptions = Sequence[tuple[str, str | int]]
 CHANNEL_CLOSED: Final = "the client closed the connection"
 _GEVENT_POOL_SIZE: Final = 256
 """Each busy channel occupies a thread of gevent's pool, whose default limit is 10."""
+_MAX_BLOCKING_S: Final = 0.5
+"""For how long a read may block in grpcio, where it can be neither cancelled nor hedged."""
+_BLOCKING_MARGIN: Final = 10
+"""A read blocks for at most its timeout divided by this, and only if the previous read was this
+many times faster. So a slow member is not sent its reads twice.
+"""
 
 
 class StreamingCall(Protocol):
@@ -75,6 +84,19 @@ class ClientChannel(GrpcChannel, Protocol):
         self, path: str, message: bytes, metadata: Metadata, on_done: Callable[[], None]
     ) -> PendingCall:
         """Starts a unary call. `on_done` must not block. Raises StatusError."""
+
+    def start_small_read(
+        self,
+        path: str,
+        message: bytes,
+        metadata: Metadata,
+        on_done: Callable[[], None],
+        timeout: float,
+        /,
+    ) -> PendingCall:
+        """Like `start`, for a cheap call that may be sent twice. It may block for a small part of
+        the caller's `timeout`, if that saves CPU time.
+        """
 
 
 class Condition(Protocol):
@@ -202,6 +224,21 @@ class _ThreadCall:
             self._future.cancel()
 
 
+class _FinishedCall:
+    is_done = True
+
+    def __init__(self, outcome: bytes | StatusError) -> None:
+        self._outcome = outcome
+
+    async def result(self) -> bytes:
+        if isinstance(self._outcome, StatusError):
+            raise self._outcome
+        return self._outcome
+
+    def cancel(self) -> None:
+        pass
+
+
 class _ThreadStream:
     def __init__(self, start: Any, timeout: float | None, metadata: Metadata) -> None:
         self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
@@ -237,17 +274,11 @@ class _ThreadChannel:
         self._method = cache(channel.unary_unary)
         self._pid = os.getpid()
         self._is_cooperative = threads.uses_gevent()
+        self._is_closed = False
+        self._last_read_s = inf
+        """How long the latest small read took; infinite while an overdue one is open."""
         fork.register(channel)
-        self._adjust_gevent_count("gevent_decrement_channel_count")
-
-    def _adjust_gevent_count(self, function: str) -> None:
-        """Keeps this channel out of grpcio's private count of channels, if it still has that.
-
-        While the count is positive, a thread waits for credential plugins, which this client does
-        not use. A forked child hangs at exit, destroying that thread's condition variable.
-        """
-        if self._is_cooperative:
-            getattr(sys.modules.get("grpc._cython.cygrpc"), function, lambda: None)()
+        self._restore_gevent_count = _leave_gevent_count() if self._is_cooperative else None
 
     async def call(self, path: str, message: bytes, timeout: float, metadata: Metadata) -> bytes:
         try:
@@ -255,7 +286,7 @@ class _ThreadChannel:
         except grpc.RpcError as error:
             raise to_status_error(error) from None
         except ValueError as error:
-            raise _map_closed_error(error) from None
+            raise self._map_closed_error(error) from None
         return response
 
     def start(
@@ -264,23 +295,81 @@ class _ThreadChannel:
         try:
             return _ThreadCall(self._method(path).future(message, metadata=metadata), on_done)
         except ValueError as error:
-            raise _map_closed_error(error) from None
+            raise self._map_closed_error(error) from None
+
+    def start_small_read(
+        self,
+        path: str,
+        message: bytes,
+        metadata: Metadata,
+        on_done: Callable[[], None],
+        timeout: float,
+    ) -> PendingCall:
+        # grpcio starts a thread for a call that does not block, which doubles its CPU time.
+        started_at = monotonic()
+        limit_s = min(timeout / _BLOCKING_MARGIN, _MAX_BLOCKING_S)
+        if self._last_read_s < limit_s / _BLOCKING_MARGIN and not self._is_cooperative:
+            if call := self._call_briefly(path, message, limit_s, metadata):
+                self._last_read_s = monotonic() - started_at
+                return call
+            self._last_read_s = inf
+
+        def finish() -> None:
+            self._last_read_s = monotonic() - started_at
+            on_done()
+
+        return self.start(path, message, metadata, finish)
+
+    def _call_briefly(
+        self, path: str, message: bytes, limit_s: float, metadata: Metadata
+    ) -> _FinishedCall | None:
+        """Makes a blocking call. Returns None if it took too long, or the process is forking."""
+        started_at = monotonic()
+        try:
+            if not fork.begin_blocking_call():
+                return None
+            # grpcio adds the timeout to `time.time()`, which a test may have frozen.
+            timeout = limit_s + wall_time() - time.time()
+            return _FinishedCall(run(self.call(path, message, timeout, metadata)))
+        except StatusError as status:
+            # A server or proxy reports the expired deadline with any of several codes.
+            is_late = monotonic() - started_at > limit_s / 2
+            return None if is_late or status.code == "DEADLINE_EXCEEDED" else _FinishedCall(status)
+        finally:
+            fork.end_blocking_call()
 
     def open(self, path: str, timeout: float | None, metadata: Metadata) -> StreamingCall:
         try:
             return _ThreadStream(self._channel.stream_stream(path), timeout, metadata)
         except ValueError as error:
-            raise _map_closed_error(error) from None
+            raise self._map_closed_error(error) from None
 
     def close(self) -> None:
         if not is_detached(self._pid):
             fork.unregister(self._channel)
-            self._adjust_gevent_count("gevent_increment_channel_count")
+            self._is_closed = True
+            if self._restore_gevent_count is not None:
+                with suppress(TypeError):
+                    self._restore_gevent_count()
             self._channel.close()
 
+    def _map_closed_error(self, error: ValueError) -> Exception:
+        return StatusError("CANCELLED", CHANNEL_CLOSED) if self._is_closed else error
 
-def _map_closed_error(error: ValueError) -> Exception:
-    return StatusError("CANCELLED", CHANNEL_CLOSED) if "closed" in str(error) else error
+
+def _leave_gevent_count() -> Callable[[], None] | None:
+    """Takes a channel out of grpcio's private count of channels, and returns the function that
+    reverts this. Does nothing if grpcio has changed these functions.
+
+    While the count is positive, a thread waits for credential plugins, which this client does not
+    use. A forked child hangs at exit, destroying that thread's condition variable.
+    """
+    with suppress(KeyError, AttributeError, TypeError):
+        private = sys.modules["grpc._cython.cygrpc"]
+        increment: Callable[[], None] = private.gevent_increment_channel_count
+        private.gevent_decrement_channel_count()
+        return increment
+    return None
 
 
 @cache

@@ -43,7 +43,7 @@ from rusd.client.options import Options
 from rusd.client.pool import NO_RESPONSE, ConnectionPool, MemberConnection
 from rusd.client.runtime import Condition, Metadata, PendingCall, Runtime, StreamingCall
 from rusd.client.threads import can_start_threads
-from rusd.pb.rpc_pb2 import AuthenticateRequest
+from rusd.pb.rpc_pb2 import AuthenticateRequest, RangeRequest
 
 _MAX_TIMEOUT_S: Final = 365 * 24 * 3600.0
 """The upper limit for a call's timeout, one year. Much larger values overflow gRPC's deadlines."""
@@ -199,6 +199,10 @@ class Transport:
         ) -> PendingCall:
             if on_attempt is not None:
                 on_attempt(connection)
+            if isinstance(request, RangeRequest) and not request.range_end:
+                return connection.channel.start_small_read(
+                    method.path, message, metadata, on_done, deadline - monotonic()
+                )
             if method.path != KEEP_ALIVE.path:
                 return connection.channel.start(method.path, message, metadata, on_done)
             # `etcd grpc-proxy` drops the response if the stream is half-closed before it.

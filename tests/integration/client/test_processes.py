@@ -105,6 +105,54 @@ def test_grpcio_runs_its_fork_handlers_although_a_stream_is_open(
     assert capfd.readouterr().err.count("skipping fork() handlers") < 3  # a probe may be starting
 
 
+def test_fork_waits_for_a_get_that_blocks_in_grpcio(run: RunProgram) -> None:
+    run("""
+        from rusd.client import fork, runtime
+        runtime._BLOCKING_MARGIN, runtime._MAX_BLOCKING_S, fork._PAUSE_TIMEOUT_S = 1, WAIT, WAIT
+        db.get("k")
+        db._core._transport.pool.current.channel._last_read_s = 0
+        call, entered, finished = runtime._ThreadChannel.call, threading.Event(), []
+        async def call_during_fork(*arguments):
+            entered.set()
+            while not fork._forking:
+                time.sleep(0.001)
+            finished.append(await call(*arguments))
+            return finished[-1]
+        runtime._ThreadChannel.call = call_during_fork
+        pause, seen = fork._pause, []
+        def pause_after_get(*arguments):
+            seen.append(len(finished))
+            db.get("k")  # must not block in grpcio
+            seen.append(len(finished))
+            pause(*arguments)
+        fork._pause = pause_after_get
+        threading.Thread(target=db.get, args=["k"]).start()
+        assert entered.wait(WAIT)
+        if not os.fork():
+            os._exit(0)
+        assert seen == [1, 1]
+    """)
+
+
+def test_get_from_a_frozen_member_times_out_while_time_is_frozen_in_the_future(
+    run: RunProgram,
+) -> None:
+    program = """
+        from tests.support.client.proxy import FaultProxy
+        host, port = sys.argv[1].rsplit(":", 1)
+        proxy = FaultProxy(host, int(port))
+        db = Client(proxy.endpoint, timeout=WAIT)
+        for _ in range(3):
+            db.get("k")
+        proxy.freeze()
+        with freezegun.freeze_time("2100-01-01"), raises(UnavailableError):
+            db.get("k", timeout=1)
+    """
+    run(
+        program, first=f"import freezegun, sys; sys.path.append({str(Path(__file__).parents[3])!r})"
+    )
+
+
 def test_asyncio_client_reports_a_fork_that_it_cannot_survive(run: RunProgram) -> None:
     run("""
         async def use():
