@@ -5,7 +5,6 @@ The caller specifies the new membership. All members restored from the same file
 
 import secrets
 from collections.abc import Iterator
-from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -16,7 +15,6 @@ from rusd.backup.schema import SchemaError
 from rusd.backup.sst_builder import SstBuilder
 from rusd.mvcc.store.backend import KEY_TABLES, new_batch
 from rusd.mvcc.store.encoding import U64
-from rusd.mvcc.store.events import read_events
 from rusd.mvcc.store.metadata import ConsistentIndex, StoreMetadata
 from rusd.node.identity import MemberIdentity, initial_membership
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
@@ -142,12 +140,11 @@ def populate_member_dir(
             *backup.prefix_quota_rows(),
         )
         state = sorted((name, row) for name, row in content if row is not None)
-        events = ((at, event) for at, _, event in read_events(engine.tables, 0, last_revision))
         for name, row in (
             *initial_membership(identity).rows(),
             feature_level_row(MAX_FEATURE_LEVEL),
             *state,
-            epoch_row(initial_epoch(chain(state, events))),
+            epoch_row(initial_epoch([*state, (b"records", builder.digest())])),
             *backup.extra_state_rows(),
         ):
             if row is not None:

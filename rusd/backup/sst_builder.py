@@ -4,6 +4,7 @@ The main process links each record to the previous revision of its key, which mu
 Worker processes do the rest, each for one *run* of about 64 MiB of consecutive records.
 """
 
+import hashlib
 from functools import partial
 from itertools import count
 from pathlib import Path
@@ -41,6 +42,7 @@ class SstBuilder:
         self._leases = leases
         self._newest_revisions: dict[bytes, bytes] = {}
         """The revision of the newest event of each live key."""
+        self._digests = [hashlib.sha256() for _ in range(4)]
 
     def load(self, backup: BackupReader, advance: ProgressCallback) -> int:
         """Converts all key-value records of the snapshot `backup` to SST files, and returns the
@@ -52,6 +54,7 @@ class SstBuilder:
             run: list[RecordChunk] = []
             size = 0
             for records in backup.records(advance):
+                self._add_to_digests(records)
                 run.append(self._link_previous_events(records))
                 (last_revision,) = U64.unpack_from(records.revisions[-1])
                 size += sum(map(len, records.values)) + _RECORD_OVERHEAD_BYTES * len(records.values)
@@ -62,6 +65,16 @@ class SstBuilder:
             pool.start(partial(_write_run, run, self._leases, next(paths)))
             pool.finish()
         return last_revision
+
+    def digest(self) -> bytes:
+        """Identifies the loaded records, regardless of their pages in the snapshot file."""
+        return b"".join(each.digest() for each in self._digests)
+
+    def _add_to_digests(self, records: RecordBatch) -> None:
+        sizes = map(U64.pack, map(len, records.values))
+        columns = (records.revisions, [bytes(records.are_tombstones)], sizes, records.values)
+        for digest, column in zip(self._digests, columns, strict=True):
+            digest.update(b"".join(column))
 
     def _run_path(self, run: int) -> Path:
         return self._directory / f"{run:09}"

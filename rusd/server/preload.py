@@ -14,7 +14,6 @@ from rusd.config import Config
 from rusd.node.environment import configure_grpc
 
 _ALWAYS_PRELOADED: Final = (
-    "prometheus_client",
     "rusd.api.http.gateway",
     "rusd.backup.export_worker",
     "rusd.insight.kubernetes",

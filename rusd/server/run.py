@@ -37,6 +37,7 @@ from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.preload import preload, preload_for_flags
 from rusd.storage.errors import CorruptWalError
 from rusd.storage.format_version import is_etcd_data_dir, reject_overlooked_etcd_data
+from rusd.storage.page_cache import warm_page_cache
 from rusd.tls.errors import TlsError
 from rusd.tls.listeners import setup_tls
 
@@ -203,6 +204,7 @@ async def _serve(
             member.start()
             await listeners.listen_for_peers_and_metrics()
             _tune_process()
+            warm_page_cache(member.storage.engine.path, plan_memory().total_bytes)
             await _serve_clients(member, listeners, startup_listeners, stopped, on_ready, log)
             reason = await stopped
             failed = isinstance(reason, Exception)

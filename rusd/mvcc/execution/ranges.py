@@ -25,7 +25,7 @@ from rusd.mvcc.store.read_view import (
     keys_only_kv,
     kv_value,
 )
-from rusd.mvcc.store.rows import CREATE_REVISION_FIELD, MOD_REVISION_FIELD, VERSION_FIELD
+from rusd.mvcc.store.rows import CREATE_REVISION_OFFSET, MOD_REVISION_OFFSET, VERSION_OFFSET
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, RangeRequest
 from rusd.runtime.steps import Steps
 
@@ -309,10 +309,10 @@ _PART_BYTES: Final = 50
 """The memory of an encoded KeyValue in a list, beyond its length."""
 
 
-_FIELD_BY_TARGET: Final[dict[int, slice]] = {
-    RangeRequest.VERSION: VERSION_FIELD,
-    RangeRequest.CREATE: CREATE_REVISION_FIELD,
-    RangeRequest.MOD: MOD_REVISION_FIELD,
+_OFFSET_BY_TARGET: Final[dict[int, int]] = {
+    RangeRequest.VERSION: VERSION_OFFSET,
+    RangeRequest.CREATE: CREATE_REVISION_OFFSET,
+    RangeRequest.MOD: MOD_REVISION_OFFSET,
 }
 _Candidate: TypeAlias = tuple[bytes, Row]
 """A row with its sort key."""
@@ -367,14 +367,14 @@ def _sorted_and_filtered(
 
 
 def _filtered(request: RangeRequest, rows: list[Row]) -> list[Row]:
-    for field, low, high in (
-        (MOD_REVISION_FIELD, request.min_mod_revision, request.max_mod_revision),
-        (CREATE_REVISION_FIELD, request.min_create_revision, request.max_create_revision),
+    for offset, low, high in (
+        (MOD_REVISION_OFFSET, request.min_mod_revision, request.max_mod_revision),
+        (CREATE_REVISION_OFFSET, request.min_create_revision, request.max_create_revision),
     ):
         if low or high:
             first = u64(max(0, low))
             last = u64(max(0, high)) if high else b"\xff"
-            rows = [each for each in rows if first <= each[1][field] <= last]
+            rows = [each for each in rows if first <= each[1][offset : offset + 8] <= last]
     return rows
 
 
@@ -388,8 +388,8 @@ def _candidates(
     elif request.sort_target == RangeRequest.KEY:
         yield [(each[0], each) for each in rows]
     else:
-        field = _FIELD_BY_TARGET[request.sort_target]
-        yield [(each[1][field], each) for each in rows]
+        offset = _OFFSET_BY_TARGET[request.sort_target]
+        yield [(each[1][offset : offset + 8], each) for each in rows]
 
 
 def _keep_first(selected: list[_Candidate], request: RangeRequest, count: int) -> None:

@@ -129,22 +129,25 @@ def open_historical_view(
 
 def _count_at(keyspace: Keyspace, start: bytes, end: bytes | None, revision: int) -> Steps[int]:
     """Counts by the range's versions and by the later events in turns, because either may be
-    millions of rows while the other is none. So it costs at most twice the cheaper one.
+    millions of rows while the other is none. The versions, which etcd also visits, get three turns
+    in four.
     """
     if start == end:
         return 0
-    first = _count_versions(keyspace, start, end, revision)
-    second = _count_by_later_events(keyspace, start, end, revision)
-    if keyspace.revision - revision < keyspace.state.count(start, end):
-        first, second = second, first
+    by_versions = _count_versions(keyspace, start, end, revision)
+    by_events = _count_by_later_events(keyspace, start, end, revision)
+    turns = [by_versions] * 3
+    has_few_events = keyspace.revision - revision < keyspace.state.count(start, end)
+    turns.insert(0 if has_few_events else 3, by_events)
+    turn = 0
     while True:
         try:
-            next(first)
+            next(turns[turn % 4])
         except StopIteration as finished:
             count: int = finished.value
             return count
         yield None
-        first, second = second, first
+        turn += 1
 
 
 def _count_versions(

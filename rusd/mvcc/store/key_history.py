@@ -94,7 +94,7 @@ def _replaced_event_rows(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tu
     each old version of a key in `replaced`, a scan of the history table.
     """
     for row, value in replaced:
-        yield row[-8:] + value[8:], U64.unpack_from(value)[0]
+        yield row[-8:] + value[8:12], U64.unpack_from(value)[0]
 
 
 def _range_deleted_event_rows(state: KeyspaceState, key: bytes) -> Steps[list[tuple[bytes, int]]]:

@@ -152,7 +152,7 @@ def compute_usage(
         scanned += len(replaced)
         step = max(1, min(_MAX_HISTORY_STRIDE, scanned // _HISTORY_STRIDE_DIVISOR))
         offset = random_below(min(step, len(replaced)))
-        events = [row[-8:] + value[8:] for row, value in replaced[offset::step]]
+        events = [row[-8:] + value[8:12] for row, value in replaced[offset::step]]
         sizes = yield from _event_sizes(tables, events)
         for group, first, last in grouping.split_runs([row for row, _ in replaced], unescape_key):
             _add_old_revisions(

@@ -478,12 +478,11 @@ class Keyspace:
         returns that version's packed revision.
         """
         state = self.state
-        replaced = meta[:12]
-        row, value = history_row(key, replaced, event_row)
+        row, value = history_row(key, meta, event_row)
         state.pending.put(row, value, state.backend.history_family)
         if not meta.endswith(NO_LEASE):
             self.leases.detach(KEY_META_STRUCT.unpack(meta)[4], key)
-        return replaced
+        return meta[:12]
 
     def stage_delete(self, keys: set[bytes] | list[bytes]) -> Steps[BulkDelete]:
         """Incrementally prepares a `bulk_delete` as the first change of the next revision.

@@ -10,10 +10,11 @@ table    key                            value
 ======== ============================== ==========================================================
 latest   key                            metadata (40 bytes), kv unless it is large
 events   main (8), sub (4)              the event that it replaced: main (8), sub (4); event
-history  escaped key, main (8)          main of the revision that replaced it (8), its own sub (4)
+history  escaped key, main (8)          main of the revision that replaced it (8), metadata[8:]
 ======== ============================== ==========================================================
 
-A large KeyValue is stored only in its event, which its metadata points to. Bulk deletes use a
+A large KeyValue is stored only in its event, which its metadata points to. A restore knows only the
+revision of a replaced version, so its history rows end after the sub-revision. Bulk deletes use a
 format of their own: see `tombstone_blocks`.
 """
 
@@ -29,10 +30,10 @@ The first 12 bytes are the row key of the key's newest event in the events table
 the size, which `size_in_meta` reads.
 """
 
-MOD_REVISION_FIELD: Final = slice(0, 8)
-CREATE_REVISION_FIELD: Final = slice(12, 20)
-VERSION_FIELD: Final = slice(20, 28)
-"""These parts of a metadata record are big-endian, so they sort like their numbers."""
+MOD_REVISION_OFFSET: Final = 0
+CREATE_REVISION_OFFSET: Final = 12
+VERSION_OFFSET: Final = 20
+"""These 8-byte fields of a metadata record are big-endian, so they sort like their numbers."""
 
 _META_SUFFIX_STRUCT: Final = struct.Struct(">QQIq")
 KEY_META_BYTES: Final = KEY_META_STRUCT.size
@@ -80,7 +81,8 @@ def latest_value(meta: bytes, encoded_kv: bytes) -> bytes:
 
 def history_row(key: bytes, replaced: bytes, replaced_by: bytes) -> tuple[bytes, bytes]:
     """Returns the row key and value that record in the history table that a version of `key` was
-    overwritten or deleted. `replaced` and `replaced_by` are packed revisions.
+    overwritten or deleted. `replaced` is its metadata record or its packed revision, and
+    `replaced_by` a packed revision.
     """
     return escape_key(key) + replaced[:8], replaced_by[:8] + replaced[8:]
 

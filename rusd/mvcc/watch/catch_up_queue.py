@@ -13,8 +13,8 @@ W = TypeVar("W")
 class CatchUpQueue(Generic[S, W]):
     """Watchers (`W`) by their next revision and their stream (`S`).
 
-    Serving the oldest first makes watchers meet, so that they share each read of the history. Half
-    of the time goes to the newest instead, so that a long catch-up delays no short one.
+    Serving the oldest first makes watchers meet, so that they share each read of the history. A
+    quarter of the time goes to the newest instead, so that a long catch-up delays no short one.
     """
 
     def __init__(self, is_congested: Callable[[S], bool]) -> None:
@@ -24,7 +24,7 @@ class CatchUpQueue(Generic[S, W]):
         """By revision, the streams that were writable when last checked, in round-robin order."""
         self._is_newest_next = False
         self._balance_s = 0.0
-        """How much more time the newest watchers have had than the oldest."""
+        """How far the newest watchers are ahead of their share of the time."""
 
     def __bool__(self) -> bool:
         return bool(self._due)
@@ -71,7 +71,7 @@ class CatchUpQueue(Generic[S, W]):
 
     def charge(self, duration_s: float) -> None:
         """Records how long it took to serve the watchers of the last `take`."""
-        self._balance_s += duration_s if self._is_newest_next else -duration_s
+        self._balance_s += 3 * duration_s if self._is_newest_next else -duration_s
         if len(self._due) <= 1:
             self._balance_s = 0.0  # the oldest are the newest
         self._is_newest_next = self._balance_s < 0 if self._balance_s else not self._is_newest_next

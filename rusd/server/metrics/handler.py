@@ -1,20 +1,22 @@
 """Serves /metrics: reads all metrics on the event loop, and formats them on a thread."""
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from typing import TYPE_CHECKING, Final
+from functools import lru_cache
+from typing import Final
+
+from prometheus_client import generate_latest
+from prometheus_client.utils import floatToGoString
 
 from rusd.runtime.histogram import Histogram
 from rusd.server.metrics.family import MetricFamily, MetricReading
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 
-if TYPE_CHECKING:
-    from collections.abc import Iterable
-
-    from prometheus_client.metrics_core import Metric
-
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores"
+
+_LABEL_ESCAPES: Final = str.maketrans({"\\": "\\\\", "\n": "\\n", '"': '\\"'})
 
 _Readings = list[tuple[MetricFamily, MetricReading]]
 
@@ -109,53 +111,44 @@ def render_metrics(readings: _Readings, thread_families: Sequence[MetricFamily] 
     """Returns the metrics in the Prometheus text format 0.0.4, including the process's. Runs on the
     formatting thread.
     """
-    from prometheus_client import generate_latest
-
-    readings = [*readings, *((family, family.read()) for family in thread_families)]
+    lines: list[str] = []
+    for family, reading in (*readings, *((each, each.read()) for each in thread_families)):
+        _append_family(lines, family, reading)
     # The library ends whole numbers in `.0`. Go and so etcd do not, and shell scripts compare them.
-    text = generate_latest(_ReadingsCollector(readings)).replace(b".0\n", b"\n")
-    # The library appends `_total` to names of counters, as in OpenMetrics; some of etcd's lack it.
-    for family, _ in readings:
-        if family.kind.value == "counter" and not family.name.endswith("_total"):
-            name = family.name.encode()
-            for comment in (b"# HELP ", b"# TYPE "):
-                text = text.replace(comment + name + b"_total ", comment + name + b" ")
-    return text
+    return "".join(lines).encode() + generate_latest().replace(b".0\n", b"\n")
 
 
-class _ReadingsCollector:
-    def __init__(self, readings: _Readings) -> None:
-        self._readings = readings
-
-    def collect(self) -> "Iterable[Metric]":
-        from prometheus_client import REGISTRY  # process, interpreter and garbage collector
-
-        yield from (to_prometheus_metric(family, reading) for family, reading in self._readings)
-        yield from REGISTRY.collect()
-
-
-def to_prometheus_metric(family: MetricFamily, reading: MetricReading) -> "Metric":
-    """Converts a metric and its values to prometheus-client's representation."""
-    from prometheus_client.metrics_core import Metric
-    from prometheus_client.utils import floatToGoString
-
+def _append_family(lines: list[str], family: MetricFamily, reading: MetricReading) -> None:
+    """prometheus-client would take five times etcd's time, and rename some of etcd's counters."""
     name = family.name
-    kind = family.kind.value
-    converted = Metric(
-        name.removesuffix("_total") if kind == "counter" else name, family.help, kind
-    )
+    help_text = family.help.replace("\\", "\\\\").replace("\n", "\\n")
+    lines.append(f"# HELP {name} {help_text}\n# TYPE {name} {family.kind.value}\n")
     if isinstance(reading, float | int | Histogram):
         reading = {(): reading}
     for values, value in reading.items():
-        labels = dict(zip(family.labels, values, strict=True))
+        labels = _format_labels(family.labels, values)
         if not isinstance(value, Histogram):
-            converted.add_sample(name, labels, value)
+            lines.append(f"{name}{labels} {_format_number(value)}\n")
             continue
         count = 0
-        for bound, number in zip((*value.bounds, float("inf")), value.counts, strict=True):
+        for bound, number in zip((*value.bounds, math.inf), value.counts, strict=True):
             count += number
-            limit = floatToGoString(bound).removesuffix(".0")
-            converted.add_sample(f"{name}_bucket", {**labels, "le": limit}, count)
-        converted.add_sample(f"{name}_sum", labels, value.total)
-        converted.add_sample(f"{name}_count", labels, count)
-    return converted
+            bucket = _format_labels((*family.labels, "le"), (*values, _format_number(bound)))
+            lines.append(f"{name}_bucket{bucket} {_format_number(count)}\n")
+        lines.append(f"{name}_sum{labels} {_format_number(value.total)}\n")
+        lines.append(f"{name}_count{labels} {_format_number(count)}\n")
+
+
+@lru_cache(maxsize=8192)
+def _format_labels(names: tuple[str, ...], values: tuple[str, ...]) -> str:
+    pairs = [
+        f'{name}="{value.translate(_LABEL_ESCAPES)}"'
+        for name, value in sorted(zip(names, values, strict=True))
+    ]
+    return "{" + ",".join(pairs) + "}" if pairs else ""
+
+
+@lru_cache(maxsize=1024)
+def _format_number(number: float) -> str:
+    text: str = floatToGoString(number)
+    return text.removesuffix(".0")

@@ -5,6 +5,8 @@ thread.
 import threading
 from collections.abc import Callable
 
+from prometheus_client.parser import text_string_to_metric_families
+
 from rusd.runtime.histogram import Histogram
 from rusd.server.metrics.family import MetricFamily, MetricReading, counter, gauge, histogram
 from rusd.server.metrics.handler import CONTENT_TYPE, MetricsHandler, render_metrics
@@ -48,6 +50,14 @@ def test_each_metric_type_is_formatted_as_in_etcd() -> None:
         "# TYPE d_seconds histogram",
     ]
     assert "# HELP b_success Without an ending." in text
+
+
+def test_special_characters_survive_the_format() -> None:
+    special = 'a\\n"b"\nc'
+    text = rendered(gauge("a", special, lambda: {(special,): 1}, ("prefix",)))
+    parsed = next(iter(text_string_to_metric_families(text)))
+    assert parsed.documentation == special
+    assert parsed.samples[0].labels == {"prefix": special}
 
 
 def test_process_metrics_are_exported() -> None:

@@ -1,0 +1,25 @@
+"""Tests the warm-up of the page cache."""
+
+import sys
+from pathlib import Path
+
+import pytest
+
+from rusd.storage.page_cache import warm_page_cache
+
+
+def mebibytes_read() -> float:
+    return int(Path("/proc/self/io").read_text().split()[1]) / 2**20
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize(("limit_mib", "expected_mib"), [(100, 24), (10, 10)])
+def test_sst_files_are_read_up_to_the_limit(
+    tmp_path: Path, limit_mib: int, expected_mib: int
+) -> None:
+    for name in ("000001.sst", "000003.sst", "000004.sst", "000005.log"):
+        (tmp_path / name).write_bytes(bytes(8 << 20))
+    (tmp_path / "000002.sst").symlink_to("deleted by a compaction")
+    before = mebibytes_read()
+    warm_page_cache(tmp_path, limit_mib << 20).join()
+    assert mebibytes_read() - before == pytest.approx(expected_mib, abs=1)
