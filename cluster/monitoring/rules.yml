@@ -211,6 +211,14 @@ groups:
           summary: '{{ $labels.instance }}: the certificate {{ $labels.file }} expires in {{ $value | humanizeDuration }}'
           runbook: docs/operations/runbooks.md#certificateexpiressoon
 
+      - alert: AuditLogLinesDropped
+        expr: increase(rusd_audit_log_dropped_lines_total[15m]) > 0
+        labels:
+          severity: warning
+        annotations:
+          summary: '{{ $labels.instance }} has dropped lines of its audit log'
+          runbook: docs/operations/runbooks.md#auditloglinesdropped
+
       # A standby archives nothing until its copy is complete.
       - alert: ArchiveBehind
         expr: rusd_archive_behind_seconds > 300 unless on (job, instance) rusd_standby_copy_incomplete == 1

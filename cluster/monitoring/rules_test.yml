@@ -54,6 +54,22 @@ tests:
               summary: '/a/ has used 95% of its quota of keys'
               runbook: docs/operations/runbooks.md#prefixquotanearlyexceeded
 
+  - name: the audit log drops lines
+    interval: 1m
+    input_series:
+      - {series: 'rusd_audit_log_dropped_lines_total{job="rusd",instance="a"}', values: '0 0 1x30'}
+      - {series: 'rusd_audit_log_dropped_lines_total{job="rusd",instance="b"}', values: '7x32'}
+    alert_rule_test:
+      - eval_time: 3m
+        alertname: AuditLogLinesDropped
+        exp_alerts:
+          - exp_labels: {severity: warning, job: rusd, instance: a}
+            exp_annotations:
+              summary: 'a has dropped lines of its audit log'
+              runbook: docs/operations/runbooks.md#auditloglinesdropped
+      - eval_time: 20m
+        alertname: AuditLogLinesDropped
+
   - name: one of three is down, then two
     interval: 1m
     input_series:

@@ -12,6 +12,7 @@ from rusd.config.go_literals import format_duration
 from rusd.mvcc.store.metadata import DurableLogPosition
 from rusd.node.after_entry import AfterEntryHooks
 from rusd.node.pending import PendingProposals, ProposedBatch
+from rusd.node.proposal import InternalCaller
 from rusd.node.proposer import ProposalLimits
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.raft.confchange import ConfChange
@@ -205,14 +206,15 @@ class EntryApplier:
             callback()
 
     def _log_slow_batch(self, batch: list[EntryRequest], wait_s: float, apply_s: float) -> None:
-        """Logs the largest requests of a batch whose apply time or total latency was too long."""
+        """Logs the largest client requests of a batch whose apply time or latency was too long."""
         limits = self._limits
         expected_s = limits.slow_request_s
         message = "request stats"
         if apply_s > limits.slow_apply_s:
             expected_s = limits.slow_apply_s
             message = "apply request took too long"
-        largest = sorted(batch, key=lambda request: len(request.message), reverse=True)
+        from_clients = [each for each in batch if not isinstance(each.caller, InternalCaller)]
+        largest = sorted(from_clients, key=lambda request: len(request.message), reverse=True)
         for request in largest[:_MAX_LOGGED_SLOW_REQUESTS]:
             self._log.warn(
                 message,

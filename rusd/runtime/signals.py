@@ -1,5 +1,5 @@
 """Handles SIGTERM and SIGINT: the first signal starts a graceful shutdown, and a second one kills
-the process.
+the process. SIGHUP, which log rotation scripts send, has no effect.
 """
 
 import asyncio
@@ -30,6 +30,28 @@ def stop_on_signals(
 
     for number in _SIGNAL_NAMES:
         loop.add_signal_handler(number, interrupted, number)
+
+
+def ignore_sighup() -> None:
+    """Makes SIGHUP harmless, unless the process's terminal has really closed: that still stops a
+    member in the foreground, as SIGTERM does.
+    """
+
+    def stop_if_hung_up(*_: object) -> None:
+        if not _has_terminal():
+            signal.signal(signal.SIGHUP, signal.SIG_IGN)
+            os.kill(os.getpid(), signal.SIGTERM)
+
+    is_attached = _has_terminal() and signal.getsignal(signal.SIGHUP) != signal.SIG_IGN  # nohup
+    signal.signal(signal.SIGHUP, stop_if_hung_up if is_attached else signal.SIG_IGN)
+
+
+def _has_terminal() -> bool:
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NONBLOCK))
+    except OSError:
+        return False
+    return True
 
 
 def exit_process(code: int) -> NoReturn:

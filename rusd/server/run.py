@@ -30,7 +30,7 @@ from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings
 from rusd.runtime.memory_plan import limit_memory, plan_memory
 from rusd.runtime.sd_notify import READY, STOPPING, sd_notify
-from rusd.runtime.signals import stop_on_signals
+from rusd.runtime.signals import ignore_sighup, stop_on_signals
 from rusd.runtime.syscalls import private_files
 from rusd.server.listeners import Listeners, StartupListeners, create_tracer, listen_for_peers
 from rusd.server.member import Member, ShutdownCallbacks
@@ -54,6 +54,7 @@ def run(config: Config, on_ready: Callable[[], None] = lambda: None) -> int:
     """
     # Prints the Python stack if native code crashes.
     faulthandler.enable()
+    ignore_sighup()
     log = _open_log(config)
     log_warnings(log)
     try:

@@ -6,11 +6,18 @@ dispatcher, and are wrapped there. A service responds to the wrapper even if the
 
 from collections.abc import Callable, Sequence
 from functools import lru_cache, partial
+from itertools import accumulate
 from typing import Final
 from weakref import WeakSet
 
 from rusd.api import errors
-from rusd.api.audit.fields import id_field, redacted_field, request_fields, text_field
+from rusd.api.audit.fields import (
+    MAX_FIELD_BYTES,
+    id_field,
+    redacted_field,
+    request_fields,
+    text_field,
+)
 from rusd.api.audit.methods import audits_all_calls
 from rusd.api.audit.targets import TargetFinder, Targets, revision_of, second_field_of
 from rusd.api.audit.writer import AuditWriter
@@ -162,9 +169,12 @@ class Auditor:
             )
 
     def _add_rejection(self, caller: bytes, targets: list[bytes], outcome: bytes) -> None:
-        if len(targets) > MAX_REJECTED_TARGETS:
-            outcome += b',"omitted":%d' % (len(targets) - MAX_REJECTED_TARGETS)
-        self._writer.add(caller, targets[:MAX_REJECTED_TARGETS], outcome, is_change=False)
+        # Anyone can cause these lines, so together they get the room of one line's two keys.
+        sizes = accumulate(map(len, targets[:MAX_REJECTED_TARGETS]))
+        count = max(1, sum(size <= 2 * MAX_FIELD_BYTES for size in sizes))
+        if len(targets) > count:
+            outcome += b',"omitted":%d' % (len(targets) - count)
+        self._writer.add(caller, targets[:count], outcome, is_change=False)
 
     def _open_stream(self, method: StreamMethod, stream: ServerStream) -> StreamHandler:
         caller = self._identify(method.path, stream.connection, stream.head)

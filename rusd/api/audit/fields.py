@@ -12,8 +12,8 @@ from urllib.parse import quote_from_bytes
 
 from rusd.pb.fields import is_repeated
 
-MAX_FIELD_BYTES: Final = 1024
-"""The length at which a key or text is truncated."""
+MAX_FIELD_BYTES: Final = 512
+"""The length at which a key is truncated before it is encoded, and a text afterwards."""
 _MAX_URLS: Final = 8
 _UNESCAPED_BYTES: Final = bytes(each for each in range(0x20, 0x7F) if each not in b'"%\\')
 _URL_CREDENTIALS: Final = re.compile(r"(?<=://)[^/\s]*@")
@@ -55,14 +55,16 @@ def range_fields(key: bytes, range_end: bytes) -> bytes:
 
 def text_field(name: bytes, text: str) -> bytes:
     """Encodes text, truncated."""
-    if len(text) > MAX_FIELD_BYTES:
-        text = text[:MAX_FIELD_BYTES] + "..."
-    return b',"%b":%b' % (name, encode_basestring_ascii(text).encode())
+    kept = text[:MAX_FIELD_BYTES]
+    while (size := len(encode_basestring_ascii(kept)) - len('""')) > MAX_FIELD_BYTES:
+        kept = kept[: len(kept) * MAX_FIELD_BYTES // size]
+    shown = text if kept == text else kept + "..."
+    return b',"%b":%b' % (name, encode_basestring_ascii(shown).encode())
 
 
 def redacted_field(name: bytes, text: str) -> bytes:
     """Encodes text without the credentials of any URL in it."""
-    return text_field(name, _URL_CREDENTIALS.sub("", text[: 4 * MAX_FIELD_BYTES]))
+    return text_field(name, _URL_CREDENTIALS.sub("", text[: 8 * MAX_FIELD_BYTES]))
 
 
 def id_field(name: bytes, number: int) -> bytes:

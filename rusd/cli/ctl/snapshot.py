@@ -93,10 +93,15 @@ def download_snapshot(client: "CtlClient", path: Path, timeout_s: float | None) 
     click.echo(f"Snapshot saved at {path}", err=is_stream(path))
 
 
-@command("status", "<filename>")
-def status(session: CommandSession, args: tuple[str, ...]) -> None:
-    """Show the hash, revision, key count and size of a snapshot."""
+@command("status", "<filename>", _SKIP_HASH_CHECK_FLAG)
+def status(session: CommandSession, args: tuple[str, ...], skip_hash_check: bool) -> None:
+    """Show the hash, revision, key count and size of a snapshot.
+
+    It fails if the file ends with a checksum that does not match.
+    """
     with _open_snapshot(args, "status") as backup:
+        if backup.has_digest and not skip_hash_check:
+            _with_progress("Checking the checksum", backup, backup.check_digest)
         _print_status(session, backup)
 
 

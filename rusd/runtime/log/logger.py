@@ -8,12 +8,15 @@
 blocks or fails the member.
 """
 
+import dis
 import json
 import os
 import sys
 import threading
 import time
 from collections.abc import Sequence
+from functools import cache
+from types import CodeType
 
 from rusd.runtime.log.sinks import RotationConfig, open_sink
 
@@ -93,14 +96,19 @@ class Logger:
 
     def _write(self, level: str, msg: str, fields: dict[str, object]) -> None:
         frame = sys._getframe(2)
-        self.write(level, msg, fields, frame.f_code.co_filename, frame.f_lineno)
+        # A compiled function has no frame, so this may be the interpreted one that led to it.
+        is_caller = frame.f_lineno in _lines_using_attribute(frame.f_code, level)
+        filename = frame.f_code.co_filename if is_caller else ""
+        self.write(level, msg, fields, filename, frame.f_lineno)
 
     def write(
         self, level: str, msg: str, fields: dict[str, object], filename: str, line_number: int
     ) -> None:
-        """Writes an event with the given source location, regardless of the level threshold."""
+        """Writes an event regardless of the level threshold. It has no `caller` if `filename` is
+        empty.
+        """
         ts = format_timestamp(time.time_ns())
-        caller = f"{_short_path(filename)}:{line_number}"
+        caller = f"{_short_path(filename)}:{line_number}" if filename else ""
         shown = {
             f"_{name}" if name in _RESERVED_FIELDS else name.replace("_", "-"): value
             for name, value in fields.items()
@@ -109,6 +117,15 @@ class Logger:
         with self._lock:
             for output in self._outputs:
                 output.write(line, level)
+
+
+@cache
+def _lines_using_attribute(code: CodeType, name: str) -> frozenset[int | None]:
+    return frozenset(
+        each.positions.lineno
+        for each in dis.get_instructions(code)
+        if each.opname in ("LOAD_ATTR", "LOAD_METHOD") and each.argval == name and each.positions
+    )
 
 
 # Formats of a line
@@ -177,13 +194,12 @@ def _encodable(value: object) -> object:
 
 
 def _json_line(level: str, ts: str, caller: str, msg: str, fields: dict[str, object]) -> str:
-    return (
-        _fields_to_json({"level": level, "ts": ts, "caller": caller, "msg": msg, **fields}) + "\n"
-    )
+    location = {"caller": caller} if caller else {}
+    return _fields_to_json({"level": level, "ts": ts, **location, "msg": msg, **fields}) + "\n"
 
 
 def _console_line(level: str, ts: str, caller: str, msg: str, fields: dict[str, object]) -> str:
-    line = f"{ts}\t{level}\t{caller}\t{msg}"
+    line = "\t".join((ts, level, caller, msg) if caller else (ts, level, msg))
     line = line.replace("\n", "\\n").replace("\r", "\\r")  # one event, one line
     return f"{line}\t{_fields_to_json(fields)}\n" if fields else line + "\n"
 

@@ -4,6 +4,8 @@ A line has reached the kernel when `write` returns, so a crash of the process lo
 reader of a pipe, terminal or socket is slow, up to `MAX_BACKLOG_BYTES` wait in memory and are
 written before the next line. Further lines are dropped, and a later line reports their count. If a
 file cannot be written (disk full), its lines are dropped and counted in the same way.
+
+A log file follows its path, so logrotate may rename, remove or truncate it without a signal.
 """
 
 import errno
@@ -15,6 +17,7 @@ import stat
 import threading
 import time
 from collections import deque
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Protocol
 
@@ -69,10 +72,10 @@ def open_sink(name: str, rotation: RotationConfig | None) -> LogSink:
         return _JournalSink(JOURNAL_SOCKET_PATH)
     if rotation is not None:
         return _RotatingFileSink(name, rotation)
-    return _StreamSink(_open_file(name), owns_fd=True)
+    return _FileSink(name, 0o644)
 
 
-def _open_file(path: str, mode: int = 0o644) -> int:
+def _open_file(path: str, mode: int) -> int:
     # O_NONBLOCK is for paths such as /dev/stderr that lead to a pipe; files do not have it.
     flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
     return os.open(path, flags, mode)
@@ -187,26 +190,60 @@ class _StreamSink:
         return os.write(self._fd, line[: select.PIPE_BUF])
 
 
-class _RotatingFileSink(_StreamSink):
+class _FileSink(_StreamSink):
+    """A sink that opens its path again when that no longer leads to the open regular file."""
+
+    def __init__(self, path: str, mode: int) -> None:
+        super().__init__(_open_file(path, mode), owns_fd=True)
+        self._path = path
+
+    def _send(self, line: bytes) -> int:
+        self._follow_path()
+        return super()._send(line)
+
+    def _follow_path(self) -> None:
+        """Raises OSError if the open file is deleted, and the path cannot be opened."""
+        opened = os.fstat(self._fd)
+        if not stat.S_ISREG(opened.st_mode):
+            return
+        exists = False
+        with suppress(OSError):
+            if os.path.samestat(opened, os.stat(self._path)):
+                return
+            exists = True
+        mode = stat.S_IMODE(opened.st_mode)
+        try:
+            fd = _open_file(self._path, mode)
+        except OSError:
+            if opened.st_nlink:
+                return  # the renamed file still keeps the lines
+            raise
+        os.close(self._fd)
+        self._fd = fd
+        if not exists:
+            with suppress(OSError):
+                os.fchmod(fd, mode)  # the umask may have changed
+
+
+class _RotatingFileSink(_FileSink):
     """A log sink that rotates its file: it renames the file to `name-<time>.ext` before it grows
     beyond `maxsize`. At most `maxbackups` rotated files are kept, for `maxage` days, compressed if
     `compress` is set.
     """
 
     def __init__(self, path: str, rotation: RotationConfig) -> None:
-        self._path = path
         self._rotation = rotation
         os.makedirs(os.path.dirname(path) or ".", mode=0o755, exist_ok=True)
-        super().__init__(_open_file(path, 0o600), owns_fd=True)  # as in etcd
-        self._size = os.path.getsize(path)
+        super().__init__(path, 0o600)  # as in etcd
         self._cleanup_lock = threading.Lock()
         self._cleanup_thread: threading.Thread | None = None
 
     def write(self, line: bytes, level: str) -> None:
-        if self._size and self._size + len(line) > self._rotation.maxsize << 20:
-            self._rotate()
+        with suppress(OSError):  # keep writing to the open file
+            size = os.path.getsize(self._path)
+            if size and size + len(line) > self._rotation.maxsize << 20:
+                self._rotate()
         super().write(line, level)
-        self._size += len(line)
 
     def close(self) -> None:
         super().close()
@@ -223,17 +260,8 @@ class _RotatingFileSink(_StreamSink):
         )
         if os.path.exists(rotated_path):
             return  # rotated within this millisecond: renaming would overwrite that file
-        try:
-            mode = stat.S_IMODE(os.stat(self._path).st_mode)
-            os.rename(self._path, rotated_path)
-            new_fd = _open_file(self._path)
-            os.fchmod(new_fd, mode)
-        except OSError:
-            self._size = 0  # keep writing to the open file, and try again after another `maxsize`
-            return
-        os.close(self._fd)
-        self._fd = new_fd
-        self._size = 0
+        os.rename(self._path, rotated_path)
+        self._follow_path()
         self._cleanup_thread = threading.Thread(
             target=self._clean_up_rotated_files, name="log rotation"
         )

@@ -1,6 +1,7 @@
 """The audit log of real members: the gateway, vanishing clients, standbys and the flags."""
 
 import json
+import re
 import socket
 import struct
 import subprocess
@@ -15,7 +16,17 @@ import pytest
 from rusd.pb import rpc_pb2 as rpc
 from tests.support.api.audit import columns, read_lines
 from tests.support.members import Member, rusd_command, wait_for
-from tests.support.standby.harness import FORWARD, Lab, enable_auth, keys_at, metric, put, refusal
+from tests.support.requirements import require_program
+from tests.support.standby.harness import (
+    FORWARD,
+    Lab,
+    call,
+    enable_auth,
+    keys_at,
+    metric,
+    put,
+    refusal,
+)
 
 
 @pytest.fixture
@@ -93,3 +104,35 @@ def test_member_does_not_start_without_a_usable_audit_log(flag: str, message: st
     assert result.returncode
     assert message in result.stderr
     assert not Path("default.etcd").exists()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("flags", [(), ("--enable-log-rotation",)])
+def test_log_files_survive_logrotate_and_sighup(lab: Lab, flags: tuple[str, ...]) -> None:
+    logrotate = require_program("logrotate")
+    audit = lab.directory / "audit.log"
+    log = lab.directory / "other.log"
+    outputs = f"--audit-log={audit}", f"--log-outputs=stderr,{log}"
+    member = lab.member(rusd_command(), *outputs, *flags).start()
+    modes = [each.stat().st_mode for each in (audit, log)]
+    config = lab.directory / "logrotate.conf"
+    for method in ("nocreate", "copytruncate", "create"):
+        config.write_text(
+            f"{audit} {log} {{\nrotate 1\ncompress\n{method}\n"
+            f"postrotate\nkill -HUP {member.pid}\nendscript\n}}\n"
+        )
+        config.chmod(0o644)
+        subprocess.run([logrotate, "--force", "--state=/dev/null", config], check=True)
+        call(member, rpc.AuthRoleAddRequest(name=method))
+        wait_for(lambda: audit.exists() and audit.read_text().endswith("\n"), 30, "an audit line")
+        assert columns(read_lines(audit), "name") == [(method,)]
+        assert f'"role-name":"{method}"' in log.read_text()
+        assert [each.stat().st_mode for each in (audit, log)] == modes
+    assert metric(member, "rusd_audit_log_dropped_lines_total") == 0
+
+
+def test_slow_request_log_has_only_client_requests(lab: Lab) -> None:
+    member = lab.member(rusd_command(), "--warning-unary-request-duration=1ns").start()
+    put(member, "k")
+    member.stop()
+    assert set(re.findall(r'"request":"(\w+) key:', member.log)) == {"put"}

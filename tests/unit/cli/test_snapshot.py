@@ -36,6 +36,10 @@ def test_snapshot_verify_accepts_intact_and_rejects_corrupt_files(backup: Path) 
     rejected = run("verify", backup)
     assert rejected.exit_code == 1
     assert "SHA-256" in rejected.stderr
+    assert run("status", backup).stderr == rejected.stderr
+    assert run("status", backup, "--skip-hash-check").exit_code == 0
+    backup.write_bytes(data[:-32])  # as in a data directory
+    assert run("status", backup).exit_code == 0
     data[3 * 4096] ^= 1
     backup.write_bytes(data)
     rejected = run("verify", backup, "--skip-hash-check")

@@ -1,5 +1,6 @@
 """What the audit log records, and that a client cannot evade it."""
 
+import json
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -128,6 +129,23 @@ async def test_only_rejected_txns_are_abridged(tmp_path: Path) -> None:
         audited.member.keyspace.responses.max_txn_bytes = 1000
         await audited.call("root", "/Txn", success=[*puts, {"request_range": {"key": b"large"}}])
         assert columns((await audited.new_lines())[1:], "outcome") == [("unknown",)] * 100
+
+
+async def test_rejected_call_adds_at_most_6_kib(tmp_path: Path) -> None:
+    key = b"\xff" * 2000
+    text = "\U0001f600" * 2000
+    deletes = [{"request_delete_range": {"key": key, "range_end": key}}] * 100
+    calls: list[tuple[str, dict[str, Any]]] = [
+        ("/Txn", {"success": deletes}),
+        ("/RoleGrantPermission", {"name": text, "perm": {"key": key, "range_end": key}}),
+        ("/UserGrantRole", {"user": text, "role": text}),
+    ]
+    async with audited_member(tmp_path) as audited:
+        for method, fields in calls:
+            await audited.call("nobody", method, **fields)
+            (line,) = await audited.new_lines()
+            assert line.get("omitted") == (99 if method == "/Txn" else None)
+            assert len(json.dumps(line)) <= 6 << 10
 
 
 async def test_prefix_filter_keeps_overlapping_ranges_and_denials(tmp_path: Path) -> None:

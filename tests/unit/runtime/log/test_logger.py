@@ -8,6 +8,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -42,6 +43,14 @@ def test_log_line_starts_with_etcds_fields_in_order(path: Path) -> None:
     assert re.fullmatch(r"\d{4}-\d\d-\d\dT\d\d:\d\d:\d\d\.\d{6}Z", stamp)
     then = time.strptime(stamp[:19], "%Y-%m-%dT%H:%M:%S")
     assert before - 1 <= calendar.timegm(then) <= after
+
+
+def test_line_from_a_function_without_a_frame_has_no_caller(path: Path) -> None:
+    log = Logger(outputs=[str(path)])
+    compiled = partial(log.info, "from C")
+    compiled()
+    log.info("from Python")
+    assert ["caller" in event for event in read_log_events(path)] == [False, True]
 
 
 def test_logger_formats_bytes_exceptions_and_long_values(path: Path) -> None:

@@ -43,6 +43,20 @@ def test_file_sink_appends_even_after_truncation(path: Path) -> None:
     assert [event["msg"] for event in read_log_events(path)] == ["after"]
 
 
+def test_file_sink_counts_lines_only_while_no_file_keeps_them(path: Path) -> None:
+    sink = sinks.open_sink(str(path), None)
+    renamed = path.rename(path.with_suffix(".1"))
+    path.mkdir()  # cannot be opened
+    sink.write(b"kept\n", "info")
+    assert (renamed.read_text(), sink.dropped_lines) == ("kept\n", 0)
+    renamed.unlink()
+    sink.write(b"lost\n", "info")
+    path.rmdir()
+    sink.write(b"{}\n", "info")
+    sink.close()
+    assert [event.get("count") for event in read_log_events(path)] == [1, None]
+
+
 def test_file_sink_raises_if_it_cannot_be_opened(tmp_path: Path) -> None:
     with pytest.raises(FileNotFoundError):
         Logger(outputs=[str(tmp_path / "none" / "x")])
