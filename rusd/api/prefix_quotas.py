@@ -2,11 +2,13 @@
 
 from functools import partial
 from heapq import nlargest
+from itertools import filterfalse
 from typing import Final
 
 from rusd.api.decode import parse_calls
 from rusd.api.method_permissions import require_root
 from rusd.api.pipeline import Call, Pipeline, Read
+from rusd.mvcc.execution.prefix_quota_requests import preview_quota
 from rusd.mvcc.store.prefix_quotas import MAX_REPORTED_PREFIX_BYTES, PrefixQuotaAccount
 from rusd.node.proposer import Proposer
 from rusd.node.read_barrier import ReadScope
@@ -22,7 +24,7 @@ _CHILDREN_PER_STEP: Final = 1000
 
 
 class PrefixQuotaService:
-    """Serves `rusd quota`. Quotas belong to one cluster, so a standby does not forward them."""
+    """Serves `rusd quota`. A standby does not forward changes: it may have quotas of its own."""
 
     def __init__(self, pipeline: Pipeline, proposer: Proposer) -> None:
         self._pipeline = pipeline
@@ -46,9 +48,13 @@ class PrefixQuotaService:
         for caller, tag, message, request in parse_calls(calls, REQUEST_PARSERS[kind]):
             self._proposer.propose(kind, message, request, caller, tag)
 
-    def _list(self, _call: Call[pb.QuotaListRequest]) -> Steps[pb.QuotaListResponse]:
+    def _list(self, call: Call[pb.QuotaListRequest]) -> Steps[pb.QuotaListResponse]:
+        keyspace = self._pipeline.keyspace
+        accounts = [account for _, account in sorted(keyspace.quotas.accounts.items())]
+        if call.request.HasField("preview"):
+            accounts = [(yield from preview_quota(keyspace, call.request.preview))]
         response = pb.QuotaListResponse()
-        for _, account in sorted(self._pipeline.keyspace.quotas.accounts.items()):
+        for account in accounts:
             response.quotas.append((yield from _read_status(account)))
         return response
 
@@ -56,7 +62,7 @@ class PrefixQuotaService:
 def _read_status(account: PrefixQuotaAccount) -> Steps[pb.QuotaStatus]:
     """Incrementally finds a quota's fullest groups. Writes may be applied between the steps."""
     status = pb.QuotaStatus(quota=account.quota, is_counting=account.uncounted_from is not None)
-    groups = list(account.sizes) or [account.prefix]
+    groups = list(filterfalse(account.is_overridden, account.sizes)) or [account.prefix]
     fullest: list[tuple[float, bytes, int, int]] = []
     for first in range(0, len(groups), _CHILDREN_PER_STEP):
         for group in groups[first : first + _CHILDREN_PER_STEP]:

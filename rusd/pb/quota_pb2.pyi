@@ -34,10 +34,12 @@ class QuotaChangeResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ...) -> None: ...
 
 class QuotaListRequest(_message.Message):
-    __slots__ = ("serializable",)
+    __slots__ = ("serializable", "preview")
     SERIALIZABLE_FIELD_NUMBER: _ClassVar[int]
+    PREVIEW_FIELD_NUMBER: _ClassVar[int]
     serializable: bool
-    def __init__(self, serializable: _Optional[bool] = ...) -> None: ...
+    preview: PrefixQuota
+    def __init__(self, serializable: _Optional[bool] = ..., preview: _Optional[_Union[PrefixQuota, _Mapping]] = ...) -> None: ...
 
 class QuotaListResponse(_message.Message):
     __slots__ = ("header", "quotas")

@@ -13,10 +13,11 @@ from google.protobuf.internal import builder as _builder
 
 from rusd.pb import auth_pb2 as auth__pb2
 from rusd.pb import kv_pb2 as kv__pb2
+from rusd.pb import quota_pb2 as quota__pb2
 from rusd.pb import rpc_pb2 as rpc__pb2
 
 
-DESCRIPTOR = POOL.AddSerializedFile(b'\n\rstandby.proto\x12\x0brusdstandby\x1a\nauth.proto\x1a\x08kv.proto\x1a\trpc.proto\"Z\n\x06Remote\x12\x11\n\tendpoints\x18\x01 \x03(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\x04\x12\x13\n\x0bincarnation\x18\x03 \x01(\x0c\x12\x14\n\x0cis_from_flag\x18\x04 \x01(\x08\"\xc6\x04\n\x05State\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x0f\n\x07session\x18\x02 \x01(\x04\x12!\n\x05phase\x18\x03 \x01(\x0e\x32\x12.rusdstandby.Phase\x12#\n\x06remote\x18\x04 \x01(\x0b\x32\x13.rusdstandby.Remote\x12\x10\n\x08has_copy\x18\x05 \x01(\x08\x12\x17\n\x0f\x66orwards_writes\x18\x06 \x01(\x08\x12\r\n\x05\x66\x65nce\x18\x07 \x01(\x04\x12\x16\n\x0e\x61\x62orted_fences\x18\x08 \x03(\x04\x12\x0c\n\x04term\x18\t \x01(\x04\x12\x12\n\ntimeout_ms\x18\n \x01(\r\x12\x0e\n\x06reason\x18\x0b \x01(\t\x12\x17\n\x0fswitch_revision\x18\x0c \x01(\x03\x12\x14\n\x0cmust_reverse\x18\r \x01(\x08\x12\x17\n\x0freplay_attempts\x18\x0e \x01(\r\x12/\n\x0cverification\x18\x0f \x01(\x0b\x32\x19.rusdstandby.Verification\x12\x1f\n\x04seed\x18\x10 \x01(\x0b\x32\x11.rusdstandby.Seed\x12\x1f\n\x17leases_checked_revision\x18\x11 \x01(\x03\x12\x19\n\x11\x66ormer_source_ids\x18\x12 \x03(\x04\x12\x14\n\x0cspent_fences\x18\x13 \x03(\x04\x12#\n\x1boutdated_passwords_revision\x18\x14 \x01(\x04\x12\x1e\n\x16unchecked_leases_index\x18\x15 \x01(\x04\x12\x1e\n\x16inherited_leases_index\x18\x17 \x01(\x04\"Z\n\x0cVerification\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0c\n\x04time\x18\x02 \x01(\x03\x12\x12\n\nraft_index\x18\x03 \x01(\x04\x12\x16\n\x0e\x63overs_history\x18\x04 \x01(\x08\"e\n\x04Seed\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x1a\n\x12\x63ompacted_revision\x18\x02 \x01(\x03\x12\x15\n\rstaged_chunks\x18\x03 \x01(\r\x12\x18\n\x10installed_chunks\x18\x04 \x01(\r\"\x99\x03\n\x06Update\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x0f\n\x07session\x18\x02 \x01(\x04\x12-\n\ntransition\x18\x03 \x01(\x0b\x32\x17.rusdstandby.TransitionH\x00\x12%\n\x06\x65vents\x18\x04 \x01(\x0b\x32\x13.rusdstandby.EventsH\x00\x12%\n\x06leases\x18\x05 \x01(\x0b\x32\x13.rusdstandby.LeasesH\x00\x12!\n\x04\x61uth\x18\x06 \x01(\x0b\x32\x11.rusdstandby.AuthH\x00\x12\x11\n\x07\x63ompact\x18\x07 \x01(\x03H\x00\x12\x31\n\x0cverification\x18\x08 \x01(\x0b\x32\x19.rusdstandby.VerificationH\x00\x12)\n\x05stage\x18\t \x01(\x0b\x32\x18.rusdstandby.StagedChunkH\x00\x12\x11\n\x07install\x18\n \x01(\rH\x00\x12\x18\n\x0ereplay_attempt\x18\x0b \x01(\x08H\x00\x12\"\n\x18release_inherited_leases\x18\x0c \x01(\x08H\x00\x42\x0b\n\toperation\"`\n\x0cUpdateResult\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x10\n\x08is_stale\x18\x02 \x01(\x08\x12\x10\n\x08\x63onflict\x18\x03 \x01(\t\"O\n\nTransition\x12!\n\x05state\x18\x01 \x01(\x0b\x32\x12.rusdstandby.State\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x0c\n\x04\x62ump\x18\x03 \x01(\x03\"\x91\x01\n\x06\x45vents\x12\x1d\n\x06\x65vents\x18\x01 \x03(\x0b\x32\r.mvccpb.Event\x12\x36\n\nlease_ttls\x18\x02 \x03(\x0b\x32\".rusdstandby.Events.LeaseTtlsEntry\x1a\x30\n\x0eLeaseTtlsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x03\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"s\n\x06Leases\x12+\n\x04ttls\x18\x01 \x03(\x0b\x32\x1d.rusdstandby.Leases.TtlsEntry\x12\x0f\n\x07removed\x18\x02 \x03(\x03\x1a+\n\tTtlsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x03\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"=\n\x0eLeaseBaselines\x12\x0e\n\x06leases\x18\x01 \x03(\x03\x12\x0c\n\x04\x61ges\x18\x02 \x03(\x01\x12\r\n\x05terms\x18\x03 \x03(\x04\"|\n\x04\x41uth\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x1b\n\x05users\x18\x03 \x03(\x0b\x32\x0c.authpb.User\x12\x1b\n\x05roles\x18\x04 \x03(\x0b\x32\x0c.authpb.Role\x12\x17\n\x0flacks_passwords\x18\x05 \x01(\x08\"+\n\x0bStagedChunk\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"s\n\x05\x43hunk\x12\x1f\n\x04\x61uth\x18\x01 \x01(\x0b\x32\x11.rusdstandby.Auth\x12#\n\x06leases\x18\x02 \x01(\x0b\x32\x13.rusdstandby.Leases\x12$\n\x07records\x18\x03 \x03(\x0b\x32\x13.rusdstandby.Record\"N\n\x06Record\x12\x10\n\x08revision\x18\x01 \x01(\x0c\x12\x14\n\x0cis_tombstone\x18\x02 \x01(\x08\x12\x1c\n\x02kv\x18\x03 \x01(\x0b\x32\x10.mvccpb.KeyValue\"%\n\rStatusRequest\x12\x14\n\x0clinearizable\x18\x01 \x01(\x08\"\xbb\x03\n\x0eStatusResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12!\n\x05state\x18\x02 \x01(\x0b\x32\x12.rusdstandby.State\x12\x13\n\x0bincarnation\x18\x03 \x01(\x0c\x12\x12\n\nraft_index\x18\x04 \x01(\x04\x12)\n\x06\x61larms\x18\x05 \x03(\x0b\x32\x19.etcdserverpb.AlarmMember\x12\x14\n\x0c\x61uth_enabled\x18\x06 \x01(\x08\x12\x15\n\rauth_revision\x18\x07 \x01(\x04\x12\x0c\n\x04size\x18\x08 \x01(\x03\x12\x11\n\tis_fenced\x18\x14 \x01(\x08\x12\x10\n\x08\x65ndpoint\x18\t \x01(\t\x12\x17\n\x0fremote_revision\x18\n \x01(\x03\x12\x15\n\rlag_revisions\x18\x0b \x01(\x03\x12\x13\n\x0blag_seconds\x18\x0c \x01(\x01\x12\x0f\n\x07problem\x18\r \x01(\t\x12\x17\n\x0f\x66orwards_writes\x18\x0e \x01(\x08\x12\x10\n\x08\x61\x63tivity\x18\x0f \x01(\t\x12#\n\x06limits\x18\x10 \x01(\x0b\x32\x13.rusdstandby.Limits\"U\n\x06Limits\x12\x0c\n\x04size\x18\x01 \x01(\x03\x12\r\n\x05quota\x18\x02 \x01(\x03\x12\x19\n\x11max_request_bytes\x18\x03 \x01(\x04\x12\x13\n\x0bmax_txn_ops\x18\x04 \x01(\x04\"y\n\x0ePromoteRequest\x12\x0f\n\x07\x64ry_run\x18\x01 \x01(\x08\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\x12\x12\n\ntimeout_ms\x18\x03 \x01(\r\x12\x15\n\rbump_revision\x18\x04 \x01(\x03\x12\x1c\n\x14\x61llow_source_clients\x18\x05 \x01(\x08\"Z\n\x0f\x46\x61ilbackRequest\x12\x11\n\tendpoints\x18\x01 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x12\n\ntimeout_ms\x18\x03 \x01(\r\x12\x0f\n\x07prepare\x18\x04 \x01(\x08\"\x0e\n\x0c\x41\x62ortRequest\"U\n\rFollowRequest\x12#\n\x06remote\x18\x01 \x01(\x0b\x32\x13.rusdstandby.Remote\x12\r\n\x05\x66\x65nce\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x03\"\x95\x01\n\x0cPlanResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06\x63hecks\x18\x02 \x03(\t\x12\x10\n\x08warnings\x18\x03 \x03(\t\x12\r\n\x05steps\x18\x04 \x03(\t\x12\x0e\n\x06result\x18\x05 \x01(\t\x12\x16\n\x0eis_in_progress\x18\x06 \x01(\x08*}\n\x05Phase\x12\x0b\n\x07PRIMARY\x10\x00\x12\x0b\n\x07SEEDING\x10\x01\x12\x0e\n\nINSTALLING\x10\x02\x12\r\n\tFOLLOWING\x10\x03\x12\r\n\tPROMOTING\x10\x04\x12\x0b\n\x07STOPPED\x10\x05\x12\r\n\tREPLAYING\x10\x06\x12\x10\n\x0cHANDING_OVER\x10\x07\x32\xd4\x02\n\x07Standby\x12\x41\n\x06Status\x12\x1a.rusdstandby.StatusRequest\x1a\x1b.rusdstandby.StatusResponse\x12\x41\n\x07Promote\x12\x1b.rusdstandby.PromoteRequest\x1a\x19.rusdstandby.PlanResponse\x12\x43\n\x08\x46\x61ilback\x12\x1c.rusdstandby.FailbackRequest\x1a\x19.rusdstandby.PlanResponse\x12=\n\x05\x41\x62ort\x12\x19.rusdstandby.AbortRequest\x1a\x19.rusdstandby.PlanResponse\x12?\n\x06\x46ollow\x12\x1a.rusdstandby.FollowRequest\x1a\x19.rusdstandby.PlanResponseb\x06proto3')
+DESCRIPTOR = POOL.AddSerializedFile(b'\n\rstandby.proto\x12\x0brusdstandby\x1a\nauth.proto\x1a\x08kv.proto\x1a\x0bquota.proto\x1a\trpc.proto\"Z\n\x06Remote\x12\x11\n\tendpoints\x18\x01 \x03(\t\x12\x12\n\ncluster_id\x18\x02 \x01(\x04\x12\x13\n\x0bincarnation\x18\x03 \x01(\x0c\x12\x14\n\x0cis_from_flag\x18\x04 \x01(\x08\"\xf0\x04\n\x05State\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x0f\n\x07session\x18\x02 \x01(\x04\x12!\n\x05phase\x18\x03 \x01(\x0e\x32\x12.rusdstandby.Phase\x12#\n\x06remote\x18\x04 \x01(\x0b\x32\x13.rusdstandby.Remote\x12\x10\n\x08has_copy\x18\x05 \x01(\x08\x12\x17\n\x0f\x66orwards_writes\x18\x06 \x01(\x08\x12\r\n\x05\x66\x65nce\x18\x07 \x01(\x04\x12\x16\n\x0e\x61\x62orted_fences\x18\x08 \x03(\x04\x12\x0c\n\x04term\x18\t \x01(\x04\x12\x12\n\ntimeout_ms\x18\n \x01(\r\x12\x0e\n\x06reason\x18\x0b \x01(\t\x12\x17\n\x0fswitch_revision\x18\x0c \x01(\x03\x12\x14\n\x0cmust_reverse\x18\r \x01(\x08\x12\x17\n\x0freplay_attempts\x18\x0e \x01(\r\x12/\n\x0cverification\x18\x0f \x01(\x0b\x32\x19.rusdstandby.Verification\x12\x1f\n\x04seed\x18\x10 \x01(\x0b\x32\x11.rusdstandby.Seed\x12\x1f\n\x17leases_checked_revision\x18\x11 \x01(\x03\x12\x19\n\x11\x66ormer_source_ids\x18\x12 \x03(\x04\x12\x14\n\x0cspent_fences\x18\x13 \x03(\x04\x12#\n\x1boutdated_passwords_revision\x18\x14 \x01(\x04\x12\x1e\n\x16unchecked_leases_index\x18\x15 \x01(\x04\x12\x1e\n\x16inherited_leases_index\x18\x17 \x01(\x04\x12(\n\rsource_quotas\x18\x18 \x03(\x0b\x32\x11.rusd.PrefixQuota\"Z\n\x0cVerification\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x0c\n\x04time\x18\x02 \x01(\x03\x12\x12\n\nraft_index\x18\x03 \x01(\x04\x12\x16\n\x0e\x63overs_history\x18\x04 \x01(\x08\"e\n\x04Seed\x12\x10\n\x08revision\x18\x01 \x01(\x03\x12\x1a\n\x12\x63ompacted_revision\x18\x02 \x01(\x03\x12\x15\n\rstaged_chunks\x18\x03 \x01(\r\x12\x18\n\x10installed_chunks\x18\x04 \x01(\r\"\xbd\x03\n\x06Update\x12\x0f\n\x07version\x18\x01 \x01(\x04\x12\x0f\n\x07session\x18\x02 \x01(\x04\x12-\n\ntransition\x18\x03 \x01(\x0b\x32\x17.rusdstandby.TransitionH\x00\x12%\n\x06\x65vents\x18\x04 \x01(\x0b\x32\x13.rusdstandby.EventsH\x00\x12%\n\x06leases\x18\x05 \x01(\x0b\x32\x13.rusdstandby.LeasesH\x00\x12!\n\x04\x61uth\x18\x06 \x01(\x0b\x32\x11.rusdstandby.AuthH\x00\x12\x11\n\x07\x63ompact\x18\x07 \x01(\x03H\x00\x12\x31\n\x0cverification\x18\x08 \x01(\x0b\x32\x19.rusdstandby.VerificationH\x00\x12)\n\x05stage\x18\t \x01(\x0b\x32\x18.rusdstandby.StagedChunkH\x00\x12\x11\n\x07install\x18\n \x01(\rH\x00\x12\x18\n\x0ereplay_attempt\x18\x0b \x01(\x08H\x00\x12\"\n\x18release_inherited_leases\x18\x0c \x01(\x08H\x00\x12\"\n\x05quota\x18\r \x01(\x0b\x32\x11.rusd.PrefixQuotaH\x00\x42\x0b\n\toperation\"`\n\x0cUpdateResult\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x10\n\x08is_stale\x18\x02 \x01(\x08\x12\x10\n\x08\x63onflict\x18\x03 \x01(\t\"O\n\nTransition\x12!\n\x05state\x18\x01 \x01(\x0b\x32\x12.rusdstandby.State\x12\x10\n\x08revision\x18\x02 \x01(\x03\x12\x0c\n\x04\x62ump\x18\x03 \x01(\x03\"\x91\x01\n\x06\x45vents\x12\x1d\n\x06\x65vents\x18\x01 \x03(\x0b\x32\r.mvccpb.Event\x12\x36\n\nlease_ttls\x18\x02 \x03(\x0b\x32\".rusdstandby.Events.LeaseTtlsEntry\x1a\x30\n\x0eLeaseTtlsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x03\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"s\n\x06Leases\x12+\n\x04ttls\x18\x01 \x03(\x0b\x32\x1d.rusdstandby.Leases.TtlsEntry\x12\x0f\n\x07removed\x18\x02 \x03(\x03\x1a+\n\tTtlsEntry\x12\x0b\n\x03key\x18\x01 \x01(\x03\x12\r\n\x05value\x18\x02 \x01(\x03:\x02\x38\x01\"=\n\x0eLeaseBaselines\x12\x0e\n\x06leases\x18\x01 \x03(\x03\x12\x0c\n\x04\x61ges\x18\x02 \x03(\x01\x12\r\n\x05terms\x18\x03 \x03(\x04\"|\n\x04\x41uth\x12\x0f\n\x07\x65nabled\x18\x01 \x01(\x08\x12\x10\n\x08revision\x18\x02 \x01(\x04\x12\x1b\n\x05users\x18\x03 \x03(\x0b\x32\x0c.authpb.User\x12\x1b\n\x05roles\x18\x04 \x03(\x0b\x32\x0c.authpb.Role\x12\x17\n\x0flacks_passwords\x18\x05 \x01(\x08\"+\n\x0bStagedChunk\x12\x0e\n\x06number\x18\x01 \x01(\r\x12\x0c\n\x04\x64\x61ta\x18\x02 \x01(\x0c\"s\n\x05\x43hunk\x12\x1f\n\x04\x61uth\x18\x01 \x01(\x0b\x32\x11.rusdstandby.Auth\x12#\n\x06leases\x18\x02 \x01(\x0b\x32\x13.rusdstandby.Leases\x12$\n\x07records\x18\x03 \x03(\x0b\x32\x13.rusdstandby.Record\"N\n\x06Record\x12\x10\n\x08revision\x18\x01 \x01(\x0c\x12\x14\n\x0cis_tombstone\x18\x02 \x01(\x08\x12\x1c\n\x02kv\x18\x03 \x01(\x0b\x32\x10.mvccpb.KeyValue\":\n\rStatusRequest\x12\x14\n\x0clinearizable\x18\x01 \x01(\x08\x12\x13\n\x0bwith_quotas\x18\x02 \x01(\x08\"\xde\x03\n\x0eStatusResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12!\n\x05state\x18\x02 \x01(\x0b\x32\x12.rusdstandby.State\x12\x13\n\x0bincarnation\x18\x03 \x01(\x0c\x12\x12\n\nraft_index\x18\x04 \x01(\x04\x12)\n\x06\x61larms\x18\x05 \x03(\x0b\x32\x19.etcdserverpb.AlarmMember\x12\x14\n\x0c\x61uth_enabled\x18\x06 \x01(\x08\x12\x15\n\rauth_revision\x18\x07 \x01(\x04\x12\x0c\n\x04size\x18\x08 \x01(\x03\x12\x11\n\tis_fenced\x18\x14 \x01(\x08\x12!\n\x06quotas\x18\x15 \x03(\x0b\x32\x11.rusd.PrefixQuota\x12\x10\n\x08\x65ndpoint\x18\t \x01(\t\x12\x17\n\x0fremote_revision\x18\n \x01(\x03\x12\x15\n\rlag_revisions\x18\x0b \x01(\x03\x12\x13\n\x0blag_seconds\x18\x0c \x01(\x01\x12\x0f\n\x07problem\x18\r \x01(\t\x12\x17\n\x0f\x66orwards_writes\x18\x0e \x01(\x08\x12\x10\n\x08\x61\x63tivity\x18\x0f \x01(\t\x12#\n\x06limits\x18\x10 \x01(\x0b\x32\x13.rusdstandby.Limits\"U\n\x06Limits\x12\x0c\n\x04size\x18\x01 \x01(\x03\x12\r\n\x05quota\x18\x02 \x01(\x03\x12\x19\n\x11max_request_bytes\x18\x03 \x01(\x04\x12\x13\n\x0bmax_txn_ops\x18\x04 \x01(\x04\"y\n\x0ePromoteRequest\x12\x0f\n\x07\x64ry_run\x18\x01 \x01(\x08\x12\r\n\x05\x66orce\x18\x02 \x01(\x08\x12\x12\n\ntimeout_ms\x18\x03 \x01(\r\x12\x15\n\rbump_revision\x18\x04 \x01(\x03\x12\x1c\n\x14\x61llow_source_clients\x18\x05 \x01(\x08\"Z\n\x0f\x46\x61ilbackRequest\x12\x11\n\tendpoints\x18\x01 \x03(\t\x12\x0f\n\x07\x64ry_run\x18\x02 \x01(\x08\x12\x12\n\ntimeout_ms\x18\x03 \x01(\r\x12\x0f\n\x07prepare\x18\x04 \x01(\x08\"\x0e\n\x0c\x41\x62ortRequest\"U\n\rFollowRequest\x12#\n\x06remote\x18\x01 \x01(\x0b\x32\x13.rusdstandby.Remote\x12\r\n\x05\x66\x65nce\x18\x02 \x01(\x04\x12\x10\n\x08revision\x18\x03 \x01(\x03\"\x95\x01\n\x0cPlanResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\x0e\n\x06\x63hecks\x18\x02 \x03(\t\x12\x10\n\x08warnings\x18\x03 \x03(\t\x12\r\n\x05steps\x18\x04 \x03(\t\x12\x0e\n\x06result\x18\x05 \x01(\t\x12\x16\n\x0eis_in_progress\x18\x06 \x01(\x08*}\n\x05Phase\x12\x0b\n\x07PRIMARY\x10\x00\x12\x0b\n\x07SEEDING\x10\x01\x12\x0e\n\nINSTALLING\x10\x02\x12\r\n\tFOLLOWING\x10\x03\x12\r\n\tPROMOTING\x10\x04\x12\x0b\n\x07STOPPED\x10\x05\x12\r\n\tREPLAYING\x10\x06\x12\x10\n\x0cHANDING_OVER\x10\x07\x32\xd4\x02\n\x07Standby\x12\x41\n\x06Status\x12\x1a.rusdstandby.StatusRequest\x1a\x1b.rusdstandby.StatusResponse\x12\x41\n\x07Promote\x12\x1b.rusdstandby.PromoteRequest\x1a\x19.rusdstandby.PlanResponse\x12\x43\n\x08\x46\x61ilback\x12\x1c.rusdstandby.FailbackRequest\x1a\x19.rusdstandby.PlanResponse\x12=\n\x05\x41\x62ort\x12\x19.rusdstandby.AbortRequest\x1a\x19.rusdstandby.PlanResponse\x12?\n\x06\x46ollow\x12\x1a.rusdstandby.FollowRequest\x1a\x19.rusdstandby.PlanResponseb\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -27,56 +28,56 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_EVENTS_LEASETTLSENTRY']._serialized_options = b'8\001'
   _globals['_LEASES_TTLSENTRY']._loaded_options = None
   _globals['_LEASES_TTLSENTRY']._serialized_options = b'8\001'
-  _globals['_PHASE']._serialized_start=3264
-  _globals['_PHASE']._serialized_end=3389
-  _globals['_REMOTE']._serialized_start=63
-  _globals['_REMOTE']._serialized_end=153
-  _globals['_STATE']._serialized_start=156
-  _globals['_STATE']._serialized_end=738
-  _globals['_VERIFICATION']._serialized_start=740
-  _globals['_VERIFICATION']._serialized_end=830
-  _globals['_SEED']._serialized_start=832
-  _globals['_SEED']._serialized_end=933
-  _globals['_UPDATE']._serialized_start=936
-  _globals['_UPDATE']._serialized_end=1345
-  _globals['_UPDATERESULT']._serialized_start=1347
-  _globals['_UPDATERESULT']._serialized_end=1443
-  _globals['_TRANSITION']._serialized_start=1445
-  _globals['_TRANSITION']._serialized_end=1524
-  _globals['_EVENTS']._serialized_start=1527
-  _globals['_EVENTS']._serialized_end=1672
-  _globals['_EVENTS_LEASETTLSENTRY']._serialized_start=1624
-  _globals['_EVENTS_LEASETTLSENTRY']._serialized_end=1672
-  _globals['_LEASES']._serialized_start=1674
-  _globals['_LEASES']._serialized_end=1789
-  _globals['_LEASES_TTLSENTRY']._serialized_start=1746
-  _globals['_LEASES_TTLSENTRY']._serialized_end=1789
-  _globals['_LEASEBASELINES']._serialized_start=1791
-  _globals['_LEASEBASELINES']._serialized_end=1852
-  _globals['_AUTH']._serialized_start=1854
-  _globals['_AUTH']._serialized_end=1978
-  _globals['_STAGEDCHUNK']._serialized_start=1980
-  _globals['_STAGEDCHUNK']._serialized_end=2023
-  _globals['_CHUNK']._serialized_start=2025
-  _globals['_CHUNK']._serialized_end=2140
-  _globals['_RECORD']._serialized_start=2142
-  _globals['_RECORD']._serialized_end=2220
-  _globals['_STATUSREQUEST']._serialized_start=2222
-  _globals['_STATUSREQUEST']._serialized_end=2259
-  _globals['_STATUSRESPONSE']._serialized_start=2262
-  _globals['_STATUSRESPONSE']._serialized_end=2705
-  _globals['_LIMITS']._serialized_start=2707
-  _globals['_LIMITS']._serialized_end=2792
-  _globals['_PROMOTEREQUEST']._serialized_start=2794
-  _globals['_PROMOTEREQUEST']._serialized_end=2915
-  _globals['_FAILBACKREQUEST']._serialized_start=2917
-  _globals['_FAILBACKREQUEST']._serialized_end=3007
-  _globals['_ABORTREQUEST']._serialized_start=3009
-  _globals['_ABORTREQUEST']._serialized_end=3023
-  _globals['_FOLLOWREQUEST']._serialized_start=3025
-  _globals['_FOLLOWREQUEST']._serialized_end=3110
-  _globals['_PLANRESPONSE']._serialized_start=3113
-  _globals['_PLANRESPONSE']._serialized_end=3262
-  _globals['_STANDBY']._serialized_start=3392
-  _globals['_STANDBY']._serialized_end=3732
+  _globals['_PHASE']._serialized_start=3411
+  _globals['_PHASE']._serialized_end=3536
+  _globals['_REMOTE']._serialized_start=76
+  _globals['_REMOTE']._serialized_end=166
+  _globals['_STATE']._serialized_start=169
+  _globals['_STATE']._serialized_end=793
+  _globals['_VERIFICATION']._serialized_start=795
+  _globals['_VERIFICATION']._serialized_end=885
+  _globals['_SEED']._serialized_start=887
+  _globals['_SEED']._serialized_end=988
+  _globals['_UPDATE']._serialized_start=991
+  _globals['_UPDATE']._serialized_end=1436
+  _globals['_UPDATERESULT']._serialized_start=1438
+  _globals['_UPDATERESULT']._serialized_end=1534
+  _globals['_TRANSITION']._serialized_start=1536
+  _globals['_TRANSITION']._serialized_end=1615
+  _globals['_EVENTS']._serialized_start=1618
+  _globals['_EVENTS']._serialized_end=1763
+  _globals['_EVENTS_LEASETTLSENTRY']._serialized_start=1715
+  _globals['_EVENTS_LEASETTLSENTRY']._serialized_end=1763
+  _globals['_LEASES']._serialized_start=1765
+  _globals['_LEASES']._serialized_end=1880
+  _globals['_LEASES_TTLSENTRY']._serialized_start=1837
+  _globals['_LEASES_TTLSENTRY']._serialized_end=1880
+  _globals['_LEASEBASELINES']._serialized_start=1882
+  _globals['_LEASEBASELINES']._serialized_end=1943
+  _globals['_AUTH']._serialized_start=1945
+  _globals['_AUTH']._serialized_end=2069
+  _globals['_STAGEDCHUNK']._serialized_start=2071
+  _globals['_STAGEDCHUNK']._serialized_end=2114
+  _globals['_CHUNK']._serialized_start=2116
+  _globals['_CHUNK']._serialized_end=2231
+  _globals['_RECORD']._serialized_start=2233
+  _globals['_RECORD']._serialized_end=2311
+  _globals['_STATUSREQUEST']._serialized_start=2313
+  _globals['_STATUSREQUEST']._serialized_end=2371
+  _globals['_STATUSRESPONSE']._serialized_start=2374
+  _globals['_STATUSRESPONSE']._serialized_end=2852
+  _globals['_LIMITS']._serialized_start=2854
+  _globals['_LIMITS']._serialized_end=2939
+  _globals['_PROMOTEREQUEST']._serialized_start=2941
+  _globals['_PROMOTEREQUEST']._serialized_end=3062
+  _globals['_FAILBACKREQUEST']._serialized_start=3064
+  _globals['_FAILBACKREQUEST']._serialized_end=3154
+  _globals['_ABORTREQUEST']._serialized_start=3156
+  _globals['_ABORTREQUEST']._serialized_end=3170
+  _globals['_FOLLOWREQUEST']._serialized_start=3172
+  _globals['_FOLLOWREQUEST']._serialized_end=3257
+  _globals['_PLANRESPONSE']._serialized_start=3260
+  _globals['_PLANRESPONSE']._serialized_end=3409
+  _globals['_STANDBY']._serialized_start=3539
+  _globals['_STANDBY']._serialized_end=3879
 # @@protoc_insertion_point(module_scope)

@@ -1,5 +1,6 @@
 from rusd.pb import auth_pb2 as _auth_pb2
 from rusd.pb import kv_pb2 as _kv_pb2
+from rusd.pb import quota_pb2 as _quota_pb2
 from rusd.pb import rpc_pb2 as _rpc_pb2
 from google.protobuf.internal import containers as _containers
 from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
@@ -42,7 +43,7 @@ class Remote(_message.Message):
     def __init__(self, endpoints: _Optional[_Iterable[str]] = ..., cluster_id: _Optional[int] = ..., incarnation: _Optional[bytes] = ..., is_from_flag: _Optional[bool] = ...) -> None: ...
 
 class State(_message.Message):
-    __slots__ = ("version", "session", "phase", "remote", "has_copy", "forwards_writes", "fence", "aborted_fences", "term", "timeout_ms", "reason", "switch_revision", "must_reverse", "replay_attempts", "verification", "seed", "leases_checked_revision", "former_source_ids", "spent_fences", "outdated_passwords_revision", "unchecked_leases_index", "inherited_leases_index")
+    __slots__ = ("version", "session", "phase", "remote", "has_copy", "forwards_writes", "fence", "aborted_fences", "term", "timeout_ms", "reason", "switch_revision", "must_reverse", "replay_attempts", "verification", "seed", "leases_checked_revision", "former_source_ids", "spent_fences", "outdated_passwords_revision", "unchecked_leases_index", "inherited_leases_index", "source_quotas")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     PHASE_FIELD_NUMBER: _ClassVar[int]
@@ -65,6 +66,7 @@ class State(_message.Message):
     OUTDATED_PASSWORDS_REVISION_FIELD_NUMBER: _ClassVar[int]
     UNCHECKED_LEASES_INDEX_FIELD_NUMBER: _ClassVar[int]
     INHERITED_LEASES_INDEX_FIELD_NUMBER: _ClassVar[int]
+    SOURCE_QUOTAS_FIELD_NUMBER: _ClassVar[int]
     version: int
     session: int
     phase: Phase
@@ -87,7 +89,8 @@ class State(_message.Message):
     outdated_passwords_revision: int
     unchecked_leases_index: int
     inherited_leases_index: int
-    def __init__(self, version: _Optional[int] = ..., session: _Optional[int] = ..., phase: _Optional[_Union[Phase, str]] = ..., remote: _Optional[_Union[Remote, _Mapping]] = ..., has_copy: _Optional[bool] = ..., forwards_writes: _Optional[bool] = ..., fence: _Optional[int] = ..., aborted_fences: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., reason: _Optional[str] = ..., switch_revision: _Optional[int] = ..., must_reverse: _Optional[bool] = ..., replay_attempts: _Optional[int] = ..., verification: _Optional[_Union[Verification, _Mapping]] = ..., seed: _Optional[_Union[Seed, _Mapping]] = ..., leases_checked_revision: _Optional[int] = ..., former_source_ids: _Optional[_Iterable[int]] = ..., spent_fences: _Optional[_Iterable[int]] = ..., outdated_passwords_revision: _Optional[int] = ..., unchecked_leases_index: _Optional[int] = ..., inherited_leases_index: _Optional[int] = ...) -> None: ...
+    source_quotas: _containers.RepeatedCompositeFieldContainer[_quota_pb2.PrefixQuota]
+    def __init__(self, version: _Optional[int] = ..., session: _Optional[int] = ..., phase: _Optional[_Union[Phase, str]] = ..., remote: _Optional[_Union[Remote, _Mapping]] = ..., has_copy: _Optional[bool] = ..., forwards_writes: _Optional[bool] = ..., fence: _Optional[int] = ..., aborted_fences: _Optional[_Iterable[int]] = ..., term: _Optional[int] = ..., timeout_ms: _Optional[int] = ..., reason: _Optional[str] = ..., switch_revision: _Optional[int] = ..., must_reverse: _Optional[bool] = ..., replay_attempts: _Optional[int] = ..., verification: _Optional[_Union[Verification, _Mapping]] = ..., seed: _Optional[_Union[Seed, _Mapping]] = ..., leases_checked_revision: _Optional[int] = ..., former_source_ids: _Optional[_Iterable[int]] = ..., spent_fences: _Optional[_Iterable[int]] = ..., outdated_passwords_revision: _Optional[int] = ..., unchecked_leases_index: _Optional[int] = ..., inherited_leases_index: _Optional[int] = ..., source_quotas: _Optional[_Iterable[_Union[_quota_pb2.PrefixQuota, _Mapping]]] = ...) -> None: ...
 
 class Verification(_message.Message):
     __slots__ = ("revision", "time", "raft_index", "covers_history")
@@ -114,7 +117,7 @@ class Seed(_message.Message):
     def __init__(self, revision: _Optional[int] = ..., compacted_revision: _Optional[int] = ..., staged_chunks: _Optional[int] = ..., installed_chunks: _Optional[int] = ...) -> None: ...
 
 class Update(_message.Message):
-    __slots__ = ("version", "session", "transition", "events", "leases", "auth", "compact", "verification", "stage", "install", "replay_attempt", "release_inherited_leases")
+    __slots__ = ("version", "session", "transition", "events", "leases", "auth", "compact", "verification", "stage", "install", "replay_attempt", "release_inherited_leases", "quota")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TRANSITION_FIELD_NUMBER: _ClassVar[int]
@@ -127,6 +130,7 @@ class Update(_message.Message):
     INSTALL_FIELD_NUMBER: _ClassVar[int]
     REPLAY_ATTEMPT_FIELD_NUMBER: _ClassVar[int]
     RELEASE_INHERITED_LEASES_FIELD_NUMBER: _ClassVar[int]
+    QUOTA_FIELD_NUMBER: _ClassVar[int]
     version: int
     session: int
     transition: Transition
@@ -139,7 +143,8 @@ class Update(_message.Message):
     install: int
     replay_attempt: bool
     release_inherited_leases: bool
-    def __init__(self, version: _Optional[int] = ..., session: _Optional[int] = ..., transition: _Optional[_Union[Transition, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., leases: _Optional[_Union[Leases, _Mapping]] = ..., auth: _Optional[_Union[Auth, _Mapping]] = ..., compact: _Optional[int] = ..., verification: _Optional[_Union[Verification, _Mapping]] = ..., stage: _Optional[_Union[StagedChunk, _Mapping]] = ..., install: _Optional[int] = ..., replay_attempt: _Optional[bool] = ..., release_inherited_leases: _Optional[bool] = ...) -> None: ...
+    quota: _quota_pb2.PrefixQuota
+    def __init__(self, version: _Optional[int] = ..., session: _Optional[int] = ..., transition: _Optional[_Union[Transition, _Mapping]] = ..., events: _Optional[_Union[Events, _Mapping]] = ..., leases: _Optional[_Union[Leases, _Mapping]] = ..., auth: _Optional[_Union[Auth, _Mapping]] = ..., compact: _Optional[int] = ..., verification: _Optional[_Union[Verification, _Mapping]] = ..., stage: _Optional[_Union[StagedChunk, _Mapping]] = ..., install: _Optional[int] = ..., replay_attempt: _Optional[bool] = ..., release_inherited_leases: _Optional[bool] = ..., quota: _Optional[_Union[_quota_pb2.PrefixQuota, _Mapping]] = ...) -> None: ...
 
 class UpdateResult(_message.Message):
     __slots__ = ("header", "is_stale", "conflict")
@@ -244,13 +249,15 @@ class Record(_message.Message):
     def __init__(self, revision: _Optional[bytes] = ..., is_tombstone: _Optional[bool] = ..., kv: _Optional[_Union[_kv_pb2.KeyValue, _Mapping]] = ...) -> None: ...
 
 class StatusRequest(_message.Message):
-    __slots__ = ("linearizable",)
+    __slots__ = ("linearizable", "with_quotas")
     LINEARIZABLE_FIELD_NUMBER: _ClassVar[int]
+    WITH_QUOTAS_FIELD_NUMBER: _ClassVar[int]
     linearizable: bool
-    def __init__(self, linearizable: _Optional[bool] = ...) -> None: ...
+    with_quotas: bool
+    def __init__(self, linearizable: _Optional[bool] = ..., with_quotas: _Optional[bool] = ...) -> None: ...
 
 class StatusResponse(_message.Message):
-    __slots__ = ("header", "state", "incarnation", "raft_index", "alarms", "auth_enabled", "auth_revision", "size", "is_fenced", "endpoint", "remote_revision", "lag_revisions", "lag_seconds", "problem", "forwards_writes", "activity", "limits")
+    __slots__ = ("header", "state", "incarnation", "raft_index", "alarms", "auth_enabled", "auth_revision", "size", "is_fenced", "quotas", "endpoint", "remote_revision", "lag_revisions", "lag_seconds", "problem", "forwards_writes", "activity", "limits")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
@@ -260,6 +267,7 @@ class StatusResponse(_message.Message):
     AUTH_REVISION_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
     IS_FENCED_FIELD_NUMBER: _ClassVar[int]
+    QUOTAS_FIELD_NUMBER: _ClassVar[int]
     ENDPOINT_FIELD_NUMBER: _ClassVar[int]
     REMOTE_REVISION_FIELD_NUMBER: _ClassVar[int]
     LAG_REVISIONS_FIELD_NUMBER: _ClassVar[int]
@@ -277,6 +285,7 @@ class StatusResponse(_message.Message):
     auth_revision: int
     size: int
     is_fenced: bool
+    quotas: _containers.RepeatedCompositeFieldContainer[_quota_pb2.PrefixQuota]
     endpoint: str
     remote_revision: int
     lag_revisions: int
@@ -285,7 +294,7 @@ class StatusResponse(_message.Message):
     forwards_writes: bool
     activity: str
     limits: Limits
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., state: _Optional[_Union[State, _Mapping]] = ..., incarnation: _Optional[bytes] = ..., raft_index: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping]]] = ..., auth_enabled: _Optional[bool] = ..., auth_revision: _Optional[int] = ..., size: _Optional[int] = ..., is_fenced: _Optional[bool] = ..., endpoint: _Optional[str] = ..., remote_revision: _Optional[int] = ..., lag_revisions: _Optional[int] = ..., lag_seconds: _Optional[float] = ..., problem: _Optional[str] = ..., forwards_writes: _Optional[bool] = ..., activity: _Optional[str] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., state: _Optional[_Union[State, _Mapping]] = ..., incarnation: _Optional[bytes] = ..., raft_index: _Optional[int] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping]]] = ..., auth_enabled: _Optional[bool] = ..., auth_revision: _Optional[int] = ..., size: _Optional[int] = ..., is_fenced: _Optional[bool] = ..., quotas: _Optional[_Iterable[_Union[_quota_pb2.PrefixQuota, _Mapping]]] = ..., endpoint: _Optional[str] = ..., remote_revision: _Optional[int] = ..., lag_revisions: _Optional[int] = ..., lag_seconds: _Optional[float] = ..., problem: _Optional[str] = ..., forwards_writes: _Optional[bool] = ..., activity: _Optional[str] = ..., limits: _Optional[_Union[Limits, _Mapping]] = ...) -> None: ...
 
 class Limits(_message.Message):
     __slots__ = ("size", "quota", "max_request_bytes", "max_txn_ops")

@@ -9,7 +9,7 @@ module            job
 `monitor`         every member polls the source, and checks that its history is still the same
 `seed`            the leader copies a snapshot, at first and after falling behind a compaction
 `follower`        the leader watches all keys, and proposes the events
-`metadata`        the leader copies what a watch lacks: leases and compactions
+`metadata`        the leader copies what a watch lacks: leases, quotas and compactions
 `users`           the leader copies users and roles, and later their passwords
 `verify`          the leader compares the two clusters' data
 `promotion`       the leader fences the source, drains it, and makes this cluster the primary

@@ -66,7 +66,10 @@ class StandbyCommands:
         """Returns the cluster's role, and this member's view of the other cluster."""
         if request.linearizable:
             await self._context.current_state()
-        return self.local_status()
+        status = self.local_status()
+        if request.with_quotas:
+            status.quotas.extend(x.quota for x in self._context.keyspace.quotas.accounts.values())
+        return status
 
     def local_status(self) -> pb.StatusResponse:
         """Like `status`, but from this member's state, which may be outdated."""

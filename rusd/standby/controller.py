@@ -28,7 +28,7 @@ from rusd.standby.errors import (
 from rusd.standby.failback import fail_back
 from rusd.standby.follower import EventFollower
 from rusd.standby.forwarding import LeaseRouter, WriteRouter
-from rusd.standby.metadata import copy_compaction, copy_leases
+from rusd.standby.metadata import copy_compaction, copy_leases, copy_quotas
 from rusd.standby.monitor import POLL_INTERVAL_S, RemoteMonitor, why_not_primary
 from rusd.standby.promotion import (
     check_deferred_leases,
@@ -356,6 +356,7 @@ class StandbyController:
                 await copy_leases(context, state, source.member, rechecked)
                 await copy_compaction(context, source.member)
                 await self.renewals.read_baselines(source)
+            await copy_quotas(context, state, source)
         self._problems.pop("leases and compactions", None)
         # Much of that time is this cluster's own, so the source is busy for less than a tenth.
         pause_s = _PAUSE_PER_BUSY_S * (self._now() - started_at)

@@ -1,14 +1,15 @@
-"""Copies what a watch does not carry: leases without keys, and compactions."""
+"""Copies what a watch does not carry: leases without keys, prefix quotas and compactions."""
 
 from collections.abc import Collection
 from typing import Final
 
-from rusd.client import errors, methods
+from rusd.client import errors, methods, standby_methods
 from rusd.client.errors import StatusError
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb import standby_pb2 as pb
+from rusd.pb.quota_pb2 import PrefixQuota
 from rusd.standby.context import StandbyContext
-from rusd.standby.remote import RemoteMember
+from rusd.standby.remote import Observation, RemoteMember
 
 MAX_LEASES_PER_UPDATE: Final = 1000
 
@@ -38,6 +39,26 @@ async def copy_leases(
         if changed or revoked[part]:
             await context.update(state, leases=pb.Leases(ttls=changed, removed=revoked[part]))
     return listed
+
+
+async def copy_quotas(context: StandbyContext, state: pb.State, source: Observation) -> None:
+    """Copies the changes to the prefix quotas of a source that has just been observed.
+
+    Raises `EXPECTED_ERRORS`.
+    """
+    if source.state is None:
+        return  # etcd has none
+    status = await source.member.call(standby_methods.STATUS, pb.StatusRequest(with_quotas=True))
+    status.DiscardUnknownFields()  # as the copies have done
+    copied = {each.prefix: each for each in context.role.state.source_quotas}
+    for prefix in sorted(copied.keys() - {each.prefix for each in status.quotas}):
+        await context.update(state, quota=PrefixQuota(prefix=prefix))
+    for quota in status.quotas:
+        if (
+            quota != copied.get(quota.prefix)
+            or quota.prefix not in context.keyspace.quotas.accounts
+        ):
+            await context.update(state, quota=quota)
 
 
 async def copy_compaction(context: StandbyContext, member: RemoteMember) -> None:

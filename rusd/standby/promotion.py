@@ -16,7 +16,7 @@ from rusd.pb import standby_pb2 as pb
 from rusd.standby.context import StandbyContext
 from rusd.standby.errors import StandbyError, SwitchoverError
 from rusd.standby.limits import require_own_space
-from rusd.standby.metadata import MAX_LEASES_PER_UPDATE, copy_leases
+from rusd.standby.metadata import MAX_LEASES_PER_UPDATE, copy_leases, copy_quotas
 from rusd.standby.monitor import RemoteMonitor, why_not_primary
 from rusd.standby.remote import CALL_TIMEOUT_S, Observation, explain
 from rusd.standby.users import check_change_under_fence
@@ -73,6 +73,7 @@ async def promote(context: StandbyContext, monitor: RemoteMonitor) -> None:
     listed = await copy_leases(context, state, source.member, rechecked)
     if listed != set(context.applier.lessor.ids()):
         raise StandbyError("this cluster's leases differ from the source's")
+    await copy_quotas(context, state, source)
     # 4. etcd's fence does not stop auth changes, and an operator can disarm it.
     final = await monitor.observe()
     _require_fence(state, final)

@@ -20,6 +20,7 @@ from rusd.pb import standby_pb2 as pb
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.standby.context import StandbyContext
 from rusd.standby.errors import HistoryConflictError
+from rusd.standby.metadata import copy_quotas
 from rusd.standby.monitor import RemoteMonitor, check_seedable
 from rusd.standby.remote import Observation
 from rusd.standby.snapshots import (
@@ -50,6 +51,7 @@ async def stage_snapshot(context: StandbyContext, monitor: RemoteMonitor) -> Non
         return
     source = await monitor.observe()
     check_seedable(context.config, state, source)
+    await copy_quotas(context, state, source)  # now, because the copy may be promoted at once
     path = previous_copy_path(context)
     with context.snapshot_breaker.attempt():
         async with monitor.stream_connection(source.member.endpoint) as source:

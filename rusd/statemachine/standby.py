@@ -10,6 +10,7 @@ from operator import attrgetter
 from typing import Final
 
 from rusd.auth.store import ROOT
+from rusd.mvcc.execution.prefix_quota_requests import delete_quota, set_quota
 from rusd.mvcc.execution.txn import WriteOutcome, WriteResult
 from rusd.mvcc.store.backend import CorruptBackendError, get
 from rusd.mvcc.store.encoding import u32
@@ -18,6 +19,7 @@ from rusd.mvcc.store.replication import find_conflict
 from rusd.pb import standby_pb2 as pb
 from rusd.pb.auth_pb2 import User
 from rusd.pb.kv_pb2 import Event
+from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest
 from rusd.runtime import replicated_rules as rules
 from rusd.runtime.replicated_rules import FENCE_PREFIX, FENCE_RANDOM_BITS
@@ -203,7 +205,7 @@ class StandbyState:
         """Applies a STANDBY request. The response body is an `UpdateResult`."""
         state = self.state
         operation = update.WhichOneof("operation")
-        if operation in ("transition", "leases", "replay_attempt"):
+        if operation in ("transition", "leases", "quota", "replay_attempt"):
             is_current = update.version == state.version
         else:
             is_current = update.session == state.session
@@ -221,6 +223,8 @@ class StandbyState:
             self._extend_unchecked_leases(update.leases)
         elif operation == "auth" and is_following:
             self._apply_auth(update.auth)
+        elif operation == "quota" and (is_following or state.phase == pb.SEEDING):
+            self._apply_quota(update.quota)
         elif operation == "compact" and is_following:
             if self._keyspace.compacted_revision < update.compact <= self._keyspace.revision:
                 self._compact(update.compact)
@@ -286,6 +290,13 @@ class StandbyState:
             new.inherited_leases_index = 0
         is_copy = new.phase not in PRIMARY_PHASES
         new.outdated_passwords_revision = old.outdated_passwords_revision if is_copy else 0
+        del new.source_quotas[:]
+        if is_copy and self.is_standby:
+            new.source_quotas.extend(old.source_quotas)
+        elif old.phase == pb.PRIMARY and new.phase == pb.FOLLOWING:
+            # The new primary has copied them, so its changes must replace them.
+            accounts = self._keyspace.quotas.accounts
+            new.source_quotas.extend([accounts[prefix].quota for prefix in sorted(accounts)])
         if (old.phase, new.phase) in _TRANSITIONS_WITHIN_SESSION:
             # These may have advanced since the transition was proposed.
             new.session = old.session
@@ -417,6 +428,25 @@ class StandbyState:
 
     def _store_lease(self, lease: int) -> None:
         self._keyspace.set_state_row(self._lessor.row_name(lease), self._lessor.row(lease))
+
+    def _apply_quota(self, quota: PrefixQuota) -> None:
+        """Copies a quota or its deletion, unless this cluster has its own for that prefix.
+
+        Raises InvalidPrefixQuotaError if there are too many.
+        """
+        copied = {each.prefix: each for each in self.state.source_quotas}
+        previous = copied.pop(quota.prefix, None)
+        account = self._keyspace.quotas.accounts.get(quota.prefix)
+        is_copy = account is not None and account.quota == previous
+        if quota.HasField("max_bytes") or quota.HasField("max_keys"):
+            if account is None or is_copy:
+                set_quota(self._keyspace, quota)
+            copied[quota.prefix] = quota
+        elif is_copy:
+            delete_quota(self._keyspace, QuotaDeleteRequest(prefix=quota.prefix))
+        del self.state.source_quotas[:]
+        self.state.source_quotas.extend(copied.values())
+        self._store()
 
     def _apply_auth(self, auth: pb.Auth) -> None:
         """Keeps the newer permissions and the newer password hashes, which arrive separately."""

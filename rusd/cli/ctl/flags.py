@@ -88,7 +88,7 @@ def _option_names(name: str, short: str) -> tuple[str, ...]:
     return (f"-{short}", f"--{name}") if short else (f"--{name}",)
 
 
-def switch(name: str, help_text: str, *, default: bool = False, short: str = "") -> CtlFlag:
+def switch(name: str, help_text: str, *, default: bool | None = False, short: str = "") -> CtlFlag:
     """Returns a boolean flag, given as `--name`, `--name=true` or `--name=false`."""
     return CtlFlag(_option_names(name, short), BOOL, default, help_text, is_switch=True)
 

@@ -2,10 +2,12 @@
 
 import re
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from decimal import Decimal
-from typing import Final
+from typing import Any, Final, Literal, cast
+
+import click
 
 from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.base import as_bytes, command, group
@@ -18,6 +20,7 @@ from rusd.client.methods import Method
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.pb import quota_pb2 as pb
 from rusd.pb.insight_pb2 import Grouping, UsageRequest
+from rusd.runtime.replicated_rules import KEY_DELIMITER
 
 _SET_METHOD: Final = Method("/rusd.Quota/Set", pb.PrefixQuota, pb.QuotaChangeResponse)
 _DELETE_METHOD: Final = Method("/rusd.Quota/Delete", pb.QuotaDeleteRequest, pb.QuotaChangeResponse)
@@ -25,8 +28,14 @@ _LIST_METHOD: Final = Method(
     "/rusd.Quota/List", pb.QuotaListRequest, pb.QuotaListResponse, repeatable=True
 )
 _COUNT_POLL_S: Final = 0.2
+_PREVIEW_TIMEOUT_S: Final = 600.0
+"""Replaces the default of --command-timeout: counting takes about 2 s per million keys."""
 _WARNING_FULLNESS: Final = 0.8
 _UNIT_LETTERS: Final = "KMGT"
+_TITLES: Final = ("USED", "SIZE", "MAX SIZE", "KEYS", "MAX KEYS", "PREFIX")
+_LIMIT_FIELDS: Final[tuple[Literal["max_bytes", "max_keys"], ...]] = ("max_bytes", "max_keys")
+_NO_LIMIT: Final = "none"
+_YES_FLAG: Final = switch("yes", "Do not prompt for confirmation.")
 
 
 def _parse_size(text: str) -> int:
@@ -37,6 +46,10 @@ def _parse_size(text: str) -> int:
         if (size := int(Decimal(number) * (1024 if is_binary else 1000) ** power)) < 1 << 63:
             return size
     raise ValueError("expected a size such as 4096, 500MiB or 2GB")
+
+
+def _limit_type(name: str, parse: Callable[[str], int]) -> CtlFlagType:
+    return CtlFlagType(name, lambda text: text if text == _NO_LIMIT else parse(text))
 
 
 def _format_binary_size(size: int) -> str:
@@ -73,10 +86,73 @@ def _status_rows(status: pb.QuotaStatus) -> Iterator[tuple[str, ...]]:
 
 
 def _print_quotas(session: CommandSession, response: pb.QuotaListResponse) -> None:
-    titles = ("USED", "SIZE", "MAX SIZE", "KEYS", "MAX KEYS", "PREFIX")
     rows = [row for status in response.quotas for row in _status_rows(status)]
-    text = format_columns(titles, rows) if rows else "No prefix quotas are set.\n"
+    text = format_columns(_TITLES, rows) if rows else "No prefix quotas are set.\n"
     session.printer.print_response(response, lambda: text)
+
+
+def _describe(quota: pb.PrefixQuota | None) -> str:
+    if quota is None:
+        return "no quota"
+    parts = [f"at most {_format_binary_size(quota.max_bytes)}"] * quota.HasField("max_bytes")
+    parts += [f"at most {quota.max_keys} keys"] * quota.HasField("max_keys")
+    return ", ".join(
+        parts + ["for each child"] * quota.each_child + ["warn only"] * quota.warn_only
+    )
+
+
+def _own_and_default(
+    session: CommandSession, prefix: bytes
+) -> tuple[pb.PrefixQuota | None, pb.PrefixQuota | None]:
+    """Returns a prefix's own quota, and the one that it gets without it as a parent's child."""
+    own = default = None
+    for status in session.call(_LIST_METHOD, pb.QuotaListRequest()).quotas:
+        quota = status.quota
+        if quota.prefix == prefix:
+            own = quota
+        elif (
+            quota.each_child
+            and prefix.startswith(quota.prefix)
+            and prefix.find(KEY_DELIMITER, len(quota.prefix) + 1) == len(prefix) - 1
+        ):
+            default = quota
+            default.prefix = prefix
+            default.each_child = False
+    return own, default
+
+
+def _may_reject_more(before: pb.PrefixQuota | None, after: pb.PrefixQuota) -> bool:
+    if after.warn_only:
+        return False
+    if before is None or before.warn_only or before.each_child != after.each_child:
+        return True
+    return any(
+        not before.HasField(name) or getattr(after, name) < getattr(before, name)
+        for name in _LIMIT_FIELDS
+        if after.HasField(name)
+    )
+
+
+def _confirm_change(
+    session: CommandSession, before: pb.PrefixQuota | None, after: pb.PrefixQuota, *, yes: bool
+) -> None:
+    """Shows a change, and prompts if it puts a prefix over its limit. Raises `click.Abort`."""
+    is_data = session.printer.name != "simple"
+    click.echo(f"before: {_describe(before)}\nafter:  {_describe(after)}", err=is_data)
+    if yes or not _may_reject_more(before, after):
+        return
+    settings = session.settings
+    timeout_s = settings.command_timeout if settings.command_timeout_given else _PREVIEW_TIMEOUT_S
+    request = pb.QuotaListRequest(preview=after)
+    (status,) = session.client.call(_LIST_METHOD, request, timeout_s).quotas
+    if any(
+        after.HasField(name) and used > getattr(after, name)
+        for each in status.usage
+        for name, used in zip(_LIMIT_FIELDS, (each.size, each.keys), strict=True)
+    ):
+        click.echo(format_columns(_TITLES, _status_rows(status)), nl=False, err=True)
+        text = "Writes that grow a prefix over its limit will fail. Proceed (or pass --yes)?"
+        click.confirm(text, abort=True, err=True)
 
 
 @command(
@@ -84,44 +160,52 @@ def _print_quotas(session: CommandSession, response: pb.QuotaListResponse) -> No
     "[options] <prefix>",
     flag(
         "max-bytes",
-        CtlFlagType("size", _parse_size),
+        _limit_type("size", _parse_size),
         None,
-        "Limit on the total size of the live keys and their values, such as 500MiB.",
+        "Limit on the total size of the live keys and their values, such as 500MiB, or none.",
     ),
-    flag("max-keys", UINT, None, "Limit on the number of live keys."),
-    switch("each-child", "Limit each sub-prefix up to the next / separately, also future ones."),
-    switch("warn-only", "Report the usage, but reject no write."),
+    flag(
+        "max-keys",
+        _limit_type("uint", UINT.parse),
+        None,
+        "Limit on the number of live keys, or none.",
+    ),
+    switch(
+        "each-child",
+        "Limit each sub-prefix up to the next / separately, unless it has its own quota.",
+        default=None,
+    ),
+    switch("warn-only", "Report the usage, but reject no write.", default=None),
+    _YES_FLAG,
 )
-def set_quota(
-    session: CommandSession,
-    args: tuple[str, ...],
-    max_bytes: int | None,
-    max_keys: int | None,
-    each_child: bool,
-    warn_only: bool,
-) -> None:
-    """Create or replace the quota of a prefix.
+def set_quota(session: CommandSession, args: tuple[str, ...], yes: bool, **settings: Any) -> None:
+    """Create or change the quota of a prefix.
 
-    Waits until the existing keys are counted, and shows the usage. No key is deleted.
+    Settings that are not given stay as they are; --each-child=false and --warn-only=false turn
+    those off. It prompts before it puts a prefix over its limit, waits until the existing keys are
+    counted, and shows the usage. No key is deleted.
     """
     prefix = _required_prefix(args)
-    if max_bytes is None and max_keys is None:
-        raise bad_arguments_error("give --max-bytes, --max-keys or both")
-    quota = pb.PrefixQuota(
-        prefix=prefix,
-        max_bytes=max_bytes,
-        max_keys=max_keys,
-        each_child=each_child,
-        warn_only=warn_only,
-    )
+    own, default = _own_and_default(session, prefix)
+    before = own or default
+    quota = pb.PrefixQuota(prefix=prefix)
+    quota.MergeFrom(before or pb.PrefixQuota())
+    for name, value in settings.items():
+        if value == _NO_LIMIT:
+            quota.ClearField(cast("Any", name))
+        elif value is not None:
+            setattr(quota, name, value)
+    if not any(map(quota.HasField, _LIMIT_FIELDS)):
+        raise bad_arguments_error("a quota needs --max-bytes, --max-keys or both")
+    _confirm_change(session, before, quota, yes=yes)
     session.call(_SET_METHOD, quota)
     while True:
         response = session.call(_LIST_METHOD, pb.QuotaListRequest())
-        own = [each for each in response.quotas if each.quota.prefix == prefix]
-        if not any(each.is_counting for each in own):
+        found = [each for each in response.quotas if each.quota.prefix == prefix]
+        if not any(each.is_counting for each in found):
             break
         time.sleep(_COUNT_POLL_S)
-    _print_quotas(session, pb.QuotaListResponse(header=response.header, quotas=own))
+    _print_quotas(session, pb.QuotaListResponse(header=response.header, quotas=found))
 
 
 @command("list", "")
@@ -130,10 +214,16 @@ def list_quotas(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa
     _print_quotas(session, session.call(_LIST_METHOD, pb.QuotaListRequest()))
 
 
-@command("delete", "<prefix>")
-def delete_quota(session: CommandSession, args: tuple[str, ...]) -> None:
-    """Remove the quota of a prefix. No key is deleted."""
+@command("delete", "[options] <prefix>", _YES_FLAG)
+def delete_quota(session: CommandSession, args: tuple[str, ...], yes: bool) -> None:
+    """Remove the quota of a prefix. No key is deleted.
+
+    A child returns to its parent's --each-child limits. It prompts if the child exceeds them.
+    """
     prefix = _required_prefix(args)
+    own, default = _own_and_default(session, prefix)
+    if own and default:
+        _confirm_change(session, own, default, yes=yes)
     text = f"Deleted the quota of {_format_prefix(prefix)}.\n"
     session.call_and_print(_DELETE_METHOD, pb.QuotaDeleteRequest(prefix=prefix), text)
 

@@ -6,6 +6,7 @@ from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.prefix_quotas import QUOTA_ROW_PREFIX, UNCOUNTED_ROW_PREFIX, PrefixQuotaAccount
 from rusd.pb.quota_pb2 import PrefixQuota, QuotaDeleteRequest
 from rusd.runtime import replicated_rules as rules
+from rusd.runtime.steps import Steps
 
 
 def set_quota(keyspace: Keyspace, quota: PrefixQuota) -> WriteResult:
@@ -42,6 +43,15 @@ def count_keys(keyspace: Keyspace, _: bytes) -> WriteResult:
     if (account := keyspace.quotas.next_uncounted()) is not None:
         _count(keyspace, account)
     return keyspace.revision, b""
+
+
+def preview_quota(keyspace: Keyspace, quota: PrefixQuota) -> Steps[PrefixQuotaAccount]:
+    """Counts the keys of a quota without setting it. It may miss writes between the steps."""
+    account = PrefixQuotaAccount(quota, keyspace.quotas.prefixes)
+    while account.uncounted_from is not None:
+        keyspace.quotas.count_more(account, keyspace.state.keys, rules.QUOTA_KEYS_PER_COUNT)
+        yield None
+    return account
 
 
 def _count(keyspace: Keyspace, account: PrefixQuotaAccount) -> None:

@@ -5,7 +5,7 @@ uncounted key. Usage is never stored. It is a function of these rows and the key
 agree on it whether they have followed the log or have just loaded a database.
 """
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from itertools import islice
 from typing import Final
 
@@ -31,8 +31,11 @@ MAX_REPORTED_PREFIX_BYTES: Final = 512
 class PrefixQuotaAccount:
     """One quota with its usage by group. A group is the prefix or, with `each_child`, a child."""
 
-    def __init__(self, quota: PrefixQuota) -> None:
-        """Creates an account in which no key is counted yet."""
+    def __init__(self, quota: PrefixQuota, quota_prefixes: Container[bytes]) -> None:
+        """Creates an account in which no key is counted yet. `quota_prefixes` is a live view of the
+        prefixes that have a quota.
+        """
+        self._quota_prefixes = quota_prefixes
         self.prefix: Final[bytes] = quota.prefix
         self.each_child: Final[bool] = quota.each_child
         self.uncounted_from: bytes | None = quota.prefix
@@ -58,6 +61,10 @@ class PrefixQuotaAccount:
         end = key.find(rules.KEY_DELIMITER, len(self.prefix) + 1)
         return self.prefix if end < 0 else key[: end + 1]
 
+    def is_overridden(self, group: bytes) -> bool:
+        """Returns whether a group is a child with its own quota. It is counted, but not limited."""
+        return group != self.prefix and group in self._quota_prefixes
+
     def is_counted(self, key: bytes) -> bool:
         """Returns whether changes to a key with this quota's prefix are part of the usage."""
         return self.uncounted_from is None or key < self.uncounted_from
@@ -74,6 +81,8 @@ class PrefixQuotaAccount:
 
     def exceeded_limit(self, group: bytes, keys: int, size: int) -> str:
         """Returns the limit that a group would grow beyond by such a change, or "" if none."""
+        if self.each_child and self.is_overridden(group):
+            return ""
         max_keys = self.max_keys
         max_bytes = self.max_bytes
         if keys > 0 and max_keys is not None and self.key_counts.get(group, 0) + keys > max_keys:
@@ -118,6 +127,8 @@ class PrefixQuotaTable:
         """By prefix. Only this class may change it."""
         self.is_active = False
         """Whether there is any quota. Writes test this first, and otherwise pay nothing."""
+        self.prefixes: Final[set[bytes]] = set()
+        """The keys of `accounts`, for the accounts to read without a reference cycle."""
         self._prefix_lengths: list[int] = []
         for _, row in scan_prefix(state, QUOTA_ROW_PREFIX):
             account = self.set(PrefixQuota.FromString(row))
@@ -132,13 +143,15 @@ class PrefixQuotaTable:
         if account is not None and account.each_child == quota.each_child:
             account.set_limits(quota)
         else:
-            account = self.accounts[quota.prefix] = PrefixQuotaAccount(quota)
+            account = self.accounts[quota.prefix] = PrefixQuotaAccount(quota, self.prefixes)
+            self.prefixes.add(quota.prefix)
             self._index_prefixes()
         return account
 
     def delete(self, prefix: bytes) -> None:
         """Removes an existing quota from memory."""
         del self.accounts[prefix]
+        self.prefixes.remove(prefix)
         self._index_prefixes()
 
     def _index_prefixes(self) -> None:

@@ -3,6 +3,7 @@ which clients choose.
 """
 
 from collections.abc import Iterator
+from itertools import filterfalse
 
 from rusd.mvcc.store.keyspace import Keyspace
 from rusd.mvcc.store.prefix_quotas import format_prefix
@@ -12,12 +13,15 @@ from rusd.server.metrics.family import MetricFamily, counter, gauge
 def prefix_quota_families(keyspace: Keyspace) -> list[MetricFamily]:
     """Returns the usage, the limits and the violations of each prefix quota."""
 
-    def limits() -> Iterator[tuple[tuple[str, ...], int, dict[bytes, int]]]:
+    def limits() -> Iterator[tuple[tuple[str, ...], int, Iterator[int]]]:
         for prefix, account in keyspace.quotas.accounts.items():
-            if account.max_bytes is not None:
-                yield (format_prefix(prefix), "bytes"), account.max_bytes, account.sizes
-            if account.max_keys is not None:
-                yield (format_prefix(prefix), "keys"), account.max_keys, account.key_counts
+            for resource, limit, usage in (
+                ("bytes", account.max_bytes, account.sizes),
+                ("keys", account.max_keys, account.key_counts),
+            ):
+                if limit is not None:
+                    limited = filterfalse(account.is_overridden, usage)
+                    yield (format_prefix(prefix), resource), limit, map(usage.__getitem__, limited)
 
     return [
         gauge(
@@ -29,7 +33,7 @@ def prefix_quota_families(keyspace: Keyspace) -> list[MetricFamily]:
         gauge(
             "rusd_prefix_quota_used",
             "The bytes or keys that count against a prefix quota, or against its fullest child.",
-            lambda: {labels: max(used.values(), default=0) for labels, _, used in limits()},
+            lambda: {labels: max(used, default=0) for labels, _, used in limits()},
             ("prefix", "resource"),
         ),
         counter(

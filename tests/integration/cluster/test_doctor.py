@@ -108,6 +108,29 @@ def test_doctor_reports_through_failed_diverged_and_leaderless_members(tmp_path:
         assert any("quorum is lost" in each["message"] for each in findings)
 
 
+def test_commands_that_doctor_recommends_remove_its_findings(tmp_path: Path) -> None:
+    def follow(check: str, command: str, *arguments: str) -> None:
+        remedies = [each["remedy"] for each in doctor(member)[1] if each["check"] == check]
+        assert any(f"`etcdctl {command}`" in each for each in remedies), remedies
+        done = rusd("ctl", f"--endpoints={member.endpoint}", *command.split(), *arguments)
+        assert done.returncode == 0, done.stderr
+        assert doctor(member)[0][check] != "problem"
+
+    with running_member(rusd_command(), tmp_path) as member:
+        own_id = status(member).header.member_id
+        alarm = rpc.AlarmRequest(action="ACTIVATE", memberID=own_id, alarm=rpc.NOSPACE)
+        call_member(member, alarm, rpc.AlarmResponse)
+        follow("alarms", "alarm disarm")
+
+        moved = rpc.MemberUpdateRequest(ID=own_id, peerURLs=["http://127.0.0.1:1"])
+        call_member(member, moved, rpc.MemberUpdateResponse)
+        follow("peer-urls", "member update", f"{own_id:x}", f"--peer-urls={member.peer_url}")
+
+        absent = rpc.MemberAddRequest(peerURLs=["http://127.0.0.1:1"], isLearner=True)
+        added = call_member(member, absent, rpc.MemberAddResponse).member
+        follow("members", "member remove", f"{added.ID:x}")
+
+
 def test_doctor_detects_two_clusters(tmp_path: Path) -> None:
     with (
         running_member(rusd_command(), tmp_path / "one") as one,

@@ -1,5 +1,6 @@
 """`rusd quota`, and prefix quotas in `rusd doctor`, the metrics, snapshots and the archive."""
 
+import re
 import subprocess
 from contextlib import closing
 from pathlib import Path
@@ -21,9 +22,9 @@ from tests.support.standby.harness import (
 )
 
 
-def run(member: Member, arguments: str) -> str:
+def run(member: Member, arguments: str, answer: str = "") -> str:
     command = [*rusd_command(), *arguments.split(), f"--endpoints={member.endpoint}"]
-    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    done = subprocess.run(command, input=answer, capture_output=True, text=True, check=False)
     return " ".join((done.stdout + done.stderr).split())
 
 
@@ -40,6 +41,49 @@ def test_quota_commands_doctor_and_metrics_report_usage(start_member: StartMembe
     assert metric(member, 'rusd_prefix_quota_exceeded_total{prefix="/r/"}') == 1
     assert "Deleted" in run(member, "quota delete /r/")
     put(member, "/r/a/2")
+
+
+def test_following_the_quota_errors_advice_helps_and_harms_no_other_child(
+    start_member: StartMember,
+) -> None:
+    member = start_member(rusd_command())
+    call(member, PrefixQuota(prefix=b"/r/", each_child=True, max_keys=1, max_bytes=1000))
+    put(member, "/r/a/1")
+    error = refusal(member, rpc.PutRequest(key=b"/r/a/2"))
+    advice = re.search(r'"(.+)" is limited to 1 keys.*`rusd (.+)`', error)
+    assert advice is not None
+    assert f"`rusd {advice[2]}`" in run(member, "doctor")
+    change = "before: at most 1000 B, at most 1 keys after: at most 1000 B, at most 9 keys"
+    assert change in run(member, f"{advice[2]} {advice[1]} --max-keys 9")
+    put(member, "/r/a/2")
+    assert "of its prefix quota" not in run(member, "doctor")
+    assert metric(member, 'rusd_prefix_quota_used{prefix="/r/",resource="keys"}') == 0
+    changed = run(member, "quota set /r/ --max-keys 2 --max-bytes none")
+    assert "after: at most 2 keys, for each child" in changed
+    put(member, "/r/b/1")
+
+
+def test_quota_commands_ask_before_they_put_a_prefix_over_its_limit(
+    start_member: StartMember,
+) -> None:
+    member = start_member(rusd_command())
+    for key in ("r/a/1", "r/a/2", "r/a/3", "r/b/1"):
+        put(member, key)
+
+    def outcome(arguments: str, answer: str = "") -> tuple[bool, bool]:
+        before = call(member, QuotaListRequest()).quotas
+        has_asked = "Proceed" in run(member, f"quota {arguments}", answer)
+        return has_asked, call(member, QuotaListRequest()).quotas != before
+
+    assert outcome("set r/ --each-child --max-keys 3") == (False, True)
+    assert outcome("set r/ --each-child=false") == (True, False)
+    assert outcome("set r/ --max-keys 1 --warn-only") == (False, True)
+    assert outcome("set r/ --warn-only=false", "y\n") == (True, True)
+    assert outcome("set r/ --max-keys 2") == (False, True), "r/a/ was over its limit before"
+    call(member, PrefixQuota(prefix=b"r/a/", max_keys=3))
+    assert outcome("delete r/a/", "n\n") == (True, False)
+    assert outcome("delete r/a/ --yes") == (False, True)
+    assert outcome("set r/b/ --max-keys 0") == (True, False)
 
 
 def test_doctor_names_the_prefix_that_filled_the_database(start_member: StartMember) -> None:

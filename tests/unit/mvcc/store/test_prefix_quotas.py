@@ -98,6 +98,22 @@ async def test_children_have_own_limits_and_nested_quotas_all_apply(tmp_path: Pa
         await reject(member, put(b"/r/\xff\n{}/2"), r"/r/\xff\n{}/")
 
 
+async def test_own_quota_of_a_child_overrides_the_default(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await accept(member, PrefixQuota(prefix=b"r/", each_child=True, max_keys=1))
+        for prefix in (b"r/a/", b"r/b", b"r/b/deep/"):  # only the first is a child's name
+            await accept(member, PrefixQuota(prefix=prefix, max_keys=3))
+        await accept(member, put(b"r/a/1"), put(b"r/a/2"), put(b"r/b/deep/1"))
+        await reject(member, put(b"r/b/deep/2"), "r/b/")
+    async with running(tmp_path) as member:
+        await accept(member, txn(put(b"r/a/3"), put(b"other")))
+        await reject(member, put(b"r/a/4"), "r/a/")
+        parent = (await member.request(QuotaListRequest())).quotas[0]
+        assert [each.prefix for each in parent.usage] == [b"r/b/"]
+        await accept(member, delete_prefix(b"r/a/3"), QuotaDeleteRequest(prefix=b"r/a/"))
+        await reject(member, put(b"r/a/3"), "r/a/")
+
+
 async def test_list_shows_the_fullest_children(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         await member.request_all(*(put(b"%04d/k" % number, number) for number in range(1100)))
