@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Final
 from rusd.archive.clock import WallClocks
 from rusd.archive.context import ArchiveContext, StoreClient
 from rusd.archive.errors import ArchiveError, ConflictError
-from rusd.archive.objectstore.connect import INSTALL_HINT, check_settings
+from rusd.archive.objectstore.connect import check_settings
 from rusd.archive.objectstore.interface import StoreError
 from rusd.archive.settings import (
     DISABLED_URL,
@@ -47,7 +47,7 @@ if TYPE_CHECKING:
     from rusd.archive.leader import ArchiveSession
 
 LEADER_MODULES: Final = ("rusd.archive.leader", "rusd.archive.takeover")
-"""The modules that write the backup archive. They need optional packages, so they are imported on
+"""The modules that write the backup archive. They need large packages, so they are imported on
 first use.
 """
 _TICK_S: Final = 1.0
@@ -72,7 +72,6 @@ _WRITE_ERRORS: Final = (
     StoreError,
     *UNCONFIRMED_READ_ERRORS,
 )
-_MISSING_PACKAGES_MESSAGE: Final = f"the archive needs optional packages: {INSTALL_HINT}"
 
 
 def _import_leader_modules() -> None:
@@ -96,8 +95,6 @@ def load_keyring(config: Config) -> "Keyring | None":
         if has_url:
             check_settings(config.archive_url)
         return Keyring.load(config.archive_key_file)
-    except ImportError:
-        raise ConfigError(_MISSING_PACKAGES_MESSAGE) from None
     except (ArchiveError, StoreError) as error:
         raise ConfigError(str(error)) from None
 
@@ -384,8 +381,6 @@ class Archiver:
             await self._context.run_in_thread(_import_leader_modules)
         except VersionMismatchError as error:
             raise ArchiveError(str(error)) from None
-        except ImportError:
-            raise ArchiveError(_MISSING_PACKAGES_MESSAGE) from None
         from rusd.archive.codec import Keyring
 
         keyring = self._keyring or Keyring()

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from rusd.archive.objectstore.connect import INSTALL_HINT, open_store
+from rusd.archive.objectstore.connect import open_store
 from rusd.cli.ctl.archive_status import fetch_archive_status, finite_or_none
 from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import CommandError, bad_arguments_error, unsupported_format_error
@@ -348,12 +348,10 @@ def _open_catalog(
     """Opens the backup archive at `url`, and yields the catalog of its contents. Read errors,
     including those inside the `with` block, are raised as `CommandError`.
     """
-    try:
-        from rusd.archive.catalog import Catalog
-        from rusd.archive.codec import Keyring
-        from rusd.archive.restore import READ_ERRORS
-    except ImportError:
-        raise CommandError(f"the archive needs optional packages: {INSTALL_HINT}") from None
+    from rusd.archive.catalog import Catalog
+    from rusd.archive.codec import Keyring
+    from rusd.archive.restore import READ_ERRORS
+
     try:
         keyring = replace(Keyring.load(key_file), skips_authentication=not (needs_key or key_file))
         with closing(open_store(url, retry_s)) as store:

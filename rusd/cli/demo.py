@@ -1,5 +1,5 @@
-"""`rusd demo`: a three-member cluster with sample traffic, for trying the console and a
-failover.
+"""`rusd demo`: a three-member cluster with sample traffic, for trying the console, a failover
+and point-in-time recovery.
 """
 
 import base64
@@ -7,7 +7,9 @@ import json
 import os
 import random
 import signal
+import subprocess
 import sys
+import tempfile
 import termios
 import threading
 import time
@@ -21,6 +23,7 @@ from typing import Final
 
 import click
 
+from rusd.pb.ranges import prefix_end
 from rusd.runtime.prog_name import program_name
 from rusd.testing import CallFailedError, Cluster, Gateway, Member, cluster
 
@@ -29,6 +32,13 @@ _SERVICE_INSTANCES: Final = [
 ]
 _NAMESPACES: Final = ("monitoring", "shop")
 _WORKERS: Final = ("ann", "ben", "eve")
+_CONFIG_PREFIX: Final = "config/"
+_CONFIG: Final = {
+    "database": {"host": "db.internal", "port": 5432, "pool": 20},
+    "features": {"checkout": True, "recommendations": False},
+    "limits": {"requests_per_second": 500},
+}
+_BACKUP_TIMEOUT_S: Final = 30.0
 
 DemoWorkload = Callable[[Gateway], Iterator[float]]
 """A generator function that sends requests, and yields the seconds to sleep between them."""
@@ -38,7 +48,8 @@ DemoWorkload = Callable[[Gateway], Iterator[float]]
 def demo() -> None:
     """Start three members with sample traffic, and open the console.
 
-    Press k to kill the leader. All data is in a temporary directory, which is removed on exit.
+    Press k to kill the leader, or d to delete a prefix and r to restore it. All data, including the
+    continuous backup, is in temporary directories, which are removed on exit.
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # shut down as for Ctrl-C
     click.echo("starting three members")
@@ -49,7 +60,16 @@ def demo() -> None:
         *(partial(_lock_workload, name) for name in _WORKERS),
     ]
     # Production settings, so that the console does not open with warnings.
-    with cluster(3, "--auto-compaction-retention=1h", fsync=True) as members:
+    with (
+        tempfile.TemporaryDirectory(prefix="rusd-demo-") as archive,
+        cluster(
+            3, "--auto-compaction-retention=1h", f"--archive-url=file://{archive}", fsync=True
+        ) as members,
+    ):
+        with members.leader().gateway() as gateway:
+            _wait_for_backup(gateway, 1)
+            for name, settings in _CONFIG.items():
+                _put(gateway, _CONFIG_PREFIX + name, json.dumps(settings))
         for index, workload in enumerate(workloads):
             arguments = (members, index, workload, stopped)
             threading.Thread(target=_run_workload, args=arguments, daemon=True).start()
@@ -84,8 +104,10 @@ def _handle_key_presses(members: Cluster, console_member: Member) -> None:
         signal.pause()
     terminal_settings = termios.tcgetattr(sys.stdin)
     tty.setcbreak(sys.stdin)
+    intact_revision = 0
     try:
-        click.echo("\nk: kill the leader    s: restart it    q: quit")
+        click.echo(f"\nd: delete {_CONFIG_PREFIX}     r: restore it")
+        click.echo("k: kill the leader    s: restart it    q: quit")
         while (key := sys.stdin.read(1)) not in ("q", ""):
             down = [member for member in members.members if not member.is_running]
             if key == "k" and down:
@@ -97,6 +119,12 @@ def _handle_key_presses(members: Cluster, console_member: Member) -> None:
             elif key == "s" and down:
                 members.start()
                 click.echo(f"{down[0].name} has restarted and caught up")
+            elif key == "d":
+                intact_revision = _delete_config(console_member) or intact_revision
+            elif key == "r" and intact_revision:
+                _restore_config(console_member, intact_revision)
+            elif key == "r":
+                click.echo("nothing has been deleted. Press d")
     finally:
         termios.tcsetattr(sys.stdin, termios.TCSADRAIN, terminal_settings)
 
@@ -108,6 +136,46 @@ def _kill_leader(leader: Member, members: Cluster) -> None:
     successor = members.leader()
     elapsed_s = time.monotonic() - started_at
     click.echo(f"killed {leader.name}; failover to {successor.name} took {1000 * elapsed_s:.0f} ms")
+
+
+def _delete_config(member: Member) -> int:
+    """Deletes the sample configuration, and says where to find it in the backup. Returns the last
+    revision that has it, or 0 if it was already deleted.
+    """
+    end = prefix_end(_CONFIG_PREFIX.encode()).decode()
+    with member.gateway(seconds=_BACKUP_TIMEOUT_S) as gateway:
+        response = gateway.call(
+            "kv/deleterange", key=_to_base64(_CONFIG_PREFIX), range_end=_to_base64(end)
+        )
+        if "deleted" not in response:
+            click.echo(f"{_CONFIG_PREFIX} is already deleted. Press r")
+            return 0
+        revision = int(response["header"]["revision"])
+        click.echo(f"deleted {response['deleted']} keys under {_CONFIG_PREFIX}")
+        _wait_for_backup(gateway, revision)
+    url = f"{member.client_url}/console#/history/{_CONFIG_PREFIX}"
+    click.echo(f'see them in the backup, with "Previous change":  {click.style(url, bold=True)}')
+    return revision - 1
+
+
+def _wait_for_backup(gateway: Gateway, revision: int) -> None:
+    """Waits until the continuous backup has `revision`. The console explains it if that fails."""
+    deadline = time.monotonic() + _BACKUP_TIMEOUT_S
+    while time.monotonic() < deadline:
+        for state in gateway.call("overview/members")["members"]:
+            if int(state.get("report", {}).get("archive", {}).get("revision", 0)) >= revision:
+                return
+        time.sleep(0.1)
+
+
+def _restore_config(member: Member, revision: int) -> None:
+    """Shows and runs the command that an operator would use."""
+    endpoints = f"--endpoints={member.client_url}"
+    arguments = f"ctl {endpoints} restore --at {revision} {_CONFIG_PREFIX} --yes"
+    click.echo(f"$ {program_name()} {arguments}")
+    # The user's own settings are for another cluster.
+    environment = {name: x for name, x in os.environ.items() if not name.startswith("ETCDCTL_")}
+    subprocess.run([sys.executable, "-m", "rusd", *arguments.split()], env=environment, check=False)
 
 
 # Sample workloads.

@@ -16,6 +16,7 @@ from rusd.archive.archiver import Archiver
 from rusd.insight.upgrade_status import newest_version, upgrade_steps
 from rusd.maintenance.diagnostics import CLUSTER_CHECKS, DoctorCheck, FindingSource, display_name
 from rusd.membership.upgrade_finalizer import FinalizationError, UpgradeFinalizer
+from rusd.node.election_log import ElectionLog
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import overview_pb2 as pb
@@ -24,6 +25,8 @@ from rusd.pb.rpc_pb2 import AlarmResponse, Member, StatusResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
+from rusd.runtime.memory_plan import plan_memory
+from rusd.runtime.syscalls import resident_bytes
 from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.feature_level import FeatureLevel
 from rusd.statemachine.membership import Membership
@@ -46,6 +49,7 @@ class ClusterStatusService:
         finalizer: UpgradeFinalizer,
         feature_level: FeatureLevel,
         remediations: RemediationLog,
+        elections: ElectionLog,
         diagnostics: Sequence[FindingSource],
         snapshot_service: SnapshotService,
         archiver: Archiver,
@@ -59,6 +63,10 @@ class ClusterStatusService:
         self._archiver = archiver
         self._standby_status = standby_status
         self._remediations = remediations
+        self._elections = elections
+        self._loop = asyncio.get_running_loop()
+        self._started_at = self._loop.time()
+        self._started_at_cpu_s = time.thread_time()
         self._diagnostics = diagnostics
         self._snapshot_service = snapshot_service
         self._finalizer = finalizer
@@ -140,6 +148,7 @@ class ClusterStatusService:
         """
         local_id = self._membership.local_id
         name = display_name(self._membership.members.get(local_id) or Member(ID=local_id))
+        now = self._loop.time()
         report = pb.Report(
             rusd_version=rusd.__version__,
             level=self._finalizer.supported_level,
@@ -150,6 +159,16 @@ class ClusterStatusService:
             time=int(1000 * time.time()),
             last_backup=self._snapshot_service.last_backup_time,
             interpreted=not rusd.is_compiled(),
+            elections=self._elections.recent,
+            disconnected_seconds={
+                member: now - stats.disconnected_at
+                for member, stats in self._peers.stats.items()
+                if stats.disconnected_at is not None and self._peers.active_since(member) is None
+            },
+            uptime_seconds=now - self._started_at,
+            loop_cpu_seconds=time.thread_time() - self._started_at_cpu_s,
+            memory_bytes=resident_bytes(),
+            memory_limit_bytes=plan_memory().total_bytes,
         )
         if (archive := self._archiver.report()) is not None:
             report.archive.CopyFrom(archive)

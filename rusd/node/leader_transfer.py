@@ -16,9 +16,10 @@ class LeaderTransfer:
         self._membership = membership
         self._timeout = timeout
 
-    async def transfer_to(self, target: int) -> None:
+    async def transfer_to(self, target: int, reason: str = "was asked to by a client") -> None:
         """Transfers leadership to `target` and waits until it is the leader.
 
+        `reason` follows this member's name in the target's `ElectionLog`.
         Raises NotLeaderError, BadTransfereeError or TransferTimedOutError.
         """
         replica = self._replica
@@ -37,7 +38,7 @@ class LeaderTransfer:
 
         replica.on_leader_change.append(check_leader)
         try:
-            replica.raw.transfer_leader(target)
+            replica.raw.transfer_leader(target, reason.encode())
             replica.run()
             async with asyncio.timeout(self._timeout):
                 await transferred.wait()

@@ -66,6 +66,22 @@ class Act(_message.Message):
     text: str
     def __init__(self, time: _Optional[int] = ..., text: _Optional[str] = ...) -> None: ...
 
+class Election(_message.Message):
+    __slots__ = ("time", "term", "leader", "previous", "is_transfer", "reason")
+    TIME_FIELD_NUMBER: _ClassVar[int]
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    LEADER_FIELD_NUMBER: _ClassVar[int]
+    PREVIOUS_FIELD_NUMBER: _ClassVar[int]
+    IS_TRANSFER_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    time: int
+    term: int
+    leader: int
+    previous: int
+    is_transfer: bool
+    reason: str
+    def __init__(self, time: _Optional[int] = ..., term: _Optional[int] = ..., leader: _Optional[int] = ..., previous: _Optional[int] = ..., is_transfer: _Optional[bool] = ..., reason: _Optional[str] = ...) -> None: ...
+
 class Finding(_message.Message):
     __slots__ = ("check", "severity", "member", "message", "remedy")
     CHECK_FIELD_NUMBER: _ClassVar[int]
@@ -81,7 +97,14 @@ class Finding(_message.Message):
     def __init__(self, check: _Optional[str] = ..., severity: _Optional[str] = ..., member: _Optional[str] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("rusd_version", "level", "finalizes_in", "acts", "findings", "checks", "time", "last_backup", "archive", "interpreted", "standby")
+    __slots__ = ("rusd_version", "level", "finalizes_in", "acts", "findings", "checks", "time", "last_backup", "archive", "interpreted", "standby", "elections", "disconnected_seconds", "uptime_seconds", "loop_cpu_seconds", "memory_bytes", "memory_limit_bytes")
+    class DisconnectedSecondsEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: float
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[float] = ...) -> None: ...
     RUSD_VERSION_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     FINALIZES_IN_FIELD_NUMBER: _ClassVar[int]
@@ -93,6 +116,12 @@ class Report(_message.Message):
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
     INTERPRETED_FIELD_NUMBER: _ClassVar[int]
     STANDBY_FIELD_NUMBER: _ClassVar[int]
+    ELECTIONS_FIELD_NUMBER: _ClassVar[int]
+    DISCONNECTED_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    UPTIME_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    LOOP_CPU_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MEMORY_LIMIT_BYTES_FIELD_NUMBER: _ClassVar[int]
     rusd_version: str
     level: int
     finalizes_in: int
@@ -104,7 +133,13 @@ class Report(_message.Message):
     archive: Archive
     interpreted: bool
     standby: _standby_pb2.StatusResponse
-    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., acts: _Optional[_Iterable[_Union[Act, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ..., standby: _Optional[_Union[_standby_pb2.StatusResponse, _Mapping]] = ...) -> None: ...
+    elections: _containers.RepeatedCompositeFieldContainer[Election]
+    disconnected_seconds: _containers.ScalarMap[int, float]
+    uptime_seconds: float
+    loop_cpu_seconds: float
+    memory_bytes: int
+    memory_limit_bytes: int
+    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., acts: _Optional[_Iterable[_Union[Act, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ..., standby: _Optional[_Union[_standby_pb2.StatusResponse, _Mapping]] = ..., elections: _Optional[_Iterable[_Union[Election, _Mapping]]] = ..., disconnected_seconds: _Optional[_Mapping[int, float]] = ..., uptime_seconds: _Optional[float] = ..., loop_cpu_seconds: _Optional[float] = ..., memory_bytes: _Optional[int] = ..., memory_limit_bytes: _Optional[int] = ...) -> None: ...
 
 class Archive(_message.Message):
     __slots__ = ("url", "complete_until", "since", "size", "recovery_point_age_ms", "failure", "member_failure", "timeline", "index", "revision", "check_age_ms", "last_base", "encrypted", "unrestorable", "needs_base")

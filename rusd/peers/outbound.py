@@ -276,7 +276,9 @@ class RemotePeer:
             self._fail_calls(reason)
         self.context.on_unreachable(self.member)
         if self._status is _PeerStatus.ACTIVE:
-            self.context.peer_stats[self.member].disconnects += 1
+            stats = self.context.peer_stats[self.member]
+            stats.disconnects += 1
+            stats.disconnected_at = asyncio.get_running_loop().time()
         if self._change_status(_PeerStatus.UNREACHABLE):
             self.context.log.warn(
                 "lost connection with remote peer", peer_id=f"{self.member:x}", error=reason

@@ -19,5 +19,7 @@ class PeerStats:
     """Raft messages to the member that were dropped because they could not be sent."""
     disconnects: int = 0
     """Number of times that the connection to the member was lost."""
+    disconnected_at: float | None = None
+    """The event loop time at which it was last lost."""
     round_trips: Histogram = field(default_factory=lambda: Histogram(_RTT_BUCKETS_S))
     """Histogram of ping round-trip times, in seconds."""

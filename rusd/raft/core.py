@@ -99,6 +99,7 @@ class RaftCore:
         self.reads: list[ReadState] = []
         self.load_requests: list[tuple[int, int]] = []
         """The followers that need entries from the WAL, each with the first index."""
+        self.last_timeout_now: Message | None = None
         self._deferred_snapshot: Message | None = None
         self._received_index = 0
         """The index up to which the log matches the current leader's, whether fsynced or not."""
@@ -191,14 +192,20 @@ class RaftCore:
         if self.leader_state is None and self.can_lead and not self.log.has_unapplied_conf_change():
             self.become_candidate(context)
 
-    def step_down(self, successor: int) -> None:
+    def send_timeout_now(self, to: int, reason: bytes) -> None:
+        """Tells a voter to campaign immediately."""
+        self.messages.append(
+            Message(MessageKind.TIMEOUT_NOW, to, self.id, self.term, context=reason)
+        )
+
+    def step_down(self, successor: int, reason: bytes) -> None:
         """Makes a leader a follower, and tells `successor` to campaign without catching up.
 
         This member may have the longest log and win again, so it does not campaign for a while. It
         still votes, and the abstention expires in case no other member can win.
         """
         if self.leader_state is not None:
-            self.messages.append(Message(MessageKind.TIMEOUT_NOW, successor, self.id, self.term))
+            self.send_timeout_now(successor, reason)
             self.become_follower(self.term, NO_MEMBER)
             self._abstention_ticks = _ABSTENTION_ELECTION_TIMEOUTS * self.config.election_ticks
 
@@ -695,6 +702,7 @@ class RaftCore:
         (thesis, 3.10).
         """
         if self.role is Role.FOLLOWER and self.leader in (NO_MEMBER, message.sender):
+            self.last_timeout_now = message
             self.campaign(TRANSFER_CONTEXT)
 
     def _on_read_index_reply(self, message: Message) -> None:
@@ -737,10 +745,10 @@ class RaftCore:
         )
         return True
 
-    def transfer_leader(self, to: int) -> None:
+    def transfer_leader(self, to: int, reason: bytes) -> None:
         """Requests a leader transfer. Does nothing if no leader is known or `to` is not a voter."""
         if self.leader_state is not None:
-            self.leader_state.transfer(to)
+            self.leader_state.transfer(to, reason)
         elif self.leader != NO_MEMBER:
             context = to.to_bytes(8, "big")
             self.messages.append(

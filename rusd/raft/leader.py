@@ -50,6 +50,7 @@ class Leader:
         self.core = core
         self.log = core.log
         self.term = core.term
+        self._transfer_reason = b""
         self.transferee = NO_MEMBER
         self.reads = ReadIndexQueue()
         self._early_reads: list[tuple[int, int, bytes]] = []
@@ -580,7 +581,7 @@ class Leader:
 
     # Transfer of leadership.
 
-    def transfer(self, to: int) -> None:
+    def transfer(self, to: int, reason: bytes = b"") -> None:
         """Starts a leader transfer to the voter `to`, and ignores any other target (thesis, 3.10).
 
         Proposals are dropped until the transfer completes or an election timeout passes.
@@ -592,15 +593,14 @@ class Leader:
         if to not in conf.voters:
             return
         self.transferee = to
+        self._transfer_reason = reason
         self.core.elapsed_ticks = 0
         self._appends_due = True
         self._maybe_send_timeout_now(progress)
 
     def _maybe_send_timeout_now(self, progress: Progress) -> None:
         if progress.match == self.log.last_index:
-            self.core.messages.append(
-                Message(MessageKind.TIMEOUT_NOW, self.transferee, self.core.id, self.term)
-            )
+            self.core.send_timeout_now(self.transferee, self._transfer_reason)
 
     def _end_transfer(self) -> None:
         self.transferee = NO_MEMBER
@@ -639,5 +639,5 @@ class Leader:
             return
         self.prepare_messages()
         successor = max(core.conf_state.voters, key=lambda voter: self.progress[voter].match)
-        core.messages.append(Message(MessageKind.TIMEOUT_NOW, successor, core.id, self.term))
+        core.send_timeout_now(successor, b"is no longer a voter")
         core.become_follower(core.term, NO_MEMBER)

@@ -98,6 +98,7 @@ class MessageKind(IntEnum):
     big-endian).
     """
     TIMEOUT_NOW = 14
+    """The leader tells a voter to campaign at once. `context` says why, only for operators."""
 
 
 @dataclass(slots=True, init=False)

@@ -83,15 +83,15 @@ class RawNode:
         """
         return self._core.read_index(context)
 
-    def transfer_leader(self, to: int) -> None:
+    def transfer_leader(self, to: int, reason: bytes = b"") -> None:
         """Requests a leader transfer to the voter `to`. Does nothing if no leader is known."""
-        self._core.transfer_leader(to)
+        self._core.transfer_leader(to, reason)
 
-    def step_down(self, successor: int) -> None:
+    def step_down(self, successor: int, reason: bytes = b"") -> None:
         """Gives up the leadership at once, in favour of a voter that cannot catch up, and abstains
         from campaigning for five election timeouts. Does nothing unless this is the leader.
         """
-        self._core.step_down(successor)
+        self._core.step_down(successor, reason)
 
     def campaign(self) -> None:
         """Starts an election immediately, without a pre-vote.
@@ -280,6 +280,12 @@ class RawNode:
     def leader(self) -> int:
         """The leader of the current term, or `NO_MEMBER` if it is not known."""
         return self._core.leader
+
+    @property
+    def transfer_reason(self) -> bytes | None:
+        """The previous leader's reason, if its transfer made this member start the current term."""
+        message = self._core.last_timeout_now
+        return message.context if message is not None and message.term + 1 == self.term else None
 
     @property
     def transferee(self) -> int:

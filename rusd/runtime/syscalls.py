@@ -91,13 +91,18 @@ def memory_limit_bytes(
     return min(limits)
 
 
+def resident_bytes() -> int:
+    """Returns the resident memory of this process, or 0 without Linux."""
+    fields = _read_or_empty(Path("/proc/self/statm")).split()
+    return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if fields else 0
+
+
 def trim_heap(max_resident_bytes: int) -> None:
     """Returns the C heap's free pages to the kernel, if the process has more resident memory than
     `max_resident_bytes`. Does nothing without Linux and glibc.
     """
     with suppress(OSError, AttributeError):
-        pages = int(Path("/proc/self/statm").read_text().split()[1])
-        if pages * os.sysconf("SC_PAGE_SIZE") > max_resident_bytes:
+        if resident_bytes() > max_resident_bytes:
             ctypes.CDLL(None).malloc_trim(0)
 
 

@@ -13,6 +13,7 @@ from rusd.membership.publish import publish_member_attributes
 from rusd.membership.reconfiguration import MembershipChanger
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.divergence import report_divergence
+from rusd.node.election_log import ElectionLog
 from rusd.node.entry_applier import EntryApplier
 from rusd.node.environment import Environment
 from rusd.node.errors import DivergedError
@@ -205,6 +206,7 @@ class Consensus:
         self.leader_transfer = LeaderTransfer(self.replica, storage.membership, timeout_s)
         """For the operator's transfers. `leadership` decides all others."""
         self.remediation_log = RemediationLog(self._log, self._environment.time)
+        self.election_log = ElectionLog(self.replica, self.peers, self._environment.time)
         self.links = LinkMonitor(self.replica, self.peers, config.election_timeout)
         self.leadership = LeadershipPolicy(
             self.replica,

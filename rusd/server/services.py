@@ -259,6 +259,7 @@ class Services:
                 self._member.jobs.upgrade_finalizer,
                 storage.feature_level,
                 self._member.jobs.remediation_log,
+                consensus.election_log,
                 self._member.diagnostics,
                 self.snapshot,
                 self._member.jobs.archiver,

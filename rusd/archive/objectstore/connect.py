@@ -8,7 +8,7 @@ from rusd.archive.objectstore.interface import ObjectStore, StoreError
 from rusd.archive.objectstore.location import parse_url
 from rusd.runtime.version_guard import VersionMismatchError, import_same_version
 
-INSTALL_HINT: Final = "pip install botocore obstore pyrage zstandard"
+INSTALL_HINT: Final = "pip install botocore obstore"
 
 
 def open_store(url: str, retry_s: float, create: bool = False) -> ObjectStore:

@@ -4,7 +4,7 @@ import { logIn } from './api.js';
 import { consoleLink } from './login-handoff.js';
 import { showToast } from './dialogs.js';
 import { h, render } from './dom.js';
-import { formatAge, formatCount, formatId, pluralize, formatBytes } from './format.js';
+import { formatAge, formatCount, formatDuration, formatId, formatTime, pluralize, formatBytes } from './format.js';
 import {
 	pollStatus,
 	hasNoLeader,
@@ -50,6 +50,7 @@ function renderPage() {
 				h('div', { class: 'scroll', role: 'region', 'aria-label': 'Members', tabindex: 0 }, renderMembers(members)),
 			),
 		members.length > 0 && h('section', { class: failure ? 'stale' : '' }, renderStats()),
+		renderEvents(members),
 		space.quotas.length > 0 && space.table.renderQuotas(renderGauge),
 		(role.phase !== 'PRIMARY' || role.isFenced) &&
 			cluster.standbyText &&
@@ -59,7 +60,6 @@ function renderPage() {
 				h('h2', {}, 'Replication'),
 				renderValues(cluster.standbyText.describeReplication(members)),
 			),
-		members.some(({ acts }) => acts.length) && renderRemediations(members),
 		members.length > 0 &&
 			!failure &&
 			permissions.isAdmin &&
@@ -67,22 +67,50 @@ function renderPage() {
 	];
 }
 
-// Lists the members' automatic remediations, newest first.
-function renderRemediations(members) {
-	const events = members.flatMap(({ name, acts }) => acts.map((event) => ({ ...event, name })));
-	return h(
-		'section',
-		{},
-		h('h2', {}, 'Automatic remediations'),
-		h(
-			'ul',
-			{ class: 'remediations' },
-			events
-				.sort((a, b) => b.time - a.time)
-				.slice(0, 10)
-				.map(({ time, name, text }) => h('li', {}, h('strong', {}, name), ` ${text}`, h('small', {}, formatAge(time)))),
-		),
+// Merges the members' records of each election. The best has a reason, and is from the winner.
+function listElections(members) {
+	const records = members.flatMap(({ id, elections }) =>
+		elections.map((each) => ({ ...each, rank: 2 * Boolean(each.reason) + (each.leader === id) })),
 	);
+	return [...new Map(records.sort((a, b) => a.rank - b.rank).map((each) => [each.term, each])).values()];
+}
+
+function describeElection({ time, term, leader, previous, is_transfer: isTransfer, reason }) {
+	const how = isTransfer ? 'became the leader by a transfer' : 'was elected leader',
+		why = reason && previous ? `: ${memberName(previous)} ${reason}` : '';
+	return { time: Number(time), term, name: memberName(leader), text: `${how} in term ${term}${why}` };
+}
+
+// Lists elections, leader transfers and the members' automatic remediations, newest first.
+function renderEvents(members) {
+	const events = [
+		...listElections(members).map(describeElection),
+		...members.flatMap(({ name, acts }) => acts.map((event) => ({ ...event, term: 0, name }))),
+	];
+	return (
+		events.length > 0 &&
+		h(
+			'section',
+			{},
+			h('h2', {}, 'Recent events'),
+			h(
+				'ul',
+				{ class: 'events' },
+				events
+					.sort((a, b) => b.time - a.time || b.term - a.term)
+					.slice(0, 10)
+					.map(({ time, name, text }) =>
+						h('li', {}, h('small', { title: formatTime(time) }, formatAge(time)), h('span', {}, h('strong', {}, name), ` ${text}`)),
+					),
+			),
+		)
+	);
+}
+
+// Says since when a member is down: since the last other member lost its connection, if any ever had one.
+function downtimeText(id) {
+	const ages = allMembers().flatMap(({ disconnected }) => disconnected[id] ?? []);
+	return ages.length > 0 && `down ${formatDuration(Math.min(...ages))}`;
 }
 
 function headlineText(problems) {
@@ -129,10 +157,10 @@ function renderMembers(members) {
 			h(
 				'tr',
 				{},
-				['Member', 'Role', 'Applied index', 'DB size', 'Version', ''].map((title, index) =>
+				['Member', 'Role', 'Applied index', 'DB quota', 'Memory', 'Event loop', 'Version', ''].map((title) =>
 					h(
 						'th',
-						{ scope: 'col', class: index === 5 ? 'actions' : '' },
+						{ scope: 'col', class: title ? '' : 'actions' },
 						title || h('span', { class: 'visually-hidden' }, 'Actions'),
 					),
 				),
@@ -147,7 +175,7 @@ function renderMembers(members) {
 }
 
 function renderMember(member, commitIndex, maxLag) {
-	const { id, name, status, learner, readReplica, urls } = member;
+	const { id, name, status, learner, readReplica, urls, process } = member;
 	const isLeader = id === cluster.leader && Boolean(status),
 		lag = status ? commitIndex - status.applied : 0;
 	return h(
@@ -168,25 +196,18 @@ function renderMember(member, commitIndex, maxLag) {
 				{ class: `role ${isLeader ? 'leader' : ''}` },
 				!status ? 'unreachable' : isLeader ? 'leader' : readReplica ? 'read replica' : learner ? 'learner' : 'follower',
 			),
+			h('small', {}, status ? `up ${formatDuration(process.uptime)}` : downtimeText(id)),
 		),
 		h(
 			'td',
-			{},
+			status ? { 'data-label': 'Applied index' } : {},
 			status ? renderLagScale(lag, maxLag) : null,
 			h('small', {}, !status ? '' : lag > 0 ? `${formatCount(lag)} behind` : `${formatCount(status.applied)}`),
 		),
-		h(
-			'td',
-			{},
-			status && [
-				renderGauge(status.size, status.quota),
-				h(
-					'small',
-					{},
-					status.quota > 0 ? `${formatBytes(status.size)} of ${formatBytes(status.quota)}` : formatBytes(status.size),
-				),
-			],
-		),
+		// In bytes, equal data would look like divergence: each member flushes and compacts at its own times.
+		renderUsage('DB quota', status?.size, status?.quota, (size, quota) => `${percent(size / quota)} of ${formatBytes(quota)}`),
+		renderUsage('Memory', process.memory, process.memoryLimit, (used, max) => `${formatBytes(used)} of ${formatBytes(max)}`),
+		renderUsage('Event loop', process.load, status && 1, (load) => `${percent(load)} busy`),
 		h(
 			'td',
 			{ class: 'data' },
@@ -217,6 +238,12 @@ function renderMember(member, commitIndex, maxLag) {
 			),
 	);
 }
+
+const percent = (fraction) => (fraction < 0.01 ? '<1%' : `${Math.round(100 * fraction)}%`);
+const renderUsage = (label, value, max, describe) =>
+	max > 0
+		? h('td', { 'data-label': label }, renderGauge(value, max), h('small', {}, describe(value, max)))
+		: h('td', {});
 const allMembers = () => cluster.members;
 
 // Draws a member's apply lag. The right end of the scale is the commit index, and the needle is the applied index.
@@ -260,8 +287,8 @@ function renderStats() {
 		['Revision', formatCount(cluster.revision)],
 		['Raft term', formatCount(localStatus.term)],
 		['Commit index', formatCount(localStatus.commit)],
-		['DB size', formatBytes(localStatus.size)],
-		['DB size in use', formatBytes(localStatus.used)],
+		['DB size on this member', formatBytes(localStatus.size)],
+		['Of that, in use', formatBytes(localStatus.used)],
 		['Failure tolerance', failureTolerance() < 0 ? 'no quorum' : pluralize(failureTolerance(), 'member')],
 		cluster.archive && ['Backup recovery point', formatRecoveryPoint(cluster.archive)],
 	]);

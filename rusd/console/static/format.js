@@ -30,6 +30,9 @@ export function formatDuration(seconds) {
 export const clock = { skewMs: 0 };
 export const now = () => (Date.now() - clock.skewMs) / 1000;
 
+export const formatTime = (seconds) =>
+	new Date(1000 * seconds).toLocaleString([], { dateStyle: 'medium', timeStyle: 'medium' });
+
 const relativeTimeFormat = new Intl.RelativeTimeFormat('en');
 export function formatAge(seconds) {
 	const elapsed = now() - seconds;

@@ -6,6 +6,7 @@ import {
 	formatCount,
 	decodePath,
 	formatKey,
+	formatTime,
 	pluralize,
 	now,
 	prefixEnd,
@@ -17,8 +18,6 @@ import { cluster } from './status.js';
 import { formatValue, loadYaml } from './values.js';
 
 const MAX_LISTED_KEYS = 200;
-const formatTime = (seconds) =>
-	new Date(1000 * seconds).toLocaleString([], { dateStyle: 'medium', timeStyle: 'medium' });
 
 // Formats Unix seconds as the value of a datetime-local input.
 const toInputTime = (seconds) =>
@@ -134,7 +133,7 @@ export function mount(page, signal, path) {
 					'p',
 					{ class: 'muted' },
 					'To restore these keys: ',
-					h('code', {}, `rusd ctl restore --at ${result.revision} ${formatKey(prefix)}`),
+					h('code', {}, `rusd ctl --endpoints=${location.origin} restore --at ${result.revision} ${formatKey(prefix)}`),
 				),
 			h(
 				'ul',

@@ -34,10 +34,13 @@ import { pollStatus, subscribe, hasNoLeader } from './status.js';
 import { loadPermissions, canEdit, canCreate } from './permissions.js';
 import { role } from './standby.js';
 import { Tree } from './tree.js';
-import { formatValue, prepareEdit, formatsOf, jsonErrorOf, renderText, renderDiff, loadYaml } from './values.js';
+import { formatValue, formatsOf, jsonErrorOf, renderText, loadYaml } from './values.js';
 
 const MAX_FEED_EVENTS = 200;
 const MAX_FEED_BYTES_PER_S = 4e6; // the feed stops above this rate
+
+let diff = null; // the module diff.js, once it is needed
+const loadDiff = async () => (diff ??= await import('./diff.js'));
 
 export function mount(page, signal, currentPath) {
 	const detailPane = h('section', { class: 'detail', 'aria-label': 'Key' });
@@ -469,6 +472,7 @@ function showKey(detailPane, key, signal) {
 	async function loadHistory() {
 		try {
 			const { revisions = [], more } = await call('insight/history', { key: btoa(key), limit: 50, ...readOptions });
+			await loadDiff();
 			keyHistory = {
 				more,
 				list: revisions.map(({ event, time, user }) => ({
@@ -664,9 +668,10 @@ async function copyToClipboard(value) {
 const isText = (entry) => formatsOf(entry).some(([name]) => name === 'Text');
 
 // Shows the value editor. The put is a compare-and-swap against the revision of `original`.
-function editValue(key, original, onDone) {
+async function editValue(key, original, onDone) {
+	if (!(await loadDiff().catch(() => showToast('This member is unreachable. Reload the page when it is back.')))) return;
 	const text = decodeText(original?.value ?? ''),
-		field = prepareEdit(text);
+		field = diff.prepareEdit(text);
 	let revision = original?.revision ?? 0,
 		confirmedInvalid = null;
 	const hasLease = original && original.lease !== '0';
@@ -737,7 +742,7 @@ function renderHistory({ list, more, errorMessage }, key, current) {
 					? null
 					: hasNoPrevious
 						? h('pre', { class: 'value', tabindex: 0 }, formatValue(entry).slice(0, 4000))
-						: renderDiff(formatValue(previous), formatValue(entry)),
+						: diff.renderDiff(formatValue(previous), formatValue(entry)),
 			);
 		}),
 		more && h('li', { class: 'muted' }, 'Older revisions are not shown.'),
@@ -749,7 +754,7 @@ const restoreRevision = (key, entry, current) =>
 		title: `Restore the value of revision ${formatCount(entry.revision)}?`,
 		submitLabel: 'Restore',
 		text: current
-			? ['The current value changes as follows:', renderDiff(formatValue(current), formatValue(entry))]
+			? ['The current value changes as follows:', diff.renderDiff(formatValue(current), formatValue(entry))]
 			: 'The key is recreated.',
 		onSubmit: async () => {
 			if (

@@ -55,6 +55,9 @@ export async function pollStatus() {
 				archive: report.archive,
 				standby: report.standby,
 				acts: (report.acts ?? []).map(({ time, text }) => ({ time: Number(time), text })),
+				elections: report.elections ?? [],
+				disconnected: report.disconnected_seconds ?? {},
+				process: parseProcess(report, cluster.members.find(({ id }) => id === member.ID)?.process),
 				status: status && parseStatus(status),
 			}))
 			.sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));
@@ -96,6 +99,19 @@ const parseStatus = (status) => ({
 	applied: Number(status.raftAppliedIndex ?? 0),
 	term: Number(status.raftTerm ?? 0),
 });
+
+// The event loop's load is its CPU time since the `previous` poll, or else since the member started.
+function parseProcess(report, previous) {
+	const { uptime_seconds: uptime = 0, loop_cpu_seconds: cpu = 0 } = report,
+		since = previous?.uptime < uptime && previous.cpu <= cpu ? previous : { uptime: 0, cpu: 0 };
+	return {
+		uptime,
+		cpu,
+		load: Math.min(1, (cpu - since.cpu) / (uptime - since.uptime || 1)),
+		memory: Number(report.memory_bytes ?? 0),
+		memoryLimit: Number(report.memory_limit_bytes ?? 0),
+	};
+}
 
 export const memberName = (id) => cluster.members.find((member) => member.id === id)?.name ?? 'a removed member';
 export const consoleUrl = (member) => (member.urls[0] ? `${member.urls[0]}/console` : null);

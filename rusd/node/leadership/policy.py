@@ -193,7 +193,9 @@ class LeadershipPolicy:
         self._log.info(_describe(TransferReason.STOPPING), to=f"{target:x}")
         with suppress(LeaderTransferError, TimeoutError):
             async with asyncio.timeout(_SHUTDOWN_TRANSFER_TIMEOUT_S):
-                await self._transfer.transfer_to(target)
+                await self._transfer.transfer_to(
+                    target, _RULES[TransferReason.STOPPING].explanation
+                )
 
     def _cancel_tasks(self) -> None:
         for task in self._tasks:
@@ -420,13 +422,14 @@ class LeadershipPolicy:
     async def _yield_to(self, target: int, reason: TransferReason) -> None:
         kind = "leader-" + reason.name.lower().replace("_", "-")
         self._remediation_log.record(kind, _describe(reason), to=f"{target:x}")
+        explanation = _RULES[reason].explanation
         if reason is not TransferReason.NO_PROGRESS:
             with suppress(LeaderTransferError, TimeoutError):
                 async with asyncio.timeout(self._links.stall_timeout_s):
-                    await self._transfer.transfer_to(target)
+                    await self._transfer.transfer_to(target, explanation)
         # The end of the tenure would have cancelled this task, so the target has not caught up.
         if reason in (TransferReason.NO_PROGRESS, TransferReason.SLOW_LINKS):
-            self._replica.raw.step_down(target)
+            self._replica.raw.step_down(target, explanation.encode())
             self._replica.run()
 
 

@@ -448,6 +448,16 @@ def test_open_pages_follow_leader_failover(three_members: Cluster, open_page: Op
     )
     expect(follower_page.get_by_text(f"{leader.name} is unreachable.")).to_be_visible()
     expect(follower_page.locator(".role.leader")).to_have_text("leader")
+    events = follower_page.locator(".events")
+    expect(events).to_contain_text(
+        re.compile(rf"elected leader in term \d+: {leader.name} was unreachable")
+    )
+    expect(follower_page.get_by_role("row", name=leader.name)).to_contain_text(
+        re.compile(r"down \d+")
+    )
+    expect(follower_page.get_by_role("row", name=others[0].name)).to_contain_text(
+        re.compile(r"up \d+ .*<1% of 2\.0 GiB\d+ MiB of [\d.]+ .iB<?\d+% busy")
+    )
     visit_all_pages(follower_page)
     follower_page.keyboard.press("4")
     plot = follower_page.locator("figure", has_text="Requests per second")

@@ -4,11 +4,18 @@ import json
 import os
 import pty
 import re
+import signal
 import sys
 import time
 import urllib.request
+from collections.abc import Iterator
+from contextlib import suppress
 from pathlib import Path
 
+import pytest
+from playwright.sync_api import expect
+
+from tests.integration.console.conftest import OpenPage
 from tests.support.files import count_readable
 
 _TIMEOUT_S = 60.0
@@ -36,8 +43,34 @@ class Terminal:
         return match
 
 
-def test_demo_kills_and_restarts_leader() -> None:
-    terminal = Terminal(str(Path(sys.executable).with_name("rusd")), "demo")
+@pytest.fixture
+def terminal() -> Iterator[Terminal]:
+    demo = Terminal(str(Path(sys.executable).with_name("rusd")), "demo")
+    yield demo
+    with suppress(ChildProcessError):  # the test has waited for it
+        if not os.waitpid(demo.pid, os.WNOHANG)[0]:
+            os.kill(demo.pid, signal.SIGTERM)
+            os.waitpid(demo.pid, 0)
+    os.close(demo.fd)
+
+
+def test_demo_restores_a_deleted_prefix(terminal: Terminal, open_page: OpenPage) -> None:
+    terminal.wait_for_output("q: quit")
+    os.write(terminal.fd, b"d")
+    url = terminal.wait_for_output(r"http://\S+#/history/config/")[0]
+    page = open_page(url)
+    status = page.get_by_role("status").filter(has_text="revision")
+    expect(status).to_contain_text(", 0 keys")
+    page.get_by_role("button", name="Previous change").click()
+    expect(status).to_contain_text(", 3 keys")
+    expect(page.get_by_text(f"--endpoints={url.partition('/console')[0]} restore")).to_be_visible()
+    os.write(terminal.fd, b"r")
+    terminal.wait_for_output("restored 3 keys")
+    page.goto(url.replace("history/config/", "keys/config/database"))
+    expect(page.get_by_text("db.internal")).to_be_visible()
+
+
+def test_demo_kills_and_restarts_leader(terminal: Terminal) -> None:
     url = terminal.wait_for_output(r"(http://\S+)/console")[1]
     terminal.wait_for_output("q: quit")
     os.write(terminal.fd, b"k")

@@ -18,6 +18,7 @@ async def test_transfer_returns_once_target_is_leader(trio: Trio) -> None:
     await trio[1].consensus.leader_transfer.transfer_to(3)
     assert trio[1].replica.leader == 3
     assert trio[3].replica.is_leader
+    assert trio[3].consensus.election_log.recent[-1].reason == "was asked to by a client"
     put_revision(await caller.wait_response(1))
     await trio[3].consensus.leader_transfer.transfer_to(3)
     assert trio[3].replica.is_leader
@@ -64,6 +65,8 @@ async def test_stopping_leader_transfers_to_most_up_to_date_voter(
     put_revision(await caller.wait_response(1))
     await trio[1].consensus.leadership.transfer_before_shutdown()
     assert trio[2].replica.is_leader
+    election = trio[2].consensus.election_log.recent[-1]
+    assert (election.previous, election.is_transfer, election.reason) == (1, True, "is stopping")
     await trio[3].consensus.leadership.transfer_before_shutdown()
     assert trio[2].replica.is_leader, "a follower does not transfer leadership"
 
