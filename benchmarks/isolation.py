@@ -64,8 +64,8 @@ def _abuses() -> dict[str, Abuse]:
     def encoded(*messages: Message) -> list[bytes]:
         return [each.SerializeToString() for each in messages]
 
-    def watch(key: bytes) -> rpc.WatchRequest:
-        return rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=key))
+    def watch(key: bytes, end: bytes = b"") -> rpc.WatchRequest:
+        return rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=key, range_end=end))
 
     def put_and_read(*reads: rpc.RangeRequest) -> list[bytes]:
         operations = [rpc.RequestOp(request_range=each) for each in reads]
@@ -80,6 +80,10 @@ def _abuses() -> dict[str, Abuse]:
     body = {name: base64.b64encode(getattr(every, name)).decode() for name in ("key", "range_end")}
     get = encoded(rpc.RangeRequest(key=b"data/0"))
     watchers = encoded(*(watch(b"idle/%d" % number) for number in range(20_000)))
+    overlapping = encoded(*(watch(b"a%d" % number, b"data0") for number in range(3000)))
+    many_puts = rpc.TxnRequest(
+        success=[{"request_put": {"key": b"data/%d" % number}} for number in range(100)]
+    )
     return {
         "lists": Abuse("10 lists of 100 MB", [Flood(KV + "Range", encoded(every), 10)], 25_000),
         "unread": Abuse(
@@ -116,6 +120,14 @@ def _abuses() -> dict[str, Abuse]:
                 Flood(KV + "Put", large, 1),
             ],
         ),
+        "overlapping-watchers": Abuse(
+            "3,000 overlapping watchers of 100 puts",
+            [Flood(WATCH, overlapping, 1), Flood(KV + "Txn", encoded(many_puts), 1, 4)],
+        ),
+        "compressible-keys": Abuse(
+            "20 puts of new, compressible 1 MiB keys",
+            [Flood(KV + "Put", encoded(rpc.PutRequest(key=b"k" * MIB)), 2, 10, is_numbered=True)],
+        ),
     }
 
 
@@ -126,6 +138,7 @@ class Outcome:
     latencies_s: list[float] = field(default_factory=list)
     failures: int = 0
     has_lost_lease: bool = False
+    has_met_alarm: bool = False
     elections: int = 0
     peak_bytes: int = 0
     killed: int = 0
@@ -160,7 +173,10 @@ class _GoodClient:
         try:
             call()
             self._outcome.latencies_s.append(time.monotonic() - started_at)
-        except (grpc.RpcError, TimeoutError):
+        except (grpc.RpcError, TimeoutError) as error:
+            if "database space exceeded" in str(error):
+                self._outcome.has_met_alarm = True
+                return
             self._outcome.failures += 1
             self._outcome.latencies_s.append(_TIMEOUT_S)
 
@@ -257,7 +273,7 @@ def _row(title: str, server: str, outcome: Outcome) -> str:
     abuser = outcome.abuser
     return (
         f"| {title} | {server} | {outcome.p99_ms:,.0f} ms | {outcome.peak_bytes // MIB} MiB "
-        f"| {outcome.harm or 'none'} "
+        f"| {outcome.harm or ('NOSPACE' if outcome.has_met_alarm else 'none')} "
         f"| {abuser.served:,} / {abuser.rejected:,} / {abuser.disconnected:,} |"
     )
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from benchmarks import __main__ as bench
-from benchmarks import isolation, requests
+from benchmarks import isolation, requests, shapes
 from benchmarks.__main__ import GROUPS
 from benchmarks.dataset import COUNT_ALL, DataSet
 from benchmarks.etcd_tool import parse_rate
@@ -244,3 +244,11 @@ def test_isolation_results_replace_the_earlier_ones(tmp_path: Path) -> None:
         isolation.publish(tmp_path, {"lists": outcomes}, "a test")
     assert page.read_text().count("| lists | rusd | 20 ms |") == 1
     assert "etcd out of memory" in (tmp_path / "pictures/overload.svg").read_text()
+
+
+def test_shapes_are_compared_with_etcd_on_each_data_set(etcd37_command: tuple[str, ...]) -> None:
+    costs = list(shapes.measure(etcd37_command, 100, "Range queue/ first created, *"))
+    assert len(costs) == 9
+    assert all(cost.is_equal and cost.ratio > 0 for cost in costs)
+    worst = replace(costs[0], shape="worst", rusd_s=1000 * costs[0].etcd_s)
+    assert shapes.report([*costs, worst]).splitlines()[4].startswith("| worst | fresh | 1000.0 (")

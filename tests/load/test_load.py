@@ -24,7 +24,7 @@ def _go() -> None:
     require_program("go", "see https://go.dev/doc/install")
 
 
-@pytest.mark.parametrize("seed", [1, 4, 5, 9, 10, 27])
+@pytest.mark.parametrize("seed", [1, 4, 5, 9, 10, 18, 27])
 def test_rusd_serves_what_etcd_serves(seed: int, etcd37_command: tuple[str, ...]) -> None:
     workload = draw_workload(seed, _MEMORY_BYTES, effort=0.3)
     print(workload)

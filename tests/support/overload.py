@@ -4,6 +4,7 @@ The clients write HTTP/2 frames themselves and discard the responses, so that th
 CPU time and memory than the member.
 """
 
+import os
 import socket
 import threading
 from collections import deque
@@ -60,6 +61,8 @@ class Flood:
     """Whether the client reads responses."""
     withheld_bytes: int = 0
     """How much of the end of each request is never sent."""
+    is_numbered: bool = False
+    """Whether each call ends with other 8 bytes. For a put without a value, that is a new key."""
 
 
 @dataclass(slots=True)
@@ -137,7 +140,7 @@ class _Client:
 
     def call_grpc(self, connection: socket.socket) -> None:
         flood = self._flood
-        sender = _Sender(self._flood.path, self._body, self._ends_request)
+        sender = _Sender(flood, self._body, self._ends_request)
         window = 1 << 30 if flood.reads else 0
         output = [
             frames.PREFACE,
@@ -185,10 +188,11 @@ class _Client:
 class _Sender:
     """Encodes one connection's requests within the server's flow-control windows."""
 
-    def __init__(self, path: str, body: bytes, ends_request: bool) -> None:
+    def __init__(self, flood: Flood, body: bytes, ends_request: bool) -> None:
         self._body = body
+        self._is_numbered = flood.is_numbered
         self._ends_request = ends_request
-        fields = {":method": "POST", ":scheme": "http", ":path": path, ":authority": "test"}
+        fields = {":method": "POST", ":scheme": "http", ":path": flood.path, ":authority": "test"}
         fields |= {"content-type": "application/grpc", "te": "trailers"}
         encoder = Encoder()
         self._first_block = encoder.encode(fields.items())
@@ -230,4 +234,6 @@ class _Sender:
             self._window -= len(data)
             self.unsent[stream][0] += len(data)
             is_last = self._ends_request and sent + len(data) == len(self._body)
+            if is_last and self._is_numbered:
+                data = (data[:-8] + os.urandom(8))[-len(data) :]
             yield frames.encode_frame(frames.DATA, int(is_last), stream, data)

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Generator, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import Any
 
@@ -58,6 +59,20 @@ FETCHING_SCANS: dict[str, Scan] = {
     "watch": catch_up,
     "delete": lambda keyspace: read_prev_kvs(keyspace, KEYS, 1 << 20),
 }
+
+
+@pytest.mark.parametrize("does_sleep", [False, True], ids=["busy CPU", "slow disk"])
+def test_only_reads_that_sleep_make_the_disk_slow(
+    harness: KeyspaceHarness, does_sleep: bool
+) -> None:
+    disk = harness.keyspace.disk
+    disk.start(ThreadPoolExecutor(2), count(step=int(does_sleep)).__next__)
+    disk.now = TickingClock(0.01)
+    verdicts = set()
+    for key in KEYS:
+        harness.keyspace.get(key)
+        verdicts.add(disk.is_slow)
+    assert (True in verdicts) == does_sleep
 
 
 async def test_disk_is_slow_for_a_while_after_repeated_delays(harness: KeyspaceHarness) -> None:
